@@ -5,13 +5,16 @@ import os
 import signal
 import threading
 import time
+from contextlib import closing
 from pathlib import Path
 
+import psutil
 import pytest
+import yaml
 
-from fairlead.errors import DataError, Terminated
+from fairlead.errors import DataError, FairleadError, Terminated
 from fairlead.pipeline import run_pipeline
-from fairlead.pipeline.processes import needs
+from fairlead.pipeline.processes import Processes, needs
 from fairlead.pipeline.spec import read_pipeline
 from tests.test_pipeline import PIPELINE, changed, statuses, write_pairs
 
@@ -68,6 +71,22 @@ def test_a_signal_lets_all_stages_save_and_the_same_call_continues_them(tmp_path
     assert json.loads((folder / "summary.json").read_text())["status"] == "interrupted"
     for run in ("sft", "reward"):
         assert list((folder / run / "checkpoints").glob("step-*"))
+
+
+def test_one_worker_does_stage_after_stage_and_its_death_is_told(tmp_path: Path) -> None:
+    source = {"name": "sums", "stages": dict.fromkeys(("a", "b", "c"), PIPELINE["stages"]["prepared"])}
+    source["data"] = PIPELINE["data"] | {"path": str(write_pairs(tmp_path / "pairs.jsonl"))}
+    (tmp_path / "pipeline.yaml").write_text(yaml.safe_dump(source))
+    *stages, last = read_pipeline(source, [], tmp_path).stages
+    others = {*psutil.Process().children()}
+    with closing(Processes(2)) as processes:
+        for stage in stages:
+            processes.run(stage)
+            assert [*stage.folder.rglob("*.jsonl")]
+        (worker,) = {*psutil.Process().children()} - others
+        worker.kill()
+        with pytest.raises(FairleadError, match="killed by signal 9"):
+            processes.run(last)
 
 
 def test_a_run_is_not_measured_twice_at_a_time(tmp_path: Path) -> None:

@@ -9,6 +9,7 @@ import typer
 
 from fairlead.cli.output import AsJson, print_result
 from fairlead.errors import ConfigError
+from fairlead.run.start import import_trainer
 
 
 def demo(
@@ -30,6 +31,7 @@ def demo(
     as_json: AsJson = False,
 ) -> None:
     """Run the whole chain: offline on a miniature question-and-answer site, or with a pretrained chat model."""
+    import_trainer()
     if what == "chat":
         from fairlead.demo.chat import MODEL, run_chat, show
 

@@ -1,4 +1,4 @@
-"""Stages side by side: each as soon as those are done that it reads from, in a process of its own."""
+"""Stages side by side: each as soon as those are done that it reads from, in a worker process."""
 
 from __future__ import annotations
 
@@ -6,11 +6,10 @@ import json
 import os
 import subprocess
 import sys
-import tempfile
 from collections.abc import Callable, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
+from contextlib import closing, suppress
 from graphlib import TopologicalSorter
-from pathlib import Path
 
 from fairlead import errors
 from fairlead.data.tokenize import cores
@@ -26,50 +25,63 @@ Do = Callable[[PipelineStage, "Processes | None"], None]
 
 
 class Processes:
-    """Those of the stages that run now."""
+    """Workers, started when a stage finds none idle: imports take longer than many a stage."""
 
     def __init__(self, jobs: int) -> None:
         self._threads = max(1, cores() // jobs)
-        self._running = set[subprocess.Popen[bytes]]()
+        self._started, self._idle = list[subprocess.Popen[bytes]](), list[subprocess.Popen[bytes]]()
         self._is_stopped = False
 
     def run(self, stage: PipelineStage) -> None:
         """The stage's work, what it prints in a file beside its folder. Raises the error that it ended with."""
         log = stage.folder.with_suffix(".log")
         log.parent.mkdir(parents=True, exist_ok=True)
-        with tempfile.TemporaryDirectory() as scratch, log.open("ab") as printed:
-            error = Path(scratch) / "error.json"
-            process = subprocess.Popen(
-                [sys.executable, "-m", "fairlead.pipeline", stage.home, stage.name, error],
-                stdin=subprocess.DEVNULL,
-                stdout=printed,
-                stderr=printed,
-                env={
-                    "OMP_NUM_THREADS": str(self._threads),
-                    **os.environ,
-                    "PYTHONPATH": os.pathsep.join(path or os.getcwd() for path in sys.path),
-                },
-                start_new_session=True,  # what a terminal sends to the pipeline must not reach it twice
-            )
-            self._running.add(process)
-            if self._is_stopped:  # asked while it started
-                process.terminate()
-            code = process.wait()
-            self._running.remove(process)
-            if error.is_file():
-                told = json.loads(error.read_bytes())
+        try:
+            worker = self._idle.pop()
+        except IndexError:
+            worker = self._start()
+        assert worker.stdin is not None and worker.stdout is not None
+        with suppress(BrokenPipeError):  # it has ended, and its code says why
+            worker.stdin.write(json.dumps([str(stage.home), stage.name, str(log)]).encode() + b"\n")
+        if answer := worker.stdout.readline():
+            self._idle.append(worker)
+            if told := json.loads(answer):
                 raise getattr(errors, told["kind"])(told["message"], told["hint"])
+            return
+        code = worker.wait()
         if code in STOPPED:
             raise Interrupted("stopped")
-        if code:
-            why = f"was killed by signal {-code}, probably out of memory" if code == -9 else f"ended with code {code}"
-            raise FairleadError(f"its process {why}", hint=f"what it printed is in {log}")
+        why = f"was killed by signal {-code}, probably out of memory" if code == -9 else f"ended with code {code}"
+        raise FairleadError(f"its process {why}", hint=f"what it printed is in {log}")
+
+    def _start(self) -> subprocess.Popen[bytes]:
+        worker = subprocess.Popen(
+            [sys.executable, "-m", "fairlead.pipeline"],
+            bufsize=0,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            env={
+                "OMP_NUM_THREADS": str(self._threads),
+                **os.environ,
+                "PYTHONPATH": os.pathsep.join(path or os.getcwd() for path in sys.path),
+            },
+            start_new_session=True,  # what a terminal sends to the pipeline must not reach it twice
+        )
+        self._started.append(worker)
+        if self._is_stopped:  # asked while it started
+            worker.terminate()
+        return worker
 
     def stop(self) -> None:
         """Ask for a save at the next step's end; asked twice, they stop at once."""
         self._is_stopped = True
-        for process in [*self._running]:
-            process.terminate()
+        for worker in [*self._started]:
+            worker.terminate()
+
+    def close(self) -> None:
+        """A worker ends with its input."""
+        for worker in self._started:
+            worker.communicate()
 
 
 def run_stages(stages: Sequence[PipelineStage], jobs: int, do: Do, say: Callable[[str], None]) -> None:
@@ -89,7 +101,7 @@ def run_stages(stages: Sequence[PipelineStage], jobs: int, do: Do, say: Callable
             continue
         processes, running, failed = Processes(jobs), dict[Future[None], str](), list[BaseException]()
         told = 0
-        with asked_to_stop(say, "the stages") as asked, ThreadPoolExecutor(jobs) as pool:
+        with asked_to_stop(say, "the stages") as asked, closing(processes), ThreadPoolExecutor(jobs) as pool:
             while running or (len(ready) > 1 and not asked and not failed):
                 ready.sort(key=places.__getitem__)
                 while ready and len(running) < jobs and not asked and not failed:

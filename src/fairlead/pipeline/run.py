@@ -7,7 +7,6 @@ paths, so a pipeline may be moved. Knows the verbs, not what a recipe trains.
 
 from __future__ import annotations
 
-import gc
 import hashlib
 import json
 import re
@@ -29,7 +28,7 @@ from fairlead.data.sources import at_revision, is_labels, revision_of
 from fairlead.errors import FairleadError, Interrupted, RunError
 from fairlead.pipeline.processes import Processes, run_stages
 from fairlead.pipeline.spec import INPUTS, MAKES_FOLDER, Pipeline, PipelineStage, read_pipeline, require_inputs
-from fairlead.pipeline.steps import VERBS, page, read_json
+from fairlead.pipeline.steps import VERBS, isolated, page, read_json
 from fairlead.tracking import RunDirectory, file_sha256, tree_sha256
 
 MARKER = ".stage.json"
@@ -175,7 +174,7 @@ def _do(
     if processes is not None:
         processes.run(stage)
     else:
-        with _by_itself():
+        with isolated():
             task.call()
     seconds = round(time.monotonic() - started, 3)
     marker |= {
@@ -209,19 +208,6 @@ def _task(stage: PipelineStage) -> _Task:
         settings, call, *released = VERBS[stage.verb](stage)
         require_inputs(settings, stage.home)
         return _Task(stage, settings, call, released[0] if released else settings)
-
-
-@contextmanager
-def _by_itself() -> Iterator[None]:
-    """Leaves no trace in the process, so that a stage does not depend on whether those before it were skipped."""
-    import torch
-
-    threads = torch.get_num_threads()
-    try:
-        yield
-    finally:
-        torch.set_num_threads(threads)
-        gc.collect()  # modules form cycles: the weights would stay beside those of the next stage
 
 
 # --- whether it is done ----------------------------------------------------------------------------------------------

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import gc
 import inspect
 import json
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -121,6 +123,20 @@ VERBS: dict[str, Callable[[PipelineStage], Resolved]] = {
     "score": _score,
     "select": _select,
 }
+
+
+@contextmanager
+def isolated() -> Iterator[None]:
+    """Leaves no trace in the process, so that a stage does not depend on which ones ran there before it."""
+    import torch
+
+    threads = torch.get_num_threads()
+    try:
+        yield
+    finally:
+        torch.set_num_threads(threads)
+        gc.collect()  # modules form cycles: the weights would stay beside those of the next stage
+        torch.cuda.empty_cache()
 
 
 def _required(settings: dict[str, Any], key: str) -> Any:
