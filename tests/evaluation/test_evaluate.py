@@ -1,3 +1,4 @@
+import itertools
 import json
 import math
 import shutil
@@ -15,6 +16,7 @@ from fairlead.evaluation import evaluate, preferred
 from fairlead.evaluation.responses import SampledRun
 from fairlead.models import precision
 from fairlead.rollout.engines.native import NativeSampler
+from fairlead.rollout.rewards.reward_model import ModelReward
 from fairlead.run.train import train
 from fairlead.types import Prompt, Rollout
 
@@ -62,6 +64,23 @@ def test_a_run_against_itself_has_no_kl_and_wins_half(runs: Runs):
     metrics = found["reference"]
     assert metrics["kl"]["mean"] == pytest.approx(0.0, abs=1e-5)
     assert metrics["win_rate"] == {"mean": 0.5, "low": 0.5, "high": 0.5, "n": 5}
+
+
+def test_equal_responses_tie_although_their_scores_round_differently(runs: Runs, in_folder: Path, monkeypatch):
+    combined, calls = ModelReward._combined, itertools.count()
+    monkeypatch.setattr(ModelReward, "_combined", lambda *given: combined(*given) + 1e-6 * next(calls))
+    twin = shutil.copytree(runs.reference, in_folder / "twin")
+    found = evaluate([twin], prompts=PROMPTS, scores={"score": str(runs.reward)}, reference=runs.reference, **SHORT)
+    assert found["twin"]["win_rate"]["mean"] == 0.5
+
+
+def test_as_many_responses_are_sampled_together_as_asked(runs: Runs, monkeypatch):
+    decode, sizes = NativeSampler._decode, []
+    monkeypatch.setattr(NativeSampler, "_decode", lambda *given: sizes.append(len(given[3])) or decode(*given))
+    evaluate([runs.policy], prompts=PROMPTS, generation_batch_size=3, **SHORT)
+    assert sizes == [3, 2, 3, 2]
+    with pytest.raises(ConfigError, match="generation_batch_size=0"):
+        evaluate([runs.policy], prompts=PROMPTS, generation_batch_size=0)
 
 
 @pytest.mark.parametrize("kind", ["policy", "adapted"])

@@ -18,6 +18,7 @@ def generate(
     out: Annotated[Path, typer.Option(help="output file, .jsonl")],
     settings: Settings = None,
     samples: Annotated[int | None, typer.Option(help="responses per prompt")] = None,
+    generation_batch_size: Annotated[int, typer.Option(min=1, help="responses that are sampled together")] = 64,
     best_of: Annotated[
         int | None, typer.Option(help="sample this many responses and write the best by --reward")
     ] = None,
@@ -117,6 +118,7 @@ def evaluate(
         list[str] | None, typer.Option(help="a task of lm-evaluation-harness, or its YAML file; may be repeated")
     ] = None,
     task_limit: Annotated[int | None, typer.Option(min=1, help="examples of each task; default: all")] = None,
+    generation_batch_size: Annotated[int, typer.Option(min=1, help="responses that are sampled together")] = 64,
     best_of: Annotated[
         int | None, typer.Option(help="also measure best-of-N sampling of the reference, by the first reward")
     ] = None,
@@ -148,6 +150,7 @@ def evaluate(
         judge=None if judge is None else Judge(judge, model=judge_model, question=judge_prompt),
         tasks=[name for each in tasks or [] for name in each.split(",")],
         task_limit=task_limit,
+        generation_batch_size=generation_batch_size,
         out=out,
     )
     if as_json:

@@ -85,6 +85,7 @@ def evaluate(
     judge: Judge | str | None = None,
     tasks: Sequence[str] = (),
     task_limit: int | None = None,
+    generation_batch_size: int = 64,
     device: str = "auto",
     out: str | Path | None = None,
     say: Callable[[str], None] = _say,
@@ -122,6 +123,8 @@ def evaluate(
     _refuse_scores(scores, win_score=win_score, best_by=best_by)
     if min(draws, num_prompts, max_new_tokens) < 1 or temperature <= 0:
         raise ConfigError("samples, prompts and new tokens must be at least 1, and temperature above 0")
+    if generation_batch_size < 1:
+        raise ConfigError(f"generation_batch_size={generation_batch_size}: responses sampled together are 1 or more")
     opened = open_runs(runs, out)
     policies = [run for run in opened if run.role == "policy"]
     judges = [run for run in opened if run.role == "reward"]
@@ -157,6 +160,7 @@ def evaluate(
         judge=umpire,
         tasks=tasks,
         task_limit=task_limit,
+        generation_batch_size=generation_batch_size,
     )
     before = None if against is None or not policies else _before(against, plan)
     names = Counter(run.name for run in {run.place: run for run in [*opened, *wanted_by]}.values())

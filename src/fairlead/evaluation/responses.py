@@ -116,6 +116,10 @@ class Plan:
     """Reward models that serve every run: they bring their own tokenizer and template."""
     gaps: dict[Path, dict[int, float]] = field(default_factory=dict[Path, dict[int, float]])
     """Of a reference: log p(chosen) - log p(rejected) of each pair that fits it, by its number."""
+    scored: dict[tuple[str, int, str], float] = field(default_factory=dict[tuple[str, int, str], float])
+    """By reward model, number of the prompt and response: the first score it got. In another batch its last bits
+    differ, and would decide what is a tie."""
+    generation_batch_size: int = 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,7 +144,9 @@ def answer(run: Run, plan: Plan, models: Models, *, draws: int, purpose: str = "
     if not plan.prompts:
         return SampledRun(run, models, draws, [], {})
     renderer = run.renderer(plan.sampling.max_new_tokens)
-    sampler = NativeSampler(models, renderer, progress=partial(_of, plan.progress, run.name))
+    sampler = NativeSampler(
+        models, renderer, rows=plan.generation_batch_size, progress=partial(_of, plan.progress, run.name)
+    )
     drawn = [
         sampler.generate(plan.prompts, sampling=plan.sampling, key=(plan.seed, purpose, draw)) for draw in range(draws)
     ]
@@ -148,10 +154,12 @@ def answer(run: Run, plan: Plan, models: Models, *, draws: int, purpose: str = "
     scores: dict[str, list[float]] = {}
     for name, source in plan.scores.items():
         reward = plan.opened.get(name) or open_reward(source, renderer, device=plan.device)
-        if isinstance(reward, ModelReward | EnsembleReward):
-            plan.opened[name] = reward
         with plan.progress(f"{run.name}: {name} of responses"):
             scores[name] = list(reward(rollouts).values)
+        if isinstance(reward, ModelReward | EnsembleReward):
+            plan.opened[name] = reward
+            keys = [(name, at // draws, each.text) for at, each in enumerate(rollouts)]
+            scores[name] = list(map(plan.scored.setdefault, keys, scores[name]))
     return SampledRun(run, models, draws, rollouts, scores)
 
 
@@ -197,8 +205,9 @@ def _columns(answers: SampledRun, plan: Plan, base: SampledRun | None) -> dict[s
         "length": [float(len(rollout.response_ids)) for rollout in answers.rollouts],
         "finished": [float(rollout.finished) for rollout in answers.rollouts],
     }
-    is_other = base is not None and (answers is base or answers.models is not base.models)
-    if base is not None and is_other and same_tokens(answers.run, base.run):
+    if answers is base:
+        columns["kl"] = [0.0] * len(answers.rollouts)
+    elif base is not None and answers.models is not base.models and same_tokens(answers.run, base.run):
         trees = [Tree(rollout.prompt_ids, (rollout.response_ids,)) for rollout in answers.rollouts]
         temperature, budget = plan.sampling.temperature, answers.run.recipe.train.tokens_or_default
         ours, theirs = (
