@@ -12,6 +12,7 @@ data:
   path: null
 shared:
   max_length: 192
+  micro_batch_tokens: 2560  # activations stay in the processor's cache
   gold: fairlead.demo.gold:gold
 stages:
   prepared:
@@ -21,51 +22,57 @@ stages:
     reward: 0.6
     rl: 0.05
     evaluation: 0.05
-    max_pairs: 4
+    max_pairs: 2
   pretrain:
     train: pretrain
-    model: {path: null, scratch: {hidden_size: 128, num_layers: 2, num_heads: 4, vocab_size: 600, context_length: 1024}}
+    model:
+      path: null
+      scratch: {hidden_size: 128, intermediate_size: 128, num_layers: 2, num_heads: 4, vocab_size: 600, context_length: 1024}
     data: {path: "${prepared}", template: question-answer, max_length: 1024, packing: wrapped, eval_fraction: 0.02}
     optim: {name: muon, learning_rate: 5e-3, warmup_ratio: 0.05}
-    train.steps: 600
+    train.steps: 450
     train.batch_size: 1
     train.log_every: 20
     train.eval_every: null
   sft:
     train: sft
     model: {path: "${pretrain}", adapter: null}
-    data: {path: "${prepared}", template: question-answer, max_length: "${shared.max_length}", eval_fraction: 0.03}
+    data: {path: "${prepared}", template: question-answer, max_length: "${shared.max_length}", eval_fraction: 0.02}
     optim: {learning_rate: 1e-3, warmup_ratio: 0.05}
-    train.steps: 50
+    train.steps: 30
     train.batch_size: 16
+    train.micro_batch_tokens: "${shared.micro_batch_tokens}"
     train.log_every: 5
     train.eval_every: null
   reward:
     train: reward
     model: {path: "${sft}", adapter: null}
-    data: {path: "${prepared}", template: auto, max_length: "${shared.max_length}", eval_fraction: 0.03}
+    data: {path: "${prepared}", template: auto, max_length: "${shared.max_length}", eval_fraction: 0.02}
     optim: {name: muon, learning_rate: 4e-3, warmup_ratio: 0.05}
-    train.steps: 400
+    train.steps: 320
     train.batch_size: 16
+    train.micro_batch_tokens: "${shared.micro_batch_tokens}"
     train.log_every: 20
     train.eval_every: null
   dpo:
     train: dpo
     model: {path: "${sft}", adapter: null}
-    data: {path: "${prepared}", template: auto, max_length: "${shared.max_length}", eval_fraction: 0.03}
+    data: {path: "${prepared}", template: auto, max_length: "${shared.max_length}", eval_fraction: 0.02}
     optim: {learning_rate: 2e-4, warmup_ratio: 0.1}
-    train.steps: 60
+    train.steps: 40
     train.batch_size: 32
+    train.micro_batch_tokens: "${shared.micro_batch_tokens}"
     train.log_every: 5
     train.eval_every: null
     dpo: {beta: 0.3}
   kto:  # the same pairs, taken apart: each answer good or bad
     train: kto
     model: {path: "${sft}", adapter: null}
-    data: {path: "${prepared}", template: auto, max_length: "${shared.max_length}", eval_fraction: 0.03}
+    data: {path: "${prepared}", template: auto, max_length: "${shared.max_length}", eval_fraction: 0.02}
     optim: {learning_rate: 1e-4, warmup_ratio: 0.1}
-    train.steps: 32
-    train.batch_size: 64
+    train.steps: 40
+    train.batch_size: 32
+    train.micro_batch_tokens: "${shared.micro_batch_tokens}"
     train.log_every: 5
     train.eval_every: null
     kto: {beta: 0.3}
@@ -81,12 +88,14 @@ stages:
     optim: {learning_rate: 3e-4, schedule: constant}
     train.steps: 48
     train.batch_size: 64
+    train.micro_batch_tokens: "${shared.micro_batch_tokens}"
     train.log_every: 2
     train.eval_every: 24
     ppo:
       reward: "${reward}"
       eval_rewards: {gold: "${shared.gold}"}
       rollout_size: 128
+      generation_batch_size: 128
       max_new_tokens: 96
       epochs: 2
       kl_coef: 0.3
@@ -103,15 +112,17 @@ stages:
       template: auto
       max_length: "${shared.max_length}"
       eval_fraction: 0
-    optim: {learning_rate: 1e-4, schedule: constant}
+    optim: {learning_rate: 6e-5, schedule: constant}
     train.steps: 24
     train.batch_size: 16
+    train.micro_batch_tokens: "${shared.micro_batch_tokens}"
     train.log_every: 2
     train.eval_every: null
     raft:
       reward: "${reward}"
       rollout_size: 32
       num_samples: 8
+      generation_batch_size: 256
       max_new_tokens: 96
       temperature: 1.0
       epochs: 2
@@ -126,14 +137,16 @@ stages:
       max_length: "${shared.max_length}"
       eval_fraction: 0
     optim: {learning_rate: 6e-4, schedule: constant}
-    train.steps: 32
+    train.steps: 20
     train.batch_size: 64
+    train.micro_batch_tokens: "${shared.micro_batch_tokens}"
     train.log_every: 2
-    train.eval_every: 16
+    train.eval_every: 12
     ppo:
       reward: "${reward}"
       eval_rewards: {gold: "${shared.gold}"}
       rollout_size: 128
+      generation_batch_size: 128
       max_new_tokens: 96
       epochs: 2
       kl_coef: 0.0
@@ -152,5 +165,6 @@ stages:
     best_by: score
     num_prompts: 256
     draws: 1
+    generation_batch_size: 256
     max_new_tokens: 96
   report: {report: [pretrain, sft, reward, dpo, kto, ppo, raft, ppo_no_kl], before: sft}
