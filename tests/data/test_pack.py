@@ -20,7 +20,9 @@ from fairlead.data.pack import (
     rollout_batch,
     token_batch,
 )
+from fairlead.data.prefixes import common_prefix
 from fairlead.data.render import Tree
+from fairlead.ops import numerics
 from fairlead.types import TokenBatch
 
 FOREST = [
@@ -72,6 +74,52 @@ def test_a_padded_forest_by_hand() -> None:
     assert (batch.num_sequences, batch.num_tokens) == (4, 12)
 
 
+def test_what_neighbours_begin_with_is_laid_once() -> None:
+    forest = [Tree((1, 2, 3), ((7,),)), Tree((1, 2, 4), ((7,), (8,))), Tree((1, 2, 4), ((9,),)), Tree((5,), ((6,),))]
+    assert columns(token_batch(forest, packed=True, pad_id=PAD)) == {
+        # index            0  1  2  3  4  5  6  7  8  9  10
+        "input_ids": [[1, 2, 3, 7, 4, 7, 8, 4, 9, 5, 6]],
+        "position_ids": [[0, 1, 2, 3, 2, 3, 3, 2, 3, 0, 1]],
+        "subtree_end": [[9, 9, 4, 4, 7, 6, 7, 9, 9, 11, 11]],
+        "previous": [[-1, 0, 1, 2, 1, 4, 4, 1, 7, -1, 9]],
+        "loss_mask": [[False, False, False, True, False, True, True, False, True, False, True]],
+        "sequence_ids": [[-1, -1, 0, 0, -1, 1, 2, 3, 3, 4, 4]],
+        "sequence_ends": [3, 5, 6, 8, 10],
+    }
+
+
+@pytest.mark.parametrize(
+    ("before", "tree", "size"),
+    [
+        (Tree((1, 2), ((3,),)), Tree((1, 2), ((3,),)), 1),  # one token at least is its own
+        (Tree((1, 2), ((3,),)), Tree((1, 2, 3), ((3,),)), 2),
+        (
+            Tree((1, 2, 3), ((4,),), (False, True, False)),
+            Tree((1, 2, 3), ((4,),)),
+            1,
+        ),  # what counts is not shared
+        (Tree((1, 2, 3), ((4,),)), Tree((1, 2, 3), ((4,),), (True, False, False)), 0),
+        (Tree((), ((1, 2),)), Tree((), ((1, 2),)), 0),
+        (Tree((*range(99), 1), ((1,),)), Tree((*range(99), 2), ((1,),)), 99),
+    ],
+)
+def test_how_much_two_prompts_share(before: Tree, tree: Tree, size: int) -> None:
+    assert common_prefix(before, tree) == size
+
+
+def test_sharing_can_be_turned_off_and_does_not_change_the_count_of_tokens() -> None:
+    forest = [Tree((1, 2, 3), ((4,), (5,))), Tree((1, 2, 6), ((7,),))]
+    batches = [token_batch(forest, packed=True, pad_id=PAD, share_prefixes=share) for share in (True, False)]
+    with numerics.using(numerics.Numerics()):
+        batches.append(token_batch(forest, packed=True, pad_id=PAD))
+    assert [(batch.input_ids.numel(), batch.num_tokens) for batch in batches] == [(7, 9), (9, 9), (9, 9)]
+
+
+def test_a_little_in_common_is_laid_twice() -> None:
+    forest = [Tree((1, 2, 3), ((4,) * 20,)), Tree((1, 2, 5), ((4,) * 20,))]
+    assert token_batch(forest, packed=True, pad_id=PAD).input_ids.shape == (1, 46)
+
+
 def test_the_types_are_those_a_model_takes() -> None:
     batch = token_batch(FOREST, packed=True, pad_id=PAD)
     dtypes = {name: getattr(batch, name).dtype for name in FIELDS}
@@ -93,7 +141,7 @@ def test_of_a_shared_prompt_no_token_can_count() -> None:
         token_batch([Tree((1, 2), ((3,), (4,)), (False, True))], packed=True, pad_id=PAD)
 
 
-tokens = st.integers(1, 50)
+tokens = st.integers(1, 3)  # few: some prompts begin alike
 runs = st.lists(tokens, min_size=1, max_size=4).map(tuple)
 trees = st.builds(Tree, st.lists(tokens, max_size=3).map(tuple), st.lists(runs, min_size=1, max_size=3).map(tuple))
 
@@ -130,7 +178,8 @@ def test_every_response_can_be_read_back_and_only_a_token_with_a_predecessor_cou
     for number, (prompt, response) in enumerate(responses):
         whole = flat_ids[flat_owner == number].tolist()
         assert whole[-len(response) :] == list(response)
-        assert whole[: -len(response)] in ([], list(prompt))
+        own = whole[: -len(response)]
+        assert own == list(prompt[len(prompt) - len(own) :])
         end = int(batch.sequence_ends[number])
         assert (flat_ids[end].item(), flat_owner[end].item()) == (response[-1], number)
     counted = [row.tolist() for row in by_response(batch.input_ids, batch)]

@@ -471,9 +471,11 @@ def test_a_run_goes_on_with_the_matmul_precision_it_began_with(unfinished: Path,
     manifest = json.loads((unfinished / "manifest.json").read_text())
     assert manifest["hardware"].pop("matmul_precision") == "highest"
     assert manifest["hardware"].pop("logit_rows") == 128
+    assert manifest["hardware"].pop("shared_prefixes") is True
+    assert manifest["hardware"].pop("onednn") == ("AMD" in manifest["hardware"]["processor"])
     for begun, told in (
         ({}, "highest"),
-        ({"matmul_precision": "medium", "logit_rows": 128}, "medium"),
+        ({"matmul_precision": "medium", "logit_rows": 128, "shared_prefixes": True, "onednn": True}, "medium"),
     ):  # by 22ddf60, and today
         folder = unfinished.with_name(told)
         shutil.copytree(unfinished, folder)
@@ -482,6 +484,7 @@ def test_a_run_goes_on_with_the_matmul_precision_it_began_with(unfinished: Path,
         after = json.loads((folder / "manifest.json").read_text())
         assert after["hardware"]["matmul_precision"] == told
         assert after["hardware"]["logit_rows"] == (128 if begun else 1)
+        assert after["hardware"]["shared_prefixes"] == after["hardware"]["onednn"] == bool(begun)
         assert any("round their inputs" in note for note in after["notes"]) == (told == "medium")
 
 

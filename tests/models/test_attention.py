@@ -11,6 +11,7 @@ from torch import Tensor
 
 from fairlead.config import ModelSection
 from fairlead.data.pack import by_response, token_batch
+from fairlead.data.render import Tree
 from fairlead.errors import ConfigError, ModelError
 from fairlead.models import attention, gpu_attention
 from fairlead.models.attention import Forest, forest_attention
@@ -63,8 +64,20 @@ def _states(
     return normal(2 * groups), normal(2), normal(2)
 
 
+ALIKE = [
+    Tree((1, 2, 3, 4), ((5, 6), (7,))),
+    Tree((1, 2, 3, 8), ((9,),)),
+    Tree((1, 2, 3, 8, 9), ((4, 4), (5,))),
+    Tree((1, 5), ((6,),)),
+]
+"""Prompts that begin alike, of which the row holds the beginnings once."""
+
+
 def _batches() -> list[TokenBatch]:
-    return [token_batch(TREES, packed=True, pad_id=0), token_batch(TREES[1:], packed=False, pad_id=0)]
+    return [
+        token_batch(trees, packed=packed, pad_id=0)
+        for trees, packed in ((TREES, True), (ALIKE, True), (TREES[1:], False))
+    ]
 
 
 @pytest.mark.parametrize("way", ["sdpa", "eager"])

@@ -18,7 +18,7 @@ from fairlead.errors import ConfigError, ModelError
 from fairlead.models import attention, gpu_attention
 from fairlead.models.attention import Forest, forest_attention
 from tests.operations import Operations
-from tests.tiny import TREES, base, separate
+from tests.tiny import TREES, base
 
 GPU = torch.device("cuda")
 
@@ -29,6 +29,10 @@ def _forget() -> Iterator[None]:
     yield
     gpu_attention.flash_function.cache_clear()
     gpu_attention.kernel_options.cache_clear()
+
+
+APART = [Tree((number, 3), ((4, 5, 6) * number,)) for number in range(1, 6)]
+"""Nothing is shared."""
 
 
 def _way(way: str = "auto", width: int = 64, trees: list[Tree] = TREES) -> str:
@@ -51,11 +55,11 @@ def _install(monkeypatch: pytest.MonkeyPatch, **functions: Any) -> None:
 def test_flash_attn_4_is_not_taken_for_flash_attn_2(monkeypatch: pytest.MonkeyPatch) -> None:
     """It is a package of the same name, whose functions are in flash_attn.cute."""
     _install(monkeypatch, cute=SimpleNamespace(flash_attn_varlen_func=None))
-    assert _way(trees=separate(TREES)) == "flex"
+    assert _way(trees=APART) == "flex"
     with pytest.raises(ConfigError, match="flash-attn 2 is not installed"):
         attention.require_device("flash", GPU)
     _install(monkeypatch, flash_attn_varlen_func=_varlen)
-    assert _way(trees=separate(TREES)) == "flash" and _way() == "flex"
+    assert _way(trees=APART) == "flash" and _way() == "flex"
     attention.require_device("flash", GPU)
 
 
@@ -84,7 +88,7 @@ def test_flash_attn_is_given_the_runs_and_packed_rows_as_they_are(
 ) -> None:
     """Where no prompt is shared nothing is gathered: its backward pass would sort, in every layer."""
     _install(monkeypatch, flash_attn_varlen_func=_varlen)
-    batch = token_batch(TREES if shared else separate(TREES), packed=packed, pad_id=0)
+    batch = token_batch(TREES if shared else APART, packed=packed, pad_id=0)
     states = [torch.randn(*batch.input_ids.shape, 2, 8).transpose(1, 2) for _ in range(3)]
     found = list[Tensor]()
     for way in ("sdpa", "flash"):

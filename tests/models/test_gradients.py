@@ -7,6 +7,7 @@ import torch
 
 from fairlead.config import AdapterSection
 from fairlead.data.pack import by_response, token_batch
+from fairlead.data.render import Tree
 from fairlead.errors import ModelError
 from fairlead.models.attention import FAMILIES, Forest
 from fairlead.models.roles import Models
@@ -76,6 +77,6 @@ def test_forest_logprobs_are_those_of_plain_transformers_on_each_sequence() -> N
 
 
 def test_a_dense_mask_of_a_long_row_is_refused() -> None:
-    batch = token_batch([separate(TREES)[0]] * 400, packed=True, pad_id=0)
+    batch = token_batch([Tree((), ((0,) * 4097,))], packed=True, pad_id=0)
     with pytest.raises(ModelError, match="4096"):
         Forest.of(batch).dense(None)

@@ -14,6 +14,7 @@ from fairlead.errors import ModelError
 from fairlead.models.lm_head import check_logits, head_logprobs, last_logits
 from fairlead.ops import logprobs
 from tests.families import CONFIGS, plain
+from tests.numerics import compute_with
 
 IDS = torch.tensor([[3, 7, 5, 9, 40, 41, 2, 6, 8, 30, 31, 32]])
 
@@ -39,7 +40,7 @@ def test_chunked_logprobs_and_entropies_are_those_of_the_models_own_logits(
     monkeypatch: pytest.MonkeyPatch, family: str, dtype: torch.dtype, bound: float
 ) -> None:
     monkeypatch.setattr(logprobs, "CHUNK_ELEMENTS", 3 * 320)
-    monkeypatch.setattr(logprobs, "FEWEST_ROWS", 1)
+    compute_with(monkeypatch, logit_rows=1)
     model = plain(family, dtype)
     with torch.no_grad():
         hidden, logits, targets = _own(model)
@@ -135,7 +136,7 @@ class Made(TorchDispatchMode):
 
 def test_an_adapter_on_the_head_makes_no_second_head(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(logprobs, "CHUNK_ELEMENTS", 2 * 320)
-    monkeypatch.setattr(logprobs, "FEWEST_ROWS", 1)
+    compute_with(monkeypatch, logit_rows=1)
     model = _adapted("llama")
     head = model.get_base_model().lm_head
     hidden = torch.randn(5, 32, dtype=torch.float64, requires_grad=True)

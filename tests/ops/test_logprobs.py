@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 import torch
+from tests.numerics import compute_with
 from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
@@ -29,7 +30,7 @@ def inputs(dtype: torch.dtype = torch.float64, rows: int = ROWS, vocabulary: int
 @pytest.fixture(params=[0, 4 * VOCABULARY, 1 << 24], autouse=True)
 def _kept(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Nothing, some, or all of what the backward pass needs is kept; chunks may be as small as a test asks."""
-    monkeypatch.setattr(logprobs, "FEWEST_ROWS", 1)
+    compute_with(monkeypatch, logit_rows=1)
     monkeypatch.setattr(logprobs, "KEPT_ELEMENTS", request.param)
 
 
@@ -379,7 +380,7 @@ def test_collision_and_mean_logit_are_those_of_their_definition(
 
 
 def test_of_a_large_vocabulary_no_few_rows_are_multiplied_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(logprobs, "FEWEST_ROWS", 100)
+    compute_with(monkeypatch, logit_rows=100)
     products: list[int] = []
 
     class Watch(TorchDispatchMode):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
+from itertools import pairwise
 from typing import Any
 
 import pytest
@@ -241,7 +242,10 @@ def test_finished_rows_leave_the_batch_at_once_and_a_prompt_is_read_once() -> No
     read: list[int] = []
     made.causal.get_input_embeddings().register_forward_hook(lambda _, given, __: read.append(given[0].numel()))
     rollouts = sampler.generate(PROMPTS, sampling=Sampling(24), key=(0,), num_samples=6)
-    prompts = sum(len(r.prompt_ids) for r in rollouts[::6])
+    asked = sorted((r.prompt_ids for r in rollouts[::6]), key=len)
+    shared = sum(before[:n] == ids[:n] for before, ids in pairwise(asked) for n in range(1, len(ids)))
+    assert shared
+    prompts = sum(map(len, asked)) - shared
     going = [sum(len(r.response_ids) > t for r in rollouts) for t in range(1, 24)]
     assert read == [prompts, *[number for number in going if number]]
     assert len(set(going)) > 5

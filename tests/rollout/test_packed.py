@@ -6,8 +6,10 @@ from typing import Any
 
 import pytest
 import torch
+from tests.numerics import compute_with
 from torch import Tensor, nn
 
+from fairlead.ops import onednn
 from fairlead.rollout.engines import packed_linear as module
 from fairlead.rollout.engines.packed_linear import packed
 
@@ -46,11 +48,13 @@ def _adapted(**settings: Any) -> Any:
     return model.eval()
 
 
-@pytest.fixture(params=[1, 1 << 40], ids=["reordered", "transposed"])
+@pytest.fixture(params=["reordered", "transposed", "as it lies"])
 def layout(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Both layouts, whatever the size."""
-    monkeypatch.setattr(module, "LARGE", request.param)
-    monkeypatch.setattr(module, "LARGE_FOR_FEW", request.param)
+    """Every layout, whatever the size and the processor."""
+    compute_with(monkeypatch, onednn=request.param == "as it lies")
+    monkeypatch.setattr(onednn, "SMALLEST", 1)
+    for name in ("LARGE", "LARGE_FOR_FEW"):
+        monkeypatch.setattr(module, name, 1 if request.param == "reordered" else 1 << 40)
 
 
 def _agree(network: Any, *shape: int) -> list[Tensor]:
@@ -66,7 +70,7 @@ def _agree(network: Any, *shape: int) -> list[Tensor]:
 
 
 @pytest.mark.usefixtures("layout")
-@pytest.mark.parametrize("shape", [(5,), (7, 1), (20, 1)])
+@pytest.mark.parametrize("shape", [(5,), (7, 1), (20, 1), (1, 1), (70, 1)])
 def test_few_rows_give_what_the_layers_give(shape: tuple[int, ...]) -> None:
     _agree(Network(), *shape)
 
@@ -129,9 +133,9 @@ def test_a_build_of_torch_without_the_reordered_product_takes_the_plain_one(monk
 
     monkeypatch.setattr(module, "LARGE_FOR_FEW", 1)
     monkeypatch.setattr(torch.ops.mkldnn, "_reorder_linear_weight", missing)
-    module._has_onednn.cache_clear()
+    onednn.is_available.cache_clear()
     weight, states = torch.randn(5, 3), torch.randn(2, 3)
     try:
         torch.testing.assert_close(module.product(weight, None, 8)(states), states @ weight.T)
     finally:
-        module._has_onednn.cache_clear()
+        onednn.is_available.cache_clear()

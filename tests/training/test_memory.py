@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 import torch
+from tests.numerics import compute_with
 from tests.tiny import CPU, tokenizer
 from torch.utils._python_dispatch import TorchDispatchMode
 
@@ -36,7 +37,7 @@ def test_a_step_never_materialises_the_logits_of_its_rows(algorithm: str, monkey
     from fairlead.models.roles import Models
 
     monkeypatch.setattr(logprobs, "CHUNK_ELEMENTS", 40_000)
-    monkeypatch.setattr(logprobs, "FEWEST_ROWS", 1)
+    compute_with(monkeypatch, logit_rows=1)
     sizes = ScratchSection(hidden_size=16, num_layers=1, num_heads=2, vocab_size=300, context_length=256)
     model = build(sizes, tokenizer(), 0, torch.float32)
     model.resize_token_embeddings(5000, mean_resizing=False)
@@ -60,7 +61,7 @@ def test_a_rollout_is_measured_without_logits_of_its_rows(monkeypatch: pytest.Mo
     from fairlead.rollout.collect import measure_tokens
 
     monkeypatch.setattr(logprobs, "CHUNK_ELEMENTS", 3200)
-    monkeypatch.setattr(logprobs, "FEWEST_ROWS", 1)
+    compute_with(monkeypatch, logit_rows=1)
     made = models(("policy", "reference", "value"))
     trees = [Tree((5, 6, 7), (tuple(range(8, 108)),))] * 4
     with Largest() as seen:

@@ -39,9 +39,12 @@ def evaluation(stage: RunContext) -> Callable[[], dict[str, float]]:
 
 def _source(stage: RunContext, records: Sequence[Demonstration], split: str) -> DatasetSource:
     trees, _ = stage.trees(records, split)
+    share = not stage.settings.neftune_alpha  # each sequence has noise of its own
     return stage.dataset_source(
         [tree.num_tokens for tree in trees],
-        lambda chosen: token_batch([trees[i] for i in chosen], packed=stage.packed, pad_id=stage.pad_id),
+        lambda chosen: token_batch(
+            [trees[i] for i in chosen], packed=stage.packed, pad_id=stage.pad_id, share_prefixes=share
+        ),
     )
 
 

@@ -11,6 +11,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from fairlead.data.prefixes import prompt_places
 from fairlead.data.render import Tree
 from fairlead.ops.scores import attribute_pairs
 from fairlead.types import LabelledBatch, PreferenceBatch, RankingBatch, RolloutBatch, Support, TokenBatch
@@ -126,11 +127,12 @@ def step_groups(
     return [[own[i] for i in group] for group in groups]
 
 
-def token_fields(trees: Sequence[Tree], *, packed: bool, pad_id: int) -> dict[str, Any]:
+def token_fields(trees: Sequence[Tree], *, packed: bool, pad_id: int, share_prefixes: bool = True) -> dict[str, Any]:
     """The fields of a TokenBatch. Packed: all trees in one row; else a row for each response, with a prompt of its own,
     padded to the longest: what any attention takes."""
     rows = [list(trees)] if packed else [[tree] for tree in one_response_each(trees)]
-    width = max(sum(tree.num_tokens for tree in row) for row in rows)
+    places = [prompt_places(row, share=share_prefixes) for row in rows]
+    width = max(row[-1][1] for row in places)
     shape = (len(rows), width)
     input_ids = np.full(shape, pad_id)
     position_ids, subtree_end = np.zeros(shape, np.int64), np.zeros(shape, np.int64)
@@ -139,30 +141,26 @@ def token_fields(trees: Sequence[Tree], *, packed: bool, pad_id: int) -> dict[st
     ends: list[int] = []
     for b, row in enumerate(rows):
         start = 0
-        for tree in row:
-            prompt, responses, prompt_mask = tree.prompt, tree.responses, tree.prompt_mask
-            end, shared = start + tree.num_tokens, len(prompt)
-            root = slice(start, start + shared)
+        for tree, (root, end) in zip(row, places[b], strict=True):
+            responses, prompt_mask, size = tree.responses, tree.prompt_mask, len(root)
             assert not prompt_mask or len(responses) == 1, "a shared prompt belongs to no sequence"
-            input_ids[b, root] = prompt
-            position_ids[b, root] = np.arange(shared)
-            subtree_end[b, root] = end
-            previous[b, root] = np.arange(start - 1, start + shared - 1)
-            if shared:
-                previous[b, start] = -1
-                loss_mask[b, root] = prompt_mask or False
-                loss_mask[b, start] = False
-                sequence_ids[b, root] = len(ends) if len(responses) == 1 else -1
-            at = start + shared
+            input_ids[b, root] = tree.prompt
+            position_ids[b, root] = np.arange(size)
+            subtree_end[b, root] = end  # what trees share ends with the last of them
+            previous[b, root[1:]] = root[:-1]
+            loss_mask[b, root] = prompt_mask or False
+            loss_mask[b, root[:1]] = False
+            sequence_ids[b, root] = np.where(root < start, -1, len(ends) if len(responses) == 1 else -1)
+            at = end - sum(map(len, responses))
             for response in responses:
                 run = slice(at, at + len(response))
                 input_ids[b, run] = response
-                position_ids[b, run] = np.arange(shared, shared + len(response))
+                position_ids[b, run] = np.arange(size, size + len(response))
                 subtree_end[b, run] = run.stop
                 previous[b, run] = np.arange(at - 1, run.stop - 1)
-                previous[b, at] = start + shared - 1 if shared else -1
+                previous[b, at] = root[-1] if size else -1
                 loss_mask[b, run] = True
-                loss_mask[b, at] = shared > 0
+                loss_mask[b, at] = size > 0
                 sequence_ids[b, run] = len(ends)
                 ends.append(b * width + run.stop - 1)
                 at = run.stop
@@ -188,8 +186,8 @@ def one_response_each(trees: Sequence[Tree]) -> list[Tree]:
     ]
 
 
-def token_batch(trees: Sequence[Tree], *, packed: bool, pad_id: int) -> TokenBatch:
-    return TokenBatch(**token_fields(trees, packed=packed, pad_id=pad_id))
+def token_batch(trees: Sequence[Tree], *, packed: bool, pad_id: int, share_prefixes: bool = True) -> TokenBatch:
+    return TokenBatch(**token_fields(trees, packed=packed, pad_id=pad_id, share_prefixes=share_prefixes))
 
 
 def preference_batch(

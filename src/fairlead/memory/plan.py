@@ -282,7 +282,8 @@ def _batch(recipe: Recipe, models: Models, texts: Sequence[Tree], *, epochs: int
     are packed."""
     packed = recipe.data.packing != "none" and models.forest
     if texts:
-        return token_batch(largest_batch(recipe, texts, packed=packed, epochs=epochs), packed=packed, pad_id=0)
+        largest = largest_batch(recipe, texts, packed=packed, epochs=epochs)
+        return token_batch(largest, packed=packed, pad_id=0, share_prefixes=False)  # another batch may share none
     budget = recipe.train.tokens_or_default
     length = min(recipe.data.max_length, budget, _positions(models))
     return token_batch([Tree((), ((0,) * length,))] * max(1, budget // length), packed=packed, pad_id=0)

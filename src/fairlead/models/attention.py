@@ -20,6 +20,7 @@ from fairlead.errors import ConfigError, ModelError
 from fairlead.models import gpu_attention
 from fairlead.models.forest import Forest, Span
 from fairlead.models.forest import Segment as Segment
+from fairlead.types import TokenBatch
 
 NAME = "fairlead"
 FAMILIES = frozenset(
@@ -83,6 +84,13 @@ def require_device(way: str, device: torch.device) -> None:
 
 def has_flash() -> bool:
     return gpu_attention.flash_function() is not None
+
+
+def forest_arguments(batch: TokenBatch, way: str = "auto") -> dict[str, Any]:
+    """What a model with this attention is given beside a batch's tokens and positions."""
+    # A 4-D mask is taken by transformers as it is; our attention reads the forest in its stead.
+    unread = torch.zeros(1, 1, 1, 1, dtype=torch.bool, device=batch.input_ids.device)
+    return {"attention_mask": unread, "forest": Forest.of(batch, way)}
 
 
 def forest_attention(
@@ -238,8 +246,10 @@ def _by_segments(
             )
         )
     width = query.shape[2]
-    rows = [F.pad(row, (0, 0, 0, width - row.shape[2])) for row in (torch.cat(parts, dim=2) for parts in out_rows)]
-    return torch.cat(rows)
+    # Tokens before heads, as the parts lie in memory and as the output projection reads them: one copy.
+    rows = [torch.cat([part.transpose(1, 2) for part in parts], dim=1) for parts in out_rows]
+    rows = [F.pad(row, (0, 0, 0, 0, 0, width - row.shape[1])) if row.shape[1] < width else row for row in rows]
+    return (torch.cat(rows) if len(rows) > 1 else rows[0]).transpose(1, 2)
 
 
 def _join(pieces: dict[int, tuple[Tensor, int]], spans: tuple[Span, ...]) -> Tensor:

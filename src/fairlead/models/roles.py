@@ -17,7 +17,7 @@ from fairlead.config import AdapterSection
 from fairlead.errors import ModelError
 from fairlead.models import role_layout as forms
 from fairlead.models.adapters import StartAdapter, activate, adapter_parameters, saved_score
-from fairlead.models.attention import Forest
+from fairlead.models.attention import forest_arguments
 from fairlead.models.heads import RewardHeads, ScalarHead, trunk_width
 from fairlead.models.last_layer import last_mlp_at, read_places
 from fairlead.models.lm_head import head_logprobs, head_statistics, readout, tensors_of
@@ -309,9 +309,7 @@ class Models(nn.Module):
     def _trunk(self, network: Any, batch: TokenBatch, read: Tensor | None = None) -> Tensor:
         """Last hidden states [B, T, H]; of ``read``, places in the flattened [B, T], where no others matter."""
         if self.forest:
-            # A 4-D mask is taken by transformers as it is; our attention reads the forest in its stead.
-            unread = torch.zeros(1, 1, 1, 1, dtype=torch.bool, device=batch.input_ids.device)
-            given = {"attention_mask": unread, "forest": Forest.of(batch, self._way)}
+            given = forest_arguments(batch, self._way)
         else:
             given = {"attention_mask": (batch.subtree_end > 0).long()}
         if self.training and self.embedding_noise:

@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from typing import Any, NamedTuple, cast
 
 import torch
 from torch import Tensor
 
+from fairlead.ops import numerics, onednn
 from fairlead.ops.halves import add_product, product, wide
 
 CHUNK_ELEMENTS = 1 << 22
-"""Logits held at once: 16 MB in fp32 ..."""
-FEWEST_ROWS = 128
-"""... or, with a large vocabulary, those of so many rows: a product of 27 takes half as long again a row."""
+"""Logits held at once: 16 MB in fp32 or, with a large vocabulary, those of `Numerics.logit_rows` rows."""
 KEPT_ELEMENTS = 1 << 24
 """Probabilities kept for the backward pass, 64 MB in fp32; those of further rows are computed again."""
 ON_GPU = 16
@@ -323,20 +321,9 @@ def _through(slope: Tensor, form: _Form, bend: Tensor | None) -> Tensor:
     return slope if form.scale == 1.0 else slope.mul_(form.scale)
 
 
-@contextmanager
-def at_least_rows(fewest: int) -> Generator[None]:
-    """Inside, so many rows are multiplied at a time: another number gives sums over rows other last bits."""
-    before = FEWEST_ROWS
-    globals()["FEWEST_ROWS"] = fewest
-    try:
-        yield
-    finally:
-        globals()["FEWEST_ROWS"] = before
-
-
 def rows_at_once(logits: int, *, on_gpu: bool = False) -> int:
     """How many rows have their ``logits`` in memory together."""
-    return max(FEWEST_ROWS, CHUNK_ELEMENTS * (ON_GPU if on_gpu else 1) // logits)
+    return max(numerics.current().logit_rows, CHUNK_ELEMENTS * (ON_GPU if on_gpu else 1) // logits)
 
 
 def _chunks(rows: int, weight: Tensor, heads: int = 1) -> list[slice]:
@@ -354,7 +341,7 @@ def _logits(
     form: _Form,
 ) -> Tensor:
     """Of some rows, divided by the temperature."""
-    logits = product(hidden[part], weight.t())
+    logits = onednn.linear(hidden[part], weight) if onednn.is_preferred(weight) else product(hidden[part], weight.t())
     if reduced is not None and up is not None:
         logits.addmm_(reduced[part].to(logits.dtype), up.to(logits.dtype).t())
     if bias is not None:

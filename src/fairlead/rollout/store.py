@@ -15,7 +15,7 @@ import hashlib
 import json
 import math
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import asdict
+from dataclasses import fields
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -46,7 +46,7 @@ class RolloutStore:
         if rows is not None:
             return [Rollout(prompt, **_frozen(row)) for prompt, row in zip(prompts, rows, strict=True)]
         rollouts = sample()
-        rows = [{k: v for k, v in asdict(rollout).items() if k != "prompt"} for rollout in rollouts]
+        rows = [{f.name: getattr(each, f.name) for f in fields(each) if f.name != "prompt"} for each in rollouts]
         _write(path, _sealed(json.dumps(rows).encode()))
         return rollouts
 

@@ -6,6 +6,7 @@ import contextlib
 import hashlib
 import platform
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import asdict
 from datetime import UTC, datetime
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
@@ -20,7 +21,7 @@ from fairlead.config import Recipe
 from fairlead.data.sources import has_revisions, revision_of
 from fairlead.errors import RunError
 from fairlead.models.load import resolve_folder
-from fairlead.ops import logprobs
+from fairlead.ops import numerics
 from fairlead.rollout.rewards import model_paths
 from fairlead.run.build import PythonInputs
 from fairlead.tracking import RunDirectory, file_sha256, tree_sha256
@@ -112,7 +113,7 @@ def write_manifest(
                 "processor": _processor(stage.models.device),
                 "threads": torch.get_num_threads(),
                 "matmul_precision": torch.get_float32_matmul_precision(),
-                "logit_rows": logprobs.FEWEST_ROWS,
+                **asdict(numerics.current()),
             },
             "inputs": inputs,
             "data": stage.counts,
@@ -163,10 +164,4 @@ def versions() -> dict[str, str]:
 
 
 def _processor(device: torch.device) -> str:
-    if device.type == "cuda":
-        return torch.cuda.get_device_name(device)
-    with contextlib.suppress(OSError):
-        for line in Path("/proc/cpuinfo").read_text("utf-8").splitlines():
-            if line.startswith("model name"):
-                return line.partition(":")[2].strip()
-    return platform.processor() or platform.machine()
+    return torch.cuda.get_device_name(device) if device.type == "cuda" else numerics.cpu_name()

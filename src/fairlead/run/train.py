@@ -7,7 +7,7 @@ import signal
 import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -26,7 +26,7 @@ from fairlead.errors import Interrupted, RunError
 from fairlead.models.adapters import taken_off
 from fairlead.models.load import pick_device
 from fairlead.models.precision import autocast_of, matmul_precision_of, multiplying
-from fairlead.ops.logprobs import FEWEST_ROWS, at_least_rows
+from fairlead.ops import numerics
 from fairlead.run.build import PythonInputs, assemble
 from fairlead.run.manifest import BudgetNote, fingerprints, keep_threads, revisions, write_manifest
 from fairlead.run.resolve import as_begun as as_begun
@@ -155,7 +155,8 @@ def _assembled(
     notes = (*resolved.warnings, *notes, *(rounding if precision == "medium" else ()))
     for note in notes:
         say(note)
-    with multiplying(precision), at_least_rows(ranks.broadcast(lambda: _logit_rows(directory))):
+    chosen = numerics.Numerics.recorded(ranks.broadcast(lambda: _numerics(directory)))
+    with multiplying(precision), numerics.using(chosen):
         source = algorithm.source(stage)
         measure = algorithm.evaluation(stage) if stage.is_evaluated else dict
         stage.note_pace(source.num_steps)
@@ -174,12 +175,10 @@ def _matmul_precision(directory: RunDirectory, stage: RunContext) -> str:
     return matmul_precision_of(section, getattr(config, "hidden_size", 0), stage.models.device)
 
 
-def _logit_rows(directory: RunDirectory) -> int:
-    """An unfinished run goes on with what it began with; up to 22ddf60 there was no least number."""
+def _numerics(directory: RunDirectory) -> dict[str, Any]:
+    """An unfinished run goes on with those it began with."""
     return (
-        directory.read_json("manifest.json")["hardware"].get("logit_rows", 1)
-        if directory.manifest.is_file()
-        else FEWEST_ROWS
+        directory.read_json("manifest.json")["hardware"] if directory.manifest.is_file() else asdict(numerics.current())
     )
 
 

@@ -74,8 +74,10 @@ class TokenBatch:
 
     @property
     def num_tokens(self) -> int:
-        """Real tokens: neither padding nor counted twice where a prompt is shared."""
-        return int((self.subtree_end > 0).sum())
+        """Those of the records, however they are batched: no padding, and each record's prompt once."""
+        index = torch.arange(self.previous.shape[1], device=self.previous.device)
+        after_shared_prefix = (self.previous >= 0) & (self.previous < index - 1) & ~self.loss_mask
+        return int((self.subtree_end > 0).sum() + self.position_ids[after_shared_prefix].sum())
 
 
 @dataclass(frozen=True, slots=True, eq=False)

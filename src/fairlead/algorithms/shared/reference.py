@@ -7,6 +7,7 @@ import hashlib
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import asdict
 from itertools import accumulate
 from pathlib import Path
 from typing import Any
@@ -22,6 +23,7 @@ from fairlead.data.render import Tree
 from fairlead.data.sources import atomic_write
 from fairlead.errors import DataError
 from fairlead.models.roles import Models
+from fairlead.ops import numerics
 from fairlead.types import Advance, TokenBatch
 
 SHARD = 4096
@@ -153,8 +155,12 @@ class MovingSource:
 
 
 def _numerics(stage: RunContext) -> dict[str, Any]:
-    model = stage.recipe.model
+    model, chosen = stage.recipe.model, numerics.current()
+    precision = torch.get_float32_matmul_precision()
     return {
+        # Named where they are used, so that files computed without them keep their key.
+        **({} if chosen == numerics.Numerics() else asdict(chosen)),
+        **({} if precision == "highest" else {"matmul_precision": precision}),
         "packed": stage.packed,
         "dtype": model.dtype,
         "device": stage.models.device.type,

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import accumulate
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 
-from fairlead.models.attention import Forest, cache_argument
+from fairlead.data.pack import token_batch
+from fairlead.data.prefixes import prompt_places
+from fairlead.data.render import Tree
+from fairlead.models.attention import cache_argument, forest_arguments
 from fairlead.models.lm_head import LogitForm, last_logits
 from fairlead.models.roles import Models
 from fairlead.rollout.engines.kv_cache import STEPS, Place, decoding_cache, newest
@@ -57,19 +60,16 @@ class Reader:
         self._seen, self._positions = self._seen[order], self._positions[order]
 
     def _packed_prompts(self) -> Tensor:
-        """Last hidden states [prompts, H], without padding: one row, a run for each prompt."""
-        ends = list(accumulate(map(len, self._prompts)))
-        lengths = torch.tensor([len(ids) for ids in self._prompts])
-        last = torch.tensor(ends)
-        end = last.repeat_interleave(lengths)[None]
-        index = torch.arange(ends[-1])[None]
-        positions = index - (last - lengths).repeat_interleave(lengths)
-        forest = Forest(torch.where(positions > 0, index - 1, -1), end, positions, "sdpa")
-        # Where in the row the last tokens of each prompt stand; before its first are some others, which none sees.
-        place = (last[:, None] - self._width + torch.arange(self._width)).clamp(min=0)[self._owner]
-        self._cache = self._opened(lambda states: states[0][:, place].transpose(0, 1))
-        ids = torch.tensor([[token for ids in self._prompts for token in ids]])
-        return self._trunk(ids, positions, torch.zeros(1, 1, 1, 1, dtype=torch.bool), forest=forest)[0, last - 1]
+        """Last hidden states [prompts, H], without padding: one row, a run for each prompt; what neighbours begin with
+        is read once."""
+        trees = [Tree(ids, ()) for ids in self._prompts]
+        batch = token_batch(trees, packed=True, pad_id=0)
+        # Where in the row the tokens of each prompt stand, its last at the right; on the left any, which none sees.
+        place = np.stack([np.pad(prompt, (self._width - len(prompt), 0)) for prompt, _ in prompt_places(trees)])
+        rows = torch.from_numpy(place)[self._owner]
+        self._cache = self._opened(lambda states: states[0][:, rows].transpose(0, 1))
+        hidden = self._trunk(batch.input_ids, batch.position_ids, **forest_arguments(batch, "sdpa"))
+        return hidden[0, place[:, -1]]
 
     def _padded_prompts(self) -> Tensor:
         """The same from one row a prompt, padded on the left, which any attention takes."""
@@ -88,12 +88,12 @@ class Reader:
     def _opened(self, place: Place | None) -> Any:
         return decoding_cache(self._network, self._room, place, self._step)
 
-    def _trunk(self, ids: Tensor, positions: Tensor, mask: Tensor, **given: Any) -> Tensor:
+    def _trunk(self, ids: Tensor, positions: Tensor, attention_mask: Tensor, **given: Any) -> Tensor:
         decoder = self._network.get_decoder()
         given[cache_argument(type(decoder))] = self._cache
         with self._models.autocast():
             return decoder(
-                input_ids=ids, position_ids=positions, attention_mask=mask, use_cache=True, **given
+                input_ids=ids, position_ids=positions, attention_mask=attention_mask, use_cache=True, **given
             ).last_hidden_state
 
 

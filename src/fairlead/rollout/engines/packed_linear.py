@@ -2,19 +2,21 @@
 reads fast, for as long as decoding lasts. On CPUs and in fp32, without autocast; elsewhere, and for layers of another
 kind, nothing changes.
 
-Prompts, of many tokens a row, go the usual way. The copies take as much memory as the weights.
+Prompts, of many tokens a row, go the usual way. The copies take at most as much memory as the weights.
 """
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
+
+from fairlead.ops import onednn
 
 Product = Callable[[Tensor], Tensor]
 
@@ -107,21 +109,11 @@ def unpacked(module: Any, dtype: torch.dtype) -> Product:
 
 def product(weight: Tensor, bias: Tensor | None, rows: int) -> Product:
     """states [..., inputs] -> states @ weight.T + bias; ``rows`` is how many there are at first."""
-    if weight.numel() >= (LARGE if rows > FEW else LARGE_FOR_FEW) and _has_onednn():
-        reordered = torch.ops.mkldnn._reorder_linear_weight(weight.contiguous(), None)
-        return lambda states: torch.ops.mkldnn._linear_pointwise(states, reordered, bias, "none", [], "")
+    if onednn.is_preferred(weight):
+        return partial(onednn.linear, weight=weight.contiguous(), bias=bias)
+    if weight.numel() >= (LARGE if rows > FEW else LARGE_FOR_FEW) and onednn.is_available():
+        return partial(onednn.linear, weight=onednn.reordered(weight), bias=bias)
     transposed = weight.t().contiguous()
     if bias is None:
         return lambda states: torch.matmul(states, transposed)
     return lambda states: torch.matmul(states, transposed).add_(bias)
-
-
-@functools.cache
-def _has_onednn() -> bool:
-    """Whether this build of torch has the operations, which are not public, found by trying."""
-    try:
-        reordered = torch.ops.mkldnn._reorder_linear_weight(torch.ones(4, 4), None)
-        product = torch.ops.mkldnn._linear_pointwise(torch.ones(1, 4), reordered, None, "none", [], "")
-    except (AttributeError, RuntimeError):
-        return False
-    return bool((product == 4.0).all())

@@ -18,16 +18,19 @@ from fairlead.config.files import suggest
 from fairlead.data.pack import micro_batches, token_batch
 from fairlead.data.render import Renderer, Tree
 from fairlead.errors import ConfigError, DataError, ModelError, TrainingError
+from fairlead.models import attention
 from fairlead.models.adapters import saved_score, saved_settings
 from fairlead.models.heads import RewardHeads
+from fairlead.models.last_layer import last_mlp_at
 from fairlead.models.load import load_base, load_tokenizer, read_meta, resolve_folder
 from fairlead.models.precision import fast_at_bf16
 from fairlead.models.pretrained import read_config, read_model
 from fairlead.models.roles import Models
+from fairlead.ops import numerics
 from fairlead.ops.scores import disagreement
 from fairlead.rollout.rewards.settings import ModelSource, short_name
 from fairlead.rollout.rewards.validate import sample
-from fairlead.types import Conversation, Message, Prompt, Rollout, Scores
+from fairlead.types import Conversation, Message, Prompt, Rollout, Scores, TokenBatch
 
 Judgeable = tuple[Conversation | Prompt, str | Message]
 """A prompt and a response to it."""
@@ -146,18 +149,33 @@ class ModelReward(ABC):
         """`matrix` of what ``ids`` gave. Raises TrainingError for what is no finite number, with the sample of
         ``texts``."""
         rows = [row[-self.max_length :] for row in rows]
-        order = sorted(range(len(rows)), key=lambda i: len(rows[i]))
+        first = list(range(len(rows)))
+        if self._shares:  # equal texts are read once, and so tie exactly
+            seen: dict[tuple[int, ...], int] = {}
+            first = [seen.setdefault(row, at) for at, row in enumerate(rows)]
+        # Side by side those of one prompt, which is read once, or those of one length, which need less padding.
+        order = sorted(dict.fromkeys(first), key=lambda i: rows[i] if self._shares else len(rows[i]))
         found = torch.zeros(len(rows), 1 if self.heads is None else len(self.heads.saved.names))
         for group in micro_batches([len(rows[i]) for i in order], self._budget, packed=self._packed):
             size = self._rows or len(group)
             for at in range(0, len(group), size):
                 chosen = [order[i] for i in group[at : at + size]]
                 found[chosen] = self._forward([rows[i] for i in chosen]).float().cpu()
+        found = found[first]
         for index in map(int, (~found.isfinite()).any(1).nonzero()[:, 0]):
             said = ", ".join(f"{value:g}" for value in found[index].tolist())
             what = sample(texts[index]) if texts else f"number {index}"
             raise TrainingError(f"the reward {self.name} returned {said} for the sample {what}")
         return found
+
+    @property
+    def _shares(self) -> bool:
+        return self._packed and numerics.current().shared_prefixes
+
+    def _batch(self, rows: Sequence[tuple[int, ...]]) -> TokenBatch:
+        """All but the last token of a row may be shared."""
+        trees = [Tree(row[:-1], (row[-1:],)) for row in rows]
+        return token_batch(trees, packed=self._packed, pad_id=self._renderer.eos)
 
     def _combined(self, matrix: Tensor) -> Tensor:
         scores = matrix[:, 0] if self.heads is None else self.heads.combined(matrix)
@@ -185,7 +203,9 @@ class ClassifierReward(ModelReward):
         saved = RewardHeads.read(meta, model.config.num_labels, origin)
         self._is_ours = "role" in meta
         heads = Heads.of(saved, options, origin)
-        super().__init__(origin, model.config, packed=False, heads=heads, options=options, budget=budget)
+        is_causal = not getattr(model.config, "use_bidirectional_attention", False)
+        packed = numerics.current().shared_prefixes and is_causal and attention.install(model, "auto", device)
+        super().__init__(origin, model.config, packed=packed, heads=heads, options=options, budget=budget)
 
     def ids(self, texts: Sequence[Judgeable]) -> list[tuple[int, ...]]:
         if self._is_ours:
@@ -200,15 +220,24 @@ class ClassifierReward(ModelReward):
         return [tuple(row[:end]) for row, end in zip(rows, ends, strict=True)]
 
     def _forward(self, rows: Sequence[tuple[int, ...]]) -> Tensor:
+        with computing(self._model):
+            last = self._packed_states(rows) if self._packed else self._padded_states(rows)
+        return linear(last.float(), self._model.score.weight.float())
+
+    def _packed_states(self, rows: Sequence[tuple[int, ...]]) -> Tensor:
+        """Those of each row's last token [rows, H]."""
+        batch, trunk = self._batch(rows).to(self._device), self._model.base_model
+        given = {"position_ids": batch.position_ids, **attention.forest_arguments(batch)}
+        with last_mlp_at(trunk, batch.sequence_ends, batch.input_ids.numel()):
+            return trunk(input_ids=batch.input_ids, use_cache=False, **given).last_hidden_state[0, batch.sequence_ends]
+
+    def _padded_states(self, rows: Sequence[tuple[int, ...]]) -> Tensor:
         width, pad = max(map(len, rows)), self._renderer.eos
         ids = torch.tensor([[*row, *[pad] * (width - len(row))] for row in rows], device=self._device)
         lengths = torch.tensor([len(row) for row in rows], device=self._device)
         mask = torch.arange(width, device=self._device)[None] < lengths[:, None]
-        trunk = self._model.base_model
-        with computing(self._model):
-            hidden = trunk(input_ids=ids, attention_mask=mask.long(), use_cache=False).last_hidden_state
-        last = hidden[torch.arange(len(rows), device=self._device), lengths - 1]
-        return linear(last.float(), self._model.score.weight.float())
+        hidden = self._model.base_model(input_ids=ids, attention_mask=mask.long(), use_cache=False).last_hidden_state
+        return hidden[torch.arange(len(rows), device=self._device), lengths - 1]
 
 
 def _conversation(tokenizer: Any, prompt: Conversation | Prompt, response: str | Message) -> str:
@@ -238,8 +267,7 @@ class RoleReward(ModelReward):
         super().__init__(place, config, packed=models.forest, heads=heads, options=options, budget=budget)
 
     def _forward(self, rows: Sequence[tuple[int, ...]]) -> Tensor:
-        trees = [Tree((), (row,)) for row in rows]
-        batch = token_batch(trees, packed=self._packed, pad_id=self._renderer.eos).to(self._models.device)
+        batch = self._batch(rows).to(self._models.device)
         with self._models.use("reward"):
             return self._models(batch, frozenset({"scores"})).head_scores
 
