@@ -1,5 +1,5 @@
-"""Every stage on a real chat model beside TRL, on HH's rows: tokens, pairs or responses a second, peak memory, and what
-share of our time is products of matrices.
+"""Every stage on a real chat model beside TRL, on HH's rows: tokens, pairs or responses a second, peak memory, and
+where our time goes.
 
     FAIRLEAD_DATA=FOLDER make bench-real
     make bench-real ARGS="--stages dpo --steps 1 --repeats 1"
@@ -12,6 +12,7 @@ more in fp32 throughout; elsewhere in fp32 alone.
 from __future__ import annotations
 
 import json
+import sys
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
@@ -21,7 +22,6 @@ from typing import Any
 import dpo
 import given
 import ppo
-import products
 import raft
 import reward
 import rloo
@@ -36,7 +36,7 @@ HAS_UNITS = torch.cpu._is_amx_tile_supported()
 LOOSE = 0.05
 """Losses of products that were rounded differently may be so far apart."""
 RESPONSES = 16
-"""Of a round."""
+"""Of a round; of PPO, which learns from each four times, half as many."""
 REMARK = (
     "SmolLM2-135M-Instruct, all weights trained by AdamW in fp32 on the same rows of HH in the same order. bf16: TRL's "
     "autocast, and products of ours that round their inputs. Ours is the stage with all that it writes; TRL writes no "
@@ -89,7 +89,7 @@ def sampled(stage: str, folder: Path, rows: Sequence[dict[str, str]], tokenizer:
     if stage == "ppo":
         judge = given.judge_of(folder)
         (judge / "fairlead.json").write_text(json.dumps({"template": given.TEMPLATE, "role": "reward"}))
-        way = ppo.way(asked(reward=str(judge)), stage, "policy", 8, settings.warmup)
+        way = ppo.way(asked(reward=str(judge), responses=RESPONSES // 2), stage, "policy", 8, settings.warmup)
     elif stage == "grpo":
         way = rloo.way(stage, asked(samples=8), "8 responses at once", settings.warmup)
     else:
@@ -111,7 +111,7 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=2, help="those that are")
     settings = parser.parse_args()
     rows = given.transcripts(bench.data_folder(parser, settings))
-    cases, versions, in_products = list[dict[str, Any]](), dict[str, str](), dict[str, float]()
+    cases, versions, profiles = list[dict[str, Any]](), dict[str, str](), dict[str, bench.Result]()
     with bench.scratch() as scratch:
         folder = scratch / given.REAL
         tokenizer = given.save_model(folder, given.REAL, ())
@@ -119,8 +119,9 @@ def main() -> None:
             compare = sampled if stage in ONLINE else learned_from_files
             ways, found, used = compare(stage, folder, rows, tokenizer, settings)
             cases, versions = cases + found, used | versions
-            in_products[stage] = round(products.share(ways[0].ours), 1)
-            bench.write_results(settings.out, "real", cases, versions, REMARK, percent_of_time_in_products=in_products)
+            job = {"recipe": ways[0].ours, "warmup": settings.warmup * getattr(ways[0], "steps", 1)}
+            profiles[stage] = bench.run([sys.executable, bench.HERE / "products.py"], job)
+            bench.write_results(settings.out, "real", cases, versions, REMARK, profiles=profiles)
 
 
 if __name__ == "__main__":
