@@ -143,7 +143,7 @@ def test_an_environment_whose_install_was_cut_short_is_made_again(bare_machine: 
     (bare_machine / ".venv.lock").symlink_to(str(ended.pid))
     said = make_environment(bare_machine).stderr
     assert "making .venv (the last install was cut short)" in said
-    assert "-m venv .venv" in said
+    assert "-m venv --upgrade-deps .venv" in said
     assert not (bare_machine / ".venv").exists()
 
 

@@ -88,7 +88,7 @@
   old: 'len(rows) if t < sampling.min_new_tokens else 0'
   new: 'len(rows) if t < sampling.min_new_tokens else 1'
 - name: 'rollout/engines/packed_linear.py, line 108: False -> True'
-  file: rollout/engines/packed_linear.py
+  file: ops/onednn.py
   old: "    except (AttributeError, RuntimeError):\n        return False"
   new: "    except (AttributeError, RuntimeError):\n        return True"
 - name: 'rollout/engines/decoder.py, line 78: >= -> >'

@@ -222,7 +222,7 @@ rollout/engines/native.py:
 - tests/rollout/test_packed.py
 - tests/rollout/test_stops.py
 - tests/rollout/test_generate.py
-rollout/engines/packed_linear.py:
+ops/onednn.py:
 - tests/rollout/test_packed.py
 - tests/rollout/test_native.py
 - tests/rollout/test_fused_layers.py

@@ -928,8 +928,8 @@
 
 - name: a second response is predicted from the first
   file: data/pack.py
-  old: previous[b, at] = start + shared - 1 if shared else -1
-  new: previous[b, at] = at - 1 if shared else -1
+  old: previous[b, at] = root[-1] if size else -1
+  new: previous[b, at] = at - 1 if size else -1
 
 - name: log-probabilities are shifted by one
   file: data/pack.py
@@ -943,7 +943,7 @@
 
 - name: a second response continues the first one's positions
   file: data/pack.py
-  old: np.arange(shared, shared + len(response))
+  old: np.arange(size, size + len(response))
   new: np.arange(at - start, at - start + len(response))
 
 - name: the rejected response is the chosen one

@@ -6,6 +6,7 @@ import os
 import pty
 import re
 import select
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -44,6 +45,7 @@ def test_an_answer_grows_ctrl_c_stops_it_and_the_conversation_goes_on(chat_model
     until(r"ship\.\r\n.{40}")
     os.write(own, b"\x03")
     until(r"; not finished\]\s+> ")
+    assert int(re.findall(r"\[(\d+) tokens", seen)[0]) < 256  # stopped, not cut at the limit of 512
     seen = ""
     os.write(own, b"What is the capital of France?\n")
     until(r"\[\d+ tokens.*\]\s+> ")
@@ -65,4 +67,5 @@ def _own_terminal() -> None:
     import fcntl
     import termios
 
+    signal.signal(signal.SIGINT, signal.SIG_DFL)  # a job in the background inherits that it is ignored
     fcntl.ioctl(0, termios.TIOCSCTTY, 0)
