@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import re
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -214,11 +214,58 @@ def speed(results: Mapping[str, Result]) -> str:
         peers = [line for line in found if line["metric"] == first]
         cells: list[str] = []
         for peer in (max(peers, key=_at_once), min(peers, key=lambda line: line["ratio"])):
-            cells.append(f"{peer['ratio']:.2f}x [{peer['ratio_low']:.2f}, {peer['ratio_high']:.2f}]")
+            cells.append(_ratio(peer))
             cells.append(memory.get(peer["peer_name"], ""))
         own = f"{peers[0]['ours']:,.{0 if peers[0]['ours'] >= 100 else 1}f} {unit}/s"
         lines.append(f"| {title} | `{results[name]['command'].split(' ARGS')[0]}` | {own} | {' | '.join(cells)} |")
     return "\n".join(lines)
+
+
+def _ratio(line: Result) -> str:
+    return f"{line['ratio']:.2f}x [{line['ratio_low']:.2f}, {line['ratio_high']:.2f}]"
+
+
+def _table(titles: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    head, *body = (f"| {' | '.join(cells)} |" for cells in (titles, *rows))
+    return "\n".join([head, "|---" * len(titles) + "|", *body])
+
+
+STAGES = {"sft": "SFT", "reward": "reward model", "dpo": "DPO", "ppo": "PPO", "grpo": "GRPO", "raft": "RAFT"}
+
+
+def real_speed(result: Result) -> str:
+    """Each stage on the real model beside the peer's first setting and, where it has several, its second."""
+    rows: list[list[str]] = []
+    for stage, title in STAGES.items():
+        found = [line for line in result["cases"] if line["case"] == stage]
+        peers = [line for line in found if line["metric"] == found[0]["metric"]]
+        memory = {line["peer_name"]: f"{line['ratio']:.2f}x" for line in found if line["metric"].startswith("peak")}
+        first, *more = peers
+        apart = [line["losses_differ_by"] for line in peers if "losses_differ_by" in line]
+        own = f"{first['ours']:.3g} {first['metric'].split()[0]}/s"
+        others = [_ratio(more[0]), memory[more[0]["peer_name"]]] if more else ["", ""]
+        rows.append(
+            [title, own, _ratio(first), memory[first["peer_name"]], *others, f"{max(apart):.0e}" if apart else ""]
+        )
+    return _table(("stage", "Fairlead", "beside TRL", "memory", "TRL row by row", "memory", "losses differ"), rows)
+
+
+def profiles(result: Result) -> str:
+    parts = ("limit", "products", "attention", "optimizer", "rest")
+    rows = (
+        [STAGES[stage], f"{of['gflops']:.0f}", f"{of['gb_per_second']:.0f}", *(f"{of[part]:.0f} %" for part in parts)]
+        for stage, of in result["profiles"].items()
+    )
+    return _table(("stage", "machine, GFLOP/s", "GB/s", "share of the limit", *parts[1:]), rows)
+
+
+def engines(result: Result) -> str:
+    cases = result["cases"]
+    rows = (
+        [vllm["case"].split()[0], f"{vllm['ours']:.0f} tokens/s", _ratio(vllm), _ratio(generate)]
+        for vllm, generate in zip(cases[::2], cases[1::2], strict=True)
+    )
+    return _table(("responses", "Fairlead", "beside vLLM's CPU build", "beside `generate`"), rows)
 
 
 def _at_once(line: Result) -> int:
@@ -236,6 +283,8 @@ TABLES: dict[str, tuple[Callable[[Result], str], ...]] = {
     "mutants": (mutants,),
     "chaos": (chaos,),
     "parity": (parity,),
+    "real-speed": (real_speed, profiles),
+    "engines": (engines,),
 }
 """By the name of the result: the tables that its page shows."""
 

@@ -1,11 +1,9 @@
 # The whole chain offline on the miniature question-and-answer site of `fairlead demo`, whose true quality (gold) is
-# known. `fairlead demo` writes the site and runs this, two stages at a time. Hardware: 9 to 10 minutes on 2 cores of a
-# first AMD EPYC (AVX2), as busy as its host is.
-# Measured, seed 0, gold of 256 held-out prompts, one response each, with 95 % intervals: SFT 0.571 [0.525, 0.621], best
-# of 4 0.837 [0.798, 0.874], PPO 0.800 [0.763, 0.835] at KL 2.2, DPO 0.749 [0.713, 0.784] at KL 2.4, KTO 0.737 [0.698,
-# 0.779] at KL 0.3, RAFT 0.708 [0.662, 0.749] at KL 1.1; PPO without KL raises the proxy nearly as far as with it, from
-# 1.78 to 4.41, and gold not at all: 0.497 [0.458, 0.537] at KL 17.2. With two other draws of the pairs PPO came to 0.752
-# and 0.827, without KL to 0.552 and 0.589.
+# known. `fairlead demo` writes the site and runs this, two stages at a time. Hardware: 2 CPU cores, about 4 minutes.
+# Measured, seed 0, gold of 256 held-out prompts, one response each, with 95 % intervals: SFT 0.548 [0.500, 0.594], best
+# of 4 0.823 [0.788, 0.857], PPO 0.798 [0.761, 0.835] at KL 3.1, DPO 0.681 [0.640, 0.718] at KL 2.8, KTO 0.663 [0.622,
+# 0.707] at KL 0.4, RAFT 0.635 [0.588, 0.678] at KL 0.6; PPO without KL raises the proxy nearly as far as with it, from
+# -0.44 to 2.27, and lowers gold: 0.434 [0.395, 0.476] at KL 33. The settings were chosen on this seed.
 name: demo
 seed: 0
 data:
