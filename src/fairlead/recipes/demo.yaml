@@ -1,9 +1,9 @@
 # The whole chain offline on the miniature question-and-answer site of `fairlead demo`, whose true quality (gold) is
 # known. `fairlead demo` writes the site and runs this, two stages at a time. Hardware: 2 CPU cores, about 4 minutes.
-# Measured, seed 0, gold of 256 held-out prompts, one response each, with 95 % intervals: SFT 0.548 [0.500, 0.594], best
-# of 4 0.823 [0.788, 0.857], PPO 0.798 [0.761, 0.835] at KL 3.1, DPO 0.681 [0.640, 0.718] at KL 2.8, KTO 0.663 [0.622,
-# 0.707] at KL 0.4, RAFT 0.635 [0.588, 0.678] at KL 0.6; PPO without KL raises the proxy nearly as far as with it, from
-# -0.44 to 2.27, and lowers gold: 0.434 [0.395, 0.476] at KL 33. The settings were chosen on this seed.
+# Measured with seed 11, on which no setting was chosen; gold of 256 held-out prompts, with 95 % intervals: SFT 0.582
+# [0.531, 0.628], best of 4 0.761 [0.722, 0.799], PPO 0.695 [0.653, 0.741] at KL 0.8, DPO 0.763 [0.728, 0.796] at KL 0.8,
+# KTO 0.733 [0.693, 0.774] at KL 0.6, RAFT 0.606 [0.562, 0.648] at KL 1.5; PPO without KL raises the proxy nearly as far
+# as with it, from 0.48 to 1.48, and lowers gold: 0.371 [0.329, 0.413] at KL 14.
 name: demo
 seed: 0
 data:
@@ -56,7 +56,7 @@ stages:
     train: dpo
     model: {path: "${sft}", adapter: null}
     data: {path: "${prepared}", template: auto, max_length: "${shared.max_length}", eval_fraction: 0.02}
-    optim: {learning_rate: 2e-4, warmup_ratio: 0.1}
+    optim: {learning_rate: 1e-4, warmup_ratio: 0.1}
     train.steps: 40
     train.batch_size: 32
     train.micro_batch_tokens: "${shared.micro_batch_tokens}"
@@ -83,7 +83,7 @@ stages:
       template: auto
       max_length: "${shared.max_length}"
       eval_fraction: 0
-    optim: {learning_rate: 3e-4, schedule: constant}
+    optim: {learning_rate: 1.5e-4, schedule: constant}
     train.steps: 48
     train.batch_size: 64
     train.micro_batch_tokens: "${shared.micro_batch_tokens}"
