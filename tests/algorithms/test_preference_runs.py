@@ -13,6 +13,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 from tests.end_to_end.rows import LABELLED, PAIRS, ROWS, SCRATCH, settings
+from tests.numerics import compute_with
 from tests.tiny import gradients, models, relative_error, scatter
 
 import fairlead
@@ -215,6 +216,10 @@ def test_reference_log_probabilities_are_kept_and_read_again(tmp_path: Path, mon
     damaged = sorted(folders[0].glob("*.safetensors"))[0]
     damaged.write_bytes(damaged.read_bytes()[:-3])
     assert run("damaged")[1] + run("float64 again", **{"model.dtype": "float64"})[1] == 1
+    with monkeypatch.context() as patch:
+        compute_with(patch, shared_prefixes=False)
+        assert run("other last bits")[1] == shards
+    assert run("rounded", **{"model.matmul_precision": "high"})[1] == shards
     for folder in folders:
         facts = json.loads((folder / "facts.json").read_text())
         (folder / "facts.json").write_text(json.dumps({**facts, "weights": "0"}))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import sys
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
@@ -18,7 +18,6 @@ def generate(
     out: Annotated[Path, typer.Option(help="output file, .jsonl")],
     settings: Settings = None,
     samples: Annotated[int | None, typer.Option(help="responses per prompt")] = None,
-    generation_batch_size: Annotated[int, typer.Option(min=1, help="responses that are sampled together")] = 64,
     best_of: Annotated[
         int | None, typer.Option(help="sample this many responses and write the best by --reward")
     ] = None,
@@ -118,7 +117,6 @@ def evaluate(
         list[str] | None, typer.Option(help="a task of lm-evaluation-harness, or its YAML file; may be repeated")
     ] = None,
     task_limit: Annotated[int | None, typer.Option(min=1, help="examples of each task; default: all")] = None,
-    generation_batch_size: Annotated[int, typer.Option(min=1, help="responses that are sampled together")] = 64,
     best_of: Annotated[
         int | None, typer.Option(help="also measure best-of-N sampling of the reference, by the first reward")
     ] = None,
@@ -126,13 +124,11 @@ def evaluate(
         Path | None, typer.Option(help="folder for the results of models that are not runs; default runs/evaluated")
     ] = None,
     as_json: AsJson = False,
+    generation_batch_size: Annotated[int, typer.Option(min=1, help="responses that are sampled together")] = 64,
 ) -> None:
     """Measure models on held-out data, with bootstrap intervals; written into each run's evaluation/."""
     from fairlead.evaluation import evaluate as run
     from fairlead.evaluation.judge import Judge
-    from fairlead.evaluation.show import print_evaluation
-    from fairlead.report.ending import evaluated
-    from fairlead.report.read import folder_of
 
     result = run(
         runs,
@@ -155,10 +151,17 @@ def evaluate(
     )
     if as_json:
         print_result(result, True, "")
-        return
+    else:
+        _print_evaluated(result, runs, out, f"at temperature {temperature:g}, of at most {max_new_tokens} tokens")
+
+
+def _print_evaluated(result: dict[str, dict[str, Any]], runs: list[str], out: Path | None, form: str) -> None:
+    from fairlead.evaluation.show import print_evaluation
+    from fairlead.report.ending import evaluated
+    from fairlead.report.read import folder_of
+
     print_evaluation(result)
     if any("length" in metrics for metrics in result.values()):
-        form = f"at temperature {temperature:g}, of at most {max_new_tokens} tokens"
         print(f"responses were sampled {form} (--temperature, --max-new-tokens)", file=sys.stderr)
     if text := evaluated([folder_of(Path(run), out) for run in runs]):
         print(f"\n{text}", file=sys.stderr)
