@@ -1,6 +1,7 @@
 import csv
 import gzip
 import io
+import struct
 from collections import Counter
 from pathlib import Path
 from typing import Any
@@ -16,6 +17,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from fairlead.data.sources import read_rows
+from fairlead.data.sources.hub import saved_rows
 from fairlead.errors import DataError
 
 ROWS = [
@@ -194,6 +196,18 @@ def test_arrow_files_and_streams_are_read(tmp_path: Path) -> None:
             (ROWS[0], f"{path}:row 1"),
             (ROWS[1], f"{path}:row 2"),
         ]
+
+
+@pytest.mark.parametrize("form", ["file", "stream", "folder"])
+def test_an_offset_beyond_the_texts_of_an_arrow_file_is_an_error(tmp_path, form):
+    saved = datasets.Dataset.from_dict({"text": ["one", "three", "seventy"]})
+    saved.save_to_disk(str(tmp_path))
+    (path,) = tmp_path.glob("*.arrow")
+    if form == "file":
+        pyarrow.feather.write_feather(saved.data.table, str(path), compression="uncompressed")
+    path.write_bytes(path.read_bytes().replace(struct.pack("<4i", 0, 3, 8, 15), struct.pack("<4i", 0, 3, 1 << 30, 15)))
+    with pytest.raises(DataError, match="out of bounds"):
+        list(saved_rows(tmp_path, Counter(), heldout=False, prefer=()) if form == "folder" else read_rows(path))
 
 
 def test_the_arrow_file_of_a_saved_dataset_is_read(tmp_path: Path) -> None:

@@ -27,9 +27,11 @@ def saved_rows(path: Path, notes: Counter[str], *, heldout: bool, prefer: Iterab
 
     try:
         loaded = datasets.load_from_disk(str(path))
+        splits = loaded if isinstance(loaded, datasets.DatasetDict) else {None: loaded}
+        for split in splits.values():
+            split.data.validate(full=True)  # damaged offsets would read other memory
     except Exception as error:  # datasets and Arrow raise a different class for each kind of damage
         raise _unreadable(str(path), error) from error
-    splits = loaded if isinstance(loaded, datasets.DatasetDict) else {None: loaded}
     yield from _split_rows(splits, str(path), notes, heldout=heldout, prefer=prefer)
 
 

@@ -216,16 +216,22 @@ def arrow_rows(file: io.BufferedReader, name: str, notes: Counter[str]) -> Itera
         if file.peek(6).startswith(b"ARROW1"):
             with pyarrow.ipc.open_file(source) as reader:
                 batches = (reader.get_batch(index) for index in range(reader.num_record_batches))
-                yield from _batch_rows(batches, name)
+                yield from _batch_rows(map(_validated, batches), name)
         else:
             source.seek(-len(_END_OF_STREAM), io.SEEK_END)
             if source.read() != _END_OF_STREAM:  # a cut between two batches is no error to Arrow
                 raise pyarrow.ArrowInvalid("it lacks the end of the stream")
             source.seek(0)
             with pyarrow.ipc.open_stream(source) as reader:
-                yield from _batch_rows(reader, name)
+                yield from _batch_rows(map(_validated, reader), name)
     except (pyarrow.ArrowException, UnicodeDecodeError) as error:
         raise _damaged(name, "Arrow", error) from error
+
+
+def _validated(batch: pyarrow.RecordBatch) -> pyarrow.RecordBatch:
+    """Arrow trusts the offsets in a file: damaged ones read other memory."""
+    batch.validate(full=True)
+    return batch
 
 
 def _seekable(file: io.BufferedReader) -> io.BufferedIOBase:
