@@ -114,8 +114,7 @@ def planned(algorithm: str, settings: list[str]) -> dict[str, int]:
 def start(algorithm: str, settings: Mapping[str, Any]) -> dict[str, Any]:
     """`run` in a fresh process."""
     pairs = [f"{key}={json.dumps(value)}" for key, value in settings.items()]
-    # -P: `kernels`, which bitsandbytes asks for, is not the file beside this one
-    command = [sys.executable, "-P", str(Path(__file__).resolve()), "run", algorithm, *pairs]
+    command = [sys.executable, str(Path(__file__).resolve()), "run", algorithm, *pairs]
     done = subprocess.run(command, stdout=subprocess.PIPE, text=True, env=os.environ | ENVIRONMENT)
     if done.returncode:
         raise SystemExit(f"{' '.join(command)} failed")
