@@ -101,7 +101,7 @@ stages:
       value_coef: 0.5
       value_clip_range: null
       value: {detach: true}
-  raft:  # 6 rounds: the best of each prompt's 8 responses, learned twice
+  raft:  # 6 rounds: the best of each prompt's 4 responses, learned twice
     train: raft
     model: {path: "${sft}", adapter: null}
     data:
@@ -112,14 +112,14 @@ stages:
       eval_fraction: 0
     optim: {learning_rate: 6e-5, schedule: constant}
     train.steps: 24
-    train.batch_size: 16
+    train.batch_size: 32
     train.micro_batch_tokens: "${shared.micro_batch_tokens}"
     train.log_every: 2
     train.eval_every: null
     raft:
       reward: "${reward}"
-      rollout_size: 32
-      num_samples: 8
+      rollout_size: 64
+      num_samples: 4  # of more, the longest wins: votes favour length
       generation_batch_size: 256
       max_new_tokens: 96
       temperature: 1.0
