@@ -48,10 +48,10 @@ def _adapted(**settings: Any) -> Any:
     return model.eval()
 
 
-@pytest.fixture(params=["reordered", "transposed", "as it lies"])
+@pytest.fixture(params=["reordered", "transposed", "preferred"])
 def layout(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Every layout, whatever the size and the processor."""
-    compute_with(monkeypatch, onednn=request.param == "as it lies")
+    compute_with(monkeypatch, onednn=request.param == "preferred")
     monkeypatch.setattr(onednn, "SMALLEST", 1)
     for name in ("LARGE", "LARGE_FOR_FEW"):
         monkeypatch.setattr(module, name, 1 if request.param == "reordered" else 1 << 40)

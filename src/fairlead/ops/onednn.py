@@ -26,16 +26,17 @@ def is_preferred(weight: Tensor) -> bool:
 
 def linear(states: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor:
     """states [..., inputs] @ weight.T + bias; ``weight`` [outputs, inputs] may be `reordered`."""
-    rows = states.reshape(-1, states.shape[-1])
-    if weight.is_mkldnn or len(rows) > FEW_ROWS:
+    if weight.is_mkldnn or states.shape[:-1].numel() > FEW_ROWS:
         return _OPS._linear_pointwise(states, weight, bias, "none", [], "")
+    rows = states.reshape(-1, states.shape[-1])
     turned: Tensor = _OPS._linear_pointwise(weight, rows.contiguous(), None, "none", [], "")
     out = turned.t().contiguous().view(*states.shape[:-1], -1)
     return out if bias is None else out.add_(bias)
 
 
 def reordered(weight: Tensor) -> Tensor:
-    """A copy in oneDNN's own layout."""
+    """A copy in oneDNN's own layout, the same for any number of rows. That of its faster 1x1 convolution is not, and
+    would be made anew at every token once a response has ended."""
     return _OPS._reorder_linear_weight(weight.contiguous(), None)
 
 

@@ -110,7 +110,7 @@ def unpacked(module: Any, dtype: torch.dtype) -> Product:
 def product(weight: Tensor, bias: Tensor | None, rows: int) -> Product:
     """states [..., inputs] -> states @ weight.T + bias; ``rows`` is how many there are at first."""
     if onednn.is_preferred(weight):
-        return partial(onednn.linear, weight=weight.contiguous(), bias=bias)
+        return partial(onednn.linear, weight=onednn.reordered(weight) if rows > FEW else weight.contiguous(), bias=bias)
     if weight.numel() >= (LARGE if rows > FEW else LARGE_FOR_FEW) and onednn.is_available():
         return partial(onednn.linear, weight=onednn.reordered(weight), bias=bias)
     transposed = weight.t().contiguous()
