@@ -197,6 +197,30 @@ def test_raft_learns_the_best_response_and_rewards_read_it_without_its_end(
     assert sorted(texts) == sorted(read[: len(texts)])
 
 
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_an_interrupted_run_ends_with_the_bytes_of_a_whole_one(chat_model, tmp_path):
+    """Tiny models have no weight that is large enough for oneDNN."""
+    own = {"grpo__max_new_tokens": 12, "grpo__num_samples": 5, "grpo__rollout_size": 4}
+    own |= {"train__steps": 3, "train__save_every": 1, "threads": 2}
+    watched = [tmp_path / "stopped/grpo/checkpoints"]
+
+    def length(outputs, **_):
+        if watched and any(watched[0].glob("step-*[1-9]")):
+            watched.clear()
+            raise KeyboardInterrupt
+        return _length(outputs)
+
+    with pytest.raises(KeyboardInterrupt):
+        _run("grpo", tmp_path / "stopped", chat_model, PROMPTS, reward=length, **own)
+    resumed, whole = (
+        _run("grpo", tmp_path / name, chat_model, PROMPTS, reward=length, **own) / "model/adapter_model.safetensors"
+        for name in ("stopped", "whole")
+    )
+    assert resumed.read_bytes() == whole.read_bytes()
+    assert all(weight.any() for weight in load_file(whole).values())
+
+
 def _length(outputs: list[str], **_: Any) -> list[float]:
     return [float(len(output)) for output in outputs]
 
