@@ -1,9 +1,10 @@
 # The whole chain offline on the miniature question-and-answer site of `fairlead demo`, whose true quality (gold) is
-# known. `fairlead demo` writes the site and runs this, two stages at a time. Hardware: 2 CPU cores, about 4 minutes.
-# Measured with seed 11, on which no setting was chosen; gold of 256 held-out prompts, with 95 % intervals: SFT 0.582
-# [0.531, 0.628], best of 4 0.761 [0.722, 0.799], PPO 0.695 [0.653, 0.741] at KL 0.8, DPO 0.763 [0.728, 0.796] at KL 0.8,
-# KTO 0.733 [0.693, 0.774] at KL 0.6, RAFT 0.606 [0.562, 0.648] at KL 1.5; PPO without KL raises the proxy nearly as far
-# as with it, from 0.48 to 1.48, and lowers gold: 0.371 [0.329, 0.413] at KL 14.
+# known. `fairlead demo` writes the site and runs this, two stages at a time. Hardware: 2 CPU cores, 3 to 4 minutes.
+# Measured with seeds 12 to 14, on which no setting was chosen, 256 held-out prompts each. SFT's gold is 0.58; the mean
+# gain over it (lowest to highest seed): best of 4 0.20 (0.14 to 0.25), PPO 0.16 (0.11 to 0.24), DPO 0.16 (0.14 to 0.19),
+# KTO 0.15 (0.14 to 0.17), RAFT 0.06 (0.04 to 0.10). PPO without KL raises the proxy nearly as far as with it, and loses
+# 0.12 (0.09 to 0.16). Each has p < 0.001 in a sign-flip test over the prompts: `fairlead demo --seed 12 --seeds 3`.
+# With a weak reward model, as of seed 22, PPO and RAFT gain nothing (docs/concepts/results.md).
 name: demo
 seed: 0
 data:
@@ -119,7 +120,7 @@ stages:
     raft:
       reward: "${reward}"
       rollout_size: 64
-      num_samples: 4  # of more, the longest wins: votes favour length
+      num_samples: 4  # with 8 it mostly learns that votes favour length
       generation_batch_size: 256
       max_new_tokens: 96
       temperature: 1.0
