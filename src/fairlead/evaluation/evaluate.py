@@ -92,39 +92,20 @@ def evaluate(
 ) -> dict[str, dict[str, Any]]:
     """Measure models, write ``evaluation/`` into the directory of each run, and return each one's metrics by its name.
 
-    Each of ``runs``, and the ``reference``, is a finished run or any causal language model: a folder, a file or a hub
-    id; what is no run has its results in a folder of its name under ``out`` (`runs/evaluated`). A policy answers the
-    first ``num_prompts`` of ``prompts`` that fit every policy, ``draws`` times, each in its own template, by draws
-    keyed by ``seed``: ``length`` (tokens), ``finished`` (share that ended by itself), ``distinct_1``, ``distinct_2``,
-    and the mean of each of ``scores``; against ``reference``, ``kl`` (nats: the sum over a response of log policy - log
-    reference at the sampling temperature, top_k and top_p aside; none between different tokenizers) and ``win_rate``
-    (by the score ``win_score``, the first one when not given); ``perplexity`` on ``demonstrations``, else on the
-    responses that the data have to the prompts. The reference's own responses are kept beside those of each run.
+    ``runs`` and ``reference`` are finished runs or causal language models (a folder, a file, a hub id), whose results
+    go under ``out`` (`runs/evaluated`); ``reference="beginning"`` is the model that the runs began from. A policy
+    answers the first ``num_prompts`` of ``prompts`` that fit every policy, ``draws`` times, in its own template. Its
+    perplexity is of ``demonstrations``, else of the responses in ``prompts``. ``pairs`` measure reward models, the
+    ``judge`` (an address or a `Judge`), and policies against a reference. Without data, a run's held-out ones serve.
 
-    A reward model judges ``pairs``: ``accuracy``, beside it ``length_accuracy``, that of preferring the longer
-    response, and under ``reward/`` calibration and length bias (docs/reference/metrics.md); their curves and bins are
-    written to ``evaluation/reward_quality.json``. Without any data, the held-out ones of the first run that has some
-    are taken. With ``best_of`` the reference is measured once more as ``best_of_N``: of so many other responses to each
-    prompt the one that the score ``best_by`` (the first one when not given) puts highest, written to its
-    ``evaluation/best_of_N.json`` and ``.jsonl``. Each metric is ``{"mean", "low", "high", "n"}`` with its 95 % interval
-    over prompts.
+    ``win_score`` decides wins, and ``best_by`` picks among ``best_of`` responses of the reference; both default to the
+    first of ``scores``. ``tasks`` are lm-evaluation-harness's, ``task_limit`` examples of each. A metric is
+    ``{"mean", "low", "high", "n"}``, with its 95 % interval over prompts (docs/reference/metrics.md).
 
-    Against a reference, policies are measured on ``pairs`` too: ``rewards/accuracies``, as DPO logs it.
-
-    A ``judge``, the address of a language model or a `Judge`, compares each response with the reference's, in both
-    orders (``judge_win_rate``, ``judge_consistency``), and ``pairs`` in the same way: ``accuracy`` under the judge's
-    name is its agreement with them. ``tasks`` of lm-evaluation-harness, ``task_limit`` examples of each, measure
-    policies and reference (``tasks/NAME/METRIC``). ``reference="beginning"`` is the model that the runs began from,
-    where they began from one.
-
-    Raises RunError for a run that is missing or unfinished, ModelError for what is no model, ConfigError where there is
-    nothing to measure.
+    Raises RunError for a missing or unfinished run, ModelError for what is no model, ConfigError without data.
     """
     _refuse_scores(scores, win_score=win_score, best_by=best_by)
-    if min(draws, num_prompts, max_new_tokens) < 1 or temperature <= 0:
-        raise ConfigError("samples, prompts and new tokens must be at least 1, and temperature above 0")
-    if generation_batch_size < 1:
-        raise ConfigError(f"generation_batch_size={generation_batch_size}: responses sampled together are 1 or more")
+    _refuse_sampling(min(draws, num_prompts, max_new_tokens), temperature, generation_batch_size)
     opened = open_runs(runs, out)
     policies = [run for run in opened if run.role == "policy"]
     judges = [run for run in opened if run.role == "reward"]
@@ -162,23 +143,27 @@ def evaluate(
         task_limit=task_limit,
         generation_batch_size=generation_batch_size,
     )
-    before = None if against is None or not policies else _before(against, plan)
-    names = Counter(run.name for run in {run.place: run for run in [*opened, *wanted_by]}.values())
+    return _evaluate_all(opened, against, plan, best_of, best_by, say)
+
+
+def _evaluate_all(
+    runs: Sequence[Run],
+    against: Run | None,
+    plan: Plan,
+    best_of: int | None,
+    best_by: str | None,
+    say: Callable[[str], None],
+) -> dict[str, dict[str, Any]]:
+    before = None if against is None or all(run.role != "policy" for run in runs) else _before(against, plan)
+    names = Counter({run.place: run.name for run in (against, *runs) if run is not None}.values())
     found: dict[str, dict[str, Any]] = {}
-    if before is not None and before.run.place not in {run.place for run in opened}:
+    if before is not None and before.run.place not in {run.place for run in runs}:
         found[_called(before.run, names)] = before.written["metrics"]
     if before is not None and best_of is not None:
         found[f"best_of_{best_of}"] = _evaluate_best(before.answers, plan, best_of, best_by)
-    if umpire is not None and plan.pairs:
+    if plan.judge is not None and plan.pairs:
         known = [pair for pair, _ in plan.pairs]
-        found[umpire.name] = _as_dicts(agreement(umpire, known, seed=seed, progress=plan.progress))
-    return found | _evaluate_each(opened, plan, before, names, say)
-
-
-def _evaluate_each(
-    runs: Sequence[Run], plan: Plan, before: Before | None, names: Counter[str], say: Callable[[str], None]
-) -> dict[str, dict[str, Any]]:
-    found: dict[str, dict[str, Any]] = {}
+        found[plan.judge.name] = _as_dicts(agreement(plan.judge, known, seed=plan.seed, progress=plan.progress))
     for run in runs:
         judged = _evaluate_reward(run, plan) if run.role == "reward" else _evaluate_policy(run, plan, before, say)
         found[_called(run, names)] = judged
@@ -190,6 +175,13 @@ def _evaluate_each(
 
 def _called(run: Run, names: Counter[str]) -> str:
     return run.name if names[run.name] == 1 else run.path
+
+
+def _refuse_sampling(smallest_count: int, temperature: float, generation_batch_size: int) -> None:
+    if smallest_count < 1 or temperature <= 0:
+        raise ConfigError("samples, prompts and new tokens must be at least 1, and temperature above 0")
+    if generation_batch_size < 1:
+        raise ConfigError(f"generation_batch_size={generation_batch_size}: responses sampled together are 1 or more")
 
 
 def _refuse_unmeasured(run: Run, on: Data | None) -> None:

@@ -263,11 +263,8 @@ def _train(
         with progress("saving the model"):
             save_final(directory, stage, checkpointer)
         status = "finished"
-    except KeyboardInterrupt:
+    except (KeyboardInterrupt, Interrupted):
         status = "interrupted"
-        raise
-    except Exception as error:
-        status = "interrupted" if isinstance(error, Interrupted) else "failed"
         raise
     finally:
         for observer in observers:
