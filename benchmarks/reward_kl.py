@@ -2,10 +2,11 @@
 
     make bench NAME=reward-kl ARGS="data.path=aclImdb_v1.tar.gz"
 
-The task is that of the recipe imdb-sentiment-gpt2, with a smaller model and shorter responses. Every method trains
-the recipe's adapter with the same optimizer, number of steps and number of scored responses. One evaluator then
-measures their checkpoints on the same prompts with the same random numbers. Progress is saved in --work, so the same
-command resumes. The script writes benchmarks/results/reward-kl.json and docs/guides/reward-kl.svg.
+The task is that of the recipe imdb-sentiment-gpt2, with a smaller model and shorter responses. Every method starts
+from its generic recipe, so its learning rate is automatic. All have the same adapter, KL budget, number of steps and
+number of scored responses. One evaluator then measures their checkpoints on the same prompts with the same random
+numbers. Progress is saved in --work, so the same command resumes. The script writes
+benchmarks/results/reward-kl.json and docs/guides/reward-kl.svg.
 """
 
 from __future__ import annotations
@@ -43,8 +44,12 @@ from fairlead.training.checkpoint import load_weights
 from fairlead.types import Prompt, Rollout
 
 RECIPE = "imdb-sentiment-gpt2"
-TASK = ("model.path=distilbert/distilgpt2", "ppo.max_new_tokens=12", "optim.learning_rate=3e-3", "train.steps=64")
+TASK = (
+    *("model.path=distilbert/distilgpt2", "model.adapter.last_n_layers=null", "ppo.max_new_tokens=12"),
+    *("ppo.rollout_size=48", "train.steps=32"),
+)
 """The changes to the recipe. Settings on the command line override them."""
+KL_BUDGET = 8
 METHODS = {"ppo": "PPO", "grpo": "GRPO", "raft": "RAFT", "dpo": "DPO"}
 GROUP_SIZE = 4
 """Responses per prompt for every method except PPO, which samples one."""
@@ -89,38 +94,31 @@ class Evaluator:
         return [sum(rollout.behaviour_logprobs) - float(reference.sum()) for rollout, reference in pairs]
 
 
-def build_recipe(task: Recipe, method: str, data: Path, num_points: int) -> dict[str, Any]:
-    """Return a method's recipe, in which a step covers as many scored responses as a step of the task's PPO."""
-    ppo, steps = task.settings, task.train.steps
+def build_overrides(task: Recipe, method: str, data: Path, num_points: int) -> dict[str, Any]:
+    """Return the changes to a method's generic recipe. Each step covers one round of the task's scored responses."""
+    steps, round_size = task.train.steps, task.settings.rollout_size
     assert steps is not None
-    shared = ppo.model_dump(mode="json", include={"reward", "max_new_tokens", "epochs", "temperature"})
-    groups = shared | {"num_samples": GROUP_SIZE, "rollout_size": ppo.rollout_size // GROUP_SIZE}
-    settings = {
-        "ppo": shared | ppo.model_dump(include={"rollout_size", "kl_coef", "gae_lambda", "reward_baseline"}),
-        "grpo": groups,
-        "raft": groups | {"early_stopping_rounds": None},
-        "dpo": {},
-    }
-    return {
-        **task.model_dump(mode="json", include={"seed", "model", "optim"}, exclude_defaults=True),
-        "algorithm": method,
+    num_prompts = round_size if method == "ppo" else round_size // GROUP_SIZE
+    online = task.settings.model_dump(mode="json", include={"reward", "max_new_tokens"})
+    online |= {"rollout_size": num_prompts, "epochs": 1}
+    groups = online | {"num_samples": GROUP_SIZE}
+    sections = {
+        "model": task.model.model_dump(mode="json", include={"path", "dtype", "adapter"}),
         "run": {"directory": str(data.parent), "name": method},
-        "data": {"path": str(data), **task.data.model_dump(include={"template", "max_length"})},
+        "data": {"path": str(data), "eval_fraction": 0, **task.data.model_dump(include={"template", "max_length"})},
+        "optim": {"kl_budget": KL_BUDGET},
         "train": {
             "steps": steps,
-            "batch_size": task.train.batch_size // (1 if method == "ppo" else GROUP_SIZE),
+            "batch_size": num_prompts,
             "save_every": steps // num_points,
             "keep_checkpoints": num_points,
             "num_samples": 0,
         },
-        method: settings[method],
+        method: {"ppo": online, "grpo": groups, "raft": groups, "dpo": {}}[method],
     }
-
-
-def count_responses(task: Recipe, step: int) -> int:
-    """Return the number of responses that an online method has sampled up to a step."""
-    steps_per_round = task.settings.epochs * task.settings.rollout_size // task.train.batch_size
-    return math.ceil(step / steps_per_round) * task.settings.rollout_size
+    return {"seed": task.seed} | {
+        f"{name}.{key}": value for name, section in sections.items() for key, value in section.items()
+    }
 
 
 def build_pairs(prompts: Sequence[Prompt], samples: Sequence[Sequence[Row]]) -> list[Row]:
@@ -173,7 +171,8 @@ def measure(task: Recipe, work: Path, *, num_points: int, best_of: int) -> list[
     assert steps is not None
     training, heldout, _ = load_data(task, Prompt, PythonInputs())
     heldout, evaluator = heldout[: task.settings.num_eval_prompts], Evaluator(task)
-    num_responses = count_responses(task, steps)
+    round_size = task.settings.rollout_size
+    num_responses = steps * round_size
 
     def sample(name: str, prompts: Sequence[Prompt], purpose: str, checkpoint: Path | None = None) -> list[Row]:
         return load_or_compute(work / f"{name}.jsonl", partial(evaluator.sample, prompts, purpose, checkpoint))
@@ -188,10 +187,10 @@ def measure(task: Recipe, work: Path, *, num_points: int, best_of: int) -> list[
         load_or_compute(data, sample_pairs if method == "dpo" else lambda: [{"prompt": row.prompt} for row in training])
         summary = work / method / "summary.json"
         if not summary.is_file() or read_json(summary)["status"] != "finished":
-            fairlead.train(build_recipe(task, method, data, num_points))
+            fairlead.train(method, build_overrides(task, method, data, num_points))
         for step in range(steps // num_points, steps + 1, steps // num_points):
             rows = sample(f"{method}-{step}", heldout, "held-out 0", work / method / "checkpoints" / f"step-{step:06d}")
-            responses = num_responses if method == "dpo" else count_responses(task, step)
+            responses = num_responses if method == "dpo" else step * round_size
             cases.append({"method": method, "step": step, "responses": responses, **summarise_checkpoint(rows)})
     samples = [sample(f"start-{i}", heldout, f"held-out {i}") for i in range(best_of)]
     sizes = [2**power for power in range(best_of.bit_length())]
@@ -235,8 +234,8 @@ def draw_chart(result: Row, out: Path) -> None:
 def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("settings", nargs="*", metavar="KEY=VALUE", help=f"settings of {RECIPE}, such as seed=1")
-    parser.add_argument("--points", type=int, default=2, help="evaluated checkpoints per method")
-    parser.add_argument("--best-of", type=int, default=4, help="responses per prompt for best-of-n")
+    parser.add_argument("--points", type=int, default=4, help="evaluated checkpoints per method")
+    parser.add_argument("--best-of", type=int, default=16, help="responses per prompt for best-of-n")
     parser.add_argument("--work", type=Path, default=Path("runs/reward-kl"), help="folder for runs and samples")
     parser.add_argument("--out", type=Path, default=RESULTS / "reward-kl.json")
     parser.add_argument("--svg", type=Path, default=CHART)

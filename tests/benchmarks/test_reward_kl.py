@@ -16,6 +16,7 @@ def test_methods_get_equal_samples_and_a_second_call_resumes(tmp_path, monkeypat
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     work, out = tmp_path / "work", tmp_path / "out.json"
     arguments = [*save_tiny_task(tmp_path), f"data.path={write_reviews(tmp_path / 'reviews')}"]
+    arguments += ["train.steps=2", "--points=2", "--best-of=4"]
     arguments += [f"--work={work}", f"--out={out}", f"--svg={tmp_path / 'chart.svg'}"]
     reward_kl.main(arguments)
     cases = read_json(out)["cases"]
