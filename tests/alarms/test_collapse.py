@@ -76,9 +76,9 @@ def test_empty_responses_are_reported_for_any_reward(tmp_path):
 
 
 def test_a_constant_reward_needs_more_than_one_small_round(tmp_path):
-    metrics = [{"objective/scores": 0.0, "objective/scores_std": deviation} for deviation in (0, 0.1, 0, 0)]
-    rows = run_rounds(create_run(tmp_path), [*START, write_round(3)], metrics)
-    assert [(row["step"], row["alarm"]) for row in rows] == [(4, "reward_constant")]
+    metrics = [{"objective/scores": 0.0, "objective/scores_std": deviation} for deviation in (0, 0, 0, 0.1, 0, 0, 0, 0)]
+    rows = run_rounds(create_run(tmp_path), [write_round(number) for number in range(8)], metrics)
+    assert [(row["step"], row["alarm"]) for row in rows] == [(8, "reward_constant")]
 
 
 def test_a_negative_kl_must_exceed_the_sampling_noise(tmp_path):

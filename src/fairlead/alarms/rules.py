@@ -17,7 +17,7 @@ from fairlead.alarms.rule import Values as Values
 
 MAX_SCORE_JUMP = 2.0
 """The largest expected rise of the mean score between two rounds, in standard deviations of the scores."""
-MIN_CONSTANT_RESPONSES = 128
+MIN_CONSTANT_RESPONSES = 256
 """A sparse reward often gives a small round nothing but zeros, so this many equal scores are needed."""
 MIN_TOTAL_KL = -8.0
 """For responses sampled from the policy, E[exp(-k1)] = 1. By Markov's inequality, the sum of their k1 estimates is
