@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Literal, TypeVar, cast
@@ -82,6 +82,8 @@ class RoleLayout:
     separate: bool = False
     """Whether the reference is a complete copy, even if disabling an adapter would suffice."""
     reference: ReferenceUse = "live"
+    zero_score_head: bool = False
+    """Whether a new score head starts at zero instead of at random."""
 
     def refuse(self, roles: Iterable[str]) -> None:
         """Raise ModelError if the options are incompatible with each other or with ``roles``."""
@@ -352,9 +354,10 @@ def _call_with_seed(seed: int, make: Callable[[], T]) -> T:
 
 
 def build_heads(
-    model: Any, roles: Iterable[str], form: RoleLayout, several: RewardHeads | None, dtype: torch.dtype, seed: int
+    base: Base, roles: Sequence[str], form: RoleLayout, several: RewardHeads | None, dtype: torch.dtype, seed: int
 ) -> tuple[nn.ModuleDict, RewardHeads | None]:
     """Return the scalar heads by role, and the reward's `RewardHeads`. A shared reward's head is loaded and frozen."""
+    model = base.model
     if is_encoder(model.config):  # It contains its own head.
         return nn.ModuleDict(), several
     width, score = get_hidden_size(model), None
@@ -372,6 +375,11 @@ def build_heads(
         heads["reward"].requires_grad_(False)
         if form.value_start == "reward" and form.value_weights is None:
             heads["value"].start_as(score if several is None else several.mean(score.T)[None])
+    if "reward" in heads and "policy" not in roles:  # The reward model is the one that is trained.
+        if base.score is not None:
+            heads["reward"].start_as(base.score)
+        elif form.zero_score_head:
+            nn.init.zeros_(heads["reward"].linear.weight)
     return nn.ModuleDict(heads), several
 
 

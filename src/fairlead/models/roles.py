@@ -43,9 +43,8 @@ class Models(nn.Module):
         base: the loaded model, with the adapter to continue if it was saved as one.
         roles: any of policy, reference, reward and value. The policy is trained or, if there is none, the reward.
         adapter, num_layers_unfrozen, value_trunk, num_value_layers, value_start, value_weights, reward, separate,
-            reference: see `RoleLayout`. Passing ``reward`` adds that role.
+            reference, zero_score_head: see `RoleLayout`. Passing ``reward`` adds that role.
         reward_heads: the heads of a multi-head reward model that is trained. A saved one records its own.
-        zero_score_head: a new score head starts at zero instead of at random.
         frozen: the models are only used for inference, so they need no trainable parameter.
         compared: the outputs of the roles are compared with one another, so all dropout is disabled.
 
@@ -90,6 +89,7 @@ class Models(nn.Module):
             reward,
             separate,
             reference,
+            zero_score_head,
         )
         layout.refuse(roles)
         self.main = "policy" if "policy" in roles else "reward"
@@ -111,13 +111,7 @@ class Models(nn.Module):
         self._value_trunk, self._autocast, self._role, self._way = value_trunk, autocast, "", base.way
         self.place = base.place
         dtype = torch.promote_types(base.model.dtype if base.place is None else base.place.dtype, torch.float32)
-        self.heads, self.reward_heads = role_layout.build_heads(
-            base.model, self.roles, layout, reward_heads, dtype, seed
-        )
-        if base.score is not None and self.main in self.heads:
-            cast(ScalarHead, self.heads["reward"]).start_as(base.score)
-        elif zero_score_head and self.main in self.heads:
-            nn.init.zeros_(cast(ScalarHead, self.heads["reward"]).linear.weight)
+        self.heads, self.reward_heads = role_layout.build_heads(base, self.roles, layout, reward_heads, dtype, seed)
         networks = role_layout.build(base, roles, self.main, layout, dtype=dtype, seed=seed)
         self.network, self.reference, self.value = networks.main, networks.reference, networks.value
         if networks.value_score is not None:
