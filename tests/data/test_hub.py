@@ -14,6 +14,7 @@ from fairlead.data.records import load_records
 from fairlead.data.sources import HubId
 from fairlead.errors import DataError
 from fairlead.run.build import PythonInputs, load_data
+from fairlead.run.data import describe_unpinned
 from fairlead.run.manifest import fingerprint_inputs
 from fairlead.run.train import resolve
 from fairlead.types import Demonstration
@@ -99,3 +100,10 @@ def test_a_data_set_that_is_not_handed_out_says_what_to_do(
     monkeypatch.setattr(datasets, "load_dataset", refuse)
     with pytest.raises(DataError, match=hint):
         load_records("a/b", Demonstration)
+
+
+def test_a_data_set_without_a_known_revision_gets_a_warning():
+    recipe = resolve("sft", ["data.path=[a/b, a/c, rows.jsonl]", "model.path=x"]).recipe
+    (warning,) = describe_unpinned(recipe, PythonInputs(revisions={"a/b": "new"}))
+    assert "revision of a/c" in warning
+    assert describe_unpinned(recipe, PythonInputs(data=[])) == []

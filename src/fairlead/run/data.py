@@ -18,7 +18,7 @@ from fairlead.data.records import (
     prompt_key,
     split_records,
 )
-from fairlead.data.sources import Counts, pin_revision
+from fairlead.data.sources import Counts, has_revisions, pin_revision
 from fairlead.errors import ConfigError
 from fairlead.run.defaults import choose_heldout_size
 from fairlead.types import Record
@@ -103,6 +103,18 @@ def _pin_revisions(paths: str | Sequence[str] | None, inputs: PythonInputs) -> s
         revision = inputs.revisions.get(paths or "")
         return pin_revision(paths, revision) if paths and revision else paths
     return [str(_pin_revisions(path, inputs)) for path in paths]
+
+
+def describe_unpinned(recipe: Recipe, inputs: PythonInputs) -> list[str]:
+    """Return a warning for each Hub data set whose revision is unknown."""
+    sources = ((recipe.data.path, inputs.data), (recipe.data.eval_path, inputs.eval_data))
+    paths = [path for path, rows in sources if path and rows is None]
+    names = [name for path in paths for name in ([path] if isinstance(path, str) else path)]
+    return [
+        f"the Hub did not report the revision of {name}, so a resumed run may read a newer one"
+        for name in names
+        if has_revisions(name) and name not in inputs.revisions
+    ]
 
 
 def _refuse_leakage(records: Sequence[Record], heldout: Sequence[Record]) -> None:

@@ -26,6 +26,7 @@ from fairlead.rollout.rewards.settings import RewardLike
 from fairlead.run.arguments import Location, read_arguments
 from fairlead.run.build import PythonInputs, add_steering, assemble
 from fairlead.run.callbacks import Callback, Callbacks
+from fairlead.run.data import describe_unpinned
 from fairlead.run.in_memory import INITIAL_WEIGHTS, fingerprint_rows, mark_finished, remember_start
 from fairlead.run.inherit import describe_inherited, fetch_config
 from fairlead.run.manifest import (
@@ -161,7 +162,8 @@ def _build_and_train(
     # A resumed run keeps the numerical settings that it started with, even on another machine.
     hardware = ranks.broadcast(lambda: manifest.get("hardware") or _choose_numerics(stage))
     precision = hardware.get("matmul_precision", "highest")
-    notes = (*map(messages.WarningText, resolved.warnings), *describe_inherited(resolved), *notes)
+    warnings = (*resolved.warnings, *describe_unpinned(recipe, inputs))
+    notes = (*map(messages.WarningText, warnings), *describe_inherited(resolved), *notes)
     if precision == "medium":
         notes = (*notes, "matmuls round their inputs to bfloat16 (model.matmul_precision=medium)")
     for note in notes:
