@@ -89,7 +89,7 @@ class _CheckedReward:
             return
         for result in results:
             if result.low >= MIN_EFFECT:  # This is stricter than `fairlead evaluate`, because nobody asked for it.
-                warning = f"the policy could exploit the reward {self._probed.name}: {result.finding}"
+                warning = f"the policy could exploit the reward {self._probed.name!r}: {result.finding}"
                 messages.warn(f"warning: {warning}\nhint: {result.advice}")
         effects = ", ".join(f"{r.edit.probe} {r.mean:+.2f} [{r.low:.2f}, {r.high:.2f}]" for r in results)
         messages.record(f"probes of the reward {self._probed.name}, in standard deviations: {effects or 'no change'}")
