@@ -3,10 +3,10 @@
     make bench NAME=reward-kl ARGS="data.path=aclImdb_v1.tar.gz"
 
 The task is that of the recipe imdb-sentiment-gpt2, with a smaller model and shorter responses. Every method starts
-from its generic recipe, so its learning rate is automatic. All have the same adapter, KL budget, number of steps and
-number of scored responses. One evaluator then measures their checkpoints on the same prompts with the same random
-numbers. Progress is saved in --work, so the same command resumes. The script writes
-benchmarks/results/reward-kl.json and docs/guides/reward-kl.svg.
+from its generic recipe, so its learning rate is automatic. All have the same adapter, KL budget and number of scored
+responses. One evaluator then measures their checkpoints on the same prompts with the same random numbers. Progress is
+saved in --work, so the same command resumes. The script writes benchmarks/results/reward-kl.json and
+docs/guides/reward-kl.svg.
 """
 
 from __future__ import annotations
@@ -53,6 +53,8 @@ KL_BUDGET = 8
 METHODS = {"ppo": "PPO", "grpo": "GRPO", "raft": "RAFT", "dpo": "DPO"}
 GROUP_SIZE = 4
 """Responses per prompt for every method except PPO, which samples one."""
+DPO_EPOCHS = 3
+"""The online methods train on each response once. DPO repeats its pairs, as its recipe does with small files."""
 CHART = ROOT / "docs" / "guides" / "reward-kl.svg"
 
 
@@ -94,10 +96,14 @@ class Evaluator:
         return [sum(rollout.behaviour_logprobs) - float(reference.sum()) for rollout, reference in pairs]
 
 
+def count_steps(task: Recipe, method: str) -> int:
+    assert task.train.steps is not None
+    return task.train.steps * (DPO_EPOCHS if method == "dpo" else 1)
+
+
 def build_overrides(task: Recipe, method: str, data: Path, num_points: int) -> dict[str, Any]:
     """Return the changes to a method's generic recipe. Each step covers one round of the task's scored responses."""
-    steps, round_size = task.train.steps, task.settings.rollout_size
-    assert steps is not None
+    steps, round_size = count_steps(task, method), task.settings.rollout_size
     num_prompts = round_size if method == "ppo" else round_size // GROUP_SIZE
     online = task.settings.model_dump(mode="json", include={"reward", "max_new_tokens"})
     online |= {"rollout_size": num_prompts, "epochs": 1}
@@ -167,12 +173,10 @@ def load_or_compute(path: Path, compute: Callable[[], Sequence[Row]]) -> list[Ro
 
 def measure(task: Recipe, work: Path, *, num_points: int, best_of: int) -> list[Row]:
     """Train and evaluate what ``work`` does not contain yet, and return the points of the chart."""
-    steps = task.train.steps
-    assert steps is not None
     training, heldout, _ = load_data(task, Prompt, PythonInputs())
     heldout, evaluator = heldout[: task.settings.num_eval_prompts], Evaluator(task)
     round_size = task.settings.rollout_size
-    num_responses = steps * round_size
+    num_responses = count_steps(task, "ppo") * round_size
 
     def sample(name: str, prompts: Sequence[Prompt], purpose: str, checkpoint: Path | None = None) -> list[Row]:
         return load_or_compute(work / f"{name}.jsonl", partial(evaluator.sample, prompts, purpose, checkpoint))
@@ -188,6 +192,7 @@ def measure(task: Recipe, work: Path, *, num_points: int, best_of: int) -> list[
         summary = work / method / "summary.json"
         if not summary.is_file() or read_json(summary)["status"] != "finished":
             fairlead.train(method, build_overrides(task, method, data, num_points))
+        steps = count_steps(task, method)
         for step in range(steps // num_points, steps + 1, steps // num_points):
             rows = sample(f"{method}-{step}", heldout, "held-out 0", work / method / "checkpoints" / f"step-{step:06d}")
             responses = num_responses if method == "dpo" else step * round_size
