@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import json
+from collections import Counter
 from statistics import fmean
 from typing import Any
 
@@ -20,6 +21,8 @@ SPARSE_SHARE = 0.05
 FEW_STEPS = 10
 MAX_CHOSEN_LOSS = 5.0
 """Nats that a preferred response may lose before the verdict warns: the probability went to text outside the pairs."""
+MIN_SHARING_PROMPTS, MIN_SHARED_CHARACTERS = 3, 20
+"""How many prompts must share a response, and its length, for a warning. Labels and short answers are often shared."""
 
 Advice = tuple[str | None, str]
 """The cause as complete sentences, and a command. Capitals in the command are for the user to replace."""
@@ -119,6 +122,12 @@ def list_warnings(run: Run, step: int) -> list[str]:
             "the responses became repetitive, so the model may be exploiting the reward. Read them before you use it, "
             f"or train again with {_format_settings(_scale_updates(run, 0.5))}."
         )
+    elif (count := _count_sharing_prompts(run, step)) and not _count_sharing_prompts(run, 0):
+        warnings.append(
+            f"greedy decoding now gives the same response to {count} different prompts, so the model may ignore its "
+            f"prompt. Read {run.path / 'samples.jsonl'} before you use it, or train again with "
+            f"{_format_settings(_scale_updates(run, 0.5))}."
+        )
     if any(
         logged_step == step and change < -MAX_CHOSEN_LOSS
         for logged_step, change in run.points("eval/logps/chosen_change")
@@ -128,6 +137,17 @@ def list_warnings(run: Run, step: int) -> list[str]:
             f"train again with {_format_settings(_scale_updates(run, 0.25))}."
         )
     return warnings
+
+
+def _count_sharing_prompts(run: Run, step: int) -> int:
+    """Return how many example prompts have the same greedy response at ``step``, or 0 unless most of them do.
+
+    The most likely response can collapse while sampled responses remain diverse.
+    """
+    responses = {str(row.get("prompt")): str(row.get("response")) for row in run.samples if row.get("step") == step}
+    counts = Counter(text for text in responses.values() if len(text) >= MIN_SHARED_CHARACTERS)
+    count = max(counts.values(), default=0)
+    return count if count >= MIN_SHARING_PROMPTS and 2 * count > len(responses) else 0
 
 
 def suggest_evaluation(run: Run) -> str:
