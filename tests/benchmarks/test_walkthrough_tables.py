@@ -31,7 +31,13 @@ def test_memory_compares_the_printed_forecast_with_the_highest_logged_peak(tmp_p
 
 
 @pytest.mark.parametrize(
-    ("name", "stages"), [("raft", ["reward"]), ("dpo-qlora", ["sft", "dpo"]), ("parts-and-memory", ["ppo"])]
+    ("name", "stages"),
+    [
+        ("raft", ["reward"]),
+        ("dpo-qlora", ["sft", "dpo"]),
+        ("parts-and-memory", ["ppo"]),
+        ("stackllama", ["sft", "reward", "ppo"]),
+    ],
 )
 def test_a_page_shows_the_stored_results(name, stages):
     page = (PAGES / f"{name}.md").read_text("utf-8")

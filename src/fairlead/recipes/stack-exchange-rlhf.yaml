@@ -5,7 +5,8 @@
 #   fairlead pipeline stack-exchange-rlhf data.path=FOLDER_OF_DUMPS
 #
 # Data: the dumps of small Stack Exchange sites (CC BY-SA).
-# This pipeline has only been run with tiny models. The recipes in stack-llama/ have the original settings.
+# Results and differences from the source: docs/walkthroughs/stackllama.md. The recipes in stack-llama/ have the
+# original settings.
 name: stack-exchange-rlhf
 seed: 0
 model: distilbert/distilgpt2
