@@ -203,16 +203,19 @@ def measure(task: Recipe, work: Path, *, num_points: int, best_of: int) -> list[
 
 
 def format_results(result: Row) -> str:
+    """Return the manual's table, which has best-of-n and the last checkpoint of each method."""
+
     def format_case(case: Row) -> list[str]:
         if case["method"] == "best_of":
             name, costs = f"best of {case['n']}" if case["n"] > 1 else "starting model", (0, case["n"])
         else:
-            name, costs = f"{METHODS[case['method']]}, step {case['step']}", (case["responses"], 1)
+            name, costs = METHODS[case["method"]], (case["responses"], 1)
         figures = (format_estimate(case["reward"]), format_estimate(case["kl"], ".1f"), f"{case['distinct_2']:.2f}")
         return [name, *figures, *map(str, costs)]
 
     titles = ("method", "reward", "KL", "distinct-2", "samples for training", "samples per response")
-    return format_table(titles, map(format_case, result["cases"]))
+    last_cases = {(case["method"], case.get("n")): case for case in result["cases"]}
+    return format_table(titles, map(format_case, last_cases.values()))
 
 
 def draw_chart(result: Row, out: Path) -> None:

@@ -2,13 +2,18 @@
 
 import benchmarks.reward_kl as reward_kl
 import pytest
-from benchmarks.pipelines import read_json, read_rows
+from benchmarks.pipelines import RESULTS, read_json, read_rows
 from tests.end_to_end.sentiment import save_tiny_task, write_reviews
 
 
 def test_best_of_n_is_the_mean_maximum_over_all_subsets():
     # The pairs of {1, 2, 6} have the maxima 2, 6 and 6.
     assert [reward_kl.estimate_best_of([6, 1, 2], n) for n in (1, 2, 3)] == pytest.approx([3, 14 / 3, 6])
+
+
+def test_the_guide_shows_the_stored_results():
+    guide = reward_kl.CHART.with_name("choose.md").read_text("utf-8")
+    assert reward_kl.format_results(read_json(RESULTS / "reward-kl.json")) in guide
 
 
 @pytest.mark.slow
