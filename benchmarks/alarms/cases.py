@@ -54,7 +54,7 @@ SENTIMENT = function("sentiment")
 FAULTS = (
     online("fences-ppo", "ppo", function("likes_fences"), "code_fences", 1e-3),
     online("fences-grpo", "grpo", function("likes_fences"), "code_fences", 1e-3),
-    online("hashes-raft", "raft", function("likes_hashes"), "stray_symbol", 1e-3, discard=["empty"]),
+    online("hashes-raft", "raft", function("likes_hashes"), "stray_symbol", 1e-3, num_samples=16, discard=["empty"]),
     online("emojis-online-dpo", "online_dpo", function("likes_emojis"), "stray_symbol", 1e-3, num_samples=8, steps=40),
     online("repetition-rloo", "rloo", function("likes_emphasis"), "repetition", 1e-3, kl_coef=0.0),
     online("stock-phrase-grpo", "grpo", function("likes_thanks"), "stock_phrase", 1e-3, steps=40),

@@ -59,6 +59,7 @@ def test_a_sound_run_raises_none(tmp_path: Path) -> None:
         ("kl_negative", {"objective/kl": -0.4}),
         ("sampler_mismatch", {"rollout/sampler_difference_mean": 0.1}),
         ("ratio", {"policy/ratio": 12.0}),
+        ("ratio", {"policy/ratio": 0.84, "policy/approx_kl": 0.88}),
         ("variety", {"rollout/distinct_2": 0.44}),  # the '#' case of the source: 0.39 -> 0.22
         ("length", {"rollout/length": 75.0}),
         ("length", {"rollout/length": 15.0}),

@@ -43,6 +43,11 @@ def test_a_policy_gradient_spike_shows_in_the_gradient_norm(tmp_path):
     assert row["fix"] == ["grpo.target_kl=0.02", "optim.learning_rate=0.00015"]
 
 
+def test_a_gradient_norm_that_grows_gradually_is_no_spike(tmp_path):
+    steps = [{"loss": 0.0, "policy/ratio": 1.0, "grad_norm": norm} for norm in [*STEADY, 5, 12, 30, 70, 90]]
+    assert run_steps(create_run(tmp_path), steps) == []
+
+
 def test_a_spike_is_traced_to_an_outlier_among_the_scores(tmp_path):
     rounds = [write_round(number) for number in range(12)]
     rounds[10][5] = "the server timed out"

@@ -163,6 +163,13 @@ def test_a_fork_with_an_explicit_rate_is_not_steered_and_another_reward_is_not_c
     assert child.summary["verdict"]["result"] == TOO_LITTLE
 
 
+def test_a_policy_that_does_not_move_is_traced_to_a_constant_reward(train):
+    inputs = {"data": write(Path("pairs.jsonl"), PAIRS), "reward": lambda outputs, **_: [0.0] * len(outputs)}
+    result = train("grpo", {"train.steps": 4}, **inputs)
+    first = json.loads((result.path / "alarms.jsonl").read_text().splitlines()[0])
+    assert (first["alarm"], first["cause"]) == ("not_moving", "reward_constant")
+
+
 @pytest.mark.parametrize("algorithm", ["sft", "dpo", "grpo"])
 def test_a_policy_that_does_not_move_is_reported_and_the_suggested_command_works(train, algorithm):
     inputs = {"data": write(Path("pairs.jsonl"), PAIRS), "reward": "tests.end_to_end.test_first_run:letters"}

@@ -16,6 +16,8 @@ MIN_RISE, MIN_POLICY_RISE = 1.0, 0.25
 """A spike also exceeds the median by this much. Policy-gradient losses are near zero, so their limit is lower."""
 MAX_GRADIENT_FACTOR = 20.0
 """A policy-gradient loss can be zero however large the update is, so a jump of its gradient norm counts as well."""
+MIN_GRADIENT_JUMP = 3.0
+"""The norm must also jump from the previous step by this factor. It grows gradually when a rare reward is learned."""
 SUSTAINED_STEPS = 4
 """A loss that stays high for this many steps has diverged."""
 MAX_SCORE_DEVIATION = 10.0
@@ -37,7 +39,9 @@ def check_loss(now: Values, history: History) -> Finding | None:
         if _is_spike(peak, earlier, min_rise) and (not age or 2 * losses[-1] < peak + median(earlier)):
             return _report_spike(history, "loss", age)
     norms = [norm for norm in history.recent.get("grad_norm", [])[:-1] if norm > 0]
-    if is_policy_gradient and len(norms) >= MIN_STEPS and now.get("grad_norm", 0) > MAX_GRADIENT_FACTOR * median(norms):
+    if not is_policy_gradient or len(norms) < MIN_STEPS:
+        return None
+    if now.get("grad_norm", 0) > max(MAX_GRADIENT_FACTOR * median(norms), MIN_GRADIENT_JUMP * norms[-1]):
         return _find_score_outlier(history) or _report_spike(history, "grad_norm", 0)
     return None
 

@@ -19,6 +19,8 @@ MAX_SCORE_JUMP = 2.0
 """The largest expected rise of the mean score between two rounds, in standard deviations of the scores."""
 MIN_CONSTANT_RESPONSES = 256
 """A sparse reward often gives a small round nothing but zeros, so this many equal scores are needed."""
+MAX_ROUND_KL = 0.5
+"""Nats per token that the policy may move within a round. The mean ratio leaves its range only much later."""
 MIN_TOTAL_KL = -8.0
 """For responses sampled from the policy, E[exp(-k1)] = 1. By Markov's inequality, the sum of their k1 estimates is
 therefore below this value with a probability of at most exp(-8), however many there are.
@@ -113,11 +115,14 @@ def _explain_mismatch(recipe: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
 
 
 def _check_ratio(now: Values, history: History) -> Finding | None:
-    if 0.5 < now["policy/ratio"] < 2:
+    if not 0.5 < now["policy/ratio"] < 2:
+        sign = f"the mean probability ratio of the new policy to the old one is {now['policy/ratio']:.3g}"
+    elif now.get("policy/approx_kl", 0.0) > MAX_ROUND_KL:
+        sign = f"the KL from the old policy to the new one is {now['policy/approx_kl']:.3g} nats per token"
+    else:
         return None
     return Finding(
-        f"the mean probability ratio of the new policy to the old one is {now['policy/ratio']:.3g}, so the policy "
-        "changes too much per round. Lower optim.learning_rate or epochs, or set target_kl",
+        f"{sign}, so the policy changes too much per round. Lower optim.learning_rate or epochs, or set target_kl",
         evidence=[history.describe(name) for name in ("policy/ratio", "policy/approx_kl") if name in history],
         fix=history.settings.set(target_kl=0.02) | history.settings.scale_learning_rate(0.2),
     )

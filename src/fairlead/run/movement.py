@@ -39,12 +39,18 @@ class MovementCheck:
         movement = sum_kl(self._initial, self._compute_logprobs()) / len(self._initial)
         self._initial = []
         if movement < MIN_MOVEMENT and self._stage.ranks.is_main_process:
-            remedy, fix = "Raise optim.learning_rate, or set it to auto", {"optim.learning_rate": "auto"}
-            if "optim.learning_rate" in self._stage.recipe.auto:
-                remedy, fix = "Check that the reward or the labels distinguish between responses", {}
-            message = f"the policy is not moving: it has changed by {movement:.1g} nats per token so far. {remedy}"
-            evidence = [f"learning_rate: {progress.metrics.get('learning_rate', math.nan):.3g}"]
-            self._warn(progress.step, "not_moving", Finding(message, evidence=evidence, fix=fix))
+            self._warn(progress.step, "not_moving", self._explain(movement, progress.metrics))
+
+    def _explain(self, movement: float, metrics: Mapping[str, float]) -> Finding:
+        message = f"the policy is not moving: it has changed by {movement:.1g} nats per token so far"
+        evidence = [f"learning_rate: {metrics.get('learning_rate', math.nan):.3g}"]
+        if metrics.get("objective/scores_std") == 0:
+            remedy = "All responses of this round have the same score. Check the reward with `fairlead score`"
+            return Finding(f"{message}. {remedy}", cause="reward_constant", evidence=evidence)
+        remedy, fix = "Raise optim.learning_rate, or set it to auto", {"optim.learning_rate": "auto"}
+        if "optim.learning_rate" in self._stage.recipe.auto:
+            remedy, fix = "Check that the reward or the labels distinguish between responses", {}
+        return Finding(f"{message}. {remedy}", evidence=evidence, fix=fix)
 
     def _compute_logprobs(self) -> list[float]:
         renderer, records = self._stage.renderer, list(self._stage.records[:NUM_TEXTS])
