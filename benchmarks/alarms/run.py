@@ -3,8 +3,8 @@
     python -m benchmarks.alarms [--seeds 1 2 ...] [--cases fences-ppo sft] [--work runs/alarms]
 
 Recorded runs are kept in --work, and the rules are replayed on them. After changing a rule, the same command therefore
-gives the new figures in seconds. Tune on seed 0, and report seeds that you have not looked at. The results file is
-written only if --cases is not set.
+gives the new figures in seconds. Tune on seeds 0 to 2, and report seeds that you have not looked at. The results
+file is written only if --cases is not set.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ def _describe(result: Mapping[str, Any]) -> str:
 def main(argv: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     cases = {case.name: case for case in (*FAULTS, *HEALTHY, *PRETRAINED)}
-    parser.add_argument("--seeds", type=int, nargs="+", default=[1], help="distilgpt2 and the fixes use the first")
+    parser.add_argument("--seeds", type=int, nargs="+", default=[3], help="distilgpt2 and the fixes use the first")
     parser.add_argument("--cases", nargs="+", choices=list(cases), metavar="NAME")
     parser.add_argument("--work", type=Path, default=Path("runs/alarms"))
     parser.add_argument("--out", type=Path, default=RESULTS)

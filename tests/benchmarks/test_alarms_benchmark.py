@@ -19,10 +19,10 @@ def test_the_manual_shows_the_results(table):
     assert table(json.loads(RESULTS.read_text("utf-8"))["cases"]) in (DOCS / "concepts/alarms.md").read_text("utf-8")
 
 
-def test_the_results_cover_every_case_and_not_the_tuning_seed():
+def test_the_results_cover_every_case_and_not_the_tuning_seeds():
     results = json.loads(RESULTS.read_text("utf-8"))["cases"]
     assert {result["case"] for result in results} == {case.name for case in (*FAULTS, *HEALTHY, *PRETRAINED)}
-    assert 0 not in {result["seed"] for result in results}
+    assert not {0, 1, 2} & {result["seed"] for result in results}
 
 
 def test_a_run_counts_as_named_only_if_its_first_alarm_has_the_planted_cause():
