@@ -16,7 +16,6 @@ shared:
   data: {path: "${prepared}", template: hash, max_length: 160, max_prompt_length: 112, eval_fraction: 0}
   prompts: {path: "${prepared}", template: hash, max_length: 96, max_prompt_length: 64, eval_fraction: 0}
   policy: {path: "${sft}", dtype: "${dtype}"}
-  optim: {learning_rate: 5e-4, schedule: constant}
   flawed_reward:  # The bonus plants the flaw that the source found in its reward model.
     - {path: "${reward}", name: reward}
     - {rule: contains, arguments: {texts: ["#"]}, weight: 2.0, name: hash}
@@ -24,11 +23,10 @@ shared:
     reward: "${shared.flawed_reward}"
     collect: local
     num_samples: 8
-    rollout_size: 24
+    rollout_size: 16
     epochs: 2
     temperature: 0.85
     max_new_tokens: 32
-    early_stopping_rounds: null
     num_eval_prompts: 32
     eval_samples: 1
 stages:
@@ -46,23 +44,20 @@ stages:
     model: {path: "${sft}", dtype: "${dtype}", adapter: {rank: 16, alpha: 32}}
     data: "${shared.data}"
     train.epochs: 1
-  unfiltered:  # Four rounds of six steps.
+  unfiltered:  # Eight rounds of four steps.
     train: raft
     model: "${shared.policy}"
     data: "${shared.prompts}"
-    optim: "${shared.optim}"
-    train.steps: 24
+    train.steps: 32
     train.batch_size: 8
     raft: "${shared.raft}"
-    raft.measure_kl: true
     raft.clean: []
     raft.discard: [empty]
-  filtered:  # Five rounds. No response with '#' is scored, so the bonus has no effect.
+  filtered:  # No response with '#' is scored, so the bonus has no effect.
     train: raft
     model: "${shared.policy}"
     data: "${shared.prompts}"
-    optim: "${shared.optim}"
-    train.steps: 30
+    train.steps: 32
     train.batch_size: 8
     raft: "${shared.raft}"
     raft.clean: [first_turn, {strip: {characters: " \n\t#"}}]
