@@ -1,36 +1,46 @@
-"""Lists the public names of a release, for `test_names.py`.
+"""Lists the names that a release defines or re-exports, for `test_names.py`.
 
 python -m tests.released.list_names CHECKOUT > tests/released/COMMIT-names.json
 """
 
 import ast
 import json
+import runpy
 import sys
 from pathlib import Path
 
 
 def list_definitions(body, prefix=""):
-    """Yield each public name with its arguments, or with None if it is not a function."""
+    """Yield each name with its arguments, or with None if it is not a function."""
     for node in body:
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-            if not node.name.startswith("_") or (prefix and node.name == "__init__"):
-                arguments = [argument.arg for argument in (*node.args.args, *node.args.kwonlyargs)]
-                yield prefix + node.name, [name for name in arguments if name not in ("self", "cls")]
-        elif isinstance(node, ast.ClassDef) and not node.name.startswith("_"):
+            arguments = [argument.arg for argument in (*node.args.args, *node.args.kwonlyargs)]
+            yield prefix + node.name, [name for name in arguments if name not in ("self", "cls")]
+        elif isinstance(node, ast.ClassDef):
             yield prefix + node.name, None
             yield from list_definitions(node.body, f"{prefix}{node.name}.")
-        elif isinstance(node, ast.AnnAssign) and prefix and not node.target.id.startswith("_"):
-            yield prefix + node.target.id, None
+        elif isinstance(node, ast.AnnAssign | ast.Assign):
+            for target in node.targets if isinstance(node, ast.Assign) else [node.target]:
+                names = target.elts if isinstance(target, ast.Tuple) else [target]
+                yield from ((prefix + name.id, None) for name in names if isinstance(name, ast.Name))
+        elif isinstance(node, ast.ImportFrom):
+            yield from ((alias.name, None) for alias in node.names if alias.asname == alias.name)
+
+
+def is_public(name):
+    return not any(part.startswith("_") for part in name.removesuffix(".__init__").split("."))
 
 
 def main(checkout):
     source, lines = Path(checkout) / "src", []
+    aliases_file = source / "fairlead" / "_aliases.py"
+    aliases = runpy.run_path(str(aliases_file))["ALIASES"] if aliases_file.is_file() else {}
     for path in sorted(source.rglob("*.py")):
-        parts = path.relative_to(source).with_suffix("").parts
-        module = ".".join(parts).removesuffix(".__init__")
+        module = ".".join(path.relative_to(source).with_suffix("").parts).removesuffix(".__init__")
         names = dict(list_definitions(ast.parse(path.read_text("utf-8")).body))
-        if names and "._" not in module and parts[1] != "cli":
-            lines.append(f"{json.dumps(module)}: {json.dumps(names)}")
+        names |= dict.fromkeys(aliases.get(module.removeprefix("fairlead."), ()))
+        if is_public(module):
+            lines.append(f"{json.dumps(module)}: {json.dumps({k: v for k, v in names.items() if is_public(k)})}")
     print("{" + ",\n".join(lines) + "}")
 
 
