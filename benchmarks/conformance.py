@@ -80,7 +80,7 @@ def prepare_case(name: str, trainer: str, arguments: Mapping[str, Any], folder: 
     """Create a folder with the initial model and the job file of a case."""
     from fairlead.conformance.cases import CASES
     from fairlead.conformance.converge import COMMON
-    from fairlead.run.train import resolve
+    from fairlead.run.resolve import resolve
 
     case = CASES[name]
     folder.mkdir(parents=True)

@@ -19,7 +19,7 @@ from typing import Any
 import results_file
 import torch
 
-from fairlead.models import kernels
+from fairlead.models.fast import kernels
 from fairlead.models.lm_head import head_logprobs
 
 HERE = Path(__file__).parent

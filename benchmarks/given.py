@@ -48,7 +48,7 @@ def save_model(folder: Path, size: str, texts: Sequence[str]) -> Any:
     import torch
     from transformers import AutoModelForCausalLM, AutoTokenizer, LlamaConfig
 
-    from fairlead.models.load import train_tokenizer
+    from fairlead.models.loading.load import train_tokenizer
 
     if size == REAL:
         # Its pad token is its EOS token, so a transformers classifier would read the score one token too early.
@@ -143,8 +143,8 @@ def whole_pairs(
     rows: Sequence[Mapping[str, Any]], tokenizer: Any, template: str = TEMPLATE, length: int = LENGTH
 ) -> list[Pair]:
     """Return the pairs that neither side drops or truncates, and that both tokenise to the same ids."""
-    from fairlead.data.records import parse_row
     from fairlead.data.render import Renderer
+    from fairlead.data.row_parser import parse_row
     from fairlead.data.sources import Row
     from fairlead.types import Preference
 

@@ -33,9 +33,9 @@ import fairlead
 from fairlead.algorithms import find
 from fairlead.config import ScratchSection
 from fairlead.memory.plan import plan_run
-from fairlead.models.load import build, train_tokenizer
+from fairlead.models.loading.load import build, train_tokenizer
 from fairlead.run.build import build_models
-from fairlead.run.train import resolve
+from fairlead.run.resolve import resolve
 
 HERE = Path(__file__).resolve().parent
 WORDS = ["".join(letters) for letters in itertools.product("bdfgk", "aeiou", "lmnrst")]

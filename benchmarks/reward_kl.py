@@ -29,9 +29,10 @@ from matplotlib.figure import Figure
 import fairlead
 from fairlead.config import Recipe
 from fairlead.data.render import Tree
+from fairlead.devices import pick_device
 from fairlead.evaluation.metrics import bootstrap_interval, distinct_n
 from fairlead.evaluation.responses import compute_best_of_kl
-from fairlead.models.load import load_base, load_recipe_tokenizer, pick_device
+from fairlead.models.loading.load import load_base, load_recipe_tokenizer
 from fairlead.models.roles import Models
 from fairlead.rollout.collect import measure_tokens
 from fairlead.rollout.engines.native import NativeSampler
@@ -39,7 +40,7 @@ from fairlead.rollout.rewards import open_reward
 from fairlead.rollout.rows import select_round_prompts
 from fairlead.run.build import build_renderer
 from fairlead.run.data import PythonInputs, load_data
-from fairlead.run.train import resolve
+from fairlead.run.resolve import resolve
 from fairlead.training.checkpoint import load_weights
 from fairlead.types import Prompt, Rollout
 

@@ -16,7 +16,7 @@ import time
 from fairlead.data import tokenize
 from fairlead.data.records import load_records
 from fairlead.data.render import Renderer
-from fairlead.models.load import load_tokenizer
+from fairlead.models.loading.load import load_tokenizer
 from fairlead.types import Preference
 
 CHATML = (

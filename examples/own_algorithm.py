@@ -12,8 +12,8 @@ from functools import partial
 from pydantic import Field
 from torch import Tensor
 
-from fairlead.algorithms.shared.pairwise import pair_source
-from fairlead.algorithms.shared.responses import chosen_nll, pair_metrics, response_logprobs
+from fairlead.algorithms.shared.offline.pairwise import pair_source
+from fairlead.algorithms.shared.offline.responses import chosen_nll, pair_metrics, response_logprobs
 from fairlead.config import Section
 from fairlead.types import Algorithm, Metrics, Outputs, Pass, Preference, PreferenceBatch, Term
 

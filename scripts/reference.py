@@ -23,11 +23,11 @@ from pydantic_core import PydanticUndefined
 
 import fairlead
 from fairlead import errors
+from fairlead._compat.settings import RENAMED, VALUES
 from fairlead.algorithms import REGISTRY, find
-from fairlead.algorithms.shared.dpo_losses import LOSSES, get_loss_settings
+from fairlead.algorithms.shared.offline.dpo_losses import LOSSES, get_loss_settings
 from fairlead.cli import app
 from fairlead.config import Recipe
-from fairlead.config.renamed import RENAMED, VALUES
 
 FOLDER = Path(__file__).parents[1] / "docs" / "reference"
 BEGIN, END = "<!-- made by scripts/reference.py -->", "<!-- end -->"

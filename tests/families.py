@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-from fairlead.models.load import Base, prepare
+from fairlead.models.loading.load import Base, prepare
 from tests.tiny import CPU, tokenizer
 
 HEADS = {"num_attention_heads": 4, "num_key_value_heads": 2, "head_dim": 8}

@@ -12,7 +12,7 @@ import pytest
 
 import fairlead
 from fairlead.algorithms import REGISTRY, find, get_settings_class
-from fairlead.run.train import resolve
+from fairlead.run.resolve import resolve
 
 PACKAGE = Path(fairlead.__file__).parent
 MODULES = sorted(PACKAGE.rglob("*.py"))
@@ -38,7 +38,7 @@ LAYERS = [
 LEVEL = {room: level for level, rooms in enumerate(LAYERS) for room in rooms}
 
 
-OUTSIDE = {"__init__", "_aliases", "_moved"}
+OUTSIDE = {"__init__", "_compat"}
 
 
 def room_of(path: Path) -> str:
@@ -103,7 +103,7 @@ def test_imports_point_down() -> None:
         for path in MODULES
         if room_of(path) not in OUTSIDE
         for line, imported in rooms_imported(path)
-        if imported not in ("__version__", "_moved") and not allowed(room_of(path), imported)
+        if imported not in ("__version__", "_compat") and not allowed(room_of(path), imported)
     ]
     assert wrong == []
 

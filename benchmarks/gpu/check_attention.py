@@ -12,9 +12,9 @@ from torch import Tensor
 
 from fairlead.data.pack import token_batch
 from fairlead.data.render import Tree
-from fairlead.models import attention
-from fairlead.models.attention import Forest, forest_attention
-from fairlead.models.gpu_attention import BLOCK, build_block_mask
+from fairlead.models.fast import attention
+from fairlead.models.fast.attention import Forest, forest_attention
+from fairlead.models.fast.gpu_attention import BLOCK, build_block_mask
 
 WAYS = [
     ("llama", "sdpa", torch.float32),

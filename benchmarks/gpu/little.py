@@ -17,7 +17,7 @@ from benchmarks.gpu.sizes import tokenizer
 from torch import Tensor
 
 from fairlead.data.render import Tree
-from fairlead.models.load import prepare
+from fairlead.models.loading.load import prepare
 from fairlead.models.roles import Models
 from fairlead.types import TokenBatch
 

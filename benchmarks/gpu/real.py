@@ -93,7 +93,8 @@ def answer(folder: Path, device: str) -> Case:
     """Record the greedy response to a question, so that a reader of the results can check it."""
     from fairlead.config import ModelSection
     from fairlead.data.render import Renderer
-    from fairlead.models.load import load_base, load_tokenizer, pick_device
+    from fairlead.devices import pick_device
+    from fairlead.models.loading.load import load_base, load_tokenizer
     from fairlead.models.roles import Models
     from fairlead.rollout.engines.native import NativeSampler
     from fairlead.types import Prompt, Sampling

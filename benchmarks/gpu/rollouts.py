@@ -148,7 +148,8 @@ def load_models(
     """Load the roles on the base model, and a renderer for their prompts."""
     from fairlead.config import ModelSection
     from fairlead.data.render import Renderer
-    from fairlead.models.load import load_base, load_tokenizer, pick_device
+    from fairlead.devices import pick_device
+    from fairlead.models.loading.load import load_base, load_tokenizer
     from fairlead.models.precision import choose_autocast_dtype
     from fairlead.models.roles import Models
 
@@ -216,10 +217,10 @@ def measure_decoding(
 
 def score(job: Mapping[str, Any]) -> Iterator[Measurement]:
     """Measure scoring with a reward adapter and with a separate reward model, and the reference's log-probabilities."""
-    from fairlead.algorithms.shared.reference import measure
+    from fairlead.algorithms.shared.offline.reference import measure
     from fairlead.data.pack import micro_batches, token_batch
     from fairlead.data.render import Tree
-    from fairlead.models.load import pick_device
+    from fairlead.devices import pick_device
     from fairlead.rollout.rewards import open_model
 
     size, device = SIZES[job["size"]], pick_device(job["device"])

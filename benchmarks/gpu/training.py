@@ -158,7 +158,7 @@ def train(settings: Mapping[str, Any], size: Size, mode: str, seconds: float, **
     from fairlead.algorithms import find
     from fairlead.models.precision import choose_autocast_dtype
     from fairlead.run.build import PythonInputs, assemble
-    from fairlead.run.train import resolve
+    from fairlead.run.resolve import resolve
     from fairlead.training.loop import Clock, run
     from fairlead.training.loss_scale import LossScale
     from fairlead.training.optim import Optimizer
@@ -190,7 +190,7 @@ def planned_peak(settings: Mapping[str, Any]) -> int:
     from fairlead.algorithms import find
     from fairlead.memory.plan import plan_run
     from fairlead.run.build import build_models
-    from fairlead.run.train import resolve
+    from fairlead.run.resolve import resolve
 
     run_recipe = resolve(settings).recipe
     return plan_run(run_recipe, find(run_recipe.algorithm), build_models).worst

@@ -11,7 +11,7 @@ from benchmarks.online.protocol import WARM_UP_TOKENS, Clock
 
 from fairlead.config import AdapterSection, ModelSection
 from fairlead.data.render import Renderer
-from fairlead.models import load
+from fairlead.models.loading import load
 from fairlead.models.roles import Models
 from fairlead.rollout.engines import open_sampler
 from fairlead.types import Prompt, Sampling

@@ -5,7 +5,7 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING, Any
 
-from fairlead import _moved
+from fairlead._compat.imports import install as _install_former_names
 
 if TYPE_CHECKING:
     from fairlead.api import generate as generate
@@ -81,4 +81,4 @@ if not TYPE_CHECKING:  # A type checker would accept any name in a module with _
         return module if name == "export" else getattr(module, name)  # That package is callable.
 
 
-_moved.install()
+_install_former_names()

@@ -7,7 +7,7 @@ import torch
 from torch import Tensor
 
 from fairlead.algorithms import ppo, reinforce, rloo
-from fairlead.algorithms.shared.reward_shaping import Shaper
+from fairlead.algorithms.shared.online.reward_shaping import Shaper
 from fairlead.data.render import Tree
 from fairlead.rollout.collect import Experience
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from fairlead.algorithms.shared.online_evaluation import evaluation
+from fairlead.algorithms.shared.online.evaluation import evaluation
 from fairlead.conformance.case import prompts
 from fairlead.conformance.staged import assemble_run
 from fairlead.conformance.tasks import Task

@@ -12,8 +12,8 @@ from tests.tiny import TREES, base, gradients, models, relative_error, scatter, 
 
 from fairlead.algorithms import bco, dpo, pretrain, reward, sft
 from fairlead.algorithms.shared.likelihood import nll
-from fairlead.algorithms.shared.reference import measure
-from fairlead.algorithms.shared.responses import pair_metrics
+from fairlead.algorithms.shared.offline.reference import measure
+from fairlead.algorithms.shared.offline.responses import pair_metrics
 from fairlead.data.pack import labelled_batch, preference_batch, scatter_to_mask, token_batch
 from fairlead.data.render import Tree
 from fairlead.ops.returns import gae

@@ -12,7 +12,7 @@ from pydantic import ValidationError
 from fairlead.algorithms import REGISTRY, find
 from fairlead.algorithms.dpo import Settings
 from fairlead.algorithms.settings.dpo import LOSSES_WITHOUT_REQUIREMENTS
-from fairlead.algorithms.shared.dpo_losses import AUXILIARY_LOSSES, LOSSES, get_loss_settings
+from fairlead.algorithms.shared.offline.dpo_losses import AUXILIARY_LOSSES, LOSSES, get_loss_settings
 
 ROOT = Path(__file__).parents[2]
 

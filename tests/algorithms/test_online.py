@@ -12,8 +12,8 @@ import torch
 from tests.tiny import gradients, models, relative_error, scatter
 
 from fairlead.algorithms import grpo, ppo, reinforce, rloo
-from fairlead.algorithms.shared.pretrain_mix import MixedSettings
-from fairlead.algorithms.shared.reward_shaping import Shaper
+from fairlead.algorithms.shared.online.pretrain_mix import MixedSettings
+from fairlead.algorithms.shared.online.reward_shaping import Shaper
 from fairlead.data.pack import rollout_batch, split_by_response, token_batch, token_fields
 from fairlead.data.render import Tree
 from fairlead.rollout.collect import Experience, measure_tokens
@@ -196,7 +196,7 @@ def test_the_group_baseline_of_reinforce_takes_the_prompts_mean_off() -> None:
 def test_the_kl_as_a_loss_has_the_gradient_of_the_kl(estimator: Any, moved: float) -> None:
     """Enumerated over one token: E_behaviour of the loss's gradient against d KL(policy || reference) / d logits.
     ``moved`` is how far the policy has gone from the one that sampled; k2 is exact where it has not."""
-    from fairlead.algorithms.shared.policy_loss import kl_term
+    from fairlead.algorithms.shared.online.policy_loss import kl_term
     from fairlead.types import Outputs
 
     generator = torch.Generator().manual_seed(0)

@@ -15,7 +15,7 @@ from tests.tiny import base, gradients, models, relative_error, tokenizer
 
 import fairlead
 from fairlead.algorithms import dpo, online_dpo
-from fairlead.algorithms.shared.reward_shaping import NoKLSettings, Shaper
+from fairlead.algorithms.shared.online.reward_shaping import NoKLSettings, Shaper
 from fairlead.data.pack import preference_batch, split_by_response, token_batch
 from fairlead.data.render import Tree
 from fairlead.rollout.collect import Experience, measure_tokens

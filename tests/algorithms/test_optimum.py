@@ -15,7 +15,7 @@ from tests.tiny import CPU, base, tokenizer
 
 import fairlead
 from fairlead.data.render import Renderer
-from fairlead.models.load import prepare
+from fairlead.models.loading.load import prepare
 from fairlead.models.roles import Models
 from fairlead.rollout.collect import measure_tokens
 from fairlead.types import Preference

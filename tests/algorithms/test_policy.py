@@ -10,8 +10,8 @@ import torch
 from torch import Tensor
 
 from fairlead.algorithms import grpo, ppo
-from fairlead.algorithms.shared.policy_loss import PolicySettings, policy_terms
-from fairlead.algorithms.shared.sampling import loss_inputs
+from fairlead.algorithms.shared.online.policy_loss import PolicySettings, policy_terms
+from fairlead.algorithms.shared.online.sampling import loss_inputs
 from fairlead.data.pack import rollout_batch
 from fairlead.data.render import Tree
 from fairlead.rollout.collect import Experience

@@ -18,8 +18,8 @@ from tests.tiny import gradients, models, relative_error, scatter
 
 import fairlead
 from fairlead.algorithms import bco, dpo, kto, reward, sft
-from fairlead.algorithms.shared import reference
-from fairlead.algorithms.shared.reference import measure
+from fairlead.algorithms.shared.offline import reference
+from fairlead.algorithms.shared.offline.reference import measure
 from fairlead.data.pack import labelled_batch, preference_batch, ranking_batch, token_batch
 from fairlead.data.render import Tree
 from fairlead.errors import ConfigError, DataError

@@ -4,7 +4,7 @@ import pytest
 from tests.algorithms.test_redundancy import score_letter
 
 from fairlead.algorithms.shared import steering
-from fairlead.algorithms.shared.sampling import rollout_source
+from fairlead.algorithms.shared.online.sampling import rollout_source
 from fairlead.conformance.case import prompts
 from fairlead.conformance.staged import assemble_run
 from fairlead.conformance.tasks import Task

@@ -10,7 +10,8 @@ import torch
 from tests.tiny import gradients, models, relative_error
 
 from fairlead.algorithms import raft, sft
-from fairlead.algorithms.shared.reward_shaping import AdaptiveKL, Shaper
+from fairlead.algorithms.settings.online import AdaptiveKL
+from fairlead.algorithms.shared.online.reward_shaping import Shaper
 from fairlead.data.pack import token_batch
 from fairlead.data.render import Tree
 from fairlead.errors import TrainingError

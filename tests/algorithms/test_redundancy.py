@@ -5,7 +5,7 @@ import torch
 from tests.numerics import compute_with
 from tests.tiny import relative_error
 
-from fairlead.algorithms.shared.redundancy import remove_redundant
+from fairlead.algorithms.shared.online.redundancy import remove_redundant
 from fairlead.conformance.case import prompts
 from fairlead.conformance.staged import assemble_run
 from fairlead.conformance.tasks import Task

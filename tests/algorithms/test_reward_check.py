@@ -7,7 +7,8 @@ import torch
 from tests.evaluation.conftest import PROMPTS, runs, settings  # noqa: F401
 from tests.ranks import on_ranks
 
-from fairlead.algorithms.shared import online_components, reward_check
+from fairlead.algorithms.shared.online import components as online_components
+from fairlead.algorithms.shared.online import reward_check
 from fairlead.rollout.rewards.probes import RewardProbe
 from fairlead.rollout.rewards.reward_model import ModelReward
 from fairlead.run.train import train

@@ -19,7 +19,7 @@ from torch import Tensor
 
 import fairlead
 from fairlead.algorithms import reward
-from fairlead.algorithms.shared import reward_data
+from fairlead.algorithms.shared.offline import reward_data
 from fairlead.conformance.staged import assemble_run
 from fairlead.conformance.tasks import Task
 from fairlead.data.pack import preference_batch, ranking_batch

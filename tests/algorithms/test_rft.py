@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from fairlead.algorithms import rft
-from fairlead.algorithms.shared.reward_shaping import NoKLSettings, Shaper
+from fairlead.algorithms.shared.online.reward_shaping import NoKLSettings, Shaper
 from fairlead.data.render import Tree
 from fairlead.errors import TrainingError
 from fairlead.rollout.collect import Experience

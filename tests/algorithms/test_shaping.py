@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from fairlead.algorithms import grpo, ppo
-from fairlead.algorithms.shared.reward_shaping import Moments, Shaper
+from fairlead.algorithms.shared.online.reward_shaping import Moments, Shaper
 from fairlead.data.render import Tree
 from fairlead.rollout.collect import Experience
 

@@ -29,7 +29,7 @@ MARKS = {
     ("rollout/store.py", "RolloutStore.save"): "round write",
     ("training/loop.py", "run"): "training",
     ("training/loop.py", "evaluate"): "evaluating",
-    ("algorithms/shared/online_evaluation.py", "evaluation.<locals>.measure"): "evaluating",
+    ("algorithms/shared/online/evaluation.py", "evaluation.<locals>.measure"): "evaluating",
     ("run/samples.py", "SampledResponses.after_step"): "evaluating",
     ("tracking/log.py", "MetricsLog.after_step"): "logging",
     ("training/checkpoint.py", "RunState.save"): "checkpoint write",

@@ -14,7 +14,7 @@ from fairlead.config.files import list_builtin_files
 from fairlead.inspection import inspect
 from fairlead.memory.plan import META, build_meta_base, plan_run
 from fairlead.run.build import build_models
-from fairlead.run.train import resolve
+from fairlead.run.resolve import resolve
 
 WIDTH, LAYERS = 4096, 32
 """Of LLaMA-7B, and of Llama-2-7B, whose shape comes with Fairlead."""

@@ -13,10 +13,10 @@ import pytest
 from fairlead.data.records import load_records
 from fairlead.data.sources import HubId
 from fairlead.errors import DataError
-from fairlead.run.build import PythonInputs, load_data
-from fairlead.run.data import describe_unpinned
+from fairlead.run.build import PythonInputs
+from fairlead.run.data import describe_unpinned, load_data
 from fairlead.run.manifest import fingerprint_inputs
-from fairlead.run.train import resolve
+from fairlead.run.resolve import resolve
 from fairlead.types import Demonstration
 
 SPLITS = {split: [{"prompt": split, "response": "A."}] for split in ("train_sft", "train_prefs", "test_sft")}

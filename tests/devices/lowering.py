@@ -25,9 +25,9 @@ from triton.backends.compiler import GPUTarget
 from triton.compiler.compiler import ASTSource, make_backend
 
 from fairlead import devices
-from fairlead.models import attention_check, gpu_attention
-from fairlead.models.fast_paths import MismatchError
-from fairlead.models.forest import Forest
+from fairlead.models.fast import attention_check, gpu_attention
+from fairlead.models.fast.fast_paths import MismatchError
+from fairlead.models.fast.forest import Forest
 
 CARDS = {"T4": (75, 65536), "A100": (80, 166912), "RTX4090": (89, 101376), "H100": (90, 232448)}
 """Compute capability, and bytes of shared memory per block."""

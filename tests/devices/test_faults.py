@@ -12,7 +12,7 @@ import fairlead
 from fairlead import devices
 from fairlead.errors import TrainingError
 from fairlead.inspection.plans import inspect_recipe
-from fairlead.models import gpu_attention, kernels
+from fairlead.models.fast import gpu_attention, kernels
 from fairlead.models.roles import Models
 from fairlead.rollout.engines.slot_decoder import SlotDecoder
 from fairlead.rollout.policy import load_policy

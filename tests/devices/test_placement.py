@@ -14,11 +14,11 @@ from torch import nn
 from fairlead.algorithms import find
 from fairlead.config import OptimSection
 from fairlead.data.pack import token_batch
-from fairlead.models.attention import Forest
-from fairlead.models.gpu_attention import build_block_mask
-from fairlead.models.load import pick_device
+from fairlead.devices import pick_device
+from fairlead.models.fast.attention import Forest
+from fairlead.models.fast.gpu_attention import build_block_mask
 from fairlead.run.build import PythonInputs, assemble
-from fairlead.run.train import resolve
+from fairlead.run.resolve import resolve
 from fairlead.training.distributed import start
 from fairlead.training.loop import Clock, run
 from fairlead.training.optim import Optimizer

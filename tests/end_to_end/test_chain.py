@@ -20,7 +20,7 @@ from fairlead.config import ModelSection
 from fairlead.data.render import Tree
 from fairlead.errors import ConfigError
 from fairlead.evaluation import evaluate
-from fairlead.models.load import load_base, load_tokenizer
+from fairlead.models.loading.load import load_base, load_tokenizer
 from fairlead.models.roles import Models
 from fairlead.rollout.collect import measure_tokens
 

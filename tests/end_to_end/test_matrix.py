@@ -17,9 +17,9 @@ from tests.tiny import CPU, base, scatter, tokenizer
 import fairlead
 from fairlead.config import AdapterSection, ModelSection, ScratchSection
 from fairlead.errors import ConfigError
-from fairlead.models.load import build, load_base, prepare, train_tokenizer
+from fairlead.models.loading.load import build, load_base, prepare, train_tokenizer
 from fairlead.models.roles import Models
-from fairlead.models.save import save_model
+from fairlead.models.saving.save import save_model
 from fairlead.rollout.rewards import open_model
 
 WEIGHTS: dict[str, dict[str, Any]] = {

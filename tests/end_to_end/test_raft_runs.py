@@ -13,7 +13,8 @@ from safetensors.torch import load_file
 from tests.end_to_end.rows import DEMONSTRATIONS, PROMPTS, SCRATCH, TOPICS, settings, write
 
 import fairlead
-from fairlead.run.train import RunResult, resolve
+from fairlead.run.resolve import resolve
+from fairlead.run.train import RunResult
 
 PLAIN = {"model.scratch": SCRATCH, "data.eval_fraction": 0.0, "train.num_samples": 0}
 

@@ -20,7 +20,7 @@ from fairlead.cli import app
 from fairlead.config.files import parse_override
 from fairlead.data.prepare import check_options
 from fairlead.pipeline import run as pipeline
-from fairlead.run.train import resolve
+from fairlead.run.resolve import resolve
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", ROOT / "benchmarks/README.md"]

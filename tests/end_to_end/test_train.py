@@ -18,7 +18,7 @@ from tests.tiny import base, tokenizer
 import fairlead
 from fairlead.algorithms import REGISTRY
 from fairlead.errors import ConfigError, DataError, ModelError, RunError
-from fairlead.models.load import load_causal
+from fairlead.models.loading.load import load_causal
 
 
 @pytest.mark.parametrize("algorithm", sorted(REGISTRY))

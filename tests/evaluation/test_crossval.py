@@ -9,7 +9,7 @@ from fairlead.errors import ConfigError, RunError
 from fairlead.evaluation import crossval
 from fairlead.evaluation.crossval import compare, cross_validate, describe_verdict, group_key
 from fairlead.evaluation.metrics import Estimate
-from fairlead.run.train import resolve
+from fairlead.run.resolve import resolve
 from fairlead.types import Message, Preference
 
 # Length tells nothing, the words tell everything.

@@ -14,7 +14,8 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from fairlead.errors import ConfigError, ModelError, RunError
 from fairlead.evaluation import evaluate, preferred
 from fairlead.evaluation.responses import SampledRun
-from fairlead.models import load, precision
+from fairlead.models import precision
+from fairlead.models.loading import load
 from fairlead.rollout.engines.native import NativeSampler
 from fairlead.rollout.engines.slot_decoder import SlotDecoder
 from fairlead.rollout.rewards.reward_model import ModelReward

@@ -23,7 +23,7 @@ from fairlead.errors import ConfigError, ModelError, RunError
 from fairlead.export import describe, export
 from fairlead.export.ollama import build_go_template, build_modelfile
 from fairlead.models.roles import Models
-from fairlead.models.save import save_model
+from fairlead.models.saving.save import save_model
 
 TURNS = [("system", "Be brief."), ("user", "Hi?"), ("assistant", "Hello."), ("user", "Bye!")]
 

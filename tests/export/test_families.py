@@ -19,7 +19,7 @@ from fairlead.export.gguf_file import write_gguf
 from fairlead.export.llama_cpp import is_installed, run_server
 from fairlead.export.verify import verify
 from fairlead.export.vocabulary import convert_tokenizer
-from fairlead.models.load import load_tokenizer
+from fairlead.models.loading.load import load_tokenizer
 
 CONFIGS: dict[str, dict[str, Any]] = {
     "gpt2": {"scale_attn_by_inverse_layer_idx": False},

@@ -19,7 +19,8 @@ from pyarrow import feather, parquet
 
 from fairlead.data.formats import FORMATS, RecordType
 from fairlead.data.prepare import KINDS, prepare
-from fairlead.data.records import load_records, parse_row
+from fairlead.data.records import load_records
+from fairlead.data.row_parser import parse_row
 from fairlead.data.sources import Row, read_source
 from fairlead.rollout.rows import read_samples
 from tests.fuzz.hostile import bytes_near, nothing_outside, texts, told, tried, values

@@ -12,7 +12,7 @@ from fairlead.config.files import list_builtin_files, parse_override, parse_yaml
 from fairlead.config.resolve import flatten
 from fairlead.errors import ConfigError
 from fairlead.pipeline.spec import read_pipeline, require_inputs
-from fairlead.run.train import resolve
+from fairlead.run.resolve import resolve
 from tests.fuzz.hostile import bytes_near, markup, nothing_outside, paths, told, tried, values
 
 RECIPES = [path.read_bytes() for path in list_builtin_files().values()]

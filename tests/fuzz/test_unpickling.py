@@ -13,9 +13,9 @@ import torch
 import fairlead
 from fairlead.config import ModelSection
 from fairlead.errors import ModelError
-from fairlead.models.load import load_base, load_recipe_tokenizer, load_tokenizer
+from fairlead.models.loading.load import load_base, load_recipe_tokenizer, load_tokenizer
+from fairlead.models.loading.pretrained import read_config
 from fairlead.models.merge.tensors import Tensors
-from fairlead.models.pretrained import read_config
 from tests.tiny import CPU, base
 
 SOURCES = sorted(Path(fairlead.__file__).parent.rglob("*.py"))

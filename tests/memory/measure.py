@@ -14,7 +14,7 @@ from fairlead.data.render import Tree
 from fairlead.memory.plan import plan_run
 from fairlead.memory.sizes import total
 from fairlead.run.build import build_models
-from fairlead.run.train import resolve
+from fairlead.run.resolve import resolve
 from fairlead.training.loop import backward
 
 MODES = {

@@ -18,13 +18,13 @@ from fairlead.memory.plan import Plan, plan_run
 from fairlead.memory.show import summary
 from fairlead.memory.sizes import cache_bytes, parameter_sizes, quantised_bytes, state_bytes, total
 from fairlead.messages import WarningText
-from fairlead.models.attention import get_cache_argument
-from fairlead.models.load import load_base
+from fairlead.models.fast.attention import get_cache_argument
+from fairlead.models.loading.load import load_base
 from fairlead.models.roles import Models
-from fairlead.models.save import save_model
+from fairlead.models.saving.save import save_model
 from fairlead.rollout.engines.kv_cache import PreallocatedLayer, create_decoding_cache
 from fairlead.run.build import build_models
-from fairlead.run.train import resolve
+from fairlead.run.resolve import resolve
 from fairlead.training.loop import backward
 from fairlead.training.optim import Optimizer
 

@@ -19,7 +19,7 @@ from fairlead.data.pack import token_batch
 from fairlead.data.render import Tree
 from fairlead.memory.plan import META, build_meta_base
 from fairlead.memory.trace import training_peaks
-from fairlead.models.load import Base, prepare
+from fairlead.models.loading.load import Base, prepare
 from fairlead.models.roles import Models
 from fairlead.training.loop import backward
 from fairlead.types import Pass, Term, TokenBatch

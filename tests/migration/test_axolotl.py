@@ -11,7 +11,7 @@ import pytest
 from fairlead.errors import ConfigError
 from fairlead.migration import import_config
 from fairlead.migration.axolotl import import_axolotl
-from fairlead.run.train import resolve
+from fairlead.run.resolve import resolve
 
 QLORA = """\
 base_model: meta-llama/Llama-3.2-3B

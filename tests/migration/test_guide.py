@@ -15,7 +15,7 @@ from fairlead.config import Recipe
 from fairlead.migration import adapters, arguments_keys, axolotl_keys, llama_factory_keys, trl_keys, trlx_keys
 from fairlead.migration.draft import Rule
 from fairlead.migration.trlx_keys import COMMON, PEFT, PPO, RFT, SAMPLING
-from fairlead.run.train import resolve
+from fairlead.run.resolve import resolve
 
 GUIDE = Path(__file__).parents[2] / "docs" / "guides" / "migrate.md"
 SECTIONS = re.split(r"^## ", GUIDE.read_text("utf-8"), flags=re.MULTILINE)[1:]

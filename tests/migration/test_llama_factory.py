@@ -13,7 +13,7 @@ from fairlead.data.records import load_records
 from fairlead.errors import ConfigError
 from fairlead.migration import Imported, import_config
 from fairlead.migration.llama_factory import import_llama_factory
-from fairlead.run.train import resolve
+from fairlead.run.resolve import resolve
 from fairlead.types import Demonstration
 
 DPO = """\

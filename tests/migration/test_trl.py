@@ -17,7 +17,7 @@ from fairlead.errors import ConfigError
 from fairlead.migration import Imported, import_config
 from fairlead.migration.trl import import_trl
 from fairlead.migration.trl_keys import KNOWN, TRAINERS
-from fairlead.run.train import resolve
+from fairlead.run.resolve import resolve
 from fairlead.training.optim import learning_rate_factor
 
 

@@ -19,7 +19,7 @@ from fairlead.config.resolve import ResolvedRecipe
 from fairlead.errors import ConfigError
 from fairlead.migration import Imported, import_config
 from fairlead.migration.trlx import import_trlx
-from fairlead.run.train import resolve
+from fairlead.run.resolve import resolve
 from fairlead.training.optim import learning_rate_factor
 
 OPT: dict[str, Any] = {

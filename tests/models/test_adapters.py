@@ -13,10 +13,10 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from fairlead.config import AdapterSection, ModelSection
 from fairlead.data.pack import split_by_response, token_batch
 from fairlead.errors import ConfigError, ModelError
-from fairlead.models.adapters import StartAdapter, find_target_modules
-from fairlead.models.load import Base, load_base, prepare
+from fairlead.models.loading.load import Base, load_base, prepare
+from fairlead.models.lora.adapters import StartAdapter, find_target_modules
 from fairlead.models.roles import Models
-from fairlead.models.save import save_model
+from fairlead.models.saving.save import save_model
 from tests.tiny import CPU, TREES, base, models, scatter, separate, tokenizer
 
 LOGPROBS = frozenset({"logprobs"})

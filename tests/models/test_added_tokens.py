@@ -13,9 +13,9 @@ from fairlead.config import AdapterSection, ModelSection, ScratchSection
 from fairlead.data.pack import token_batch
 from fairlead.data.render import Renderer
 from fairlead.errors import ConfigError, ModelError
-from fairlead.models.load import add_tokens, load_base, load_recipe_tokenizer, prepare
+from fairlead.models.loading.load import add_tokens, load_base, load_recipe_tokenizer, prepare
 from fairlead.models.roles import Models
-from fairlead.models.save import save_model
+from fairlead.models.saving.save import save_model
 from fairlead.types import Demonstration
 from tests.tiny import CPU, base, tokenizer
 

@@ -13,10 +13,10 @@ from fairlead.config import ModelSection
 from fairlead.data.pack import split_by_response, token_batch
 from fairlead.data.render import Tree
 from fairlead.errors import ConfigError, ModelError
-from fairlead.models import attention, gpu_attention
-from fairlead.models.attention import Forest, forest_attention
-from fairlead.models.gpu_attention import BLOCK, build_block_mask
-from fairlead.models.load import load_base
+from fairlead.models.fast import attention, gpu_attention
+from fairlead.models.fast.attention import Forest, forest_attention
+from fairlead.models.fast.gpu_attention import BLOCK, build_block_mask
+from fairlead.models.loading.load import load_base
 from fairlead.models.roles import Models
 from fairlead.types import TokenBatch
 from tests.families import plain, prepared
@@ -103,7 +103,7 @@ def test_flex_attention_with_our_block_mask_is_the_definition(
     window: int | None, softcap: float | None, groups: int
 ) -> None:
     """Forward alone: torch has no backward of it on CPUs."""
-    from fairlead.models.gpu_attention import flex
+    from fairlead.models.fast.gpu_attention import flex
 
     batch = token_batch(TREES * 4, packed=True, pad_id=0)
     q, k, v = _states(batch.input_ids.shape[1], groups, size=16)

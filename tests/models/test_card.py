@@ -12,9 +12,9 @@ import yaml
 
 from fairlead.config import AdapterSection
 from fairlead.data.render import Renderer
-from fairlead.models.card import write_card
 from fairlead.models.roles import Models
-from fairlead.models.save import save_model
+from fairlead.models.saving.card import write_card
+from fairlead.models.saving.save import save_model
 from tests.families import prepared
 
 RECIPE: dict[str, Any] = {

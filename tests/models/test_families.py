@@ -13,10 +13,10 @@ from torch import Tensor
 from fairlead.config import AdapterSection, ModelSection
 from fairlead.data.pack import split_by_response, token_batch
 from fairlead.data.render import Renderer, Tree
-from fairlead.models.attention import FAMILIES
-from fairlead.models.load import load_base
+from fairlead.models.fast.attention import FAMILIES
+from fairlead.models.loading.load import load_base
 from fairlead.models.roles import Models
-from fairlead.models.save import save_model
+from fairlead.models.saving.save import save_model
 from fairlead.rollout.engines.native import NativeSampler
 from fairlead.types import Prompt, Sampling
 from tests.families import CONFIGS, plain, prepared

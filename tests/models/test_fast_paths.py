@@ -10,9 +10,9 @@ from safetensors.torch import load_file
 from fairlead.data.pack import token_batch
 from fairlead.data.render import Renderer, Tree
 from fairlead.errors import ModelError
-from fairlead.models import attention, kernels
-from fairlead.models.fast_paths import FastPaths
-from fairlead.models.load import prepare
+from fairlead.models.fast import attention, kernels
+from fairlead.models.fast.fast_paths import FastPaths
+from fairlead.models.loading.load import prepare
 from fairlead.models.roles import Models
 from fairlead.rollout.engines.native import NativeSampler
 from fairlead.types import Prompt, Sampling, Support

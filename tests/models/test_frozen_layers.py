@@ -6,8 +6,8 @@ import torch
 from fairlead.config import AdapterSection
 from fairlead.data.pack import token_batch
 from fairlead.data.render import Tree
-from fairlead.models import frozen_layers
-from fairlead.models.frozen_layers import open_frozen_layer_cache
+from fairlead.models.fast import frozen_layers
+from fairlead.models.fast.frozen_layers import open_frozen_layer_cache
 from fairlead.models.roles import Models
 from tests.families import prepared
 from tests.tiny import TREES, base, gradients, relative_error, scatter

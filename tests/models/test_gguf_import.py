@@ -15,9 +15,9 @@ import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer, LlamaConfig, LlamaForCausalLM
 
 from fairlead.errors import ModelError
-from fairlead.models import gguf_import as reader
-from fairlead.models.gguf_import import convert_gguf
-from fairlead.models.load import resolve_folder
+from fairlead.models.loading import gguf_import as reader
+from fairlead.models.loading.gguf_import import convert_gguf
+from fairlead.models.loading.load import resolve_folder
 from tests import tiny
 
 TEMPLATE = "{% for message in messages %}{{ message.role }}: {{ message.content }}<eos>{% endfor %}"

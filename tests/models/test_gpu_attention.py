@@ -15,9 +15,9 @@ from torch.nn import functional as F
 from fairlead.data.pack import token_batch
 from fairlead.data.render import Tree
 from fairlead.errors import ConfigError
-from fairlead.models import attention, gpu_attention
-from fairlead.models.attention import Forest, forest_attention
-from fairlead.models.fast_paths import FastPaths
+from fairlead.models.fast import attention, gpu_attention
+from fairlead.models.fast.attention import Forest, forest_attention
+from fairlead.models.fast.fast_paths import FastPaths
 from tests.operations import Operations
 from tests.tiny import TREES, base
 

@@ -9,7 +9,7 @@ from fairlead.config import AdapterSection
 from fairlead.data.pack import split_by_response, token_batch
 from fairlead.data.render import Tree
 from fairlead.errors import ModelError
-from fairlead.models.attention import FAMILIES, Forest
+from fairlead.models.fast.attention import FAMILIES, Forest
 from fairlead.models.roles import Models
 from tests.families import prepared
 from tests.tiny import TREES, base, gradients, models, relative_error, scatter, separate

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from fairlead.errors import ConfigError
-from fairlead.models import kernels
+from fairlead.models.fast import kernels
 from tests.families import plain, prepared
 from tests.tiny import CPU
 

@@ -13,8 +13,8 @@ from torch import Tensor
 from fairlead.data.pack import preference_batch, token_batch
 from fairlead.data.render import Tree
 from fairlead.models import roles
-from fairlead.models.attention import FAMILIES
-from fairlead.models.last_layer import find_needed_positions, restrict_last_mlp
+from fairlead.models.fast.attention import FAMILIES
+from fairlead.models.fast.last_layer import find_needed_positions, restrict_last_mlp
 from fairlead.models.roles import Models
 from tests.families import prepared
 from tests.tiny import TREES, gradients, models, relative_error

@@ -9,7 +9,7 @@ from peft.tuners import lora
 from fairlead.config import AdapterSection
 from fairlead.data.pack import token_batch
 from fairlead.data.render import Tree
-from fairlead.models import lora_kernel
+from fairlead.models.fast import lora_kernel
 from fairlead.models.roles import Models
 from fairlead.ops import onednn
 from tests.numerics import compute_with

@@ -14,10 +14,10 @@ import torch
 
 from fairlead.config import ModelSection
 from fairlead.errors import ModelError
-from fairlead.models.load import Base, load_base
-from fairlead.models.pretrained import read_config, read_mapped, read_model
+from fairlead.models.loading.load import Base, load_base
+from fairlead.models.loading.pretrained import read_config, read_mapped, read_model
 from fairlead.models.roles import Models
-from fairlead.models.save import save_model
+from fairlead.models.saving.save import save_model
 from tests.families import plain
 from tests.tiny import CPU, base, scatter, tokenizer
 
@@ -73,7 +73,7 @@ def test_a_hub_id_is_looked_up_in_the_cache_and_named_when_it_is_not_there(tmp_p
         (folder / "refs").mkdir()
         (folder / "refs" / "main").write_text(commit)
     program = (
-        "import torch; from fairlead.models.pretrained import read_model\n"
+        "import torch; from fairlead.models.loading.pretrained import read_model\n"
         "try: print(type(read_model('someone/tiny', torch.float32, torch.device('cpu'))).__name__)\n"
         "except Exception as error: print(type(error).__name__, error)"
     )

@@ -12,7 +12,7 @@ from huggingface_hub import HfApi, constants
 
 from fairlead import RunResult
 from fairlead.errors import ConfigError, ModelError, RunError
-from fairlead.models.push import push
+from fairlead.models.saving.push import push
 
 
 class Handler(BaseHTTPRequestHandler):

@@ -17,11 +17,11 @@ from torch import nn
 from fairlead.config import ModelSection, QuantizeSection
 from fairlead.data.pack import token_batch
 from fairlead.errors import ConfigError, ModelError
-from fairlead.models.load import Base, load_base
+from fairlead.models.loading.load import Base, load_base
+from fairlead.models.loading.quantize import build_bnb_config, prepare_quantised
 from fairlead.models.precision import choose_dtype
-from fairlead.models.quantize import build_bnb_config, prepare_quantised
 from fairlead.models.roles import Models
-from fairlead.models.save import save_model
+from fairlead.models.saving.save import save_model
 from tests.tiny import CPU, TREES, base, gradients, relative_error, scatter, tokenizer
 
 FORMS: list[dict[str, Any]] = [

@@ -12,12 +12,12 @@ from transformers import AutoModelForSequenceClassification, AutoTokenizer, pipe
 from fairlead.config import AdapterSection
 from fairlead.data.pack import token_batch
 from fairlead.data.render import Renderer
-from fairlead.models.card import write_card
 from fairlead.models.heads import RewardHeads
-from fairlead.models.load import load_tokenizer
-from fairlead.models.reward_tokenizer import configure_for_classifier, restore_training_tokenizer
+from fairlead.models.loading.load import load_tokenizer
 from fairlead.models.roles import Models
-from fairlead.models.save import finish_files, save_model
+from fairlead.models.saving.card import write_card
+from fairlead.models.saving.reward_tokenizer import configure_for_classifier, restore_training_tokenizer
+from fairlead.models.saving.save import finish_files, save_model
 from fairlead.types import Demonstration
 from tests.models.test_adapters import saved_base
 from tests.tiny import scatter, tokenizer

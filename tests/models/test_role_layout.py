@@ -20,11 +20,11 @@ from fairlead.config import AdapterSection, ModelSection, QuantizeSection
 from fairlead.data.pack import token_batch
 from fairlead.data.render import Tree
 from fairlead.errors import ModelError
-from fairlead.models.adapters import StartAdapter
-from fairlead.models.load import Base, ShardTarget, load_base, prepare
-from fairlead.models.role_layout import RewardWeights
+from fairlead.models.loading.load import Base, ShardTarget, load_base, prepare
+from fairlead.models.lora.adapters import StartAdapter
 from fairlead.models.roles import Models
-from fairlead.models.save import save_model
+from fairlead.models.roles.role_layout import RewardWeights
+from fairlead.models.saving.save import save_model
 from tests.tiny import CPU, TREES, base, gradients, relative_error, scatter, tokenizer
 
 SECTION = AdapterSection(rank=4)

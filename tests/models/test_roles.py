@@ -10,7 +10,7 @@ import torch
 from fairlead.config import AdapterSection
 from fairlead.data.pack import token_batch
 from fairlead.errors import ModelError
-from fairlead.models.adapters import find_target_modules
+from fairlead.models.lora.adapters import find_target_modules
 from fairlead.models.roles import Models
 from tests.tiny import TREES, base, gradients, models, relative_error, scatter
 

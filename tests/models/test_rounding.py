@@ -11,10 +11,10 @@ from safetensors.torch import load_file
 from torch import Tensor
 
 from fairlead.config import AdapterSection, ModelSection
-from fairlead.models.load import load_base, load_causal, load_tokenizer
+from fairlead.models.loading.load import load_base, load_causal, load_tokenizer
+from fairlead.models.lora.rounding import round_weights
 from fairlead.models.merge import merge
 from fairlead.models.roles import Models
-from fairlead.models.rounding import round_weights
 from fairlead.rollout.engines.vllm import merge_policy_weights
 from tests.models.merge.made import plain, save_adapter, save_base, with_adapter
 

@@ -12,12 +12,12 @@ import torch
 
 from fairlead.config import AdapterSection
 from fairlead.data.pack import split_by_response, token_batch
-from fairlead.models.adapters import StartAdapter
 from fairlead.models.heads import RewardHeads
-from fairlead.models.load import load_causal, load_tokenizer, read_meta
+from fairlead.models.loading.load import load_causal, load_tokenizer, read_meta
+from fairlead.models.lora.adapters import StartAdapter
 from fairlead.models.merge import merge
 from fairlead.models.roles import Models
-from fairlead.models.save import finish_files, save_model
+from fairlead.models.saving.save import finish_files, save_model
 from tests.models.test_adapters import load, saved_base
 from tests.tiny import TREES, base, models, scatter, separate
 

@@ -1,6 +1,6 @@
 # Drawn by `python -m tests.mutants.draw --number 40 --seed 0`.
-- name: 'algorithms/shared/group_baseline.py, line 60: 1 -> 2'
-  file: algorithms/shared/group_baseline.py
+- name: 'algorithms/shared/online/group_baseline.py, line 60: 1 -> 2'
+  file: algorithms/shared/online/group_baseline.py
   old: '    return scores.amax(1) > scores.amin(1)'
   new: '    return scores.amax(1) > scores.amin(2)'
 - name: 'algorithms/online_dpo.py, line 53: < -> <='
@@ -35,16 +35,16 @@
   file: algorithms/rloo.py
   old: '    if settings.normalize_advantages and len(advantages) > 1:'
   new: '    if settings.normalize_advantages and len(advantages) > 2:'
-- name: 'algorithms/shared/rollout_source.py, line 146: + -> -'
-  file: algorithms/shared/rollout_source.py
+- name: 'algorithms/shared/online/rollout_source.py, line 146: + -> -'
+  file: algorithms/shared/online/rollout_source.py
   old: '            self.num_steps = min(self.num_steps, self._step - self._position + steps)'
   new: '            self.num_steps = min(self.num_steps, self._step - self._position - steps)'
 - name: 'algorithms/sft.py, line 38: == -> !='
   file: algorithms/sft.py
   old: '    return (Pass("policy", (term,), frozenset({"logprobs"}), same_weight_per_token=settings.loss == "nll"),)'
   new: '    return (Pass("policy", (term,), frozenset({"logprobs"}), same_weight_per_token=settings.loss != "nll"),)'
-- name: 'algorithms/shared/reward_shaping.py, line 118: - -> +'
-  file: algorithms/shared/reward_shaping.py
+- name: 'algorithms/shared/online/reward_shaping.py, line 118: - -> +'
+  file: algorithms/shared/online/reward_shaping.py
   old: scores - experience.scores / scale
   new: scores + experience.scores / scale
 - name: 'ops/logprobs.py, line 170: 1 -> 2'

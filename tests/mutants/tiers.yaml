@@ -11,7 +11,7 @@ algorithms/dpo.py:
 - tests/algorithms/test_losses.py
 - tests/algorithms/test_preference_runs.py
 - tests/algorithms/test_online_dpo.py
-algorithms/shared/group_baseline.py:
+algorithms/shared/online/group_baseline.py:
 - tests/algorithms/test_online.py
 - tests/algorithms/test_laws.py
 algorithms/grpo.py:
@@ -24,16 +24,16 @@ algorithms/kto.py:
 - tests/algorithms/test_losses.py
 - tests/algorithms/test_preference_runs.py
 - tests/algorithms/test_online_dpo.py
-algorithms/shared/dpo_losses.py:
+algorithms/shared/offline/dpo_losses.py:
 - tests/algorithms/test_golden.py
 - tests/algorithms/test_laws.py
 - tests/algorithms/test_losses.py
 - tests/algorithms/test_preference_runs.py
 - tests/algorithms/test_online_dpo.py
-algorithms/shared/online_evaluation.py:
+algorithms/shared/online/evaluation.py:
 - tests/algorithms/test_evaluation.py
 - tests/algorithms/test_online.py
-algorithms/shared/sampling.py:
+algorithms/shared/online/sampling.py:
 - tests/algorithms/test_policy.py
 - tests/algorithms/test_evaluation.py
 - tests/algorithms/test_online.py
@@ -45,7 +45,7 @@ algorithms/shared/sampling.py:
 algorithms/online_dpo.py:
 - tests/algorithms/test_online_dpo.py
 - tests/algorithms/test_online.py
-algorithms/shared/policy_loss.py:
+algorithms/shared/online/policy_loss.py:
 - tests/algorithms/test_policy.py
 - tests/algorithms/test_online.py
 - tests/algorithms/test_laws.py
@@ -69,7 +69,7 @@ algorithms/raft.py:
 - tests/algorithms/test_rft.py
 - tests/rollout/test_rows.py
 - tests/algorithms/test_online.py
-algorithms/shared/reference.py:
+algorithms/shared/offline/reference.py:
 - tests/algorithms/test_golden.py
 - tests/algorithms/test_laws.py
 - tests/algorithms/test_losses.py
@@ -79,7 +79,7 @@ algorithms/reinforce.py:
 - tests/algorithms/test_estimates.py
 - tests/algorithms/test_online.py
 - tests/algorithms/test_laws.py
-algorithms/shared/responses.py:
+algorithms/shared/offline/responses.py:
 - tests/algorithms/test_golden.py
 - tests/algorithms/test_laws.py
 - tests/algorithms/test_losses.py
@@ -89,7 +89,7 @@ algorithms/reward.py:
 - tests/algorithms/test_golden.py
 - tests/algorithms/test_laws.py
 - tests/algorithms/test_reward_heads.py
-algorithms/shared/reward_data.py:
+algorithms/shared/offline/reward_data.py:
 - tests/algorithms/test_golden.py
 - tests/algorithms/test_laws.py
 - tests/algorithms/test_reward_heads.py
@@ -102,7 +102,7 @@ algorithms/rloo.py:
 - tests/algorithms/test_estimates.py
 - tests/algorithms/test_online.py
 - tests/algorithms/test_laws.py
-algorithms/shared/rollout_source.py:
+algorithms/shared/online/rollout_source.py:
 - tests/algorithms/test_rounds.py
 - tests/algorithms/test_online.py
 - tests/algorithms/test_raft.py
@@ -114,7 +114,7 @@ algorithms/sft.py:
 - tests/algorithms/test_golden.py
 - tests/algorithms/test_laws.py
 - tests/end_to_end/test_train.py
-algorithms/shared/reward_shaping.py:
+algorithms/shared/online/reward_shaping.py:
 - tests/algorithms/test_shaping.py
 - tests/algorithms/test_online.py
 - tests/algorithms/test_raft.py
@@ -144,13 +144,13 @@ data/sources/text_rows.py:
 - tests/data/test_text.py
 alarms/rules.py:
 - tests/alarms/test_alarms.py
-models/save.py:
+models/saving/save.py:
 - tests/rollout/test_rewards.py
 - tests/models/test_save.py
 models/merge/verify.py:
 - tests/models/merge/test_merge.py
 - tests/models/merge/test_refusals.py
-models/roles.py:
+models/roles/networks.py:
 - tests/models/test_roles.py
 - tests/models/test_gradients.py
 ops/kl.py:

@@ -489,118 +489,118 @@
   peers: 26
 
 - name: advantages stand at other responses
-  file: algorithms/shared/rollout_source.py
+  file: algorithms/shared/online/rollout_source.py
   old: responses = [i for part in group for i in parts[part][1]]
   new: responses = sorted(i for part in group for i in parts[part][1])
 
 - name: the KL controller moves at every step
-  file: algorithms/shared/rollout_source.py
+  file: algorithms/shared/online/rollout_source.py
   old: self._ended_early = exceeds_kl or exceeds_ratio
   new: "self._ended_early = exceeds_kl or exceeds_ratio\n        self._shaper.finish_round()"
   peers: 6
 
 - name: target_kl is ignored
-  file: algorithms/shared/rollout_source.py
+  file: algorithms/shared/online/rollout_source.py
   old: exceeds_kl = self._target_kl is not None and metrics["policy/approx_kl"] > self._target_kl
   new: exceeds_kl = False
 
 - name: a resumed round begins anew
-  file: algorithms/shared/rollout_source.py
+  file: algorithms/shared/online/rollout_source.py
   old: int(state["step"]), int(state["round"]), int(state["position"])
   new: int(state["step"]), int(state["round"]), 0
   peers: 26
 
 - name: another round's rollouts are continued
-  file: algorithms/shared/rollout_source.py
+  file: algorithms/shared/online/rollout_source.py
   old: 'if self._position and digest != self._digest:'
   new: 'if False:'
   peers: 26
 
 - name: the value's warm-up is a step short
-  file: algorithms/shared/rollout_source.py
+  file: algorithms/shared/online/rollout_source.py
   old: 'return self._step <= self._warm_up'
   new: 'return self._step < self._warm_up'
 
 - name: spreads of rounds are added without their means' distance
-  file: algorithms/shared/reward_shaping.py
+  file: algorithms/shared/online/reward_shaping.py
   old: self.squares + squares + shift**2 * self.number * number / total
   new: self.squares + squares
 
 - name: a dear KL becomes cheaper
-  file: algorithms/shared/reward_shaping.py
+  file: algorithms/shared/online/reward_shaping.py
   old: kl / adaptive.target - 1
   new: 1 - kl / adaptive.target
 
 - name: the statistics of the rewards restart with the run
-  file: algorithms/shared/reward_shaping.py
+  file: algorithms/shared/online/reward_shaping.py
   old: self._moments = Moments(int(number), float(mean), float(squares))
   new: self._moments = Moments()
   peers: 26
 
 - name: rewards are scaled by the first round's spread twice
-  file: algorithms/shared/reward_shaping.py
+  file: algorithms/shared/online/reward_shaping.py
   old: max(used.deviation, 1e-8)
   new: max(used.deviation**2, 1e-8)
   peers: 2
 
 - name: the KL in the loss is charged in the reward as well
-  file: algorithms/shared/reward_shaping.py
+  file: algorithms/shared/online/reward_shaping.py
   old: kl_coef = 0.0 if settings.use_kl_loss else self._kl_coef
   new: kl_coef = self._kl_coef
 
 - name: the measured KL has the other sign
-  file: algorithms/shared/online_evaluation.py
+  file: algorithms/shared/online/evaluation.py
   old: k1(new, old)
   new: k1(old, new)
 
 - name: importance weights are upside down
-  file: algorithms/shared/sampling.py
+  file: algorithms/shared/online/sampling.py
   old: (trainer - sampler).exp().clamp(
   new: (sampler - trainer).exp().clamp(
 
 - name: the policy is its own behaviour policy
-  file: algorithms/shared/policy_loss.py
+  file: algorithms/shared/online/policy_loss.py
   old: new, old = outputs.logprobs, batch.behaviour_logprobs
   new: new, old = outputs.logprobs, outputs.logprobs.detach()
 
 - name: importance weights are ignored
-  file: algorithms/shared/policy_loss.py
+  file: algorithms/shared/online/policy_loss.py
   old: loss = loss * batch.weights
   new: pass
 
 - name: long responses weigh more
-  file: algorithms/shared/policy_loss.py
+  file: algorithms/shared/online/policy_loss.py
   old: values[batch.loss_mask] / lengths[sequence_ids]
   new: values[batch.loss_mask]
 
 - name: the constant of Dr. GRPO is dropped
-  file: algorithms/shared/policy_loss.py
+  file: algorithms/shared/online/policy_loss.py
   old: masked_sum(values, batch.loss_mask) / max_new_tokens
   new: masked_sum(values, batch.loss_mask)
 
 - name: entropy is a penalty
-  file: algorithms/shared/policy_loss.py
+  file: algorithms/shared/online/policy_loss.py
   old: return -reduce(outputs.entropy, batch), {}
   new: return reduce(outputs.entropy, batch), {}
 
 - name: k3 as a loss descends the forward KL
-  file: algorithms/shared/policy_loss.py
+  file: algorithms/shared/online/policy_loss.py
   old: else ratio * k3(*pair)
   new: else k3(*pair)
   peers: 4
 
 - name: the logged KL to the round's start is the other one
-  file: algorithms/shared/policy_loss.py
+  file: algorithms/shared/online/policy_loss.py
   old: k3(old, new.detach())
   new: k3(new.detach(), old)
 
 - name: finished responses are dropped
-  file: algorithms/shared/group_baseline.py
+  file: algorithms/shared/online/group_baseline.py
   old: keep &= experience.finished
   new: keep &= ~experience.finished
 
 - name: what is dropped of a group stands at other prompts
-  file: algorithms/shared/group_baseline.py
+  file: algorithms/shared/online/group_baseline.py
   old: .repeat_interleave(experience.num_samples)
   new: .repeat(experience.num_samples)
 
@@ -657,28 +657,28 @@
             rejected=first + better,
 
 - name: the reference is forgotten
-  file: algorithms/shared/responses.py
+  file: algorithms/shared/offline/responses.py
   old: response_sums(outputs.logprobs - reference, batch, form)
   new: response_sums(outputs.logprobs, batch, form)
   peers: 9
 
 - name: log-probabilities of responses are not length-normalised
-  file: algorithms/shared/responses.py
+  file: algorithms/shared/offline/responses.py
   old: return sums / response_lengths(batch) if form.length == "mean" else sums
   new: return sums
 
 - name: LD-DPO shares the longer length
-  file: algorithms/shared/responses.py
+  file: algorithms/shared/offline/responses.py
   old: shorter_length = torch.minimum(
   new: shorter_length = torch.maximum(
 
 - name: the likelihood is that of both responses
-  file: algorithms/shared/responses.py
+  file: algorithms/shared/offline/responses.py
   old: return -response_logprobs(outputs, batch)[batch.chosen].sum(), {}
   new: return -response_logprobs(outputs, batch).sum(), {}
 
 - name: a tie counts as won
-  file: algorithms/shared/responses.py
+  file: algorithms/shared/offline/responses.py
   old: 0.5 * (chosen == rejected).sum()
   new: (chosen == rejected).sum()
   peers: 20
@@ -694,7 +694,7 @@
   new: call(batch, _NEEDS)
 
 - name: AOT's sorted margins belong to the own pair
-  file: algorithms/shared/dpo_losses.py
+  file: algorithms/shared/offline/dpo_losses.py
   old: 'return {"shift": reference_margins - matched_margins}'
   new: 'return {"shift": matched_margins - reference_margins}'
 
@@ -714,13 +714,13 @@
   new: shift = all_rewards.mean()
 
 - name: the cached reference may be another model
-  file: algorithms/shared/reference.py
+  file: algorithms/shared/offline/reference.py
   old: "{\n                \"op_version\": OP_VERSION,\n                **_describe_numerics(stage),\n                **_hash_weights(stage.models),"
   new: '{"op_version": OP_VERSION, **_describe_numerics(stage),'
   peers: 26
 
 - name: the reference moves every step
-  file: algorithms/shared/reference.py
+  file: algorithms/shared/offline/reference.py
   old: 'if done and done % self._every == 0:'
   new: 'if done:'
 
@@ -740,7 +740,7 @@
   new: torch.where(good, -scores, scores), torch.zeros_like
 
 - name: ties of a ranking have an order
-  file: algorithms/shared/reward_data.py
+  file: algorithms/shared/offline/reward_data.py
   old: levels[-1] + (score < previous)
   new: levels[-1] + (score <= previous)
   peers: 20
@@ -975,13 +975,13 @@
   peers: 21
 
 - name: dropout stays on where roles are compared
-  file: models/roles.py
+  file: models/roles/networks.py
   old: role_layout.disable_dropout(self)
   new: pass
   peers: 8
 
 - name: gradients vanish when roles are switched
-  file: models/roles.py
+  file: models/roles/networks.py
   old: |2
                     parameter.requires_grad_(is_trained)
   new: |2
@@ -989,13 +989,13 @@
   peers: 11
 
 - name: heads are left out of the trainable parameters
-  file: models/roles.py
+  file: models/roles/networks.py
   old: '"trainable": sum(p.numel() for p in self.trainable.values()),'
   new: '"trainable": sum(p.numel() for n, p in self.trainable.items() if not n.startswith("heads.")),'
   peers: 28
 
 - name: a reward is saved without its head
-  file: models/save.py
+  file: models/saving/save.py
   old: 'Parameter(score.detach()'
   new: 'Parameter(0 * score.detach()'
   peers: 28

@@ -20,7 +20,7 @@ from fairlead.data.render import Tree
 from fairlead.evaluation.opening import load_policy, open_model
 from fairlead.export.llama_cpp import is_installed, run_server
 from fairlead.export.run import export
-from fairlead.models.load import load_causal
+from fairlead.models.loading.load import load_causal
 from fairlead.models.merge import merge
 from fairlead.rollout.collect import measure_tokens
 from fairlead.rollout.engines.logits import add_model_end_tokens

@@ -15,7 +15,7 @@ from fairlead.chat import chat
 from fairlead.config.resolve import drop_added_defaults, resolve_for_all_releases
 from fairlead.data.records import load_records
 from fairlead.errors import ModelError, RunError, Terminated
-from fairlead.models.load import find_base
+from fairlead.models.loading.load import find_base
 from fairlead.models.merge import merge
 from fairlead.pipeline import run_pipeline
 from fairlead.run.fork import resume

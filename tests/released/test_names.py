@@ -1,12 +1,17 @@
 """Programs written against a release find what they import: modules, functions with their arguments, classes."""
 
+import ast
 import importlib
 import inspect
 import json
 from operator import attrgetter
 from pathlib import Path
 
-from fairlead._aliases import ALIASES
+import pytest
+
+import fairlead
+from fairlead._compat.imports import find_current_module
+from fairlead._compat.names import ALIASES, RELOCATED
 
 NAMES = json.loads((Path(__file__).parent / "names.json").read_text("utf-8"))
 """Module -> function or class -> arguments of a function; those of the command line are tried as commands."""
@@ -71,8 +76,9 @@ def find_missing(module, name, arguments):
     return [f"{name}({argument}=)" for argument in arguments if argument not in parameters]
 
 
-def test_every_function_class_method_field_and_argument_of_64bf5cb_exists():
-    released = json.loads((Path(__file__).parent / "64bf5cb-names.json").read_text("utf-8"))
+@pytest.mark.parametrize("release", ["64bf5cb", "5a49e98"])
+def test_every_name_and_argument_of_a_release_exists(release):
+    released = json.loads((Path(__file__).parent / f"{release}-names.json").read_text("utf-8"))
     missing = [
         f"{module}.{missing}"
         for module, names in released.items()
@@ -82,7 +88,37 @@ def test_every_function_class_method_field_and_argument_of_64bf5cb_exists():
     assert not missing, "\n".join(missing)
 
 
-def test_every_alias_is_the_object_that_it_names():
+def test_every_former_name_is_the_object_that_it_stands_for():
     for name, aliases in ALIASES.items():
         module = importlib.import_module(f"fairlead.{name}")
         assert [old for old, new in aliases.items() if getattr(module, old) is not getattr(module, new)] == [], name
+    for name, homes in RELOCATED.items():
+        module = importlib.import_module(f"fairlead.{name}")
+        for home, names in homes.items():
+            definitions = vars(importlib.import_module(f"fairlead.{home}"))
+            assert [each for each in names.split() if getattr(module, each) is not definitions[each]] == [], name
+
+
+def test_former_names_work_as_attributes_of_a_package_and_in_a_star_import():
+    models = importlib.import_module("fairlead.models")
+    assert models.__getattr__("quantize") is importlib.import_module("fairlead.models.loading.quantize")
+    namespace = {}
+    exec("from fairlead.models.load import *", namespace)
+    assert {"pick_device", "load_tokenizer"} <= namespace.keys()
+    with pytest.raises(AttributeError, match="has no attribute 'quantise'"):
+        _ = models.quantise
+
+
+def test_fairlead_itself_uses_no_former_name():
+    wrong = []
+    for path in Path(fairlead.__file__).parent.rglob("*.py"):
+        for node in ast.walk(ast.parse(path.read_text("utf-8"))):
+            if isinstance(node, ast.ImportFrom) and (node.module or "").startswith("fairlead."):
+                key = node.module.removeprefix("fairlead.")
+                former = {*ALIASES.get(key, ()), *" ".join(RELOCATED.get(key, {}).values()).split()}
+                wrong += [
+                    f"{path.name}: {node.module}.{alias.name}"
+                    for alias in node.names
+                    if alias.name in former or find_current_module(f"{node.module}.{alias.name}")
+                ]
+    assert wrong == []

@@ -11,16 +11,16 @@ from typing import Any
 import pytest
 import yaml
 
+from fairlead._compat.settings import to_former_names
 from fairlead.algorithms import REGISTRY
-from fairlead.config.renamed import to_former_names
 from fairlead.config.resolve import ADDED, RECIPES, SHIPPED, as_released, flatten, normalise_settings
 from fairlead.errors import RunError, Terminated
-from fairlead.models.load import find_base
+from fairlead.models.loading.load import find_base
 from fairlead.models.merge import merge
 from fairlead.pipeline import run_pipeline
 from fairlead.report import build_report
 from fairlead.run.fork import fork, resume
-from fairlead.run.train import match_stored_recipe, resolve
+from fairlead.run.resolve import match_stored_recipe, resolve
 from fairlead.sweep import sweep
 from tests.released.go_on import losses, stopped_after
 

@@ -7,12 +7,12 @@ from typing import Any
 import pytest
 from pydantic import Field
 
+from fairlead._compat.settings import RENAMED
 from fairlead.algorithms.grpo import Settings
 from fairlead.config import AdapterSection
-from fairlead.config.renamed import RENAMED
 from fairlead.config.resolve import as_released, drop_added_defaults, flatten, normalise_settings
 from fairlead.errors import ConfigError
-from fairlead.run.train import resolve
+from fairlead.run.resolve import resolve
 from fairlead.sweep.space import Space
 
 RECIPES: dict[str, dict[str, Any]] = json.loads((Path(__file__).parent / "settings.json").read_text("utf-8"))

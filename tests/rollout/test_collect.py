@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import torch
 
-from fairlead.algorithms.shared.rollout_source import compute_rollout_metrics
+from fairlead.algorithms.shared.online.rollout_source import compute_rollout_metrics
 from fairlead.conformance.case import prompts
 from fairlead.conformance.staged import assemble_run
 from fairlead.conformance.tasks import Task

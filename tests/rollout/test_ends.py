@@ -13,7 +13,7 @@ from tests.tiny import CPU
 from fairlead.config import ScratchSection
 from fairlead.data.pack import split_by_response, token_batch
 from fairlead.data.render import Renderer, Tree
-from fairlead.models.load import build, prepare
+from fairlead.models.loading.load import build, prepare
 from fairlead.models.roles import Models
 from fairlead.rollout.collect import support_of
 from fairlead.rollout.engines import Engine, open_sampler

@@ -11,7 +11,7 @@ from tests.tiny import CPU, check_sampler, models, scatter, tokenizer
 
 from fairlead.config import AdapterSection
 from fairlead.data.render import Renderer
-from fairlead.models.load import Base, prepare
+from fairlead.models.loading.load import Base, prepare
 from fairlead.models.roles import Models
 from fairlead.rollout.engines import fused_layers as module
 from fairlead.rollout.engines.fused_layers import fuse_for_decoding, is_fusible

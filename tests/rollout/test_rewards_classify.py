@@ -12,7 +12,7 @@ from tests.tiny import CPU, tokenizer
 
 from fairlead.data.render import Renderer
 from fairlead.errors import ConfigError, ModelError
-from fairlead.models.load import train_tokenizer
+from fairlead.models.loading.load import train_tokenizer
 from fairlead.rollout.rewards import ClassifierReward, LabelReward, open_model, open_reward
 from fairlead.types import Prompt, Rollout
 

@@ -16,9 +16,9 @@ from fairlead.config import AdapterSection, ModelSection
 from fairlead.data.render import Renderer
 from fairlead.errors import ConfigError, ModelError, TrainingError
 from fairlead.models.heads import RewardHeads
-from fairlead.models.load import Base, load_base
+from fairlead.models.loading.load import Base, load_base
 from fairlead.models.roles import Models
-from fairlead.models.save import save_model
+from fairlead.models.saving.save import save_model
 from fairlead.rollout.rewards import EnsembleReward, RoleReward, open_model, open_reward, shared_reward
 from fairlead.types import Prompt, Rollout, Scores
 

@@ -11,7 +11,7 @@ from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
 from fairlead.data.render import Renderer
 from fairlead.errors import ModelError
-from fairlead.models.save import save_model
+from fairlead.models.saving.save import save_model
 from fairlead.rollout.rewards import open_reward
 from fairlead.rollout.rewards.loaded import LoadedReward
 from fairlead.run.train import train

@@ -14,11 +14,12 @@ from fairlead.algorithms import find
 from fairlead.errors import DataError
 from fairlead.evaluation import evaluate
 from fairlead.memory.plan import plan_run
-from fairlead.models.save import save_model
+from fairlead.models.saving.save import save_model
 from fairlead.pipeline.spec import require_inputs
 from fairlead.run.build import PythonInputs, build_models
 from fairlead.run.manifest import fingerprint_inputs
-from fairlead.run.train import resolve, train
+from fairlead.run.resolve import resolve
+from fairlead.run.train import train
 from fairlead.tracking import tree_sha256
 
 SMALL = {"model.path": None, "model.adapter": None, "model.scratch": SCRATCH}

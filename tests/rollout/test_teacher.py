@@ -15,9 +15,9 @@ from fairlead.config import ScratchSection
 from fairlead.data.render import Renderer
 from fairlead.errors import ModelError
 from fairlead.models import precision
-from fairlead.models.load import build, prepare, train_tokenizer
+from fairlead.models.loading.load import build, prepare, train_tokenizer
 from fairlead.models.roles import Models
-from fairlead.models.save import save_model
+from fairlead.models.saving.save import save_model
 from fairlead.rollout.engines.native import NativeSampler
 from fairlead.rollout.engines.teacher import TeacherSampler, open_policy, open_teacher
 from fairlead.types import Prompt, Rollout, Sampling

@@ -17,7 +17,7 @@ import torch
 from tests.families import prepared
 from tests.tiny import models, scatter, tokenizer
 
-from fairlead.algorithms.shared.sampling import SamplingSettings
+from fairlead.algorithms.shared.online.sampling import SamplingSettings
 from fairlead.config import AdapterSection
 from fairlead.data.render import Renderer
 from fairlead.errors import ConfigError

@@ -16,7 +16,7 @@ from fairlead.config.resolve import ResolvedRecipe
 from fairlead.errors import ConfigError
 from fairlead.run.build import PythonInputs, choose_template, describe_template
 from fairlead.run.manifest import fingerprint_inputs
-from fairlead.run.train import resolve
+from fairlead.run.resolve import resolve
 from fairlead.types import Inputs, Preference, Text
 
 

@@ -5,7 +5,7 @@ from tests.end_to_end.rows import ONLINE
 
 from fairlead.algorithms import REGISTRY
 from fairlead.config.automatic import is_pending
-from fairlead.data.records import find_heldout_fraction, prompt_key, split_records
+from fairlead.data.heldout import find_heldout_fraction, prompt_key, split_records
 from fairlead.run.defaults import choose_heldout_size, choose_settings
 from fairlead.run.resolve import resolve
 from fairlead.types import Prompt

@@ -13,12 +13,13 @@ from tests.end_to_end.rows import ROWS, SCRATCH, settings
 
 import fairlead
 from fairlead.algorithms import find
+from fairlead.devices import is_out_of_memory
 from fairlead.errors import TrainingError
 from fairlead.memory.plan import plan_run, with_budget
 from fairlead.models.roles import Models
 from fairlead.run.build import build_models
-from fairlead.run.train import resolve
-from fairlead.training.budget import TokenBudget, is_out_of_memory
+from fairlead.run.resolve import resolve
+from fairlead.training.budget import TokenBudget
 from fairlead.training.early_stopping import EarlyStopping
 from fairlead.types import Progress
 

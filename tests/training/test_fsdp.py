@@ -25,7 +25,7 @@ from fairlead.data.pack import token_batch
 from fairlead.errors import ConfigError
 from fairlead.models.roles import Models
 from fairlead.run.build import PythonInputs, assemble
-from fairlead.run.train import resolve
+from fairlead.run.resolve import resolve
 from fairlead.training.fsdp import shard
 from fairlead.training.loop import backward
 from fairlead.training.sharded_tensors import StoredTensors, get_local_rows, get_local_shard, write

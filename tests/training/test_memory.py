@@ -33,7 +33,7 @@ class Largest(TorchDispatchMode):
 @pytest.mark.parametrize("algorithm", ["sft", "dpo"])
 def test_a_step_never_materialises_the_logits_of_its_rows(algorithm: str, monkeypatch: pytest.MonkeyPatch) -> None:
     from fairlead.config import ScratchSection
-    from fairlead.models.load import build, prepare
+    from fairlead.models.loading.load import build, prepare
     from fairlead.models.roles import Models
 
     monkeypatch.setattr(logprobs, "CHUNK_ELEMENTS", 40_000)

@@ -9,11 +9,7 @@ from typing import Any
 from fairlead.alarms import collapse
 from fairlead.alarms.losses import check_loss
 from fairlead.alarms.responses import MAX_ROUNDS
-from fairlead.alarms.rule import NUM_BASELINE_VALUES as NUM_BASELINE_VALUES
-from fairlead.alarms.rule import PREVIOUS_PREFIX as PREVIOUS_PREFIX
-from fairlead.alarms.rule import Finding, History
-from fairlead.alarms.rule import Rule as Rule
-from fairlead.alarms.rule import Values as Values
+from fairlead.alarms.rule import Finding, History, Rule, Values
 
 MAX_SCORE_JUMP = 2.0
 """The largest expected rise of the mean score between two rounds, in standard deviations of the scores."""

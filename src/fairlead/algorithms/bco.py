@@ -15,8 +15,8 @@ from torch import Tensor
 
 from fairlead.algorithms.settings.bco import Settings
 from fairlead.algorithms.shared.context import RunContext
-from fairlead.algorithms.shared.responses import log_ratios
-from fairlead.algorithms.shared.unpaired import label_metrics, label_source
+from fairlead.algorithms.shared.offline.responses import log_ratios
+from fairlead.algorithms.shared.offline.unpaired import label_metrics, label_source
 from fairlead.data.loader import DatasetSource
 from fairlead.ops.preference import bco
 from fairlead.types import Algorithm, Call, Labelled, LabelledBatch, Mean, Metrics, Outputs, Pass, Ranks, Term

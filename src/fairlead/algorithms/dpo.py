@@ -16,9 +16,9 @@ from torch import Tensor
 
 from fairlead.algorithms.settings.dpo import LossSettings, Settings
 from fairlead.algorithms.shared.context import RunContext
-from fairlead.algorithms.shared.dpo_losses import LOSSES, get_loss_settings
-from fairlead.algorithms.shared.reference import ReferenceSyncSource, reference_logprobs
-from fairlead.algorithms.shared.responses import (
+from fairlead.algorithms.shared.offline.dpo_losses import LOSSES, get_loss_settings
+from fairlead.algorithms.shared.offline.reference import ReferenceSyncSource, reference_logprobs
+from fairlead.algorithms.shared.offline.responses import (
     LengthSettings,
     chosen_nll,
     log_ratios,

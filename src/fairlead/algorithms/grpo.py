@@ -10,9 +10,9 @@ These settings are in the ``grpo`` section.
 from __future__ import annotations
 
 from fairlead.algorithms.settings.grpo import Settings
-from fairlead.algorithms.shared.group_baseline import group_algorithm, spread_advantages
-from fairlead.algorithms.shared.reward_shaping import ShapedRewards
-from fairlead.algorithms.shared.rollout_source import Estimate
+from fairlead.algorithms.shared.online.group_baseline import group_algorithm, spread_advantages
+from fairlead.algorithms.shared.online.reward_shaping import ShapedRewards
+from fairlead.algorithms.shared.online.rollout_source import Estimate
 from fairlead.ops.returns import group_advantages
 from fairlead.rollout.collect import Experience
 

@@ -18,10 +18,10 @@ from torch import Tensor
 from fairlead.algorithms.dpo import loss_pass
 from fairlead.algorithms.settings.online_dpo import PairStrategy, Settings
 from fairlead.algorithms.shared.context import RunContext
-from fairlead.algorithms.shared.online_evaluation import evaluation
-from fairlead.algorithms.shared.reward_shaping import NoKLSettings, ShapedRewards, Shaper
-from fairlead.algorithms.shared.rollout_source import Estimate, RolloutSource
-from fairlead.algorithms.shared.sampling import build_collector
+from fairlead.algorithms.shared.online.evaluation import evaluation
+from fairlead.algorithms.shared.online.reward_shaping import NoKLSettings, ShapedRewards, Shaper
+from fairlead.algorithms.shared.online.rollout_source import Estimate, RolloutSource
+from fairlead.algorithms.shared.online.sampling import build_collector
 from fairlead.data.pack import preference_batch
 from fairlead.data.render import Tree
 from fairlead.ops.sampling import permutation, stream_key

@@ -12,8 +12,8 @@ import torch
 from torch import Tensor
 
 from fairlead.algorithms.settings.orpo import Settings
-from fairlead.algorithms.shared.pairwise import pair_algorithm
-from fairlead.algorithms.shared.responses import LengthSettings, chosen_nll, pair_metrics, response_logprobs
+from fairlead.algorithms.shared.offline.pairwise import pair_algorithm
+from fairlead.algorithms.shared.offline.responses import LengthSettings, chosen_nll, pair_metrics, response_logprobs
 from fairlead.ops.preference import log_odds, odds_ratio
 from fairlead.types import Mean, Metrics, Outputs, Pass, PreferenceBatch, Term
 

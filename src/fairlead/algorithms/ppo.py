@@ -12,14 +12,13 @@ from functools import partial
 from torch import Tensor
 
 from fairlead.algorithms.settings.ppo import Settings
-from fairlead.algorithms.settings.ppo import ValueSettings as ValueSettings
 from fairlead.algorithms.shared.context import RunContext
-from fairlead.algorithms.shared.online_evaluation import evaluation
-from fairlead.algorithms.shared.policy_loss import policy_terms
-from fairlead.algorithms.shared.pretrain_mix import mixed_pass
-from fairlead.algorithms.shared.reward_shaping import ShapedRewards, pad_responses
-from fairlead.algorithms.shared.rollout_source import Estimate, RolloutSource
-from fairlead.algorithms.shared.sampling import loss_inputs, rollout_source
+from fairlead.algorithms.shared.online.evaluation import evaluation
+from fairlead.algorithms.shared.online.policy_loss import policy_terms
+from fairlead.algorithms.shared.online.pretrain_mix import mixed_pass
+from fairlead.algorithms.shared.online.reward_shaping import ShapedRewards, pad_responses
+from fairlead.algorithms.shared.online.rollout_source import Estimate, RolloutSource
+from fairlead.algorithms.shared.online.sampling import loss_inputs, rollout_source
 from fairlead.ops.masked import masked_sum, whiten
 from fairlead.ops.policy import clipped_value_loss
 from fairlead.ops.returns import gae

@@ -11,10 +11,10 @@ from functools import partial
 from fairlead.algorithms.settings.raft import Settings
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.likelihood import nll
-from fairlead.algorithms.shared.online_evaluation import evaluation
-from fairlead.algorithms.shared.reward_shaping import ShapedRewards, Shaper
-from fairlead.algorithms.shared.rollout_source import Estimate, RolloutSource
-from fairlead.algorithms.shared.sampling import build_collector
+from fairlead.algorithms.shared.online.evaluation import evaluation
+from fairlead.algorithms.shared.online.reward_shaping import ShapedRewards, Shaper
+from fairlead.algorithms.shared.online.rollout_source import Estimate, RolloutSource
+from fairlead.algorithms.shared.online.sampling import build_collector
 from fairlead.data.pack import token_batch
 from fairlead.data.render import Tree
 from fairlead.rollout.collect import Experience

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from fairlead.algorithms.settings.reinforce import Settings
-from fairlead.algorithms.shared.group_baseline import compute_keep_mask, group_algorithm, loss_inputs
-from fairlead.algorithms.shared.reward_shaping import ShapedRewards
-from fairlead.algorithms.shared.rollout_source import Estimate
+from fairlead.algorithms.shared.online.group_baseline import compute_keep_mask, group_algorithm, loss_inputs
+from fairlead.algorithms.shared.online.reward_shaping import ShapedRewards
+from fairlead.algorithms.shared.online.rollout_source import Estimate
 from fairlead.ops.masked import whiten
 from fairlead.ops.returns import group_advantages, rewards_to_go
 from fairlead.rollout.collect import Experience

@@ -6,9 +6,9 @@ There is no value model. A whole response is one action, and is compared with th
 from __future__ import annotations
 
 from fairlead.algorithms.settings.rloo import Settings
-from fairlead.algorithms.shared.group_baseline import group_algorithm, spread_advantages
-from fairlead.algorithms.shared.reward_shaping import ShapedRewards
-from fairlead.algorithms.shared.rollout_source import Estimate
+from fairlead.algorithms.shared.online.group_baseline import group_algorithm, spread_advantages
+from fairlead.algorithms.shared.online.reward_shaping import ShapedRewards
+from fairlead.algorithms.shared.online.rollout_source import Estimate
 from fairlead.ops.returns import leave_one_out
 from fairlead.rollout.collect import Experience
 

@@ -11,8 +11,8 @@ from functools import partial
 from torch import Tensor
 
 from fairlead.algorithms.settings.simpo import Settings
-from fairlead.algorithms.shared.pairwise import pair_algorithm
-from fairlead.algorithms.shared.responses import LengthSettings, chosen_nll, pair_metrics, response_logprobs
+from fairlead.algorithms.shared.offline.pairwise import pair_algorithm
+from fairlead.algorithms.shared.offline.responses import LengthSettings, chosen_nll, pair_metrics, response_logprobs
 from fairlead.ops.preference import simpo
 from fairlead.types import Metrics, Outputs, Pass, PreferenceBatch, Term
 

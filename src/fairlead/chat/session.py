@@ -13,7 +13,7 @@ import torch
 from fairlead.errors import ModelError
 from fairlead.evaluation.opening import load_policy, open_model
 from fairlead.models.architecture import get_max_positions
-from fairlead.models.save import SAMPLING
+from fairlead.models.saving.save import SAMPLING
 from fairlead.rollout.engines.logits import add_model_end_tokens
 from fairlead.rollout.engines.native import NativeSampler, decoding
 from fairlead.types import Message, Prompt, Rollout, Sampling

@@ -11,10 +11,10 @@ from typing import Any
 
 from fairlead.chat.columns import Columns
 from fairlead.chat.session import ChatResponse, ChatSession, load_scorer
+from fairlead.devices import pick_device
 from fairlead.errors import ConfigError, FairleadError
 from fairlead.extras import require_extra
-from fairlead.models.inference import read_run_settings
-from fairlead.models.load import pick_device
+from fairlead.models.loading.inference import read_run_settings
 from fairlead.sanitize import escape_control_characters
 from fairlead.types import Message
 

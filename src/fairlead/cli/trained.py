@@ -185,7 +185,7 @@ def push(
 
     No other command uploads a model. If the upload is interrupted, run the command again to resume.
     """
-    from fairlead.models.push import push as run_push
+    from fairlead.models.saving.push import push as run_push
 
     url = run_push(folder, repo_id, private=private)
     print_result({"address": url}, as_json, url)

@@ -1,15 +1,12 @@
 """Recipe configuration: the settings schema, recipe files, command-line overrides and their precedence."""
 
+from fairlead.config.model_section import AdapterSection, ModelSection, QuantizeSection, ScratchSection
 from fairlead.config.schema import (
-    AdapterSection,
     DataSection,
     FilterSection,
-    ModelSection,
     OptimSection,
-    QuantizeSection,
     Recipe,
     RunSection,
-    ScratchSection,
     Section,
     TrackingSection,
     TrainSection,

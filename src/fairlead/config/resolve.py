@@ -17,12 +17,12 @@ from typing import Any, cast
 import yaml
 from pydantic import BaseModel, ValidationError
 
+from fairlead._compat.releases import ADDED, FORMER_DEFAULTS, SHIPPED, SHIPPED_64BF5CB
+from fairlead._compat.settings import rename_recursively, rename_section, to_former_names
 from fairlead.config import Recipe
 from fairlead.config.automatic import AUTO, chosen_values, extract_automatic, is_pending
 from fairlead.config.files import find_file, parse_override, read_mapping, suggest
 from fairlead.config.names import suggest_equivalent_key
-from fairlead.config.releases import ADDED, FORMER_DEFAULTS, SHIPPED, SHIPPED_64BF5CB
-from fairlead.config.renamed import rename_recursively, rename_section, to_former_names
 from fairlead.errors import ConfigError
 
 RECIPES = Path(str(resources.files("fairlead"))) / "recipes"

@@ -14,11 +14,8 @@ from typing import Annotated, Any, Literal, cast
 
 from pydantic import Field, field_validator, model_validator
 
-from fairlead.config.model_section import AdapterSection as AdapterSection
-from fairlead.config.model_section import ModelSection as ModelSection
-from fairlead.config.model_section import QuantizeSection as QuantizeSection
-from fairlead.config.model_section import ScratchSection as ScratchSection
-from fairlead.config.section import Section as Section
+from fairlead.config.model_section import ModelSection
+from fairlead.config.section import Section
 
 
 def parse_interval(value: str | int) -> tuple[Literal["steps", "seconds", "never"], float]:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Self, cast
 
 from pydantic import BaseModel, ConfigDict, model_validator
 
-from fairlead.config.renamed import RENAMED, former_value, rename_section
+from fairlead._compat.settings import RENAMED, former_value, rename_section
 
 
 class Section(BaseModel):

@@ -14,7 +14,7 @@ from fairlead.algorithms import find
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.conformance.tasks import Task
 from fairlead.run.build import PythonInputs, assemble
-from fairlead.run.train import resolve
+from fairlead.run.resolve import resolve
 from fairlead.training.loop import backward
 from fairlead.types import Pass
 

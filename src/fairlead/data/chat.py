@@ -12,7 +12,6 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from fairlead.data.chat_template import NO_SYSTEM_HINT, ChatTemplate, remove_common_prefix
-from fairlead.data.chat_template import SYSTEM_IN_USER as SYSTEM_IN_USER
 from fairlead.data.reasoning import Parts
 from fairlead.data.templates import Segment, is_prefilled
 from fairlead.errors import DataError

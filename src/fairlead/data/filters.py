@@ -15,9 +15,11 @@ from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 from fairlead.config import FilterSection
 from fairlead.data.formats import Notes, RecordType, recognise
+from fairlead.data.heldout import prompt_key
 from fairlead.data.label_audit import LabelAudit
 from fairlead.data.near_duplicates import near_duplicates, split_words
-from fairlead.data.records import has_heldout, load_records, prompt_key
+from fairlead.data.record_sources import has_heldout
+from fairlead.data.records import load_records
 from fairlead.data.row_parser import normalise_row, read_label
 from fairlead.data.sources import Counts, Row, read_source
 from fairlead.errors import ConfigError, DataError

@@ -9,28 +9,19 @@ from itertools import islice
 from typing import Any, TypeVar
 
 from fairlead.data.convert import PLURALS
-from fairlead.data.formats import FORMATS, Notes, match_format, normalise_fields
-from fairlead.data.formats import RecordType as RecordType
+from fairlead.data.formats import FORMATS, Notes, RecordType, match_format, normalise_fields
 from fairlead.data.formats.threads import flatten_message_trees, get_group_key, join_consecutive_rows, join_group
-from fairlead.data.heldout import find_heldout_fraction as find_heldout_fraction
-from fairlead.data.heldout import prompt_key as prompt_key
-from fairlead.data.heldout import split_records as split_records
 from fairlead.data.label_audit import LabelAudit
-from fairlead.data.record_sources import Rows as Rows
-from fairlead.data.record_sources import has_heldout as has_heldout
-from fairlead.data.record_sources import is_prepared as is_prepared
-from fairlead.data.record_sources import open_sources
+from fairlead.data.record_sources import Rows, open_sources
 from fairlead.data.row_parser import (
     CONVERSION_NOTE,
     FORMAT_NOTE,
+    LABELS,
     NormalisedRow,
     normalise_row,
     parse_normalised,
     read_label,
 )
-from fairlead.data.row_parser import LABELS as LABELS
-from fairlead.data.row_parser import parse_row as parse_row
-from fairlead.data.row_parser import rename_columns as rename_columns
 from fairlead.data.sources import Counts, Row
 from fairlead.data.splits import keyed_hash
 from fairlead.errors import ConfigError, DataError

@@ -24,11 +24,11 @@ from fairlead.data.trees import (
     IDENTICAL_RESPONSES,
     NOT_TRAINED_ON,
     PROMPT_TOO_LONG,
+    LengthCounts,
     LengthLimit,
+    Rendered,
+    Tree,
 )
-from fairlead.data.trees import LengthCounts as LengthCounts
-from fairlead.data.trees import Rendered as Rendered
-from fairlead.data.trees import Tree as Tree
 from fairlead.errors import DataError
 from fairlead.types import (
     Conversation,

@@ -14,6 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fairlead import messages
+from fairlead.devices import pick_device
 from fairlead.errors import ConfigError, ModelError
 from fairlead.evaluation.data import Data, load_prompts
 from fairlead.evaluation.judge import Contest, Judge, create_judge
@@ -23,8 +24,7 @@ from fairlead.evaluation.opening import get_starting_model, list_paths, load_pol
 from fairlead.evaluation.responses import Plan, Run, ScoreSource, as_text, sample_responses
 from fairlead.evaluation.strengths import estimate_strengths
 from fairlead.files import atomic_write
-from fairlead.models.load import pick_device
-from fairlead.models.weights_hash import weights_sha256
+from fairlead.models.loading.weights_hash import weights_sha256
 from fairlead.report.page import render, write
 from fairlead.rollout.rewards.settings import describe_reward, sources
 from fairlead.run.arguments import Location

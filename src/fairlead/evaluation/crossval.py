@@ -22,6 +22,7 @@ from fairlead.data.filters import apply_filters
 from fairlead.data.records import load_records
 from fairlead.data.sources import Counts
 from fairlead.data.splits import assign_fold, assign_split, keyed_hash
+from fairlead.devices import pick_device
 from fairlead.errors import ConfigError, RunError
 from fairlead.evaluation.baselines import length_only, tf_idf
 from fairlead.evaluation.metrics import (
@@ -33,10 +34,10 @@ from fairlead.evaluation.metrics import (
     sign_flip_p_value,
 )
 from fairlead.evaluation.reward_quality import pair_margins
-from fairlead.models.load import pick_device
 from fairlead.rollout.rewards import open_model
 from fairlead.run.data import PythonInputs, prepare_data
-from fairlead.run.train import resolve, run_stage
+from fairlead.run.resolve import resolve
+from fairlead.run.train import run_stage
 from fairlead.tracking import RunDirectory
 from fairlead.types import Preference
 

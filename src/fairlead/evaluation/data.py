@@ -14,7 +14,8 @@ from fairlead.data.records import load_tagged
 from fairlead.data.sources import Row
 from fairlead.errors import ConfigError
 from fairlead.evaluation.responses import Run
-from fairlead.run.build import PythonInputs, load_data
+from fairlead.run.build import PythonInputs
+from fairlead.run.data import load_data
 from fairlead.run.manifest import get_revisions
 from fairlead.run.starting_model import LOADER_VERSION
 from fairlead.tracking.results import resolve_recipe_path

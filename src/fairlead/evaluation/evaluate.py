@@ -14,6 +14,7 @@ from typing import Any
 
 from fairlead import messages
 from fairlead.config.files import suggest
+from fairlead.devices import pick_device
 from fairlead.errors import ConfigError, FairleadError, ModelError
 from fairlead.evaluation.data import Data, DataSources
 from fairlead.evaluation.judge import Judge, create_judge
@@ -27,7 +28,6 @@ from fairlead.evaluation.opening import (
     open_runs,
     write_origin,
 )
-from fairlead.evaluation.opening import open_finished_run as open_finished_run
 from fairlead.evaluation.preferred import measure_implicit_accuracy
 from fairlead.evaluation.responses import (
     Plan,
@@ -43,7 +43,6 @@ from fairlead.evaluation.responses import (
 )
 from fairlead.evaluation.reward_models import evaluate_reward_model, select_label
 from fairlead.evaluation.tasks import find_harness, run_tasks
-from fairlead.models.load import pick_device
 from fairlead.models.merge.whole import get_merged_folder
 from fairlead.rollout.collect import measure_tokens
 from fairlead.run.arguments import Location

@@ -8,15 +8,16 @@ from typing import Any
 
 from fairlead.algorithms import find
 from fairlead.data.splits import assign_split
+from fairlead.devices import pick_device
 from fairlead.errors import ConfigError
 from fairlead.evaluation.baselines import length_only, tf_idf
 from fairlead.evaluation.crossval import VALIDATION_FRACTION, compare, group_key
 from fairlead.evaluation.opening import open_runs
 from fairlead.evaluation.responses import Run
 from fairlead.evaluation.reward_quality import pair_margins
-from fairlead.models.load import pick_device
 from fairlead.rollout.rewards import open_model
-from fairlead.run.build import PythonInputs, load_data
+from fairlead.run.build import PythonInputs
+from fairlead.run.data import load_data
 from fairlead.tracking import RunDirectory
 from fairlead.types import Preference, Prompt
 

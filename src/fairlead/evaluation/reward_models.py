@@ -12,9 +12,9 @@ from fairlead import messages
 from fairlead.errors import ConfigError, Interrupted, describe_error
 from fairlead.evaluation.responses import Plan, Run, ScoreSource
 from fairlead.evaluation.reward_quality import ScoredPairs, measure, score_pairs
-from fairlead.models.folders import resolve_folder
-from fairlead.models.pretrained import read_config
-from fairlead.models.reward_start import count_labels
+from fairlead.models.loading.folders import resolve_folder
+from fairlead.models.loading.pretrained import read_config
+from fairlead.models.loading.reward_start import count_labels
 from fairlead.ops.sampling import permutation, stream_key
 from fairlead.report.reward import PROBE_PREFIX
 from fairlead.rollout.rewards import LabelReward, ModelReward, ModelSource, open_model, sources

@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fairlead.data.records import prompt_key
+from fairlead.data.heldout import prompt_key
 from fairlead.evaluation.baselines import length_margins
 from fairlead.evaluation.metrics import (
     Estimate,

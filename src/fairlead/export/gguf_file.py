@@ -14,11 +14,11 @@ from fairlead.errors import ModelError
 from fairlead.export.families import build_metadata, compute_rope_factors, get_family
 from fairlead.export.vocabulary import convert_tokenizer
 from fairlead.extras import require_extra
-from fairlead.models.load import load_tokenizer
+from fairlead.models.loading.load import load_tokenizer
+from fairlead.models.loading.pretrained import read_config
 from fairlead.models.merge.layout import build_meta_model
 from fairlead.models.merge.tensors import Tensors
 from fairlead.models.merge.weights import StoredWeights
-from fairlead.models.pretrained import read_config
 
 TYPES = {"f32": "ALL_F32", "f16": "MOSTLY_F16", "bf16": "MOSTLY_BF16", "q8_0": "MOSTLY_Q8_0"}
 """The types that the gguf package can write, and the GGUF file type of each."""

@@ -12,7 +12,7 @@ from typing import Any
 from jinja2 import TemplateError
 
 from fairlead.errors import ModelError
-from fairlead.models.load import load_tokenizer
+from fairlead.models.loading.load import load_tokenizer
 
 SYSTEM, QUESTION, ANSWER, LAST = "Sarsaparilla", "Quincunx", "Alabaster", "Labyrinth"
 """Placeholder messages that do not occur in any chat template."""

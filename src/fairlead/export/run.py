@@ -24,10 +24,10 @@ from fairlead.export.verify import verify
 from fairlead.extras import require_extra
 from fairlead.files import atomic_write, file_sha256
 from fairlead.models.architecture import is_multimodal
+from fairlead.models.loading.pretrained import read_config
+from fairlead.models.loading.weights_hash import weights_sha256
 from fairlead.models.merge.whole import find_policy, get_merged_folder
-from fairlead.models.pretrained import read_config
-from fairlead.models.push import EXPORT as MANIFEST
-from fairlead.models.weights_hash import weights_sha256
+from fairlead.models.saving.push import EXPORT as MANIFEST
 from fairlead.tracking.results import get_model_name, get_run_folder, identify_model
 
 TARGETS = ("gguf", "ollama")

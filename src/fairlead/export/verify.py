@@ -16,9 +16,9 @@ from torch import Tensor
 
 from fairlead.errors import ModelError
 from fairlead.export.llama_cpp import LlamaCpp, run_server
-from fairlead.models.load import load_tokenizer
+from fairlead.models.loading.load import load_tokenizer
+from fairlead.models.loading.pretrained import read_config
 from fairlead.models.merge.verify import Bounds, load, read_test_texts
-from fairlead.models.pretrained import read_config
 
 PROMPT_LENGTH, RESPONSE_LENGTH = 32, 16
 """The maximum length of a test prompt and of its continuation, in tokens."""

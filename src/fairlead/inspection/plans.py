@@ -13,13 +13,12 @@ from fairlead.config.resolve import ResolvedRecipe
 from fairlead.data.stats.show import Inspection
 from fairlead.errors import ConfigError
 from fairlead.inspection.records import inspect_records
-from fairlead.inspection.tokenizer import load_renderer as load_renderer
 from fairlead.memory.fit import with_trials
 from fairlead.memory.meta import find_bundled_config
 from fairlead.memory.plan import Plan, plan_run
 from fairlead.rollout.rewards import model_paths
 from fairlead.run.build import build_models
-from fairlead.run.train import resolve
+from fairlead.run.resolve import resolve
 
 
 def inspect_recipe(

@@ -16,7 +16,8 @@ from fairlead.data.filters import NUM_DETECTION_ROWS, detect_record_type
 from fairlead.data.formats import Notes, find_format, to_snake_case
 from fairlead.data.label_audit import LabelAudit
 from fairlead.data.prepare import MANIFEST
-from fairlead.data.records import LABELS, parse_row
+from fairlead.data.records import LABELS
+from fairlead.data.row_parser import parse_row
 from fairlead.data.sources import Row, read_rows
 from fairlead.data.stats.measure import get_kind_name, measure
 from fairlead.data.stats.rows import build_examples

@@ -7,7 +7,7 @@ from typing import Any
 
 from fairlead.config import Recipe
 from fairlead.data.render import Renderer
-from fairlead.models.load import load_recipe_tokenizer, load_tokenizer
+from fairlead.models.loading.load import load_recipe_tokenizer, load_tokenizer
 from fairlead.run.build import build_renderer, iter_tokenizer_texts
 
 

@@ -11,8 +11,8 @@ from fairlead.config import Recipe
 from fairlead.data.render import Tree
 from fairlead.memory import sizes as memory
 from fairlead.memory import trace
-from fairlead.models.adapters import is_linear
 from fairlead.models.architecture import get_max_positions
+from fairlead.models.lora.targets import is_linear
 from fairlead.models.roles import Models
 from fairlead.rollout.engines import frozen_weights
 from fairlead.rollout.engines.packed_linear import MAX_BYTES

@@ -14,11 +14,11 @@ from fairlead.config import ModelSection
 from fairlead.errors import ModelError
 from fairlead.memory import sizes
 from fairlead.models.architecture import get_classifier_class, get_language_model_class, is_encoder
-from fairlead.models.folders import read_base_config
-from fairlead.models.load import Base, build, find_start_adapter, prepare
+from fairlead.models.loading.folders import read_base_config
+from fairlead.models.loading.load import Base, build, find_start_adapter, prepare
+from fairlead.models.loading.pretrained import read_config
+from fairlead.models.loading.quantize import prepare_quantised
 from fairlead.models.precision import choose_dtype
-from fairlead.models.pretrained import read_config
-from fairlead.models.quantize import prepare_quantised
 
 META = torch.device("meta")
 BUNDLED_CONFIGS = {

@@ -18,21 +18,20 @@ from fairlead.config.automatic import is_pending
 from fairlead.config.schema import DEFAULT_TOKENS
 from fairlead.data.pack import token_batch
 from fairlead.data.render import Tree
+from fairlead.devices import pick_device
 from fairlead.errors import FairleadError
 from fairlead.memory import sizes as memory
 from fairlead.memory import trace
-from fairlead.memory.decoding import SAMPLE_TOKENS as SAMPLE_TOKENS
 from fairlead.memory.decoding import Decoding, choose_rows, get_position_limit, plan_decoding
 from fairlead.memory.gpu import CUDA_OVERHEAD_BYTES
 from fairlead.memory.meta import META, build_meta_base, model_config
-from fairlead.memory.meta import list_bundled_configs as list_bundled_configs
 from fairlead.memory.sizes import Part
 from fairlead.memory.texts import largest_batch
 from fairlead.memory.trace import Peaks
 from fairlead.memory.tree import Node, build_tree
-from fairlead.models.adapters import read_adapter_settings
 from fairlead.models.architecture import get_classifier_class, is_encoder
-from fairlead.models.load import Base, pick_device, read_meta, resolve_folder
+from fairlead.models.loading.load import Base, read_meta, resolve_folder
+from fairlead.models.lora.adapters import read_adapter_settings
 from fairlead.models.roles import Models
 from fairlead.rollout.rewards import classifier_dtype, model_paths
 from fairlead.types import Algorithm, Inputs, RoundSizes, TokenBatch

@@ -16,7 +16,7 @@ from fairlead.memory.sizes import total
 from fairlead.memory.texts import tokenize_sample
 from fairlead.memory.tree import Node, iter_tree_lines
 from fairlead.messages import WarningText
-from fairlead.models.fast_paths import FastPaths
+from fairlead.models.fast.fast_paths import FastPaths
 from fairlead.types import Algorithm
 
 RULE_OF_THUMB_MIN_PARAMETERS = 10**9

@@ -17,7 +17,7 @@ from torch import nn
 
 from fairlead import devices
 from fairlead.config import OptimSection, QuantizeSection
-from fairlead.models.adapters import is_linear
+from fairlead.models.lora.targets import is_linear
 from fairlead.models.roles import Models
 from fairlead.training.optimizers import uses_muon
 

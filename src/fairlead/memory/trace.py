@@ -23,9 +23,9 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_map_only
 
-from fairlead.models.adapters import find_decoder_layers
-from fairlead.models.last_layer import find_needed_positions
+from fairlead.models.fast.last_layer import find_needed_positions
 from fairlead.models.lm_head import head_logprobs, last_logits
+from fairlead.models.lora.targets import find_decoder_layers
 from fairlead.models.roles import Models
 from fairlead.ops.logprobs import rows_per_chunk
 from fairlead.types import Pass, TokenBatch

@@ -10,7 +10,7 @@ import torch
 
 from fairlead import devices
 from fairlead.config import ModelSection
-from fairlead.devices import has_fast_bf16 as has_fast_bf16
+from fairlead.devices import has_fast_bf16
 from fairlead.errors import ModelError
 
 MIN_AMX_HIDDEN_SIZE = 512

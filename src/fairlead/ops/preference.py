@@ -2,7 +2,7 @@
 
 In all formulas, c and r are the log-ratios log(policy / reference) of the chosen and rejected responses, d = c - r,
 s is the sigmoid and e is ``label_smoothing``. Reference-free losses take log-probabilities instead of log-ratios.
-`fairlead.algorithms.shared.dpo_losses` maps the names used in recipes to these functions.
+`fairlead.algorithms.shared.offline.dpo_losses` maps the names used in recipes to these functions.
 """
 
 from __future__ import annotations

@@ -24,7 +24,7 @@ from typing import Any
 import yaml
 
 from fairlead import messages, system
-from fairlead.config.releases import BUILTIN_REWARD_HASHES
+from fairlead._compat.releases import BUILTIN_REWARD_HASHES
 from fairlead.config.resolve import ResolvedRecipe, drop_added_defaults, is_equivalent_recipe, resolve_for_all_releases
 from fairlead.data.sources import get_revision, is_labels, pin_revision
 from fairlead.errors import FairleadError, Interrupted, RunError

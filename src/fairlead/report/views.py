@@ -8,7 +8,6 @@ from fairlead.report.best import get_direction
 from fairlead.report.charts import Series
 from fairlead.report.compare import Comparison
 from fairlead.report.numbers import choose_decimals, number
-from fairlead.report.overoptimisation_view import check_overoptimisation as check_overoptimisation
 from fairlead.report.page import format_setting
 from fairlead.report.read import Row, Run, as_mapping, as_text, finite, flatten, parse_estimates
 from fairlead.report.samples import extract_prompts

@@ -21,7 +21,6 @@ from fairlead.data.pack import micro_batches, split_by_response, token_batch
 from fairlead.data.render import Renderer, Tree
 from fairlead.models.roles import Models
 from fairlead.rollout.buffer import Experience, concatenate, group_by_prompt, support_of
-from fairlead.rollout.buffer import select_support as select_support
 from fairlead.rollout.diversity import measure_diversity
 from fairlead.rollout.filters import ResponseFilter
 from fairlead.rollout.prefetch import prefetch_scores

@@ -10,13 +10,13 @@ import torch
 from fairlead.config import ModelSection
 from fairlead.data.render import Renderer
 from fairlead.errors import ModelError
-from fairlead.models.adapters import read_adapter_settings
 from fairlead.models.architecture import get_max_positions
-from fairlead.models.folders import is_adapter, resolve_folder
-from fairlead.models.inference import read_run_settings
-from fairlead.models.load import load_base, load_recipe_tokenizer, read_meta
+from fairlead.models.loading.folders import is_adapter, resolve_folder
+from fairlead.models.loading.inference import read_run_settings
+from fairlead.models.loading.load import load_base, load_recipe_tokenizer, read_meta
+from fairlead.models.loading.reward_start import count_labels
+from fairlead.models.lora.adapters import read_adapter_settings
 from fairlead.models.precision import choose_autocast_dtype, choose_dtype
-from fairlead.models.reward_start import count_labels
 from fairlead.models.roles import Models
 
 NO_LIMIT = 2**20

@@ -12,7 +12,7 @@ from fairlead.config import AdapterSection
 from fairlead.config.files import parse_override
 from fairlead.config.resolve import ResolvedRecipe
 from fairlead.errors import DataError, ModelError
-from fairlead.models.adapters import remove_untrained_adapter
+from fairlead.models.lora.adapters import remove_untrained_adapter
 from fairlead.rollout.rewards.loaded import LoadedReward
 from fairlead.run.callbacks import create_callbacks
 from fairlead.run.data import PythonInputs

@@ -14,7 +14,7 @@ from fairlead.config import ModelSection, Recipe
 from fairlead.config.automatic import chosen_values, is_pending
 from fairlead.config.resolve import ResolvedRecipe
 from fairlead.errors import FairleadError
-from fairlead.models.location import locate_base
+from fairlead.models.loading.location import locate_base
 from fairlead.run.data import PythonInputs, load_splits
 from fairlead.run.defaults import choose_settings
 from fairlead.types import Demonstration, Labelled, Preference, Prompt, Ranking, Text
@@ -86,7 +86,7 @@ def _find_record_type(resolved: ResolvedRecipe) -> type[Any] | None:
 
 def _read_local_width(model: ModelSection) -> int | None:
     """Read the hidden size from a folder, a run, an adapter's base or the Hub's local cache."""
-    from fairlead.models.weights_hash import find_weights_folder
+    from fairlead.models.loading.weights_hash import find_weights_folder
 
     if model.scratch is not None:
         return model.scratch.hidden_size

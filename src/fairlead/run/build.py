@@ -14,7 +14,7 @@ import torch
 
 from fairlead import messages
 from fairlead.algorithms.shared.context import RunContext
-from fairlead.algorithms.shared.rollout_source import RolloutSource
+from fairlead.algorithms.shared.online.rollout_source import RolloutSource
 from fairlead.algorithms.shared.steering import SteeredSource
 from fairlead.config import Recipe
 from fairlead.config.automatic import chosen_values, fill_pending, is_pending
@@ -26,29 +26,25 @@ from fairlead.errors import ConfigError, ModelError
 from fairlead.memory.meta import model_config
 from fairlead.memory.plan import Plan
 from fairlead.memory.show import forecast
-from fairlead.models.adapters import StartAdapter
 from fairlead.models.architecture import get_max_positions, is_encoder, require_supported
-from fairlead.models.fast_paths import FastPaths
-from fairlead.models.load import (
+from fairlead.models.fast.fast_paths import FastPaths
+from fairlead.models.loading.load import (
     Base,
     add_tokens,
     load_recipe_tokenizer,
     load_tokenizer,
     resolve_folder,
 )
+from fairlead.models.loading.reward_start import limit_encoder_length
+from fairlead.models.lora.adapters import StartAdapter
 from fairlead.models.precision import choose_autocast_dtype, describe_precision_risks
-from fairlead.models.reward_start import limit_encoder_length
-from fairlead.models.role_layout import RewardWeights, ValueTrunk
 from fairlead.models.roles import Models
+from fairlead.models.roles.role_layout import RewardWeights, ValueTrunk
 from fairlead.rollout.rewards import ModelSource, shared_reward, sources
 from fairlead.run.automatic import count_rows, describe_choices
 from fairlead.run.data import PythonInputs, load_splits
-from fairlead.run.data import load_data as load_data
 from fairlead.run.defaults import BASE_WIDTH, KL_BUDGET, choose_settings
-from fairlead.run.rendering import build_renderer as build_renderer
-from fairlead.run.rendering import choose_template as choose_template
-from fairlead.run.rendering import describe_template as describe_template
-from fairlead.run.rendering import warn_of_unread_arguments
+from fairlead.run.rendering import build_renderer, choose_template, describe_template, warn_of_unread_arguments
 from fairlead.run.starting_model import LOADER_VERSION, check_attention, choose_device, handle_untrained_end, load_start
 from fairlead.tracking.progress import redirect_transformers_bars
 from fairlead.training.budget import TokenBudget

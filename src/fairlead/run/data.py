@@ -10,14 +10,9 @@ from typing import Any
 from fairlead.config import Recipe
 from fairlead.config.automatic import fill_pending, is_pending
 from fairlead.data.filters import apply_filters
-from fairlead.data.records import (
-    RecordType,
-    find_heldout_fraction,
-    has_heldout,
-    load_records,
-    prompt_key,
-    split_records,
-)
+from fairlead.data.heldout import find_heldout_fraction, prompt_key, split_records
+from fairlead.data.record_sources import has_heldout
+from fairlead.data.records import RecordType, load_records
 from fairlead.data.sources import Counts, has_revisions, pin_revision
 from fairlead.errors import ConfigError
 from fairlead.run.defaults import choose_heldout_size

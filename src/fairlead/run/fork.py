@@ -20,7 +20,8 @@ from fairlead.report.overoptimisation import assess_run
 from fairlead.report.read import read_run
 from fairlead.run.data import PythonInputs
 from fairlead.run.manifest import fingerprint_inputs, format_now, require_objects
-from fairlead.run.train import RunResult, resolve, run_stage
+from fairlead.run.resolve import resolve
+from fairlead.run.train import RunResult, run_stage
 from fairlead.tracking import RunDirectory, tree_sha256
 from fairlead.tracking.moved import update_moved_paths
 from fairlead.training.checkpoint import list_checkpoints, verify

@@ -11,14 +11,14 @@ from typing import Any
 from fairlead.config import AdapterSection, QuantizeSection
 from fairlead.config.resolve import ResolvedRecipe
 from fairlead.errors import ConfigError, ModelError
-from fairlead.models.location import locate_base, read_meta
-from fairlead.models.weights_hash import find_weights_folder
+from fairlead.models.loading.location import locate_base, read_meta
+from fairlead.models.loading.weights_hash import find_weights_folder
 
 
 def fetch_config(path: str | None) -> None:
     """Download the config.json of a Hub model, because `inherit_settings` reads only local files."""
-    from fairlead.models.folders import resolve_folder
-    from fairlead.models.pretrained import read_config
+    from fairlead.models.loading.folders import resolve_folder
+    from fairlead.models.loading.pretrained import read_config
 
     with suppress(ModelError):  # Loading the model reports it.
         if path and not Path(path).exists() and find_weights_folder(path) is None and resolve_folder(path) is None:

@@ -21,8 +21,8 @@ from fairlead.algorithms.shared.context import RunContext
 from fairlead.config import Recipe
 from fairlead.data.sources import get_revision, has_revisions
 from fairlead.errors import RunError
-from fairlead.models.fast_paths import FastPaths
-from fairlead.models.load import resolve_folder
+from fairlead.models.fast.fast_paths import FastPaths
+from fairlead.models.loading.load import resolve_folder
 from fairlead.ops import numerics
 from fairlead.rollout.rewards import model_paths
 from fairlead.run.data import IN_MEMORY, PythonInputs

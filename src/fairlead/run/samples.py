@@ -7,7 +7,7 @@ from typing import Any
 from fairlead import messages
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.errors import describe_error
-from fairlead.memory.plan import SAMPLE_TOKENS
+from fairlead.memory.decoding import SAMPLE_TOKENS
 from fairlead.rollout.engines.native import NativeSampler
 from fairlead.run.build import choose_preview_prompts
 from fairlead.tracking import RunDirectory

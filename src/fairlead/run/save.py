@@ -14,8 +14,8 @@ from fairlead.algorithms.shared.context import RunContext
 from fairlead.config.files import read_mapping
 from fairlead.errors import RunError, describe_error
 from fairlead.files import move
-from fairlead.models.card import write_card
-from fairlead.models.save import save_model
+from fairlead.models.saving.card import write_card
+from fairlead.models.saving.save import save_model
 from fairlead.report.verdict import build_verdict
 from fairlead.tracking import RunDirectory
 from fairlead.training.checkpoint import Checkpointer, load_weights

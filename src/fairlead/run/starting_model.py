@@ -13,14 +13,15 @@ from fairlead import devices
 from fairlead.config import ModelSection, Recipe
 from fairlead.data.pack import token_batch
 from fairlead.data.render import END_TOKEN_KEY, Renderer, Tree
+from fairlead.devices import pick_device
 from fairlead.errors import ModelError
-from fairlead.models import attention
 from fairlead.models.architecture import is_encoder
-from fairlead.models.device_checks import check_float16
-from fairlead.models.fast_paths import FastPaths
-from fairlead.models.folders import read_base_config
+from fairlead.models.fast import attention
+from fairlead.models.fast.device_checks import check_float16
+from fairlead.models.fast.fast_paths import FastPaths
 from fairlead.models.heads import build_label_config
-from fairlead.models.load import Base, ShardTarget, load_base, pick_device, prepare
+from fairlead.models.loading.folders import read_base_config
+from fairlead.models.loading.load import Base, ShardTarget, load_base, prepare
 from fairlead.models.precision import tries_float16
 from fairlead.models.roles import Models
 

@@ -13,13 +13,12 @@ import torch
 
 from fairlead import messages
 from fairlead.algorithms import find
-from fairlead.algorithms import get_settings_class as get_settings_class
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.config.resolve import ResolvedRecipe
+from fairlead.devices import pick_device
 from fairlead.errors import FairleadError, describe_error
-from fairlead.models.load import pick_device
 from fairlead.models.precision import choose_matmul_precision, use_matmul_precision
-from fairlead.models.save import check_saveable
+from fairlead.models.saving.save import check_saveable
 from fairlead.ops import numerics
 from fairlead.report.verdict import format_verdict
 from fairlead.rollout.rewards.settings import RewardLike
@@ -38,9 +37,6 @@ from fairlead.run.manifest import (
 )
 from fairlead.run.preflight import estimate_judge_cost, require_packages
 from fairlead.run.resolve import follow_adapter, locate_run, refuse_finished
-from fairlead.run.resolve import match_stored_recipe as match_stored_recipe
-from fairlead.run.resolve import resolve as resolve
-from fairlead.run.signals import stop_signals as stop_signals
 from fairlead.run.trainer import Trainer, ignore_message
 from fairlead.system import gc_disabled
 from fairlead.tracking import ProgressLines, RunDirectory

@@ -19,12 +19,13 @@ from fairlead.config import Recipe
 from fairlead.data.records import load_records
 from fairlead.data.render import Renderer
 from fairlead.data.sources import write_jsonl
+from fairlead.devices import pick_device
 from fairlead.errors import ConfigError
-from fairlead.evaluation.evaluate import open_finished_run
+from fairlead.evaluation.opening import open_finished_run
 from fairlead.models.architecture import get_max_positions
-from fairlead.models.inference import read_run_settings
-from fairlead.models.load import load_recipe_tokenizer, pick_device, resolve_folder
-from fairlead.models.weights_hash import weights_sha256
+from fairlead.models.loading.inference import read_run_settings
+from fairlead.models.loading.load import load_recipe_tokenizer, resolve_folder
+from fairlead.models.loading.weights_hash import weights_sha256
 from fairlead.rollout.engines import open_sampler
 from fairlead.rollout.engines.native import NativeSampler
 from fairlead.rollout.policy import load_policy, require_policy
@@ -36,7 +37,7 @@ from fairlead.rollout.settings import GenerationSettings
 from fairlead.rollout.store import RolloutStore, choose_chunk_size
 from fairlead.run.build import build_renderer
 from fairlead.run.preflight import require_packages
-from fairlead.run.train import resolve
+from fairlead.run.resolve import resolve
 from fairlead.samples.settings import Settings, parse_command_settings, require_jsonl
 from fairlead.types import Prompt, Rollout
 

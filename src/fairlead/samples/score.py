@@ -16,9 +16,9 @@ from fairlead.config import Section
 from fairlead.data.answers import RowResponses, read_responses
 from fairlead.data.formats import Format
 from fairlead.data.sources import Counts, Row, write_jsonl
+from fairlead.devices import pick_device
 from fairlead.errors import ConfigError, DataError
-from fairlead.evaluation.evaluate import open_finished_run
-from fairlead.models.load import pick_device
+from fairlead.evaluation.opening import open_finished_run
 from fairlead.rollout.rewards import ModelReward, open_model
 from fairlead.samples.score_samples import are_samples, score_samples
 from fairlead.samples.settings import parse_command_settings, require_jsonl

@@ -16,8 +16,9 @@ import torch
 from fairlead.data.render import Renderer
 from fairlead.data.sources import read_rows, write_jsonl
 from fairlead.data.text_pair import create_renderer
+from fairlead.devices import pick_device
 from fairlead.errors import DataError
-from fairlead.models.load import load_tokenizer, pick_device, read_meta, train_tokenizer
+from fairlead.models.loading.load import load_tokenizer, read_meta, train_tokenizer
 from fairlead.rollout.filters import FilterSettings, check_empty_prompts, open_filter
 from fairlead.rollout.rewards import model_paths, open_reward
 from fairlead.rollout.rewards.settings import RewardLike, describe_reward

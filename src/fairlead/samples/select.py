@@ -17,8 +17,9 @@ from fairlead.algorithms.online_dpo import PairStrategy, select_pair
 from fairlead.config import Recipe
 from fairlead.data.render import Tree
 from fairlead.data.sources import write_jsonl
+from fairlead.devices import pick_device
 from fairlead.errors import ConfigError, DataError
-from fairlead.models.load import pick_device, read_meta, resolve_folder
+from fairlead.models.loading.load import read_meta, resolve_folder
 from fairlead.ops.sampling import stream_key
 from fairlead.rollout.collect import measure_tokens
 from fairlead.rollout.engines.teacher import open_policy

@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import Any
 
 from fairlead import extras, messages
+from fairlead.devices import pick_device
 from fairlead.errors import ConfigError, RunError
-from fairlead.models.load import pick_device
 from fairlead.models.merge.whole import get_merged_folder
 from fairlead.serving.guard import Guard, Rules
 from fairlead.serving.options import CompletionOptions, match_stops_in_response

@@ -104,7 +104,7 @@ class ChatWorker:
     def _load(self, request: _Request) -> None:
         """Load the requested models and reward. If a model is missing, all others are unloaded first."""
         from fairlead.chat.session import ChatSession, load_scorer
-        from fairlead.models.load import pick_device
+        from fairlead.devices import pick_device
 
         models, device = dict.fromkeys(request.models), pick_device(self._device)
         if not 1 <= len(request.models) <= 2:

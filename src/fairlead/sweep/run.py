@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fairlead import messages
-from fairlead.config.renamed import to_former_names
+from fairlead._compat.settings import to_former_names
 from fairlead.data.tokenize import count_cores
 from fairlead.errors import Interrupted, Terminated, TrainingError
 from fairlead.extras import require_extra

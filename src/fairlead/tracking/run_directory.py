@@ -19,8 +19,6 @@ from typing import Any, Self
 
 from fairlead import files
 from fairlead.errors import RunError
-from fairlead.files import file_sha256 as file_sha256
-from fairlead.files import tree_sha256 as tree_sha256
 
 _FILES_WITH_STEPS = ("metrics.jsonl", "samples.jsonl", "eval_prompts.jsonl", "alarms.jsonl", "heldout.jsonl")
 

@@ -6,8 +6,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from fairlead.devices import is_out_of_memory as is_out_of_memory
-
 MIN_TOKENS = 16
 
 

@@ -16,8 +16,8 @@ from torch.distributed.fsdp import FSDPModule, MixedPrecisionPolicy, fully_shard
 from torch.distributed.tensor import DTensor
 
 from fairlead.errors import ConfigError
-from fairlead.models.adapters import find_decoder_layers, is_linear
-from fairlead.models.load import ShardTarget
+from fairlead.models.loading.load import ShardTarget
+from fairlead.models.lora.targets import find_decoder_layers, is_linear
 from fairlead.models.roles import Models
 from fairlead.training.distributed import check_same_parameters
 from fairlead.types import Ranks

@@ -19,10 +19,11 @@ import torch
 from fairlead import devices
 from fairlead.data.pack import token_batch
 from fairlead.data.render import Tree
+from fairlead.devices import is_out_of_memory
 from fairlead.errors import TrainingError
 from fairlead.models.roles import Models
 from fairlead.ops.sampling import stream_key
-from fairlead.training.budget import TokenBudget, is_out_of_memory
+from fairlead.training.budget import TokenBudget
 from fairlead.training.loss_scale import LossScale
 from fairlead.training.optim import Optimizer
 from fairlead.types import Mean, Metrics, Observer, Outputs, Pace, Pass, Progress, Ranks, Rounds, Source, TokenBatch

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from fairlead import devices
-from fairlead._moved import formerly
+from fairlead._compat import formerly
 from fairlead.config import OptimSection
 from fairlead.errors import ConfigError
 from fairlead.training.optimizers import AdamWBfloat16, Lion, Muon

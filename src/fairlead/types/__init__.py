@@ -17,7 +17,6 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING, Any
 
-from fairlead._moved import moved_name
 from fairlead.types.records import PAIR_TEMPLATE
 
 if TYPE_CHECKING:
@@ -124,4 +123,4 @@ if not TYPE_CHECKING:  # A type checker would accept any name from a module that
                 module = importlib.import_module(f"{__name__}.{module_name}")
                 if hasattr(module, name):
                     return globals().setdefault(name, getattr(module, name))
-        return moved_name(__name__, name)
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

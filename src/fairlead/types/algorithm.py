@@ -8,7 +8,7 @@ from typing import Any, Generic, Literal, Protocol, TypeVar, runtime_checkable
 
 from torch import Tensor
 
-from fairlead._moved import formerly
+from fairlead._compat import formerly
 from fairlead.types.batches import TokenBatch
 from fairlead.types.outputs import Metrics, Outputs
 from fairlead.types.ranks import Ranks

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from fairlead._moved import formerly
+from fairlead._compat import formerly
 
 
 @formerly(

@@ -19,10 +19,10 @@ from safetensors.torch import load_file, save_file
 from transformers import LlamaConfig
 
 from fairlead.errors import ConfigError, ModelError, RunError
+from fairlead.models.loading.weights_hash import weights_sha256
 from fairlead.models.merge import merge
 from fairlead.models.merge.deltas import Delta
 from fairlead.models.merge.verify import Bounds, Difference, measure_effect_kept
-from fairlead.models.weights_hash import weights_sha256
 from tests.models.merge.made import save_adapter, save_base
 
 

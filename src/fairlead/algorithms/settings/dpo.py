@@ -67,7 +67,7 @@ class LossSettings(LengthSettings):
             {"sigmoid"} if self.label_smoothing or any(options.values()) else LOSSES_WITHOUT_REQUIREMENTS
         ):
             return self
-        from fairlead.algorithms.shared.dpo_losses import AUXILIARY_LOSSES, LOSSES, get_loss_settings
+        from fairlead.algorithms.shared.offline.dpo_losses import AUXILIARY_LOSSES, LOSSES, get_loss_settings
 
         for name in self.weights:
             if name not in LOSSES and name not in AUXILIARY_LOSSES:

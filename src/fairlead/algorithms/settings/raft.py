@@ -6,8 +6,8 @@ from typing import Any, ClassVar, cast
 
 from pydantic import Field, model_validator
 
+from fairlead._compat.settings import rename_section
 from fairlead.algorithms.settings.online import SamplingSettings, ShapingSettings
-from fairlead.config.renamed import rename_section
 from fairlead.rollout.settings import SelectSettings
 
 

@@ -11,8 +11,8 @@ from typing import Any, TypeVar
 from fairlead.algorithms.shared.heldout import HeldoutCollector
 from fairlead.config import Recipe
 from fairlead.data import tokenize
+from fairlead.data.heldout import prompt_key
 from fairlead.data.loader import Collate, DatasetSource
-from fairlead.data.records import prompt_key
 from fairlead.data.render import LengthCounts, Renderer, Tree
 from fairlead.data.splits import keyed_hash
 from fairlead.data.trees import LengthLimit

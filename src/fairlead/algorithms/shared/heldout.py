@@ -8,7 +8,7 @@ from typing import Any, TypedDict, cast
 import torch
 from torch import Tensor
 
-from fairlead.algorithms.shared.responses import response_lengths, response_logprobs
+from fairlead.algorithms.shared.offline.responses import response_lengths, response_logprobs
 from fairlead.ops.convert import to_list
 from fairlead.types import LabelledBatch, Outputs, PreferenceBatch, RankingBatch, Ranks, TokenBatch
 

@@ -15,8 +15,8 @@ from statistics import fmean, median_high
 from typing import Any
 
 from fairlead.algorithms.shared.context import RunContext
+from fairlead.algorithms.shared.online.rollout_source import RolloutSource
 from fairlead.algorithms.shared.probe import compute_logprobs, sum_kl
-from fairlead.algorithms.shared.rollout_source import RolloutSource
 from fairlead.data.render import Tree
 from fairlead.rollout.engines.native import NativeSampler
 from fairlead.rollout.rows import select_round_prompts

@@ -22,7 +22,7 @@ from fairlead.data.filters import (
     score_margin,
     split_words,
 )
-from fairlead.data.records import prompt_key
+from fairlead.data.heldout import prompt_key
 from fairlead.data.render import LengthCounts, Renderer, Tree
 from fairlead.types import Demonstration, Labelled, Preference, Prompt, Ranking, Record, Text
 

@@ -15,13 +15,13 @@ from torch import Tensor, nn
 from fairlead.errors import ModelError
 from fairlead.models.architecture import get_classifier_class, get_language_model_class
 from fairlead.models.heads import RewardHeads, build_label_config
-from fairlead.models.load import read_meta
+from fairlead.models.loading.load import read_meta
+from fairlead.models.loading.reward_start import count_labels
+from fairlead.models.lora.rounding import round_weights
 from fairlead.models.merge.deltas import Delta
 from fairlead.models.merge.source import Source
 from fairlead.models.merge.tensors import Tensors
 from fairlead.models.merge.weights import StoredWeights, Weights
-from fairlead.models.reward_start import count_labels
-from fairlead.models.rounding import round_weights
 
 
 @dataclass(frozen=True, slots=True)

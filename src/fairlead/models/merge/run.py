@@ -18,13 +18,15 @@ from typing import Any, Literal
 import torch
 from safetensors import SafetensorError
 
+from fairlead.devices import pick_device
 from fairlead.errors import ConfigError, ModelError, RunError, describe_error
 from fairlead.extras import require_extra
 from fairlead.files import InUse, file_sha256, fsync, move, temporary_lock
 from fairlead.models.architecture import is_multimodal
-from fairlead.models.card import write_card
-from fairlead.models.fast_paths import FastPaths
-from fairlead.models.load import META, load_tokenizer, pick_device, read_meta
+from fairlead.models.fast.fast_paths import FastPaths
+from fairlead.models.loading.load import load_tokenizer, read_meta
+from fairlead.models.loading.location import META
+from fairlead.models.loading.weights_hash import weights_sha256
 from fairlead.models.merge.layout import Layout
 from fairlead.models.merge.source import Source
 from fairlead.models.merge.tensors import Tensors, write
@@ -39,8 +41,8 @@ from fairlead.models.merge.verify import (
 )
 from fairlead.models.merge.weights import DequantisedWeights, Weights
 from fairlead.models.merge.with_peft import write_with_peft
-from fairlead.models.save import copy_processor_files, finish_files
-from fairlead.models.weights_hash import weights_sha256
+from fairlead.models.saving.card import write_card
+from fairlead.models.saving.save import copy_processor_files, finish_files
 
 MANIFEST = "merge.json"
 FORMAT_VERSION = 1

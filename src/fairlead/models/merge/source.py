@@ -13,11 +13,12 @@ import yaml
 
 from fairlead.config import QuantizeSection
 from fairlead.errors import ModelError
-from fairlead.models.load import locate_base, read_meta, resolve_folder
+from fairlead.models.loading.load import read_meta, resolve_folder
+from fairlead.models.loading.location import locate_base
+from fairlead.models.loading.quantize import require_known_format
+from fairlead.models.loading.weights_hash import find_weights_folder, weights_sha256
 from fairlead.models.merge.deltas import Delta
 from fairlead.models.merge.verify import Quantisation
-from fairlead.models.quantize import require_known_format
-from fairlead.models.weights_hash import find_weights_folder, weights_sha256
 
 FILES = ["*.json", "*.safetensors", "*.txt", "*.model", "*.jinja"]
 """The files to download from the Hub. The .bin files are downloaded only if there are no safetensors."""

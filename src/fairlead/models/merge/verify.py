@@ -17,10 +17,10 @@ import torch
 from torch import Tensor
 
 from fairlead.config import QuantizeSection
-from fairlead.models.adapters import is_for_text_model
 from fairlead.models.architecture import count_usable_positions, is_encoder
+from fairlead.models.loading.pretrained import read_config, read_model
+from fairlead.models.lora.adapters import is_for_text_model
 from fairlead.models.merge.deltas import Delta
-from fairlead.models.pretrained import read_config, read_model
 
 MAX_TO_MEAN_RATIO = 32
 """The bound for a single token, as a multiple of the bound on the mean. Among a few thousand tokens, the largest

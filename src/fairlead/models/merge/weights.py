@@ -6,8 +6,8 @@ from typing import Any, Protocol
 
 from torch import Tensor
 
+from fairlead.models.loading.quantize import CLASSES
 from fairlead.models.merge.tensors import Tensors
-from fairlead.models.quantize import CLASSES
 
 
 class Weights(Protocol):

@@ -7,9 +7,9 @@ from pathlib import Path
 from fairlead import messages
 from fairlead.errors import ModelError, RunError
 from fairlead.files import acquire, get_cache_folder
+from fairlead.models.loading.weights_hash import weights_sha256
 from fairlead.models.merge.run import merge
 from fairlead.models.merge.source import Source
-from fairlead.models.weights_hash import weights_sha256
 
 
 def find_policy(run: str) -> Source:

@@ -9,12 +9,12 @@ from typing import Any
 import torch
 
 from fairlead.errors import ModelError
+from fairlead.models.loading.pretrained import read_config
+from fairlead.models.lora.rounding import round_weights
 from fairlead.models.merge.layout import set_labels
 from fairlead.models.merge.source import Source
 from fairlead.models.merge.verify import Quantisation, load_with_adapters
-from fairlead.models.pretrained import read_config
-from fairlead.models.rounding import round_weights
-from fairlead.models.save import without_generation_config
+from fairlead.models.saving.save import without_generation_config
 
 
 @torch.no_grad()

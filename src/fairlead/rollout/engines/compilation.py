@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 
-from fairlead.models.fast_paths import require_close
+from fairlead.models.fast.fast_paths import require_close
 from fairlead.models.roles import Models
 from fairlead.rollout.engines.fused_layers import FusedDecoderLayer
 from fairlead.rollout.engines.layer_step import compute_layer, get_compiled_layer

@@ -14,7 +14,7 @@ from torch import Tensor
 
 from fairlead.devices import has_streams
 from fairlead.errors import describe_error
-from fairlead.models.fast_paths import FastPaths
+from fairlead.models.fast.fast_paths import FastPaths
 
 PATH = "cuda_graphs"
 CAPTURE_AFTER = 4

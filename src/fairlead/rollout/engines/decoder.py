@@ -12,7 +12,7 @@ from torch import Tensor
 from fairlead.data.pack import token_batch
 from fairlead.data.prefixes import compute_prompt_positions
 from fairlead.data.render import Tree
-from fairlead.models.attention import build_attention_arguments, get_cache_argument
+from fairlead.models.fast.attention import build_attention_arguments, get_cache_argument
 from fairlead.models.lm_head import LogitTransform, last_logits
 from fairlead.models.roles import Models
 from fairlead.rollout.engines.kv_cache import STEPS, Place, create_decoding_cache, get_key_span

@@ -15,8 +15,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from fairlead.models.attention import NAME, decode, get_cache_argument
-from fairlead.models.kernels import get_forward_code, is_gated_mlp, supports_rotary_kernel, unwrap_forward
+from fairlead.models.fast.attention import NAME, decode, get_cache_argument
+from fairlead.models.fast.kernels import get_forward_code, is_gated_mlp, supports_rotary_kernel, unwrap_forward
 from fairlead.ops import numerics
 from fairlead.rollout.engines.frozen_weights import FrozenWeights
 from fairlead.rollout.engines.layer_step import LayerParts, compute_layer, get_compiled_layer, make_opaque

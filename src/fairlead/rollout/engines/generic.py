@@ -13,9 +13,9 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from fairlead.models.architecture import accepts_argument
-from fairlead.models.fast_paths import computes_in_half, find_failure, make_probe_ids, probe_mode, require_close
+from fairlead.models.fast.fast_paths import computes_in_half, find_failure, make_probe_ids, probe_mode, require_close
 from fairlead.models.generic import compute_logits, run_model, widen
-from fairlead.models.lora_targets import find_decoder_layers
+from fairlead.models.lora.targets import find_decoder_layers
 from fairlead.models.roles import Models
 from fairlead.ops import numerics
 from fairlead.rollout.engines import cuda_graphs

@@ -15,7 +15,7 @@ from weakref import WeakValueDictionary
 import torch
 from torch import Tensor
 
-from fairlead.models.kernels import apply_rotary
+from fairlead.models.fast.kernels import apply_rotary
 
 Function = Callable[[Tensor], Tensor]
 Attend = Callable[[Tensor, Tensor, Tensor], Tensor]

@@ -18,7 +18,7 @@ from fairlead.data.pack import token_batch
 from fairlead.data.prefixes import compute_prompt_positions
 from fairlead.data.render import Tree
 from fairlead.errors import describe_error
-from fairlead.models.attention import build_attention_arguments
+from fairlead.models.fast.attention import build_attention_arguments
 from fairlead.models.lm_head import LogitTransform, last_logits
 from fairlead.models.roles import Models
 from fairlead.rollout.engines.cuda_graphs import StepGraphs

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from fairlead.models.attention import decode
+from fairlead.models.fast.attention import decode
 
 BAND = 8
 """On a CPU, attention is bound by reading keys, so each band of this many slots reads only up to its longest row."""

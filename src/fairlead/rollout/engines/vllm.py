@@ -26,8 +26,8 @@ from torch import Tensor
 from fairlead.data.render import Renderer
 from fairlead.errors import ConfigError
 from fairlead.models.architecture import get_max_positions
+from fairlead.models.lora.rounding import round_weights
 from fairlead.models.roles import Models
-from fairlead.models.rounding import round_weights
 from fairlead.ops.sampling import stream_key
 from fairlead.rollout.engines.logits import (
     Response,

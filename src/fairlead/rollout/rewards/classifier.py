@@ -15,7 +15,7 @@ from fairlead.config.files import suggest
 from fairlead.data.render import Renderer
 from fairlead.errors import ConfigError, ModelError
 from fairlead.models.architecture import count_usable_positions
-from fairlead.models.load import load_tokenizer
+from fairlead.models.loading.load import load_tokenizer
 from fairlead.models.recovery import BatchLimits
 from fairlead.rollout.rewards.functions import RewardInputs
 from fairlead.rollout.rewards.reward_model import autocast_for

@@ -11,10 +11,11 @@ import torch
 from fairlead.config import ModelSection
 from fairlead.data.render import Renderer
 from fairlead.errors import ConfigError
-from fairlead.models.adapters import StartAdapter
-from fairlead.models.load import find_base, find_base_origin, resolve_folder
+from fairlead.models.loading.folders import find_base_origin
+from fairlead.models.loading.load import find_base, resolve_folder
+from fairlead.models.loading.weights_hash import weights_sha256
+from fairlead.models.lora.adapters import StartAdapter
 from fairlead.models.roles import Models
-from fairlead.models.weights_hash import weights_sha256
 from fairlead.rollout.rewards.calls import import_function
 from fairlead.rollout.rewards.classifier import LabelReward
 from fairlead.rollout.rewards.functions import FunctionScorer, RuleScorer, TextReward

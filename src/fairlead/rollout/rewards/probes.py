@@ -17,7 +17,7 @@ from typing import Any, Literal
 
 import torch
 
-from fairlead.data.records import prompt_key
+from fairlead.data.heldout import prompt_key
 from fairlead.models.recovery import BatchLimits
 from fairlead.rollout.rewards import EnsembleReward, LabelReward, ModelReward, WeightedReward
 from fairlead.rollout.rewards.loaded import LoadedReward

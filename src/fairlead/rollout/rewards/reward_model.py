@@ -21,21 +21,21 @@ from fairlead.data.render import Tree
 from fairlead.data.templates import is_prefilled
 from fairlead.data.text_pair import create_renderer
 from fairlead.errors import ConfigError, DataError, ModelError, TrainingError
-from fairlead.models import attention
-from fairlead.models.adapters import read_adapter_score, read_adapter_settings
 from fairlead.models.architecture import get_max_positions, is_encoder
-from fairlead.models.checks import install_fast_paths
-from fairlead.models.fast_paths import FastPaths
-from fairlead.models.folders import read_base_config
+from fairlead.models.fast import attention
+from fairlead.models.fast.checks import install_fast_paths
+from fairlead.models.fast.fast_paths import FastPaths
+from fairlead.models.fast.last_layer import restrict_last_mlp
 from fairlead.models.generic import classify
 from fairlead.models.heads import RewardHeads
-from fairlead.models.inference import read_run_settings
-from fairlead.models.last_layer import restrict_last_mlp
-from fairlead.models.load import load_base, load_tokenizer, read_meta, resolve_folder
+from fairlead.models.loading.folders import read_base_config
+from fairlead.models.loading.inference import read_run_settings
+from fairlead.models.loading.load import load_base, load_tokenizer, read_meta, resolve_folder
+from fairlead.models.loading.pretrained import read_config, read_model
+from fairlead.models.loading.reward_start import count_labels, limit_encoder_length, load_encoder
+from fairlead.models.lora.adapters import read_adapter_score, read_adapter_settings
 from fairlead.models.precision import has_fast_bf16
-from fairlead.models.pretrained import read_config, read_model
 from fairlead.models.recovery import BatchLimits
-from fairlead.models.reward_start import count_labels, limit_encoder_length, load_encoder
 from fairlead.models.roles import Models
 from fairlead.ops import numerics
 from fairlead.ops.scores import disagreement

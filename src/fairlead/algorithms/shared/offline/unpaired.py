@@ -1,0 +1,93 @@
+"""The batch source and metrics of the algorithms that train on single responses labelled good or bad."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor
+
+from fairlead.algorithms.shared.context import RunContext
+from fairlead.algorithms.shared.offline.reference import reference_logprobs
+from fairlead.algorithms.shared.offline.responses import response_logprobs
+from fairlead.data.loader import DatasetSource
+from fairlead.data.pack import labelled_batch
+from fairlead.data.render import Tree
+from fairlead.errors import DataError
+from fairlead.ops.sampling import permutation, stream_key
+from fairlead.types import Labelled, LabelledBatch, Mean, Metrics, Outputs
+
+
+def label_source(stage: RunContext, records: Sequence[Labelled], split: str, *, mismatch: bool) -> DatasetSource:
+    """Return a source of labelled batches. With ``mismatch``, each also pairs its prompts with others' responses."""
+    trees, kept = stage.trees(records, split)
+    labels = [records[i].label for i in kept]
+    if split == "train" and len(set(labels)) < 2:
+        kind = "good" if labels[0] else "bad"
+        raise DataError(
+            f"all {len(labels)} responses are labelled {kind}: both labels are needed",
+            hint="use data that has both labels, or run sft on the good responses",
+        )
+    if mismatch and split == "train" and len({tree.prompt for tree in trees}) < 2:
+        raise DataError(
+            "all prompts are the same, but KTO estimates its KL on responses to other prompts",
+            hint="use data with several prompts, or set kto.loss=apo_zero, which needs no KL",
+        )
+    mismatched_trees = _mismatch_responses(trees, stage.recipe.seed, stage.recipe.data.max_length) if mismatch else []
+    reference: list[list[Tensor]] | None = None
+
+    def build_batch(
+        rows: Sequence[Tree], indices: Sequence[int], offset: int, mismatched: LabelledBatch | None
+    ) -> LabelledBatch:
+        return labelled_batch(
+            [rows[i] for i in indices],
+            [labels[i] for i in indices],
+            packed=stage.packed,
+            pad_id=stage.pad_id,
+            reference_logprobs=None if reference is None else [v for i in indices for v in reference[offset + i]],
+            mismatched=mismatched,
+        )
+
+    def collate(indices: Sequence[int]) -> LabelledBatch:
+        return build_batch(
+            trees, indices, 0, build_batch(mismatched_trees, indices, len(trees), None) if mismatched_trees else None
+        )
+
+    source = stage.dataset_source([tree.num_tokens for tree in trees], collate)
+    if "reference" in stage.models.roles:
+        read = source.read() if split == "train" else list(range(len(trees)))
+        needed = [*read, *(len(trees) + i for i in read if mismatched_trees)]
+        reference = reference_logprobs(stage, [*trees, *mismatched_trees], needed)
+    return source
+
+
+def _mismatch_responses(trees: Sequence[Tree], seed: int, max_length: int) -> list[Tree]:
+    """Pair each prompt with the response of the next example, in a seeded order, that has a different prompt.
+
+    If all prompts are the same, the response of the next example is used.
+    """
+    order = permutation(stream_key(seed, "mismatched", 0), len(trees))
+    mismatched: dict[int, Tree] = {}
+    for position, index in enumerate(order):
+        prompt = trees[index].prompt
+        later = (order[(position + step) % len(order)] for step in range(1, len(order)))
+        following = order[(position + 1) % len(order)]
+        partner = next((other for other in later if trees[other].prompt != prompt), following)
+        mismatched[index] = Tree(prompt, (trees[partner].responses[0][: max_length - len(prompt)],))
+    return [mismatched[index] for index in range(len(trees))]
+
+
+@torch.no_grad()
+def label_metrics(outputs: Outputs, batch: LabelledBatch, rewards: Tensor, point: Tensor | float) -> Metrics:
+    """Return the metrics for implicit ``rewards`` [S].
+
+    Good responses are logged as chosen and bad ones as rejected. ``rewards/accuracies`` is the fraction of responses
+    whose reward is on the correct side of ``point``.
+    """
+    good, logps = batch.label, response_logprobs(outputs, batch)
+    is_correct = torch.where(good, rewards > point, rewards < point)
+    metrics: Metrics = {"rewards/accuracies": Mean(is_correct.sum(), batch.counts["sequence"])}
+    for name, side in (("chosen", good), ("rejected", ~good)):
+        metrics[f"rewards/{name}"] = Mean(rewards[side].sum(), side.sum())
+        metrics[f"logps/{name}"] = Mean(logps[side].sum(), side.sum())
+    return metrics

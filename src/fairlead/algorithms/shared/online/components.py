@@ -1,0 +1,60 @@
+"""Opens the sampler, the response filter and the rewards of an online run. Training and evaluation both use them."""
+
+from __future__ import annotations
+
+from fairlead.algorithms.shared.context import RunContext
+from fairlead.algorithms.shared.online.reward_check import add_reward_check
+from fairlead.errors import ConfigError
+from fairlead.rollout.engines import open_sampler
+from fairlead.rollout.filters import FilterSettings, ResponseFilter, open_filter
+from fairlead.rollout.rewards import open_reward
+from fairlead.types import Reward, Sampler
+
+
+def open_policy_sampler(stage: RunContext) -> Sampler:
+    """Return a sampler of the policy that uses the configured engine."""
+    settings = stage.settings
+    return open_sampler(
+        settings.engine, stage.models, stage.renderer, rows=settings.generation_batch_size, progress=stage.progress
+    )
+
+
+def open_response_filter(stage: RunContext) -> ResponseFilter | None:
+    """Return the filter that cleans and discards responses, or None if the algorithm has no filter."""
+    settings = stage.settings
+    if not isinstance(settings, FilterSettings):
+        return None
+    return open_filter(stage.renderer, settings.clean, settings.discard)
+
+
+def open_main_reward(stage: RunContext) -> Reward:
+    """Return the reward that is optimised. It is opened once per run, and a new run probes it for weaknesses."""
+    if "reward" in stage.opened:
+        return stage.opened["reward"]
+    source = stage.objects.get("reward", stage.settings.reward)
+    if source is None:
+        setting = f"{stage.recipe.algorithm}.reward"
+        raise ConfigError(
+            f"no reward to optimise: {setting} is not set", hint=f"set {setting} to a reward run or to module:function"
+        )
+    reward = open_reward(
+        source, stage.renderer, device=stage.models.device, models=stage.models, get_state=stage.get_trainer_state
+    )
+    stage.opened["reward"] = add_reward_check(reward, source, stage)
+    return stage.opened["reward"]
+
+
+def open_eval_rewards(stage: RunContext) -> dict[str, Reward]:
+    """Return the rewards that are logged but not optimised, by name. They are opened once per run."""
+    if "watch" not in stage.opened:
+        stage.opened["watch"] = {
+            name: open_reward(
+                source,
+                stage.renderer,
+                device=stage.models.device,
+                models=stage.models,
+                get_state=stage.get_trainer_state,
+            )
+            for name, source in stage.settings.eval_rewards.items()
+        }
+    return stage.opened["watch"]

@@ -1,0 +1,95 @@
+"""The policy loss on sampled responses: the variants of the clipped surrogate, the entropy bonus and the KL loss."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+import torch
+from torch import Tensor
+
+from fairlead.algorithms.settings.online import PolicySettings
+from fairlead.ops.kl import k2, k3
+from fairlead.ops.masked import masked_sum
+from fairlead.ops.policy import clipped_surrogate, is_clipped, sequence_ratio, token_ratio
+from fairlead.types import LossFn, Mean, Metrics, Outputs, RolloutBatch, Term
+
+
+def policy_terms(settings: PolicySettings, max_new_tokens: int) -> tuple[tuple[Term, ...], frozenset[str]]:
+    """Return the terms of the policy loss and the model outputs that they need."""
+    unit, reduce = _get_reduction(settings.loss_agg_mode, max_new_tokens)
+    terms: list[tuple[str, LossFn[RolloutBatch], float]] = [
+        ("policy", partial(surrogate_term, settings=settings, reduce=reduce), 1.0)
+    ]
+    if settings.entropy_coef:
+        terms.append(("entropy", partial(entropy_term, reduce=reduce), settings.entropy_coef))
+    if settings.use_kl_loss and settings.kl_coef:
+        terms.append(("kl", partial(kl_term, settings=settings, reduce=reduce), settings.kl_coef))
+    needs = frozenset({"logprobs", "entropy"} if settings.entropy_coef else {"logprobs"})
+    return tuple(Term(name, unit, fn, weight) for name, fn, weight in terms), needs
+
+
+Reduce = Callable[[Tensor, RolloutBatch], Tensor]
+"""Sums per-token values [B, T] in the unit of the term."""
+
+
+def _get_reduction(mode: str, max_new_tokens: int) -> tuple[str, Reduce]:
+    if mode == "token-mean":
+        return "token", lambda values, batch: masked_sum(values, batch.loss_mask)
+    if mode == "seq-mean-token-sum-norm":
+        return "sequence", lambda values, batch: masked_sum(values, batch.loss_mask) / max_new_tokens
+    return "sequence", _sum_of_means
+
+
+def _sum_of_means(values: Tensor, batch: RolloutBatch) -> Tensor:
+    sequence_ids = batch.sequence_ids[batch.loss_mask]
+    lengths = torch.bincount(sequence_ids, minlength=batch.num_sequences)
+    return (values[batch.loss_mask] / lengths[sequence_ids]).sum()
+
+
+def surrogate_term(
+    outputs: Outputs, batch: RolloutBatch, *, settings: PolicySettings, reduce: Reduce
+) -> tuple[Tensor, Metrics]:
+    """Return the clipped surrogate loss, multiplied by the importance weights if the batch has any."""
+    mask, (low, high) = batch.loss_mask, settings.clip
+    new, old = outputs.logprobs, batch.behaviour_logprobs
+    token_ratios = token_ratio(new, old)
+    ratio = (
+        token_ratios
+        if settings.importance_sampling_level == "token"
+        else sequence_ratio(new, old, mask, batch.sequence_ids, batch.num_sequences)
+    )
+    loss = clipped_surrogate(ratio, batch.advantages, low, high, dual_clip=settings.dual_clip)
+    if batch.weights is not None:
+        loss = loss * batch.weights
+    exceeds_threshold = (
+        torch.zeros_like(mask) if settings.ratio_threshold is None else ~(ratio.detach() <= settings.ratio_threshold)
+    )
+    loss = torch.where(exceeds_threshold, 0.0, loss)
+    clipped = is_clipped(ratio, batch.advantages, low, high, dual_clip=settings.dual_clip)
+    count = mask.sum().float()  # `batch.counts` may include responses that were removed as redundant.
+    return reduce(loss, batch), {
+        "policy/clip_fraction": Mean(masked_sum(clipped.float(), mask), count),
+        "policy/approx_kl": Mean(masked_sum(k3(old, new.detach()), mask), count),
+        "policy/ratio": Mean(masked_sum(token_ratios.detach(), mask), count),
+        "policy/guarded": Mean(masked_sum(exceeds_threshold.float(), mask), count),
+    }
+
+
+def entropy_term(outputs: Outputs, batch: RolloutBatch, *, reduce: Reduce) -> tuple[Tensor, Metrics]:
+    """Return the negative entropy."""
+    return -reduce(outputs.entropy, batch), {}
+
+
+def kl_term(
+    outputs: Outputs, batch: RolloutBatch, *, settings: PolicySettings, reduce: Reduce
+) -> tuple[Tensor, Metrics]:
+    """Return an estimate of the KL to the reference whose gradient is the gradient of the KL.
+
+    The estimate is multiplied by the ratio policy / behaviour policy. The ratio is detached for k2, but not for k3.
+    """
+    assert batch.reference_logprobs is not None
+    ratio = token_ratio(outputs.logprobs, batch.behaviour_logprobs)
+    pair = outputs.logprobs, batch.reference_logprobs
+    kl = ratio.detach() * k2(*pair) if settings.kl_estimator == "k2" else ratio * k3(*pair)
+    return reduce(kl, batch), {}

@@ -1,0 +1,166 @@
+"""Turns the scores of a round into per-token rewards: it scales, clips and penalises them, and subtracts the KL."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, ClassVar
+
+import torch
+from torch import Tensor
+
+from fairlead.algorithms.settings.online import ShapingSettings
+from fairlead.ops.convert import to_list
+from fairlead.ops.kl import abs_k1, k1, k2
+from fairlead.ops.returns import shaped_rewards
+from fairlead.rollout.collect import Experience
+
+
+class NoKLSettings(ShapingSettings):
+    """Shaping settings without a KL penalty, for algorithms that only rank responses by score."""
+
+    kl_coef: ClassVar[float] = 0.0
+    use_kl_loss: ClassVar[bool] = False
+    kl_estimator: ClassVar[str] = "k1"
+
+
+@dataclass(frozen=True, slots=True)
+class Moments:
+    """Running mean and variance, updated one batch at a time with ``moments | values`` (Chan et al. 1979)."""
+
+    number: int = 0
+    mean: float = 0.0
+    squares: float = 0.0
+    """The sum of squared deviations from the mean."""
+
+    def __or__(self, values: Tensor) -> Moments:
+        values = values.double()
+        number, mean = len(values), float(values.mean())
+        squares, total, shift = float(((values - mean) ** 2).sum()), self.number + len(values), mean - self.mean
+        return Moments(
+            total,
+            self.mean + shift * number / total,
+            self.squares + squares + shift**2 * self.number * number / total,
+        )
+
+    @property
+    def deviation(self) -> float:
+        return (self.squares / (self.number - 1)) ** 0.5 if self.number > 1 else 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class ShapedRewards:
+    """The per-token rewards of a round. Responses are left-aligned."""
+
+    rewards: Tensor
+    """[S, T] rewards, zero after the end of a response."""
+    scores: Tensor
+    """[S] scores after scaling, clipping and penalties, but without the KL penalty."""
+    lengths: Tensor
+    """[S] response lengths."""
+    inside: Tensor
+    """[S, T] bool mask of the positions that belong to a response."""
+    metrics: dict[str, float]
+
+    def ragged(self, values: Tensor) -> list[Tensor]:
+        """Split padded ``values`` [S, T] into one tensor [length] per response."""
+        return [row[:length] for row, length in zip(values, to_list(self.lengths), strict=True)]
+
+
+pad_responses = partial(torch.nn.utils.rnn.pad_sequence, batch_first=True)
+"""Pad one tensor [length] per response with zeros, and stack them into [S, T]."""
+
+
+class Shaper:
+    """Shapes the rewards of consecutive rounds. Its saved state is the state at the start of the current round."""
+
+    def __init__(self, settings: Any) -> None:
+        self._settings = settings
+        self._kl_coef: float = settings.kl_coef
+        self._moments = Moments()
+        self._next_state: tuple[float, Moments] | None = None
+
+    def __call__(self, experience: Experience) -> ShapedRewards:
+        settings = self._settings
+        lengths = torch.tensor(experience.lengths)
+        inside = torch.arange(int(lengths.max()))[None] < lengths[:, None]
+        scores, scale, moments = self._normalize_scores(experience)
+        kl, kl_metrics = self._compute_kl(experience, inside)
+        dense_rewards = experience.tokens.dense_rewards
+        kl_coef = 0.0 if settings.use_kl_loss else self._kl_coef
+        # The score of a dense reward is the sum over its tokens, so it must not be added again at the last token.
+        final_rewards = scores if dense_rewards is None else scores - experience.scores / scale
+        token_rewards = None if dense_rewards is None else pad_responses(dense_rewards) / scale
+        rewards = shaped_rewards(final_rewards, kl, lengths, kl_coef=kl_coef, dense=token_rewards)
+        self._next_state = self._next_kl_coef(kl_metrics.get("objective/kl", 0.0), len(scores)), moments
+        is_scored = ~experience.scores.isnan()
+        raw_scores = experience.scores[is_scored]
+        metrics = kl_metrics | {
+            "objective/scores": float(experience.scores[is_scored].mean()),
+            "objective/scores_std": float(experience.scores[is_scored].std()) if int(is_scored.sum()) > 1 else 0.0,
+            "objective/scores_differing": float((raw_scores != raw_scores.mode().values).float().mean())
+            if len(raw_scores)
+            else 0.0,
+            "objective/rlhf_reward": float(rewards.sum(1)[is_scored].mean()),
+            **{
+                f"objective/scores/{name}": float(values[is_scored].mean()) for name, values in experience.parts.items()
+            },
+            "objective/kl_coef": self._kl_coef,
+        }
+        return ShapedRewards(rewards, scores, lengths, inside, metrics)
+
+    def finish_round(self) -> None:
+        assert self._next_state is not None
+        self._kl_coef, self._moments = self._next_state
+
+    def _normalize_scores(self, experience: Experience) -> tuple[Tensor, float, Moments]:
+        """Return the scaled, clipped and penalised scores, their divisor, and the moments after this round."""
+        settings = self._settings
+        scores, previous, scale = experience.scores, self._moments, 1.0
+        moments = previous | scores[~scores.isnan()]
+        if settings.reward_scaling != "none":
+            first = previous if previous.number else moments
+            current = Moments() | scores[~scores.isnan()]
+            used = {"running": moments, "first": first, "round": current}[settings.reward_scaling]
+            moments = first if settings.reward_scaling == "first" else moments
+            scale = max(used.deviation, 1e-8) if used.deviation else 1.0
+            scores = (scores - used.mean if settings.reward_center else scores) / scale
+        if settings.reward_clip is not None:
+            scores = scores.clamp(-settings.reward_clip, settings.reward_clip)
+        truncated = (~experience.finished).float()
+        return scores - settings.reward_baseline - settings.missing_eos_penalty * truncated, scale, moments
+
+    def _compute_kl(self, experience: Experience, inside: Tensor) -> tuple[Tensor, dict[str, float]]:
+        """Return the KL that is penalised at each token [S, T], and the KL metrics."""
+        tokens = experience.tokens
+        if tokens.reference_logprobs is None:
+            return torch.zeros(inside.shape), {}
+        assert tokens.behaviour_logprobs is not None
+        policy, reference = pad_responses(tokens.behaviour_logprobs), pad_responses(tokens.reference_logprobs)
+        metrics = {"objective/kl": float(k1(policy, reference).sum(1).mean())}
+        if self._settings.kl_estimator == "full":
+            assert tokens.full_kl is not None
+            kl = pad_responses(tokens.full_kl)
+            return kl, metrics | {"objective/whole_kl": float(kl.sum(1).mean())}
+        estimator = {"abs": abs_k1, "k2": k2}.get(self._settings.kl_estimator, k1)
+        return estimator(policy, reference), metrics
+
+    def _next_kl_coef(self, kl: float, num_responses: int) -> float:
+        """Return the next round's KL coefficient, given the mean KL of this round's responses."""
+        adaptive = self._settings.adaptive_kl
+        if adaptive is None:
+            return self._kl_coef
+        error = min(max(kl / adaptive.target - 1, -0.2), 0.2)
+        return self._kl_coef * (1 + error * num_responses / adaptive.horizon)
+
+    def state_dict(self) -> dict[str, Any]:
+        moments = self._moments
+        return {"kl_coef": self._kl_coef, "moments": [moments.number, moments.mean, moments.squares]}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        # A fixed coefficient comes from the recipe, because a fork may use a different one than its parent.
+        if self._settings.adaptive_kl is not None:
+            self._kl_coef = float(state["kl_coef"])
+        number, mean, squares = state["moments"]
+        self._moments = Moments(int(number), float(mean), float(squares))

@@ -1,0 +1,278 @@
+"""The batch source of the online algorithms.
+
+Each round samples and scores responses, shapes the rewards, estimates advantages, and then yields several epochs of
+minibatches. The saved state is the step, the round, the position in the round and the hash of the round's file, so a
+run can resume at any optimizer step. A round may reset the optimizer or end the run.
+"""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_right
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import accumulate, pairwise
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from fairlead.algorithms.shared.context import RunContext
+from fairlead.algorithms.shared.online.early_stop import Plateau, mean_with_margin
+from fairlead.algorithms.shared.online.pretrain_mix import MixedSource
+from fairlead.algorithms.shared.online.redundancy import remove_redundant
+from fairlead.algorithms.shared.online.reward_shaping import ShapedRewards, Shaper
+from fairlead.data.pack import group_step_items, rollout_batch
+from fairlead.data.render import Tree
+from fairlead.errors import CheckpointError, TrainingError
+from fairlead.ops.convert import to_list
+from fairlead.ops.sampling import permutation, stream_key
+from fairlead.rollout.collect import Collector, Experience
+from fairlead.rollout.rows import select_round_prompts
+from fairlead.types import Pace, Prompt, TokenBatch
+
+MAX_EMPTY_ROUNDS = 10
+"""The run fails after this many consecutive rounds without a response to train on."""
+
+
+@dataclass(frozen=True, slots=True)
+class Estimate:
+    """The training targets that an algorithm derives from a round."""
+
+    tokens: Mapping[str, Sequence[Tensor]]
+    """The advantages and the other inputs of the loss, by batch field. Each has one tensor [length] per response."""
+    metrics: Mapping[str, float] = field(default_factory=dict[str, float])
+    keep: Tensor | None = None
+    """[S] bool mask of the responses to train on, or [epochs, S] for one mask per epoch. None keeps all responses."""
+    experience: Experience | None = None
+    """The experience that the other fields refer to, if it contains more than the current round."""
+
+
+Estimator = Callable[[Experience, ShapedRewards], Estimate]
+Collate = Callable[..., TokenBatch]
+"""A function with the signature of `rollout_batch`."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Round:
+    number: int
+    experience: Experience
+    estimate: Estimate
+    passes: list[dict[int, list[int]]]
+    """For each epoch, maps a prompt's index to the responses to train on. Prompts without any are omitted."""
+
+
+class RolloutSource:
+    """Yields minibatches of sampled responses. A minibatch is ``train.batch_size`` prompts with their responses."""
+
+    def __init__(
+        self,
+        stage: RunContext,
+        collector: Collector,
+        prompts: list[Prompt],
+        shaper: Shaper,
+        estimate: Estimator,
+        *,
+        mixed: MixedSource | None = None,
+        warm_up: int = 0,
+        collate: Collate = rollout_batch,
+        skips_redundant: bool = False,
+    ) -> None:
+        """During the first ``warm_up`` steps, advantages are set to zero so that only the value model learns.
+
+        ``skips_redundant`` applies `remove_redundant` to each minibatch.
+        """
+        settings, train = stage.settings, stage.recipe.train
+        self._stage, self._collector, self.prompts = stage, collector, prompts
+        self._shaper, self._estimate, self._mixed, self._warm_up = shaper, estimate, mixed, warm_up
+        self._round_size = len(prompts) if settings.rollout_size == "all" else min(settings.rollout_size, len(prompts))
+        self._batch_size, self._epochs = train.batch_size, settings.epochs
+        self._collate, self._skips_redundant = collate, skips_redundant
+        self._ratio_threshold: float | None = getattr(settings, "ratio_threshold", None)
+        self._target_kl: float | None = getattr(settings, "target_kl", None)
+        self.steps_per_round = steps = self._epochs * math.ceil(self._round_size / self._batch_size)
+        rounds_per_pass = len(prompts) / self._round_size
+        self._rounds = max(1, round(train.passes(math.ceil(steps * rounds_per_pass)) * rounds_per_pass))
+        self.num_steps: int = train.steps if train.steps is not None else self._rounds * steps
+        stage.num_responses = math.ceil(self.num_steps / steps) * self._round_size * collector.num_samples
+        stage.models.planned_responses = stage.num_responses // stage.ranks.size
+        self.ended = ""
+        self.distinct_scores = set[float]()
+        """The distinct scores in the current round."""
+        self._step = self._round_number = self._position = 0
+        self._digest, self._metrics, self._ended_early, self._is_last = "", dict[str, float](), False, False
+        self._plateau = Plateau(settings.early_stopping_rounds)
+
+    def __iter__(self) -> Iterator[list[TokenBatch]]:
+        empty_rounds = 0
+        while self._step < self.num_steps:
+            current = self._start_round(self._round_number)
+            steps = sum(self._count_steps(current))
+            self._update_last_step(current, steps)
+            empty_rounds = 0 if steps else empty_rounds + 1
+            if empty_rounds == MAX_EMPTY_ROUNDS:
+                raise TrainingError(
+                    f"{MAX_EMPTY_ROUNDS} consecutive rounds of {self._round_size} prompts gave no response to train on",
+                    hint="use a reward that gives different scores to a prompt's responses, sample more responses per "
+                    "prompt, or set drop_responses=[]",
+                )
+            while self._position < steps and not self._ended_early and self._step < self.num_steps:
+                position = self._position
+                self._step, self._position = self._step + 1, position + 1
+                self._remake = partial(self._build_minibatch, current, position)
+                yield self._remake()
+            if self._position >= steps or self._ended_early:
+                self._shaper.finish_round()
+                self._round_number, self._position, self._ended_early = self._round_number + 1, 0, False
+
+    def remake(self) -> list[TokenBatch]:
+        return self._remake()
+
+    def _start_round(self, number: int) -> _Round:
+        prompts = select_round_prompts(self.prompts, self._round_size, number, self._stage.recipe.seed)
+        experience, digest = self._collector.collect(number, prompts)
+        if self._position and digest != self._digest:
+            raise CheckpointError(
+                f"the stored rollouts of round {number} differ from those that the checkpoint was trained on",
+                hint="`fairlead resume RUN at=STEP` returns to a checkpoint before this round",
+            )
+        self._digest = digest
+        self.distinct_scores = {score for score in map(float, experience.scores) if not math.isnan(score)}
+        shaped = self._shaper(experience)
+        estimate = self._estimate(experience, shaped)
+        if estimate.keep is not None and estimate.experience is None:
+            self._collector.store.select(number, [bool(kept) for kept in estimate.keep])
+        if not self._position:
+            mean, margin = mean_with_margin(experience.by_prompt(experience.scores))
+            self.ended = self.ended or self._plateau.after_round(mean, margin)
+            seconds = {f"performance/seconds_{phase}": duration for phase, duration in self._collector.seconds.items()}
+            self._metrics |= compute_rollout_metrics(experience) | shaped.metrics | dict(estimate.metrics) | seconds
+            self._metrics |= {"objective/scores_margin": margin, "rollout/round": float(number)}
+        training_data = estimate.experience or experience
+        return _Round(
+            number, training_data, estimate, _group_kept_responses(training_data, estimate.keep, self._epochs)
+        )
+
+    def _count_steps(self, current: _Round) -> list[int]:
+        """Return the number of optimizer steps in each epoch of the round."""
+        return [math.ceil(len(prompts) / self._batch_size) for prompts in current.passes]
+
+    def _update_last_step(self, current: _Round, steps: int) -> None:
+        """If this is the last round, end the run with it. Dropped responses can make it shorter than planned."""
+        is_planned = self._stage.recipe.train.steps is None and current.number >= self._rounds - 1
+        self._is_last = bool(steps) and (bool(self.ended) or (is_planned and current.estimate.keep is not None))
+        if self._is_last:
+            self.num_steps = min(self.num_steps, self._step - self._position + steps)
+
+    @property
+    def is_warming_up(self) -> bool:
+        return self._step <= self._warm_up
+
+    @property
+    def pace(self) -> Pace:
+        settings = self._stage.settings
+        return Pace(settings.lr_decay_per_round**self._round_number, settings.reset_optimizer and self._position == 1)
+
+    def _build_minibatch(self, current: _Round, position: int) -> list[TokenBatch]:
+        starts = [0, *accumulate(self._count_steps(current))]
+        epoch = bisect_right(starts, position) - 1
+        index = position - starts[epoch]
+        seed, experience, responses_by_prompt = self._stage.recipe.seed, current.experience, current.passes[epoch]
+        prompts = list(responses_by_prompt)
+        order = permutation(stream_key(seed, "minibatch", current.number, epoch), len(prompts))
+        batch_prompts = [prompts[i] for i in order[index * self._batch_size : (index + 1) * self._batch_size]]
+        all_responses = [response for tree in experience.trees for response in tree.responses]
+        owners = {response: prompt for prompt in batch_prompts for response in responses_by_prompt[prompt]}
+        selected, tokens = [responses_by_prompt[prompt] for prompt in batch_prompts], current.estimate.tokens
+        if self.is_warming_up:
+            tokens = {**tokens, "advantages": [torch.zeros_like(row) for row in tokens["advantages"]]}
+        removed_counts: Mapping[str, float] = {}
+        if self._skips_redundant:
+            reduction = remove_redundant(selected, all_responses, tokens["advantages"])
+            selected, removed_counts = reduction.groups, reduction.removed_counts
+            tokens = {**tokens, "advantages": reduction.advantages}
+        parts = [
+            (Tree(experience.trees[owners[responses[0]]].prompt, tuple(all_responses[i] for i in responses)), responses)
+            for responses in selected
+        ]
+        sizes, packed, budget = [tree.num_tokens for tree, _ in parts], self._stage.packed, self._stage.budget.tokens
+        groups = group_step_items(sizes, budget, packed=packed, share=self._stage.ranks.split_by_size)
+        batches: list[TokenBatch] = []
+        for group in groups:
+            responses = [i for part in group for i in parts[part][1]]
+            batches.append(
+                self._collate(
+                    [parts[part][0] for part in group],
+                    {name: [rows[i] for i in responses] for name, rows in tokens.items()},
+                    packed=packed,
+                    pad_id=self._stage.pad_id,
+                    support=experience.support_of(responses),
+                )
+            )
+            if 0 in group:  # Exactly one micro-batch of one rank accounts for the removed responses.
+                for unit, count in removed_counts.items():
+                    batches[-1].counts[unit] += count
+        return batches + (self._mixed.batches(self._step - 1) if self._mixed is not None else [])
+
+    def after_step(self, metrics: Mapping[str, float]) -> dict[str, float]:
+        exceeds_kl = self._target_kl is not None and metrics["policy/approx_kl"] > self._target_kl
+        exceeds_ratio = self._ratio_threshold is not None and not metrics["policy/ratio"] <= self._ratio_threshold
+        self._ended_early = exceeds_kl or exceeds_ratio
+        if self._ended_early and self._is_last:
+            self.num_steps = self._step
+        round_metrics, self._metrics = self._metrics, {}
+        return round_metrics | ({"policy/round_ended_early": 1.0} if self._ended_early else {})
+
+    def state_dict(self) -> dict[str, Any]:
+        return {
+            "step": self._step,
+            "round": self._round_number,
+            "position": self._position,
+            "is_over": self._ended_early,
+            "rollout": self._digest,
+            "shaping": self._shaper.state_dict(),
+            "plateau": self._plateau.state_dict(),
+            "num_steps": self.num_steps if self._is_last and self._ended_early else None,
+            "ended": self.ended,
+        }
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        self._step, self._round_number, self._position = int(state["step"]), int(state["round"]), int(state["position"])
+        self._ended_early, self._digest = bool(state["is_over"]), str(state["rollout"])
+        self._shaper.load_state_dict(state["shaping"])
+        self._plateau.load_state_dict(state["plateau"])
+        self.num_steps, self.ended = state["num_steps"] or self.num_steps, str(state["ended"])
+
+
+def _group_kept_responses(experience: Experience, keep: Tensor | None, epochs: int) -> list[dict[int, list[int]]]:
+    """Return, for each epoch, a mapping from prompt indices to the responses to train on."""
+    offsets = [0, *accumulate(len(tree.responses) for tree in experience.trees)]
+    flags = torch.ones(offsets[-1], dtype=torch.bool) if keep is None else keep
+
+    def group(mask: list[bool]) -> dict[int, list[int]]:
+        kept = {p: [i for i in range(start, end) if mask[i]] for p, (start, end) in enumerate(pairwise(offsets))}
+        return {prompt: responses for prompt, responses in kept.items() if responses}
+
+    return [group(mask) for mask in to_list(flags)] if flags.ndim == 2 else [group(to_list(flags))] * epochs
+
+
+def compute_rollout_metrics(experience: Experience) -> dict[str, float]:
+    """Return the metrics that describe a round's responses."""
+    lengths, tokens = experience.lengths, experience.tokens
+    metrics = {
+        "rollout/length": sum(lengths) / len(lengths),
+        "rollout/finished": float(experience.finished.float().mean()),
+        **{f"rollout/{name}": value for name, value in experience.measured.items()},
+    }
+    if tokens.behaviour_logprobs is None:
+        return metrics
+    assert tokens.sampler_logprobs is not None and tokens.entropy is not None
+    pairs = zip(tokens.sampler_logprobs, tokens.trainer_logprobs or tokens.behaviour_logprobs, strict=True)
+    differences = torch.cat([(sampler - trainer).abs() for sampler, trainer in pairs])
+    differences = differences[~differences.isnan()]  # NaN marks responses that were cleaned or not spot-checked.
+    return metrics | {
+        "rollout/sampler_difference": float(differences.max()) if len(differences) else 0.0,
+        "rollout/sampler_difference_mean": float(differences.mean()) if len(differences) else 0.0,
+        "policy/entropy": float(torch.cat(tokens.entropy).nanmean()),
+    }

@@ -1,0 +1,1 @@
+"""The fast paths of a model, and the checks that compare each of them with plain transformers."""

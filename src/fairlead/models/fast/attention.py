@@ -1,0 +1,339 @@
+"""Attention for packed rows with shared prefixes, registered as a transformers attention implementation.
+
+There are four backends. `sdpa` makes one scaled dot-product call per segment, `flex` and `flash` run on GPUs, and
+`eager` uses a dense mask. Only `eager` materialises the mask of a whole row. A model family that is not listed in
+`FAMILIES` falls back to padded rows and its own attention.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import inspect
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.nn import functional as F
+
+from fairlead import devices
+from fairlead.errors import ConfigError, ModelError
+from fairlead.models.architecture import is_multimodal
+from fairlead.models.fast import gpu_attention
+from fairlead.models.fast.attention_check import PATH, Variant, try_compiled
+from fairlead.models.fast.fast_paths import FastPaths
+from fairlead.models.fast.forest import Forest, Span
+from fairlead.types import TokenBatch
+
+NAME = "fairlead"
+FAMILIES = frozenset(
+    {
+        "cohere",
+        "gemma",
+        "gemma2",
+        "gemma3_text",
+        "gpt2",
+        "gpt_neox",
+        "granite",
+        "llama",
+        "mistral",
+        "olmo2",
+        "opt",
+        "phi",
+        "phi3",
+        "qwen2",
+        "qwen3",
+        "smollm3",
+    }
+)
+"""The model types whose attention layers pass on keyword arguments, and need only a mask and a soft cap.
+
+Only these, and multimodal models that contain one, are candidates for packing. A short check cannot replace the
+list: it would miss a window or a chunk size that takes effect after thousands of tokens.
+"""
+MOE_FAMILIES = frozenset({"mixtral", "qwen3_moe"})
+"""The mixture-of-experts model types that are also candidates for packing."""
+
+NATIVE = {"sdpa": "sdpa", "eager": "eager", "flex": "flex_attention", "flash": "flash_attention_2"}
+"""transformers' name for each value of `model.attention`, for models that are not packed."""
+
+
+def can_pack(config: Any) -> bool:
+    text = config.get_text_config()
+    return text.model_type in FAMILIES | MOE_FAMILIES and not getattr(text, "use_bidirectional_attention", False)
+
+
+def get_plain_name(config: Any) -> str:
+    """Return transformers' own attention for a family that can be packed. SDPA would ignore a soft cap."""
+    return "eager" if getattr(config.get_text_config(), "attn_logit_softcapping", None) else "sdpa"
+
+
+def _select(model: Any, implementation: str) -> None:
+    """Set the attention of the text model. A vision tower keeps its own."""
+    register()
+    (model.get_decoder() if is_multimodal(model.config) else model).set_attn_implementation(implementation)
+
+
+@contextlib.contextmanager
+def use_implementation(model: Any, implementation: str) -> Iterator[None]:
+    """Select an attention implementation temporarily."""
+    previous = model.config.get_text_config()._attn_implementation
+    _select(model, implementation)
+    try:
+        yield
+    finally:
+        _select(model, previous)
+
+
+def install(model: Any, way: str, device: torch.device, *, packed: bool = True) -> bool:
+    """Install packed attention if the model supports it, and return whether it does.
+
+    Otherwise the model uses transformers' implementation of ``way``, and rows must be padded. Raises ConfigError if
+    the device or the model does not support ``way``.
+    """
+    require_device(way, device)
+    devices.configure_attention(device)
+    model_type, config, packed = (
+        model.config.model_type,
+        model.config.get_text_config(),
+        packed and can_pack(model.config),
+    )
+    if packed:
+        _select(model, NAME)
+    elif way == "auto" and config._attn_implementation == NAME:
+        _select(model, get_plain_name(config))
+    elif way != "auto" and config._attn_implementation != NATIVE[way]:
+        with contextlib.suppress(ValueError, ImportError):  # Some families raise an error, and others only warn.
+            _select(model, NATIVE[way])
+        if config._attn_implementation != NATIVE[way]:
+            raise ConfigError(
+                f"model.attention={way} is not supported by {model_type}", hint="set model.attention=auto"
+            )
+    return packed
+
+
+def require_device(way: str, device: torch.device) -> None:
+    """Raise ConfigError if the backend that `model.attention` names is not available on this device."""
+    reason, hint = "", "set model.attention=auto"
+    if way == "flex" and not devices.has_cuda_kernels(device):
+        reason = "torch has no backward pass for flex attention on this device"
+    elif way == "flash" and not devices.has_cuda_kernels(device):
+        reason = "flash-attn runs on CUDA devices only"
+    elif way == "flash" and not has_flash():
+        reason, hint = "flash-attn 2 is not installed", "pip install flash-attn, or set model.attention=flex"
+    if reason:
+        raise ConfigError(f"model.attention={way} on {device}: {reason}", hint=hint)
+
+
+def has_flash() -> bool:
+    return gpu_attention.load_flash_function() is not None
+
+
+def build_attention_arguments(batch: TokenBatch, way: str = "auto", paths: FastPaths | None = None) -> dict[str, Any]:
+    """Return the keyword arguments that a model with packed attention needs in addition to tokens and positions."""
+    # transformers passes a 4-D mask through unchanged. Packed attention ignores it and reads the forest instead.
+    placeholder = torch.zeros(1, 1, 1, 1, dtype=torch.bool, device=batch.input_ids.device)
+    return {"attention_mask": placeholder, "forest": Forest.of(batch, way, paths)}
+
+
+def forest_attention(
+    module: torch.nn.Module,
+    query: Tensor,
+    key: Tensor,
+    value: Tensor,
+    attention_mask: Tensor | None,
+    dropout: float = 0.0,
+    scaling: float | None = None,
+    sliding_window: int | None = None,
+    softcap: float | None = None,
+    forest: Forest | None = None,
+    cache_attention: Callable[..., Tensor | None] | None = None,
+    **_: Any,
+) -> tuple[Tensor, None]:
+    """Compute attention [B, T, heads, D] from ``query`` [B, heads, T, D] and ``key``, ``value`` [B, key heads, T',
+    D].
+
+    ``forest`` describes the packed rows. Without it, during decoding, the boolean ``attention_mask`` [B, 1, T, T']
+    marks the visible keys, and a sliding window counts back from the last key. With ``softcap``, the scores become
+    softcap * tanh(score / softcap).
+    """
+    query, key = query.to(value.dtype), key.to(value.dtype)  # Under autocast, RoPE may have upcast them.
+    if cache_attention is not None:  # The sampler stores the keys, and computes the result if it decodes a token.
+        output = cache_attention(module.layer_idx, query, key, value, scaling, sliding_window, softcap)
+        if output is not None:
+            return output.transpose(1, 2), None
+    if forest is None:
+        return decode(query, key, value, attention_mask, scaling, sliding_window, softcap).transpose(1, 2), None
+    backend = _choose_backend(forest, value, dropout)
+    if backend in ("flex", "flash"):
+        variant = Variant(
+            backend, query.shape[1], key.shape[1], key.shape[3], value.dtype, scaling, sliding_window, softcap
+        )
+        if (out := try_compiled(variant, (query, key, value), forest, dropout, _attend)) is not None:
+            return out.transpose(1, 2), None
+    groups = query.shape[1] // key.shape[1]
+    if groups > 1:
+        key, value = key.repeat_interleave(groups, 1), value.repeat_interleave(groups, 1)
+    if backend == "eager":
+        out = explicit_attention(query, key, value, forest.dense(sliding_window), dropout, scaling, softcap)
+    else:
+        out = _attend_by_segments(query, key, value, forest, dropout, scaling, sliding_window, softcap)
+    return out.transpose(1, 2), None
+
+
+def decode(
+    query: Tensor,
+    key: Tensor,
+    value: Tensor,
+    mask: Tensor | None,
+    scaling: float | None,
+    window: int | None,
+    softcap: float | None,
+) -> Tensor:
+    """Attend to a KV cache that ends with the query tokens. The inputs are as in `forest_attention`.
+
+    Returns [B, heads, T, D].
+    """
+    rows, heads, tokens, width = query.shape
+    if window is not None and mask is not None and key.shape[2] > window:
+        if tokens == 1:
+            key, value, mask = key[:, :, -window:], value[:, :, -window:], mask[..., -window:]
+        else:
+            ages = torch.arange(key.shape[2] - 1, -1, -1, device=key.device)
+            mask = mask & (ages[None] - ages[-tokens:, None] < window)
+    groups = heads // key.shape[1]
+    if tokens == 1:  # Treating grouped heads as several queries of one head avoids repeating the keys.
+        query = query.reshape(rows, key.shape[1], groups, width)
+    elif groups > 1:
+        key, value = key.repeat_interleave(groups, 1), value.repeat_interleave(groups, 1)
+    out = _attend(query, key, value, mask, 0.0, scaling, softcap)
+    return out.reshape(rows, heads, tokens, width)
+
+
+def _choose_backend(forest: Forest, value: Tensor, dropout: float) -> str:
+    """Return the requested backend or, for "auto", the fastest one that supports these heads."""
+    is_half = value.dtype in (torch.float16, torch.bfloat16)
+    if forest.way != "eager" and not forest.paths.allows(PATH):
+        return "sdpa"
+    if forest.way == "auto":
+        if not devices.has_cuda_kernels(value.device) or value.dtype == torch.float64:
+            return "sdpa"
+        if devices.has_only_fast_fp16(value.device):
+            forest.paths.disable(PATH, "only SDPA uses the tensor cores of this GPU", quiet=True)
+            return "sdpa"
+        if is_half and has_flash() and not forest.shared:
+            return "flash"
+        return "flex" if not dropout and gpu_attention.has_flex(value) else "sdpa"
+    if forest.way == "flash" and not is_half:
+        raise ModelError(
+            f"model.attention=flash needs float16 or bfloat16, but this model computes in {str(value.dtype)[6:]}",
+            hint="set model.dtype to auto or bfloat16, or set model.attention=flex",
+        )
+    if forest.way == "flex" and (dropout or not gpu_attention.has_flex(value)):
+        raise ModelError(
+            f"model.attention=flex needs a head size of at least {gpu_attention.MIN_HEAD_DIM} and no "
+            "attention dropout, "
+            f"but this model has a head size of {value.shape[-1]} and a dropout of {dropout}",
+            hint="set model.attention=auto",
+        )
+    return forest.way
+
+
+def _attend(
+    query: Tensor,
+    key: Tensor,
+    value: Tensor,
+    mask: Tensor | None,
+    dropout: float,
+    scaling: float | None,
+    softcap: float | None,
+    causal: bool = False,
+) -> Tensor:
+    if softcap is None:
+        return F.scaled_dot_product_attention(
+            query, key, value, attn_mask=mask, is_causal=causal, dropout_p=dropout, scale=scaling
+        )
+    if causal:
+        mask = torch.ones(query.shape[2], key.shape[2], dtype=torch.bool, device=query.device).tril()
+    return explicit_attention(query, key, value, mask, dropout, scaling, softcap)
+
+
+def explicit_attention(
+    query: Tensor,
+    key: Tensor,
+    value: Tensor,
+    mask: Tensor | None,
+    dropout: float,
+    scaling: float | None,
+    softcap: float | None,
+) -> Tensor:
+    """Compute attention from the full score matrix, with the softmax in at least fp32. SDPA cannot apply a soft cap."""
+    scores = query @ key.transpose(2, 3) * (query.shape[-1] ** -0.5 if scaling is None else scaling)
+    if softcap is not None:
+        scores = (scores / softcap).tanh() * softcap
+    if mask is not None:
+        scores = scores.masked_fill(~mask, -torch.inf)
+    weights = scores.softmax(-1, dtype=torch.promote_types(scores.dtype, torch.float32)).to(value.dtype)
+    return F.dropout(weights, dropout) @ value
+
+
+def _attend_by_segments(
+    query: Tensor,
+    key: Tensor,
+    value: Tensor,
+    forest: Forest,
+    dropout: float,
+    scaling: float | None,
+    window: int | None,
+    softcap: float | None,
+) -> Tensor:
+    """Compute attention with one call per segment, over the segment and its prefix."""
+    queries, keys, values = (forest.pieces(states) for states in (query, key, value))
+    out_rows: list[list[Tensor]] = [[] for _ in forest.cuts]
+    for index, segment in enumerate(forest.segments):
+        row, spans = segment.row, (*segment.path, segment.span)
+        mask = forest.mask(index, window)
+        out_rows[row].append(
+            _attend(
+                _join(queries[row], (segment.span,)),
+                _join(keys[row], spans),
+                _join(values[row], spans),
+                mask,
+                dropout,
+                scaling,
+                softcap,
+                causal=mask is None,
+            )
+        )
+    width = query.shape[2]
+    # The parts are stored token-major, which is also what the output projection reads, so this needs only one copy.
+    rows = [torch.cat([part.transpose(1, 2) for part in parts], dim=1) for parts in out_rows]
+    rows = [F.pad(row, (0, 0, 0, 0, 0, width - row.shape[1])) if row.shape[1] < width else row for row in rows]
+    return (torch.cat(rows) if len(rows) > 1 else rows[0]).transpose(1, 2)
+
+
+def _join(pieces: dict[int, tuple[Tensor, int]], spans: tuple[Span, ...]) -> Tensor:
+    """Concatenate the pieces that cover ``spans`` along the token dimension."""
+    parts: list[Tensor] = []
+    for start, end in spans:
+        while start < end:
+            piece, start = pieces[start]
+            parts.append(piece)
+    return torch.cat(parts, dim=2) if len(parts) > 1 else parts[0]
+
+
+@functools.cache
+def get_cache_argument(kind: type[torch.nn.Module]) -> str:
+    """Return the name of the KV cache argument of a decoder's or layer's forward method.
+
+    It is `past_key_values` up to transformers 5.23, and `cache` in later versions.
+    """
+    return "cache" if "cache" in inspect.signature(kind.forward).parameters else "past_key_values"
+
+
+def register() -> None:
+    """Register packed attention with transformers under `NAME`. This must happen before a model uses it."""
+    from transformers import AttentionInterface
+
+    AttentionInterface.register(NAME, forest_attention)

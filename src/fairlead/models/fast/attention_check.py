@@ -1,0 +1,100 @@
+"""Runs flex or flash attention only after it has matched plain attention on the user's device, forward and backward."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from functools import partial
+
+import torch
+from torch import Tensor
+
+from fairlead.devices import is_out_of_memory
+from fairlead.errors import describe_error
+from fairlead.models.fast import gpu_attention
+from fairlead.models.fast.fast_paths import MismatchError, require_same_gradients
+from fairlead.models.fast.forest import Forest
+
+PATH = "compiled_attention"
+Attend = Callable[..., Tensor]
+
+
+@dataclass(frozen=True, slots=True)
+class Variant:
+    """The properties of an attention layer, other than the sequence length, that determine its kernel."""
+
+    way: str
+    num_heads: int
+    num_key_heads: int
+    head_dim: int
+    dtype: torch.dtype
+    scaling: float | None
+    window: int | None
+    softcap: float | None
+
+
+def try_compiled(
+    variant: Variant, states: tuple[Tensor, Tensor, Tensor], forest: Forest, dropout: float, plain: Attend
+) -> Tensor | None:
+    """Return the attention output [B, heads, T, D], or None if the caller must use SDPA from now on."""
+    paths = forest.paths
+    try:
+        if variant not in paths.verified:
+            paths.verified[variant] = verify(variant, states[0].device, plain)
+            paths.enable(PATH)
+        return run_kernel(variant, forest, paths.verified[variant], dropout, *states)
+    except Exception as error:  # This includes a missing Triton or C compiler.
+        if is_out_of_memory(error):
+            raise
+        paths.disable(PATH, describe_error(error))
+        return None
+
+
+def run_kernel(
+    variant: Variant, forest: Forest, options: dict[str, int], dropout: float, query: Tensor, key: Tensor, value: Tensor
+) -> Tensor:
+    scaling, softcap, window = variant.scaling, variant.softcap, variant.window
+    if variant.way == "flash":
+        return gpu_attention.flash(
+            query, key, value, forest.varlen, dropout=dropout, scaling=scaling, window=window, softcap=softcap
+        )
+    return gpu_attention.flex(
+        query, key, value, forest.blocks(window), scaling=scaling, softcap=softcap, options=options
+    )
+
+
+def verify(variant: Variant, device: torch.device, plain: Attend) -> dict[str, int]:
+    """Return the kernel options with which the variant matches ``plain``. Raises MismatchError if there are none."""
+    if variant.way == "flash" and variant.window:  # flash-attn takes the window at run time and counts tokens.
+        variant = replace(variant, window=min(variant.window, 64))
+    forest, groups = build_forest(variant.window, device), variant.num_heads // variant.num_key_heads
+
+    def attend_plainly(query: Tensor, key: Tensor, value: Tensor) -> Tensor:
+        key, value = key.repeat_interleave(groups, 1), value.repeat_interleave(groups, 1)
+        return plain(query, key, value, forest.dense(variant.window), 0.0, variant.scaling, variant.softcap)
+
+    generator, length = torch.Generator().manual_seed(0), forest.previous.shape[1]
+    states = [
+        torch.randn(1, length, heads, variant.head_dim, generator=generator).to(device, variant.dtype).transpose(1, 2)
+        for heads in (variant.num_heads, variant.num_key_heads, variant.num_key_heads)
+    ]
+    options = gpu_attention.find_fitting_options(
+        lambda options: require_same_gradients(
+            partial(run_kernel, variant, forest, options, 0.0), attend_plainly, states
+        )
+    )
+    if options is None:
+        raise MismatchError(f"no kernel for a head size of {variant.head_dim} fits the shared memory of {device}")
+    return options
+
+
+def build_forest(window: int | None, device: torch.device) -> Forest:
+    """Return a row with a prompt of 140 tokens, responses of 120 and 20, and a separate text of 20.
+
+    It has full, partial and empty blocks. Positions are spread out so that even a long window hides some tokens.
+    """
+    previous = torch.arange(-1, 299)
+    previous[260], previous[280] = 139, -1
+    ends = torch.tensor([280] * 140 + [260] * 120 + [280] * 20 + [300] * 20)
+    positions = torch.cat([torch.arange(260), torch.arange(140, 160), torch.arange(20)]) * max(1, (window or 0) // 64)
+    return Forest(previous[None].to(device), ends[None].to(device), positions[None].to(device))

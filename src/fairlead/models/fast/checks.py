@@ -1,0 +1,146 @@
+"""Installs the training fast paths on a loaded model, and keeps those that reproduce the model's own logits."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from contextlib import nullcontext
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from fairlead import devices
+from fairlead.errors import ModelError, describe_error
+from fairlead.models.architecture import get_router_loss_coef, is_encoder
+from fairlead.models.fast import attention, kernels
+from fairlead.models.fast.device_checks import check_kernels
+from fairlead.models.fast.fast_paths import (
+    FastPaths,
+    computes_in_half,
+    find_failure,
+    make_probe_ids,
+    probe_mode,
+    require_close,
+)
+from fairlead.models.fast.forest import Forest
+from fairlead.models.fast.last_layer import restrict_last_mlp
+from fairlead.models.generic import compute_logits, widen
+from fairlead.models.lm_head import check_logits, last_logits
+
+PATHS = ("chunked_head", "packing", "last_layer", "kernels")
+ROWS = [[0, 1, 2, 3], [0, 1, 4, 5], [6, 7, 8, 9]]
+"""Three texts, as indices into one packed row. The first two share a prompt of two tokens."""
+PREVIOUS = [-1, 0, 1, 2, 1, 4, -1, 6, 7, 8]
+SUBTREE_END = [6, 6, 4, 4, 6, 6, 10, 10, 10, 10]
+POSITIONS = [0, 1, 2, 3, 2, 3, 0, 1, 2, 3]
+
+
+def install_fast_paths(model: Any, paths: FastPaths, device: torch.device, *, way: str, kernel: str) -> None:
+    """Decide which of the `PATHS` a language model or sequence classifier uses. ``way`` is `model.attention`.
+
+    All paths are first tried together, which costs two forward passes of a dozen tokens. Only if that fails are they
+    added one at a time. Raises ModelError if the model cannot be trained on text at all.
+    """
+    attention.require_device(way, device)
+    kernels.require_available(kernel, device)
+    _disable_unsupported(model, paths, kernel)
+    if (
+        devices.is_accelerator(device)
+        and paths.allows("kernels")
+        and (reason := find_failure(partial(check_kernels, model.config, device)))
+    ):
+        paths.disable("kernels", reason)
+    candidates = [name for name in PATHS if paths.allows(name)]
+    if not is_encoder(model.config) and model.device.type != "meta":
+        with probe_mode(model):
+            probe = _Probe(model, kernel if model.device.type == device.type else "auto")
+            if find_failure(partial(probe.compare, candidates)):
+                accepted: list[str] = []
+                for name in candidates:
+                    if name in ("packing", "last_layer") and "chunked_head" not in accepted:
+                        paths.disable(name, "it needs chunked_head", quiet=name == "last_layer")
+                    elif paths.check(name, partial(probe.compare, [*accepted, name])):
+                        accepted.append(name)
+    for name in candidates:
+        paths.enable(name)
+    attention.install(model, way, device, packed=paths.allows("packing"))
+    for note in kernels.install(model, kernel if paths.allows("kernels") else "none", device):
+        paths.notify(note)
+
+
+def _disable_unsupported(model: Any, paths: FastPaths, kernel: str) -> None:
+    if is_encoder(model.config):
+        for name in PATHS:
+            paths.disable(name, "the model is an encoder", quiet=True)
+    if kernel == "none":
+        paths.disable("kernels", "model.kernels=none", quiet=True)
+    if not attention.can_pack(model.config):
+        paths.disable("packing", f"it is not verified for {model.config.model_type}")
+    if get_router_loss_coef(model.config):
+        paths.disable("packing", "the router loss needs a padding mask")
+
+
+class _Probe:
+    """Compares the outputs at the last token of each of the `ROWS`: logits, or a classifier's hidden states."""
+
+    def __init__(self, model: Any, kernel: str) -> None:
+        self._model, self._kernel, self._is_half = model, kernel, computes_in_half(model)
+        self._has_logits = not hasattr(model, "score")
+        self._ids = make_probe_ids(model, len(PREVIOUS))
+        self._rows = self._ids[torch.tensor(ROWS, device=model.device)]
+        name = model.name_or_path or model.config.model_type
+        try:
+            with self._select_attention(packed=False):
+                outputs = self._run_plain()
+        except Exception as error:
+            if devices.is_out_of_memory(error):
+                raise
+            raise ModelError(
+                f"{name} fails on plain text in transformers itself: {describe_error(error)}",
+                hint="check that model(input_ids) works with your versions of transformers and torch",
+            ) from error
+        self._expected = outputs[:, -1]
+        looks_ahead = find_failure(lambda: require_close(outputs[0, :2], outputs[1, :2], is_half=self._is_half))
+        if self._has_logits and looks_ahead and outputs.isfinite().all():
+            raise ModelError(
+                f"{name} attends to later tokens, so it would see the tokens that it is trained to predict",
+                hint="use a causal language model",
+            )
+
+    def compare(self, names: Collection[str]) -> None:
+        """Raise unless the model gives the expected outputs with these fast paths."""
+        model = self._model
+        with kernels.use_kernels(model, self._kernel if "kernels" in names else "none"):
+            with self._select_attention(packed="packing" in names):
+                actual = self._run_decoder(names) if "chunked_head" in names else self._run_plain()[:, -1]
+            require_close(actual, self._expected, is_half=self._is_half)
+        if "chunked_head" in names and self._has_logits:
+            check_logits(model)
+
+    def _select_attention(self, *, packed: bool) -> Any:
+        if not attention.can_pack(self._model.config):
+            return nullcontext()
+        return attention.use_implementation(
+            self._model, attention.NAME if packed else "eager"
+        )  # SDPA ignores Gemma 2's soft cap.
+
+    def _run_plain(self) -> Tensor:
+        if self._has_logits:
+            return compute_logits(self._model, self._rows)
+        mask = torch.ones_like(self._rows)
+        return widen(self._model.base_model(input_ids=self._rows, attention_mask=mask, use_cache=False)[0])
+
+    def _run_decoder(self, names: Collection[str]) -> Tensor:
+        as_tensor = partial(torch.tensor, device=self._ids.device)
+        if "packing" in names:
+            ids, positions, ends = self._ids[None], as_tensor([POSITIONS]), as_tensor(ROWS)[:, -1]
+            forest = Forest(as_tensor([PREVIOUS]), as_tensor([SUBTREE_END]), positions, "sdpa")
+            inputs = {"attention_mask": as_tensor([[[[False]]]]), "forest": forest}
+        else:
+            ids, positions, ends = self._rows, as_tensor([[0, 1, 2, 3]] * len(ROWS)), as_tensor([3, 7, 11])
+            inputs = {"attention_mask": torch.ones_like(ids)}
+        with restrict_last_mlp(self._model, ends, ids.numel()) if "last_layer" in names else nullcontext():
+            output = self._model.get_decoder()(input_ids=ids, position_ids=positions, use_cache=False, **inputs)
+        hidden = output.last_hidden_state.flatten(0, 1)[ends]
+        return last_logits(self._model, hidden) if self._has_logits else widen(hidden)

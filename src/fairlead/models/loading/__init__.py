@@ -1,0 +1,1 @@
+"""Finds, loads and quantises models and tokenizers, or builds them from scratch."""

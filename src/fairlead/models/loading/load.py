@@ -1,0 +1,270 @@
+"""Loads models and tokenizers from a folder, a run or a Hub ID, or builds them from scratch."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from fairlead.config import ModelSection, QuantizeSection
+from fairlead.devices import release_memory
+from fairlead.errors import ConfigError, ModelError
+from fairlead.models.architecture import is_encoder, require_supported
+from fairlead.models.fast.checks import install_fast_paths
+from fairlead.models.fast.device_checks import check_float16
+from fairlead.models.fast.fast_paths import FastPaths
+from fairlead.models.heads import RewardHeads
+from fairlead.models.loading import quantize
+from fairlead.models.loading.folders import (
+    find_base,
+    is_adapter,
+    list_chain,
+    resolve_folder,
+)
+from fairlead.models.loading.location import read_meta
+from fairlead.models.loading.pretrained import make_load_error, read_config, read_mapped, read_model
+from fairlead.models.loading.quantize import is_quantised, prepare_quantised
+from fairlead.models.loading.reward_start import describe_head, limit_encoder_length, load_encoder, read_score
+from fairlead.models.loading.scratch import build, train_tokenizer
+from fairlead.models.loading.shared_weights import share_weights
+from fairlead.models.loading.tokenizer import add_tokens, load_tokenizer
+from fairlead.models.lora.adapters import StartAdapter, is_for_text_model
+from fairlead.models.lora.rounding import merge_and_unload
+from fairlead.models.precision import choose_dtype, tries_float16
+from fairlead.ops.sampling import stream_key
+from fairlead.types import PAIR_TEMPLATE
+
+
+@dataclass(frozen=True, slots=True)
+class ShardTarget:
+    """The device and dtype to which each rank will move its shards. Until then, the weights stay on the CPU."""
+
+    device: torch.device
+    dtype: torch.dtype
+
+
+@dataclass(frozen=True, slots=True)
+class Base:
+    """A loaded causal language model, or an encoder with a classification head, before any roles are assigned."""
+
+    model: Any
+    tokenizer: Any
+    template: str | None
+    """The template that the model was trained with, if known."""
+    forest: bool
+    """Whether the model supports packed rows. If not, rows must be padded."""
+    way: str = "auto"
+    """The attention backend for packed rows, from `model.attention`."""
+    notes: tuple[str, ...] = ()
+    start: StartAdapter | None = None
+    """The saved adapter that training continues. It is not merged into ``model``."""
+    origin: str | None = None
+    """The folder or Hub ID of the weights, or None if the model was built from scratch or passed as an object."""
+    quantize: QuantizeSection | None = None
+    """How the weights are quantised."""
+    place: ShardTarget | None = None
+    """The destination of weights that will be sharded. Until then they are read-only, and copies share them."""
+    fast_paths: FastPaths = field(default_factory=FastPaths)
+    score: torch.Tensor | None = None
+    """The score head [K, H] of the reward model that training continues."""
+
+
+def load_recipe_tokenizer(section: ModelSection, texts: Iterable[str], role: str = "reward") -> tuple[Any, str | None]:
+    """Return the recipe's tokenizer and, if known, the template that its model was trained with.
+
+    This reads no weights, but raises ModelError if the path is not a supported model. For a model from scratch, the
+    tokenizer is trained on ``texts``. Encoders are accepted only if ``role`` is "reward".
+    """
+    scratch, template = section.scratch, None
+    if scratch is not None and not section.tokenizer:
+        tokenizer = train_tokenizer(texts, scratch.vocab_size, scratch.context_length)
+    elif scratch is not None:
+        tokenizer = load_tokenizer(section.tokenizer or "")
+    else:
+        origin, folder = _resolve_origin(section)
+        # The base of our own adapters was checked when they were trained, and need not be present to render data.
+        config = None if is_adapter(origin) and read_meta(folder) else read_config(list_chain(origin)[-1])
+        if config is not None:
+            require_supported(config, origin, role)
+            quantize.require_known_format(origin, quantize.get_stored_quantisation(config))
+        tokenizer, template = load_tokenizer(section.tokenizer or origin), read_meta(folder).get("template")
+        if config is not None and is_encoder(config):
+            template = PAIR_TEMPLATE
+            limit_encoder_length(tokenizer, config)
+    add_tokens(tokenizer, section)
+    return tokenizer, template
+
+
+def load_base(
+    section: ModelSection,
+    tokenizer: Any,
+    template: str | None,
+    *,
+    seed: int,
+    device: torch.device,
+    in_shards: bool = False,
+    role: str = "policy",
+    reward_heads: RewardHeads | None = None,
+    fast_paths: FastPaths | None = None,
+    text_only: bool = False,
+    frozen: bool = False,
+    shared: bool = False,
+) -> Base:
+    """Load the model that a recipe names. ``tokenizer`` and ``template`` come from `load_recipe_tokenizer`.
+
+    Args:
+        in_shards: leave the weights on the CPU, for each rank to take its shards.
+        role: "reward" also accepts encoders and sequence classifiers, and keeps a head that fits ``reward_heads``.
+        fast_paths: the decisions made so far.
+        text_only: see `get_language_model_class`.
+        frozen: the weights are not trained, so `model.dtype=auto` may choose half precision.
+        shared: see `share_weights`.
+    """
+    paths = fast_paths or FastPaths()
+    dtype = choose_dtype(section, device, frozen=frozen)
+    if tries_float16(section, device) and not paths.allows("float16"):
+        dtype = torch.float32
+    place = ShardTarget(device, dtype) if in_shards else None
+    prepare_model = partial(prepare, way=section.attention, kernel=section.kernels, place=place, fast_paths=paths)
+    if section.scratch is not None:
+        return prepare_model(build(section.scratch, tokenizer, seed, dtype), tokenizer, None, device)
+    chain, start = list_chain(_resolve_origin(section)[0]), find_start_adapter(section)
+    origin, config = chain[0 if start is None else 1], read_config(chain[-1])
+    require_supported(config, chain[0], role)
+    if is_encoder(config) and section.quantize is not None:
+        raise ConfigError(f"{origin} is an encoder, which Fairlead does not quantise", hint="remove model.quantize")
+    text_only = text_only or (len(chain) > 1 and is_for_text_model(Path(chain[0]), config))
+    needs_head = role != "reward"
+
+    def read(dtype: torch.dtype) -> Any:
+        if is_encoder(config):
+            return load_encoder(origin, reward_heads, dtype, device, seed)
+        if place is not None and not is_adapter(origin):
+            return read_mapped(origin, dtype, text_only=text_only, needs_head=needs_head)
+        target = device if place is None else None
+        load = partial(load_causal, origin, dtype, target, section.quantize, text_only=text_only, needs_head=needs_head)
+        return share_weights(origin, (dtype, device, section.quantize, text_only), load) if shared else load()
+
+    model = read(dtype)
+    if tries_float16(section, device):
+        is_safe = paths.check("float16", partial(check_float16, model, tokenizer))
+        if not is_safe and dtype == torch.float16:
+            del model
+            release_memory()
+            model = read(dtype := torch.float32)
+    base = prepare_model(model, tokenizer, template, device, added=section.add_tokens, seed=seed)
+    if quantize.is_mxfp4(config):
+        base = replace(base, notes=(*base.notes, f"the MXFP4 weights were dequantised to {str(dtype)[6:]}"))
+    if role == "reward":
+        is_kept, notes = describe_head(chain[0], reward_heads)
+        score = read_score(chain[0]) if is_kept and not is_encoder(config) else None
+        base = replace(base, score=score, notes=(*base.notes, *notes))
+    stored = QuantizeSection.from_checkpoint(quantize.get_stored_quantisation(config))
+    return replace(base, start=start, origin=origin, quantize=section.quantize or stored)
+
+
+def find_start_adapter(section: ModelSection) -> StartAdapter | None:
+    """Return the saved adapter to continue, if `model.path` is an adapter and `model.adapter` is set."""
+    folder = None if section.path is None or section.adapter is None else resolve_folder(section.path)
+    return StartAdapter.read(folder) if folder and (folder / "adapter_config.json").is_file() else None
+
+
+def _resolve_origin(section: ModelSection) -> tuple[str, Path | None]:
+    """Return the name to pass to transformers, and the model's folder if it is local."""
+    if section.path is None:
+        raise ConfigError(
+            "no model is specified: set model.path or model.scratch", hint="for example, model.path=runs/sft"
+        )
+    folder = resolve_folder(section.path)
+    return section.path if folder is None else str(folder), folder
+
+
+def prepare(
+    model: Any,
+    tokenizer: Any,
+    template: str | None,
+    device: torch.device,
+    *,
+    added: Sequence[str] = (),
+    seed: int = 0,
+    way: str = "auto",
+    kernel: str = "auto",
+    place: ShardTarget | None = None,
+    fast_paths: FastPaths | None = None,
+) -> Base:
+    """Move a model to its device and install the fast paths that work on it. Fallbacks are reported in the notes.
+
+    Args:
+        added: the tokens for which the embeddings may grow. ``seed`` initialises the new rows.
+        way: the value of `model.attention`.
+        kernel: the value of `model.kernels`.
+        place: if set, the weights are not moved, because each rank will take its shards later.
+    """
+    if is_quantised(model):
+        prepare_quantised(model)
+    notes: list[str] = []
+    num_embeddings = model.get_input_embeddings().weight.shape[0]
+    new_ids = set(range(num_embeddings, len(tokenizer)))
+    if new_ids and new_ids <= set(tokenizer.convert_tokens_to_ids(list(added))):
+        _resize_embeddings(model if place is None else model.to(place.dtype), len(tokenizer), seed)
+        notes.append(f"{len(new_ids)} tokens added: the embeddings grow from {num_embeddings} to {len(tokenizer)} rows")
+    elif new_ids:
+        raise ModelError(
+            f"the tokenizer has {len(tokenizer)} tokens, but the model has only {num_embeddings} embeddings",
+            hint="use the tokenizer that belongs to the model",
+        )
+    model, paths = model if place else model.to(device), fast_paths or FastPaths()
+    notify, paths.notify = paths.notify, notes.append
+    install_fast_paths(model, paths, device, way=way, kernel=kernel)
+    paths.notify = notify
+    model.config.use_cache = False
+    return Base(model, tokenizer, template, paths.allows("packing"), way, tuple(notes), place=place, fast_paths=paths)
+
+
+def _resize_embeddings(model: Any, rows: int, seed: int) -> None:
+    """Resize the embeddings and the head. New rows are sampled around the mean of the others (Hewitt 2021)."""
+    state = torch.random.get_rng_state()
+    torch.manual_seed(stream_key(seed, "added tokens"))
+    try:
+        model.resize_token_embeddings(rows, mean_resizing=True)
+    finally:
+        torch.random.set_rng_state(state)
+
+
+def load_causal(
+    origin: str,
+    dtype: torch.dtype,
+    device: torch.device | None = None,
+    section: QuantizeSection | None = None,
+    **options: Any,
+) -> Any:
+    """Load a causal language model. An adapter is loaded with its base model and merged into it.
+
+    ``options`` are passed to `read_model`. Raises ModelError if an adapter's base is quantised, which prevents
+    merging.
+    """
+    device = torch.device("cpu") if device is None else device
+    folder = Path(origin)
+    if not (folder / "adapter_config.json").is_file():
+        return read_model(origin, dtype, device, section=section, **options)
+    if section is not None or read_meta(folder).get("base", {}).get("quantize"):
+        raise ModelError(
+            f"{origin} is an adapter on a quantised base model, so it cannot be merged while loading",
+            hint=f"run `fairlead merge {origin} --out DIR`, and start from DIR",
+        )
+    from peft import PeftModel
+
+    model = load_causal(find_base(folder), dtype, device, **options)
+    try:
+        return merge_and_unload(PeftModel.from_pretrained(model, origin)).requires_grad_(True)
+    except RuntimeError as error:
+        raise ModelError(
+            f"the adapter {origin} belongs to a different base model: {str(error).splitlines()[-1].strip()}",
+            hint="use the base model it was trained on",
+        ) from error
+    except (OSError, ValueError, KeyError) as error:
+        raise make_load_error(origin, "causal language model", error) from error

@@ -1,0 +1,202 @@
+"""Loads checkpoints through transformers, from a folder or a Hub ID, optionally quantised to 8 or 4 bits.
+
+Missing weights are an error instead of being initialised randomly, and custom code in a checkpoint is never run.
+"""
+
+from __future__ import annotations
+
+import copy
+from logging import ERROR
+from pathlib import Path
+from typing import Any, Literal
+
+import torch
+
+from fairlead.config import QuantizeSection
+from fairlead.errors import ModelError
+from fairlead.models.architecture import get_classifier_class, get_language_model_class, get_text_prefix, is_multimodal
+from fairlead.models.loading import quantize
+from fairlead.models.loading.weights_hash import find_weights_folder
+from fairlead.models.precision import get_half_dtype
+
+REMOTE_CODE_HINT = "use a model that transformers supports without custom code"
+Kind = Literal["causal language model", "sequence classifier"]
+
+
+def read_config(origin: str, kind: Kind = "causal language model") -> Any:
+    """Return a model's configuration. Raises ModelError if it is missing or its architecture is unknown."""
+    from transformers import AutoConfig
+
+    try:
+        return AutoConfig.from_pretrained(origin, trust_remote_code=False)
+    except (OSError, ValueError, KeyError) as error:
+        raise make_load_error(origin, kind, error) from error
+
+
+def read_model(
+    origin: str,
+    dtype: torch.dtype,
+    device: torch.device,
+    *,
+    section: QuantizeSection | None = None,
+    kind: Kind = "causal language model",
+    text_only: bool = False,
+    needs_head: bool = True,
+    **overrides: Any,
+) -> Any:
+    """Load a model. Each tensor is moved to ``device`` as it is read, so the weights are never in memory twice.
+
+    Args:
+        dtype: the dtype of the weights that are not quantised.
+        section: how to quantise the weights while loading. A checkpoint that is already quantised must match it.
+        text_only: see `get_language_model_class`.
+        needs_head: if False, the checkpoint may lack the model's head or have one of a different size.
+        overrides: configuration values to replace, such as ``num_labels``.
+
+    Raises:
+        ModelError: if the checkpoint is not of this ``kind``, has missing weights, or cannot be quantised.
+        ConfigError: if bitsandbytes is needed and not installed.
+    """
+    config = read_config(origin, kind)
+    stored, options = quantize.get_stored_quantisation(config), dict[str, Any](overrides)
+    if quantize.is_mxfp4(config):
+        if section is not None:
+            raise ModelError(f"{origin} is stored in MXFP4 and cannot be quantised again", hint="remove model.quantize")
+        from transformers.utils.quantization_config import Mxfp4Config
+
+        options["quantization_config"] = Mxfp4Config(dequantize=True)
+    elif stored is not None:
+        section = section or QuantizeSection.from_checkpoint(stored)
+        quantize.require_same_quantisation(origin, stored, section)
+    settings = None if section is None else quantize.build_bnb_config(section, device)
+    if settings is not None and stored is None:
+        options["quantization_config"] = settings
+        if is_multimodal(config) and not text_only:  # A merged model must keep the exact vision tower.
+            settings.llm_int8_skip_modules = [*_list_other_modules(config), "score"]
+    try:
+        is_classifier = kind == "sequence classifier"
+        loader = (
+            get_classifier_class(config) if is_classifier else get_language_model_class(config, text_only=text_only)
+        )
+        model, info = _load(
+            loader,
+            not needs_head,
+            origin,
+            dtype=dtype,
+            device_map={"": device},
+            output_loading_info=True,
+            ignore_mismatched_sizes=not needs_head,
+            use_kernels=False,  # These would be code from the Hub. `model.kernels` installs Fairlead's own.
+            **options,
+        )
+    except Exception as error:  # Each kind of damaged checkpoint raises a different exception.
+        raise make_load_error(origin, kind, error) from error
+    missing = sorted([*info["missing_keys"], *(name for name, *_ in info["mismatched_keys"])])
+    if not needs_head:
+        missing = [name for name in missing if name.startswith(f"{model.base_model_prefix}.") and "pooler" not in name]
+    if missing:
+        head = "its head, " if any(name.startswith(("score", "classifier", "lm_head")) for name in missing) else ""
+        raise ModelError(
+            f"{origin} is not a complete {kind}: it is missing "
+            f"{head}{', '.join(missing[:3])}{' ...' if len(missing) > 3 else ''}",
+            hint="use a reward run, or a sequence classifier that was saved with its head"
+            if kind == "sequence classifier"
+            else "use a model that was saved with all its weights",
+        )
+    if section is not None and stored is not None:
+        quantize.set_compute_dtype(model, quantize.compute_dtype(section, device))
+    elif section is not None and device.type == "cpu":
+        _detach_from_file(model)
+    elif quantize.is_mxfp4(config):
+        model._weight_conversions = []  # Otherwise save_pretrained would write the names of the MXFP4 blocks.
+        for parameter in model.parameters():  # transformers dequantises the experts to bfloat16.
+            parameter.data = parameter.data.to(dtype)
+    if section and section.compute_dtype == "auto" and dtype == get_half_dtype(device):
+        quantize.set_compute_dtype(model, dtype)
+    return model
+
+
+def _list_other_modules(config: Any) -> list[str]:
+    """Return the linear layers of a multimodal model that are outside its text decoder."""
+    with torch.device("meta"):
+        model = get_language_model_class(config).from_config(config)
+    linears = (name for name, module in model.named_modules() if isinstance(module, torch.nn.Linear))
+    prefix = get_text_prefix(model)
+    return [name for name in linears if not name.startswith(prefix) or name.endswith("lm_head")]
+
+
+def _load(loader: Any, is_quiet: bool, origin: str, **options: Any) -> tuple[Any, dict[str, Any]]:
+    """With ``is_quiet``, hide transformers' report about a replaced head. The caller checks the missing weights."""
+    from transformers.utils import logging
+
+    verbosity = logging.get_verbosity()
+    logging.set_verbosity(max(verbosity, ERROR) if is_quiet else verbosity)
+    try:
+        return loader.from_pretrained(origin, trust_remote_code=False, **options)
+    finally:
+        logging.set_verbosity(verbosity)
+
+
+def read_mapped(origin: str, dtype: torch.dtype, **options: Any) -> Any:
+    """Load a causal language model on the CPU, with its weights memory-mapped for a single pass over them.
+
+    Weights that are stored in ``dtype``, or all in one narrower dtype, stay in the file until they are read. Raises
+    the same errors as `read_model`.
+    """
+    stored_dtype, cpu = _read_stored_dtype(origin), torch.device("cpu")
+    if stored_dtype is None or stored_dtype == dtype or torch.promote_types(stored_dtype, dtype) != dtype:
+        return read_model(origin, dtype, cpu, **options)
+    from accelerate import init_empty_weights
+
+    model = read_model(origin, stored_dtype, cpu, **options)
+    with init_empty_weights(include_buffers=False):  # Rebuild the computed buffers, which were rounded on loading.
+        fresh = type(model)._from_config(copy.deepcopy(model.config), dtype=dtype)
+    saved_names = model.state_dict().keys()
+    for name, buffer in fresh.named_buffers():
+        module_name, _, attribute = name.rpartition(".")
+        module = model.get_submodule(module_name)
+        setattr(module, attribute, getattr(module, attribute).to(buffer.dtype) if name in saved_names else buffer)
+    return model
+
+
+def _read_stored_dtype(origin: str) -> torch.dtype | None:
+    """Return the dtype of a local safetensors checkpoint, or None if its tensors do not all have the same one."""
+    from safetensors import safe_open
+
+    dtypes: set[str] = set()
+    folder = find_weights_folder(origin)
+    for path in () if folder is None else folder.glob("model*.safetensors"):
+        with safe_open(path, framework="pt") as file:
+            dtypes |= {file.get_slice(name).get_dtype() for name in file.keys()}  # noqa: SIM118
+    names = {"BF16": torch.bfloat16, "F16": torch.float16, "F32": torch.float32}
+    return names.get(dtypes.pop()) if len(dtypes) == 1 else None
+
+
+def _detach_from_file(model: Any) -> None:
+    """Copy the unquantised tensors. While any tensor refers to the mapped checkpoint, the whole file stays resident."""
+    for tensor in (*model.parameters(), *model.buffers()):
+        if tensor.is_floating_point():
+            tensor.data = tensor.data.clone()
+
+
+def needs_remote_code(error: Exception) -> bool:
+    """Return whether transformers failed because the model needs `trust_remote_code`."""
+    return "trust_remote_code" in str(error)
+
+
+def make_load_error(origin: str, kind: Kind, error: Exception) -> ModelError:
+    """Translate an exception from loading a model into a ModelError."""
+    if needs_remote_code(error):
+        return ModelError(f"{origin} needs trust_remote_code, which Fairlead does not support", hint=REMOTE_CODE_HINT)
+    if "Weights only load failed" in str(error):
+        return ModelError(
+            f"{origin} is a pickle that contains objects other than tensors, which is unsafe to load",
+            hint="use its safetensors files or, if you trust it, convert it to safetensors",
+        )
+    reason = (str(error).strip() or type(error).__name__).splitlines()[0]
+    return ModelError(
+        f"{origin} cannot be loaded as a {kind}: {reason}",
+        hint="use a finished run, or a folder saved by transformers or peft"
+        if Path(origin).exists()
+        else f"no folder {origin} exists, so it was treated as a Hub ID; check the path and the network connection",
+    )

@@ -1,0 +1,1 @@
+"""Adds, switches and merges LoRA adapters through peft."""

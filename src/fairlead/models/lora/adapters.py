@@ -1,0 +1,308 @@
+"""Adds, switches, loads and saves LoRA adapters through peft. Several adapters can share one base model.
+
+Fairlead, not peft, decides which parameters are trainable.
+"""
+
+from __future__ import annotations
+
+import copy
+import json
+import types
+import warnings
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any, cast
+
+import torch
+from torch import Tensor, nn
+
+from fairlead.config import AdapterSection
+from fairlead.errors import ModelError
+from fairlead.models.architecture import get_language_model_class, get_text_prefix, is_encoder, list_classifier_modules
+from fairlead.models.loading.weights_hash import weights_sha256
+from fairlead.models.lora.plain_peft import hide_bitsandbytes
+from fairlead.models.lora.targets import (
+    find_modules_to_save,
+    find_target_modules,
+    get_embeddings,
+    is_tied,
+)
+
+SCORE = "base_model.model.score.weight"
+"""The key under which peft saves the head of a sequence classifier in an adapter file."""
+
+
+@dataclass(frozen=True, slots=True)
+class StartAdapter:
+    """A saved adapter, which is either used frozen or used to initialise another one."""
+
+    path: Path
+    sha256: str
+    settings: AdapterSection
+    """Its settings. The targets are the full module names that occur in the file."""
+
+    @classmethod
+    def read(cls, folder: Path) -> StartAdapter:
+        """Describe a saved adapter. Raises ModelError if it is of a type that cannot be continued."""
+        return cls(folder, weights_sha256(folder) or "", read_adapter_settings(folder))
+
+
+@dataclass(frozen=True, slots=True)
+class Adapter:
+    """An adapter to add to a base model. It has the weights of ``start``, or otherwise has no effect initially."""
+
+    settings: AdapterSection
+    start: StartAdapter | None = None
+    trained: bool = True
+
+
+# --- adapters on a loaded model ---
+
+
+@hide_bitsandbytes()
+def add_adapters(model: Any, wanted: Mapping[str, Adapter], dtype: torch.dtype) -> Any:
+    """Wrap the model with peft and add the named adapters, with their weights in ``dtype``.
+
+    Raises ModelError if the matrices of a saved adapter do not fit this base model.
+    """
+    from peft import get_peft_model
+
+    configs = {name: _build_lora_config(model, adapter.settings) for name, adapter in wanted.items()}
+    has_tied_head = is_tied(model)
+    first, *others = wanted
+    with warnings.catch_warnings():
+        # peft ties the embeddings of only one adapter, so all of them are tied below.
+        warnings.filterwarnings("ignore", "Model has `tie_word_embeddings=True`")
+        warnings.filterwarnings("ignore", "`is_gradient_checkpointing` is deprecated", FutureWarning)  # peft uses it.
+        wrapped = get_peft_model(model, configs[first], adapter_name=first, autocast_adapter_dtype=False)
+        for name in others:
+            wrapped.add_adapter(name, configs[name], autocast_adapter_dtype=False)
+    wrapped.requires_grad_(False)
+    for name, adapter in wanted.items():
+        embedding, head = (getattr(module, "modules_to_save", {}) for module in get_embeddings(model))
+        if has_tied_head and name in head:
+            head[name].weight = embedding[name].weight
+        for parameter in get_adapter_parameters(wrapped, name).values():
+            parameter.data = parameter.data.to(dtype)
+            parameter.requires_grad_(adapter.trained)
+        if adapter.start is not None:
+            _load_weights(wrapped, name, adapter.start)
+    _cast_around_saved_modules(wrapped, model.dtype)
+    for module in wrapped.modules():
+        if hasattr(module, "lora_A"):
+            module._cast_input_dtype = types.MethodType(_cast_input, module)
+    return wrapped
+
+
+def _cast_input(layer: Any, states: Tensor, dtype: torch.dtype) -> Tensor:
+    """Cast a layer's input to the adapter's dtype as peft does, except under autocast.
+
+    Autocast would cast it back, and each layer would then save its own copy of an input that all of them share.
+    """
+    if states.device.type != "meta" and torch.is_autocast_enabled(states.device.type):
+        return states
+    return type(layer)._cast_input_dtype(layer, states, dtype)
+
+
+def get_adapter_parameters(wrapped: Any, name: str) -> dict[str, nn.Parameter]:
+    """Return the parameters of one adapter, including its `modules_to_save`, by their names in the wrapper."""
+    return {
+        full: parameter
+        for full, parameter in wrapped.named_parameters()
+        if (".lora_" in full or ".modules_to_save." in full) and f".{name}." in f"{full}."
+    }
+
+
+def activate(model: Any, name: str | None) -> None:
+    """Activate one adapter, or none. peft changes `requires_grad` when it switches, so the caller must restore it.
+
+    Switching walks all modules several times and can take as long as a forward pass, so it is skipped if possible.
+    """
+    tuner = model.base_model
+    layer = next(module for module in tuner.modules() if isinstance(module, tuner.tuner_layer_cls))
+    if (None if layer.disable_adapters else layer.active_adapters) == (name and [name]):
+        return
+    if name is None:
+        tuner.disable_adapter_layers()
+    else:
+        tuner.enable_adapter_layers()
+        tuner.set_adapter(name)
+
+
+def _build_lora_config(model: Any, section: AdapterSection) -> Any:
+    from peft import LoraConfig
+
+    target_names, modules_to_save = (
+        find_target_modules(model, section),
+        [*find_modules_to_save(model, section), *list_classifier_modules(model)],
+    )
+    return LoraConfig(
+        r=section.rank,
+        lora_alpha=section.alpha,  # pyright: ignore[reportArgumentType]  # It is only a scale, so a float works.
+        lora_dropout=section.dropout,
+        use_rslora=section.method == "rslora",
+        use_dora=section.method == "dora",
+        target_modules=target_names,
+        modules_to_save=modules_to_save or None,
+        fan_in_fan_out=any(type(model.get_submodule(name)).__name__ == "Conv1D" for name in target_names),
+        bias="none",
+        task_type="SEQ_CLS" if is_encoder(model.config) else "CAUSAL_LM" if model.can_generate() else None,
+    )
+
+
+def _cast_around_saved_modules(wrapped: Any, dtype: torch.dtype) -> None:
+    """Cast the inputs and outputs of fp32 `modules_to_save` in a model of a narrower ``dtype``, as peft does for
+    LoRA.
+    """
+
+    def cast_inputs(module: nn.Module, inputs: tuple[Any, ...]) -> tuple[Any, ...]:
+        module_dtype = next(module.parameters()).dtype
+        return tuple(t.to(module_dtype) if isinstance(t, Tensor) and t.is_floating_point() else t for t in inputs)
+
+    for name, module in wrapped.named_modules():
+        if ".modules_to_save." in name and name.rpartition(".")[0].endswith(".modules_to_save"):
+            if torch.promote_types(dtype, next(module.parameters()).dtype) == dtype:
+                continue
+            module.register_forward_pre_hook(cast_inputs)
+            module.register_forward_hook(lambda _, __, result: result.to(dtype))
+
+
+# --- saved adapters ---
+
+
+def remove_untrained_adapter(model: Any) -> tuple[Any, AdapterSection | None]:
+    """Remove an untrained adapter that `peft.get_peft_model` added, and return the base model and its settings.
+
+    The settings are None if the model has no adapter. Raises ModelError if the adapter has been trained.
+    """
+    if not hasattr(model, "peft_config"):
+        return model, None
+    if not hasattr(model, "unload"):  # An adapter from transformers' `add_adapter` cannot be removed completely.
+        raise ModelError(
+            "the model has an adapter from transformers' add_adapter, which is not supported",
+            hint="pass the model without it and set model.adapter, or use peft.get_peft_model",
+        )
+    if any(weight.any() for name, weight in model.named_parameters() if ".lora_B." in name):
+        raise ModelError(
+            "the adapter of the model you passed has already been trained",
+            hint="save it with model.save_pretrained(DIR), and pass model=DIR to continue training it",
+        )
+    with TemporaryDirectory() as folder:
+        model.save_pretrained(folder)
+        settings = read_adapter_settings(Path(folder))
+    return model.unload(), settings
+
+
+def read_adapter_settings(folder: Path) -> AdapterSection:
+    """Return the settings of an adapter saved by Fairlead or peft, with the targets that occur in its file."""
+    config = json.loads((folder / "adapter_config.json").read_text("utf-8"))
+    unsupported = [
+        key for key in ("rank_pattern", "alpha_pattern", "layer_replication", "target_parameters") if config.get(key)
+    ]
+    unsupported += ["bias"] if config.get("bias", "none") != "none" else []
+    unsupported += ["use_rslora with use_dora"] if config.get("use_rslora") and config.get("use_dora") else []
+    if config.get("peft_type") != "LORA" or unsupported:
+        raise ModelError(
+            f"cannot continue the adapter {folder}, which uses {', '.join(unsupported) or config.get('peft_type')}",
+            hint=f"merge it into its base model first: fairlead merge {folder} --out DIR",
+        )
+    names = {
+        key.split(".lora_")[0].removeprefix("base_model.model.")
+        for key in read_adapter_weights(folder)
+        if ".lora_" in key
+    }
+    heads = {"score", "classifier"} if config.get("task_type") == "SEQ_CLS" else set[str]()
+    return AdapterSection(
+        method="dora" if config.get("use_dora") else "rslora" if config.get("use_rslora") else "lora",
+        rank=config["r"],
+        alpha=config["lora_alpha"],
+        dropout=config.get("lora_dropout", 0.0),
+        target_modules=tuple(sorted(names)),
+        modules_to_save=tuple(name for name in config.get("modules_to_save") or () if name not in heads),
+    )
+
+
+@hide_bitsandbytes()
+def read_adapter_weights(folder: Path) -> dict[str, Tensor]:
+    from peft.utils.save_and_load import load_peft_weights
+
+    try:
+        return cast(dict[str, Tensor], load_peft_weights(str(folder), device="cpu"))
+    except (OSError, ValueError) as error:
+        raise ModelError(
+            f"cannot read the adapter weights in {folder}: {error}", hint="download or save the adapter again"
+        ) from error
+
+
+def is_for_text_model(folder: Path, config: Any) -> bool:
+    """Return whether an adapter of a multimodal checkpoint was trained on the text model without its wrapper."""
+    if get_language_model_class(config) is get_language_model_class(config, text_only=True):
+        return False
+    with torch.device("meta"):
+        prefix = get_text_prefix(get_language_model_class(config).from_config(config))
+    return not any(key.startswith(f"base_model.model.{prefix}") for key in read_adapter_weights(folder))
+
+
+def read_adapter_score(folder: Path) -> Tensor:
+    """Return the score head [K, H] of a reward adapter. Raises ModelError if it has none."""
+    score = read_adapter_weights(folder).get(SCORE)
+    if score is None:
+        raise ModelError(f"{folder} is missing its score head", hint="use a run of `fairlead train reward`")
+    return score
+
+
+def save_adapter(wrapped: Any, name: str, folder: Path, *, score: Tensor | None = None) -> None:
+    """Save one adapter in peft's format.
+
+    With ``score`` [K, H], it is saved as the adapter of a sequence classifier with K labels and this head.
+    """
+    from safetensors.torch import save_file
+
+    config = copy.copy(wrapped.peft_config[name])
+    for key, value in vars(config).items():
+        if isinstance(value, set):  # The order of a set differs between processes.
+            setattr(config, key, sorted(cast(set[str], value)))
+    config.inference_mode = True
+    base = config.base_model_name_or_path or wrapped.get_base_model().name_or_path or None
+    config.base_model_name_or_path = str(Path(base).absolute()) if base and Path(base).exists() else base
+    config.revision = config.revision or getattr(wrapped.get_base_model().config, "_commit_hash", None)
+    weights = _get_state_dict(wrapped, name)
+    embedding, head = (getattr(module, "modules_to_save", {}) for module in get_embeddings(wrapped.get_base_model()))
+    config.ensure_weight_tying = name in embedding and name in head and embedding[name].weight is head[name].weight
+    if score is not None:
+        config.task_type = "SEQ_CLS"
+        config.modules_to_save = [*(config.modules_to_save or ()), "score"]
+        weights[SCORE] = score
+    folder.mkdir(parents=True, exist_ok=True)
+    save_file(
+        {key: value.detach().cpu().clone(memory_format=torch.contiguous_format) for key, value in weights.items()},
+        folder / "adapter_model.safetensors",
+    )
+    config.save_pretrained(str(folder))
+
+
+def _get_state_dict(wrapped: Any, name: str) -> dict[str, Tensor]:
+    from peft import get_peft_model_state_dict
+
+    return get_peft_model_state_dict(wrapped, adapter_name=name, save_embedding_layers=False)
+
+
+def _load_weights(wrapped: Any, name: str, start: StartAdapter) -> None:
+    """Copy the weights of a saved adapter into the adapter ``name``."""
+    current = _get_state_dict(wrapped, name)
+    saved = read_adapter_weights(start.path)
+    saved.pop(SCORE, None)
+    shapes, expected = ({key: tuple(value.shape) for key, value in state.items()} for state in (saved, current))
+    if shapes != expected:
+        mismatched = sorted(key for key in shapes | expected if shapes.get(key) != expected.get(key))
+        raise ModelError(
+            f"the adapter {start.path} belongs to a different base model: {len(mismatched)} tensors do not match. "
+            f"For example, {mismatched[0]} is {shapes.get(mismatched[0], 'missing')} in the file and "
+            f"{expected.get(mismatched[0], 'missing')} in the model",
+            hint="use the base model it was trained on",
+        )
+    with torch.no_grad():
+        for key, tensor in saved.items():
+            current[key].copy_(tensor)

@@ -1,0 +1,189 @@
+"""The forward pass of a role.
+
+Each pass runs the backbone, gathers the hidden state that precedes each target token, and applies the output head in
+chunks.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable, Iterator
+from typing import Any, Protocol
+
+import torch
+from torch import Tensor
+
+from fairlead import devices
+from fairlead._compat import formerly
+from fairlead.models.fast import attention
+from fairlead.models.fast.attention import build_attention_arguments
+from fairlead.models.fast.last_layer import find_needed_positions, restrict_last_mlp
+from fairlead.models.generic import classify, run_model
+from fairlead.models.lm_head import build_readout, unpack_support
+from fairlead.models.offload import offload_except_shapes
+from fairlead.models.roles.networks import RoleNetworks
+from fairlead.models.token_outputs import compute_from_hidden, compute_from_logits, compute_kl
+from fairlead.ops.logprobs import Readout, full_kl
+from fairlead.types import Outputs, TokenBatch
+
+
+class LayerCache(Protocol):
+    """Stores the output of the frozen lower layers, so that later passes over the same texts can skip them."""
+
+    def fill(self, models: Models, batches: Iterable[TokenBatch], num_tokens: int) -> None: ...
+
+    def skipping(self, network: Any, batch: TokenBatch) -> contextlib.AbstractContextManager[None]: ...
+
+
+@formerly(whole="gathered_weights")
+class Models(RoleNetworks):
+    """Computes the outputs of the active role. `RoleNetworks` describes the arguments."""
+
+    frozen_layers: LayerCache | None = None
+
+    def forward(
+        self, batch: TokenBatch, needs: frozenset[str], temperature: float = 1.0, *, uniform: bool = False
+    ) -> Outputs:
+        """Compute the fields of `Outputs` that ``needs`` names, for the active role. For ``uniform``, see `Pass`."""
+        network = self.active_network()
+        offloading = offload_except_shapes(self._shapes) if self._offload else contextlib.nullcontext()
+        positions, rows, columns = _find_indices(batch, tokens=bool(needs - {"scores"}), ends="scores" in needs)
+        if self.is_encoder:
+            with offloading, self.autocast():
+                scores = classify(network, self.tokenizer, batch.input_ids, batch.subtree_end > 0)
+            return Outputs(**self._name_scores(scores.squeeze(1)))
+        with offloading, self.autocast():
+            hidden, logits, router_loss = self._run(network, batch, positions, needs)
+        outputs: dict[str, Tensor] = {} if router_loss is None else {"router_loss": router_loss}
+        if needs - {"scores"}:
+            previous, targets = batch.previous[rows, columns], batch.input_ids[rows, columns]
+            preceding = hidden[rows, previous]
+            if logits is None:
+                states = self._cast_for_head(preceding)
+                fields = compute_from_hidden(
+                    network, states, targets, needs, temperature, batch.support, uniform=uniform
+                )
+            else:
+                fields = compute_from_logits(logits[rows, previous], targets, needs, temperature, batch.support)
+            outputs |= {name: _scatter(values, batch, rows, columns) for name, values in fields.items()}
+            if "values" in needs:
+                inputs = preceding.detach() if self._value_trunk == "detached" else preceding
+                outputs["values"] = _scatter(self.heads["value"](inputs), batch, rows, columns)
+        if "scores" in needs:
+            outputs |= self._name_scores(self.heads["reward"](hidden.flatten(0, 1)[batch.sequence_ends]))
+        return Outputs(**outputs)
+
+    def _name_scores(self, scores: Tensor) -> dict[str, Tensor]:
+        if self.reward_heads is None:
+            return {"scores": scores}
+        return {"head_scores": scores, "scores": self.reward_heads.combined(scores)}
+
+    @torch.no_grad()
+    def divergence(self, batch: TokenBatch, temperature: float = 1.0) -> Tensor:
+        """Return the exact KL(policy || reference) at each token as [B, T] in nats, with zeros outside the loss
+        mask.
+
+        If the batch has a support, both distributions are restricted to it.
+        """
+        positions, rows, columns = _find_indices(batch, tokens=True, ends=False)
+        previous, outputs = batch.previous[rows, columns], list[Any]()
+        for role in ("policy", "reference"):
+            with self.use(role):
+                network = self.active_network()
+                with self.autocast():
+                    hidden, logits, _ = self._run(network, batch, positions, frozenset({"logprobs"}))
+                if logits is None:
+                    outputs.append(build_readout(network, self._cast_for_head(hidden[rows, previous])))
+                else:
+                    outputs.append(logits[rows, previous])
+        if isinstance(outputs[0], Readout):
+            kl = full_kl(*outputs, temperature=temperature, support=unpack_support(batch.support))
+        else:
+            kl = compute_kl(*outputs, temperature=temperature, support=batch.support)
+        return _scatter(kl, batch, rows, columns)
+
+    def autocast(self) -> contextlib.AbstractContextManager[Any]:
+        """Return a context in which the backbone computes in the same dtype as in training."""
+        return contextlib.nullcontext() if self._autocast is None else torch.autocast(self.device.type, self._autocast)
+
+    def plain_attention(self) -> contextlib.AbstractContextManager[Any]:
+        """Give the active network transformers' own attention, which its forward method and `generate` expect."""
+        if not self.forest:
+            return contextlib.nullcontext()
+        return attention.use_implementation(self.active_network(), attention.get_plain_name(self.causal.config))
+
+    def restore_attention(self) -> None:
+        """Permanently restore transformers' attention and peft's layers, before the model is returned to the user."""
+        if self.is_peft:
+            from fairlead.models.fast import lora_kernel
+
+            lora_kernel.uninstall(self.network)
+        if self.forest:
+            attention.install(self.causal, "auto", self.device, packed=False)
+            self.forest = False
+
+    def _cast_for_head(self, hidden: Tensor) -> Tensor:
+        """Cast the last hidden states to the autocast dtype, so that the head computes in it too."""
+        return hidden if self._autocast is None else hidden.to(self._autocast)
+
+    def _run(
+        self, network: Any, batch: TokenBatch, positions: Tensor, needs: frozenset[str]
+    ) -> tuple[Tensor, Tensor | None, Tensor | None]:
+        """Return the last hidden states, the model's own logits if they are needed, and the router loss if it is on."""
+        is_chunked = self.fast_paths.allows("chunked_head")
+        needs_logits = not is_chunked and bool(needs - {"scores", "values"})
+        needs_router_loss = bool(self.router_loss_coef) and torch.is_grad_enabled() and self._role == self.main
+        if is_chunked and not needs_router_loss:
+            return self.run_backbone(network, batch, positions), None, None
+        inputs = self._build_inputs(network, batch) | ({"output_router_logits": True} if needs_router_loss else {})
+        output = run_model(network, last_logits_only=not needs_logits, output_hidden_states=True, **inputs)
+        router_loss = output.get("aux_loss") if needs_router_loss else None
+        return output.hidden_states[-1], output.logits if needs_logits else None, router_loss
+
+    def _build_inputs(self, network: Any, batch: TokenBatch) -> dict[str, Any]:
+        if self.forest:
+            inputs = build_attention_arguments(batch, self._way, self.fast_paths)
+        else:
+            inputs = {"attention_mask": (batch.subtree_end > 0).long()}
+        if self.training and self.embedding_noise:
+            inputs["inputs_embeds"] = self._add_noise(network.get_input_embeddings()(batch.input_ids), batch)
+        else:
+            inputs["input_ids"] = batch.input_ids
+        return inputs
+
+    def run_backbone(self, network: Any, batch: TokenBatch, read: Tensor | None = None) -> Tensor:
+        """Return the last hidden states [B, T, H]. With ``read``, only those flat [B, T] indices are valid."""
+        inputs, last_layer = self._build_inputs(network, batch), contextlib.nullcontext()
+        # Gradient checkpointing recomputes the layer later, outside this context.
+        if read is not None and not self._uses_checkpointing and self.fast_paths.allows("last_layer"):
+            last_layer = restrict_last_mlp(network, read, batch.input_ids.numel())
+        frozen_layers = contextlib.nullcontext()
+        if self.frozen_layers is not None and self._role != "reward":
+            frozen_layers = self.frozen_layers.skipping(network, batch)
+        with last_layer, frozen_layers:
+            return network.get_decoder()(position_ids=batch.position_ids, use_cache=False, **inputs).last_hidden_state
+
+    def _add_noise(self, embedded: Tensor, batch: TokenBatch) -> Tensor:
+        """Add NEFTune's uniform noise, bounded by alpha / sqrt(sequence length * H), to the embeddings [B, T, H]."""
+        sequence_ids = batch.sequence_ids.clamp(min=0)
+        lengths = torch.bincount(batch.sequence_ids[batch.sequence_ids >= 0], minlength=batch.num_sequences)
+        bound = self.embedding_noise / (lengths[sequence_ids] * embedded.shape[-1]).sqrt()
+        return embedded + torch.empty_like(embedded).uniform_(-1, 1) * bound[..., None].to(embedded.dtype)
+
+
+def _scatter(values: Tensor, batch: TokenBatch, rows: Tensor, columns: Tensor) -> Tensor:
+    """Scatter the values of the target tokens into a [B, T] tensor of zeros."""
+    return values.new_zeros(batch.input_ids.shape).index_put((rows, columns), values)
+
+
+def _find_indices(batch: TokenBatch, *, tokens: bool, ends: bool) -> Iterator[Tensor]:
+    """Return the flat indices of the hidden states that are needed, and the rows and columns of the target tokens.
+
+    They are computed from the host copy of the batch, which avoids a device synchronisation.
+    """
+    host = batch.host or batch
+    indices = (find_needed_positions(host, tokens=tokens, ends=ends), *host.loss_mask.nonzero(as_tuple=True))
+    return (
+        tensor.to(batch.input_ids.device, non_blocking=devices.has_streams(batch.input_ids.device))
+        for tensor in indices
+    )

@@ -1,0 +1,294 @@
+"""Holds the networks of a run's roles, lists their parameters, and switches between the roles."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, Literal, cast
+
+import torch
+from torch import Tensor, nn
+
+from fairlead import devices
+from fairlead.config import AdapterSection
+from fairlead.errors import FairleadError, ModelError, describe_error
+from fairlead.models.architecture import get_router_loss_coef, is_encoder
+from fairlead.models.fast import kernels
+from fairlead.models.heads import RewardHeads, ScalarHead
+from fairlead.models.loading.load import Base
+from fairlead.models.lora.adapters import StartAdapter, activate, get_adapter_parameters
+from fairlead.models.offload import collect_weight_shapes
+from fairlead.models.recovery import BatchLimits
+from fairlead.models.roles import role_layout
+from fairlead.models.roles.role_layout import RoleLayout, ValueTrunk
+from fairlead.types import ReferenceUse
+
+
+class RoleNetworks(nn.Module):
+    """The networks, adapters and heads of a run, which are selected by role.
+
+    Args:
+        base: the loaded model, with the adapter to continue if it was saved as one.
+        roles: any of policy, reference, reward and value. The policy is trained or, if there is none, the reward.
+        adapter, num_layers_unfrozen, value_trunk, num_value_layers, value_start, value_weights, reward, separate,
+            reference, zero_score_head: see `RoleLayout`. Passing ``reward`` adds that role.
+        reward_heads: the heads of a multi-head reward model that is trained. A saved one records its own.
+        frozen: the models are only used for inference, so they need no trainable parameter.
+        compared: the outputs of the roles are compared with one another, so all dropout is disabled.
+
+    Raises:
+        ModelError: if the options are incompatible, or if no parameter is trainable.
+    """
+
+    def __init__(
+        self,
+        base: Base,
+        roles: Iterable[str],
+        *,
+        adapter: AdapterSection | None = None,
+        num_layers_unfrozen: int | None = None,
+        value_trunk: ValueTrunk = "shared",
+        num_value_layers: int = 1,
+        value_start: Literal["policy", "reward"] = "policy",
+        value_weights: role_layout.RewardWeights | None = None,
+        reward: StartAdapter | None = None,
+        separate: bool = False,
+        reference: ReferenceUse = "live",
+        reward_heads: RewardHeads | None = None,
+        zero_score_head: bool = False,
+        compared: bool = True,
+        gradient_checkpointing: bool = False,
+        offload_activations: bool = False,
+        seed: int = 0,
+        frozen: bool = False,
+        autocast: torch.dtype | None = None,
+    ) -> None:
+        super().__init__()
+        roles = tuple(roles)
+        if autocast == torch.float16 and not base.fast_paths.allows("float16"):
+            autocast = None
+        layout = RoleLayout(
+            adapter,
+            num_layers_unfrozen,
+            value_trunk,
+            num_value_layers,
+            value_start,
+            value_weights,
+            reward,
+            separate,
+            reference,
+            zero_score_head,
+        )
+        layout.refuse(roles)
+        self.main = "policy" if "policy" in roles else "reward"
+        """The role that is trained and saved."""
+        self.roles = roles if reward is None else (*roles, "reward")
+        self.tokenizer, self.forest, self.origin = base.tokenizer, base.forest, base.origin
+        self.fast_paths, self.is_encoder = base.fast_paths, is_encoder(base.model.config)
+        self.batch_limits, self._suspect_paths = BatchLimits(self.fall_back), ["compiled_attention", "kernels"]
+        self.router_loss_coef = get_router_loss_coef(base.model.config)
+        self.quantize, self._offload = base.quantize, offload_activations
+        self.gathered_weights: Callable[[], contextlib.AbstractContextManager[Any]] = contextlib.nullcontext
+        """Gathers weights that are sharded across ranks. Everything except a forward pass with gradients needs it."""
+        self.planned_responses = 0
+        """The number of responses that the run will sample, which decides whether compiling the sampler pays off."""
+        self.embedding_noise = 0.0
+        """NEFTune's alpha, which scales the noise that is added to the embeddings during training."""
+        self.shared_reward = reward
+        self._value_trunk, self._autocast, self._role, self._way = value_trunk, autocast, "", base.way
+        self.place = base.place
+        dtype = torch.promote_types(base.model.dtype if base.place is None else base.place.dtype, torch.float32)
+        self.heads, self.reward_heads = role_layout.build_heads(base, self.roles, layout, reward_heads, dtype, seed)
+        networks = role_layout.build(base, roles, self.main, layout, dtype=dtype, seed=seed)
+        self.network, self.reference, self.value = networks.main, networks.reference, networks.value
+        if networks.value_score is not None:
+            cast(ScalarHead, self.heads["value"]).start_as(networks.value_score)
+        self.is_peft = bool(networks.adapters)
+        self.notes = role_layout.describe(networks, base, layout, roles)
+        """A description of each role, for the manifest."""
+        self._by_role = {role: self._locate_role(role, networks) for role in self.roles}
+        if compared:
+            role_layout.disable_dropout(self)
+        if autocast is not None:
+            role_layout.disable_input_casting(self)
+        if self.is_peft and self.device.type == "cpu" and self.fast_paths.allows("kernels"):
+            from fairlead.models.fast import lora_kernel  # It imports peft, which a run without adapters does not need.
+
+            lora_kernel.install(self.network, self.fast_paths)
+        self._uses_checkpointing = False
+        if gradient_checkpointing:
+            self.enable_checkpointing()
+        self._is_own_reference = "reference" in roles and not (self.is_peft or self.reference)
+        self.exchanged()
+        if roles and not self.trainable and not frozen:
+            raise ModelError(
+                "no parameter is trainable", hint="check model.adapter, and that your model is not completely frozen"
+            )
+        self.moving = self._pair_with_policy() if "reference" in roles and reference == "moving" else {}
+        """For a moving reference, pairs each of its parameters with the policy's, by name."""
+        self.train()
+
+    def enable_checkpointing(self) -> None:
+        if not self._uses_checkpointing:
+            self._uses_checkpointing = True
+            for network in {id(network): network for network, _ in self._by_role.values()}.values():
+                role_layout.recompute_activations(network)
+
+    def _pair_with_policy(self) -> dict[str, tuple[nn.Parameter, nn.Parameter]]:
+        role_network, adapter = self._by_role["reference"]
+        network = self.network if adapter is not None else self.reference or role_network
+        reference_parameters = dict(network.named_parameters())
+        return {
+            name: (
+                reference_parameters[name.replace(f".{self.main}.", ".reference.") if self.is_peft else name],
+                parameter,
+            )
+            for name, parameter in self.network.named_parameters()
+            if parameter.requires_grad
+        }
+
+    @torch.no_grad()
+    def move_reference(self, mix: float) -> None:
+        """Update the reference to (1 - mix) * reference + mix * policy."""
+        for reference, policy in self.moving.values():
+            reference.lerp_(policy.to(reference.dtype), mix)
+
+    def state(self) -> dict[str, nn.Parameter]:
+        """Return every parameter that changes during a run: the trainable ones and those of a moving reference."""
+        return self.trainable | {f"reference: {name}": parameter for name, (parameter, _) in self.moving.items()}
+
+    def _locate_role(self, role: str, networks: role_layout.Networks) -> tuple[Any, str | None]:
+        """Return the language model of a role and the name of its adapter."""
+        separate = {"reference": networks.reference, "value": networks.value}.get(role)
+        if separate is not None:
+            return role_layout.unwrap_peft(separate), None
+        shared = None if role == "reference" else self.main if networks.adapters else None
+        return role_layout.unwrap_peft(networks.main), role if role in networks.adapters else shared
+
+    # --- properties and parameters ---
+
+    @property
+    def causal(self) -> Any:
+        """The causal language model without its peft wrapper."""
+        return role_layout.unwrap_peft(self.network)
+
+    @property
+    def value_shares_trunk(self) -> bool:
+        """Whether the value head reads the policy's hidden states, so that one forward pass serves both."""
+        return self._value_trunk in ("shared", "detached")
+
+    @property
+    def device(self) -> torch.device:
+        return next(self.network.parameters()).device
+
+    @property
+    def multiplies_in(self) -> torch.dtype | None:
+        """The autocast dtype of the backbone, or None if it computes in the dtype of its weights."""
+        return self._autocast
+
+    @property
+    def full_precision(self) -> bool:
+        """Whether the outputs are independent of the batch layout, up to fp32 rounding."""
+        is_exact = self._autocast is None and torch.get_float32_matmul_precision() == "highest"
+        return is_exact and self.quantize is None and self.causal.dtype in (torch.float32, torch.float64)
+
+    def embeddings(self) -> set[nn.Parameter]:
+        """Return the parameters of the token and position embeddings, which may include a tied output head."""
+        return {p for module in self.modules() if isinstance(module, nn.Embedding) for p in module.parameters()}
+
+    def output_heads(self) -> set[nn.Parameter]:
+        """Return the parameters of the language model head and of the reward and value heads."""
+        heads = [*self.heads.values(), self.causal.get_output_embeddings()]
+        return {p for head in heads if head is not None for p in head.parameters()}
+
+    def parameter_counts(self) -> dict[str, Any]:
+        """Count all parameters and the trainable ones. Both counts include the heads, which are also listed."""
+        networks = [self.heads, self.network, *([] if self.value is None else [self.value])]
+        return {
+            "total": sum({id(p): n for network in networks for p, n in _count_weights(network)}.values()),
+            "trainable": sum(p.numel() for p in self.trainable.values()),
+            "heads": {role: sum(p.numel() for p in head.parameters()) for role, head in self.heads.items()},
+        }
+
+    def reference_tensors(self) -> Iterator[tuple[str, Tensor]]:
+        """Yield the named tensors of the reference: the base weights, and its adapter if it has one."""
+        network, adapter = self._by_role["reference"]
+        names = get_adapter_parameters(self.network, adapter) if adapter is not None else {}
+        for name, tensor in network.state_dict().items():
+            if not (".lora_" in name or ".modules_to_save." in name):
+                yield name, tensor
+        yield from names.items()
+
+    # --- switching roles ---
+
+    @contextlib.contextmanager
+    def use(self, role: str) -> Iterator[None]:
+        """Activate the adapter of ``role`` without changing which parameters are trainable.
+
+        Run both the forward and the backward pass inside this context.
+        """
+        if role not in self.roles:
+            raise ModelError(f"this run has no role {role!r}; it has {', '.join(self.roles)}")
+        if role == "reference" and self._is_own_reference and self._initial_writes != self._count_writes():
+            raise ModelError(
+                "the policy has been updated, so it can no longer serve as its own reference",
+                hint='set Algorithm.reference to "live" to keep a frozen copy',
+            )
+        previous_role, self._role = self._role, role
+        self._activate(role)
+        try:
+            yield
+        finally:
+            self._role = previous_role
+            if previous_role:
+                self._activate(previous_role)
+
+    def exchanged(self) -> None:
+        """Refresh the cached parameter lists. Call this after parameters have been replaced, as FSDP does."""
+        self.trainable = {name: p for name, p in self.named_parameters() if p.requires_grad}
+        self._requires_grad = [(p, p.requires_grad) for p in self.network.parameters()] if self.is_peft else []
+        self._shapes = collect_weight_shapes(self.parameters()) if self._offload else set[tuple[int, ...]]()
+        self._initial_writes = self._count_writes()
+
+    def _count_writes(self) -> int:
+        """Return a counter that increases whenever a trainable parameter is modified in place."""
+        return sum(parameter._version for parameter in self.trainable.values())
+
+    def _activate(self, role: str) -> None:
+        network, adapter = self._by_role[role]
+        if self.is_peft and network is self.causal:
+            activate(self.network, adapter)
+            for parameter, is_trained in self._requires_grad:
+                parameter.requires_grad_(is_trained)
+
+    def active_network(self) -> Any:
+        """Return the language model of the active role, with its adapter enabled. Samplers decode with it."""
+        return self._by_role[self._role][0] if self._role else self.causal
+
+    def fall_back(self, error: Exception) -> bool:
+        """After a failed pass, disable the next GPU kernel that may have caused it. Return whether to try again."""
+        if (
+            isinstance(error, FairleadError)
+            or devices.is_out_of_memory(error)
+            or not devices.has_cuda_kernels(self.device)
+        ):
+            return False
+        name = next((name for name in self._suspect_paths if name in self.fast_paths.as_dict()), None)
+        if name is None:
+            return False
+        self._suspect_paths.remove(name)
+        self.fast_paths.disable(name, describe_error(error))
+        if name == "kernels":
+            kernels.uninstall(self)
+        return True
+
+
+def _count_weights(network: nn.Module) -> Iterator[tuple[nn.Parameter, int]]:
+    """Yield each parameter and its number of weights. A 4-bit parameter stores two weights per byte."""
+    for module in network.modules():
+        for parameter in module.parameters(recurse=False):
+            is_4bit = type(parameter).__name__ == "Params4bit"
+            yield (
+                parameter,
+                cast(Any, module).in_features * cast(Any, module).out_features if is_4bit else parameter.numel(),
+            )

@@ -1,0 +1,405 @@
+"""Builds the networks for each role, which either share the policy's weights or copy some or all of them."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any, Literal, TypeVar, cast
+
+import torch
+from torch import Tensor, nn
+
+from fairlead.config import AdapterSection
+from fairlead.errors import ConfigError, ModelError
+from fairlead.models.architecture import (
+    count_fused_expert_parameters,
+    freeze_other_modalities,
+    get_router_loss_coef,
+    is_encoder,
+    is_multimodal,
+    list_classifier_modules,
+)
+from fairlead.models.heads import RewardHeads, ScalarHead, get_hidden_size
+from fairlead.models.loading.load import Base, load_tokenizer, read_meta
+from fairlead.models.loading.pretrained import read_model
+from fairlead.models.lora.adapters import (
+    Adapter,
+    StartAdapter,
+    add_adapters,
+    find_modules_to_save,
+    find_target_modules,
+    is_tied,
+    read_adapter_score,
+)
+from fairlead.models.lora.targets import find_decoder_layers
+from fairlead.types import ReferenceUse
+
+ValueTrunk = Literal["shared", "detached", "adapter", "layers", "model"]
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True)
+class RewardWeights:
+    """A reward model that was saved with its full weights."""
+
+    folder: Path
+    slope: float = 1.0
+    """The slope at zero of the transform that is applied to its score, for example 1/4 for a sigmoid."""
+
+
+@dataclass(frozen=True, slots=True)
+class RoleLayout:
+    """Describes how the roles of a run share weights.
+
+    In full fine-tuning, the reference is a frozen copy of the trainable weights. No copy is made if the reference is
+    only used before the first step. With adapters, the reference is the frozen adapter that the policy started from,
+    or the base model with adapters disabled. A moving reference has its own adapter, initialised from the policy's.
+    With ``separate``, the reference is always a complete copy.
+    """
+
+    adapter: AdapterSection | None = None
+    """The adapter settings, or None for full fine-tuning."""
+    num_layers_unfrozen: int | None = None
+    """Without ``adapter``, only this many of the last layers are trained."""
+    value_trunk: ValueTrunk = "shared"
+    """The backbone that the value head reads.
+
+    - shared: the policy's, which also receives gradients from the value loss.
+    - detached: the policy's, without those gradients.
+    - adapter: a separate adapter on the same base model.
+    - layers: separate copies of the last ``num_value_layers``, on top of the policy's other layers.
+    - model: a separate model.
+    """
+    num_value_layers: int = 1
+    value_start: Literal["policy", "reward"] = "policy"
+    """Initialise the value from the policy with a zero head, or from the reward model including its head."""
+    value_weights: RewardWeights | None = None
+    """The reward model that initialises the value, if ``value_trunk`` is "model" and ``value_start`` is "reward"."""
+    reward: StartAdapter | None = None
+    """A saved reward adapter and its head, which are added as the frozen role "reward"."""
+    separate: bool = False
+    """Whether the reference is a complete copy, even if disabling an adapter would suffice."""
+    reference: ReferenceUse = "live"
+    zero_score_head: bool = False
+    """Whether a new score head starts at zero instead of at random."""
+
+    def refuse(self, roles: Iterable[str]) -> None:
+        """Raise ModelError if the options are incompatible with each other or with ``roles``."""
+        is_full, roles = self.adapter is None, tuple(roles)
+        if "value" in roles and is_full and self.value_trunk == "adapter":
+            raise ModelError(
+                "ppo.value.backbone=adapter needs model.adapter",
+                hint="set model.adapter=lora, or choose a different backbone",
+            )
+        if "value" in roles and not is_full and self.value_trunk == "layers":
+            raise ModelError(
+                "ppo.value.backbone=layers needs full fine-tuning, but model.adapter is set",
+                hint="set ppo.value.backbone=adapter, or remove model.adapter",
+            )
+        if self.reward is not None and is_full and roles:
+            raise ModelError(
+                "a LoRA reward cannot share a base model whose weights are trained",
+                hint="set model.adapter=lora or model.roles=separate",
+            )
+        if self.value_start == "reward" and self.value_weights is None:
+            if self.reward is None or self.value_trunk not in ("adapter", "model"):
+                raise ModelError(
+                    "ppo.value.init_from=reward needs a reward that shares the policy's base model, "
+                    "and ppo.value.backbone=adapter or model",
+                    hint="change those settings, or set ppo.value.init_from=policy",
+                )
+        elif self.value_start == "reward" and self.value_trunk != "model":
+            raise ModelError(
+                "initialising the value from a fully fine-tuned reward model needs a separate value model",
+                hint="set ppo.value.backbone=model",
+            )
+
+
+@dataclass(slots=True)
+class Networks:
+    """The result of `build`. Each adapter is named after its role."""
+
+    main: Any
+    reference: Any
+    """The separate reference network, or None if the reference uses ``main``."""
+    value: Any
+    """The separate value network, or None if the value uses ``main``."""
+    adapters: dict[str, Adapter]
+    """The adapters on ``main``, by name."""
+    value_score: Tensor | None = None
+    """The initial weights [1, H] of the value head, if they come from a fully fine-tuned reward model."""
+
+
+def build(
+    base: Base, roles: tuple[str, ...], main: str, forms: RoleLayout, *, dtype: torch.dtype, seed: int
+) -> Networks:
+    """Build the networks of a run. ``main`` is the role that is trained, and ``dtype`` is that of the adapters."""
+    model, is_read_only = base.model, base.place is not None
+    main_adapter = None if forms.adapter is None else Adapter(forms.adapter, _get_start_adapter(base, forms.adapter))
+    reward_adapter = None if forms.reward is None else Adapter(forms.reward.settings, forms.reward, trained=False)
+    adapters = {
+        name: adapter for name, adapter in ((main, main_adapter), ("reward", reward_adapter)) if adapter is not None
+    }
+    if not adapters:
+        _freeze_untrained(model, forms.num_layers_unfrozen, has_logprobs="policy" in roles)
+    reference = value = score = None
+    frozen = None if main_adapter is None or main_adapter.start is None else replace(main_adapter, trained=False)
+    if "reference" in roles and (forms.separate or (main_adapter is None and forms.reference != "first")):
+        shared = () if forms.separate else [p for p in model.parameters() if not p.requires_grad]
+        reference = _copy(model, shared=shared, is_read_only=is_read_only).requires_grad_(False)
+        if frozen is not None:
+            reference = add_adapters(reference, {"reference": frozen}, dtype)
+    elif "reference" in roles and frozen is not None:
+        adapters["reference"] = frozen
+    elif "reference" in roles and forms.adapter is not None and forms.reference == "moving":
+        adapters["reference"] = Adapter(forms.adapter, trained=False)
+    if "value" in roles and forms.value_trunk in ("adapter", "layers", "model"):
+        start = (
+            replace(reward_adapter, trained=True)
+            if reward_adapter is not None and forms.value_start == "reward"
+            else main_adapter
+        )
+        if forms.value_trunk == "adapter":
+            assert start is not None
+            adapters["value"] = start
+        else:
+            num_layers = forms.num_value_layers if forms.value_trunk == "layers" else None
+            value = _copy_for_value(model, num_layers, is_read_only=is_read_only)
+            score = None if forms.value_weights is None else _load_reward_backbone(value, forms.value_weights, base)
+            value = (
+                value if start is None else _call_with_seed(seed, lambda: add_adapters(value, {"value": start}, dtype))
+            )
+    if adapters:
+        model = _call_with_seed(seed, lambda: add_adapters(base.model, adapters, dtype))
+    return Networks(model, reference, value, adapters, score)
+
+
+def describe(networks: Networks, base: Base, forms: RoleLayout, roles: Iterable[str]) -> tuple[str, ...]:
+    """Return one line about each role, for the console and the manifest."""
+    name = base.model.name_or_path or base.model.config.model_type
+    notes: list[str] = []
+    start = base.start if forms.adapter is not None else None
+    if start is not None:
+        notes.append(f"policy: continues the adapter {start.path} on its base model {name}, without merging")
+    if "reference" in roles:
+        if networks.reference is None and forms.adapter is None:
+            description = "log-probabilities of the initial model, computed before the first step"
+        elif networks.reference is None:
+            description = f"{name} with adapters disabled" if start is None else _describe_frozen(start, base)
+        elif forms.adapter is not None:
+            description = (
+                f"a copy of {name}" if start is None else f"a copy of {name} with {_describe_frozen(start, base)}"
+            )
+        elif forms.num_layers_unfrozen and not forms.separate:
+            layers = "layer" if forms.num_layers_unfrozen == 1 else f"{forms.num_layers_unfrozen} layers"
+            description = f"a frozen copy of the last {layers}; the other layers are shared"
+        else:
+            description = "a frozen copy of all weights"
+        notes.append(f"reference: {description}" + ("; it follows the policy" if forms.reference == "moving" else ""))
+    if forms.value_weights is not None:
+        notes.append(f"value: a separate model, initialised from the reward model {forms.value_weights.folder}")
+    if forms.reward is not None:
+        notes.append(f"reward: on the policy's base, {_describe_frozen(forms.reward, base)}")
+    return (*notes, *_describe_architecture(base, forms))
+
+
+def _describe_architecture(base: Base, forms: RoleLayout) -> Iterator[str]:
+    config = base.model.config
+    if is_multimodal(config):
+        yield f"{config.model_type} is multimodal: only its text model is trained, and the other parts stay unchanged"
+    if not (num_expert_parameters := count_fused_expert_parameters(base.model)):
+        return
+    if forms.adapter is not None:
+        adapted = _ModuleNames(name for name, module in base.model.named_modules() if hasattr(module, "lora_A"))
+        yield (
+            f"the experts ({num_expert_parameters:,} parameters) are stored as fused tensors, so they get no adapters"
+            f"{' and are not quantised' * bool(base.quantize)}; adapted: {adapted}"
+        )
+    if coef := get_router_loss_coef(config):
+        yield f"the router's load-balancing loss is added with the weight {coef:g}, as config.json specifies"
+    elif forms.adapter is None:
+        yield "the router's load-balancing loss is off; set output_router_logits in config.json to enable it"
+
+
+def unwrap_peft(network: Any) -> Any:
+    """Return the causal language model without its peft wrapper."""
+    # Only the wrapper has this method. An isinstance check would import peft, which takes seconds.
+    return network.get_base_model() if hasattr(network, "get_base_model") else network
+
+
+def _describe_frozen(saved: StartAdapter, base: Base) -> str:
+    trained_with = read_meta(saved.path).get("base", {}).get("quantize")
+    loaded_with = base.quantize and base.quantize.model_dump()
+    description = f"the frozen adapter {saved.path}, sha256 {saved.sha256}"
+    if trained_with == loaded_with:
+        return description
+    before, now = (f"in {config['bits']} bits" if config else "unquantised" for config in (trained_with, loaded_with))
+    return f"{description}; its base model was {before} in training and is {now} now"
+
+
+def _get_start_adapter(base: Base, section: AdapterSection) -> StartAdapter | None:
+    """Return the saved adapter to continue, if any. Raises ConfigError if ``section`` does not match it."""
+    if base.start is None:
+        return None
+    saved, requested = (_resolve_settings(base.model, settings) for settings in (base.start.settings, section))
+    conflicts = [f"its {key} is {saved[key]}, not {requested[key]}" for key in saved if saved[key] != requested[key]]
+    if conflicts:
+        raise ConfigError(
+            f"model.adapter does not match the saved adapter {base.start.path}: {'; '.join(conflicts)}",
+            hint="remove the model.adapter settings to continue the adapter unchanged, "
+            "or run `fairlead merge RUN --out DIR` and start from DIR",
+        )
+    return base.start
+
+
+def _resolve_settings(model: Any, section: AdapterSection) -> Mapping[str, Any]:
+    """Return the settings that must match for a saved adapter to be continued."""
+    settings = {"method": section.method, "rank": section.rank, "alpha": section.alpha}
+    for key, names in (
+        ("target_modules", find_target_modules(model, section)),
+        ("modules_to_save", find_modules_to_save(model, section)),
+    ):
+        settings[key] = _ModuleNames(names)
+    return settings
+
+
+class _ModuleNames(frozenset[str]):
+    """A set of module names, which prints as their number and their last components."""
+
+    def __str__(self) -> str:
+        return f"{len(self)} modules ({', '.join(sorted({name.rpartition('.')[2] for name in self}))})"
+
+
+def _freeze_untrained(model: Any, number: int | None, *, has_logprobs: bool) -> None:
+    """Freeze everything except the last ``number`` layers or, without that limit, only the parts that are unused."""
+    if is_multimodal(model.config):
+        freeze_other_modalities(model)
+    if number is not None:
+        model.requires_grad_(False)
+        for name in list_classifier_modules(model):
+            getattr(model if hasattr(model, name) else model.base_model, name).requires_grad_(True)
+        for parameter in _list_last_layer_parameters(model, number, "model.num_layers_unfrozen"):
+            parameter.requires_grad_(True)
+    elif not has_logprobs and model.get_output_embeddings() is not None and not is_tied(model):
+        model.get_output_embeddings().requires_grad_(False)
+
+
+def _list_last_layer_parameters(model: Any, number: int, setting: str) -> list[nn.Parameter]:
+    list_name, total = find_decoder_layers(model)
+    if number > total:
+        raise ModelError(f"{setting}={number}, but the model has {total} layers", hint=f"set it to {total} or less")
+    return list(model.get_submodule(list_name)[total - number :].parameters())
+
+
+def _copy_for_value(model: Any, number: int | None, *, is_read_only: bool) -> Any:
+    """Copy the model's last ``number`` layers, or all of it, for the value. The unused output head stays shared."""
+    if number is None:
+        head = model.get_output_embeddings()
+        shared = () if is_tied(model) else head.parameters()
+        return _copy(model, shared=shared, is_read_only=is_read_only)
+    copied_ids = {id(p) for p in _list_last_layer_parameters(model, number, "ppo.value.num_layers")}
+    fixed = [p for p in model.parameters() if id(p) not in copied_ids]
+    network = _copy(model, shared=fixed, is_read_only=is_read_only)
+    for parameter in _list_last_layer_parameters(network, number, ""):
+        parameter.requires_grad_(True)
+    return network
+
+
+@torch.no_grad()
+def _load_reward_backbone(network: Any, start: RewardWeights, base: Base) -> Tensor | None:
+    """Load the backbone of a saved reward model into ``network``, and return its head [1, H] times its slope.
+
+    Several heads are averaged. Returns None on the meta device, which is used for planning. Raises ModelError if the
+    reward model has a different architecture or tokenizer.
+    """
+    folder, hint = start.folder, "set ppo.value.init_from=policy, or train the reward model from the policy's model"
+    if base.model.device.type == "meta":
+        return None
+    if load_tokenizer(str(folder)).get_vocab() != base.tokenizer.get_vocab():
+        raise ModelError(
+            f"cannot initialise the value from the reward model {folder}: its tokenizer differs from the policy's",
+            hint,
+        )
+    dtype = network.dtype if base.place is None else base.place.dtype
+    reward = read_model(str(folder), dtype, base.model.device, kind="sequence classifier")
+    try:
+        network.base_model.load_state_dict(reward.base_model.state_dict(), assign=base.place is not None)
+        network.tie_weights()
+    except RuntimeError as error:
+        raise ModelError(
+            f"cannot initialise the value from the reward model {folder}, whose architecture differs from the "
+            f"policy's: {str(error).splitlines()[-1]}",
+            hint,
+        ) from error
+    score = reward.score.weight
+    heads = RewardHeads.read(read_meta(folder), len(score), folder)
+    return start.slope * (score if heads is None else heads.mean(score.T)[None])
+
+
+def _copy(model: Any, *, shared: Iterable[nn.Parameter], is_read_only: bool) -> Any:
+    """Return a deep copy that reuses the ``shared`` parameters. With ``is_read_only``, the others share storage too."""
+    memo = {id(p): nn.Parameter(p.detach(), p.requires_grad) for p in model.parameters()} if is_read_only else {}
+    return copy.deepcopy(model, memo | {id(parameter): parameter for parameter in shared})
+
+
+def _call_with_seed(seed: int, make: Callable[[], T]) -> T:
+    state = torch.random.get_rng_state()
+    torch.manual_seed(seed)
+    try:
+        return make()
+    finally:
+        torch.random.set_rng_state(state)
+
+
+def build_heads(
+    base: Base, roles: Sequence[str], form: RoleLayout, several: RewardHeads | None, dtype: torch.dtype, seed: int
+) -> tuple[nn.ModuleDict, RewardHeads | None]:
+    """Return the scalar heads by role, and the reward's `RewardHeads`. A shared reward's head is loaded and frozen."""
+    model = base.model
+    if is_encoder(model.config):  # It contains its own head.
+        return nn.ModuleDict(), several
+    width, score = get_hidden_size(model), None
+    if form.reward is not None:
+        score = read_adapter_score(form.reward.path)
+        several = RewardHeads.read(read_meta(form.reward.path), len(score), form.reward.path)
+    outputs = {"value": 1, "reward": 1 if several is None else len(several.names)}
+    heads = {
+        role: ScalarHead(width, role=role, seed=seed, dtype=dtype, outputs=outputs[role]).to(model.device)
+        for role in roles
+        if role in outputs
+    }
+    if score is not None:
+        heads["reward"].start_as(score)
+        heads["reward"].requires_grad_(False)
+        if form.value_start == "reward" and form.value_weights is None:
+            heads["value"].start_as(score if several is None else several.mean(score.T)[None])
+    if "reward" in heads and "policy" not in roles:  # The reward model is the one that is trained.
+        if base.score is not None:
+            heads["reward"].start_as(base.score)
+        elif form.zero_score_head:
+            nn.init.zeros_(heads["reward"].linear.weight)
+    return nn.ModuleDict(heads), several
+
+
+def recompute_activations(model: Any) -> None:
+    """Enable non-reentrant gradient checkpointing. transformers 5.20 renamed the method that does this."""
+    enable = getattr(model, "activation_checkpointing_enable", None) or model.gradient_checkpointing_enable
+    enable({"use_reentrant": False})
+
+
+def disable_input_casting(module: nn.Module) -> None:
+    """Stop peft's layers from upcasting their inputs, since autocast would only cast them down again."""
+    for child in module.modules():
+        if hasattr(child, "cast_input_dtype_enabled"):
+            cast(Any, child).cast_input_dtype_enabled = False
+
+
+def disable_dropout(module: nn.Module) -> None:
+    for child in module.modules():
+        if isinstance(child, nn.Dropout):
+            child.p = 0.0
+        for name in ("attention_dropout", "dropout", "activation_dropout", "resid_pdrop", "attn_pdrop"):
+            if isinstance(getattr(child, name, None), float):
+                setattr(cast(Any, child), name, 0.0)

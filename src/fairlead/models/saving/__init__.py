@@ -1,0 +1,1 @@
+"""Saves a trained model with its tokenizer and model card, and uploads it."""

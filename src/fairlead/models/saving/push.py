@@ -1,0 +1,82 @@
+"""Uploads a saved or exported model to the Hugging Face Hub."""
+
+from __future__ import annotations
+
+import json
+import os
+from pathlib import Path
+
+from fairlead.errors import ConfigError, ModelError, RunError, describe_error
+from fairlead.models.loading.load import resolve_folder
+
+EXPORT = "export.json"
+"""The manifest that identifies a folder of GGUF files, which contains no transformers model."""
+
+
+def push(folder: str | os.PathLike[str], repo_id: str, *, private: bool = False) -> str:
+    """Upload a model to the Hub and return the URL of its repository. Calling it again resumes an interrupted upload.
+
+    Args:
+        folder: a finished run, or a folder written by `merge` or `export`.
+        repo_id: the repository, as owner/name. It is created if it does not exist.
+        private: upload only to a private repository. If False, an existing repository keeps its visibility, and a new
+            one gets its owner's default.
+
+    Raises:
+        ConfigError: if ``repo_id`` is invalid, or ``private`` is set and the repository is public.
+        ModelError: if the folder could not be loaded from the Hub.
+        RunError: if the upload fails.
+    """
+    from huggingface_hub import HfApi, get_token
+    from huggingface_hub.errors import HfHubHTTPError, HFValidationError, OfflineModeIsEnabled
+
+    folder = os.fspath(folder)
+    path = Path(folder) if (Path(folder) / EXPORT).is_file() else resolve_folder(folder)
+    if path is None:
+        raise ModelError(
+            f"{folder} does not exist", hint="use a finished run, or a folder written by `fairlead merge` or `export`"
+        )
+    _reject_local_base(path)
+    if get_token() is None:
+        raise RunError(f"cannot push {path}: no Hub token was found", hint="run `hf auth login`, or set HF_TOKEN")
+    api = HfApi()
+    try:
+        # None keeps an organisation's default visibility. The Hub ignores the argument for an existing repository.
+        repo_id = api.create_repo(repo_id, private=private or None, exist_ok=True).repo_id
+        if private and not api.repo_info(repo_id).private:
+            raise ConfigError(
+                f"--private is set, but the repository {repo_id} is public. Nothing was uploaded",
+                hint="make it private in its settings on the Hub, or choose a different name",
+            )
+        api.upload_folder(repo_id=repo_id, folder_path=path, commit_message="Upload by fairlead")
+    except ConfigError:
+        raise
+    except HFValidationError as error:
+        raise ConfigError(f"{repo_id!r} is not a valid repository name: {error}", hint="use owner/name") from error
+    except OfflineModeIsEnabled as error:
+        raise RunError(f"cannot push {path}: HF_HUB_OFFLINE is set", hint="unset it and push again") from error
+    except HfHubHTTPError as error:
+        status = error.response.status_code
+        hint = "use a token with write access: run `hf auth login`, or set HF_TOKEN"
+        raise RunError(
+            f"cannot push {path}: the Hub returned HTTP {status} for {repo_id}",
+            hint=hint if status in (401, 403) else "run the same command again to resume the upload",
+        ) from error
+    except Exception as error:  # The client's HTTP library, and so its exceptions, depend on its version.
+        raise RunError(
+            f"cannot push {path}: the request to the Hub failed ({describe_error(error)})",
+            hint="check the network connection, then run the same command again",
+        ) from error
+    return f"{api.endpoint}/{repo_id}"
+
+
+def _reject_local_base(path: Path) -> None:
+    """Raise ModelError for an adapter whose base model other people could not download."""
+    config_file = path / "adapter_config.json"
+    if config_file.is_file():
+        base = json.loads(config_file.read_text("utf-8")).get("base_model_name_or_path")
+        if not base or Path(base).exists():
+            raise ModelError(
+                f"{path} is an adapter whose base model ({base or 'unnamed'}) exists only on this machine",
+                hint="run `fairlead merge` and push its output",
+            )

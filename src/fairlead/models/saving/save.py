@@ -1,0 +1,308 @@
+"""Saves a trained model in the standard transformers or peft format, so that it loads without Fairlead."""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import json
+import shutil
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import torch
+from rich.filesize import decimal
+from torch import Tensor
+
+from fairlead.errors import ModelError, describe_error
+from fairlead.models.architecture import (
+    get_classifier_class,
+    get_language_model_class,
+    has_builtin_classifier,
+    is_encoder,
+    is_multimodal,
+)
+from fairlead.models.heads import build_label_config
+from fairlead.models.loading.load import load_tokenizer, read_meta
+from fairlead.models.loading.location import META
+from fairlead.models.loading.pretrained import read_config
+from fairlead.models.loading.weights_hash import weights_sha256
+from fairlead.models.lora.adapters import save_adapter
+from fairlead.models.roles import Models
+from fairlead.models.saving.reward_tokenizer import configure_for_classifier
+from fairlead.types import PAIR_TEMPLATE
+
+SAMPLING = {"temperature": 0.7, "top_p": 0.9}
+"""The sampling defaults for a model whose generation config specifies none."""
+PROCESSOR_FILES = ("preprocessor_config.json", "processor_config.json", "video_preprocessor_config.json")
+
+
+def save_model(
+    models: Models,
+    folder: Path,
+    *,
+    template: str,
+    chat_template: str | None = None,
+    ends: Sequence[int] = (),
+    eos: int | None = None,
+) -> None:
+    """Save the trained role to ``folder``. The caller makes this atomic by renaming the folder afterwards.
+
+    The result is a causal language model, a sequence classifier or a peft adapter. A reward model includes its score
+    heads, and the value's own weights are saved in separate files.
+
+    Args:
+        template: the name of the template that the model was trained with.
+        chat_template: that template in Jinja, for the saved tokenizer. If None, the tokenizer keeps its own.
+        ends: the tokens that end a response. Generation also stops at the tokenizer's EOS token and at the model's
+        previous end tokens.
+        eos: an additional end token, which is listed first.
+    """
+    folder.mkdir(parents=True)
+    causal, role = models.causal, models.main
+    score = models.heads["reward"].get_parameter("linear.weight") if role in models.heads else None
+    if models.is_peft:
+        save_adapter(models.network, role, folder, score=score)
+    elif score is not None:
+        _build_classifier(models, score).save_pretrained(folder)
+    else:
+        causal.config.use_cache = True
+        with contextlib.nullcontext() if models.is_encoder else without_generation_config(causal):
+            causal.save_pretrained(folder)
+    if is_multimodal(causal.config):
+        copy_processor_files(causal.name_or_path, folder)
+    if "value" in models.heads:
+        _save_value(models, folder)
+    ends = ends if eos is None else (eos, *ends)
+    _replace_template(models.tokenizer, chat_template).save_pretrained(folder)
+    if role == "policy" and causal.generation_config is not None:
+        _save_generation(models, folder, ends)
+    meta: dict[str, Any] = {"template": template, "role": role}
+    if role == "reward" and models.reward_heads is not None:
+        meta["heads"] = models.reward_heads.as_dict()
+    if role == "reward" and not has_builtin_classifier(causal.config):
+        meta["auto_class"] = None
+    elif role == "policy" and is_multimodal(causal.config):
+        meta["auto_class"] = get_language_model_class(causal.config).__name__
+    if models.is_peft:
+        meta["base"] = {
+            "path": models.origin or causal.name_or_path or None,
+            "sha256": models.origin and weights_sha256(models.origin),
+            "quantize": models.quantize and models.quantize.model_dump(),
+        }
+    (folder / META).write_text(json.dumps(meta, indent=1) + "\n", "utf-8")
+    finish_files(folder, end=next(iter(ends), None))
+
+
+def check_saveable(models: Models, folder: Path) -> None:
+    """Raise ModelError before training if the model could not be saved under ``folder`` or loaded again."""
+    from transformers import AutoConfig
+
+    causal = models.causal
+    needed = sum(p.nbytes for p in (models.trainable.values() if models.is_peft else causal.parameters()))
+    if needed > (free := shutil.disk_usage(folder).free):
+        raise ModelError(
+            f"the trained model needs {decimal(needed)}, but the disk of {folder} has only {decimal(free)} free",
+            hint="free some space, or set run.directory to a folder on another disk",
+        )
+    try:
+        config = _build_empty_classifier(models).config if models.main in models.heads else causal.config
+        if not models.is_peft:
+            with TemporaryDirectory() as temporary:
+                config.save_pretrained(temporary)
+                AutoConfig.from_pretrained(temporary, trust_remote_code=False)
+    except Exception as error:
+        raise ModelError(
+            f"a {causal.config.model_type} {models.main} model could not be saved: {describe_error(error)}",
+            hint="correct the model's config.json, or use a different model. Nothing was trained",
+        ) from error
+
+
+def copy_processor_files(origin: str, folder: Path) -> None:
+    """Copy the settings of a multimodal model's image, video and audio processors from a folder or the Hub."""
+    from transformers.utils.hub import cached_file
+
+    for name in PROCESSOR_FILES if origin else ():
+        with contextlib.suppress(OSError):  # No model has all of them.
+            shutil.copyfile(cached_file(origin, name) or name, folder / name)
+
+
+@contextmanager
+def without_generation_config(causal: Any) -> Iterator[None]:
+    """Temporarily give the model a default generation config.
+
+    Before 5.23, transformers refuses to save some published ones, such as a temperature without `do_sample`.
+    """
+    from transformers import GenerationConfig
+
+    original, causal.generation_config = causal.generation_config, GenerationConfig()
+    try:
+        yield
+    finally:
+        causal.generation_config = original
+
+
+def finish_files(folder: Path, *, end: int | None = None) -> None:
+    """Make a folder saved by transformers 5 load and compute identically in 4.57, and set up a reward's tokenizer.
+
+    With that tokenizer, plain transformers reproduces the scores from training. ``end`` is the token that ends a
+    response. It defaults to the one that the folder records, or to the EOS token.
+    """
+    if _is_classifier(folder) and not _is_encoder(folder):
+        tokenizer = load_tokenizer(str(folder))
+        configure_for_classifier(tokenizer, end)
+        tokenizer.save_pretrained(folder)
+        _edit_json(folder / "config.json", lambda config: _set_padding(config, tokenizer.pad_token_id))
+    if (folder / "config.json").is_file():
+        _add_v4_settings(folder)
+    _edit_json(
+        folder / "tokenizer_config.json", lambda config: _convert_tokenizer_for_v4(config, folder / "tokenizer.json")
+    )
+
+
+def _is_encoder(folder: Path) -> bool:
+    if (folder / "config.json").is_file():
+        return is_encoder(read_config(str(folder)))
+    return read_meta(folder).get("template") == PAIR_TEMPLATE
+
+
+def _set_padding(config: dict[str, Any], token: int) -> dict[str, Any]:
+    nested = {"text_config": _set_padding(config["text_config"], token)} if config.get("text_config") else {}
+    return config | nested | {"pad_token_id": token}
+
+
+def _add_v4_settings(folder: Path) -> None:
+    """Add the older names of settings, unless they change what the installed transformers reads."""
+
+    def read_rope() -> Any:
+        return getattr(read_config(str(folder)).get_text_config(), "rope_parameters", None)
+
+    path, is_unchanged = folder / "config.json", False
+    original = path.read_bytes()
+    with contextlib.suppress(Exception):  # Each family validates its configuration in its own way.
+        expected = read_rope()
+        _edit_json(path, _convert_config_for_v4)
+        is_unchanged = read_rope() == expected
+    if not is_unchanged:
+        path.write_bytes(original)
+
+
+def _is_classifier(folder: Path) -> bool:
+    """Return whether the folder contains a sequence classifier or an adapter for one."""
+    adapter, config = folder / "adapter_config.json", folder / "config.json"
+    if adapter.is_file():
+        return json.loads(adapter.read_text("utf-8")).get("task_type") == "SEQ_CLS"
+    names = json.loads(config.read_text("utf-8")).get("architectures") or [""] if config.is_file() else [""]
+    return names[0].endswith("ForSequenceClassification")
+
+
+def _edit_json(path: Path, change: Callable[[dict[str, Any]], dict[str, Any]]) -> None:
+    if path.is_file():
+        content = json.loads(path.read_text("utf-8"))
+        path.write_text(json.dumps(change(content), indent=2, sort_keys=True, ensure_ascii=False) + "\n", "utf-8")
+
+
+def _convert_config_for_v4(config: dict[str, Any]) -> dict[str, Any]:
+    """Add the keys that transformers 4 reads instead of `dtype` and `rope_parameters`. GPT-NeoX has its own."""
+    config = {key: _convert_config_for_v4(value) if key == "text_config" else value for key, value in config.items()}
+    if "dtype" in config:
+        config["torch_dtype"] = config["dtype"]
+    rope = config.get("rope_parameters") or {}
+    local, rope = rope.get("sliding_attention"), rope.get("full_attention", rope)
+    if "rope_theta" not in rope:
+        return config
+    if local:
+        config["rope_local_base_freq"] = local["rope_theta"]
+    is_neox = config["model_type"] == "gpt_neox"
+    config["rotary_emb_base" if is_neox else "rope_theta"] = rope["rope_theta"]
+    if (share := rope.get("partial_rotary_factor")) is not None:
+        config["rotary_pct" if is_neox else "partial_rotary_factor"] = share
+    if rope["rope_type"] != "default":
+        config["rope_scaling"] = {k: v for k, v in rope.items() if k not in ("rope_theta", "partial_rotary_factor")}
+    return config
+
+
+def _convert_tokenizer_for_v4(config: dict[str, Any], file: Path) -> dict[str, Any]:
+    """Adapt tokenizer_config.json to transformers 4.
+
+    That version has different names for the generic class and for the list of special tokens. Its classes, such as
+    Llama's, also add a BOS token unless the configuration disables it, regardless of the tokenizer.json ``file``.
+    """
+    if config.get("tokenizer_class") == "TokenizersBackend":
+        config["tokenizer_class"] = "PreTrainedTokenizerFast"
+    elif file.is_file():
+        processor = json.loads(file.read_text("utf-8"))["post_processor"] or {
+            "type": "TemplateProcessing",
+            "single": [],
+        }
+        added = {part["SpecialToken"]["id"] for part in processor.get("single", ()) if "SpecialToken" in part}
+        names = {name: config.get(f"{name}_token") for name in ("bos", "eos")}
+        if processor["type"] == "TemplateProcessing" and added <= set(names.values()):
+            config |= {f"add_{name}_token": token in added for name, token in names.items()}
+    config.setdefault("model_input_names", ["input_ids", "attention_mask"])  # `generate` rejects token_type_ids.
+    if isinstance(config.get("extra_special_tokens"), list):
+        config["additional_special_tokens"] = config.pop("extra_special_tokens")
+    return config
+
+
+def _replace_template(tokenizer: Any, chat_template: str | None) -> Any:
+    """Return the tokenizer with ``chat_template``. If it already has this template, its named templates are kept."""
+    existing = tokenizer.chat_template
+    if chat_template is None or chat_template in (existing.values() if isinstance(existing, dict) else (existing,)):
+        return tokenizer
+    tokenizer = copy.copy(tokenizer)
+    tokenizer.chat_template = chat_template
+    return tokenizer
+
+
+def _save_generation(models: Models, folder: Path, ends: Sequence[int]) -> None:
+    """Write generation_config.json with all end tokens and the sampling defaults.
+
+    Validation is skipped, because transformers rejects some published configs, such as a temperature without
+    sampling.
+    """
+    config = copy.deepcopy(models.causal.generation_config)
+    configured = config.eos_token_id
+    previous_ends = configured if isinstance(configured, list) else [] if configured is None else [configured]
+    all_ends = list(dict.fromkeys([*ends, models.tokenizer.eos_token_id, *previous_ends]))
+    config.eos_token_id = all_ends[0] if len(all_ends) == 1 else all_ends
+    if all(getattr(config, name, None) is None for name in ("temperature", "top_p", "top_k")):
+        config.update(do_sample=True, **SAMPLING)
+    config.to_json_file(folder / "generation_config.json", use_diff=True)
+
+
+def _save_value(models: Models, folder: Path) -> None:
+    """Save the value head, and the value's own adapter or layers in ``value/``."""
+    from safetensors.torch import save_file
+
+    weights = {k: v.contiguous() for k, v in models.heads["value"].state_dict().items()}
+    save_file(weights, folder / "value_head.safetensors")
+    owner = next((n for n in (models.network, models.value) if "value" in getattr(n, "peft_config", ())), None)
+    if owner is not None:
+        save_adapter(owner, "value", folder / "value")
+    elif models.value is not None:
+        (folder / "value").mkdir()
+        trained = {n: p for n, p in models.named_parameters() if n in models.trainable}
+        layers = {n.removeprefix("value."): p for n, p in trained.items() if n.startswith("value.")}
+        save_file({n: p.detach().contiguous() for n, p in layers.items()}, folder / "value" / "layers.safetensors")
+
+
+def _build_empty_classifier(models: Models) -> Any:
+    """Build, without weights, a transformers sequence classifier whose labels are the heads of the reward role."""
+    config = copy.deepcopy(models.causal.config)
+    config.update(build_label_config(models.reward_heads) | {"use_cache": True})
+    with torch.device("meta"):
+        classifier = get_classifier_class(config).from_config(config)
+    if {name for name, _ in classifier.named_children()} != {classifier.base_model_prefix, "score"}:
+        raise ModelError(f"the head of {type(classifier).__name__} is not a single linear layer named score")
+    return classifier
+
+
+def _build_classifier(models: Models, score: Tensor) -> Any:
+    """Return a sequence classifier that shares the trained weights, without copying them."""
+    classifier = _build_empty_classifier(models)
+    setattr(classifier, classifier.base_model_prefix, models.causal.base_model)
+    classifier.score.weight = torch.nn.Parameter(score.detach().to(models.causal.dtype))
+    return classifier
