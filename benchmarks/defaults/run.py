@@ -53,9 +53,8 @@ def train_fairlead(case: Case, arm: str, home: Path) -> None:
     import fairlead
 
     settings = build_settings(case, home) | {"run.name": arm}
-    if arm != "default":  # Only the learning rate differs: batches, steps and reward scaling remain the same.
-        chosen = chosen_values(preview_settings(resolve(case.algorithm, settings)).recipe)
-        settings |= chosen | {"optim.learning_rate": float(arm), "optim.kl_budget": None}
+    if arm != "default":
+        settings["optim.learning_rate"] = float(arm)
     fairlead.train(case.algorithm, settings)
     shutil.rmtree(home / arm / "checkpoints")
 

@@ -33,7 +33,7 @@ from benchmarks.online.protocol import ROOT, Worker
 
 from benchmarks import results_file
 from fairlead.data.prepare import prepare
-from fairlead.ops import numerics, onednn
+from fairlead.ops import onednn
 
 RELEASE = "64bf5cb"
 SMALL, LARGE = (f"HuggingFaceTB/SmolLM2-{size}-Instruct" for size in ("135M", "1.7B"))
@@ -209,7 +209,7 @@ def main() -> None:
         with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
             files.extractall(scratch, filter="data")
         setup = Setup(options, Path(scratch, "src"), instructions, Path(scratch))
-        origin = {"commit": results_file.read_commit(), "processor": numerics.cpu_name()}
+        origin = {"commit": results_file.read_commit(), "processor": onednn.cpu_name()}
         for name in options.cases:
             print(name, file=sys.stderr, flush=True)
             cases[name] = {"case": name, **origin, "gflops": measure_gflops(), **CASES[name](setup)}

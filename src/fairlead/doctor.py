@@ -86,7 +86,7 @@ def _try_model(model: str | None, settings: Sequence[str], folder: Path, report:
     from fairlead import devices
     from fairlead.algorithms import find
     from fairlead.models.fast.fast_paths import FALLBACKS
-    from fairlead.ops.numerics import cpu_name
+    from fairlead.ops.onednn import cpu_name
     from fairlead.rollout.engines import open_sampler
     from fairlead.run.build import PythonInputs, assemble
     from fairlead.run.inherit import fetch_config

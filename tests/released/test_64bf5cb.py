@@ -11,8 +11,9 @@ from pathlib import Path
 import pytest
 
 import fairlead
+from fairlead._compat.recipes import drop_added_defaults
+from fairlead._compat.retired import resolve_for_all_releases
 from fairlead.chat import chat
-from fairlead.config.resolve import drop_added_defaults, resolve_for_all_releases
 from fairlead.data.records import load_records
 from fairlead.errors import ModelError, RunError, Terminated
 from fairlead.models.loading.load import find_base

@@ -11,9 +11,12 @@ from typing import Any
 import pytest
 import yaml
 
+from fairlead._compat.recipes import normalise_settings
+from fairlead._compat.releases import ADDED, SHIPPED
+from fairlead._compat.retired import as_released
 from fairlead._compat.settings import to_former_names
 from fairlead.algorithms import REGISTRY
-from fairlead.config.resolve import ADDED, RECIPES, SHIPPED, as_released, flatten, normalise_settings
+from fairlead.config.resolve import RECIPES, flatten
 from fairlead.errors import RunError, Terminated
 from fairlead.models.loading.load import find_base
 from fairlead.models.merge import merge

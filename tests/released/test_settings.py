@@ -7,10 +7,12 @@ from typing import Any
 import pytest
 from pydantic import Field
 
+from fairlead._compat.recipes import drop_added_defaults, normalise_settings
+from fairlead._compat.retired import as_released
 from fairlead._compat.settings import RENAMED
 from fairlead.algorithms.grpo import Settings
 from fairlead.config import AdapterSection
-from fairlead.config.resolve import as_released, drop_added_defaults, flatten, normalise_settings
+from fairlead.config.resolve import flatten
 from fairlead.errors import ConfigError
 from fairlead.run.resolve import resolve
 from fairlead.sweep.space import Space

@@ -97,6 +97,7 @@ MOVED: dict[str, str] = {
     "models.tokenizer": "models.loading.tokenizer",
     "models.weights_hash": "models.loading.weights_hash",
     "ops.halves": "ops.half_precision",
+    "ops.numerics": "_compat.retired",
     "pipeline_file": "pipeline.spec",
     "pipeline_verbs": "pipeline.steps",
     "planning": "memory",
@@ -137,11 +138,18 @@ MOVED: dict[str, str] = {
 """The former name of each moved module, and its current name."""
 
 RELOCATED: dict[str, dict[str, str]] = {
+    "_compat.retired": {"ops.onednn": "cpu_name"},
     "alarms.rules": {"alarms.rule": "NUM_BASELINE_VALUES PREVIOUS_PREFIX"},
     "algorithms.ppo": {"algorithms.settings.ppo": "ValueSettings"},
     "algorithms.shared.online.policy_loss": {"algorithms.settings.online": "AggMode"},
     "algorithms.shared.online.reward_shaping": {"algorithms.settings.online": "AdaptiveKL"},
     "algorithms.shared.online.sampling": {"algorithms.shared.online.evaluation": "evaluation"},
+    "config.automatic": {"_compat.releases": "IN_REWARD_UNITS SCALING_FIELDS STEERING_FIELDS"},
+    "config.resolve": {
+        "_compat.recipes": "drop_added_defaults is_equivalent_recipe normalise_settings",
+        "_compat.releases": "ADDED SHIPPED",
+        "_compat.retired": "as_released resolve_for_all_releases",
+    },
     "config.schema": {"config.model_section": "AdapterSection QuantizeSection ScratchSection"},
     "data.chat": {"data.chat_template": "SYSTEM_IN_USER"},
     "data.records": {

@@ -18,7 +18,46 @@ ADDED: dict[str, Any] = {
 """Settings that a release lacks, each with the value that reproduces its behaviour. A key without a dot applies to
 every section."""
 FORMER_DEFAULTS: dict[str, Any] = {"data.loss_on": "response"}
-"""The schema's defaults in both releases, for the settings whose default has changed since."""
+"""The schema's defaults at 22ddf60 and 64bf5cb, for the settings whose default has changed since."""
+
+FORMERLY_AUTOMATIC: dict[str, Any] = {
+    "epochs": 1,
+    "early_stopping_rounds": None,
+    "num_eval_prompts": 128,
+    "num_samples": 4,
+    "temperature": 1.0,
+    "value_coef": 0.01,
+    "head_init": "zero",
+    "reward_scaling": "running",
+    "reward_center": True,
+}
+"""Settings of an algorithm that recipes written for 5a49e98 may give as `auto`, with the value that this means."""
+STEERING_FIELDS = (*FORMERLY_AUTOMATIC, "eval_samples")
+"""At 5a49e98, a fixed learning rate reset these settings from `auto` to the schema's default."""
+SCALING_FIELDS = ("reward_scaling", "reward_center")
+"""At 5a49e98, these were also reset by any of the `IN_REWARD_UNITS` on the command line."""
+IN_REWARD_UNITS = (
+    *("kl_coef", "adaptive_kl", "missing_eos_penalty", "reward_baseline", "reward_clip", "reward_scaling"),
+    *("margin_coef", "value_clip_range", "value.init_from"),
+)
+
+
+def _build_automatic_values(section: str, *names: str) -> dict[str, Any]:
+    return {f"{section}.{name}": "auto" for name in ("num_eval_prompts", *names)}
+
+
+SHIPPED_5A49E98: dict[str, dict[str, Any]] = {
+    "reward": {"reward.head_init": "auto"},
+    "ppo": _build_automatic_values("ppo", "epochs", "value_coef", *SCALING_FIELDS),
+    "reinforce": _build_automatic_values("reinforce", "epochs", *SCALING_FIELDS),
+    "rloo": _build_automatic_values("rloo", *SCALING_FIELDS),
+    "grpo": _build_automatic_values("grpo"),
+    "online-dpo": _build_automatic_values("online_dpo", "num_samples", "reward_scaling"),
+    "raft": _build_automatic_values("raft", "temperature", "early_stopping_rounds"),
+    "rejection-sampling": _build_automatic_values("raft"),
+    "rft": _build_automatic_values("rft"),
+}
+"""The values of the built-in recipes at 5a49e98, for the settings that have changed since."""
 
 
 def _build_offline_values(

@@ -46,11 +46,11 @@ def passes(settings: Settings) -> tuple[Pass, ...]:
     return (Pass("policy", (term,), frozenset({"logprobs"}), prepare=partial(prepare, settings=settings)),)
 
 
-def source(stage: RunContext) -> DatasetSource:
+def source(stage: RunContext[Settings]) -> DatasetSource:
     return label_source(stage, stage.records, "train", mismatch=False)
 
 
-def evaluation(stage: RunContext) -> Callable[[], dict[str, float]]:
+def evaluation(stage: RunContext[Settings]) -> Callable[[], dict[str, float]]:
     held_out = label_source(stage, stage.eval_records, "eval", mismatch=False)
     return stage.loss_evaluation(passes(stage.settings), held_out.in_order)
 

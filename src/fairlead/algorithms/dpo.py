@@ -154,8 +154,8 @@ def loss_pass(settings: LossSettings, *, moves: bool = False, temperature: float
     )
 
 
-def source(stage: RunContext) -> DatasetSource | ReferenceSyncSource:
-    settings: Settings = stage.settings
+def source(stage: RunContext[Settings]) -> DatasetSource | ReferenceSyncSource:
+    settings = stage.settings
     dataset = _build_source(stage, stage.records, "train")
     if settings.ref_model_sync_steps is None:
         return dataset
@@ -168,11 +168,11 @@ def source(stage: RunContext) -> DatasetSource | ReferenceSyncSource:
     return ReferenceSyncSource(dataset, stage.models, settings.ref_model_sync_steps, settings.ref_model_mixup_alpha)
 
 
-def evaluation(stage: RunContext) -> Callable[[], dict[str, float]]:
+def evaluation(stage: RunContext[Settings]) -> Callable[[], dict[str, float]]:
     return stage.loss_evaluation(passes(stage.settings), _build_source(stage, stage.eval_records, "eval").in_order)
 
 
-def _build_source(stage: RunContext, records: Sequence[Preference], split: str) -> DatasetSource:
+def _build_source(stage: RunContext[Settings], records: Sequence[Preference], split: str) -> DatasetSource:
     trees, kept = stage.trees(records, split)
     margins = [records[i].margin if stage.settings.margin_coef else None for i in kept]
     reference: list[list[Tensor]] | None = None

@@ -107,8 +107,8 @@ def passes(settings: Settings) -> tuple[Pass, ...]:
     return (loss_pass(settings, temperature=settings.temperature),)
 
 
-def source(stage: RunContext) -> RolloutSource:
-    settings: Settings = stage.settings
+def source(stage: RunContext[Settings]) -> RolloutSource:
+    settings = stage.settings
     prompts, collector = build_collector(stage)
     shaper = Shaper(
         NoKLSettings(missing_eos_penalty=settings.missing_eos_penalty, reward_scaling=settings.reward_scaling)

@@ -71,8 +71,8 @@ def estimate(experience: Experience, shaped: ShapedRewards, *, settings: Setting
     )
 
 
-def source(stage: RunContext) -> RolloutSource:
-    settings: Settings = stage.settings
+def source(stage: RunContext[Settings]) -> RolloutSource:
+    settings = stage.settings
     return rollout_source(stage, partial(estimate, settings=settings), warm_up=settings.value.warm_up_steps)
 
 

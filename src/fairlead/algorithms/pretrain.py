@@ -17,17 +17,17 @@ def passes(_: Settings) -> tuple[Pass, ...]:
     return (Pass("policy", (Term("nll", "token", nll),), frozenset({"logprobs"}), same_weight_per_token=True),)
 
 
-def source(stage: RunContext) -> DatasetSource:
+def source(stage: RunContext[Settings]) -> DatasetSource:
     return _build_source(stage, stage.records, "train")
 
 
-def evaluation(stage: RunContext) -> Callable[[], dict[str, float]]:
+def evaluation(stage: RunContext[Settings]) -> Callable[[], dict[str, float]]:
     held_out = _build_source(stage, stage.eval_records, "eval")
     measure = stage.loss_evaluation(passes(stage.settings), held_out.in_order)
     return lambda: with_perplexity(measure())
 
 
-def _build_source(stage: RunContext, records: Sequence[Text], split: str) -> DatasetSource:
+def _build_source(stage: RunContext[Settings], records: Sequence[Text], split: str) -> DatasetSource:
     trees, _ = stage.trees(records, split)
     length = stage.recipe.data.max_length
     if not stage.packed:

@@ -50,8 +50,8 @@ def passes(_: object) -> tuple[Pass, ...]:
     return (Pass("policy", (Term("nll", "token", nll),), frozenset({"logprobs"}), same_weight_per_token=True),)
 
 
-def source(stage: RunContext) -> RolloutSource:
-    settings: Settings = stage.settings
+def source(stage: RunContext[Settings]) -> RolloutSource:
+    settings = stage.settings
     teacher = None
     if settings.teacher is not None:
         teacher = open_teacher(

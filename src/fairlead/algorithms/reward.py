@@ -182,11 +182,11 @@ def passes(settings: Settings) -> tuple[Pass, ...]:
     return (Pass("reward", tuple(terms), frozenset({"scores"})),)
 
 
-def source(stage: RunContext) -> DatasetSource:
+def source(stage: RunContext[Settings]) -> DatasetSource:
     return reward_source(stage, stage.records, "train")
 
 
-def evaluation(stage: RunContext) -> Callable[[], dict[str, float]]:
+def evaluation(stage: RunContext[Settings]) -> Callable[[], dict[str, float]]:
     held_out = reward_source(stage, stage.eval_records, "eval")
     return stage.loss_evaluation(
         passes(stage.settings), held_out.in_order, is_regression=stage.settings.loss == "regression"

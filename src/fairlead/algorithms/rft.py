@@ -89,8 +89,8 @@ def estimate(experience: Experience, _: ShapedRewards, *, settings: Settings, po
     return Estimate({}, metrics, keep, pooled)
 
 
-def source(stage: RunContext) -> RolloutSource:
-    settings: Settings = stage.settings
+def source(stage: RunContext[Settings]) -> RolloutSource:
+    settings = stage.settings
     prompts, collector = build_collector(stage, logprobs=settings.measure_kl)
     estimator = partial(estimate, settings=settings, pool=Pool(collector.store))
     return RolloutSource(stage, collector, prompts, Shaper(NoKLSettings()), estimator, collate=collate)

@@ -28,18 +28,18 @@ def passes(settings: Settings) -> tuple[Pass, ...]:
     return (Pass("policy", (term,), frozenset({"logprobs"}), same_weight_per_token=settings.loss == "nll"),)
 
 
-def source(stage: RunContext) -> DatasetSource:
+def source(stage: RunContext[Settings]) -> DatasetSource:
     stage.models.embedding_noise = stage.settings.neftune_alpha
     return _build_source(stage, stage.records, "train")
 
 
-def evaluation(stage: RunContext) -> Callable[[], dict[str, float]]:
+def evaluation(stage: RunContext[Settings]) -> Callable[[], dict[str, float]]:
     held_out = _build_source(stage, stage.eval_records, "eval")
     measure = stage.loss_evaluation(passes(Settings()), held_out.in_order)  # Perplexity needs the plain NLL loss.
     return lambda: with_perplexity(measure())
 
 
-def _build_source(stage: RunContext, records: Sequence[Demonstration], split: str) -> DatasetSource:
+def _build_source(stage: RunContext[Settings], records: Sequence[Demonstration], split: str) -> DatasetSource:
     trees, _ = stage.trees(records, split)
     share_prefixes = not stage.settings.neftune_alpha  # NEFTune adds separate noise to each sequence.
     return stage.dataset_source(

@@ -10,37 +10,13 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Any, cast
 
+from fairlead._compat.releases import FORMERLY_AUTOMATIC
 from fairlead.config.schema import Recipe, Section
 from fairlead.errors import ConfigError
 
 AUTO = "auto"
 COMMON_KEYS = ("data.eval_fraction", "optim.learning_rate", "optim.kl_budget", "train.batch_size", "train.steps")
-SCALING_FIELDS = ("reward_scaling", "reward_center")
-STEERING_FIELDS = (
-    "epochs",
-    "early_stopping_rounds",
-    "num_eval_prompts",
-    "eval_samples",
-    "num_samples",
-    "temperature",
-    "value_coef",
-    "head_init",
-    *SCALING_FIELDS,
-)
-"""Settings of an algorithm that return to their ordinary defaults when the learning rate is fixed."""
-ALGORITHM_FIELDS = ("rollout_size", "generation_batch_size", *STEERING_FIELDS)
-IN_REWARD_UNITS = (
-    "kl_coef",
-    "adaptive_kl",
-    "missing_eos_penalty",
-    "reward_baseline",
-    "reward_clip",
-    "reward_scaling",
-    "margin_coef",
-    "value_clip_range",
-    "value.init_from",
-)
-"""Settings of an algorithm whose meaning would change if the scores were standardised."""
+ALGORITHM_FIELDS = ("rollout_size", "generation_batch_size", "eval_samples", *FORMERLY_AUTOMATIC)
 
 
 def extract_automatic(
@@ -76,17 +52,11 @@ def extract_automatic(
     sets_epochs = "train.epochs" in overridden and "train.steps" not in overridden
     if sets_epochs or _locate(settings, "train.epochs")[0].get("epochs", 1) != 1:
         reset("train.steps")
-    has_fixed_rate = "optim.learning_rate" not in automatic
-    if has_fixed_rate:
+    if "optim.learning_rate" not in automatic:
         reset("optim.kl_budget")
     elif "optim.kl_budget" in automatic and {"train.steps", "train.epochs"} & {*overridden}:
         reset("optim.kl_budget")
         automatic["optim.kl_budget"] = AUTO  # A fork of a different length needs a budget for that length.
-    prefixes = tuple(f"{section}.{name}" for name in IN_REWARD_UNITS)
-    uses_reward_units = any(key.startswith(prefixes) and key not in automatic for key in overridden)
-    for name in STEERING_FIELDS if has_fixed_rate else SCALING_FIELDS if uses_reward_units else ():
-        if automatic.get(key := f"{section}.{name}") == AUTO and key not in overridden:
-            reset(key)
     return automatic
 
 

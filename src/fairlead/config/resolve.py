@@ -17,8 +17,7 @@ from typing import Any, cast
 import yaml
 from pydantic import BaseModel, ValidationError
 
-from fairlead._compat.releases import ADDED, FORMER_DEFAULTS, SHIPPED, SHIPPED_64BF5CB
-from fairlead._compat.settings import rename_recursively, rename_section, to_former_names
+from fairlead._compat.settings import rename_section
 from fairlead.config import Recipe
 from fairlead.config.automatic import AUTO, chosen_values, extract_automatic, is_pending
 from fairlead.config.files import find_file, parse_override, read_mapping, suggest
@@ -43,6 +42,8 @@ class ResolvedRecipe:
     """Sections that an override replaced as a whole, so that none of the recipe file's values remain in them."""
     inherited: Mapping[str, Any] = field(default_factory=dict[str, Any])
     """The settings that were taken from the starting checkpoint, each with the value that it replaced."""
+    overridden: frozenset[str] = frozenset()
+    """The dotted keys that the command line set."""
 
     def as_dict(self) -> dict[str, Any]:
         settings = {**self.recipe.model_dump(mode="json"), self.section: self.recipe.settings.model_dump(mode="json")}
@@ -135,7 +136,8 @@ def load_recipe(
     resolved = ResolvedRecipe(recipe, section, {}, ())
     origins = {key: find_origin(key) for key, _ in _flatten(resolved.as_dict())}
     replaced = frozenset(key for key, _ in pairs if "." not in key)
-    return ResolvedRecipe(recipe, section, origins, (*notes, *_warn_about_unused(recipe, origins)), replaced)
+    warnings = (*notes, *_warn_about_unused(recipe, origins))
+    return ResolvedRecipe(recipe, section, origins, warnings, replaced, overridden=frozenset(overridden))
 
 
 class _Renamer:
@@ -307,71 +309,9 @@ def flatten(value: Mapping[str, Any]) -> dict[str, Any]:
     return dict(_flatten(value))
 
 
-# --- comparison with the settings stored by earlier releases ---------------------------------------------------------
-
-
-def drop_added_defaults(settings: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
-    """Remove the settings added since a release, if their values reproduce that release's behaviour.
-
-    Equivalent recipes from different versions are equal after this step.
-    """
-    return {
-        key: drop_added_defaults(cast(Mapping[str, Any], value), f"{prefix}{key}.")
-        if isinstance(value, Mapping)
-        else value
-        for key, value in settings.items()
-        if not any(name in ADDED and value == ADDED[name] for name in (key, f"{prefix}{key}"))
-    }
-
-
-def normalise_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Flatten settings for comparison, using current names and `auto` for the values that a run chose."""
-    sections = {name: section for name, section in settings.items() if name != "auto"}
-    return flatten(drop_added_defaults(rename_recursively(sections))) | dict.fromkeys(settings.get("auto") or (), AUTO)
-
-
-def resolve_for_all_releases(resolved: ResolvedRecipe) -> list[dict[str, Any]]:
-    """Return the settings that the same command resolves to today, at 64bf5cb and at 22ddf60."""
-    recipe = Path(resolved.origins.get("algorithm", "").rpartition(":")[0])
-    readings = [resolved.as_dict()]
-    former_defaults = {
-        key: old for key, old in FORMER_DEFAULTS.items() if resolved.origins.get(key) in (None, "default")
-    }
-    for release in (SHIPPED_64BF5CB, SHIPPED):
-        settings = _copy(readings[-1])
-        for key, value in (former_defaults | dict(resolved.inherited)).items():
-            set_value(settings, key, value)
-        for key, value in release.get(recipe.stem, {}).items() if recipe.parent == RECIPES else ():
-            if not resolved.is_chosen(key) and key.partition(".")[0] not in resolved.replaced_sections:
-                set_value(settings, key, value)
-        if settings[resolved.section].get("teacher"):  # With a teacher, early stopping was off by default.
-            settings[resolved.section]["early_stopping_rounds"] = None
-        readings.append(settings)
-    return [*readings[:-1], to_former_names(readings[-1])]
-
-
-def as_released(resolved: ResolvedRecipe) -> dict[str, Any]:
-    """Return the settings that the same command resolved to at 22ddf60."""
-    return resolve_for_all_releases(resolved)[-1]
-
-
 def find_changed_keys(before: Mapping[str, Any], now: Mapping[str, Any]) -> list[str]:
     """Return the keys whose values differ between two flattened recipes."""
     return [key for key in dict.fromkeys([*now, *before]) if before.get(key) != now.get(key)]
-
-
-def is_equivalent_recipe(stored: Mapping[str, Any], resolved: ResolvedRecipe) -> bool:
-    """Return whether a recipe stored by any release is equivalent to ``resolved``.
-
-    The ``run`` section is compared only if the stored recipe has one.
-    """
-    stored_meaning = normalise_settings(stored)
-    for settings in resolve_for_all_releases(resolved):
-        if "run" not in stored:
-            del settings["run"]
-        if stored_meaning == normalise_settings(settings):
-            return True
-    return False
 
 
 # --- settings that have no effect ------------------------------------------------------------------------------------

@@ -16,6 +16,7 @@ from pydantic import Field, field_validator, model_validator
 
 from fairlead.config.model_section import ModelSection
 from fairlead.config.section import Section
+from fairlead.types.settings import CommonSettings
 
 
 def parse_interval(value: str | int) -> tuple[Literal["steps", "seconds", "never"], float]:
@@ -323,3 +324,8 @@ class Recipe(Section):
     """The values that a run chose for its automatic settings. Fairlead writes this section."""
     settings: Any = Field(default=None, exclude=True)
     """The algorithm's own settings. In a recipe file, this section is named after the algorithm."""
+
+    @property
+    def common(self) -> CommonSettings:
+        """The algorithm's settings that the rest of Fairlead reads."""
+        return CommonSettings.read(self.settings)

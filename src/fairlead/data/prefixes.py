@@ -11,7 +11,6 @@ from itertools import pairwise
 import numpy as np
 
 from fairlead.data.render import Tree
-from fairlead.ops import numerics
 
 MIN_SHARED_FRACTION = 0.1
 """The minimum fraction of a row's tokens that sharing must save, since attention over a shared prefix is slower."""
@@ -32,7 +31,7 @@ def common_prefix(before: Tree, tree: Tree) -> int:
 def compute_prompt_positions(trees: Sequence[Tree], *, share: bool = True) -> list[tuple[np.ndarray, int]]:
     """Return, for each tree of a row, the indices of its prompt tokens and the index at which the tree ends."""
     shared = [0] * len(trees)
-    if share and numerics.current().shared_prefixes:
+    if share:
         common = [0, *(common_prefix(*pair) for pair in pairwise(trees))]
         if sum(common) >= MIN_SHARED_FRACTION * sum(tree.num_tokens for tree in trees):
             shared = common

@@ -15,9 +15,10 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from fairlead._compat.recipes import is_equivalent_recipe
 from fairlead.algorithms import find
 from fairlead.config import DataSection, Recipe
-from fairlead.config.resolve import ResolvedRecipe, is_equivalent_recipe
+from fairlead.config.resolve import ResolvedRecipe
 from fairlead.data.filters import apply_filters
 from fairlead.data.records import load_records
 from fairlead.data.sources import Counts

@@ -8,12 +8,14 @@ from typing import Any, NamedTuple, cast
 import torch
 from torch import Tensor
 
-from fairlead.ops import numerics, onednn
+from fairlead.ops import onednn
 from fairlead.ops.convert import to_list
 from fairlead.ops.half_precision import add_matmul, at_least_fp32, matmul_fp32
 
 CHUNK_ELEMENTS = 1 << 22
-"""The number of logits per chunk (16 MB in fp32). A chunk always has at least `Numerics.logit_rows` rows."""
+"""The number of logits per chunk (16 MB in fp32)."""
+MIN_CHUNK_ROWS = 128
+"""A large vocabulary would otherwise give chunks of 27 rows, which take 50 % longer per row."""
 KEPT_ELEMENTS = 1 << 24
 """The number of probabilities kept for the backward pass (64 MB in fp32). Those of later rows are recomputed."""
 GPU_CHUNK_FACTOR = 16
@@ -289,7 +291,7 @@ class _Gradients:
         grad_hidden, grad_weight, grad_bias, grad_reduced, grad_up = self.values
         assert hidden is not None and weight is not None
         factor = grad_output.to(hidden.dtype)
-        uses_onednn = grad_weight is None and numerics.current().fused_lora and onednn.is_preferred(weight)
+        uses_onednn = grad_weight is None and onednn.is_preferred(weight)
         if grad_hidden is not None and uses_onednn:
             grad_hidden[chunk] = onednn.matmul(factor, weight)
         elif grad_hidden is not None:
@@ -366,7 +368,7 @@ def _backward_transform(grad: Tensor, transform: _LogitTransform, cap_derivative
 
 def rows_per_chunk(logits: int, *, on_gpu: bool = False) -> int:
     """Return the number of rows per chunk, given the number of ``logits`` per row."""
-    return max(numerics.current().logit_rows, CHUNK_ELEMENTS * (GPU_CHUNK_FACTOR if on_gpu else 1) // logits)
+    return max(MIN_CHUNK_ROWS, CHUNK_ELEMENTS * (GPU_CHUNK_FACTOR if on_gpu else 1) // logits)
 
 
 def _split_rows(rows: int, weight: Tensor, heads: int = 1) -> list[slice]:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
+import platform
+from pathlib import Path
 from typing import Any
 
 import torch
 from torch import Tensor
-
-from fairlead.ops import numerics
 
 MIN_WEIGHT_ELEMENTS = 1 << 18
 """For a weight with fewer elements, the overhead of the call outweighs the gain."""
@@ -21,7 +22,7 @@ _OPS: Any = torch.ops.mkldnn
 def is_preferred(weight: Tensor) -> bool:
     """Return whether `linear` should be used for this weight."""
     is_suitable = weight.is_cpu and weight.dtype == torch.float32 and weight.numel() >= MIN_WEIGHT_ELEMENTS
-    return is_suitable and numerics.current().onednn and is_available()
+    return is_suitable and is_faster() and is_available()
 
 
 def suits_layout(weight: Tensor) -> bool:
@@ -62,3 +63,17 @@ def is_available() -> bool:
         return bool((linear(torch.ones(1, 4), prepack_weight(torch.ones(4, 4))) == 4.0).all())
     except (AttributeError, RuntimeError):
         return False
+
+
+@functools.cache
+def is_faster() -> bool:
+    """Return whether this is an AMD processor, on which MKL, torch's BLAS on x86, is slow for thin matrices."""
+    return "AMD" in cpu_name()
+
+
+def cpu_name() -> str:
+    with contextlib.suppress(OSError):
+        for line in Path("/proc/cpuinfo").read_text("utf-8").splitlines():
+            if line.startswith("model name"):
+                return line.partition(":")[2].strip()
+    return platform.processor() or platform.machine()

@@ -24,8 +24,9 @@ from typing import Any
 import yaml
 
 from fairlead import messages, system
+from fairlead._compat.recipes import drop_added_defaults, is_equivalent_recipe, resolve_as_releases
 from fairlead._compat.releases import BUILTIN_REWARD_HASHES
-from fairlead.config.resolve import ResolvedRecipe, drop_added_defaults, is_equivalent_recipe, resolve_for_all_releases
+from fairlead.config.resolve import ResolvedRecipe
 from fairlead.data.sources import get_revision, is_labels, pin_revision
 from fairlead.errors import FairleadError, Interrupted, RunError
 from fairlead.files import move
@@ -53,7 +54,7 @@ class _Task:
         """The settings as each version resolves them. A stage that any version finished is not run again."""
         if self.resolved is None:
             return [self.settings]
-        return [self.settings | reading for reading in resolve_for_all_releases(self.resolved)]
+        return [self.settings | reading for reading in resolve_as_releases(self.resolved).values()]
 
 
 def plan(

@@ -30,5 +30,5 @@ grpo:
   rollout_size: auto
   generation_batch_size: auto
   max_new_tokens: 512
-  num_eval_prompts: auto
+  num_eval_prompts: 128
   eval_samples: auto

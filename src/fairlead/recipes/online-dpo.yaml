@@ -30,10 +30,10 @@ train:
 online_dpo:
   rollout_size: auto
   generation_batch_size: auto
-  num_samples: auto
+  num_samples: 4
   pairs: max_min
   max_new_tokens: 128
   missing_eos_penalty: 1.0
-  num_eval_prompts: auto
+  num_eval_prompts: 128
   eval_samples: auto
-  reward_scaling: auto
+  reward_scaling: running

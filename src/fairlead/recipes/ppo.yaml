@@ -24,11 +24,11 @@ train:
 ppo:
   rollout_size: auto
   generation_batch_size: auto
-  epochs: auto
+  epochs: 1
   max_new_tokens: 128
-  value_coef: auto
+  value_coef: 0.01  # With more, the gradient of a new value head dominates that of the policy.
   kl_coef: 0.05
-  num_eval_prompts: auto
+  num_eval_prompts: 128
   eval_samples: auto
-  reward_scaling: auto
-  reward_center: auto
+  reward_scaling: running
+  reward_center: true

@@ -28,9 +28,9 @@ raft:
   generation_batch_size: auto
   max_new_tokens: 128
   num_samples: 8
-  temperature: auto
+  temperature: 1.0  # Imitating samples of a lower temperature sharpens the policy in every round.
   clean: [first_turn, strip]
   discard: [empty, hashes, repeats]
-  num_eval_prompts: auto
+  num_eval_prompts: 128
   eval_samples: auto
-  early_stopping_rounds: auto
+  early_stopping_rounds: null

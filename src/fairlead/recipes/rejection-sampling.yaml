@@ -29,5 +29,5 @@ raft:
   max_new_tokens: 128
   clean: [first_turn, strip]
   discard: [empty, hashes, repeats]
-  num_eval_prompts: auto
+  num_eval_prompts: 128
   eval_samples: auto

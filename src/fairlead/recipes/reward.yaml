@@ -21,4 +21,4 @@ train:
   log_every: 10
   eval_every: 200
 reward:
-  head_init: auto
+  head_init: zero

@@ -30,5 +30,5 @@ rft:
   start_percentile: 0.7
   end_percentile: 0.95
   max_new_tokens: 128
-  num_eval_prompts: auto
+  num_eval_prompts: 128
   eval_samples: auto

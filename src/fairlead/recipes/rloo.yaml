@@ -28,7 +28,7 @@ rloo:
   generation_batch_size: auto
   max_new_tokens: 128
   kl_coef: 0.05
-  num_eval_prompts: auto
+  num_eval_prompts: 128
   eval_samples: auto
-  reward_scaling: auto
-  reward_center: auto
+  reward_scaling: running
+  reward_center: true

@@ -26,7 +26,6 @@ from torch import Tensor
 
 from fairlead.errors import CheckpointError
 from fairlead.files import atomic_write, file_sha256
-from fairlead.ops import numerics
 from fairlead.rollout.settings import GenerationSettings
 from fairlead.types import Prompt, Ranks, Rollout, Sampler, Sampling, ShowProgress, no_progress
 
@@ -38,8 +37,7 @@ BATCHES_PER_CHUNK = 16
 def choose_chunk_size(settings: GenerationSettings, num_samples: int) -> int:
     """Return the number of prompts per chunk."""
     rows = settings.generation_batch_size
-    refills = numerics.current().fast_rollouts and settings.engine == "native"
-    return max(rows, BATCHES_PER_CHUNK * rows // num_samples) if refills else rows
+    return max(rows, BATCHES_PER_CHUNK * rows // num_samples) if settings.engine == "native" else rows
 
 
 class RolloutStore:
@@ -54,14 +52,14 @@ class RolloutStore:
         """Return the rollouts of one chunk. Load them if they are stored; otherwise call ``sample`` and save them."""
         suffix = f"-of-{self._ranks.size}-ranks" if self._ranks.size > 1 else ""
         path = self._path(round_number, f"chunk-{number:03d}{suffix}.json")
-        rows = _read_chunk(path)
+        rows = _read_chunk(path, prompts)
         if rows is not None:
             return [Rollout(prompt, **_lists_to_tuples(row)) for prompt, row in zip(prompts, rows, strict=True)]
         rollouts = sample()
         rows = [
             {f.name: getattr(rollout, f.name) for f in fields(rollout) if f.name != "prompt"} for rollout in rollouts
         ]
-        _write(path, _prepend_checksum(json.dumps(rows).encode()))
+        _write(path, _prepend_checksum(json.dumps(rows).encode(), prompts))
         return rollouts
 
     def sample(
@@ -172,16 +170,17 @@ class RolloutStore:
         return self._folder / f"{round_number:03d}" / name
 
 
-def _prepend_checksum(blob: bytes) -> bytes:
-    """Prefix ``blob`` with a line that contains its checksum."""
-    return hashlib.sha256(blob).hexdigest().encode() + b"\n" + blob
+def _prepend_checksum(blob: bytes, prompts: Sequence[Prompt]) -> bytes:
+    """Prefix ``blob`` with a checksum that covers its prompts too, as another version may choose other chunks."""
+    texts = json.dumps([prompt.prompt for prompt in prompts], default=str).encode()
+    return hashlib.sha256(texts + blob).hexdigest().encode() + b"\n" + blob
 
 
-def _read_chunk(path: Path) -> list[dict[str, Any]] | None:
+def _read_chunk(path: Path, prompts: Sequence[Prompt]) -> list[dict[str, Any]] | None:
     """Return the rows of a chunk, or None if it is missing or corrupt. Sampling it again gives the same rows."""
     data = path.read_bytes() if path.is_file() else b""
     blob = data.partition(b"\n")[2]
-    return json.loads(blob) if data and data == _prepend_checksum(blob) else None
+    return json.loads(blob) if data and data == _prepend_checksum(blob, prompts) else None
 
 
 def _encode_jsonl(rows: Sequence[Mapping[str, Any]]) -> bytes:

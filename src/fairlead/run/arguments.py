@@ -53,7 +53,7 @@ def read_arguments(
         resolved = resolve(recipe, overrides | {f"{resolved.section}.reward": reward})
     elif reward is not None:
         objects["objects"] = {"reward": _wrap_models(reward, reward_tokenizer)}
-        if not hasattr(resolved.recipe.settings, "reward"):
+        if "reward" not in type(resolved.recipe.settings).model_fields:
             warning = f"reward= has no effect: {resolved.section} does not use a reward"
             resolved = replace(resolved, warnings=(*resolved.warnings, warning))
     if "model" in objects:

@@ -76,7 +76,7 @@ def preview_settings(resolved: ResolvedRecipe) -> ResolvedRecipe:
 def _find_record_type(resolved: ResolvedRecipe) -> type[Any] | None:
     """Return `Algorithm.record` of a shipped algorithm without importing the algorithm, which imports torch."""
     name, settings = resolved.recipe.algorithm, resolved.recipe.settings
-    if hasattr(settings, "rollout_size"):
+    if resolved.recipe.common.rollout_size is not None:
         return Prompt
     if name == "reward":
         return Labelled if settings.loss == "binary" else Ranking if settings.takes_rankings else Preference

@@ -13,6 +13,8 @@ from typing import Any, Literal, TypedDict
 import torch
 
 from fairlead import messages
+from fairlead.algorithms.settings.ppo import ValueSettings
+from fairlead.algorithms.settings.reward import Settings as RewardSettings
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.online.rollout_source import RolloutSource
 from fairlead.algorithms.shared.steering import SteeredSource
@@ -263,14 +265,14 @@ def build_models(recipe: Recipe, algorithm: Algorithm[Any], base: Base, device: 
         reward=reward,
         separate=section.roles == "separate",
         reference=reference,
-        reward_heads=getattr(settings, "reward_heads", None),
-        zero_score_head=getattr(settings, "has_zero_head", False),
+        reward_heads=settings.reward_heads if isinstance(settings, RewardSettings) else None,
+        zero_score_head=isinstance(settings, RewardSettings) and settings.has_zero_head,
         compared=algorithm.disable_dropout,
         gradient_checkpointing=section.gradient_checkpointing,
         offload_activations=section.offload_activations,
         seed=recipe.seed,
         autocast=choose_autocast_dtype(section, device),
-        **_read_value_options(settings, reward, unshared_reason),
+        **_read_value_options(recipe, reward, unshared_reason),
     )
     if unshared_reason:
         models.notes = (*models.notes, f"reward: loaded as a separate model, because {unshared_reason}")
@@ -284,14 +286,14 @@ class _ValueOptions(TypedDict, total=False):
     value_weights: RewardWeights | None
 
 
-def _read_value_options(settings: Any, reward: StartAdapter | None, unshared_reason: str) -> _ValueOptions:
+def _read_value_options(recipe: Recipe, reward: StartAdapter | None, unshared_reason: str) -> _ValueOptions:
     """Translate the algorithm's `value` section into arguments of `Models`."""
-    value = getattr(settings, "value", None)
+    value = next((section for _, section in recipe.settings if isinstance(section, ValueSettings)), None)
     if value is None:
         return {}
     weights = None
     if value.init_from == "reward" and reward is None:
-        weights = _find_reward_weights(settings.reward) if value.backbone == "model" else None
+        weights = _find_reward_weights(recipe.common.reward) if value.backbone == "model" else None
         if weights is None:
             raise ConfigError(
                 "value.init_from=reward needs a reward model that shares the policy's base model"

@@ -66,7 +66,7 @@ def load_splits(
     prepared = [path for path in paths if given.data is None and has_heldout(path, record)]
     if is_pending(recipe, "data.eval_fraction"):
         fraction = 0.0
-        if eval_source is None and not prepared and not getattr(recipe.settings, "eval_prompts", ()):
+        if eval_source is None and not prepared and not recipe.common.eval_prompts:
             prompts = set(map(prompt_key, records))
             fraction = find_heldout_fraction(prompts, choose_heldout_size(len(prompts)), recipe.seed)
         recipe = fill_pending(recipe, {"data.eval_fraction": fraction})

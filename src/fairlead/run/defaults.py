@@ -10,6 +10,7 @@ import math
 from dataclasses import dataclass
 from typing import Any
 
+from fairlead._compat.releases import FORMERLY_AUTOMATIC
 from fairlead.config import Recipe
 from fairlead.config.automatic import fill_pending
 
@@ -57,11 +58,12 @@ def choose_settings(recipe: Recipe, section: str, *, width: int | None, num_rows
 
     ``section`` is the name of the algorithm's section. Without a ``width``, the learning rate remains pending.
     """
-    if hasattr(recipe.settings, "rollout_size"):
+    recipe = fill_pending(recipe, {f"{section}.{name}": value for name, value in FORMERLY_AUTOMATIC.items()})
+    if recipe.common.rollout_size is not None:
         recipe, steps = _choose_online_sizes(recipe, section, num_rows, num_heldout)
         rates = STEERED
     else:
-        recipe, steps = _choose_offline_sizes(fill_pending(recipe, {f"{section}.head_init": "zero"}), num_rows)
+        recipe, steps = _choose_offline_sizes(recipe, num_rows)
         rates = OFFLINE_RATES.get(section, LIKELIHOOD) if recipe.model.scratch is None else FROM_SCRATCH
     if width is None:
         return recipe
@@ -78,7 +80,6 @@ def _choose_offline_sizes(recipe: Recipe, num_rows: int) -> tuple[Recipe, float]
 
 
 def _choose_online_sizes(recipe: Recipe, section: str, num_prompts: int, num_heldout: int) -> tuple[Recipe, float]:
-    recipe = fill_pending(recipe, {f"{section}.num_samples": 4})
     settings = recipe.settings
     num_samples = settings.num_samples
     responses = _clamp(math.ceil(num_prompts / ROUNDS) * num_samples, 32, 512)
@@ -86,13 +87,6 @@ def _choose_online_sizes(recipe: Recipe, section: str, num_prompts: int, num_hel
     values: dict[str, Any] = {
         "rollout_size": min(num_prompts, max(responses // num_samples, 2, explicit_batch)),
         "eval_samples": _clamp(round(96 / max(1, len(settings.eval_prompts) or num_heldout)), 1, 4),
-        "num_eval_prompts": 128,
-        "temperature": 1.0,  # Imitating samples of a lower temperature sharpens the policy in every round.
-        "value_coef": 0.01,  # With more, the gradient of a new value head dominates that of the policy.
-        "epochs": 1,
-        "early_stopping_rounds": None,
-        "reward_scaling": "running",
-        "reward_center": True,
     }
     recipe = fill_pending(recipe, {f"{section}.{name}": value for name, value in values.items()})
     size = recipe.settings.rollout_size

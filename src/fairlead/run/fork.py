@@ -12,8 +12,9 @@ from pathlib import Path
 from typing import Any
 
 from fairlead import messages
+from fairlead._compat.recipes import normalise_settings
 from fairlead.config.files import parse_override, read_mapping
-from fairlead.config.resolve import ResolvedRecipe, normalise_settings
+from fairlead.config.resolve import ResolvedRecipe
 from fairlead.errors import CheckpointError, ConfigError, DataError, ModelError, RunError
 from fairlead.files import move
 from fairlead.report.overoptimisation import assess_run
@@ -174,8 +175,8 @@ def _copy_run(
         temporary.truncate_after(step)
         for kept in _list_kept_checkpoints(parent, temporary, checkpoint):
             shutil.copytree(kept, temporary.checkpoints / kept.name)
-        parent_reward = getattr(resolve(parent.recipe).recipe.settings, "reward", None)
-        if parent_reward != getattr(resolved.recipe.settings, "reward", None):
+        parent_reward = resolve(parent.recipe).recipe.common.reward
+        if parent_reward != resolved.recipe.common.reward:
             # Scores of different rewards must not be compared in the verdict.
             rows = [row | {"setup": None} for row in temporary.read_jsonl("heldout.jsonl")]
             temporary.write_text("heldout.jsonl", "".join(f"{json.dumps(row)}\n" for row in rows))

@@ -6,7 +6,6 @@ import contextlib
 import hashlib
 import platform
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import asdict
 from datetime import UTC, datetime
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
@@ -15,7 +14,7 @@ from typing import Any
 
 import torch
 
-from fairlead import devices
+from fairlead import __version__, devices
 from fairlead.algorithms import find
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.config import Recipe
@@ -23,7 +22,7 @@ from fairlead.data.sources import get_revision, has_revisions
 from fairlead.errors import RunError
 from fairlead.models.fast.fast_paths import FastPaths
 from fairlead.models.loading.load import resolve_folder
-from fairlead.ops import numerics
+from fairlead.ops.onednn import cpu_name
 from fairlead.rollout.rewards import model_paths
 from fairlead.run.data import IN_MEMORY, PythonInputs
 from fairlead.run.starting_model import LOADER_VERSION
@@ -134,11 +133,10 @@ def write_manifest(
             "versions": read_versions(),
             "hardware": {
                 "device": str(stage.models.device),
-                "processor": devices.get_name(stage.models.device) or numerics.cpu_name(),
+                "processor": devices.get_name(stage.models.device) or cpu_name(),
                 "dtype": str(stage.models.causal.dtype).removeprefix("torch."),
                 "threads": torch.get_num_threads(),
                 "matmul_precision": torch.get_float32_matmul_precision(),
-                **asdict(numerics.current()),
             },
             "inputs": inputs,
             "data": stage.counts,
@@ -165,6 +163,17 @@ def restore_threads(directory: RunDirectory, say: Callable[[str], None]) -> None
     if threads != current:
         torch.set_num_threads(threads)
         say(f"{directory.path} was started with {threads} CPU threads and resumes with that number, not {current}")
+
+
+def describe_upgrade(manifest: Mapping[str, Any]) -> list[str]:
+    """Return a notice if another version wrote the manifest of a resumed run. Version 0.1 did not record itself."""
+    previous = manifest.get("versions", {}).get("fairlead", "0.1")
+    if not manifest or previous == __version__:
+        return []
+    return [
+        f"this run was last trained with Fairlead {previous}; version {__version__} continues it with its stored "
+        "settings and state, but the last bits of the results may differ"
+    ]
 
 
 class BudgetNote:
@@ -202,8 +211,8 @@ class FastPathRecorder:
 
 def read_versions() -> dict[str, str]:
     """Return the versions of Python and of the main libraries."""
-    installed = {"python": platform.python_version()}
-    for name in ("fairlead", "torch", "transformers", "peft", "datasets", "tokenizers", "safetensors"):
+    installed = {"python": platform.python_version(), "fairlead": __version__}
+    for name in ("torch", "transformers", "peft", "datasets", "tokenizers", "safetensors"):
         with contextlib.suppress(PackageNotFoundError):
             installed[name] = version(name)
     return installed

@@ -20,7 +20,7 @@ def require_packages(recipe: Recipe) -> None:
         require_extra("quant", "model.quantize" if recipe.model.quantize else f"optim.name={recipe.optim.name}")
     if recipe.data.filter.language is not None:
         require_extra("data", "data.filter.language", "py3langid")
-    if getattr(recipe.settings, "engine", None) == "vllm":
+    if recipe.common.engine == "vllm":
         require_extra("vllm", "engine=vllm")
     for name in recipe.tracking.report_to:
         require_tracker(name)
@@ -28,13 +28,14 @@ def require_packages(recipe: Recipe) -> None:
 
 def estimate_judge_cost(stage: RunContext, source: Source) -> list[str]:
     """Return one line for each judge among the rewards, with the requests and tokens that the run will send to it."""
+    from fairlead.algorithms.settings.online import SamplingSettings
     from fairlead.rollout.rewards.judge import describe_cost
     from fairlead.rollout.rewards.settings import JudgeSource, sources
 
     settings = stage.settings
-    rewards = sources(stage.objects.get("reward", getattr(settings, "reward", None)))
+    rewards = sources(stage.objects.get("reward", stage.recipe.common.reward))
     judges = [reward for reward in rewards if isinstance(reward, JudgeSource)]
-    if not judges or not hasattr(settings, "eval_prompts"):
+    if not judges or not isinstance(settings, SamplingSettings):
         return []
     num_evaluations = 1 + math.ceil(source.num_steps / (stage.recipe.train.eval_every or source.num_steps))
     num_prompts = len(settings.eval_prompts) or min(len(stage.eval_records), settings.num_eval_prompts)

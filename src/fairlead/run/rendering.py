@@ -55,7 +55,7 @@ def describe_template(recipe: Recipe, tokenizer: Any, trained: str | None, templ
 
 def build_renderer(recipe: Recipe, tokenizer: Any, trained: str | None, records: Iterable[Record] = ()) -> Renderer:
     """Create the renderer for a stage's records. `choose_template` describes ``trained``."""
-    new_tokens = getattr(recipe.settings, "max_new_tokens", None)
+    new_tokens = recipe.common.max_new_tokens
     max_prompt = recipe.data.max_prompt_length
     if max_prompt is None and new_tokens is not None:
         max_prompt = recipe.data.max_length - new_tokens

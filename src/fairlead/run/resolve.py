@@ -13,17 +13,11 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from fairlead._compat.recipes import is_equivalent_recipe, normalise_settings, resolve_as_releases
 from fairlead.algorithms import get_settings_class
 from fairlead.config import AdapterSection
 from fairlead.config.files import read_mapping
-from fairlead.config.resolve import (
-    ResolvedRecipe,
-    find_changed_keys,
-    is_equivalent_recipe,
-    load_recipe,
-    normalise_settings,
-    resolve_for_all_releases,
-)
+from fairlead.config.resolve import ResolvedRecipe, find_changed_keys, load_recipe
 from fairlead.errors import ConfigError, RunError
 from fairlead.run.inherit import inherit_settings
 from fairlead.tracking import RunDirectory
@@ -121,7 +115,7 @@ def match_stored_recipe(path: Path, resolved: ResolvedRecipe) -> ResolvedRecipe:
         return replace(resolved, recipe=stored.recipe)
     old = normalise_settings(stored.as_dict())
     new = min(
-        map(normalise_settings, resolve_for_all_releases(resolved)),
+        map(normalise_settings, resolve_as_releases(resolved).values()),
         key=lambda reading: len(find_changed_keys(old, reading)),
     )
     keys = find_changed_keys(old, new)

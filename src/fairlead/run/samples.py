@@ -38,7 +38,7 @@ class SampledResponses:
         if not self._prompts:
             return
         sampler = NativeSampler(stage.models, stage.renderer, progress=stage.progress)
-        sampling = Sampling(getattr(stage.settings, "max_new_tokens", SAMPLE_TOKENS), top_k=1)
+        sampling = Sampling(stage.recipe.common.max_new_tokens or SAMPLE_TOKENS, top_k=1)
         with stage.models.gathered_weights():
             try:
                 rollouts = sampler.generate(self._prompts, sampling=sampling, key=(stage.recipe.seed, "samples"))

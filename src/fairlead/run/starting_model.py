@@ -10,24 +10,23 @@ from typing import Any
 import torch
 
 from fairlead import devices
+from fairlead.algorithms.settings.reward import Settings as RewardSettings
 from fairlead.config import ModelSection, Recipe
 from fairlead.data.pack import token_batch
 from fairlead.data.render import END_TOKEN_KEY, Renderer, Tree
 from fairlead.devices import pick_device
 from fairlead.errors import ModelError
 from fairlead.models.architecture import is_encoder
-from fairlead.models.fast import attention
 from fairlead.models.fast.device_checks import check_float16
 from fairlead.models.fast.fast_paths import FastPaths
 from fairlead.models.heads import build_label_config
-from fairlead.models.loading.folders import read_base_config
 from fairlead.models.loading.load import Base, ShardTarget, load_base, prepare
 from fairlead.models.precision import tries_float16
 from fairlead.models.roles import Models
 
 LOADER_VERSION = 2
 """Stored in the manifest. Runs of version 1 resume as they began: they load only the text model of some multimodal
-checkpoints, pack fewer families, have no router loss, keep an untrained end token, and train a reward model on
+checkpoints, do not use float16, have no router loss, keep an untrained end token, and train a reward model on
 truncated responses without an end token."""
 SAME_ROW = 0.03
 """Rows of the output head count as equal if their distance is below this share of the median distance."""
@@ -62,9 +61,7 @@ def load_start(
 ) -> Base:
     """Load `model.path`, or prepare the ``model`` object if there is one."""
     section, tokenizer, template = recipe.model, renderer.tokenizer, renderer.template
-    heads = getattr(recipe.settings, "reward_heads", None)
-    if is_legacy and section.path and read_base_config(section.path).model_type not in attention.FAMILIES:
-        paths.disable("packing", "the run began with padded rows", quiet=True)
+    heads = recipe.settings.reward_heads if isinstance(recipe.settings, RewardSettings) else None
     if is_legacy and tries_float16(section, device):
         paths.disable("float16", "the run began without it", quiet=True)
     if model is None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -19,7 +19,6 @@ from fairlead.devices import pick_device
 from fairlead.errors import FairleadError, describe_error
 from fairlead.models.precision import choose_matmul_precision, use_matmul_precision
 from fairlead.models.saving.save import check_saveable
-from fairlead.ops import numerics
 from fairlead.report.verdict import format_verdict
 from fairlead.rollout.rewards.settings import RewardLike
 from fairlead.run.arguments import Location, read_arguments
@@ -29,6 +28,7 @@ from fairlead.run.data import describe_unpinned
 from fairlead.run.in_memory import INITIAL_WEIGHTS, fingerprint_rows, mark_finished, remember_start
 from fairlead.run.inherit import describe_inherited, fetch_config
 from fairlead.run.manifest import (
+    describe_upgrade,
     fingerprint_inputs,
     get_revisions,
     require_same_inputs,
@@ -155,16 +155,15 @@ def _build_and_train(
         stage, notes = assemble(recipe, algorithm, inputs, directory.path, report, ranks, progress)
     if inputs.model is not None and ranks.size == 1:
         remember_start(inputs.model, stage.models, directory.path, hashes["model"]["sha256"])
-    # A resumed run keeps the numerical settings that it started with, even on another machine.
-    hardware = ranks.broadcast(lambda: manifest.get("hardware") or _choose_numerics(stage))
-    precision = hardware.get("matmul_precision", "highest")
+    precision = ranks.broadcast(lambda: _choose_precision(stage, manifest))
     warnings = (*resolved.warnings, *describe_unpinned(recipe, inputs))
     notes = (*map(messages.WarningText, warnings), *describe_inherited(resolved), *notes)
+    notes = (*notes, *describe_upgrade(manifest))
     if precision == "medium":
         notes = (*notes, "matmuls round their inputs to bfloat16 (model.matmul_precision=medium)")
     for note in notes:
         report(note)
-    with use_matmul_precision(precision), numerics.using(numerics.Numerics.recorded(hardware)):
+    with use_matmul_precision(precision):
         source = add_steering(algorithm.source(stage), stage)
         evaluate = algorithm.evaluation(stage) if stage.is_evaluated else dict
         stage.num_steps = source.num_steps
@@ -186,11 +185,12 @@ def _build_and_train(
     return RunResult(directory.path, summary, stage.models.network, stage.models.tokenizer)
 
 
-def _choose_numerics(stage: RunContext) -> dict[str, Any]:
-    """Return the numerical settings of a new run, under their keys in the manifest's `hardware`."""
+def _choose_precision(stage: RunContext, manifest: Mapping[str, Any]) -> str:
+    """Return the precision of matmuls. A resumed run keeps the one that it started with, even on another machine."""
+    if hardware := manifest.get("hardware"):
+        return hardware.get("matmul_precision", "highest")
     width = getattr(stage.models.causal.config.get_text_config(), "hidden_size", 0)
-    precision = choose_matmul_precision(stage.recipe.model, width, stage.models.device)
-    return {"matmul_precision": precision, **asdict(numerics.current())}
+    return choose_matmul_precision(stage.recipe.model, width, stage.models.device)
 
 
 def _remove_empty_run(directory: RunDirectory) -> None:

@@ -11,9 +11,10 @@ from typing import IO, Any
 import yaml
 from filelock import lock_descriptor
 
+from fairlead._compat.recipes import is_equivalent_recipe
 from fairlead._compat.settings import rename_recursively
 from fairlead.config.files import find_file, list_builtin_files, parse_override, read_mapping
-from fairlead.config.resolve import ResolvedRecipe, find_changed_keys, flatten, is_equivalent_recipe, set_value
+from fairlead.config.resolve import ResolvedRecipe, find_changed_keys, flatten, set_value
 from fairlead.errors import ConfigError, RunError
 from fairlead.pipeline.spec import require_inputs
 from fairlead.run.preflight import require_packages

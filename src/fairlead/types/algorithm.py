@@ -13,6 +13,7 @@ from fairlead.types.batches import TokenBatch
 from fairlead.types.outputs import Metrics, Outputs
 from fairlead.types.ranks import Ranks
 from fairlead.types.records import Record
+from fairlead.types.settings import CommonSettings
 
 B = TypeVar("B", bound=TokenBatch, contravariant=True)
 
@@ -133,17 +134,16 @@ class Inputs:
     """The size of a round, if the algorithm samples responses."""
 
 
-def get_default_inputs(settings: Any) -> Inputs:
+def get_default_inputs(settings: object) -> Inputs:
     """Return the inputs of an algorithm whose settings use the same names as the built-in algorithms."""
-    rewards = {"reward": getattr(settings, "reward", None)}
-    rewards |= {f"eval_rewards.{name}": source for name, source in getattr(settings, "eval_rewards", {}).items()}
-    teacher = getattr(settings, "teacher", None)
-    configured = {name: source for name, source in rewards.items() if source is not None}
-    names = ("rollout_size", "num_samples", "max_new_tokens", "generation_batch_size", "epochs")
-    sampling = None
-    if all(getattr(settings, name, None) is not None for name in names):
-        sampling = RoundSizes(*(getattr(settings, name) for name in names))
-    return Inputs(configured, {} if teacher is None else {"teacher": teacher}, sampling)
+    common = CommonSettings.read(settings)
+    rewards = {"reward": common.reward} | {f"eval_rewards.{name}": each for name, each in common.eval_rewards.items()}
+    sizes: list[Any] = [common.rollout_size, common.num_samples, common.max_new_tokens, common.generation_batch_size]
+    return Inputs(
+        {name: source for name, source in rewards.items() if source is not None},
+        {} if common.teacher is None else {"teacher": common.teacher},
+        None if None in sizes or common.epochs is None else RoundSizes(*sizes, epochs=common.epochs),
+    )
 
 
 C = TypeVar("C")

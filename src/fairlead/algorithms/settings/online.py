@@ -88,11 +88,11 @@ class ShapingSettings(Section):
     """Subtracted from every score."""
     reward_scaling: Literal["none", "running", "first", "round"] = "none"
     """Divide scores by their standard deviation, computed over all rounds so far (running), the first round (first)
-    or the current round (round). auto selects running, unless you set the learning rate or a setting that is in
-    reward units, such as kl_coef.
+    or the current round (round). kl_coef, reward_clip, reward_baseline and missing_eos_penalty are then in standard
+    deviations.
     """
     reward_center: bool = False
-    """With reward_scaling, also subtract the mean score. auto enables this when reward_scaling is automatic."""
+    """With reward_scaling, also subtract the mean score."""
     reward_clip: float | None = Field(default=None, gt=0)
     """Clip scores to [-reward_clip, reward_clip] after scaling."""
 

@@ -42,7 +42,7 @@ class Settings(Section):
     head_init: Literal["random", "zero"] = "random"
     """The initial weights of a new score head. A random head gives random scores, which a small data set cannot fully
     unlearn. The heads of an ensemble are always random, so that they differ. Encoders and reward models that are
-    continued have a head already. `auto` is zero, unless you set a learning rate.
+    continued have a head already.
     """
     ensemble_size: int | None = Field(default=None, ge=2)
     """Number of heads in an ensemble on one shared backbone. Each head has its own initialisation and its own

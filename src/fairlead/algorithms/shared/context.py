@@ -6,7 +6,10 @@ import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, Generic
+
+from pydantic import BaseModel
+from typing_extensions import TypeVar
 
 from fairlead.algorithms.shared.heldout import HeldoutCollector
 from fairlead.config import Recipe
@@ -25,6 +28,7 @@ from fairlead.training.loop import evaluate
 from fairlead.types import Pass, Prompt, Ranks, ShowProgress, TokenBatch, no_progress
 
 T = TypeVar("T")
+S = TypeVar("S", bound=BaseModel, default=BaseModel, covariant=True)
 FEW_STEPS = 10
 """A run with fewer optimizer steps gets a note on how to take more."""
 MIN_LORA_LEARNING_RATE = 5e-6
@@ -32,7 +36,9 @@ MIN_LORA_LEARNING_RATE = 5e-6
 
 
 @dataclass(slots=True)
-class RunContext:
+class RunContext(Generic[S]):
+    """What an algorithm receives to build its batches and its evaluation. ``S`` is the class of its settings."""
+
     recipe: Recipe
     models: Models
     renderer: Renderer
@@ -73,12 +79,13 @@ class RunContext:
         return build_trainer_state(self.step(), self.num_steps, self.ranks.is_main_process)
 
     @property
-    def settings(self) -> Any:
+    def settings(self) -> S:
+        """The algorithm's own settings."""
         return self.recipe.settings
 
     @property
     def is_evaluated(self) -> bool:
-        return bool(self.eval_records or getattr(self.settings, "eval_prompts", ()))
+        return bool(self.eval_records or self.recipe.common.eval_prompts)
 
     @property
     def pad_id(self) -> int:
@@ -139,7 +146,7 @@ class RunContext:
 
     def _format_advice(self, limit: LengthLimit | None) -> str:
         """Return the end of a note that names the setting behind ``limit``."""
-        data, max_new_tokens = self.recipe.data, getattr(self.settings, "max_new_tokens", None)
+        data, max_new_tokens = self.recipe.data, self.recipe.common.max_new_tokens
         if limit is None:
             return ""
         if limit is LengthLimit.PROMPT and data.max_prompt_length is not None:
@@ -206,7 +213,7 @@ class RunContext:
         ``options`` are passed to `HeldoutCollector`.
         """
         passes = tuple(passes)
-        options["per_token"] = options.get("per_token") or getattr(self.settings, "length", "sum") == "mean"
+        options["per_token"] = options.get("per_token") or self.recipe.common.length == "mean"
 
         def run() -> tuple[dict[str, float], HeldoutCollector]:
             collector = HeldoutCollector(self.ranks, **options)

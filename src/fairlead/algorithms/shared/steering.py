@@ -132,7 +132,7 @@ class SteeredSource:
         stage, seed = self._stage, self._stage.recipe.seed
         prompts, sampling = self._plan_probe()
         share = stage.ranks.split_range(len(prompts))
-        rows = getattr(stage.settings, "generation_batch_size", 8)
+        rows = stage.recipe.common.generation_batch_size or 8
         sampler = NativeSampler(stage.models, stage.renderer, rows=rows, progress=stage.progress)
         with stage.models.gathered_weights():
             local_prompts = prompts[share.start : share.stop]
@@ -149,7 +149,7 @@ class SteeredSource:
     def _plan_probe(self) -> tuple[list[Prompt], Sampling]:
         stage, seed = self._stage, self._stage.recipe.seed + 1
         if isinstance(self._source, RolloutSource):
-            sampling = replace(stage.settings.sampling, top_k=0, top_p=1.0, min_new_tokens=0)
+            sampling = replace(self._source.sampling, top_k=0, top_p=1.0, min_new_tokens=0)
             return select_round_prompts(self._source.prompts, PROBE_SIZE, 0, seed), sampling
         records = select_round_prompts(stage.records, min(len(stage.records), 256), 0, seed)
         trees, kept, _ = stage.renderer.limited(records)
@@ -166,7 +166,7 @@ class SteeredSource:
 
     def _compute_logprobs(self, texts: list[list[list[int]]]) -> list[float]:
         trees = [Tree(prompt, [response]) for prompt, response in texts]
-        return compute_logprobs(self._stage, trees, getattr(self._stage.settings, "temperature", 1.0))
+        return compute_logprobs(self._stage, trees, self._stage.recipe.common.temperature)
 
     def _measure(self) -> Movement:
         probe = self._probe

@@ -13,7 +13,7 @@ from peft.tuners import lora
 from torch import Tensor, nn
 
 from fairlead.models.fast.fast_paths import FastPaths, require_close
-from fairlead.ops import numerics, onednn
+from fairlead.ops import onednn
 
 PATH = "fused_lora"
 MIN_ELEMENTS = onednn.MIN_WEIGHT_ELEMENTS
@@ -27,7 +27,7 @@ class Linear(lora.Linear):
         layer = cast(Any, self.base_layer)
         is_plain = not (args or kwargs or self.merged or self.lora_variant or layer.weight.requires_grad)
         is_float32 = x.is_cpu and x.dtype == torch.float32 and not torch.is_autocast_enabled("cpu")
-        if not (is_plain and is_float32 and numerics.current().fused_lora):
+        if not (is_plain and is_float32):
             return super().forward(x, *args, **kwargs)
         rows = x.reshape(-1, x.shape[-1])
         weight = layer.weight.t() if self.fan_in_fan_out else layer.weight
@@ -56,7 +56,7 @@ class _FrozenLinear(torch.autograd.Function):
 def install(network: nn.Module, paths: FastPaths) -> None:
     """Use the faster method in all suitable layers, if the first one gives peft's output and gradients."""
     layers = [module for module in network.modules() if _is_suitable(module)]
-    if layers and numerics.current().fused_lora and paths.check(PATH, lambda: _compare_with_peft(layers[0])):
+    if layers and paths.check(PATH, lambda: _compare_with_peft(layers[0])):
         for layer in layers:
             layer.__class__ = Linear
 

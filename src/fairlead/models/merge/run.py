@@ -18,6 +18,7 @@ from typing import Any, Literal
 import torch
 from safetensors import SafetensorError
 
+from fairlead import __version__
 from fairlead.devices import pick_device
 from fairlead.errors import ConfigError, ModelError, RunError, describe_error
 from fairlead.extras import require_extra
@@ -358,8 +359,8 @@ def _build_atomically(out: Path) -> Iterator[Path]:
 
 
 def _list_versions() -> dict[str, str]:
-    versions: dict[str, str] = {}
-    for name in ("fairlead", "torch", "transformers", "peft", "safetensors", "bitsandbytes"):
+    versions = {"fairlead": __version__}
+    for name in ("torch", "transformers", "peft", "safetensors", "bitsandbytes"):
         with suppress(PackageNotFoundError):
             versions[name] = version(name)
     return versions

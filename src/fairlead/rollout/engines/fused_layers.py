@@ -17,7 +17,6 @@ from torch import Tensor, nn
 
 from fairlead.models.fast.attention import NAME, decode, get_cache_argument
 from fairlead.models.fast.kernels import get_forward_code, is_gated_mlp, supports_rotary_kernel, unwrap_forward
-from fairlead.ops import numerics
 from fairlead.rollout.engines.frozen_weights import FrozenWeights
 from fairlead.rollout.engines.layer_step import LayerParts, compute_layer, get_compiled_layer, make_opaque
 from fairlead.rollout.engines.packed_linear import (
@@ -64,7 +63,7 @@ def fuse_first_layer(network: Any, dtype: torch.dtype | None) -> AbstractContext
 
 def _is_linear_or_quantised(module: Any) -> bool:
     is_quantised = type(getattr(module, "weight", None)).__name__ in ("Params4bit", "Int8Params")
-    return is_linear(module) or (is_quantised and numerics.current().fast_rollouts)
+    return is_linear(module) or is_quantised
 
 
 def is_fusible(layer: Any, implementation: str, fits: Callable[[Any], bool] = is_packable) -> bool:

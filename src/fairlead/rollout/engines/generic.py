@@ -17,7 +17,6 @@ from fairlead.models.fast.fast_paths import computes_in_half, find_failure, make
 from fairlead.models.generic import compute_logits, run_model, widen
 from fairlead.models.lora.targets import find_decoder_layers
 from fairlead.models.roles import Models
-from fairlead.ops import numerics
 from fairlead.rollout.engines import cuda_graphs
 from fairlead.rollout.engines.decoder import Reader
 from fairlead.rollout.engines.fused_layers import fuse_first_layer
@@ -131,7 +130,7 @@ def allows_continuous_batching(models: Models, network: Any) -> bool:
     """Return whether `SlotDecoder` is used. It is checked once for a loaded model, and then needs no `Reader`."""
     paths = models.fast_paths
     is_candidate = all(map(paths.allows, ("chunked_head", "native_sampler", "continuous_batching")))
-    if not (is_candidate and numerics.current().fast_rollouts and models.forest):
+    if not (is_candidate and models.forest):
         return False
     if "continuous_batching" not in paths.as_dict():
         if reason := find_failure(partial(_check_slot_decoder, models, network)):

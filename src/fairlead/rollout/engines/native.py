@@ -20,7 +20,6 @@ from fairlead import devices
 from fairlead.data.render import Renderer
 from fairlead.models.lm_head import use_sampling_head
 from fairlead.models.roles import Models
-from fairlead.ops import numerics
 from fairlead.ops.sampling import kept_tokens, sample_tokens, stream_key, token_uniforms
 from fairlead.rollout.engines.compilation import use_compiled_layers
 from fairlead.rollout.engines.continuous import ContinuousBatch
@@ -211,14 +210,13 @@ def decoding(models: Models, role: str) -> Iterator[Any]:
                     stack.enter_context(models.plain_attention())
                     yield network
                     return
-                is_fast = numerics.current().fast_rollouts
                 if dtype.itemsize < 4:
                     stack.enter_context(use_sampling_head(network, dtype))
                 if dtype.itemsize < 4 or devices.is_accelerator(models.device):
                     stack.enter_context(fuse_for_decoding(network, dtype))
                 else:
-                    frozen = _FROZEN_WEIGHTS.setdefault(models, FrozenWeights()) if is_fast else None
-                    is_in_place = is_fast and (models.quantize is not None or is_too_large(network))
+                    frozen = _FROZEN_WEIGHTS.setdefault(models, FrozenWeights())
+                    is_in_place = models.quantize is not None or is_too_large(network)
                     stack.enter_context(fuse_for_decoding(network, dtype if is_in_place else None, frozen))
                     stack.enter_context(prepack_linears(network, frozen))
                 yield network

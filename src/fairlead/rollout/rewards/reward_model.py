@@ -37,7 +37,6 @@ from fairlead.models.lora.adapters import read_adapter_score, read_adapter_setti
 from fairlead.models.precision import has_fast_bf16
 from fairlead.models.recovery import BatchLimits
 from fairlead.models.roles import Models
-from fairlead.ops import numerics
 from fairlead.ops.scores import disagreement
 from fairlead.rollout.rewards.settings import ModelSource, short_name
 from fairlead.rollout.rewards.validate import quote_sample
@@ -175,11 +174,11 @@ class ModelReward(ABC):
         """
         rows = [self._renderer.truncate_start(row) for row in rows]
         first = list(range(len(rows)))
-        if self._shares_prefixes:  # Identical texts are scored once, so that they tie exactly.
+        if self._packed:  # Identical texts are scored once, so that they tie exactly.
             seen: dict[tuple[int, ...], int] = {}
             first = [seen.setdefault(row, position) for position, row in enumerate(rows)]
         # Sort by content so that a shared prompt is computed once, or else by length to reduce padding.
-        order = sorted(dict.fromkeys(first), key=lambda i: rows[i] if self._shares_prefixes else len(rows[i]))
+        order = sorted(dict.fromkeys(first), key=lambda i: rows[i] if self._packed else len(rows[i]))
         matrix = torch.zeros(len(rows), 1 if self.heads is None else len(self.heads.saved.names))
         for group in micro_batches([len(rows[i]) for i in order], self._budget, packed=self._packed):
             indices = [order[i] for i in group]
@@ -191,10 +190,6 @@ class ModelReward(ABC):
             label = quote_sample(texts[index]) if texts else f"number {index}"
             raise TrainingError(f"the reward {self.name} returned {values} for the sample {label}")
         return matrix
-
-    @property
-    def _shares_prefixes(self) -> bool:
-        return self._packed and numerics.current().shared_prefixes
 
     def _build_batch(self, rows: Sequence[tuple[int, ...]]) -> TokenBatch:
         """Build a batch in which rows can share every token except their last."""
@@ -237,7 +232,7 @@ class ClassifierReward(ModelReward):
         self._is_fairlead_model = "role" in meta
         heads = Heads.of(saved, options, origin)
         self._paths, self._attention = FastPaths(), read_run_settings(origin, device).attention
-        packed = numerics.current().shared_prefixes and attention.can_pack(model.config)
+        packed = attention.can_pack(model.config)
         if packed:
             install_fast_paths(model, self._paths, device, way=self._attention, kernel="none")
             packed = self._paths.allows("packing")

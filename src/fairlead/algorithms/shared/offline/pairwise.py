@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import TypeVar
 
+from pydantic import BaseModel
+
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.data.loader import DatasetSource
 from fairlead.data.pack import preference_batch
 from fairlead.types import Algorithm, Pass, Preference
 
-C = TypeVar("C")
+C = TypeVar("C", bound=BaseModel)
 
 
 def pair_source(stage: RunContext, records: Sequence[Preference], split: str) -> DatasetSource:
@@ -37,7 +39,7 @@ def pair_algorithm(
     def source(stage: RunContext) -> DatasetSource:
         return pair_source(stage, stage.records, "train")
 
-    def evaluation(stage: RunContext) -> Callable[[], dict[str, float]]:
+    def evaluation(stage: RunContext[C]) -> Callable[[], dict[str, float]]:
         heldout = pair_source(stage, stage.eval_records, "eval")
         return stage.loss_evaluation(passes(stage.settings), heldout.in_order, per_token=per_token)
 

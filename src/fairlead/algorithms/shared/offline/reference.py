@@ -9,7 +9,6 @@ import hashlib
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import asdict
 from itertools import accumulate
 from pathlib import Path
 from typing import Any
@@ -17,6 +16,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from fairlead import __version__
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.data.cache import cache_folder, read_with_checksum, write_with_checksum
 from fairlead.data.loader import DatasetSource
@@ -25,7 +25,7 @@ from fairlead.data.render import Tree
 from fairlead.data.sources import atomic_write
 from fairlead.errors import DataError
 from fairlead.models.roles import Models
-from fairlead.ops import numerics
+from fairlead.ops import onednn
 from fairlead.types import Advance, TokenBatch
 
 SHARD_SIZE = 4096
@@ -169,15 +169,12 @@ class ReferenceSyncSource:
 
 
 def _describe_numerics(stage: RunContext) -> dict[str, Any]:
-    model, current = stage.recipe.model, numerics.current()
-    precision = torch.get_float32_matmul_precision()
-    choices = {name: value for name, value in asdict(current).items() if name != "fast_rollouts"}
-    if not (current.fused_lora and "fused_lora" in stage.models.fast_paths.as_dict()):
-        del choices["fused_lora"]
+    model = stage.recipe.model
     return {
-        # These are included only if they differ from the defaults, so that older cache files keep their key.
-        **({} if numerics.Numerics(**choices) == numerics.Numerics() else choices),
-        **({} if precision == "highest" else {"matmul_precision": precision}),
+        "version": __version__,
+        "onednn": onednn.is_faster(),
+        "fused_lora": stage.models.fast_paths.as_dict().get("fused_lora", {}).get("used", False),
+        "matmul_precision": torch.get_float32_matmul_precision(),
         "packed": stage.packed,
         "dtype": model.dtype,
         "device": stage.models.device.type,

@@ -21,7 +21,7 @@ from fairlead.ops.sampling import keyed_uniform, stream_key
 from fairlead.types import Preference, PreferenceBatch, Ranking, RankingBatch
 
 
-def reward_source(stage: RunContext, records: Sequence[Any], split: str) -> DatasetSource:
+def reward_source(stage: RunContext[Settings], records: Sequence[Any], split: str) -> DatasetSource:
     """Return a source of labelled responses, rankings or pairs, depending on the configured loss."""
     settings = stage.settings
     if settings.loss == "binary":
@@ -69,7 +69,7 @@ def reward_source(stage: RunContext, records: Sequence[Any], split: str) -> Data
     return stage.dataset_source([tree.num_tokens for tree in trees], collate)
 
 
-def _build_pair_source(stage: RunContext, records: Sequence[Preference], split: str) -> DatasetSource:
+def _build_pair_source(stage: RunContext[Settings], records: Sequence[Preference], split: str) -> DatasetSource:
     trees, kept = stage.trees(records, split)
     margins = [records[i].margin or 0.0 if stage.settings.margin_coef else None for i in kept]
     times = _get_bootstrap_counts(stage, kept, split)
@@ -86,9 +86,9 @@ def _build_pair_source(stage: RunContext, records: Sequence[Preference], split: 
     return stage.dataset_source([tree.num_tokens for tree in trees], collate)
 
 
-def _get_bootstrap_counts(stage: RunContext, examples: Sequence[int], split: str) -> Tensor | None:
+def _get_bootstrap_counts(stage: RunContext[Settings], examples: Sequence[int], split: str) -> Tensor | None:
     """Return the bootstrap counts [N, K] of an ensemble's training data, or None if every example counts once."""
-    members: int | None = stage.settings.ensemble_size
+    members = stage.settings.ensemble_size
     return bootstrap(stage.recipe.seed, members, examples) if members is not None and split == "train" else None
 
 

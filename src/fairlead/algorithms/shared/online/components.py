@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from fairlead.algorithms.settings.online import SamplingSettings
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.online.reward_check import add_reward_check
 from fairlead.errors import ConfigError
@@ -11,7 +12,7 @@ from fairlead.rollout.rewards import open_reward
 from fairlead.types import Reward, Sampler
 
 
-def open_policy_sampler(stage: RunContext) -> Sampler:
+def open_policy_sampler(stage: RunContext[SamplingSettings]) -> Sampler:
     """Return a sampler of the policy that uses the configured engine."""
     settings = stage.settings
     return open_sampler(
@@ -19,7 +20,7 @@ def open_policy_sampler(stage: RunContext) -> Sampler:
     )
 
 
-def open_response_filter(stage: RunContext) -> ResponseFilter | None:
+def open_response_filter(stage: RunContext[SamplingSettings]) -> ResponseFilter | None:
     """Return the filter that cleans and discards responses, or None if the algorithm has no filter."""
     settings = stage.settings
     if not isinstance(settings, FilterSettings):
@@ -27,7 +28,7 @@ def open_response_filter(stage: RunContext) -> ResponseFilter | None:
     return open_filter(stage.renderer, settings.clean, settings.discard)
 
 
-def open_main_reward(stage: RunContext) -> Reward:
+def open_main_reward(stage: RunContext[SamplingSettings]) -> Reward:
     """Return the reward that is optimised. It is opened once per run, and a new run probes it for weaknesses."""
     if "reward" in stage.opened:
         return stage.opened["reward"]
@@ -44,7 +45,7 @@ def open_main_reward(stage: RunContext) -> Reward:
     return stage.opened["reward"]
 
 
-def open_eval_rewards(stage: RunContext) -> dict[str, Reward]:
+def open_eval_rewards(stage: RunContext[SamplingSettings]) -> dict[str, Reward]:
     """Return the rewards that are logged but not optimised, by name. They are opened once per run."""
     if "watch" not in stage.opened:
         stage.opened["watch"] = {

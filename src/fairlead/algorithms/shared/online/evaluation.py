@@ -65,13 +65,13 @@ class _Results:
         )
 
 
-def evaluation(stage: RunContext) -> Callable[[], dict[str, float]]:
+def evaluation(stage: RunContext[SamplingSettings]) -> Callable[[], dict[str, float]]:
     """Return a function that evaluates the policy on held-out prompts.
 
     It reports each reward's score, the KL to the reference, the length and diversity of the responses, the fraction
     that the filter would discard, and the perplexity of the data set's own responses to these prompts.
     """
-    settings: SamplingSettings = stage.settings
+    settings = stage.settings
     custom_prompts = [Prompt(text) for text in settings.eval_prompts]
     prompts = stage.prompts(custom_prompts or stage.eval_records, "eval")
     prompts = prompts if custom_prompts else prompts[: settings.num_eval_prompts]
@@ -151,7 +151,11 @@ def _mean(values: Sequence[float]) -> float:
 
 
 def _compare_with_start(
-    stage: RunContext, start: WeightSnapshot | None, rollouts: Sequence[Rollout], num_samples: int, temperature: float
+    stage: RunContext[SamplingSettings],
+    start: WeightSnapshot | None,
+    rollouts: Sequence[Rollout],
+    num_samples: int,
+    temperature: float,
 ) -> tuple[list[float], list[float]]:
     """Return each response's KL to the reference and its log-probability under the reference.
 
@@ -182,13 +186,13 @@ def _compare_with_start(
     return kl, [float(logprobs.sum()) for logprobs in reference]
 
 
-def _render_targets(stage: RunContext, prompts: Sequence[Prompt]) -> list[Tree]:
+def _render_targets(stage: RunContext[SamplingSettings], prompts: Sequence[Prompt]) -> list[Tree]:
     """Render the data set's own responses, for the prompts that have one."""
     targets = [Demonstration(row.prompt, row.answer, row.tools) for row in prompts if row.answer is not None]
     return [Tree(tree.prompt, tree.responses) for tree in stage.renderer.limited(targets)[0]]
 
 
-def _compute_target_logprobs(stage: RunContext, targets: Sequence[Tree]) -> list[float]:
+def _compute_target_logprobs(stage: RunContext[SamplingSettings], targets: Sequence[Tree]) -> list[float]:
     """Return the log-probability of each response token in this rank's share of ``targets``."""
     share = [targets[index] for index in stage.ranks.split_range(len(targets))]
     if not share:
@@ -200,7 +204,9 @@ def _compute_target_logprobs(stage: RunContext, targets: Sequence[Tree]) -> list
     return to_list(torch.cat(tokens.behaviour_logprobs))
 
 
-def _log_prompt_scores(stage: RunContext, prompts: Sequence[Prompt], results: _Results, num_samples: int) -> None:
+def _log_prompt_scores(
+    stage: RunContext[SamplingSettings], prompts: Sequence[Prompt], results: _Results, num_samples: int
+) -> None:
     """Append each prompt's scores and its first response to eval_prompts.jsonl."""
     scores = results.scores["score"]
     rows = [

@@ -10,7 +10,8 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor
 
-from fairlead.algorithms.settings.online import ShapingSettings
+from fairlead.algorithms.settings.online import OnlineSettings, ShapingSettings
+from fairlead.algorithms.settings.raft import Settings as RaftSettings
 from fairlead.ops.convert import to_list
 from fairlead.ops.kl import abs_k1, k1, k2
 from fairlead.ops.returns import shaped_rewards
@@ -75,9 +76,9 @@ pad_responses = partial(torch.nn.utils.rnn.pad_sequence, batch_first=True)
 class Shaper:
     """Shapes the rewards of consecutive rounds. Its saved state is the state at the start of the current round."""
 
-    def __init__(self, settings: Any) -> None:
+    def __init__(self, settings: OnlineSettings | RaftSettings | NoKLSettings) -> None:
         self._settings = settings
-        self._kl_coef: float = settings.kl_coef
+        self._kl_coef = settings.kl_coef
         self._moments = Moments()
         self._next_state: tuple[float, Moments] | None = None
 

@@ -18,6 +18,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from fairlead.algorithms.settings.online import SamplingSettings
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.online.early_stop import Plateau, mean_with_margin
 from fairlead.algorithms.shared.online.pretrain_mix import MixedSource
@@ -68,7 +69,7 @@ class RolloutSource:
 
     def __init__(
         self,
-        stage: RunContext,
+        stage: RunContext[SamplingSettings],
         collector: Collector,
         prompts: list[Prompt],
         shaper: Shaper,
@@ -89,8 +90,9 @@ class RolloutSource:
         self._round_size = len(prompts) if settings.rollout_size == "all" else min(settings.rollout_size, len(prompts))
         self._batch_size, self._epochs = train.batch_size, settings.epochs
         self._collate, self._skips_redundant = collate, skips_redundant
-        self._ratio_threshold: float | None = getattr(settings, "ratio_threshold", None)
-        self._target_kl: float | None = getattr(settings, "target_kl", None)
+        self._ratio_threshold = stage.recipe.common.ratio_threshold
+        self._target_kl = stage.recipe.common.target_kl
+        self.sampling = collector.sampling
         self.steps_per_round = steps = self._epochs * math.ceil(self._round_size / self._batch_size)
         rounds_per_pass = len(prompts) / self._round_size
         self._rounds = max(1, round(train.passes(math.ceil(steps * rounds_per_pass)) * rounds_per_pass))

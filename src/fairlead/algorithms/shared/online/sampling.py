@@ -17,7 +17,6 @@ from fairlead.data.pack import token_batch
 from fairlead.data.render import Tree
 from fairlead.models.fast.fast_paths import make_probe_ids
 from fairlead.models.fast.frozen_layers import open_frozen_layer_cache
-from fairlead.ops import numerics
 from fairlead.ops.convert import to_list
 from fairlead.rollout.collect import Collector, Experience
 from fairlead.rollout.filters import FilterSettings
@@ -27,18 +26,18 @@ from fairlead.rollout.token_data import PerToken
 from fairlead.types import Prompt, Sampler
 
 
-def rollout_source(stage: RunContext, estimate: Estimator, *, warm_up: int = 0) -> RolloutSource:
+def rollout_source(stage: RunContext[OnlineSettings], estimate: Estimator, *, warm_up: int = 0) -> RolloutSource:
     """Return the batch source of a policy-gradient algorithm whose advantages come from ``estimate``."""
-    settings: OnlineSettings = stage.settings
+    settings = stage.settings
     prompts, collector = build_collector(stage, whole_kl=settings.kl_estimator == "full")
     mixed = MixedSource(stage, settings.ptx) if settings.ptx is not None else None
-    skips = numerics.current().fast_rollouts and _depends_only_on_surrogate(stage)
+    skips = _depends_only_on_surrogate(stage)
     return RolloutSource(
         stage, collector, prompts, Shaper(settings), estimate, mixed=mixed, warm_up=warm_up, skips_redundant=skips
     )
 
 
-def _depends_only_on_surrogate(stage: RunContext) -> bool:
+def _depends_only_on_surrogate(stage: RunContext[SamplingSettings]) -> bool:
     """Return whether a response affects a step only through the surrogate loss, and so through its advantages."""
     settings = stage.settings
     if not isinstance(settings, GroupSettings) or stage.models.router_loss_coef or stage.models.embedding_noise:
@@ -48,7 +47,7 @@ def _depends_only_on_surrogate(stage: RunContext) -> bool:
 
 
 def build_collector(
-    stage: RunContext,
+    stage: RunContext[SamplingSettings],
     *,
     sampler: Sampler | None = None,
     whole_kl: bool = False,
@@ -59,14 +58,13 @@ def build_collector(
 
     ``sampler`` defaults to the policy. See `Collector` for the other arguments.
     """
-    settings: SamplingSettings = stage.settings
+    settings = stage.settings
     prompts = stage.prompts(stage.records, "train")
     reward = open_main_reward(stage)
     if isinstance(reward, TextReward | WeightedReward):
         reward.check({name for prompt in prompts for name in prompt.columns})
-    is_fast = numerics.current().fast_rollouts
     # With several ranks, each would have to cache the whole round, because it trains on any of its responses.
-    if is_fast and logprobs and stage.ranks.size == 1 and (len(stage.models.roles) > 1 or settings.epochs > 1):
+    if logprobs and stage.ranks.size == 1 and (len(stage.models.roles) > 1 or settings.epochs > 1):
         first, second, third, fourth = to_list(make_probe_ids(stage.models.causal, 4))
         probe = token_batch([Tree((first, second), ((third,), (fourth,)))], packed=True, pad_id=0)
         stage.models.frozen_layers = open_frozen_layer_cache(stage.models, probe)

@@ -1,0 +1,96 @@
+"""Recognises the recipe that a release stored for a command, although the defaults have changed since."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from copy import deepcopy
+from pathlib import Path
+from typing import Any, cast
+
+from fairlead._compat import releases
+from fairlead._compat.releases import ADDED
+from fairlead._compat.settings import rename_recursively, to_former_names
+from fairlead.config.automatic import AUTO
+from fairlead.config.resolve import RECIPES, ResolvedRecipe, flatten, set_value
+
+
+def resolve_as_releases(resolved: ResolvedRecipe) -> dict[str, dict[str, Any]]:
+    """Return the settings that the same command resolves to in the current version and in each release."""
+    recipe = Path(resolved.origins.get("algorithm", "").rpartition(":")[0])
+
+    def get_shipped_values(release: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
+        values = release.get(recipe.stem, {}) if recipe.parent == RECIPES else {}
+        return {
+            key: value
+            for key, value in values.items()
+            if not resolved.is_chosen(key) and key.partition(".")[0] not in resolved.replaced_sections
+        }
+
+    readings = {"current": resolved.as_dict()}
+    settings = _update(readings["current"], get_shipped_values(releases.SHIPPED_5A49E98))
+    readings["5a49e98"] = settings = _update(settings, _list_coupled_defaults(resolved, settings[resolved.section]))
+    defaults = {
+        key: old for key, old in releases.FORMER_DEFAULTS.items() if resolved.origins.get(key) in (None, "default")
+    }
+    settings = _update(settings, defaults | dict(resolved.inherited) | get_shipped_values(releases.SHIPPED_64BF5CB))
+    if settings[resolved.section].get("teacher"):  # With a teacher, early stopping was off by default.
+        settings[resolved.section]["early_stopping_rounds"] = None
+    readings["64bf5cb"] = settings
+    readings["22ddf60"] = to_former_names(_update(settings, get_shipped_values(releases.SHIPPED)))
+    return readings
+
+
+def _list_coupled_defaults(resolved: ResolvedRecipe, section: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the automatic settings that 5a49e98 reset to the schema's default because of another setting."""
+    prefix = f"{resolved.section}."
+    typed = {key.removeprefix(prefix) for key in resolved.overridden if key.startswith(prefix)}
+    names = releases.STEERING_FIELDS
+    if "optim.learning_rate" in resolved.recipe.auto:
+        in_units = any(name.startswith(releases.IN_REWARD_UNITS) and section.get(name) != AUTO for name in typed)
+        names = releases.SCALING_FIELDS if in_units else ()
+    fields = type(resolved.recipe.settings).model_fields
+    defaults = {name: fields[name].default for name in names if section.get(name) == AUTO and name not in typed}
+    if section.get("teacher") and "early_stopping_rounds" in defaults:
+        defaults["early_stopping_rounds"] = None
+    return {prefix + name: value for name, value in defaults.items()}
+
+
+def _update(settings: dict[str, Any], values: Mapping[str, Any]) -> dict[str, Any]:
+    settings = deepcopy(settings)
+    for key, value in values.items():
+        set_value(settings, key, value)
+    return settings
+
+
+def drop_added_defaults(settings: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
+    """Remove the settings added since a release, if their values reproduce that release's behaviour.
+
+    Equivalent recipes from different versions are equal after this step.
+    """
+    return {
+        key: drop_added_defaults(cast(Mapping[str, Any], value), f"{prefix}{key}.")
+        if isinstance(value, Mapping)
+        else value
+        for key, value in settings.items()
+        if not any(name in ADDED and value == ADDED[name] for name in (key, f"{prefix}{key}"))
+    }
+
+
+def normalise_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Flatten settings for comparison, using current names and `auto` for the values that a run chose."""
+    sections = {name: section for name, section in settings.items() if name != "auto"}
+    return flatten(drop_added_defaults(rename_recursively(sections))) | dict.fromkeys(settings.get("auto") or (), AUTO)
+
+
+def is_equivalent_recipe(stored: Mapping[str, Any], resolved: ResolvedRecipe) -> bool:
+    """Return whether a recipe stored by any release is equivalent to ``resolved``.
+
+    The ``run`` section is compared only if the stored recipe has one.
+    """
+    stored_meaning = normalise_settings(stored)
+    for settings in resolve_as_releases(resolved).values():
+        if "run" not in stored:
+            del settings["run"]
+        if stored_meaning == normalise_settings(settings):
+            return True
+    return False
