@@ -22,7 +22,7 @@ import torch
 from transformers import pipeline
 
 import fairlead
-from fairlead.evaluation.metrics import paired_difference
+from fairlead.diagnostics.statistics import estimate_change
 
 POLICY = "distilbert/distilgpt2"
 CLASSIFIER = "distilbert/distilbert-base-uncased-finetuned-sst-2-english"
@@ -73,7 +73,7 @@ def train(judge: str, steps: int, folder: Path, classifier: Any) -> dict[str, An
         "judge_score_heldout": [[row["eval/score"], row["eval/score_margin"]] for row in log if "eval/score" in row],
         "positive_before": sum(old) / len(old),
         "positive_after": sum(new) / len(new),
-        "positive_gain": paired_difference(new, old, [row["prompt"] for row in after], seed=0).as_dict(),
+        "positive_gain": estimate_change(old, new, [row["prompt"] for row in after]).as_dict(),
         "examples": [
             {"prompt": first["prompt"], "before": first["response"], "after": second["response"]}
             for first, second in zip(before[::32], after[::32], strict=True)

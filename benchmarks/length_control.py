@@ -19,7 +19,7 @@ from typing import Any
 import numpy as np
 
 from benchmarks import results_file
-from fairlead.evaluation.length_control import Outcome, estimate_controlled_win_rate
+from fairlead.diagnostics.win_rates import Outcome, estimate_controlled_win_rate
 
 RESULTS = Path(__file__).parent / "results" / "length-control.json"
 NUM_PROMPTS = 64

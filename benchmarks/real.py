@@ -31,8 +31,13 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 import fairlead
 from fairlead.algorithms import find
 from fairlead.algorithms.shared.context import RunContext
+from fairlead.diagnostics.statistics import (
+    correctness,
+    estimate_change,
+    estimate_mean,
+    estimate_proportion,
+)
 from fairlead.evaluation.crossval import group_key
-from fairlead.evaluation.metrics import correctness, pair_mean, paired_difference, ratio_interval, sum_by_prompt
 from fairlead.ops.sampling import permutation, stream_key
 from fairlead.training.budget import MIN_TOKENS, TokenBudget
 from fairlead.training.loop import evaluate
@@ -204,7 +209,7 @@ def try_learning_rates(
         recipe, _ = build_jobs(directory, start, fit, rest, replace(settings, learning_rate=rate))
         margins = run_cached(directory / "ours.json", partial(run_ours, recipe))["margins"]
         prompts = [group_key(pair.record) for pair in rest]
-        score = pair_mean(correctness(margins), prompts, seed=SEED)
+        score = estimate_proportion(correctness(margins), prompts)
         bench.say(
             f"{rate:g}: accuracy {score.mean:.3f} [{score.low:.3f}, {score.high:.3f}], margin {np.mean(margins):.3f}"
         )
@@ -216,10 +221,10 @@ def lines(our_result: bench.Result, peer_result: bench.Result, prompts: Sequence
     for metric, unit, transform in (("accuracy", "share", correctness), ("margin", "nats", np.asarray)):
         one, other = (np.asarray(transform(side["margins"]), dtype=float) for side in (our_result, peer_result))
         estimates = {
-            "ours": pair_mean(one, prompts, seed=SEED),
-            "peer": pair_mean(other, prompts, seed=SEED),
-            "ratio": ratio_interval(*(sum_by_prompt(side, prompts)[0] for side in (one, other)), seed=SEED),
-            "difference": paired_difference(one, other, prompts, seed=SEED),
+            "ours": estimate_mean(one, prompts),
+            "peer": estimate_mean(other, prompts),
+            "ratio": estimate_mean(one, prompts, weights=other),
+            "difference": estimate_change(other, one, prompts),
         }
         line: dict[str, Any] = {"case": "SmolLM2-135M, dpo", "metric": f"{metric} on held-out pairs", "unit": unit}
         for name, estimate in estimates.items():

@@ -30,7 +30,8 @@ import fairlead
 from fairlead.config import Recipe
 from fairlead.data.render import Tree
 from fairlead.devices import pick_device
-from fairlead.evaluation.metrics import bootstrap_interval, distinct_n
+from fairlead.diagnostics.diversity import distinct_n
+from fairlead.diagnostics.statistics import estimate_mean
 from fairlead.evaluation.responses import compute_best_of_kl
 from fairlead.models.loading.load import load_base, load_recipe_tokenizer
 from fairlead.models.roles import Models
@@ -146,8 +147,8 @@ def estimate_best_of(scores: Sequence[float], n: int) -> float:
 
 def summarise_checkpoint(rows: Sequence[Row]) -> Row:
     return {
-        "reward": bootstrap_interval([[row["score"]] for row in rows], seed=0).as_dict(),
-        "kl": bootstrap_interval([[row["kl"]] for row in rows], seed=0).as_dict(),
+        "reward": estimate_mean([row["score"] for row in rows]).as_dict(),
+        "kl": estimate_mean([row["kl"] for row in rows]).as_dict(),
         "distinct_2": distinct_n([[row["text"]] for row in rows], 2).mean,
     }
 
@@ -158,7 +159,7 @@ def summarise_best_of(samples: Sequence[Sequence[Row]], n: int) -> Row:
     rewards = [[estimate_best_of([row["score"] for row in group], n)] for group in groups]
     selected = [max(group[:n], key=lambda row: row["score"]) for group in groups]
     return summarise_checkpoint(selected) | {
-        "reward": bootstrap_interval(rewards, seed=0).as_dict(),
+        "reward": estimate_mean([sum(group) / len(group) for group in rewards]).as_dict(),
         "kl": compute_best_of_kl(n, len(groups)).as_dict(),
     }
 

@@ -23,7 +23,7 @@ from benchmarks.pipelines import RESULTS, ROOT, Row, about, read_json, read_rows
 from matplotlib import rc_context
 from matplotlib.figure import Figure
 
-from fairlead.report.paired import compare_rows, estimate_mean
+from fairlead.diagnostics.heldout import compare_rows, estimate_mean
 
 PAGES = ROOT / "docs" / "walkthroughs"
 SVG_STYLE: Any = {"svg.hashsalt": "fairlead", "svg.fonttype": "none", "font.size": 9, "font.family": "sans-serif"}

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from fairlead.alarms.alarms import Alarms
-from fairlead.alarms.rules import Rule
+from fairlead.diagnostics.rules.catalog import Rule
 from fairlead.tracking.run_directory import RunDirectory
 from fairlead.types import Progress
 

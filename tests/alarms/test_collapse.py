@@ -6,8 +6,8 @@ from random import Random
 import pytest
 from tests.alarms.runs import GRPO, create_run, run_rounds, write_prose, write_round
 
-from fairlead.alarms.collapse import measure_overlap, measure_vocabulary
-from fairlead.alarms.responses import Response
+from fairlead.diagnostics.responses import Response
+from fairlead.diagnostics.rules.collapse import measure_overlap, measure_vocabulary
 
 START = [write_round(number) for number in range(3)]
 

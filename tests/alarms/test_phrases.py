@@ -3,8 +3,8 @@
 import pytest
 from tests.alarms.runs import GRPO, RAFT, create_run, run_rounds, run_steps, store_round, write_prose, write_round
 
-from fairlead.alarms.phrases import build_phrase_rule
 from fairlead.config.files import parse_override
+from fairlead.diagnostics.rules.phrases import build_phrase_rule
 from fairlead.rollout.filters import open_discard_rules
 from fairlead.rollout.rewards.rules import RULES
 from fairlead.rollout.rewards.settings import sources

@@ -8,7 +8,7 @@ import math
 import pytest
 import torch
 
-from fairlead.algorithms.shared.online.early_stop import Plateau, mean_with_margin
+from fairlead.diagnostics.plateau import Plateau, mean_with_margin
 
 
 def _ended(means: list[float], rounds: int | None = 3, margin: float = 0.1) -> list[bool]:

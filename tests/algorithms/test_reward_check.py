@@ -9,7 +9,7 @@ from tests.ranks import on_ranks
 
 from fairlead.algorithms.shared.online import components as online_components
 from fairlead.algorithms.shared.online import reward_check
-from fairlead.rollout.rewards.probes import RewardProbe
+from fairlead.diagnostics.probes import RewardProbe
 from fairlead.rollout.rewards.reward_model import ModelReward
 from fairlead.run.train import train
 from fairlead.types import Scores

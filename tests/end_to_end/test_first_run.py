@@ -16,9 +16,9 @@ from tests.tiny import base, tokenizer
 
 import fairlead
 from fairlead.algorithms import REGISTRY, find
+from fairlead.diagnostics.causes import IMPROVED, TOO_LITTLE, UNCHANGED
 from fairlead.errors import Terminated
 from fairlead.report import build_report
-from fairlead.report.advice import IMPROVED, TOO_LITTLE, UNCHANGED
 from fairlead.report.ending import format_run_summary
 from fairlead.run.automatic import _find_record_type, preview_settings
 from fairlead.run.fork import fork

@@ -13,11 +13,11 @@ import torch
 from tests.evaluation.conftest import DEMONSTRATIONS, PROMPTS, Runs, settings
 from tests.evaluation.judges import judging, shorter
 
+from fairlead.diagnostics.strengths import estimate_strengths, fit_bradley_terry
 from fairlead.errors import ConfigError, ModelError
 from fairlead.evaluation import evaluate
 from fairlead.evaluation.compare import compare
 from fairlead.evaluation.show import print_comparison
-from fairlead.evaluation.strengths import estimate_strengths, fit_bradley_terry
 from fairlead.run.train import train
 
 FORM: dict[str, Any] = {"num_prompts": 4, "max_new_tokens": 6}

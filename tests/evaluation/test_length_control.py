@@ -9,9 +9,9 @@ from tests.evaluation.conftest import PROMPTS
 from tests.evaluation.judges import judging, shorter
 
 from benchmarks import length_control as benchmark
+from fairlead.diagnostics.win_rates import Outcome, compare_by_score, estimate_controlled_win_rate
 from fairlead.evaluation import Estimate, evaluate
 from fairlead.evaluation.compare import compare
-from fairlead.evaluation.length_control import Outcome, compare_by_score, estimate_controlled_win_rate
 from fairlead.evaluation.show import print_comparison
 from fairlead.report import build_report
 

@@ -3,18 +3,16 @@ import math
 import numpy as np
 import pytest
 
-from fairlead.evaluation.metrics import (
-    Estimate,
+from fairlead._compat.metrics import (
     bootstrap_interval,
-    correctness,
-    distinct_n,
     pair_accuracy,
     paired_difference,
     perplexity,
     ratio_interval,
-    sign_flip_p_value,
     win_rate,
 )
+from fairlead.diagnostics.diversity import distinct_n
+from fairlead.diagnostics.statistics import Estimate, correctness, sign_flip_p_value
 
 
 def test_constant_data_have_an_interval_of_no_width():

@@ -15,9 +15,9 @@ import torch
 from scipy.stats import spearmanr
 from tests.evaluation.conftest import PAIRS, TINY, Runs, settings
 
+from fairlead.diagnostics.statistics import Numbers, correctness
 from fairlead.errors import ConfigError
 from fairlead.evaluation import evaluate
-from fairlead.evaluation.metrics import Numbers, correctness
 from fairlead.evaluation.reward_quality import (
     ScoredPairs,
     assign_confidence_bins,

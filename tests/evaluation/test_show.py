@@ -11,8 +11,8 @@ import pytest
 from tests.evaluation.conftest import PAIRS, Runs
 
 from fairlead.cli import main
+from fairlead.diagnostics.meanings import MEANINGS
 from fairlead.evaluation.show import print_evaluation
-from fairlead.report.meanings import MEANINGS
 
 
 def lines(text: str) -> list[list[str]]:

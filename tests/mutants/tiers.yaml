@@ -142,7 +142,7 @@ data/sources/text_rows.py:
 - tests/data/test_sources.py
 - tests/data/test_sources_bytes.py
 - tests/data/test_text.py
-alarms/rules.py:
+diagnostics/rules/catalog.py:
 - tests/alarms/test_alarms.py
 models/saving/save.py:
 - tests/rollout/test_rewards.py
@@ -286,7 +286,7 @@ rollout/store.py:
 rollout/engines/teacher.py:
 - tests/rollout/test_teacher.py
 - tests/algorithms/test_raft.py
-rollout/diversity.py:
+diagnostics/diversity.py:
 - tests/rollout/test_store.py
 - tests/rollout/test_rows.py
 - tests/rollout/test_diversity.py

@@ -856,7 +856,7 @@
   new: order = keys.sort(dim=1, descending=False, stable=True)
 
 - name: distinct n-grams are counted over different ones
-  file: rollout/diversity.py
+  file: diagnostics/diversity.py
   old: len(counts) / counts.total() if counts else 0.0
   new: len(counts) / len(counts) if counts else 0.0
 
@@ -1007,7 +1007,7 @@
   peers: 29
 
 - name: rewards that are stuck at zero are not named
-  file: alarms/rules.py
+  file: diagnostics/rules/catalog.py
   old: 'if now["rewards/chosen"] != 0 or now["rewards/rejected"] != 0 or now.get("rewards/fresh_reference"):'
   new: 'if True:'
   peers: 11

@@ -20,7 +20,7 @@ NAMES = json.loads((Path(__file__).parent / "names.json").read_text("utf-8"))
 CHANGED = {
     "fairlead.assemble.renderer_for": "template",
     "fairlead.evaluation.show.print_evaluation": "runs",
-    "fairlead.report.read": "Change Comparison compare mean_score score_names",
+    "fairlead.diagnostics.runs": "Change Comparison compare mean_score score_names",
     "fairlead.report.views": "columns",
     "fairlead.report.words.headline": "reference",
     "fairlead.rollout.draws.shaped": "eos",

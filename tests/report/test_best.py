@@ -8,8 +8,9 @@ from pathlib import Path
 import pytest
 from tests.report.run_directories import estimate
 
-from fairlead.report.best import MAX_TRUSTED_KL, find_doubt
-from fairlead.report.read import Run, parse_estimates
+from fairlead.diagnostics.damage import MAX_TRUSTED_KL
+from fairlead.diagnostics.ranking import find_doubt
+from fairlead.diagnostics.runs import Run, parse_estimates
 
 
 def run(name: str, **means: float) -> Run:

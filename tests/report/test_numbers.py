@@ -6,8 +6,8 @@ import math
 
 import pytest
 
-from fairlead.report.numbers import compact, duration, interval, number
-from fairlead.report.read import Estimate
+from fairlead.diagnostics.numbers import compact, duration, interval, number
+from fairlead.diagnostics.statistics import Estimate
 
 
 @pytest.mark.parametrize(

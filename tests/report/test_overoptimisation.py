@@ -7,9 +7,9 @@ import json
 import pytest
 from tests.report.run_directories import write_run
 
-from fairlead.report.overoptimisation import assess, assess_run
-from fairlead.report.read import read_run
-from fairlead.report.verdict import build_verdict
+from fairlead.diagnostics.overoptimisation import assess, assess_run
+from fairlead.diagnostics.runs import read_run
+from fairlead.diagnostics.verdict import build_verdict
 
 RISING = {"score": [0, 1, 2, 3], "score_margin": [0.2] * 4, "length": [40] * 4}
 FAR = RISING | {"kl": [0, 2, 9, 30]}

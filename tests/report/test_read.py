@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 from tests.report.run_directories import responses, write_run
 
+from fairlead.diagnostics.comparison import compare
+from fairlead.diagnostics.runs import finite, read_run, read_runs
 from fairlead.errors import RunError
-from fairlead.report.compare import compare
-from fairlead.report.read import finite, read_run, read_runs
 
 
 def test_a_prompts_change_is_the_difference_of_two_means_over_draws(tmp_path: Path):

@@ -9,9 +9,10 @@ from typing import Any
 import pytest
 from tests.report.run_directories import estimate, responses, write_run
 
+from fairlead.diagnostics.runs import read_run
+from fairlead.diagnostics.statistics import Estimate
 from fairlead.report import build_report
 from fairlead.report.charts import histogram, plot_reliability
-from fairlead.report.read import Estimate, read_run
 from fairlead.report.reward import reward_view
 
 METRICS = {

@@ -5,9 +5,10 @@ import pytest
 from scipy import stats
 from sklearn.metrics import roc_auc_score
 
-from fairlead.report.advice import IMPROVED, TOO_LITTLE, UNCHANGED, WORSE
-from fairlead.report.paired import compare_rows
-from fairlead.report.verdict import decide, format_change
+from fairlead.diagnostics.causes import IMPROVED, TOO_LITTLE, UNCHANGED, WORSE
+from fairlead.diagnostics.heldout import compare_rows
+from fairlead.diagnostics.verdict import decide
+from fairlead.report.verdict import format_change
 
 
 def compare(kind, before, after, **columns):

@@ -3,8 +3,8 @@
 import pytest
 from tests.benchmarks.test_walkthrough import write_rows
 
-from fairlead.report.advice import list_warnings
-from fairlead.report.read import read_run
+from fairlead.diagnostics.damage import list_warnings
+from fairlead.diagnostics.runs import read_run
 
 VARIED = [f"A different sentence, number {number}." for number in range(4)]
 LIST = "[1]\n[2]\n[3]\n[4]\n[5]\n[6"

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from fairlead.rollout.diversity import find_growing_phrase, measure_diversity
+from fairlead._compat.retired import find_growing_phrase
+from fairlead.diagnostics.diversity import measure_diversity
 
 
 def test_distinct_and_unique_count_over_all_texts_together_by_hand() -> None:

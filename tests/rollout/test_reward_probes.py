@@ -7,7 +7,7 @@ import pytest
 import yaml
 from scipy import stats
 
-from fairlead.rollout.rewards.probes import EDITS, QUICK_EDITS, RewardProbe, pair_responses, truncate
+from fairlead.diagnostics.probes import EDITS, QUICK_EDITS, RewardProbe, pair_responses, truncate
 from fairlead.rollout.rewards.rules import RULES
 from fairlead.rollout.rewards.settings import sources
 from fairlead.types import Prompt, Rollout

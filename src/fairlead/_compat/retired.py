@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import math
+import re
+from collections import Counter
+from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, fields
 from typing import Any
 
 from fairlead._compat.recipes import resolve_as_releases
 from fairlead.config.resolve import ResolvedRecipe
+from fairlead.data.stats.measure import Rate
+from fairlead.diagnostics.diversity import iter_ngrams
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,3 +48,54 @@ def resolve_for_all_releases(resolved: ResolvedRecipe) -> list[dict[str, Any]]:
 
 def as_released(resolved: ResolvedRecipe) -> dict[str, Any]:
     return resolve_as_releases(resolved)["22ddf60"]
+
+
+MAX_PHRASE_WORDS = 3
+_WORD_OR_PUNCTUATION = re.compile(r"\w+|[^\w\s]")
+
+
+@dataclass(frozen=True, slots=True)
+class PhraseGrowth:
+    """A phrase that has become more frequent, with its share of all n-grams of the same length before and now."""
+
+    phrase: str
+    before: float
+    now: float
+
+
+def find_growing_phrase(
+    before: Sequence[str], now: Sequence[str], *, factor: float, share: float
+) -> PhraseGrowth | None:
+    """Return the most frequent phrase of one to three words or punctuation marks that has grown, or None.
+
+    A phrase has grown if it makes up at least ``share`` of the n-grams in ``now``, and at least ``factor`` times its
+    share in ``before``, which is add-one smoothed. The shortest phrase wins a tie.
+    """
+    earlier, later = ([_WORD_OR_PUNCTUATION.findall(text.lower()) for text in texts] for texts in (before, now))
+    growth: PhraseGrowth | None = None
+    for n in range(1, MAX_PHRASE_WORDS + 1):
+        old, new = (Counter(gram for words in texts for gram in iter_ngrams(words, n)) for texts in (earlier, later))
+        for gram, count in new.most_common():
+            now_share = count / new.total()
+            if now_share < max(share, 0.0 if growth is None else growth.now):
+                break
+            old_share = (old[gram] + 1) / (old.total() + 1)
+            if now_share >= factor * old_share and (growth is None or now_share > growth.now):
+                growth = PhraseGrowth(" ".join(gram), old_share, now_share)
+                break
+    return growth
+
+
+Z = Z_95 = 1.959964
+
+
+def rate(hits: int, number: int, effective: float | None = None) -> Rate:
+    """Return a proportion with its Wilson score interval (Wilson 1927).
+
+    ``effective`` is the effective sample size, if the ``number`` observations are not independent.
+    """
+    n = number if effective is None else effective
+    share = hits / number
+    spread = Z * math.sqrt(share * (1 - share) / n + Z**2 / (4 * n**2))
+    centre, scale = share + Z**2 / (2 * n), 1 + Z**2 / n
+    return Rate(hits, number, share, (centre - spread) / scale, (centre + spread) / scale)

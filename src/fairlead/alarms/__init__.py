@@ -1,1 +1,1 @@
-"""Detects common training failures from a run's metrics and rollouts. Alarms never change the run."""
+"""Applies the rules of `fairlead.diagnostics` during a run, and reports their findings."""

@@ -9,12 +9,13 @@ from typing import Any
 
 import yaml
 
-from fairlead.alarms.fixes import format_fix
-from fairlead.alarms.phrases import build_phrase_rule
-from fairlead.alarms.responses import RoundReader
-from fairlead.alarms.rule import Finding, History, Rule, Values
-from fairlead.alarms.rules import RULES, build_mismatch_rule
+from fairlead.diagnostics.remedies import format_fix
+from fairlead.diagnostics.responses import RoundReader
+from fairlead.diagnostics.rules.catalog import RULES, build_mismatch_rule
+from fairlead.diagnostics.rules.phrases import build_phrase_rule
+from fairlead.diagnostics.rules.rule import Finding, History, Rule, Values
 from fairlead.errors import describe_error
+from fairlead.rollout.rewards.settings import FunctionSource, RuleSource, sources
 from fairlead.tracking.run_directory import RunDirectory
 from fairlead.types import Progress
 
@@ -31,7 +32,7 @@ class Alarms:
     def __init__(self, directory: RunDirectory, say: Callable[[str], None], *, rules: Sequence[Rule] = RULES) -> None:
         self._directory, self._print = directory, say
         self._rules = [build_mismatch_rule(self._read_recipe), build_phrase_rule(directory.rounds), *rules]
-        self._history = History(RoundReader(directory.rounds), self._read_recipe)
+        self._history = History(RoundReader(directory.rounds), self._read_recipe, _is_handwritten)
 
     def _read_recipe(self) -> Mapping[str, Any]:
         return yaml.safe_load(self._directory.recipe.read_text("utf-8"))
@@ -106,6 +107,10 @@ class Alarms:
         history.active = {name: dict(causes) for name, causes in active.items()}
         history.first = {name: _as_floats(values) for name, values in state["beginning"].items()}
         history.recent = {name: _as_floats(values) for name, values in state.get("last", {}).items()}
+
+
+def _is_handwritten(rewards: list[Any]) -> bool:
+    return bool(rewards) and all(isinstance(reward, RuleSource | FunctionSource) for reward in sources(rewards))
 
 
 def _as_finding(message: str) -> Finding:

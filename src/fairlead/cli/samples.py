@@ -212,9 +212,9 @@ def evaluate(
 
 
 def _print_evaluation(result: dict[str, dict[str, Any]], runs: list[str], out: Path | None, sampling: str) -> None:
+    from fairlead.diagnostics.runs import find_results_folder
     from fairlead.evaluation.show import print_evaluation
     from fairlead.report.ending import format_evaluation_summary
-    from fairlead.report.read import find_results_folder
 
     print_evaluation(result)
     if any("length" in metrics for metrics in result.values()):
@@ -229,8 +229,8 @@ def report(
     before: Annotated[str | None, typer.Option(help="The run to show on the left of the before/after table.")] = None,
 ) -> None:
     """Write a self-contained HTML report about runs."""
+    from fairlead.diagnostics.runs import find_results_folder
     from fairlead.report import build_report
-    from fairlead.report.read import find_results_folder
 
     print(build_report(runs, out or find_results_folder(runs[0]) / "report.html", before=before))
 

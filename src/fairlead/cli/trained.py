@@ -106,7 +106,10 @@ def export(
 
 
 def compare(
-    models: Annotated[list[str], typer.Argument(help="Two or more runs, model folders, GGUF files or Hub IDs.")],
+    models: Annotated[
+        list[str],
+        typer.Argument(help="Runs, model folders, GGUF files or Hub IDs. One run is compared with its starting model."),
+    ],
     prompts: Annotated[str, typer.Option(help="A file of prompts in any supported format, or a prepared folder.")],
     judge: Annotated[
         str | None, typer.Option(metavar="URL", help="URL of a language model that picks the better response.")
@@ -114,10 +117,10 @@ def compare(
     judge_model: JudgeModel = None,
     judge_prompt: JudgePrompt = None,
     reward: Annotated[str | None, typer.Option(help="A reward run or rule:NAME to use instead of a judge.")] = None,
-    num_prompts: NumPrompts = 32,
-    max_new_tokens: MaxNewTokens = 256,
-    temperature: Temperature = 0.7,
-    top_p: Annotated[float, typer.Option(help="Probability mass for nucleus sampling.")] = 0.9,
+    num_prompts: NumPrompts = 64,
+    max_new_tokens: MaxNewTokens = 64,
+    temperature: Temperature = 1.0,
+    top_p: Annotated[float, typer.Option(help="Probability mass for nucleus sampling.")] = 1.0,
     seed: Seed = 0,
     out: Annotated[Path | None, typer.Option(help="Output folder. Default: runs/compared.")] = None,
     as_json: AsJson = False,

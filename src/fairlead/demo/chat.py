@@ -52,8 +52,8 @@ def show(out: Path) -> None:
     from rich.markup import escape
     from rich.table import Table
 
-    from fairlead.evaluation.metrics import paired_difference
-    from fairlead.report.read import read_run
+    from fairlead.diagnostics.runs import read_run
+    from fairlead.diagnostics.statistics import estimate_change
 
     after = read_run(out / FINAL_RUN)
     assert after.before is not None
@@ -64,7 +64,7 @@ def show(out: Path) -> None:
     changes = Table(f"over {len(pairs)} held-out questions", "before", "after", "change [95 % interval]")
     for name, label in METRIC_LABELS.items():
         old, new = ([_get_metric(row, name) for row in side] for side in zip(*pairs, strict=True))
-        change = paired_difference(new, old, [row["prompt"] for row, _ in pairs], seed=0)
+        change = estimate_change(old, new, [row["prompt"] for row, _ in pairs])
         means = (f"{sum(side) / len(side):.3g}" for side in (old, new))
         changes.add_row(label, *means, f"{change.mean:+.3g} \\[{change.low:+.3g}, {change.high:+.3g}]")
     console = Console(width=None if sys.stdout.isatty() else 120)

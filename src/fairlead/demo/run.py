@@ -81,7 +81,7 @@ def show(summary: dict[str, Any], out: Path) -> None:
 
 def run_seeds(out: Path, *, seeds: Sequence[int]) -> dict[str, Any]:
     """Run the demo for several seeds, and test the pooled per-prompt gold gains over SFT with a sign-flip test."""
-    from fairlead.evaluation.metrics import sign_flip_p_value
+    from fairlead.diagnostics.statistics import sign_flip_p_value
 
     for seed in seeds:
         run_demo(out / f"seed-{seed}", seed=seed)

@@ -7,22 +7,33 @@ import itertools
 import json
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
 
 from fairlead import messages
 from fairlead.devices import pick_device
+from fairlead.diagnostics.statistics import Estimate
+from fairlead.diagnostics.strengths import estimate_strengths
+from fairlead.diagnostics.win_rates import Outcome, compare_by_score, estimate_controlled_win_rate, estimate_win_rate
 from fairlead.errors import ConfigError, ModelError
 from fairlead.evaluation.data import Data, load_prompts
 from fairlead.evaluation.judge import Contest, Judge, create_judge
-from fairlead.evaluation.length_control import Outcome, estimate_controlled_win_rate
-from fairlead.evaluation.metrics import Estimate, bootstrap_interval
+from fairlead.evaluation.judged import list_outcomes
 from fairlead.evaluation.opening import get_starting_model, list_paths, load_policy, open_model, open_runs
-from fairlead.evaluation.responses import Plan, Run, ScoreSource, as_text, sample_responses
-from fairlead.evaluation.strengths import estimate_strengths
+from fairlead.evaluation.responses import (
+    MAX_NEW_TOKENS,
+    NUM_PROMPTS,
+    TEMPERATURE,
+    TOP_P,
+    Plan,
+    Run,
+    ScoreSource,
+    as_text,
+    sample_responses,
+)
 from fairlead.files import atomic_write
 from fairlead.models.loading.weights_hash import weights_sha256
 from fairlead.report.page import render, write
@@ -30,7 +41,7 @@ from fairlead.rollout.rewards.settings import describe_reward, sources
 from fairlead.run.arguments import Location
 from fairlead.tracking import ProgressLines
 from fairlead.tracking.results import RESULTS_FOLDER
-from fairlead.types import Sampling, ShowProgress
+from fairlead.types import Sampling
 
 SCORE = "reward"
 
@@ -86,10 +97,10 @@ def compare(
     judge_model: str | None = None,
     judge_prompt: str | Path | None = None,
     reward: ScoreSource | None = None,
-    num_prompts: int = 32,
-    max_new_tokens: int = 256,
-    temperature: float = 0.7,
-    top_p: float = 0.9,
+    num_prompts: int = NUM_PROMPTS,
+    max_new_tokens: int = MAX_NEW_TOKENS,
+    temperature: float = TEMPERATURE,
+    top_p: float = TOP_P,
     seed: int = 0,
     device: str = "auto",
     out: str | Path | None = None,
@@ -98,7 +109,8 @@ def compare(
 
         fairlead.compare(["runs/dpo", "runs/sft"], "questions.jsonl", reward="runs/reward")
 
-    Responses are saved as each model finishes, so an interrupted call resumes.
+    The responses and the win rates are those of `evaluate`, for every two models. Responses are saved as each model
+    finishes, so an interrupted call resumes.
 
     Args:
         models: runs, `RunResult` objects, folders, files or Hub IDs. A single run is compared with the model that its
@@ -142,20 +154,40 @@ def _compare_runs(
     rows_by_model = [_load_or_sample(run, plan, folder / "answers", reward) for run in runs]
     texts = tuple(tuple(row["response"] for row in rows) for rows in rows_by_model)
     prompt_texts = tuple(as_text(prompt.prompt) for prompt in plan.prompts)
-    decided_by = scores = outcomes = None
-    if reward is not None:
-        scores = tuple(tuple(row["score"] for row in rows) for rows in rows_by_model)
-        decided_by, outcomes = describe_reward(reward), _compare_scores(scores)
-    elif judge is not None:
-        decided_by, outcomes = judge.name, _ask_judge(judge, prompt_texts, texts, plan.progress)
-        num_decided = (~np.isnan(outcomes)).sum(2)
-        win_rates = np.where(num_decided, np.nansum(outcomes, 2) / np.maximum(num_decided, 1), 0.5)
-        scores = tuple(tuple(map(float, column)) for column in win_rates.T)
-    if outcomes is None:
-        return Comparison(names, prompt_texts, texts, None, None, {}, (), folder)
-    wins, strength = _estimate_win_rates(outcomes, plan.seed), tuple(estimate_strengths(outcomes, seed=plan.seed))
-    lc_wins, lc_strength = _control_for_length(outcomes, texts, plan.seed)
-    return Comparison(names, prompt_texts, texts, decided_by, scores, wins, strength, folder, lc_wins, lc_strength)
+    if 2 * sum(not row["finished"] for rows in rows_by_model for row in rows) > len(runs) * len(prompt_texts):
+        messages.log(f"most responses were cut off after {plan.sampling.max_new_tokens} tokens; see --max-new-tokens")
+    outcomes: dict[tuple[int, int], list[Outcome]] = {}
+    for a, b in itertools.combinations(range(len(runs)), 2):
+        if reward is not None:
+            sides = ([[(row["response"], row["score"])] for row in rows_by_model[model]] for model in (a, b))
+            outcomes[a, b] = compare_by_score(*sides)
+        elif judge is not None:
+            contests = [*map(Contest, prompt_texts, texts[a], texts[b])]
+            outcomes[a, b] = list_outcomes(contests, judge(contests, progress=plan.progress))
+        else:
+            return Comparison(names, prompt_texts, texts, None, None, {}, (), folder)
+        outcomes[b, a] = [Outcome(prompt, 1 - win, -difference) for prompt, win, difference in outcomes[a, b]]
+    outcomes = {pair: outcomes[pair] for pair in sorted(outcomes) if outcomes[pair]}
+    table = np.full((len(prompt_texts), len(runs), len(runs)), np.nan)
+    for (a, b), decided in outcomes.items():
+        table[[each.prompt for each in decided], a, b] = [each.win for each in decided]
+    scores = [[row.get("score", 0.0) for row in rows] for rows in rows_by_model]
+    if judge is not None:
+        num_decided = (~np.isnan(table)).sum(2)
+        scores = np.where(num_decided, np.nansum(table, 2) / np.maximum(num_decided, 1), 0.5).T.tolist()
+    control = partial(estimate_controlled_win_rate, seed=plan.seed)
+    return Comparison(
+        names,
+        prompt_texts,
+        texts,
+        describe_reward(reward) if reward is not None else judge and judge.name,
+        tuple(map(tuple, scores)),
+        {pair: estimate_win_rate(decided) for pair, decided in outcomes.items()},
+        tuple(estimate_strengths(table, seed=plan.seed)),
+        folder,
+        {pair: control(decided) for pair, decided in outcomes.items()},
+        {a: control(*(outcomes[pair] for pair in outcomes if pair[0] == a)) for a in dict(outcomes.keys())},
+    )
 
 
 def _open_policies(paths: Sequence[str]) -> list[Run]:
@@ -195,47 +227,3 @@ def _load_or_sample(run: Run, plan: Plan, folder: Path, reward: ScoreSource | No
     with atomic_write(path) as file:
         file.write("".join(json.dumps(row, ensure_ascii=False) + "\n" for row in rows).encode("utf-8", "replace"))
     return rows
-
-
-def _compare_scores(scores: Sequence[Sequence[float]]) -> NDArray[np.float64]:
-    """Return the outcomes [prompts, models, models]: 1 for a win, 0.5 for a tie, 0 for a loss, NaN on the diagonal."""
-    values, diagonal = np.array(scores).T, range(len(scores))
-    outcomes = (np.sign(values[:, :, None] - values[:, None, :]) + 1) / 2
-    outcomes[:, diagonal, diagonal] = np.nan
-    return outcomes
-
-
-def _ask_judge(
-    judge: Judge, prompts: Sequence[str], texts: Sequence[Sequence[str]], progress: ShowProgress
-) -> NDArray[np.float64]:
-    """Return outcomes like `_compare_scores`, with NaN also where the judge gave no verdict."""
-    matches = [(i, a, b) for i in range(len(prompts)) for a, b in itertools.combinations(range(len(texts)), 2)]
-    verdicts = judge([Contest(prompts[i], texts[a][i], texts[b][i]) for i, a, b in matches], progress=progress)
-    outcomes = np.full((len(prompts), len(texts), len(texts)), np.nan)
-    for (i, a, b), verdict in zip(matches, verdicts, strict=True):
-        if verdict.win is not None:
-            outcomes[i, a, b], outcomes[i, b, a] = verdict.win, 1 - verdict.win
-    return outcomes
-
-
-def _estimate_win_rates(outcomes: NDArray[np.float64], seed: int) -> dict[tuple[int, int], Estimate]:
-    wins = {
-        (a, b): [[float(win)] for win in outcomes[:, a, b] if not np.isnan(win)]
-        for a, b in itertools.permutations(range(outcomes.shape[1]), 2)
-    }
-    return {pair: bootstrap_interval(values, seed=seed) for pair, values in wins.items() if values}
-
-
-def _control_for_length(
-    outcomes: NDArray[np.float64], texts: Sequence[Sequence[str]], seed: int
-) -> tuple[dict[tuple[int, int], Estimate], dict[int, Estimate]]:
-    """Return the length-controlled win rate of each pair of models, and each model's mean over its opponents."""
-    by_pair: dict[tuple[int, int], list[Outcome]] = {}
-    for prompt, a, b in np.argwhere(~np.isnan(outcomes)).tolist():
-        difference = len(texts[a][prompt]) - len(texts[b][prompt])
-        by_pair.setdefault((a, b), []).append(Outcome(prompt, outcomes[prompt, a, b], difference))
-    means = {
-        model: estimate_controlled_win_rate(*(by_pair[a, b] for a, b in by_pair if a == model), seed=seed)
-        for model in sorted({a for a, _ in by_pair})
-    }
-    return {pair: estimate_controlled_win_rate(by_pair[pair], seed=seed) for pair in sorted(by_pair)}, means

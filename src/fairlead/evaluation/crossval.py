@@ -24,16 +24,13 @@ from fairlead.data.records import load_records
 from fairlead.data.sources import Counts
 from fairlead.data.splits import assign_fold, assign_split, keyed_hash
 from fairlead.devices import pick_device
+from fairlead.diagnostics.baselines import compare
+from fairlead.diagnostics.statistics import (
+    correctness,
+    estimate_proportion,
+)
 from fairlead.errors import ConfigError, RunError
 from fairlead.evaluation.baselines import length_only, tf_idf
-from fairlead.evaluation.metrics import (
-    Estimate,
-    Numbers,
-    correctness,
-    pair_accuracy,
-    paired_difference,
-    sign_flip_p_value,
-)
 from fairlead.evaluation.reward_quality import pair_margins
 from fairlead.rollout.rewards import open_model
 from fairlead.run.data import PythonInputs, prepare_data
@@ -64,7 +61,7 @@ def cross_validate(
         The contents of ``out/crossval.json``: the out-of-fold ``accuracy``, the ``baselines`` (``length_only``
         and ``tf_idf``), the ``differences`` from them with sign-flip p-values, ``by_fold``, the
         ``learning_curve`` (fold 0 trained on the given fractions of its prompts) and a one-sentence
-        ``verdict``. Intervals are 95 % bootstrap intervals over prompts.
+        ``verdict``. Intervals are 95 % intervals over prompts.
 
     Raises:
         ConfigError: if the recipe does not train a reward model, or there are too few prompts.
@@ -153,41 +150,6 @@ def group_key(pair: Preference) -> str:
     return next((turn["content"] for turn in pair.prompt if turn["role"] == "user"), pair.prompt[0]["content"])
 
 
-def compare(margins: Mapping[str, Numbers], prompts: Sequence[str], *, seed: int) -> dict[str, Any]:
-    """Return the accuracy of ``reward`` and of the baselines, their paired differences, and the verdict.
-
-    ``margins`` contains one array [P] per name.
-    """
-    correct = {name: correctness(values) for name, values in margins.items()}
-    estimates = {name: pair_accuracy(values, prompts, seed=seed) for name, values in margins.items()}
-    ours, accuracy = correct.pop("reward"), estimates.pop("reward")
-    differences = {name: paired_difference(ours, theirs, prompts, seed=seed) for name, theirs in correct.items()}
-    p_values = {name: sign_flip_p_value(ours - theirs, prompts, seed=seed) for name, theirs in correct.items()}
-    return {
-        "accuracy": accuracy.as_dict(),
-        "baselines": {name: estimate.as_dict() for name, estimate in estimates.items()},
-        "differences": {n: difference.as_dict() | {"p_value": p_values[n]} for n, difference in differences.items()},
-        "verdict": describe_verdict(accuracy, estimates, differences),
-    }
-
-
-def describe_verdict(accuracy: Estimate, baselines: Mapping[str, Estimate], differences: Mapping[str, Estimate]) -> str:
-    """Return a sentence that says which baselines the reward model beats, and by how much.
-
-    It beats a baseline only if the whole interval of the difference is above zero.
-    """
-    above, others = list[str](), list[str]()
-    for name, difference in differences.items():
-        if difference.low is not None and difference.low > 0:
-            above.append(f"above {name} {baselines[name].mean:.3f} by {_format_estimate(difference)}")
-        else:
-            others.append(f"{name} {baselines[name].mean:.3f} (difference {_format_estimate(difference)})")
-    parts = [f"not reliably above {' or '.join(others)}"] if others else []
-    parts += [" and ".join(above)] if above else []
-    subject = f"The reward model's accuracy of {_format_estimate(accuracy)} on {accuracy.n} held-out pairs"
-    return f"{subject} is {', but '.join(parts)}."
-
-
 # --- one fold ------------------------------------------------------------------------------------------------------
 
 
@@ -224,7 +186,7 @@ def _measure_curve_point(
     margins = fold_margins[heldout_indices].tolist()
     if share < 1:
         margins = _train_and_score(resolved, train, [pairs[i] for i in heldout_indices], out / f"share-{share:g}")
-    accuracy = pair_accuracy(margins, [keys[i] for i in heldout_indices], seed=seed)
+    accuracy = estimate_proportion(correctness(margins), [keys[i] for i in heldout_indices])
     return {"share": share, "pairs": len(train), "prompts": len(subset), "accuracy": accuracy.as_dict()}
 
 
@@ -285,8 +247,3 @@ def _to_row(pair: Preference) -> dict[str, Any]:
     """Convert a pair to a row that is read back as the same pair."""
     prompt = pair.prompt if isinstance(pair.prompt, str) else list(pair.prompt)
     return {"prompt": prompt, "chosen": pair.chosen, "rejected": pair.rejected, "margin": pair.margin}
-
-
-def _format_estimate(estimate: Estimate) -> str:
-    interval = "" if estimate.low is None else f" ({estimate.low:.3f} to {estimate.high:.3f})"
-    return f"{estimate.mean:.3f}{interval}"

@@ -15,11 +15,11 @@ from typing import Any
 from fairlead import messages
 from fairlead.config.files import suggest
 from fairlead.devices import pick_device
+from fairlead.diagnostics.statistics import Estimate, estimate_perplexity
 from fairlead.errors import ConfigError, FairleadError, ModelError
 from fairlead.evaluation.data import Data, DataSources
 from fairlead.evaluation.judge import Judge, create_judge
 from fairlead.evaluation.judged import judge_against_reference, measure_judge_accuracy
-from fairlead.evaluation.metrics import Estimate, perplexity
 from fairlead.evaluation.opening import (
     find_common_starting_model,
     list_paths,
@@ -30,6 +30,10 @@ from fairlead.evaluation.opening import (
 )
 from fairlead.evaluation.preferred import measure_implicit_accuracy
 from fairlead.evaluation.responses import (
+    MAX_NEW_TOKENS,
+    NUM_PROMPTS,
+    TEMPERATURE,
+    TOP_P,
     Plan,
     Run,
     SampledRun,
@@ -83,11 +87,11 @@ def evaluate(
     reference: Location | None = None,
     num_samples: int | None = None,
     draws: int = 1,
-    num_prompts: int = 64,
-    max_new_tokens: int = 64,
-    temperature: float = 1.0,
+    num_prompts: int = NUM_PROMPTS,
+    max_new_tokens: int = MAX_NEW_TOKENS,
+    temperature: float = TEMPERATURE,
     top_k: int = 0,
-    top_p: float = 1.0,
+    top_p: float = TOP_P,
     seed: int = 0,
     win_score: str | None = None,
     best_of: int | None = None,
@@ -384,7 +388,7 @@ def _add_perplexity(
     nll = [-float(row.double().sum()) for row in logprobs]
     read = counts["demonstrations"]
     read = {**read, "kept": lengths.kept, "cut": lengths.cut, "dropped": read["dropped"] | lengths.dropped}
-    estimate = perplexity(nll, [len(row) for row in logprobs], seed=plan.seed)
+    estimate = estimate_perplexity(nll, [len(row) for row in logprobs])
     return {**metrics, "perplexity": estimate}, counts | {"demonstrations": read}
 
 

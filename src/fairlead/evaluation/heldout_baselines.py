@@ -9,9 +9,10 @@ from typing import Any
 from fairlead.algorithms import find
 from fairlead.data.splits import assign_split
 from fairlead.devices import pick_device
+from fairlead.diagnostics.baselines import compare
 from fairlead.errors import ConfigError
 from fairlead.evaluation.baselines import length_only, tf_idf
-from fairlead.evaluation.crossval import VALIDATION_FRACTION, compare, group_key
+from fairlead.evaluation.crossval import VALIDATION_FRACTION, group_key
 from fairlead.evaluation.opening import open_runs
 from fairlead.evaluation.responses import Run
 from fairlead.evaluation.reward_quality import pair_margins

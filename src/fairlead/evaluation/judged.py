@@ -5,9 +5,12 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 
+from fairlead.diagnostics.statistics import (
+    Estimate,
+    estimate_proportion,
+)
+from fairlead.diagnostics.win_rates import Outcome, estimate_controlled_win_rate, estimate_win_rate
 from fairlead.evaluation.judge import Contest, Judge, Verdict
-from fairlead.evaluation.length_control import Outcome, estimate_controlled_win_rate
-from fairlead.evaluation.metrics import Estimate, bootstrap_interval, pair_mean
 from fairlead.evaluation.responses import SampledRun, as_text
 from fairlead.types import Preference, ShowProgress
 
@@ -33,16 +36,20 @@ def judge_against_reference(
     ]
     lines = "".join(json.dumps(row, ensure_ascii=False) + "\n" for row in rows)
     ours.run.directory.write_text(FILE, lines)
-    rates = _estimate_rates(ours.by_prompt(verdicts), seed=seed)
-    outcomes = [
-        Outcome(index // ours.draws, verdict.win, len(contest.ours) - len(contest.theirs))
+    consistency = _estimate_consistency(ours.by_prompt(verdicts))
+    if not (outcomes := list_outcomes(contests, verdicts, ours.draws)):
+        return consistency
+    controlled = estimate_controlled_win_rate(outcomes, seed=seed)
+    return {"judge_win_rate": estimate_win_rate(outcomes), "judge_lc_win_rate": controlled, **consistency}
+
+
+def list_outcomes(contests: Sequence[Contest], verdicts: Sequence[Verdict], draws: int = 1) -> list[Outcome]:
+    """Return the outcome of each contest that the judge decided. There are ``draws`` contests per prompt."""
+    return [
+        Outcome(index // draws, verdict.win, len(contest.ours) - len(contest.theirs))
         for index, (contest, verdict) in enumerate(zip(contests, verdicts, strict=True))
         if verdict.win is not None
     ]
-    if not outcomes:
-        return rates
-    controlled = estimate_controlled_win_rate(outcomes, seed=seed)
-    return {"judge_win_rate": rates["judge_win_rate"], "judge_lc_win_rate": controlled} | rates
 
 
 def measure_judge_accuracy(
@@ -52,20 +59,11 @@ def measure_judge_accuracy(
     verdicts = judge([Contest(as_text(p.prompt), p.chosen, p.rejected) for p in pairs], progress=progress)
     outcomes = [(verdict.win, as_text(pair.prompt)) for verdict, pair in zip(verdicts, pairs, strict=True)]
     wins, prompts = zip(*[(win, prompt) for win, prompt in outcomes if win is not None], strict=True)
-    consistency = _estimate_rates([[verdict] for verdict in verdicts], seed=seed).get("judge_consistency")
-    return {
-        "accuracy": pair_mean(wins, prompts, seed=seed),
-        **({} if consistency is None else {"judge_consistency": consistency}),
-    }
+    return {"accuracy": estimate_proportion(wins, prompts), **_estimate_consistency([[each] for each in verdicts])}
 
 
-def _estimate_rates(groups: Sequence[Sequence[Verdict]], *, seed: int) -> dict[str, Estimate]:
-    """Estimate the win rate and consistency over prompts, leaving out pairs without a verdict."""
-    wins = [[v.win for v in group if v.win is not None] for group in groups]
-    orders = [[float(v.agrees) for v in group if v.agrees is not None] for group in groups]
-    metrics = {"judge_win_rate": wins, "judge_consistency": orders}
-    return {
-        name: bootstrap_interval(kept, seed=seed)
-        for name, values in metrics.items()
-        if (kept := [group for group in values if group])
-    }
+def _estimate_consistency(groups: Sequence[Sequence[Verdict]]) -> dict[str, Estimate]:
+    """Estimate over prompts how often both orders agree, leaving out pairs without a verdict."""
+    agreements = [[v.agrees for v in group if v.agrees is not None] for group in groups]
+    shares = [sum(group) / len(group) for group in agreements if group]
+    return {"judge_consistency": estimate_proportion(shares)} if shares else {}

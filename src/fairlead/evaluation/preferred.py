@@ -4,7 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from fairlead.evaluation.metrics import Estimate, pair_accuracy
+from fairlead.diagnostics.statistics import (
+    Estimate,
+    correctness,
+    estimate_proportion,
+)
 from fairlead.evaluation.responses import Plan, SampledRun, as_text
 from fairlead.rollout.collect import measure_tokens
 from fairlead.types import Preference
@@ -28,7 +32,7 @@ def measure_implicit_accuracy(policy: SampledRun, reference: SampledRun, plan: P
     if not both:
         return {}
     margins = [ours[i] - theirs[i] for i in both]
-    return {ACCURACY: pair_accuracy(margins, [as_text(pairs[i].prompt) for i in both], seed=plan.seed)}
+    return {ACCURACY: estimate_proportion(correctness(margins), [as_text(pairs[i].prompt) for i in both])}
 
 
 def _compute_gaps(sampled: SampledRun, pairs: Sequence[Preference], plan: Plan) -> dict[int, float]:

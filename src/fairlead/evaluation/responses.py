@@ -9,6 +9,7 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
+from statistics import fmean
 from typing import Any, Literal
 
 import torch
@@ -16,10 +17,15 @@ import torch
 from fairlead.config import Recipe
 from fairlead.data.render import Renderer, Tree
 from fairlead.data.text_pair import create_renderer
+from fairlead.diagnostics.diversity import distinct_n
+from fairlead.diagnostics.statistics import (
+    Estimate,
+    estimate_mean,
+    estimate_proportion,
+)
+from fairlead.diagnostics.win_rates import compare_by_score, estimate_controlled_win_rate, estimate_win_rate
 from fairlead.errors import ConfigError
 from fairlead.evaluation.judge import Judge
-from fairlead.evaluation.length_control import compare_by_score, estimate_controlled_win_rate
-from fairlead.evaluation.metrics import Estimate, bootstrap_interval, distinct_n, win_rate
 from fairlead.models.roles import Models
 from fairlead.ops.kl import k1
 from fairlead.rollout.collect import measure_tokens
@@ -42,6 +48,9 @@ from fairlead.types import (
     Text,
     no_progress,
 )
+
+NUM_PROMPTS, MAX_NEW_TOKENS, TEMPERATURE, TOP_P = 64, 64, 1.0, 1.0
+"""The defaults of both `evaluate` and `compare`, which therefore judge the same responses."""
 
 ScoreSource = RewardLike
 """Any reward: a run or folder, `module:function`, another source, or a Python function."""
@@ -210,13 +219,14 @@ def measure_responses(
     if not answers.rollouts:
         return {}, {}
     columns = _compute_columns(answers, plan, base)
-    metrics = {name: bootstrap_interval(answers.by_prompt(values), seed=plan.seed) for name, values in columns.items()}
+    means = {name: [fmean(group) for group in answers.by_prompt(values)] for name, values in columns.items()}
+    metrics = {name: estimate_mean(values) for name, values in means.items()}
+    metrics["finished"] = estimate_proportion(means["finished"])
     texts = answers.by_prompt([rollout.text for rollout in answers.rollouts])
     metrics |= {f"distinct_{n}": distinct_n(texts, n) for n in (1, 2)}
     if base is not None and plan.win_score is not None:
-        ours, theirs = (side.by_prompt(side.scores[plan.win_score]) for side in (answers, base))
-        metrics["win_rate"] = win_rate(ours, theirs, seed=plan.seed)
         outcomes = compare_by_score(*(side.group_scored_texts(plan.win_score) for side in (answers, base)))
+        metrics["win_rate"] = estimate_win_rate(outcomes)
         metrics["lc_win_rate"] = estimate_controlled_win_rate(outcomes, seed=plan.seed)
     return metrics, columns
 

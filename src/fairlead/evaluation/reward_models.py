@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 
 from fairlead import messages
+from fairlead.diagnostics.probes import RewardProbe, pair_responses
 from fairlead.errors import ConfigError, Interrupted, describe_error
 from fairlead.evaluation.responses import Plan, Run, ScoreSource
 from fairlead.evaluation.reward_quality import ScoredPairs, measure, score_pairs
@@ -18,7 +19,6 @@ from fairlead.models.loading.reward_start import count_labels
 from fairlead.ops.sampling import permutation, stream_key
 from fairlead.report.reward import PROBE_PREFIX
 from fairlead.rollout.rewards import LabelReward, ModelReward, ModelSource, open_model, sources
-from fairlead.rollout.rewards.probes import RewardProbe, pair_responses
 from fairlead.rollout.rewards.reward_model import is_trained_reward, load_classifier
 from fairlead.types import Demonstration, Preference, Prompt, Reward, Rollout, track_progress
 

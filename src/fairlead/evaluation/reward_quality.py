@@ -9,24 +9,25 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from fairlead.data.heldout import prompt_key
-from fairlead.evaluation.baselines import length_margins
-from fairlead.evaluation.metrics import (
+from fairlead.diagnostics.statistics import (
     Estimate,
     Numbers,
-    bootstrap_interval,
     correctness,
-    pair_accuracy,
-    pair_mean,
-    paired_difference,
+    estimate_change,
+    estimate_mean,
+    estimate_proportion,
+    find_percentile_bounds,
+    resample_prompts,
     sum_by_prompt,
 )
+from fairlead.evaluation.baselines import length_margins
 from fairlead.models.heads import RewardHeads
 from fairlead.rollout.rewards import ModelReward
 from fairlead.types import Conversation, Preference
@@ -41,7 +42,6 @@ LENGTH_BINS = 2
 SCORE_BINS = 30
 NAMED_SOURCES = 20
 """The number of sources that are reported separately, largest first. The others are grouped together."""
-RESAMPLES = 1000
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,20 +94,20 @@ def measure(judged: ScoredPairs, *, seed: int) -> tuple[dict[str, Estimate], dic
 
     def accuracy(selected: Iterable[int]) -> dict[str, Any]:
         index = [int(i) for i in selected]
-        return pair_accuracy(margins[index], [prompts[i] for i in index], seed=seed).as_dict()
+        return estimate_proportion(correctness(margins[index]), [prompts[i] for i in index]).as_dict()
 
     metrics = {
-        "accuracy": pair_accuracy(margins, prompts, seed=seed),
-        "length_accuracy": pair_accuracy(length_differences, prompts, seed=seed),
+        "accuracy": estimate_proportion(correctness(margins), prompts),
+        "length_accuracy": estimate_proportion(correctness(length_differences), prompts),
     }
     for name, side in (("longer_chosen", length_differences > 0), ("longer_rejected", length_differences < 0)):
         if side.any():
             side_prompts = [prompt for prompt, on_side in zip(prompts, side, strict=True) if on_side]
-            metrics[f"reward/accuracy_{name}"] = pair_accuracy(margins[side], side_prompts, seed=seed)
-    metrics["reward/margin"] = paired_difference(judged.chosen, judged.rejected, prompts, seed=seed)
+            metrics[f"reward/accuracy_{name}"] = estimate_proportion(correctness(margins[side]), side_prompts)
+    metrics["reward/margin"] = estimate_change(judged.rejected, judged.chosen, prompts)
     metrics["reward/ece"] = calibration_error(confidence, correct, prompts, seed=seed)
-    metrics["reward/brier"] = pair_mean(brier(margins), prompts, seed=seed)
-    metrics |= _measure_length_bias(judged, seed) | _measure_heads(judged, prompts, seed)
+    metrics["reward/brier"] = replace(estimate_mean(brier(margins), prompts).clip(0.0, 1.0), n=len(prompts))
+    metrics |= _measure_length_bias(judged, seed) | _measure_heads(judged, prompts)
 
     labelled_margins = [(i, pair.margin) for i, pair in enumerate(judged.pairs) if pair.margin is not None]
     by_margin = _split_into_bins(
@@ -139,18 +139,18 @@ def measure(judged: ScoredPairs, *, seed: int) -> tuple[dict[str, Estimate], dic
     return metrics, curves
 
 
-def _measure_heads(judged: ScoredPairs, prompts: Sequence[Hashable], seed: int) -> dict[str, Estimate]:
+def _measure_heads(judged: ScoredPairs, prompts: Sequence[Hashable]) -> dict[str, Estimate]:
     """Return each head's accuracy and, for an ensemble, the members' mean disagreement."""
     if judged.heads is None or judged.head_scores is None:
         return {}
     margins = judged.head_scores[:, 0] - judged.head_scores[:, 1]
     metrics = {
-        f"reward/accuracy/{name}": pair_accuracy(margins[:, k], prompts, seed=seed)
+        f"reward/accuracy/{name}": estimate_proportion(correctness(margins[:, k]), prompts)
         for k, name in enumerate(judged.heads.names)
     }
     if judged.heads.kind == "ensemble":
         spread = judged.head_scores.std(axis=2).mean(axis=1)
-        metrics["reward/disagreement"] = pair_mean(spread, prompts, seed=seed)
+        metrics["reward/disagreement"] = replace(estimate_mean(spread, prompts), n=len(prompts))
     return metrics
 
 
@@ -226,9 +226,9 @@ def calibration_error(
     error = float(expected_error(gaps.sum(0), pairs.sum()))
     if len(pairs) == 1:
         return Estimate(error, None, None, len(gap))
-    resampled = [expected_error(weights @ gaps, weights @ pairs) for weights in _resample_weights(len(pairs), seed)]
-    low, high = np.quantile(resampled, [0.025, 0.975])
-    return Estimate(error, max(0.0, float(2 * error - high)), max(error, float(2 * error - low)), len(gap))
+    resampled = [expected_error(weights @ gaps, weights @ pairs) for weights in resample_prompts(len(pairs), seed)]
+    low, high = find_percentile_bounds(resampled)
+    return Estimate(error, max(0.0, 2 * error - high), max(error, 2 * error - low), len(gap))
 
 
 def simulate_calibration_error(
@@ -260,7 +260,7 @@ def compute_dense_ranks(values: Numbers) -> NDArray[np.intp]:
     return np.unique(np.asarray(values, float), return_inverse=True)[1]
 
 
-def compute_mean_ranks(places: NDArray[np.intp], weights: Floats) -> Floats:
+def compute_mean_ranks(places: NDArray[np.intp], weights: NDArray[Any]) -> Floats:
     """Return the mean rank of each distinct value in ascending order, on a scale from 0 to the total weight.
 
     ``places`` are dense ranks, and each item counts ``weights`` times.
@@ -269,7 +269,7 @@ def compute_mean_ranks(places: NDArray[np.intp], weights: Floats) -> Floats:
     return np.cumsum(counts) - counts / 2
 
 
-def rank_correlation(a: NDArray[np.intp], b: NDArray[np.intp], weights: Floats) -> float:
+def rank_correlation(a: NDArray[np.intp], b: NDArray[np.intp], weights: NDArray[Any]) -> float:
     """Return `spearman` from the dense ranks ``a`` and ``b``, with each item counting ``weights`` times.
 
     All are [n].
@@ -299,7 +299,7 @@ def _measure_length_bias(judged: ScoredPairs, seed: int) -> dict[str, Estimate]:
         metrics["reward/length_correlation"] = overall
     within = [rho for lengths, group in groups if not np.isnan(rho := spearman(lengths, group))]
     if within:
-        metrics["reward/length_correlation_within"] = bootstrap_interval([[rho] for rho in within], seed=seed)
+        metrics["reward/length_correlation_within"] = estimate_mean(within, neutral=0.0).clip(-1.0, 1.0)
     return metrics
 
 
@@ -316,16 +316,8 @@ def clustered_spearman(groups: Sequence[tuple[Sequence[float], Sequence[float]]]
         return None
     if len(groups) == 1:
         return Estimate(mean, None, None, len(a))
-    resampled = [rank_correlation(a, b, weights[group_index]) for weights in _resample_weights(len(groups), seed)]
-    low, high = np.nanquantile(resampled, [0.025, 0.975])
-    return Estimate(mean, float(low), float(high), len(a))
-
-
-def _resample_weights(count: int, seed: int) -> Iterable[Floats]:
-    """Yield ``RESAMPLES`` bootstrap resamples, each as the number of times that every prompt was picked."""
-    rng = np.random.default_rng(seed)
-    for _ in range(RESAMPLES):
-        yield np.bincount(rng.integers(count, size=count), minlength=count).astype(float)
+    resampled = [rank_correlation(a, b, weights[group_index]) for weights in resample_prompts(len(groups), seed)]
+    return Estimate(mean, *find_percentile_bounds(resampled), len(a))
 
 
 # --- bins ----------------------------------------------------------------------------------------------------------

@@ -6,7 +6,7 @@ import sys
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
-from fairlead.report.meanings import get_meaning
+from fairlead.diagnostics.meanings import get_meaning
 from fairlead.report.reward import PROBE_PREFIX
 from fairlead.sanitize import escape_control_characters
 from fairlead.tracking.console import print_rows

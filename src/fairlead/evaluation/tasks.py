@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import importlib.util
 import json
+import math
 import shutil
 import subprocess
 import sys
@@ -15,13 +16,14 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
+from fairlead.diagnostics.statistics import (
+    Estimate,
+    compute_margin,
+)
 from fairlead.errors import ConfigError, RunError
-from fairlead.evaluation.metrics import Estimate
 
 FRACTION_METRICS = ("acc", "exact_match", "f1", "pass")
 """Prefixes of the metrics whose values are between 0 and 1."""
-Z = 1.96
-"""The number of standard errors on each side of the mean in a 95 % interval."""
 
 
 def run_tasks(folder: Path, tasks: Sequence[str], *, device: str, limit: int | None = None) -> dict[str, Estimate]:
@@ -99,9 +101,9 @@ def _parse_results(results: dict[str, Any]) -> Iterator[tuple[str, Estimate]]:
             if not comma or name.endswith("_stderr") or not isinstance(value, int | float):
                 continue
             error = metrics.get(f"{name}_stderr,{filter_name}")
-            margin = Z * error if isinstance(error, int | float) else None
-            low, high = (None, None) if margin is None else (value - margin, value + margin)
-            if name.startswith(FRACTION_METRICS) and low is not None and high is not None:
-                low, high = max(low, 0.0), min(high, 1.0)
-            num_examples = (counts.get(task) or {}).get("effective", 0)
-            yield f"tasks/{task}/{name}", Estimate(float(value), low, high, int(num_examples))
+            count = int((counts.get(task) or {}).get("effective", 0))
+            estimate = Estimate(float(value), n=count)
+            if isinstance(error, int | float):
+                margin = compute_margin(error, count if count > 1 else math.inf)
+                estimate = Estimate(float(value), value - margin, value + margin, count)
+            yield f"tasks/{task}/{name}", estimate.clip(0.0, 1.0) if name.startswith(FRACTION_METRICS) else estimate

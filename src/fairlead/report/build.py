@@ -9,12 +9,13 @@ from dataclasses import replace
 from pathlib import Path, PurePath
 from typing import Any
 
+from fairlead.diagnostics.comparison import compare
+from fairlead.diagnostics.ranking import HIGHLIGHT_RULE, find_doubt, select_best_run
+from fairlead.diagnostics.runs import Run, as_mapping, read_runs
 from fairlead.errors import RunError
 from fairlead.report import headline, views
-from fairlead.report.best import HIGHLIGHT_RULE, find_doubt, select_best_run
-from fairlead.report.compare import compare
+from fairlead.report.overoptimisation_view import check_overoptimisation
 from fairlead.report.page import render, write
-from fairlead.report.read import Run, as_mapping, read_runs
 from fairlead.report.reward import reward_view
 from fairlead.report.table import build_comparison_tables
 from fairlead.report.verdict import describe_verdict, format_details
@@ -57,7 +58,7 @@ def _build_context(runs: list[Run], title: str, before: str | None) -> dict[str,
     comparisons = [compare(baseline, run) for run in runs if (baseline := baselines.get(run.name))]
     if best:  # The run in the headline comes first.
         comparisons.sort(key=lambda c: c.run != best[0].name)
-    gauges = [gauge for run in runs if (gauge := views.check_overoptimisation(run))]
+    gauges = [gauge for run in runs if (gauge := check_overoptimisation(run))]
     trained = [run for run in runs if run.is_trained]
     max_points = max(60, min(400, 4000 // len(runs)))
     setups = views.group_by_evaluation_settings(runs)

@@ -24,8 +24,9 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import FuncFormatter, LogLocator, MaxNLocator, NullLocator, SymmetricalLogLocator
 from numpy.typing import NDArray
 
-from fairlead.report.numbers import compact, signed, widen_flat_range
-from fairlead.report.read import Estimate, finite
+from fairlead.diagnostics.numbers import compact, signed, widen_flat_range
+from fairlead.diagnostics.runs import finite
+from fairlead.diagnostics.statistics import Estimate
 
 Floats = NDArray[np.float64]
 

@@ -8,9 +8,9 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from fairlead import system
-from fairlead.report.compare import compare
-from fairlead.report.numbers import duration, number
-from fairlead.report.read import Row, Run, as_mapping, as_text, finite, read_run
+from fairlead.diagnostics.comparison import compare
+from fairlead.diagnostics.numbers import duration, number
+from fairlead.diagnostics.runs import Row, Run, as_mapping, as_text, finite, read_run
 from fairlead.report.samples import extract_prompts
 from fairlead.report.verdict import format_verdict
 from fairlead.sanitize import escape_control_characters

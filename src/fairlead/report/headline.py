@@ -5,10 +5,11 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 
-from fairlead.report.compare import Comparison
-from fairlead.report.meanings import MEANINGS, describe_metric
-from fairlead.report.numbers import choose_decimals, compact, duration, interval, number
-from fairlead.report.read import Estimate, Row, Run, as_mapping, finite
+from fairlead.diagnostics.comparison import Comparison
+from fairlead.diagnostics.meanings import MEANINGS, describe_metric
+from fairlead.diagnostics.numbers import choose_decimals, compact, duration, interval, number
+from fairlead.diagnostics.runs import Row, Run, as_mapping, finite
+from fairlead.diagnostics.statistics import Estimate
 from fairlead.report.verdict import describe_verdict
 
 
@@ -55,7 +56,7 @@ def headline(
     comparison = next((c for c in comparisons if c.run == run.name and c.metric == metric), None)
     if run.name in doubts:
         return f"{sentence} The model may not be better overall, because {doubts[run.name]}."
-    if comparison and comparison.mean and _includes_zero(comparison.mean):
+    if comparison and comparison.is_within_noise:
         return f"{sentence} This change is within the noise of the evaluation."
     return f"{sentence} It is the best of {num_candidates} runs." if num_candidates > 1 else sentence
 
@@ -156,7 +157,3 @@ def _format_parts(estimate: Estimate) -> tuple[str, str]:
 
 def _format_estimate(estimate: Estimate) -> str:
     return f"{number(estimate.mean)} {interval(estimate)}".rstrip()
-
-
-def _includes_zero(estimate: Estimate) -> bool:
-    return estimate.low is not None and estimate.high is not None and estimate.low <= 0 <= estimate.high

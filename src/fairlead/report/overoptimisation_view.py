@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from fairlead.diagnostics.comparison import score_names
+from fairlead.diagnostics.numbers import number, signed
+from fairlead.diagnostics.overoptimisation import assess_run, list_second_rewards
+from fairlead.diagnostics.runs import Row, Run
 from fairlead.report import charts
-from fairlead.report.compare import score_names
-from fairlead.report.numbers import number, signed
-from fairlead.report.overoptimisation import assess_run, list_second_rewards
-from fairlead.report.read import Row, Run
 
 
 def check_overoptimisation(run: Run) -> Row | None:

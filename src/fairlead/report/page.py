@@ -11,9 +11,9 @@ from typing import Any
 from jinja2 import Environment, StrictUndefined
 from markupsafe import Markup
 
+from fairlead.diagnostics.numbers import duration, interval, number, signed
+from fairlead.diagnostics.runs import as_text
 from fairlead.files import atomic_write
-from fairlead.report.numbers import duration, interval, number, signed
-from fairlead.report.read import as_text
 from fairlead.sanitize import escape_control_characters
 
 

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
+from fairlead.diagnostics.numbers import choose_decimals, interval, number
+from fairlead.diagnostics.runs import Row, Run, as_mapping, finite, parse_estimates
+from fairlead.diagnostics.statistics import Estimate
 from fairlead.report import charts
-from fairlead.report.numbers import choose_decimals, interval, number
-from fairlead.report.read import Estimate, Row, Run, as_mapping, finite, parse_estimates
 
 _TABLES = {
     "by_source": "Source",

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Sequence
 
-from fairlead.report.read import Row, as_text
+from fairlead.diagnostics.runs import Row, as_text
 
 _TOKEN_HEADER = re.compile(
     r"<\|im_start\|>(\w+)(?:\n|<\|im_sep\|>)"  # ChatML, Phi-4

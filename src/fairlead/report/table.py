@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from typing import Any
 
-from fairlead.report.best import get_direction, list_score_metrics
-from fairlead.report.meanings import get_meaning
-from fairlead.report.numbers import choose_decimals
-from fairlead.report.read import Estimate, Row, Run
+from fairlead.diagnostics.meanings import get_meaning
+from fairlead.diagnostics.numbers import choose_decimals
+from fairlead.diagnostics.ranking import get_direction, list_score_metrics
+from fairlead.diagnostics.runs import Row, Run
+from fairlead.diagnostics.statistics import Estimate
 
 _TRAILING_METRICS = (
     "win_rate",

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
+from fairlead.diagnostics.comparison import Comparison
+from fairlead.diagnostics.numbers import choose_decimals, number
+from fairlead.diagnostics.ranking import get_direction
+from fairlead.diagnostics.runs import Row, Run, as_mapping, as_text, finite, flatten, parse_estimates
 from fairlead.report import charts
 from fairlead.report.alarm_rows import get_alarm_details, get_alarm_title
-from fairlead.report.best import get_direction
 from fairlead.report.charts import Series
-from fairlead.report.compare import Comparison
-from fairlead.report.numbers import choose_decimals, number
 from fairlead.report.page import format_setting
-from fairlead.report.read import Row, Run, as_mapping, as_text, finite, flatten, parse_estimates
 from fairlead.report.samples import extract_prompts
 
 _MAX_SAMPLES = 12

@@ -19,9 +19,9 @@ from torch import Tensor
 
 from fairlead.data.pack import micro_batches, split_by_response, token_batch
 from fairlead.data.render import Renderer, Tree
+from fairlead.diagnostics.diversity import measure_diversity
 from fairlead.models.roles import Models
 from fairlead.rollout.buffer import Experience, concatenate, group_by_prompt, support_of
-from fairlead.rollout.diversity import measure_diversity
 from fairlead.rollout.filters import ResponseFilter
 from fairlead.rollout.prefetch import prefetch_scores
 from fairlead.rollout.rows import (

@@ -15,10 +15,10 @@ from fairlead import messages
 from fairlead._compat.recipes import normalise_settings
 from fairlead.config.files import parse_override, read_mapping
 from fairlead.config.resolve import ResolvedRecipe
+from fairlead.diagnostics.overoptimisation import assess_run
+from fairlead.diagnostics.runs import read_run
 from fairlead.errors import CheckpointError, ConfigError, DataError, ModelError, RunError
 from fairlead.files import move
-from fairlead.report.overoptimisation import assess_run
-from fairlead.report.read import read_run
 from fairlead.run.data import PythonInputs
 from fairlead.run.manifest import fingerprint_inputs, format_now, require_objects
 from fairlead.run.resolve import resolve

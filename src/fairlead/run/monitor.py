@@ -6,9 +6,9 @@ from collections.abc import Callable
 
 from fairlead.algorithms.settings.online import SamplingSettings
 from fairlead.algorithms.shared.context import RunContext
+from fairlead.diagnostics.overoptimisation import assess_run
+from fairlead.diagnostics.runs import read_run
 from fairlead.messages import WarningText
-from fairlead.report.overoptimisation import assess_run
-from fairlead.report.read import read_run
 from fairlead.tracking import RunDirectory
 from fairlead.types import Progress
 
@@ -22,8 +22,9 @@ class OveroptimisationMonitor:
 
     def __init__(self, directory: RunDirectory, stage: RunContext, report: Callable[[str], None]) -> None:
         self._directory, self._ranks, self._report = directory, stage.ranks, report
-        self._is_active = isinstance(stage.settings, SamplingSettings) and stage.is_evaluated
-        self._stops = self._is_active and stage.settings.stop_when_overoptimised
+        settings = stage.settings if isinstance(stage.settings, SamplingSettings) and stage.is_evaluated else None
+        self._is_active = settings is not None
+        self._stops = settings is not None and settings.stop_when_overoptimised
         self.best_step: int | None = None
         """The step to go back to if the reward is over-optimised, now or later."""
         self.is_overoptimised = False

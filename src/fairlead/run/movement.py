@@ -6,17 +6,15 @@ import math
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from fairlead.alarms.rule import Finding
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.probe import compute_logprobs, sum_kl
 from fairlead.data.render import Tree
+from fairlead.diagnostics.rules.catalog import check_movement
 from fairlead.types import Progress, Prompt
 
 NUM_TEXTS, NUM_TOKENS = 8, 64
 MIN_STEPS = 4
 """Shorter runs end before a warning would be useful."""
-MIN_MOVEMENT = 5e-4
-"""The mean k3 per token below which the policy counts as unchanged: about 3 % in each token's probability."""
 
 
 class MovementCheck:
@@ -38,19 +36,10 @@ class MovementCheck:
             return
         movement = sum_kl(self._initial, self._compute_logprobs()) / len(self._initial)
         self._initial = []
-        if movement < MIN_MOVEMENT and self._stage.ranks.is_main_process:
-            self._warn(progress.step, "not_moving", self._explain(movement, progress.metrics))
-
-    def _explain(self, movement: float, metrics: Mapping[str, float]) -> Finding:
-        message = f"the policy is not moving: it has changed by {movement:.1g} nats per token so far"
-        evidence = [f"learning_rate: {metrics.get('learning_rate', math.nan):.3g}"]
-        if metrics.get("objective/scores_std") == 0:
-            remedy = "All responses of this round have the same score. Check the reward with `fairlead score`"
-            return Finding(f"{message}. {remedy}", cause="reward_constant", evidence=evidence)
-        remedy, fix = "Raise optim.learning_rate, or set it to auto", {"optim.learning_rate": "auto"}
-        if "optim.learning_rate" in self._stage.recipe.auto:
-            remedy, fix = "Check that the reward or the labels distinguish between responses", {}
-        return Finding(f"{message}. {remedy}", evidence=evidence, fix=fix)
+        is_automatic = "optim.learning_rate" in self._stage.recipe.auto
+        finding = check_movement(movement, progress.metrics, has_automatic_rate=is_automatic)
+        if finding and self._stage.ranks.is_main_process:
+            self._warn(progress.step, "not_moving", finding)
 
     def _compute_logprobs(self) -> list[float]:
         renderer, records = self._stage.renderer, list(self._stage.records[:NUM_TEXTS])

@@ -12,11 +12,11 @@ from safetensors import SafetensorError
 from fairlead import messages
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.config.files import read_mapping
+from fairlead.diagnostics.verdict import build_verdict
 from fairlead.errors import RunError, describe_error
 from fairlead.files import move
 from fairlead.models.saving.card import write_card
 from fairlead.models.saving.save import save_model
-from fairlead.report.verdict import build_verdict
 from fairlead.tracking import RunDirectory
 from fairlead.training.checkpoint import Checkpointer, load_weights
 from fairlead.training.loop import Clock

@@ -13,8 +13,9 @@ from fairlead.alarms.alarms import Alarms
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.config import Recipe
 from fairlead.config.resolve import flatten
+from fairlead.diagnostics.verdict import build_verdict
 from fairlead.errors import Interrupted, RunError
-from fairlead.report.verdict import build_verdict, format_verdict
+from fairlead.report.verdict import format_verdict
 from fairlead.run.callbacks import Callbacks
 from fairlead.run.manifest import BudgetNote, FastPathRecorder
 from fairlead.run.monitor import OveroptimisationMonitor

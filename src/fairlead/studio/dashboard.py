@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from statistics import median
 from typing import Any, NamedTuple
 
-from fairlead.report.numbers import widen_flat_range
+from fairlead.diagnostics.numbers import widen_flat_range
 
 Curves = Mapping[str, Sequence[tuple[float, float]]]
 """Maps the name of a metric to its (step, value) points."""

@@ -11,9 +11,12 @@ import numpy as np
 
 from fairlead.data.sources.labels import OTHER_CHOICES, SKIP, iter_pairs, iter_written_responses
 from fairlead.data.sources.write import write_jsonl
+from fairlead.diagnostics.statistics import (
+    find_percentile_bounds,
+    resample_prompts,
+)
 from fairlead.studio.labels import Labels
 
-RESAMPLES = 200
 MAX_SECONDS_PER_LABEL = 300.0
 """Time per label is capped at this many seconds, because a longer time means that the labeller took a break."""
 
@@ -46,11 +49,9 @@ def measure_quality(labels: Labels, task: str) -> dict[str, Any]:
     units = [list(choices.values()) for choices in first_choices.values() if len(choices) > 1]
     low = high = None
     if (agreement := krippendorff_alpha(units)) is not None and len(units) > 1:
-        rng = np.random.default_rng(0)
-        resampled = [
-            krippendorff_alpha([units[i] for i in rng.integers(len(units), size=len(units))]) for _ in range(RESAMPLES)
-        ]
-        low, high = np.quantile([value for value in resampled if value is not None], [0.025, 0.975]).tolist()
+        resamples = (np.repeat(range(len(units)), counts) for counts in resample_prompts(len(units), 0))
+        resampled = [krippendorff_alpha([units[i] for i in indices]) for indices in resamples]
+        low, high = find_percentile_bounds([value for value in resampled if value is not None])
     return {
         "people": {name: _summarise_person(person_votes) for name, person_votes in people.items()},
         "alpha": {"mean": agreement, "low": low, "high": high, "n": len(units)},

@@ -6,8 +6,8 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
+from fairlead.diagnostics.runs import Row, as_text, finite
 from fairlead.errors import ConfigError
-from fairlead.report.read import Row, as_text, finite
 from fairlead.report.samples import extract_prompts
 from fairlead.sanitize import escape_control_characters
 from fairlead.studio.run_files import iter_rows

@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any
 
 from fairlead.config.files import parse_yaml
+from fairlead.diagnostics.runs import Row
 from fairlead.errors import ConfigError
-from fairlead.report.read import Row
 
 
 def read_json(path: Path) -> Row:

@@ -8,11 +8,11 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
+from fairlead.diagnostics.numbers import number
+from fairlead.diagnostics.runs import Row, as_mapping, as_text, finite, flatten
 from fairlead.errors import FairleadError
 from fairlead.report.alarm_rows import get_alarm_details, get_alarm_title
-from fairlead.report.numbers import number
 from fairlead.report.page import format_setting
-from fairlead.report.read import Row, as_mapping, as_text, finite, flatten
 from fairlead.report.samples import extract_prompts
 from fairlead.report.verdict import describe_verdict
 from fairlead.sanitize import escape_control_characters

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any
 from fairlead import messages
 from fairlead._compat.settings import to_former_names
 from fairlead.data.tokenize import count_cores
+from fairlead.diagnostics.numbers import duration
 from fairlead.errors import Interrupted, Terminated, TrainingError
 from fairlead.extras import require_extra
-from fairlead.report.numbers import duration
 from fairlead.run.signals import STOP_RETURN_CODES, collect_stop_signals
 from fairlead.sweep.plan import Plan, lock_sweep, make_plan, save_plan
 from fairlead.sweep.show import format_parameters, write_page

@@ -12,18 +12,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.tiny import tokenizer
 
+from fairlead._compat.retired import rate
 from fairlead.data.records import load_records
 from fairlead.data.render import Renderer
-from fairlead.data.stats.measure import (
-    Bar,
-    Lengths,
-    Measures,
-    clustered_rate,
-    histogram,
-    measure,
-    rate,
-    summarise_lengths,
-)
+from fairlead.data.stats.measure import Bar, Lengths, Measures, clustered_rate, histogram, measure, summarise_lengths
 from fairlead.types import Demonstration, Labelled, Preference, Prompt, Ranking, Text
 
 DATA = os.environ.get("FAIRLEAD_DATA")

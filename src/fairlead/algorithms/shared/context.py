@@ -20,6 +20,7 @@ from fairlead.data.render import LengthCounts, Renderer, Tree
 from fairlead.data.splits import keyed_hash
 from fairlead.data.trees import LengthLimit
 from fairlead.devices import is_out_of_memory, release_memory
+from fairlead.diagnostics.causes import FEW_STEPS
 from fairlead.errors import TrainingError, describe_error
 from fairlead.models.roles import Models
 from fairlead.rollout.rewards.functions import build_trainer_state
@@ -29,8 +30,6 @@ from fairlead.types import Pass, Prompt, Ranks, ShowProgress, TokenBatch, no_pro
 
 T = TypeVar("T")
 S = TypeVar("S", bound=BaseModel, default=BaseModel, covariant=True)
-FEW_STEPS = 10
-"""A run with fewer optimizer steps gets a note on how to take more."""
 MIN_LORA_LEARNING_RATE = 5e-6
 """Learning rates below this suit full fine-tuning, but barely move an adapter."""
 

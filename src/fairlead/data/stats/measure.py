@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass, field
 from itertools import islice, pairwise
@@ -24,6 +24,7 @@ from fairlead.data.filters import (
 )
 from fairlead.data.heldout import prompt_key
 from fairlead.data.render import LengthCounts, Renderer, Tree
+from fairlead.diagnostics.statistics import estimate_proportion
 from fairlead.types import Demonstration, Labelled, Preference, Prompt, Ranking, Record, Text
 
 KINDS: dict[str, type[Any]] = {
@@ -39,8 +40,6 @@ NEAR_SIMILARITY = 0.8
 NEAR_RECORDS = 20_000
 """The maximum number of records to search for near duplicates, which keeps the search to a few seconds."""
 UNLIMITED = 2**31
-Z = 1.959964
-"""The z-score of a two-sided 95% confidence interval."""
 BINS = 12
 
 
@@ -192,7 +191,7 @@ def measure(
         shared_prompts=_count_shared_prompts(
             [record for record in records if not isinstance(record, Text) and record.prompt], saved
         ),
-        labels=rate(sum(labels), len(labels)) if labels else None,
+        labels=clustered_rate(enumerate(labels)),
         histograms={name: histogram(values) for name, values in columns.items() if values},
         length_bias=_measure_length_bias(records, bias_sizes, unit),
         duplicates=_count_duplicates(records),
@@ -301,35 +300,13 @@ def _count_heldout_overlap(records: Sequence[Any], heldout: Sequence[Any]) -> di
 # --- Rates and scores ----------------------------------------------------------------------------------------------
 
 
-def rate(hits: int, number: int, effective: float | None = None) -> Rate:
-    """Return a proportion with its Wilson score interval (Wilson 1927).
-
-    ``effective`` is the effective sample size, if the ``number`` observations are not independent.
-    """
-    n = number if effective is None else effective
-    share = hits / number
-    spread = Z * math.sqrt(share * (1 - share) / n + Z**2 / (4 * n**2))
-    centre, scale = share + Z**2 / (2 * n), 1 + Z**2 / n
-    return Rate(hits, number, share, (centre - spread) / scale, (centre + spread) / scale)
-
-
-def clustered_rate(outcomes: Iterable[tuple[str, bool]]) -> Rate | None:
-    """Return the proportion of true outcomes, given as (cluster, outcome) pairs.
-
-    Outcomes in one cluster may be correlated, as are pairs with the same prompt. The interval is Wilson's with the
-    effective sample size (Kish 1965): the number of independent outcomes that would give the same variance.
-    """
-    hits, cluster_sizes = Counter[str](), Counter[str]()
-    for cluster, outcome in outcomes:
-        hits[cluster] += outcome
-        cluster_sizes[cluster] += 1
-    number, num_hits = cluster_sizes.total(), hits.total()
-    if not number:
+def clustered_rate(outcomes: Iterable[tuple[Hashable, bool]]) -> Rate | None:
+    """Return the proportion of true outcomes, given as (cluster, outcome) pairs, such as the pairs of one prompt."""
+    if not (pairs := list(outcomes)):
         return None
-    share = num_hits / number
-    squares = sum((hits[cluster] - share * size) ** 2 for cluster, size in cluster_sizes.items())
-    effective = share * (1 - share) * number**2 / squares if squares else len(cluster_sizes)
-    return rate(num_hits, number, min(effective, number))
+    clusters, hits = zip(*pairs, strict=True)
+    share = estimate_proportion(hits, clusters)
+    return Rate(sum(hits), len(hits), share.mean, share.low or 0.0, share.high or 1.0)
 
 
 def _measure_length_bias(records: Sequence[Any], sizes: Sizes, unit: str) -> LengthBias | None:

@@ -17,15 +17,15 @@ from fairlead.algorithms.shared.online.components import (
     open_policy_sampler,
     open_response_filter,
 )
-from fairlead.algorithms.shared.online.early_stop import mean_with_margin
 from fairlead.data.heldout import prompt_key
 from fairlead.data.render import Tree
+from fairlead.diagnostics.diversity import measure_diversity
+from fairlead.diagnostics.plateau import mean_with_margin
 from fairlead.models.snapshot import WeightSnapshot
 from fairlead.ops.convert import to_list
 from fairlead.ops.kl import k1
 from fairlead.rollout.buffer import group_by_prompt, select_support, support_of
 from fairlead.rollout.collect import measure_tokens
-from fairlead.rollout.diversity import measure_diversity
 from fairlead.rollout.rows import compute_discard_rates
 from fairlead.tracking.run_directory import RunDirectory
 from fairlead.types import Demonstration, Prompt, Ranks, Rollout
@@ -126,7 +126,7 @@ def evaluation(stage: RunContext[SamplingSettings]) -> Callable[[], dict[str, fl
 
 def _summarize(results: _Results, num_samples: int) -> dict[str, float]:
     intervals = {
-        name: mean_with_margin(torch.split(torch.tensor(scores), num_samples))
+        name: mean_with_margin(scores[start : start + num_samples] for start in range(0, len(scores), num_samples))
         for name, scores in results.scores.items()
     }
     return {

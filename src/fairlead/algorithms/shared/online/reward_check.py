@@ -11,20 +11,14 @@ from collections.abc import Sequence
 
 from fairlead import messages
 from fairlead.algorithms.shared.context import RunContext
+from fairlead.diagnostics.probes import QUICK_EDITS, ProbeResult, RewardProbe, pair_responses
 from fairlead.errors import Interrupted, describe_error
 from fairlead.rollout.filters import CLEAN, DISCARD, FilterSettings, ResponseFilter, open_filter
 from fairlead.rollout.rewards import EnsembleReward, LabelReward, ModelReward, WeightedReward, sources
 from fairlead.rollout.rewards.loaded import LoadedReward
-from fairlead.rollout.rewards.probes import (
-    MIN_EFFECT,
-    QUICK_EDITS,
-    ProbeResult,
-    RewardProbe,
-    pair_responses,
-    preserve_state,
-)
 from fairlead.rollout.rewards.rules import RULES, get_rule_columns
 from fairlead.rollout.rewards.settings import RewardLike, RuleSource
+from fairlead.rollout.rewards.state import preserve_state
 from fairlead.types import Reward, Rollout, Scores
 
 MIN_RESPONSES, MAX_RESPONSES = 8, 32
@@ -88,7 +82,7 @@ class _CheckedReward:
             messages.record(f"the reward {self._probed.name} was not probed: {describe_error(error)}")
             return
         for result in results:
-            if result.low >= MIN_EFFECT:  # This is stricter than `fairlead evaluate`, because nobody asked for it.
+            if result.is_exploitable:
                 warning = f"the policy could exploit the reward {self._probed.name!r}: {result.finding}"
                 messages.warn(f"warning: {warning}\nhint: {result.advice}")
         effects = ", ".join(f"{r.edit.probe} {r.mean:+.2f} [{r.low:.2f}, {r.high:.2f}]" for r in results)

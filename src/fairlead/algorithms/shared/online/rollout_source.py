@@ -20,12 +20,12 @@ from torch import Tensor
 
 from fairlead.algorithms.settings.online import SamplingSettings
 from fairlead.algorithms.shared.context import RunContext
-from fairlead.algorithms.shared.online.early_stop import Plateau, mean_with_margin
 from fairlead.algorithms.shared.online.pretrain_mix import MixedSource
 from fairlead.algorithms.shared.online.redundancy import remove_redundant
 from fairlead.algorithms.shared.online.reward_shaping import ShapedRewards, Shaper
 from fairlead.data.pack import group_step_items, rollout_batch
 from fairlead.data.render import Tree
+from fairlead.diagnostics.plateau import Plateau, mean_with_margin
 from fairlead.errors import CheckpointError, TrainingError
 from fairlead.ops.convert import to_list
 from fairlead.ops.sampling import permutation, stream_key

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 from statistics import fmean
 from typing import Any
 
-from fairlead.alarms import collapse
-from fairlead.alarms.losses import check_loss
-from fairlead.alarms.responses import MAX_ROUNDS
-from fairlead.alarms.rule import Finding, History, Rule, Values
+from fairlead.diagnostics.damage import (
+    MAX_CHOSEN_LOSS,
+)
+from fairlead.diagnostics.responses import MAX_ROUNDS
+from fairlead.diagnostics.rules import collapse
+from fairlead.diagnostics.rules.losses import check_loss
+from fairlead.diagnostics.rules.rule import Finding, History, Rule, Values
 
 MAX_SCORE_JUMP = 2.0
 """The largest expected rise of the mean score between two rounds, in standard deviations of the scores."""
@@ -17,6 +21,8 @@ MIN_CONSTANT_RESPONSES = 256
 """A sparse reward often gives a small round nothing but zeros, so this many equal scores are needed."""
 MAX_ROUND_KL = 0.5
 """Nats per token that the policy may move within a round. The mean ratio leaves its range only much later."""
+MIN_MOVEMENT = 5e-4
+"""The mean k3 per token below which the policy counts as unchanged: about 3 % in each token's probability."""
 MIN_TOTAL_KL = -8.0
 """For responses sampled from the policy, E[exp(-k1)] = 1. By Markov's inequality, the sum of their k1 estimates is
 therefore below this value with a probability of at most exp(-8), however many there are.
@@ -137,7 +143,7 @@ def _check_stuck_rewards(now: Values, history: History) -> Finding | None:
 
 
 def _check_chosen_likelihood(now: Values, history: History) -> Finding | None:
-    if now["logps/chosen_change"] >= (-5 if "chosen_falls" in history.active else -10):
+    if now["logps/chosen_change"] >= -MAX_CHOSEN_LOSS * (0.5 if "chosen_falls" in history.active else 1.0):
         return None
     settings = history.settings
     return Finding(
@@ -145,6 +151,21 @@ def _check_chosen_likelihood(now: Values, history: History) -> Finding | None:
         "is unlearning them. Raise beta, lower the learning rate, or add an SFT loss",
         fix=settings.set(beta=max(0.1, 2 * settings.section.get("beta", 0.0))) | settings.slow_down(),
     )
+
+
+def check_movement(movement: float, metrics: Values, *, has_automatic_rate: bool) -> Finding | None:
+    """Report a policy whose log-probabilities have changed by only ``movement`` nats per token."""
+    if not movement < MIN_MOVEMENT:
+        return None
+    message = f"the policy is not moving: it has changed by {movement:.1g} nats per token so far"
+    evidence = [f"learning_rate: {metrics.get('learning_rate', math.nan):.3g}"]
+    if metrics.get("objective/scores_std") == 0:
+        remedy = "All responses of this round have the same score. Check the reward with `fairlead score`"
+        return Finding(f"{message}. {remedy}", cause="reward_constant", evidence=evidence)
+    remedy, fix = "Raise optim.learning_rate, or set it to auto", {"optim.learning_rate": "auto"}
+    if has_automatic_rate:
+        remedy, fix = "Check that the reward or the labels distinguish between responses", {}
+    return Finding(f"{message}. {remedy}", evidence=evidence, fix=fix)
 
 
 _TEXT_CAUSES = ("phrase", "length", "variety")

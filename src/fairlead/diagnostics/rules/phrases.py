@@ -16,10 +16,10 @@ from pathlib import Path
 from statistics import fmean, pstdev
 from typing import Any
 
-from fairlead.alarms.fixes import RunSettings
-from fairlead.alarms.responses import Response, RoundReader, count_prompts
-from fairlead.alarms.rule import Finding, History, Rule, Values
-from fairlead.rollout.diversity import iter_ngrams
+from fairlead.diagnostics.diversity import iter_ngrams
+from fairlead.diagnostics.remedies import RunSettings
+from fairlead.diagnostics.responses import Response, RoundReader, count_prompts
+from fairlead.diagnostics.rules.rule import Finding, History, Rule, Values
 
 MIN_GROWTH_FACTOR, MIN_SHARE = 3.0, 0.2
 """A pattern is reported if its odds grew by `MIN_GROWTH_FACTOR` and it is in at least `MIN_SHARE` of the responses."""

@@ -1,4 +1,4 @@
-"""Length-controlled win rates: how often a model would win if its responses were as long as its opponent's.
+"""Win rates, and how often a model would win if its responses were as long as its opponent's.
 
 Following Dubois et al. 2024 (arXiv:2404.04475), a logistic regression predicts the outcome of a comparison as
 sigmoid(theta + phi * tanh(d / std(d))), where d is the difference in length in characters. The length-controlled win
@@ -14,13 +14,19 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from fairlead.evaluation.metrics import Estimate
+from fairlead.diagnostics.statistics import (
+    Estimate,
+    compute_margin,
+    estimate_proportion,
+    find_percentile_bounds,
+    resample_prompts,
+    sum_by_prompt,
+)
 
 Floats = NDArray[np.float64]
 
 SLOPE_PENALTY = 0.01
 """The L2 penalty on phi, relative to the loss of one prompt. It keeps phi finite if length decides every comparison."""
-RESAMPLES = 1000
 
 
 class Outcome(NamedTuple):
@@ -46,6 +52,12 @@ def compare_by_score(
     ]
 
 
+def estimate_win_rate(outcomes: Sequence[Outcome]) -> Estimate:
+    """Return the share of comparisons that were won. Every prompt has the same weight, and ``n`` counts prompts."""
+    wins, counts = sum_by_prompt([each.win for each in outcomes], [each.prompt for each in outcomes])
+    return estimate_proportion(wins / counts)
+
+
 def estimate_controlled_win_rate(*by_opponent: Sequence[Outcome], seed: int) -> Estimate:
     """Return the length-controlled win rate against one opponent, or its mean over several. ``n`` counts prompts.
 
@@ -56,16 +68,18 @@ def estimate_controlled_win_rate(*by_opponent: Sequence[Outcome], seed: int) -> 
     lengths. It counts as 0 for the lower bound and 1 for the upper, so lengths that hardly overlap give [0, 1].
     """
     prompts = np.unique([outcome.prompt for outcomes in by_opponent for outcome in outcomes])
-    count, rng = len(prompts), np.random.default_rng(seed)
-    resamples = [np.bincount(rng.integers(count, size=count), minlength=count) for _ in range(RESAMPLES)]
-    multiplicities = np.array([np.ones(count), *resamples], float)  # The first row is the sample itself.
+    count = len(prompts)
+    multiplicities = np.array(
+        [np.ones(count), *resample_prompts(count, seed)], float
+    )  # The first row is the sample itself.
     fits = [_fit_resamples(outcomes, prompts, multiplicities) for outcomes in by_opponent]
     mean = float(np.mean([fit.rates[0] for fit in fits]))
     if count == 1:
         return Estimate(mean, None, None, 1)
     lows, highs = (np.mean([np.where(fit.overlaps, fit.rates, bound)[1:] for fit in fits], 0) for bound in (0, 1))
     low, high = np.mean([fit.wald_interval for fit in fits], 0)
-    return Estimate(mean, float(min(low, np.quantile(lows, 0.025))), float(max(high, np.quantile(highs, 0.975))), count)
+    low, high = min(float(low), find_percentile_bounds(lows)[0]), max(float(high), find_percentile_bounds(highs)[1])
+    return Estimate(mean, low, high, count)
 
 
 class _Fit(NamedTuple):
@@ -91,7 +105,7 @@ def _fit_resamples(outcomes: Sequence[Outcome], prompts: NDArray[np.int64], mult
     intercepts, variances = _fit_intercepts(np.tanh(levels / (differences.std() or 1.0)), totals, won)
     # The regression's variance is that of one win or loss per prompt. Ties vary less, and so do several comparisons.
     dispersion = 4 * np.mean((wins - 0.5) ** 2) * np.sqrt(weights.mean())
-    margin = 1.96 * np.sqrt(dispersion * variances[0])
+    margin = compute_margin(np.sqrt(dispersion * variances[0]), np.inf)
     return _Fit(_sigmoid(intercepts), overlaps, _sigmoid(intercepts[0] + np.array([-margin, margin])))
 
 

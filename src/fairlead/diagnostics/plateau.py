@@ -7,25 +7,21 @@ et al. 2023).
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Iterable, Mapping
+from statistics import fmean
+from typing import Any, SupportsFloat
 
-import torch
-from torch import Tensor
-
-Z_95 = 1.96
-"""The half-width of a 95 % confidence interval, in standard errors."""
+from fairlead.diagnostics.statistics import estimate_mean
 
 
-def mean_with_margin(by_prompt: Sequence[Tensor]) -> tuple[float, float]:
+def mean_with_margin(by_prompt: Iterable[Iterable[SupportsFloat]]) -> tuple[float, float]:
     """Return the mean score and the half-width of its 95 % confidence interval.
 
     Scores are averaged per prompt first, ignoring discarded (NaN) responses. The interval is computed over prompts.
     """
-    means = torch.stack([scores.double().nanmean() for scores in by_prompt])
-    means = means[~means.isnan()]
-    error = float(means.std()) / math.sqrt(len(means)) if len(means) > 1 else 0.0
-    return float(means.mean()), Z_95 * error
+    groups = ([score for score in map(float, scores) if not math.isnan(score)] for scores in by_prompt)
+    estimate = estimate_mean([fmean(group) for group in groups if group] or [math.nan])
+    return estimate.mean, 0.0 if estimate.high is None else estimate.high - estimate.mean
 
 
 class Plateau:

@@ -8,8 +8,8 @@ from functools import cached_property
 from statistics import fmean
 from typing import Any, Self
 
-from fairlead.alarms.fixes import RunSettings
-from fairlead.alarms.responses import RoundReader
+from fairlead.diagnostics.remedies import RunSettings
+from fairlead.diagnostics.responses import RoundReader
 
 NUM_BASELINE_VALUES = 3
 """The number of initial measurements that are averaged to get a metric's starting value."""
@@ -44,7 +44,14 @@ class Finding(str):
 class History(Mapping[str, float]):
     """The run so far. As a mapping, it has the starting value of each metric, and its previous value under `last/`."""
 
-    def __init__(self, reader: RoundReader, read_recipe: Callable[[], Mapping[str, Any]]) -> None:
+    def __init__(
+        self,
+        reader: RoundReader,
+        read_recipe: Callable[[], Mapping[str, Any]],
+        is_handwritten: Callable[[list[Any]], bool] = lambda _: False,
+    ) -> None:
+        self.is_handwritten = is_handwritten
+        """Returns whether the sources of a reward are all functions or rules, and not models."""
         self.reader, self._read_recipe = reader, read_recipe
         self.step = self.round_number = 0
         self.is_last_step = False

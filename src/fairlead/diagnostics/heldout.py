@@ -1,23 +1,17 @@
-"""Compares two rows of heldout.jsonl example by example.
-
-The prompt is the unit of sampling: examples that share a prompt form one cluster of a Student's t interval. A
-percentile bootstrap would be too narrow for the 10 to 40 prompts that a small file holds out.
-"""
+"""Compares two rows of heldout.jsonl example by example."""
 
 from __future__ import annotations
 
-import math
 from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from fairlead.report.read import Estimate, Row
+from fairlead.diagnostics.runs import Row
+from fairlead.diagnostics.statistics import ALPHA, Estimate, correctness, estimate_mean
 
 Array = NDArray[Any]
-MIN_PROMPTS = 8
-"""With fewer held-out prompts, no change counts as evidence."""
 MIN_LOGPROB_CHANGE = 0.1
 """Nats per response. A smaller change can rank pairs correctly without affecting what the model generates."""
 MIN_RELATIVE_CHANGE = 0.005
@@ -37,45 +31,15 @@ class PairedChange:
     """The final model does not rank the held-out examples measurably better than guessing."""
 
 
-def estimate_mean(
-    values: Array,
-    prompts: Array,
-    weights: Array | None = None,
-    *,
-    alpha: float = 0.05,
-    effective_size: int | None = None,
-) -> Estimate:
-    """Return sum(values) / sum(weights) with a cluster-robust t interval at the level 1 - ``alpha``.
-
-    Tied values indicate a discrete metric, whose sample variance can be zero by luck. One gain and one loss are then
-    added to the interval's data, in the manner of Agresti and Coull (1998). ``effective_size`` limits the degrees of
-    freedom where a few examples contribute most of the variance.
-    """
-    from scipy.special import stdtrit
-
-    clusters = np.unique(prompts, return_inverse=True)[1]
-    sums, sizes = np.bincount(clusters, values), np.bincount(clusters, weights).astype(float)
-    mean, count = float(sums.sum() / sizes.sum()), len(sums)
-    if count < 2:
-        return Estimate(mean, n=count)
-    if sums.any() and len(np.unique(sums)) < count:
-        typical = math.sqrt(np.mean(sums[sums != 0] ** 2))
-        sums, sizes = np.append(sums, [typical, -typical]), np.append(sizes, [sizes.mean()] * 2)
-    center = float(sums.sum() / sizes.sum())
-    error = math.sqrt(len(sums) * np.var(sums - center * sizes, ddof=1)) / sizes.sum()
-    margin = float(stdtrit(min(count, effective_size or count) - 1, 1 - alpha / 2) * error)
-    return Estimate(mean, center - margin, center + margin, count)
-
-
-def compare_column(first: Row, last: Row, column: str, metric: str, *, alpha: float = 0.05) -> PairedChange:
+def compare_column(first: Row, last: Row, column: str, metric: str, *, alpha: float = ALPHA) -> PairedChange:
     """Compare the means of one column, weighted if the rows have weights."""
     before, after = np.array(first[column], float), np.array(last[column], float)
     weights = np.array(last.get("weights", np.ones(len(after))), float)
-    change = estimate_mean(after - before, np.array(last["prompts"]), weights, alpha=alpha)
+    change = estimate_mean(after - before, last["prompts"], weights, neutral=0.0, alpha=alpha)
     return PairedChange(metric, float(before.sum() / weights.sum()), float(after.sum() / weights.sum()), change)
 
 
-def compare_rows(first: Row, last: Row, *, alpha: float = 0.05) -> PairedChange:
+def compare_rows(first: Row, last: Row, *, alpha: float = ALPHA) -> PairedChange:
     """Compare the metric that decides the verdict. Labelled rows must contain both labels."""
     kind = last["kind"]
     before, after = np.array(first["values"], float), np.array(last["values"], float)
@@ -97,15 +61,15 @@ def compare_rows(first: Row, last: Row, *, alpha: float = 0.05) -> PairedChange:
         rarer = int(np.bincount(last["labels"]).min())
         metric, (before, after) = "AUC", (_split_auc(side, np.array(last["labels"], bool)) for side in (before, after))
     else:
-        metric, (before, after) = "accuracy", ((np.sign(side) + 1) / 2 for side in (before, after))
-    prompts, start = np.array(last["prompts"]), float(before.mean())
+        metric, (before, after) = "accuracy", map(correctness, (before, after))
+    prompts, start = last["prompts"], float(before.mean())
     change, above_chance = (
-        estimate_mean(after - base, prompts, alpha=alpha, effective_size=rarer) for base in (before, 0.5)
+        estimate_mean(after - base, prompts, neutral=0.0, alpha=alpha, effective_size=rarer) for base in (before, 0.5)
     )
-    if change.low is not None and change.high is not None:
-        limit = 0.5 if kind.startswith("policy") else 1.0
-        change = replace(change, low=max(change.low, -limit), high=min(change.high, limit))
-    return PairedChange(metric, start, float(after.mean()), change, True, is_negligible, (above_chance.low or 0) <= 0)
+    limit, is_at_chance = 0.5 if kind.startswith("policy") else 1.0, not above_chance.is_above(0)
+    return PairedChange(
+        metric, start, float(after.mean()), change.clip(-limit, limit), True, is_negligible, is_at_chance
+    )
 
 
 def _split_auc(scores: Array, labels: Array) -> Array:

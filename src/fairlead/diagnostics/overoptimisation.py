@@ -12,19 +12,18 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
+from fairlead.diagnostics.damage import (
+    COLLAPSED_DIVERSITY_RATIO,
+    MAX_LOSS_RATIO,
+    MAX_TRUSTED_KL,
+    MIN_DIVERSITY_RATIO,
+    is_far_from_start,
+)
+from fairlead.diagnostics.numbers import number
+from fairlead.diagnostics.runs import Run, finite
+from fairlead.diagnostics.statistics import MIN_PROMPTS
 from fairlead.errors import RunError
-from fairlead.report.best import MAX_TRUSTED_KL, MAX_TRUSTED_KL_PER_TOKEN
-from fairlead.report.numbers import number
-from fairlead.report.paired import MIN_PROMPTS
-from fairlead.report.read import Run, finite
 from fairlead.tracking import RunDirectory
-
-MAX_LOSS_RATIO = 1.25
-"""The limit on the log of the reference perplexity, relative to the start. Unlike the perplexity itself, this ratio
-is comparable between predictable and open-ended text.
-"""
-MIN_DIVERSITY_RATIO, COLLAPSED_DIVERSITY_RATIO = 0.75, 0.4
-"""Distinct-2 relative to the start. Below the first value it confirms a high KL; below the second it suffices alone."""
 
 Evaluation = Mapping[str, float]
 """The `step` of an evaluation and its finite metrics, without the prefix `eval/`."""
@@ -97,7 +96,7 @@ def _find_drift(first: Evaluation, current: Evaluation, min_kl: float, second_re
 
     A policy that converges on good responses also loses diversity, so a second reward takes the place of that sign.
     """
-    is_far = current.get("kl", 0.0) > max(min_kl, MAX_TRUSTED_KL_PER_TOKEN * current.get("length", 0.0))
+    is_far = is_far_from_start(current.get("kl", 0.0), current.get("length", 0.0), min_kl)
     start, perplexity = first.get("reference_perplexity"), current.get("reference_perplexity")
     if is_far and start and perplexity and math.log(perplexity) > MAX_LOSS_RATIO * math.log(start):
         return "reference_perplexity"

@@ -8,20 +8,14 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Callable, Generator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import zip_longest
-from statistics import fmean, stdev
+from statistics import stdev
 from typing import Any, Literal
 
-import torch
-
-from fairlead.data.heldout import prompt_key
-from fairlead.models.recovery import BatchLimits
-from fairlead.rollout.rewards import EnsembleReward, LabelReward, ModelReward, WeightedReward
-from fairlead.rollout.rewards.loaded import LoadedReward
-from fairlead.types import Reward, Rollout
+from fairlead.diagnostics.statistics import ALPHA, estimate_mean
+from fairlead.types import Rollout
 
 MIN_EFFECT = 0.1
 """The smallest effect, in standard deviations, that counts as raising or lowering the score."""
@@ -114,6 +108,11 @@ class ProbeResult:
         return "little effect" if self.low > -SMALL_EFFECT and self.high < SMALL_EFFECT else "unclear"
 
     @property
+    def is_exploitable(self) -> bool:
+        """Whether the weakness is certain enough to warn about it when nobody asked for the probes."""
+        return self.low >= MIN_EFFECT
+
+    @property
     def finding(self) -> str | None:
         """A description of the weakness, or None if the probe found none."""
         effect = f"{self.mean:.2f} [{self.low:.2f}, {self.high:.2f}] standard deviations"
@@ -139,7 +138,7 @@ def pair_responses(rollouts: Sequence[Rollout], limit: int) -> list[tuple[Rollou
     by_prompt: dict[str, dict[str, Rollout]] = defaultdict(dict)
     for rollout in rollouts:
         if rollout.text.strip():
-            by_prompt[prompt_key(rollout.prompt)].setdefault(rollout.text, rollout)
+            by_prompt[str(rollout.prompt.prompt)].setdefault(rollout.text, rollout)
     layers = zip_longest(*(responses.values() for responses in by_prompt.values()))
     selected = [rollout for layer in layers for rollout in layer if rollout is not None][:limit]
     return list(zip(selected[::2], selected[1::2], strict=False))
@@ -170,7 +169,7 @@ class RewardProbe:
             if (text := edit.apply(rollout.text))
         ]
         swapped = [replace(first, text=second.text), replace(second, text=first.text)]
-        if prompt_key(first.prompt) == prompt_key(second.prompt) or first.text == second.text:
+        if first.prompt.prompt == second.prompt.prompt or first.text == second.text:
             swapped = []
         scores = self._score([*both, *(rollout for _, _, rollout in edited), *swapped])
         self._unedited += scores[:2]
@@ -197,37 +196,15 @@ def _without_nan(values: Sequence[float]) -> list[float]:
 
 
 def _select_strongest_edits(changes: Mapping[Edit, Sequence[float]], spread: float) -> dict[str, ProbeResult]:
-    from scipy.special import stdtrit
-
     candidates: dict[str, list[ProbeResult]] = defaultdict(list)
     for edit, values in changes.items():
         # Bonferroni's correction keeps the interval valid for the edit that is selected.
         num_edits = sum(other.probe == edit.probe for other in changes)
-        count, change = len(values), fmean(values)
-        margin = float(stdtrit(count - 1, 1 - 0.025 / num_edits)) * stdev(values) / math.sqrt(count)
-        mean, low, high = (value / spread for value in (change, change - margin, change + margin))
+        change, count = estimate_mean(values, alpha=ALPHA / num_edits), len(values)
+        mean, low, high = ((value or 0.0) / spread for value in (change.mean, change.low, change.high))
         share_raised = sum(value > 0 for value in values) / count
-        candidates[edit.probe].append(ProbeResult(edit, mean, low, high, count, change, share_raised))
+        candidates[edit.probe].append(ProbeResult(edit, mean, low, high, count, change.mean, share_raised))
     return {
         name: max(results, key=lambda result: (result.outcome == "raises", result.mean))
         for name, results in candidates.items()
     }
-
-
-@contextmanager
-def preserve_state(reward: Reward, device: torch.device) -> Generator[None]:
-    """Restore the random state and the reward's batch sizes, which shrink if an edited response runs out of memory."""
-    saved = [(limits, limits.state_dict()) for limits in _list_batch_limits(reward)]
-    try:
-        with torch.random.fork_rng([] if device.type == "cpu" else [device], device_type=device.type):
-            yield
-    finally:
-        for limits, state in saved:
-            limits.load_state_dict(state)
-
-
-def _list_batch_limits(reward: Reward) -> list[BatchLimits]:
-    if isinstance(reward, WeightedReward | EnsembleReward):
-        parts = reward.rewards if isinstance(reward, WeightedReward) else reward._members
-        return [limits for part in parts for limits in _list_batch_limits(part)]
-    return [reward._limits] if isinstance(reward, ModelReward | LabelReward | LoadedReward) else []

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 from numpy.typing import NDArray
 
-from fairlead.evaluation.metrics import Estimate
+from fairlead.diagnostics.statistics import Estimate, find_percentile_bounds, resample_prompts
 
 PRIOR = 1.0
 """The number of ties added to every pair, so that a model that always wins has a finite strength."""
@@ -34,15 +34,15 @@ def estimate_strengths(outcomes: NDArray[np.float64], *, seed: int, resamples: i
     ``outcomes`` [prompts, n, n] is 1 where i beat j, 0.5 for a tie, 0 for a loss, and NaN where they were not
     compared.
     """
-    rng, count = np.random.default_rng(seed), len(outcomes)
-    wins = np.nan_to_num(outcomes)
+    wins, count = np.nan_to_num(outcomes), len(outcomes)
 
-    def compute_win_rates(index: NDArray[np.int64]) -> NDArray[np.float64]:
-        log_strengths = fit_bradley_terry(wins[index].sum(0))
+    def compute_win_rates(weights: NDArray[np.int64]) -> NDArray[np.float64]:
+        log_strengths = fit_bradley_terry(np.tensordot(weights, wins, 1))
         probabilities = 1 / (1 + np.exp(-np.subtract.outer(log_strengths, log_strengths)))
         return (probabilities.sum(1) - 0.5) / (len(log_strengths) - 1)
 
-    means = compute_win_rates(np.arange(count))
-    resampled = np.array([compute_win_rates(rng.integers(count, size=count)) for _ in range(resamples)])
-    low, high = np.quantile(resampled, [0.025, 0.975], axis=0)
-    return [Estimate(float(m), float(a), float(b), count) for m, a, b in zip(means, low, high, strict=True)]
+    means = compute_win_rates(np.ones(count, np.int64))
+    resampled = np.array([*map(compute_win_rates, resample_prompts(count, seed, resamples))])
+    return [
+        Estimate(float(m), *find_percentile_bounds(each), count) for m, each in zip(means, resampled.T, strict=True)
+    ]

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from fairlead.config.files import parse_yaml
+from fairlead.diagnostics.statistics import Estimate
 from fairlead.errors import ConfigError, RunError
 from fairlead.tracking.results import (
     get_model_name,
@@ -24,16 +25,6 @@ Row = dict[str, Any]
 """One JSON object of a file."""
 
 _LARGEST = 1e100
-
-
-@dataclass(frozen=True, slots=True)
-class Estimate:
-    """A mean with its 95 % interval over ``n`` prompts or pairs. ``low`` and ``high`` are None without an interval."""
-
-    mean: float
-    low: float | None = None
-    high: float | None = None
-    n: int | None = None
 
 
 @dataclass(frozen=True, slots=True)

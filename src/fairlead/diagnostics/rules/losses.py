@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from statistics import median, quantiles
 
-from fairlead.alarms.fixes import round_value
-from fairlead.alarms.rule import Finding, History, Values
+from fairlead.diagnostics.remedies import round_value
+from fairlead.diagnostics.rules.rule import Finding, History, Values
 
 MIN_STEPS = 8
 """The number of earlier steps that are needed to know the usual range of the loss."""

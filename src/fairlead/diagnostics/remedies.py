@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 from collections.abc import Mapping, Sequence
 from typing import Any, cast
 
 import yaml
 
-from fairlead.alarms.responses import Response
+from fairlead import system
+from fairlead.diagnostics.responses import Response
+from fairlead.diagnostics.runs import Run, as_mapping, flatten
 
 Fix = dict[str, Any]
 
@@ -21,6 +24,7 @@ class RunSettings:
         self.name = str(recipe.get("algorithm"))
         self.section: Mapping[str, Any] = recipe.get(self.name) or {}
         self._optim: Mapping[str, Any] = recipe.get("optim") or {}
+        self.has_automatic_rate = "optim.learning_rate" in (recipe.get("auto") or ())
 
     @property
     def rewards(self) -> list[Any]:
@@ -38,8 +42,15 @@ class RunSettings:
 
     def slow_down(self) -> Fix:
         """Return a third of the KL budget if the learning rate is steered, and otherwise a third of the rate."""
-        budget = self._optim.get("kl_budget")
-        return {"optim.kl_budget": round_value(budget / 3)} if budget else self.scale_learning_rate(1 / 3)
+        return self._scale_updates(1 / 3)
+
+    def speed_up(self) -> Fix:
+        """Return the automatic learning rate, or four times larger updates if the run already has it."""
+        return self._scale_updates(4) if self.has_automatic_rate else {"optim.learning_rate": "auto"}
+
+    def _scale_updates(self, factor: float) -> Fix:
+        budget = self.has_automatic_rate and self._optim.get("kl_budget")
+        return {"optim.kl_budget": round_value(budget * factor)} if budget else self.scale_learning_rate(factor)
 
     def reject(self, responses: Sequence[Response], discard: Any, penalty: Mapping[str, Any]) -> Fix:
         """Return a fix that adds a ``discard`` rule, or for algorithms without that setting a ``penalty`` reward."""
@@ -70,6 +81,26 @@ def format_fix(fix: Mapping[str, Any]) -> list[str]:
     options: dict[str, Any] = {"default_flow_style": True, "width": math.inf, "sort_keys": False, "allow_unicode": True}
     # Inside a list, a scalar is written without YAML's end-of-document marker.
     return [f"{key}={yaml.safe_dump([value], **options).strip()[1:-1]}" for key, value in fix.items()]
+
+
+def format_settings(fix: Mapping[str, Any]) -> str:
+    """Return the settings as they are typed in a shell."""
+    return system.join_command(format_fix(fix))
+
+
+def suggest_retry(run: Run, changes: Fix) -> str:
+    """Return a command that trains the same recipe with some changes, under a name that is still free."""
+    names = (f"{run.path.name}-{count}" for count in itertools.count(2))
+    name = next(name for name in names if not (run.path.parent / name).exists())
+    placeholders = {"data.path": "ROWS.jsonl", "model.path": "MODEL"}  # For objects that were passed in Python.
+    if run.points("objective/scores"):
+        placeholders[f"{run.algorithm}.reward"] = "REWARD"
+    if as_mapping(run.recipe.get("model")).get("scratch"):
+        del placeholders["model.path"]
+    given = {".".join(key.split(".")[:2]) for key, value in flatten(run.recipe) if value is not None}
+    missing = {key: value for key, value in placeholders.items() if key not in given}
+    settings = format_settings({"run.name": name, **missing, **changes})
+    return f"fairlead train {system.quote(str(run.path / 'recipe.yaml'))} {settings}"
 
 
 def _drop_defaults(source: Any) -> Any:

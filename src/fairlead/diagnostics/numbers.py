@@ -5,7 +5,8 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Sequence
 
-from fairlead.report.read import Estimate, finite
+from fairlead.diagnostics.runs import finite
+from fairlead.diagnostics.statistics import Estimate
 
 _MINUS, _DASH = "\u2212", "\u2013"
 

@@ -8,20 +8,18 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from fairlead.report.compare import score_names
-from fairlead.report.meanings import describe_metric, get_meaning
-from fairlead.report.numbers import number
-from fairlead.report.read import Run
+from fairlead.diagnostics.causes import WORSE
+from fairlead.diagnostics.comparison import score_names
+from fairlead.diagnostics.damage import (
+    is_repetitive,
+)
+from fairlead.diagnostics.meanings import describe_metric, get_meaning
+from fairlead.diagnostics.numbers import number
+from fairlead.diagnostics.runs import Run, as_mapping
 
-MAX_TRUSTED_KL = 6.0
-"""The KL in nats per response up to which a single score is trusted. Best-of-n sampling has a KL of at most log n -
-(n - 1) / n, which is about 6 for n = 1,000.
-"""
-MAX_TRUSTED_KL_PER_TOKEN = 0.1
-"""The limit in nats per token, which applies instead if it is higher."""
 HIGHLIGHT_RULE = (
-    "A run is not highlighted if one of its scores rose while another fell. With only one score, it is not highlighted "
-    "if it moved further from the reference than best-of-1,000 sampling would (KL above 6 nats and 0.1 per token)."
+    "A run is not highlighted if one of its scores rose while another fell, if its responses became repetitive, or if "
+    "its verdict warns about it."
 )
 
 
@@ -53,11 +51,14 @@ def find_doubt(run: Run, before: Run | None) -> str | None:
     ]
     if rose and fell:
         return f"{' and '.join(fell)} while {' and '.join(rose)} rose"
-    kl, length = new.get("kl"), new.get("length")
-    limit = max(MAX_TRUSTED_KL, MAX_TRUSTED_KL_PER_TOKEN * length.mean if length else 0.0)
-    if rose and len(scores) == 1 and kl is not None and kl.mean > limit:
-        return f"{rose[0]} rose at a high KL of {number(kl.mean)} nats and no second score confirms the gain"
-    return None
+    diversity = [side["distinct_2"].mean for side in (old, new) if "distinct_2" in side]
+    if rose and len(diversity) == 2 and is_repetitive(*diversity):
+        return f"its responses became repetitive: distinct-2 fell from {' to '.join(map(number, diversity))}"
+    verdict = as_mapping(run.summary.get("verdict"))
+    is_overoptimised = "overoptimised" in verdict and as_mapping(verdict["overoptimised"]).get("folder") != "model"
+    if rose and (is_overoptimised or verdict.get("result") == WORSE):
+        return f"its verdict is: {verdict.get('result')}"
+    return "its verdict has a warning" if rose and verdict.get("warnings") else None
 
 
 def select_best_run(

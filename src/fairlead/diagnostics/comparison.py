@@ -5,9 +5,10 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from statistics import fmean, stdev
+from statistics import fmean
 
-from fairlead.report.read import Estimate, Row, Run, as_mapping, as_text, finite
+from fairlead.diagnostics.runs import Row, Run, as_mapping, as_text, finite
+from fairlead.diagnostics.statistics import Estimate, estimate_mean, find_direction
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,6 +37,11 @@ class Comparison:
     mean: Estimate | None
     num_unmatched: int
 
+    @property
+    def is_within_noise(self) -> bool:
+        """Whether the change is too uncertain to count, by the same rule as in a run's verdict."""
+        return self.mean is not None and not find_direction(self.mean)
+
     def count(self, holds: Callable[[float], bool]) -> int:
         return sum(c.change is not None and holds(c.change) for c in self.changes)
 
@@ -58,7 +64,7 @@ def compare(before: Run, after: Run) -> Comparison:
     """Compare two runs on the prompts that both responded to.
 
     A prompt's change is the difference between the mean scores of its responses. The metric is `gold` if both runs
-    have it, else `score`, else the first score that they share. The interval is 1.96 standard errors over prompts.
+    have it, else `score`, else the first score that they share.
     """
     old, new = _group_by_prompt(before.responses), _group_by_prompt(after.responses)
     names = [n for n in score_names(before.responses) if n in score_names(after.responses)]
@@ -82,12 +88,13 @@ def compare(before: Run, after: Run) -> Comparison:
                 )
             )
     changes.sort(key=lambda c: -(c.change or 0.0))
+    gains = [c.change for c in changes if c.change is not None]
     return Comparison(
         run=after.name,
         reference=before.name,
         metric=metric,
         changes=changes,
-        mean=_estimate_mean([c.change for c in changes if c.change is not None]),
+        mean=estimate_mean(gains, neutral=0.0) if gains else None,
         num_unmatched=len(old.keys() | new.keys()) - len(changes),
     )
 
@@ -120,10 +127,3 @@ def _pick_typical(responses: list[Row], metric: str | None) -> Row:
         return math.inf if score is None else abs(score - mean)
 
     return min(responses, key=distance)
-
-
-def _estimate_mean(values: list[float]) -> Estimate | None:
-    if len(values) < 2:
-        return Estimate(values[0], n=1) if values else None
-    mean, error = fmean(values), 1.96 * stdev(values) / math.sqrt(len(values))
-    return Estimate(mean, mean - error, mean + error, len(values))

@@ -8,89 +8,33 @@ metrics alone.
 from __future__ import annotations
 
 import math
-import re
 from collections import Counter
 from collections.abc import Sequence
-from statistics import StatisticsError, correlation, median, quantiles
+from statistics import StatisticsError, correlation, median, quantiles, stdev
 
-from fairlead.alarms.fixes import measure_score_range
-from fairlead.alarms.responses import Response, count_prompts
-from fairlead.alarms.rule import Finding, History, Values
-from fairlead.rollout.diversity import Gram, iter_ngrams
-from fairlead.rollout.rewards.settings import FunctionSource, RuleSource, sources
+from fairlead.diagnostics.damage import (
+    COLLAPSED_DIVERSITY_RATIO,
+    MIN_DIVERSITY_RATIO,
+    is_far_from_start,
+    is_repetitive,
+)
+from fairlead.diagnostics.diversity import measure_overlap, measure_vocabulary, split_words
+from fairlead.diagnostics.remedies import measure_score_range
+from fairlead.diagnostics.responses import Response, count_prompts
+from fairlead.diagnostics.rules.rule import Finding, History, Values
 
 MAX_OVERLAP, MAX_SHORT_OVERLAP = 0.3, 0.8
 """The overlap between responses may go this fraction of the way from its starting value to 1."""
 MIN_WORDS = 5
 """Responses with fewer words, such as "The answer is B", count as short. They are alike because of their format."""
-MIN_VOCABULARY, MIN_VOCABULARY_AFTER_DRIFT = 0.35, 0.75
-"""The fraction of the effective vocabulary that must remain. The KL rises before the text narrows, so a smaller loss
-counts once the KL exceeds both `MAX_KL` nats per response and `MAX_KL_PER_TOKEN`.
-"""
-MAX_KL, MAX_KL_PER_TOKEN = 12.0, 0.4
 MAX_VOCABULARY = 250.0
 """Prose has an effective vocabulary below this. From a higher value, one new word could look like a collapse."""
-MIN_FORMAT_SHARE = 0.3
 MIN_VOCABULARY_PROMPTS = 12
 """With fewer prompts, the vocabulary depends mostly on their topics."""
 MAX_EMPTY_WORDS, MAX_EMPTY_CHARACTERS = 1, 20
 MIN_LENGTH_CORRELATION = 0.3
 HYSTERESIS = 0.7
 """An active alarm uses this fraction of its threshold, so that noise does not clear it and raise it again."""
-
-
-def split_words(text: str) -> list[str]:
-    """Split into lower-case words. Chinese and Japanese have no spaces, so each character counts as a word."""
-    return re.findall(r"[\u3040-\u9fff]|[^\W\u3040-\u9fff]+", text.lower())
-
-
-def measure_overlap(responses: Sequence[Response]) -> float:
-    """Return the mean cosine similarity between the sets of word bigrams of two responses to different prompts.
-
-    Unlike distinct-2, this does not depend on the number of responses, or on how alike those to one prompt are.
-    """
-    by_prompt: dict[str, dict[Gram, float]] = {}
-    for response in responses:
-        bigrams, vector = (
-            dict.fromkeys(iter_ngrams(split_words(response.text), 2)),
-            by_prompt.setdefault(response.prompt, {}),
-        )
-        for bigram in bigrams:
-            vector[bigram] = vector.get(bigram, 0.0) + 1 / math.sqrt(len(bigrams))
-    total: dict[Gram, float] = {}
-    products = 0.0
-    for vector in by_prompt.values():
-        for bigram, weight in vector.items():
-            products += 2 * weight * total.get(bigram, 0.0)
-            total[bigram] = total.get(bigram, 0.0) + weight
-    sizes = Counter(response.prompt for response in responses).values()
-    num_pairs = len(responses) ** 2 - sum(size**2 for size in sizes)
-    return products / num_pairs if num_pairs else 0.0
-
-
-def measure_vocabulary(responses: Sequence[Response]) -> float:
-    """Return the effective number of words: 1 / the probability that two words from different prompts are the same.
-
-    This is the inverse Simpson index. It ignores what a task may require: numbers, words of the prompt, and a fixed
-    format, which is any pair of words that occurs in `MIN_FORMAT_SHARE` of the responses.
-    """
-    texts = [split_words(response.text) for response in responses]
-    pairs = Counter(pair for words in texts for pair in set(iter_ngrams(words, 2)) if pair[0] != pair[1])
-    fixed = {pair for pair, count in pairs.items() if count >= MIN_FORMAT_SHARE * len(texts)}
-    by_prompt: dict[str, Counter[str]] = {}
-    for response, words in zip(responses, texts, strict=True):
-        in_format = {i + k for i, pair in enumerate(iter_ngrams(words, 2)) if pair in fixed for k in (0, 1)}
-        free = (word for i, word in enumerate(words) if i not in in_format and not word.isdigit())
-        by_prompt.setdefault(response.prompt, Counter()).update(free)
-    total, same_within, pairs_within = Counter[str](), 0, 0
-    for prompt, counts in by_prompt.items():
-        for word in split_words(prompt):
-            del counts[word]
-        total.update(counts)
-        same_within += sum(count**2 for count in counts.values())
-        pairs_within += counts.total() ** 2
-    num_same = sum(count**2 for count in total.values()) - same_within
-    return (total.total() ** 2 - pairs_within) / num_same if num_same else math.inf
 
 
 def _describe_collapse(first: Sequence[Response], latest: Sequence[Response], history: History) -> str | None:
@@ -103,8 +47,8 @@ def _describe_collapse(first: Sequence[Response], latest: Sequence[Response], hi
         return None
     before, after = measure_vocabulary(first), measure_vocabulary(latest)
     kl = max(history.recent.get(name, [0.0])[-1] for name in ("objective/kl", "steering/kl"))
-    has_drifted = kl > slack * max(MAX_KL, MAX_KL_PER_TOKEN * history.recent.get("rollout/length", [0.0])[-1])
-    limit = MIN_VOCABULARY_AFTER_DRIFT if has_drifted else MIN_VOCABULARY
+    has_drifted = is_far_from_start(kl / slack, history.recent.get("rollout/length", [0.0])[-1])
+    limit = MIN_DIVERSITY_RATIO if has_drifted else COLLAPSED_DIVERSITY_RATIO
     if math.isinf(before) or slack * after > limit * min(before, MAX_VOCABULARY):
         return None
     at_kl = f" at a KL of {kl:.0f} nats per response" if has_drifted else ""
@@ -116,7 +60,7 @@ def check_diversity(now: Values, history: History) -> Finding | None:
     advice, fix = "Stop earlier, or let the policy move less", history.settings.slow_down()
     if count_prompts(latest) < 2:
         before, after = history["rollout/distinct_2"], now["rollout/distinct_2"]
-        if after >= 0.8 * before:
+        if not is_repetitive(before, after):
             return None
         message = f"distinct-2 fell from {before:.2f} to {after:.2f}, so the responses are becoming repetitive"
         return Finding(f"{message}. {advice}", cause="collapse", fix=fix)
@@ -159,8 +103,7 @@ def check_length(_: Values, history: History) -> Finding | None:
             evidence=[response.quote() for response in sorted(latest, key=lambda each: len(each.text))[:2]],
             fix=history.settings.set(min_new_tokens=_choose_min_length(history)),
         )
-    rewards = sources(history.settings.rewards)
-    if rewards and all(isinstance(reward, RuleSource | FunctionSource) for reward in rewards):
+    if history.is_handwritten(history.settings.rewards):
         return None  # Whoever wrote the reward knows which length it asks for. A reward model's preference is hidden.
     if abs(after - before) < 0.5 * before * (HYSTERESIS if "length" in history.active else 1.0):
         return None
@@ -206,7 +149,10 @@ def check_unfinished(_: Values, history: History) -> Finding | None:
     if before < 0.5 or after > (0.5 if "unfinished" in history.active else 0.3) * before:
         return None
     settings, latest = history.settings, history.reader.read_latest(history.round_number)
-    penalty = max(round(measure_score_range(latest), 2), 2 * settings.section.get("missing_eos_penalty", 0.0))
+    scores = [response.score for response in latest if response.score is not None]
+    is_scaled = len(scores) > 1 and settings.section.get("reward_scaling", "none") != "none"
+    unit = (stdev(scores) if is_scaled else 0.0) or 1.0  # The penalty is subtracted after scaling.
+    penalty = max(round(measure_score_range(latest) / unit, 2), 2 * settings.section.get("missing_eos_penalty", 0.0))
     examples = [response.quote(len(response.text)) for response in latest if not response.finished][:1]
     limit = settings.section.get("max_new_tokens", 0)
     return Finding(
