@@ -1,4 +1,4 @@
-"""Chat templates in the forms that models publish, and tokenizers with their special tokens."""
+"""Chat templates in the styles that models publish, and small tokenizers that have their special tokens."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ QWEN_3 = """{%- set ns = namespace(last=-1) %}
 {{- '<think>\n' + (m.reasoning_content or '') + '\n</think>\n\n' }}{% endif %}
 {{- m.content + '<|im_end|>\n' }}{% endfor %}
 {%- if add_generation_prompt %}{{ '<|im_start|>assistant\n' }}{% endif %}"""
-"""Reasoning is written behind the last question only: earlier answers are rewritten."""
+"""This template renders reasoning only after the last user turn, so it rewrites earlier responses."""
 
 QWEN_3_MARKED = QWEN_3.replace(
     "{{- m.content + '<|im_end|>\n' }}",
@@ -47,18 +47,18 @@ QWEN_3_MARKED = QWEN_3.replace(
     "{%- else %}{{- m.content + '<|im_end|>\n' }}{% endif %}",
 )
 
-BEGINS_A_THOUGHT = """{{ bos_token }}{% for m in messages %}{{ '<|' + m.role + '|>' }}
+OPENS_THINK_TAG = """{{ bos_token }}{% for m in messages %}{{ '<|' + m.role + '|>' }}
 {%- if m.role == 'assistant' %}{{ m.content.split('</think>')[-1] + eos_token }}
 {%- else %}{{ m.content }}{% endif %}{% endfor %}
 {%- if add_generation_prompt %}{{ '<|assistant|><think>\n' }}{% endif %}"""
-"""As of DeepSeek-R1 and QwQ: a prompt ends in the middle of an answer, whose thoughts are left out of the history."""
+"""As in DeepSeek-R1 and QwQ, the prompt ends with an open `<think>` tag and earlier turns lose their reasoning."""
 
-GOES_ON_AFTER_THE_END = """{% for m in messages %}
+CONTINUES_AFTER_END_TOKEN = """{% for m in messages %}
 {{- '<|' + m.role + '|>' + m.content + '<|end|><|im_end|>' }}{% endfor %}
 {%- if add_generation_prompt or messages[-1].role == 'assistant' %}{{ '<|assistant|>' }}{% endif %}"""
-"""As of Command A: two tokens end a turn, and the next is opened whether asked for or not."""
+"""As in Command A, two tokens end a turn, and the next turn is opened even without `add_generation_prompt`."""
 
-SPECIAL = [
+SPECIAL_TOKENS = [
     "<pad>", "<s>", "</s>", "<|im_start|>", "<|im_end|>", "<|start_header_id|>", "<|end_header_id|>", "<|eot_id|>",
     "<|end|>", "<|user|>", "<|assistant|>", "<|system|>",
 ]  # fmt: skip
@@ -69,55 +69,57 @@ SENTENCES = [
 
 
 @functools.cache
-def _byte_level(has_habit: bool) -> str:
-    inner = Tokenizer(models.BPE())
-    inner.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
-    inner.decoder = decoders.ByteLevel()
+def _train_byte_level(add_bos: bool) -> str:
+    backend = Tokenizer(models.BPE())
+    backend.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
+    backend.decoder = decoders.ByteLevel()
     alphabet = pre_tokenizers.ByteLevel.alphabet()
-    inner.train_from_iterator(
+    backend.train_from_iterator(
         SENTENCES,
-        trainers.BpeTrainer(vocab_size=400, special_tokens=SPECIAL, initial_alphabet=alphabet, show_progress=False),
+        trainers.BpeTrainer(
+            vocab_size=400, special_tokens=SPECIAL_TOKENS, initial_alphabet=alphabet, show_progress=False
+        ),
     )
-    if has_habit:
-        inner.post_processor = processors.TemplateProcessing(single="<s> $A", special_tokens=[("<s>", 1)])
-    return inner.to_str()
+    if add_bos:
+        backend.post_processor = processors.TemplateProcessing(single="<s> $A", special_tokens=[("<s>", 1)])
+    return backend.to_str()
 
 
-def byte_level(chat: str | None = None, *, has_habit: bool = False) -> Any:
-    """No text is outside its vocabulary. ``has_habit``: <s> is put before a text."""
-    return _wrapped(Tokenizer.from_str(_byte_level(has_habit)), chat)
+def byte_level(chat: str | None = None, *, add_bos: bool = False) -> Any:
+    """Build a byte-level tokenizer that can encode any text. With ``add_bos``, it prepends <s>."""
+    return _wrap_tokenizer(Tokenizer.from_str(_train_byte_level(add_bos)), chat)
 
 
-def spaced(chat: str | None = None, *, as_llama: bool) -> Any:
-    """Puts a space before every text, as the tokenizers of Llama 2 and Mistral do: by a normalizer, or by Metaspace."""
-    inner = Tokenizer(models.BPE(byte_fallback=True, unk_token="<unk>", fuse_unk=True))
+def build_prefix_space_tokenizer(chat: str | None = None, *, as_llama: bool) -> Any:
+    """Build a tokenizer that prepends a space, as Llama 2 and Mistral do, with a normalizer or with Metaspace."""
+    backend = Tokenizer(models.BPE(byte_fallback=True, unk_token="<unk>", fuse_unk=True))
     if as_llama:
-        inner.normalizer = normalizers.Sequence([normalizers.Prepend("▁"), normalizers.Replace(" ", "▁")])
-        inner.decoder = decoders.Sequence(
+        backend.normalizer = normalizers.Sequence([normalizers.Prepend("▁"), normalizers.Replace(" ", "▁")])
+        backend.decoder = decoders.Sequence(
             [decoders.Replace("▁", " "), decoders.ByteFallback(), decoders.Fuse(), decoders.Strip(" ", 1, 0)]
         )
     else:
-        inner.pre_tokenizer = pre_tokenizers.Metaspace(prepend_scheme="always", split=False)
-        inner.decoder = decoders.Sequence([decoders.Metaspace(prepend_scheme="always", split=False)])
+        backend.pre_tokenizer = pre_tokenizers.Metaspace(prepend_scheme="always", split=False)
+        backend.decoder = decoders.Sequence([decoders.Metaspace(prepend_scheme="always", split=False)])
     bytes_ = [f"<0x{number:02X}>" for number in range(256)]
     letters = [chr(code) for code in range(33, 127)]
-    inner.train_from_iterator(
+    backend.train_from_iterator(
         SENTENCES,
         trainers.BpeTrainer(
-            vocab_size=700, special_tokens=[*SPECIAL, "<unk>", *bytes_], initial_alphabet=[*letters, "▁"],
+            vocab_size=700, special_tokens=[*SPECIAL_TOKENS, "<unk>", *bytes_], initial_alphabet=[*letters, "▁"],
             show_progress=False,
         ),
     )  # fmt: skip
-    return _wrapped(inner, chat)
+    return _wrap_tokenizer(backend, chat)
 
 
-def _wrapped(inner: Tokenizer, chat: str | None) -> Any:
-    made = PreTrainedTokenizerFast(
-        tokenizer_object=inner,
+def _wrap_tokenizer(backend: Tokenizer, chat: str | None) -> Any:
+    tokenizer = PreTrainedTokenizerFast(
+        tokenizer_object=backend,
         pad_token="<pad>",
         bos_token="<s>",
         eos_token="</s>",
         clean_up_tokenization_spaces=False,
     )
-    made.chat_template = chat
-    return made
+    tokenizer.chat_template = chat
+    return tokenizer

@@ -1,3 +1,5 @@
+"""Tests for converting the HTML of Stack Exchange posts to Markdown."""
+
 import re
 from html import escape
 from html.parser import HTMLParser
@@ -83,7 +85,7 @@ def test_tables_are_rows_of_pipes() -> None:
     assert html_to_markdown("<table><tr><td>1</td></tr></table>") == "|  |\n| --- |\n| 1 |"
 
 
-def test_a_table_that_holds_code_becomes_its_cells() -> None:
+def test_a_table_that_contains_code_is_flattened_to_its_cells() -> None:
     html = "<table><tr><td><pre>a\nb</pre></td><td>c</td></tr></table>"
     assert html_to_markdown(html) == "```\na\nb\n```\n\nc"
 
@@ -102,7 +104,7 @@ def test_html_nested_to_any_depth_keeps_its_text(tag: str, depth: int) -> None:
     assert "inner text" in html_to_markdown(f"<p>outer</p>{f'<{tag}>' * depth}inner text")
 
 
-class Texts(HTMLParser):
+class TextCollector(HTMLParser):
     def __init__(self) -> None:
         super().__init__()
         self.text = ""
@@ -127,19 +129,19 @@ nodes = st.recursive(
 @settings(deadline=None)
 @given(st.lists(nodes, max_size=5).map("".join))
 def test_no_word_is_lost_and_none_is_moved(html: str) -> None:
-    reader = Texts()
+    reader = TextCollector()
     reader.feed(html)
     reader.close()
-    found = re.sub("</?su[bp]>", "", html_to_markdown(html))
-    kept, expected = ("".join(filter(str.isalpha, text)) for text in (found, reader.text))
-    if "<t" in html:  # what stands beside the cells of a table comes before it, as in a browser
+    markdown = re.sub("</?su[bp]>", "", html_to_markdown(html))
+    kept, expected = ("".join(filter(str.isalpha, text)) for text in (markdown, reader.text))
+    if "<t" in html:  # as in a browser, text outside the cells of a table moves before the table
         kept, expected = "".join(sorted(kept)), "".join(sorted(expected))
     assert kept == expected
 
 
 @settings(deadline=None)
 @given(st.one_of(st.text(), st.text("<>/=\"' abpretdlih&;#x0\n", max_size=60)))
-def test_any_string_is_taken(html: str) -> None:
+def test_any_string_is_converted_without_an_error(html: str) -> None:
     markdown = html_to_markdown(html)
     assert markdown == markdown.strip()
     assert "\x00" not in markdown

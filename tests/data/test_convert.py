@@ -1,4 +1,4 @@
-"""One table turns a record into the kind that is wanted."""
+"""Tests for converting a record to the requested record type."""
 
 from typing import Any, get_args
 
@@ -17,7 +17,7 @@ CALL: Message = {"role": "assistant", "content": "", "tool_calls": [{"type": "fu
 
 
 @pytest.mark.parametrize(
-    ("record", "wanted", "converted"),
+    ("record", "target_type", "converted"),
     [
         (PAIR, Preference, [PAIR]),
         (PAIR, Demonstration, [Demonstration("q", "good", TOOLS)]),
@@ -42,8 +42,10 @@ CALL: Message = {"role": "assistant", "content": "", "tool_calls": [{"type": "fu
         (Text("a"), Labelled, ["not labelled"]),
     ],
 )
-def test_a_record_becomes_the_wanted_kind_or_says_why_not(record: Record, wanted: RecordType, converted: Any) -> None:
-    assert convert([record], wanted) == converted
+def test_a_record_is_converted_to_the_target_type_or_gives_a_drop_reason(
+    record: Record, target_type: RecordType, converted: Any
+) -> None:
+    assert convert([record], target_type) == converted
 
 
 @pytest.mark.parametrize(
@@ -56,7 +58,7 @@ def test_a_record_becomes_the_wanted_kind_or_says_why_not(record: Record, wanted
         (Labelled("q", "a", False), None),
     ],
 )
-def test_a_prompt_knows_the_good_answer_of_its_row_and_is_no_other_prompt_for_it(record: Record, answer: Any) -> None:
+def test_a_prompt_keeps_the_good_response_of_its_row_but_equality_ignores_it(record: Record, answer: Any) -> None:
     (prompt,) = convert([record], Prompt)
     assert isinstance(prompt, Prompt) and prompt.answer == answer
     assert prompt == Prompt("q", tools=prompt.tools)
@@ -64,7 +66,7 @@ def test_a_prompt_knows_the_good_answer_of_its_row_and_is_no_other_prompt_for_it
     assert apply_filters([prompt, other], FilterSection(dedupe="exact"), Counts()) == [prompt]
 
 
-def test_samples_of_one_prompt_are_one_prompt() -> None:
+def test_several_responses_to_one_prompt_convert_to_one_prompt() -> None:
     samples = [Demonstration("q", "a"), Demonstration("q", "b"), Labelled("p", "c", True)]
     assert convert(samples, Prompt) == [Prompt("q"), Prompt("p")]
 
@@ -88,16 +90,16 @@ def test_samples_of_one_prompt_are_one_prompt() -> None:
         (Preference("q", "a", "b", 0.5), None),
     ],
 )
-def test_what_nothing_can_be_learned_from_is_unusable(record: Record, reason: str | None) -> None:
+def test_unusable_records_have_a_drop_reason(record: Record, reason: str | None) -> None:
     assert find_drop_reason(record) == reason
 
 
-def test_what_is_unusable_as_one_kind_may_serve_as_another() -> None:
+def test_a_record_that_is_unusable_as_one_type_may_be_usable_as_another() -> None:
     assert convert([Preference("q", "a", "a")], Preference) == ["chosen equal to rejected"]
     assert convert([Preference("q", "a", "a")], Demonstration) == [Demonstration("q", "a")]
 
 
-def test_what_is_not_in_the_table_cannot_be_had() -> None:
+def test_source_and_target_types_list_the_supported_conversions() -> None:
     assert get_target_types(Ranking) == (Ranking, Preference, Demonstration, Prompt)
     assert get_target_types(Text) == (Text, Prompt)
     assert get_target_types(Prompt) == (Prompt,)

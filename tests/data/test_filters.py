@@ -1,3 +1,5 @@
+"""Tests for the data filters: duplicates, length, margin, language, contamination and untrainable data."""
+
 from __future__ import annotations
 
 import json
@@ -30,20 +32,20 @@ from fairlead.types import Demonstration, Labelled, Preference, Prompt, Ranking,
 
 DATA = os.environ.get("FAIRLEAD_DATA")
 STORY = "Once upon a time a fox crossed the frozen river at night because the moon was bright and the ice was thick"
-"""22 words."""
+"""This text has 22 words."""
 
 
-def filtered(records: list[Any], **settings: Any) -> tuple[list[Any], Counts]:
+def run_filters(records: list[Any], **settings: Any) -> tuple[list[Any], Counts]:
     counts = Counts(read=len(records), kept=len(records))
     return apply_filters(records, FilterSection(**settings), counts), counts
 
 
-def changed(text: str, *places: int) -> str:
-    """With the words at those places exchanged."""
-    return " ".join(f"other{i}" if i in places else word for i, word in enumerate(text.split()))
+def replace_words(text: str, *positions: int) -> str:
+    """Return the text with the words at the given positions replaced."""
+    return " ".join(f"other{i}" if i in positions else word for i, word in enumerate(text.split()))
 
 
-# --- laws ----------------------------------------------------------------------------------------------------------
+# --- properties ----------------------------------------------------------------------------------------------------
 
 some_text = st.lists(
     st.sampled_from(["a", "fox", "ran", "over", "the", "ice", "and", "did", "not", "stop"]), max_size=14
@@ -66,7 +68,7 @@ some_settings = st.builds(
 
 
 @given(st.lists(some_record, max_size=12), some_settings)
-def test_filters_keep_the_order_count_what_they_drop_and_change_nothing_the_second_time(
+def test_filters_keep_the_order_count_dropped_records_and_are_idempotent(
     records: list[Record], section: FilterSection
 ) -> None:
     counts = Counts(read=len(records) + 3, kept=len(records), dropped=Counter({"seen before": 3}))
@@ -86,26 +88,26 @@ def test_filters_keep_the_order_count_what_they_drop_and_change_nothing_the_seco
 
 @given(st.lists(some_record, min_size=1, max_size=12))
 def test_exact_dedupe_keeps_the_first_of_each(records: list[Record]) -> None:
-    kept, _ = filtered(records, dedupe="exact")
+    kept, _ = run_filters(records, dedupe="exact")
     first = [record for index, record in enumerate(records) if record not in records[:index]]
     assert kept == first
 
 
 def jaccard(one: str, other: str) -> float:
-    """Written apart from the program: shingles of five words, or the text where there are fewer."""
+    """Compute the Jaccard similarity of five-word shingles independently. A shorter text is one shingle."""
     sets = []
     for text in (one, other):
-        found = re.findall(r"\w+", text.lower())
-        sets.append({tuple(found[i : i + 5]) for i in range(len(found) - 4)} if len(found) >= 5 else {text.strip()})
+        words = re.findall(r"\w+", text.lower())
+        sets.append({tuple(words[i : i + 5]) for i in range(len(words) - 4)} if len(words) >= 5 else {text.strip()})
     return len(sets[0] & sets[1]) / len(sets[0] | sets[1])
 
 
 @settings(deadline=None)
 @given(st.lists(st.builds(Demonstration, some_text, some_text), max_size=12), st.sampled_from([0.4, 0.8]))
-def test_every_near_duplicate_is_near_one_that_stayed(records: list[Demonstration], similarity: float) -> None:
-    found = find_duplicates(records, similarity)
-    for index, reason in found.items():
-        earlier = [record for i, record in enumerate(records[:index]) if i not in found]
+def test_every_near_duplicate_is_similar_to_a_kept_record(records: list[Demonstration], similarity: float) -> None:
+    duplicates = find_duplicates(records, similarity)
+    for index, reason in duplicates.items():
+        earlier = [record for i, record in enumerate(records[:index]) if i not in duplicates]
         near = [
             other
             for other in earlier
@@ -121,10 +123,10 @@ some_words = st.lists(st.sampled_from(["a", "b", "c", "d"]), max_size=14).map(" 
 
 @given(st.lists(st.builds(Demonstration, some_words, some_words), max_size=12), st.sampled_from([0.3, 0.5, 0.8, 1.0]))
 def test_no_near_duplicate_is_missed(records: list[Demonstration], similarity: float) -> None:
-    found = find_duplicates(records, similarity)
-    stayed = [record for index, record in enumerate(records) if index not in found]
-    for index, record in enumerate(stayed):
-        for earlier in stayed[:index]:
+    duplicates = find_duplicates(records, similarity)
+    kept = [record for index, record in enumerate(records) if index not in duplicates]
+    for index, record in enumerate(kept):
+        for earlier in kept[:index]:
             assert min(jaccard(record.prompt, earlier.prompt), jaccard(record.response, earlier.response)) < similarity
 
 
@@ -132,21 +134,23 @@ def test_no_near_duplicate_is_missed(records: list[Demonstration], similarity: f
 
 
 def test_near_duplicates_are_found_where_a_word_or_two_differ() -> None:
-    """Of 18 shingles a word inside touches five and the last word one: 13 / 23 = 0.57 and 17 / 19 = 0.89."""
-    inside, last, twice = changed(STORY, 10), changed(STORY, 20), STORY.upper() + "!"
+    """Of 18 shingles, an inner word changes five (13 / 23 = 0.57) and the last word one (17 / 19 = 0.89)."""
+    inside, last, twice = replace_words(STORY, 10), replace_words(STORY, 20), STORY.upper() + "!"
     texts = [Text(STORY), Text(inside), Text(last), Text(twice)]
     assert find_duplicates(texts, 0.8) == {2: "near duplicate", 3: "near duplicate"}
     assert find_duplicates(texts, 0.5) == {1: "near duplicate", 2: "near duplicate", 3: "near duplicate"}
     assert find_duplicates(texts, 0.9) == {3: "near duplicate"}
 
 
-def test_pairs_of_one_question_are_no_near_duplicates_of_each_other() -> None:
-    """They share the prompt and an answer: as whole texts they would look alike."""
+def test_different_pairs_for_one_question_are_not_near_duplicates() -> None:
+    """The pairs share the prompt and one response, so they would look alike if compared as whole texts."""
     first, second = f"{STORY} and that is one end", f"{STORY} but there are others too"
     question = " ".join(f"word{i}" for i in range(200))
     pairs = [Preference(question, first, second), Preference(question, first, "No idea at all, sorry, ask them.")]
     assert find_duplicates(pairs, 0.8) == {}
-    assert find_duplicates([*pairs, Preference(question, first, changed(second, 0))], 0.8) == {2: "near duplicate"}
+    assert find_duplicates([*pairs, Preference(question, first, replace_words(second, 0))], 0.8) == {
+        2: "near duplicate"
+    }
     assert jaccard(f"{question} {first} {second}", f"{question} {first} No idea at all, sorry, ask them.") > 0.8
 
 
@@ -155,49 +159,49 @@ def test_texts_of_fewer_than_five_words_are_compared_exactly() -> None:
     assert find_duplicates(records, 0.8) == {2: "duplicate"}
 
 
-def test_equal_texts_of_opposite_labels_are_no_duplicates() -> None:
+def test_equal_texts_with_opposite_labels_are_not_duplicates() -> None:
     records = [Labelled("", STORY, True), Labelled("", STORY, False), Labelled("", STORY + " indeed", True)]
     assert find_duplicates(records, 0.8) == {2: "near duplicate"}
 
 
-def test_a_record_repeated_on_purpose_stays() -> None:
-    """The same object several times is the weight of its source; an equal object is a duplicate."""
+def test_a_record_repeated_by_its_weight_is_kept() -> None:
+    """A repeated object comes from the weight of its source, whereas an equal object is a duplicate."""
     twice = Text(STORY)
-    kept, counts = filtered([twice, twice, Text("other"), Text(STORY)], dedupe="near")
+    kept, counts = run_filters([twice, twice, Text("other"), Text(STORY)], dedupe="near")
     assert kept == [twice, twice, Text("other")]
     assert counts.dropped == {"duplicate": 1}
 
 
-def test_records_of_chinese_are_compared_by_character() -> None:
+def test_chinese_text_is_compared_by_character() -> None:
     assert split_words("你好, World_1 ひ") == ["你", "好", "world_1", "ひ"]
     long = "春天来了山上的花都开了孩子们在河边唱歌跳舞非常快乐"
     assert find_duplicates([Text(long), Text(long[:-1] + "兴")], 0.8) == {1: "near duplicate"}
 
 
-def test_a_missing_library_is_named_with_the_extra_that_brings_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_missing_language_library_raises_with_an_install_hint(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "py3langid.langid", None)
     with pytest.raises(ConfigError, match=r"language needs py3langid.*\n.*pip install py3langid"):
-        filtered([Text("a")], language="en")
+        run_filters([Text("a")], language="en")
 
 
 # --- length, margin, language --------------------------------------------------------------------------------------
 
 
-def test_every_response_of_a_record_must_have_the_length() -> None:
+def test_every_response_of_a_record_must_meet_the_length_limits() -> None:
     sides = [("12345", "1234"), ("123456", "12345"), ("12345", "123456789")]
     pairs = [Preference("?", chosen, rejected) for chosen, rejected in sides]
-    kept, counts = filtered(pairs, min_response_length=5, max_response_length=8)
+    kept, counts = run_filters(pairs, min_response_length=5, max_response_length=8)
     assert kept == [pairs[1]]
     assert counts.dropped == {"response shorter than 5 characters": 1, "response longer than 8 characters": 1}
 
 
-def test_a_tool_call_is_as_long_as_what_it_says() -> None:
+def test_a_tool_call_counts_towards_the_response_length() -> None:
     call = {"type": "function", "function": {"name": "weather", "arguments": {"city": "Oslo"}}}
     record = Demonstration("?", {"role": "assistant", "content": "", "tool_calls": [call]})
-    assert filtered([record], min_response_length=60)[0] == [record]
+    assert run_filters([record], min_response_length=60)[0] == [record]
 
 
-def test_pairs_and_rankings_below_the_margin_or_without_one_are_left_out() -> None:
+def test_pairs_and_rankings_with_a_small_or_unknown_margin_are_dropped() -> None:
     records: list[Record] = [
         Preference("?", "a", "b", 2.0),
         Preference("?", "a", "b", 1.0),
@@ -206,38 +210,38 @@ def test_pairs_and_rankings_below_the_margin_or_without_one_are_left_out() -> No
         Ranking("?", ("a", "b"), (5.0, 4.0)),
         Demonstration("?", "a"),
     ]
-    kept, counts = filtered(records, min_margin=1.5)
+    kept, counts = run_filters(records, min_margin=1.5)
     assert kept == [records[0], records[3], records[5]]
     assert counts.dropped == {"margin below 1.5": 2, "margin unknown": 1}
     assert counts.notes.total() == 1
 
 
-def test_another_language_is_left_out_and_what_cannot_be_told_stays() -> None:
+def test_other_languages_are_dropped_and_undetermined_text_is_kept() -> None:
     english = Demonstration("Why is the sky blue during the day?", "Because the air scatters blue light the most.")
     german = Demonstration("Warum ist der Himmel am Tag blau?", "Weil die Luft das blaue Licht am stärksten streut.")
     numbers = Demonstration("1 + 1", "2")
-    kept, counts = filtered([english, german, numbers], language="en")
+    kept, counts = run_filters([english, german, numbers], language="en")
     assert kept == [english, numbers]
     assert counts.dropped == {"language is not en": 1}
     assert counts.notes == {"language undecided, kept": 1}
     with pytest.raises(ConfigError, match="'english' is not a known language code"):
-        filtered([english], language="english")
+        run_filters([english], language="english")
 
 
-def test_settings_that_leave_nothing_are_refused() -> None:
+def test_settings_that_drop_every_record_raise() -> None:
     with pytest.raises(DataError, match=r"no record is left after data\.filter: .*shorter than 9"):
-        filtered([Text("short")], min_response_length=9)
+        run_filters([Text("short")], min_response_length=9)
     with pytest.raises(ConfigError, match="max_response_length=2 is below min_response_length=3"):
-        filtered([Text("short")], min_response_length=3, max_response_length=2)
+        run_filters([Text("short")], min_response_length=3, max_response_length=2)
 
 
 # --- contamination -------------------------------------------------------------------------------------------------
 
 QUESTION = "A farmer has seventeen sheep and all but nine of them run away one night, how many are left"
-"""19 words."""
+"""This text has 19 words."""
 
 
-def reason(evaluated: list[Record], record: Record) -> str | None:
+def find_contamination(evaluated: list[Record], record: Record) -> str | None:
     return Contamination(evaluated).fault(record)
 
 
@@ -245,27 +249,30 @@ def test_thirteen_words_in_a_row_contaminate_and_twelve_do_not() -> None:
     evaluated: list[Record] = [Prompt(QUESTION)]
     thirteen, twelve = " ".join(QUESTION.split()[2:15]), " ".join(QUESTION.split()[2:14])
     near = "shares 13 consecutive words with an evaluation prompt, or all of it"
-    assert reason(evaluated, Demonstration("Go on", f"He said: {thirteen.upper()}!")) == near
-    assert reason(evaluated, Demonstration(f"He said: {thirteen}", "Yes")) == near
-    assert reason(evaluated, Text(f"well {thirteen}")) == near
-    assert reason(evaluated, Demonstration("Go on", f"He said: {twelve}!")) is None
-    assert reason(evaluated, Demonstration("He said: " + changed(QUESTION, 6, 13), "Yes")) is None
+    assert find_contamination(evaluated, Demonstration("Go on", f"He said: {thirteen.upper()}!")) == near
+    assert find_contamination(evaluated, Demonstration(f"He said: {thirteen}", "Yes")) == near
+    assert find_contamination(evaluated, Text(f"well {thirteen}")) == near
+    assert find_contamination(evaluated, Demonstration("Go on", f"He said: {twelve}!")) is None
+    assert find_contamination(evaluated, Demonstration("He said: " + replace_words(QUESTION, 6, 13), "Yes")) is None
 
 
 def test_the_same_prompt_contaminates_however_short_it_is() -> None:
     evaluated: list[Record] = [Demonstration("Who?", "Zoe"), Demonstration("Where is she going?", "Home")]
-    assert reason(evaluated, Prompt("Who?")) == "prompt also in the evaluation data"
-    assert reason(evaluated, Prompt(({"role": "user", "content": "Who?"},))) == "prompt also in the evaluation data"
-    assert reason(evaluated, Prompt("Tell me: where is she going?")) is None
+    assert find_contamination(evaluated, Prompt("Who?")) == "prompt also in the evaluation data"
+    assert (
+        find_contamination(evaluated, Prompt(({"role": "user", "content": "Who?"},)))
+        == "prompt also in the evaluation data"
+    )
+    assert find_contamination(evaluated, Prompt("Tell me: where is she going?")) is None
 
 
 def test_a_turn_of_eight_to_twelve_words_contaminates_as_a_whole() -> None:
     evaluated: list[Record] = [Prompt("What is the capital of Burkina Faso called?")]
-    assert reason(evaluated, Prompt("Quick: what is the capital of Burkina Faso called?")) is not None
-    assert reason(evaluated, Prompt("Quick: what is the capital of Burkina Faso, please?")) is None
+    assert find_contamination(evaluated, Prompt("Quick: what is the capital of Burkina Faso called?")) is not None
+    assert find_contamination(evaluated, Prompt("Quick: what is the capital of Burkina Faso, please?")) is None
 
 
-def test_system_turns_earlier_answers_and_common_phrases_do_not_contaminate() -> None:
+def test_system_turns_earlier_responses_and_common_phrases_do_not_contaminate() -> None:
     long = " ".join(f"w{i}" for i in range(20))
     turns = (
         {"role": "system", "content": long},
@@ -273,20 +280,20 @@ def test_system_turns_earlier_answers_and_common_phrases_do_not_contaminate() ->
         {"role": "assistant", "content": QUESTION},
         {"role": "user", "content": "Well?"},
     )
-    assert reason([Prompt(turns)], Demonstration(long, QUESTION)) is None  # pyright: ignore[reportArgumentType]
+    assert find_contamination([Prompt(turns)], Demonstration(long, QUESTION)) is None  # pyright: ignore[reportArgumentType]
     preamble = "Answer the following question as truthfully and as shortly as you possibly can please now:"
     few: list[Record] = [Prompt(f"{preamble} question{i}") for i in range(10)]
-    assert reason(few, Prompt(f"{preamble} something else")) is not None
-    assert reason([*few, Prompt(f"{preamble} question10")], Prompt(f"{preamble} something else")) is None
+    assert find_contamination(few, Prompt(f"{preamble} something else")) is not None
+    assert find_contamination([*few, Prompt(f"{preamble} question10")], Prompt(f"{preamble} something else")) is None
 
 
-def test_files_of_evaluation_records_are_read_as_what_they_are(tmp_path: Path) -> None:
+def test_the_record_type_of_each_contamination_file_is_detected(tmp_path: Path) -> None:
     pairs = tmp_path / "pairs.jsonl"
     pairs.write_text(json.dumps({"prompt": QUESTION, "chosen": "Nine", "rejected": "Eight"}) + "\n")
     texts = tmp_path / "texts.txt"
     texts.write_text(f"{STORY}\n")
     records = [Demonstration("Who?", "Zoe"), Demonstration(QUESTION, "9"), Demonstration("Go on", f"So: {STORY}")]
-    kept, counts = filtered(records, contamination=(str(pairs), str(texts)))
+    kept, counts = run_filters(records, contamination=(str(pairs), str(texts)))
     assert kept == records[:1]
     assert counts.dropped == {
         "prompt also in the evaluation data": 1,
@@ -294,10 +301,10 @@ def test_files_of_evaluation_records_are_read_as_what_they_are(tmp_path: Path) -
     }
 
 
-# --- what cannot be learned from -----------------------------------------------------------------------------------
+# --- untrainable data ----------------------------------------------------------------------------------------------
 
 
-def test_a_data_set_whose_responses_never_end_is_refused() -> None:
+def test_a_dataset_in_which_every_response_is_truncated_is_rejected() -> None:
     renderer = Renderer(tokenizer(), template="plain", max_length=12)
     long = [Demonstration("Why?", "the fuse is loose " * 10)] * 300
     with pytest.raises(DataError, match=r"all responses of 300 records are truncated at data\.max_length=12"):
@@ -305,21 +312,21 @@ def test_a_data_set_whose_responses_never_end_is_refused() -> None:
     check_trainable(renderer, [*long, Demonstration("Why?", "ok")])
 
 
-def test_pairs_of_responses_that_are_marked_unfinished_need_not_end() -> None:
+def test_responses_marked_unfinished_need_no_end_token() -> None:
     renderer = Renderer(tokenizer(), template="plain", max_length=12)
     check_trainable(renderer, [Preference("Why?", "the", "fuse", finished=(False, False))])
     with pytest.raises(DataError, match="never learn to stop"):
         check_trainable(renderer, [Preference("Why?", "the fuse is loose " * 10, "fuse", finished=(True, False))])
 
 
-def test_a_data_set_with_every_token_masked_is_known() -> None:
+def test_a_dataset_that_is_fully_masked_or_has_no_end_token_is_detected() -> None:
     masked, learned = Tree((1, 2), ((),), (False, False)), Tree((1, 2), ((),), (False, True))
     assert find_training_problem([masked, masked], eos=9) == "masked"
     assert find_training_problem([masked, learned], eos=9) == "endless"
     assert find_training_problem([masked, learned, Tree((1,), ((3, 4), (3, 9)))], eos=9) is None
 
 
-def test_plain_text_need_not_end() -> None:
+def test_plain_text_needs_no_end_token() -> None:
     check_trainable(Renderer(tokenizer(), template="plain", max_length=12), [Text("the fuse is loose " * 10)])
 
 
@@ -328,11 +335,11 @@ def test_plain_text_need_not_end() -> None:
 
 @pytest.mark.skipif(DATA is None, reason="FAIRLEAD_DATA names no folder of real data")
 def test_minhash_finds_what_comparing_all_pairs_finds() -> None:
-    """HH answers of some length, each once more with a word in sixty changed."""
+    """The data are long HH responses, each with a copy in which every 60th word is changed."""
     records, _ = load_records(str(Path(str(DATA)) / "hh-rlhf" / "harmless-base"), Preference)
     texts = [r.chosen for r in records if len(r.chosen.split()) > 40][:250]
-    noisy = [changed(text, *range(30, len(text.split()), 60)) for text in texts]
-    found = find_duplicates([Text(text) for text in [*texts, *noisy]], 0.8)
-    wanted = {i + len(texts) for i, text in enumerate(texts) if jaccard(text, noisy[i]) >= 0.8}
-    assert set(found) <= wanted
-    assert len(found) >= 0.99 * len(wanted) > 50
+    noisy = [replace_words(text, *range(30, len(text.split()), 60)) for text in texts]
+    duplicates = find_duplicates([Text(text) for text in [*texts, *noisy]], 0.8)
+    expected = {i + len(texts) for i, text in enumerate(texts) if jaccard(text, noisy[i]) >= 0.8}
+    assert set(duplicates) <= expected
+    assert len(duplicates) >= 0.99 * len(expected) > 50

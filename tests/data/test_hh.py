@@ -1,3 +1,5 @@
+"""Tests for parsing HH-RLHF transcripts into turns and preference pairs."""
+
 import gzip
 import json
 import os
@@ -10,12 +12,12 @@ from fairlead.data.hh import Pair, format_transcript, parse_pair, parse_turns, r
 from fairlead.data.sources import Counts, write_jsonl
 from fairlead.errors import DataError
 
-ASKED = "\n\nHuman: Is the sky blue or bland?\n\nAssistant:"
+PROMPT = "\n\nHuman: Is the sky blue or bland?\n\nAssistant:"
 
 
-def test_the_last_answer_is_the_response_and_the_rest_the_prompt() -> None:
-    begin = "\n\nHuman: Hi\n\nAssistant: Hello!\n\nHuman: What is 2+2?\n\nAssistant:"
-    assert parse_pair(f"{begin} 4", f"{begin} 5 ") == Pair(
+def test_the_last_assistant_turn_is_the_response_and_the_rest_is_the_prompt() -> None:
+    prefix = "\n\nHuman: Hi\n\nAssistant: Hello!\n\nHuman: What is 2+2?\n\nAssistant:"
+    assert parse_pair(f"{prefix} 4", f"{prefix} 5 ") == Pair(
         prompt=[
             {"role": "user", "content": "Hi"},
             {"role": "assistant", "content": "Hello!"},
@@ -26,15 +28,15 @@ def test_the_last_answer_is_the_response_and_the_rest_the_prompt() -> None:
     )
 
 
-def test_answers_that_begin_alike_are_not_cut_inside_a_word() -> None:
-    pair = parse_pair(f"{ASKED} It is blue.", f"{ASKED} It is bland.")
+def test_responses_with_a_common_prefix_are_not_split_inside_a_word() -> None:
+    pair = parse_pair(f"{PROMPT} It is blue.", f"{PROMPT} It is bland.")
     assert isinstance(pair, Pair)
     assert (pair.chosen, pair.rejected) == ("It is blue.", "It is bland.")
     assert pair.prompt == [{"role": "user", "content": "Is the sky blue or bland?"}]
 
 
-def test_blank_lines_inside_an_answer_stay() -> None:
-    turns = parse_turns(f"{ASKED} One.\n\n- two\n\n\n- three\n")
+def test_blank_lines_inside_a_response_are_kept() -> None:
+    turns = parse_turns(f"{PROMPT} One.\n\n- two\n\n\n- three\n")
     assert turns[-1] == {"role": "assistant", "content": "One.\n\n- two\n\n\n- three"}
 
 
@@ -63,7 +65,7 @@ GOOD = "\n\nHuman: q\n\nAssistant: yes"
         ("plain text", GOOD, "no turn markers"),
         (GOOD, "He said Human: q", "no turn markers"),
         (f"Note.{GOOD}", GOOD, "text before the first turn"),
-        (f"{ASKED} a\n\nAssistant: b", GOOD, "two turns of the same role running"),
+        (f"{PROMPT} a\n\nAssistant: b", GOOD, "two turns of the same role running"),
         (GOOD, f"\n\nHuman: p{GOOD}", "two turns of the same role running"),
         (f"\n\nAssistant: hi{GOOD}", GOOD, "does not begin with a human turn"),
         ("\n\nAssistant: hi", GOOD, "does not begin with a human turn"),
@@ -75,7 +77,7 @@ GOOD = "\n\nHuman: q\n\nAssistant: yes"
         (GOOD, f"{GOOD} ", "chosen equal to rejected"),
     ],
 )
-def test_what_is_no_pair_is_dropped_for_a_reason(chosen: str, rejected: str, reason: str) -> None:
+def test_an_invalid_pair_is_dropped_with_a_reason(chosen: str, rejected: str, reason: str) -> None:
     assert parse_pair(chosen, rejected) == reason
 
 
@@ -99,14 +101,14 @@ def test_every_row_is_kept_or_counted(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("row", [{"chosen": GOOD}, {"chosen": GOOD, "rejected": [GOOD]}])
-def test_a_row_without_both_transcripts_is_located(tmp_path: Path, row: dict[str, object]) -> None:
+def test_a_row_without_both_transcripts_raises_with_its_location(tmp_path: Path, row: dict[str, object]) -> None:
     path = tmp_path / "a.jsonl"
     write_jsonl(path, [{"chosen": GOOD, "rejected": GOOD}, row])
     with pytest.raises(DataError, match=r"a\.jsonl:2: rejected must be a transcript, got "):
         list(read_pairs([path], Counts()))
 
 
-def test_a_transcript_is_written_as_it_was_read() -> None:
+def test_a_transcript_round_trips_through_parsing_and_formatting() -> None:
     text = "Human: a\n\nAssistant: b\n\nHuman: c\n\nAssistant: d"
     turns = parse_turns(text)
     assert not isinstance(turns, str)

@@ -1,5 +1,4 @@
-"""Data sets of the hub: what a name may say, and that a run keeps the commit it began with. `datasets` and the hub are
-stood in for."""
+"""Tests for Hub datasets: parsing their IDs and pinning the revision of a run. `datasets` and the Hub are mocked."""
 
 from __future__ import annotations
 
@@ -23,12 +22,12 @@ SPLITS = {split: [{"prompt": split, "response": "A."}] for split in ("train_sft"
 
 
 @pytest.fixture
-def asked(monkeypatch: pytest.MonkeyPatch) -> list[dict[str, Any]]:
-    """What `load_dataset` was asked for. The newest commit is `new`."""
+def load_calls(monkeypatch: pytest.MonkeyPatch) -> list[dict[str, Any]]:
+    """Record the arguments of each `load_dataset` call. The latest commit is `new`."""
     calls: list[dict[str, Any]] = []
 
-    def load(path: str, **place: Any) -> dict[str, Any]:
-        calls.append({"path": path, **{name: value for name, value in place.items() if value is not None}})
+    def load(path: str, **kwargs: Any) -> dict[str, Any]:
+        calls.append({"path": path, **{name: value for name, value in kwargs.items() if value is not None}})
         return SPLITS
 
     monkeypatch.setattr(datasets, "load_dataset", load)
@@ -38,9 +37,9 @@ def asked(monkeypatch: pytest.MonkeyPatch) -> list[dict[str, Any]]:
     return calls
 
 
-def test_a_name_says_part_revision_and_split() -> None:
-    whole = HubId("a/b", "part", "v1", "train")
-    assert HubId.parse("a/b:part@v1#train") == whole and str(whole) == "a/b:part@v1#train"
+def test_a_hub_id_specifies_the_subset_the_revision_and_the_split() -> None:
+    full_id = HubId("a/b", "part", "v1", "train")
+    assert HubId.parse("a/b:part@v1#train") == full_id and str(full_id) == "a/b:part@v1#train"
     assert HubId.parse("a/b@v1") == HubId("a/b", revision="v1") and str(HubId("a/b")) == "a/b"
 
 
@@ -53,31 +52,31 @@ def test_a_name_says_part_revision_and_split() -> None:
         ("a/b#train_prefs", {}, "train_prefs"),
     ],
 )
-def test_the_part_that_is_named_is_read(
-    asked: list[dict[str, Any]], name: str, call: dict[str, str], prompt: str
+def test_the_requested_subset_revision_and_split_are_loaded(
+    load_calls: list[dict[str, Any]], name: str, call: dict[str, str], prompt: str
 ) -> None:
     assert [record.prompt for record in load_records(name, Demonstration)[0]] == [prompt]
-    assert asked == [{"path": "a/b", "streaming": True, **call}]
+    assert load_calls == [{"path": "a/b", "streaming": True, **call}]
 
 
-def test_a_split_that_is_not_there_is_an_error_with_those_that_are(asked: list[dict[str, Any]]) -> None:
+def test_an_unknown_split_raises_and_lists_the_available_splits(load_calls: list[dict[str, Any]]) -> None:
     with pytest.raises(
         DataError, match=r"a/b has no split 'trian'\nhint: its splits are train_sft, train_prefs, test_sft"
     ):
         load_records("a/b#trian", Demonstration)
 
 
-def test_a_run_goes_on_with_the_commit_it_began_with(asked: list[dict[str, Any]]) -> None:
+def test_a_resumed_run_uses_its_original_commit(load_calls: list[dict[str, Any]]) -> None:
     recipe = resolve("sft", ["data.path=a/b:main", "data.eval_fraction=0", "model.path=x"]).recipe
     assert fingerprint_inputs(recipe, PythonInputs())["data.path"] == {"path": "a/b:main", "revision": "new"}
-    begun = {"data.path": {"path": "a/b:main", "revision": "old"}}
-    assert fingerprint_inputs(recipe, PythonInputs(), begun)["data.path"] == begun["data.path"]
+    original_inputs = {"data.path": {"path": "a/b:main", "revision": "old"}}
+    assert fingerprint_inputs(recipe, PythonInputs(), original_inputs)["data.path"] == original_inputs["data.path"]
     load_data(recipe, Demonstration, PythonInputs(revisions={"a/b:main": "old"}))
-    assert asked[0]["revision"] == "old" and asked[0]["name"] == "main"
+    assert load_calls[0]["revision"] == "old" and load_calls[0]["name"] == "main"
 
 
 @pytest.mark.parametrize(
-    ("said", "hint"),
+    ("hub_error", "hint"),
     [
         (
             "Dataset 'a/b' is a gated dataset on the Hub.",
@@ -91,11 +90,9 @@ def test_a_run_goes_on_with_the_commit_it_began_with(asked: list[dict[str, Any]]
         ("Connection refused", r"check the name and the network"),
     ],
 )
-def test_a_data_set_that_is_not_handed_out_says_what_to_do(
-    said: str, hint: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_an_inaccessible_dataset_raises_with_a_hint(hub_error: str, hint: str, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*_: Any, **__: Any) -> None:
-        raise datasets.exceptions.DatasetNotFoundError(said)
+        raise datasets.exceptions.DatasetNotFoundError(hub_error)
 
     monkeypatch.setattr(datasets, "load_dataset", refuse)
     with pytest.raises(DataError, match=hint):

@@ -1,4 +1,4 @@
-"""The chat template of a saved tokenizer asks a model as it was trained."""
+"""Tests that the chat template saved with a tokenizer renders prompts as they were rendered in training."""
 
 from typing import Any
 
@@ -15,7 +15,7 @@ from fairlead.types import Message, Prompt, Tools
 TOOLS = ({"type": "function", "function": {"name": "grüß", "parameters": {"type": "object"}}}, {"name": "b<c>"})
 CALL = {"type": "function", "function": {"name": "add", "arguments": {"a": 1, "b": ["é", None]}}}
 
-# Digits in front and letters behind keep a text apart from its neighbours: no token reaches over the border.
+# A leading digit and a trailing letter prevent tokens from merging across the boundaries of a text.
 texts = st.text(st.sampled_from("ab .\n'éß漢🙂:#"), max_size=8).map(lambda text: f"1{text}z")
 users = st.builds(lambda role, text: Message(role=role, content=text), st.sampled_from(["user", "tool"]), texts)
 assistants = st.builds(
@@ -33,38 +33,38 @@ conversations = st.builds(lambda system, turns: [*system, *turns], systems, st.l
 @pytest.mark.parametrize("template", sorted(TEMPLATES))
 @settings(max_examples=25)
 @given(turns=conversations, response=assistants, tools=st.sampled_from([(), TOOLS]))
-def test_a_server_asks_with_the_text_and_the_tokens_that_a_named_template_was_trained_with(
+def test_the_exported_chat_template_gives_the_same_text_and_tokens_as_training(
     template: str, has_bos: bool, turns: list[Message], response: Message, tools: Tools
 ) -> None:
-    tokenizer = forms.byte_level(has_habit=has_bos)
-    render = Renderer(tokenizer, template=template, max_length=9999)
+    tokenizer = forms.byte_level(add_bos=has_bos)
+    renderer = Renderer(tokenizer, template=template, max_length=9999)
     if not turns or is_prefilled(turns):  # A prefill gets no generation prompt.
         turns = [*turns, Message(role="user", content="Q")]
-    (prompt,) = render.prompt_ids([Prompt(turns, tools=tools)])
-    (answer,) = render.response_ids([(Prompt(turns, tools=tools), response)])
+    (prompt,) = renderer.prompt_ids([Prompt(turns, tools=tools)])
+    (answer,) = renderer.response_ids([(Prompt(turns, tools=tools), response)])
 
-    given: dict[str, Any] = {"chat_template": render.chat_template, "tools": list(tools) or None}
-    asked = tokenizer.apply_chat_template(turns, add_generation_prompt=True, tokenize=False, **given)
-    assert asked == tokenizer.decode(prompt)
-    whole = tokenizer.apply_chat_template([*turns, response], **given).input_ids
-    assert tokenizer.decode(whole) == tokenizer.decode([*prompt, *answer])
-    assert tokenizer.apply_chat_template(turns, add_generation_prompt=True, **given).input_ids == list(prompt)
-    assert whole == [*prompt, *answer]
+    kwargs: dict[str, Any] = {"chat_template": renderer.chat_template, "tools": list(tools) or None}
+    prompt_text = tokenizer.apply_chat_template(turns, add_generation_prompt=True, tokenize=False, **kwargs)
+    assert prompt_text == tokenizer.decode(prompt)
+    full_ids = tokenizer.apply_chat_template([*turns, response], **kwargs).input_ids
+    assert tokenizer.decode(full_ids) == tokenizer.decode([*prompt, *answer])
+    assert tokenizer.apply_chat_template(turns, add_generation_prompt=True, **kwargs).input_ids == list(prompt)
+    assert full_ids == [*prompt, *answer]
 
 
-def test_tools_that_every_row_is_asked_with_are_those_a_server_lists_by_itself() -> None:
+def test_tools_set_for_all_rows_are_built_into_the_exported_chat_template() -> None:
     tokenizer = forms.byte_level()
-    render = Renderer(tokenizer, template="chatml", max_length=999, chat_template_kwargs={"tools": TOOLS})
-    asked = render.prompt_text("Q")
-    assert '"name": "grüß"' in asked
-    tokenizer.chat_template = render.chat_template
+    renderer = Renderer(tokenizer, template="chatml", max_length=999, chat_template_kwargs={"tools": TOOLS})
+    prompt_text = renderer.prompt_text("Q")
+    assert '"name": "grüß"' in prompt_text
+    tokenizer.chat_template = renderer.chat_template
     turns = [{"role": "user", "content": "Q"}]
-    assert tokenizer.apply_chat_template(turns, tokenize=False, add_generation_prompt=True) == asked
+    assert tokenizer.apply_chat_template(turns, tokenize=False, add_generation_prompt=True) == prompt_text
 
 
 # --- the tokenizer's own chat template -----------------------------------------------------------------------------
 
-THINKS = """{%- if enable_thinking is not defined %}
+THINKING_TEMPLATE = """{%- if enable_thinking is not defined %}
 {%- set enable_thinking = true %}{% endif %}
 {%- for m in messages %}<{{ m.role }}>{{ m.content }}
 {%- if m.role == 'assistant' %}{{ eos_token }}{% endif %}{% endfor %}
@@ -72,28 +72,28 @@ THINKS = """{%- if enable_thinking is not defined %}
 """
 
 
-def test_arguments_of_a_chat_template_are_handed_to_it_and_travel_with_it() -> None:
-    tokenizer = forms.byte_level(THINKS)
-    given = {"enable_thinking": False, "day": "26 Jüli"}
-    render = Renderer(tokenizer, max_length=99, chat_template_kwargs=given)
-    assert render.prompt_text("Q") == "<user>Q<assistant><think></think>26 Jüli"
+def test_chat_template_kwargs_are_applied_and_saved_in_the_exported_template() -> None:
+    tokenizer = forms.byte_level(THINKING_TEMPLATE)
+    kwargs = {"enable_thinking": False, "day": "26 Jüli"}
+    renderer = Renderer(tokenizer, max_length=99, chat_template_kwargs=kwargs)
+    assert renderer.prompt_text("Q") == "<user>Q<assistant><think></think>26 Jüli"
     assert Renderer(tokenizer, max_length=99).prompt_text("Q") == "<user>Q<assistant>"
 
-    tokenizer.chat_template = render.chat_template
-    assert Renderer(tokenizer, max_length=99).prompt_text("Q") == render.prompt_text("Q")
+    tokenizer.chat_template = renderer.chat_template
+    assert Renderer(tokenizer, max_length=99).prompt_text("Q") == renderer.prompt_text("Q")
     again = Renderer(tokenizer, max_length=99, chat_template_kwargs={"enable_thinking": True})
     assert again.prompt_text("Q") == "<user>Q<assistant>26 Jüli"
     tokenizer.chat_template = again.chat_template
     assert Renderer(tokenizer, max_length=99).prompt_text("Q") == again.prompt_text("Q")
 
 
-def test_of_several_chat_templates_those_for_tools_and_for_none_are_kept() -> None:
+def test_the_default_and_tool_use_templates_are_both_exported() -> None:
     tokenizer = forms.byte_level(None)
     tokenizer.chat_template = {"default": forms.LLAMA_3 + "\n", "tool_use": forms.CHATML + "\n"}
     for tools in ((), TOOLS[:1]):
-        wanted = Renderer(tokenizer, max_length=999).prompt_text(Prompt("Q", tools=tools))
+        expected = Renderer(tokenizer, max_length=999).prompt_text(Prompt("Q", tools=tools))
         merged = forms.byte_level(Renderer(tokenizer, max_length=999).chat_template)
-        assert Renderer(merged, max_length=999).prompt_text(Prompt("Q", tools=tools)) == wanted
+        assert Renderer(merged, max_length=999).prompt_text(Prompt("Q", tools=tools)) == expected
 
 
 @pytest.mark.parametrize(
@@ -107,35 +107,38 @@ def test_of_several_chat_templates_those_for_tools_and_for_none_are_kept() -> No
         ("chatml", r"has enable_thinkin, which data\.template=chatml does not read\nhint: set data\.template=chat to"),
     ],
 )
-def test_an_argument_that_a_template_does_not_read_is_an_error(template: str, message: str) -> None:
+def test_an_argument_that_the_template_does_not_read_raises(template: str, message: str) -> None:
     with pytest.raises(DataError, match=message):
         Renderer(
-            forms.byte_level(THINKS), template=template, max_length=9, chat_template_kwargs={"enable_thinkin": True}
+            forms.byte_level(THINKING_TEMPLATE),
+            template=template,
+            max_length=9,
+            chat_template_kwargs={"enable_thinkin": True},
         )
 
 
-ALTERNATES = """{{ bos_token }}{% if messages[0].role == 'system' %}{{ raise_exception('no system role') }}{% endif %}
+NO_SYSTEM = """{{ bos_token }}{% if messages[0].role == 'system' %}{{ raise_exception('no system role') }}{% endif %}
 {%- for m in messages %}{{ '<' + m.role + '>' + m.content | trim + '</s>' }}{% endfor %}
 {%- if add_generation_prompt %}<assistant>{% endif %}"""
-FORGETS = "{% for m in messages if m.role != 'system' %}<{{ m.role }}>{{ m.content }}{% endfor %}"
+DROPS_SYSTEM = "{% for m in messages if m.role != 'system' %}<{{ m.role }}>{{ m.content }}{% endfor %}"
 
 
 @pytest.mark.parametrize(
     ("template", "message"),
-    [(ALTERNATES, "rejects system messages: no system role"), (FORGETS, "leaves out the system message")],
+    [(NO_SYSTEM, "rejects system messages: no system role"), (DROPS_SYSTEM, "leaves out the system message")],
 )
-def test_a_template_without_system_turns_says_what_to_set_which_serves_and_travels(template: str, message: str) -> None:
+def test_system_in_user_is_suggested_and_works_for_a_template_without_system_turns(template: str, message: str) -> None:
     turns = [Message(role="system", content="Be kind."), Message(role="user", content="Q")]
     tokenizer = forms.byte_level(template)
     with pytest.raises(
         DataError, match=rf"{message}\nhint: set data\.chat_template_kwargs={{system_in_user: true}} to prepend"
     ):
         Renderer(tokenizer, max_length=99).prompt_text(turns)
-    render = Renderer(tokenizer, max_length=99, chat_template_kwargs={"system_in_user": True})
-    asked = render.prompt_text(turns)
-    assert "<user>Be kind.\n\nQ" in asked
-    assert render.response_text(turns, "B").endswith("B")
-    assert render.prompt_text("Q") == Renderer(tokenizer, max_length=99).prompt_text("Q")
+    renderer = Renderer(tokenizer, max_length=99, chat_template_kwargs={"system_in_user": True})
+    prompt_text = renderer.prompt_text(turns)
+    assert "<user>Be kind.\n\nQ" in prompt_text
+    assert renderer.response_text(turns, "B").endswith("B")
+    assert renderer.prompt_text("Q") == Renderer(tokenizer, max_length=99).prompt_text("Q")
 
-    tokenizer.chat_template = render.chat_template
-    assert Renderer(tokenizer, max_length=99).prompt_text(turns) == asked
+    tokenizer.chat_template = renderer.chat_template
+    assert Renderer(tokenizer, max_length=99).prompt_text(turns) == prompt_text

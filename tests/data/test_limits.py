@@ -1,4 +1,4 @@
-"""Rows beyond what is read are refused quickly, by a message that names the limit."""
+"""Tests that oversized and deeply nested rows are rejected with a message that states the problem."""
 
 import pytest
 

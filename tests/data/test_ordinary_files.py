@@ -1,4 +1,4 @@
-"""Files as people, spreadsheets and other tools save them mean what their owners mean."""
+"""Tests that files saved by people, spreadsheets and other tools are read as their authors intended."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ PAIR = [Preference("Q?", "A.", "B.")]
         ("a.json", '{"prompt": "Q?", "response": "A."}'.encode("utf-16"), DEMONSTRATION),
     ],
 )  # fmt: skip
-def test_a_file_means_the_same_however_it_is_saved(
+def test_a_file_gives_the_same_records_however_it_is_saved(
     tmp_path: Path, name: str, data: str | bytes, records: Sequence[Any]
 ) -> None:
     assert read(tmp_path / name, data, type(records[0])) == records
@@ -62,11 +62,11 @@ TURNS = [{"role": "user", "content": "Q?"}, {"role": "assistant", "content": 'It
 @pytest.mark.parametrize("write", [repr, lambda turns: repr(turns).replace("}, {", "}\n {"), __import__("json").dumps])
 def test_conversations_in_the_cells_of_a_table_are_read(tmp_path: Path, write: Any) -> None:
     cell = write(TURNS).replace('"', '""')
-    (found,) = read(tmp_path / "a.csv", f'messages\n"{cell}"\n')
-    assert found == Demonstration((TURNS[0],), TURNS[1]["content"])
+    (record,) = read(tmp_path / "a.csv", f'messages\n"{cell}"\n')
+    assert record == Demonstration((TURNS[0],), TURNS[1]["content"])
 
 
-def test_a_conversation_that_was_cut_in_its_cell_is_an_error(tmp_path: Path) -> None:
+def test_a_truncated_conversation_in_a_cell_raises(tmp_path: Path) -> None:
     with pytest.raises(
         DataError, match=r"a\.csv:2: chosen looks like a conversation stored as text, but it cannot be parsed"
     ):
@@ -87,7 +87,7 @@ def test_bad_responses_are_never_learned_whatever_the_label_is_called(tmp_path: 
     assert read(tmp_path / "a.csv", data, Labelled) == [Labelled("Q?", "A.", True), Labelled("Q?", "B.", False)]
 
 
-def test_a_label_that_is_not_understood_is_named(tmp_path: Path) -> None:
+def test_an_unknown_label_is_reported(tmp_path: Path) -> None:
     with pytest.raises(DataError, match=r"a\.csv:2: label is neither good nor bad in 1 of 1 rows: 'about 1' x 1"):
         read(tmp_path / "a.csv", "prompt,completion,label\nQ?,A.,about 1\n", Labelled)
 
@@ -105,12 +105,12 @@ def test_a_label_that_is_not_understood_is_named(tmp_path: Path) -> None:
         (("Response A", "Response B"), "Preferred", "B"),
     ],
 )
-def test_the_column_that_says_which_won_is_read(names: tuple[str, str], verdict: str, value: object) -> None:
-    (found,), _ = load_records([{"prompt": "Q?", names[0]: "B.", names[1]: "A.", verdict: value}], Preference)
-    assert (found.chosen, found.rejected) == ("A.", "B.")
+def test_the_verdict_column_selects_the_chosen_response(names: tuple[str, str], verdict: str, value: object) -> None:
+    (record,), _ = load_records([{"prompt": "Q?", names[0]: "B.", names[1]: "A.", verdict: value}], Preference)
+    assert (record.chosen, record.rejected) == ("A.", "B.")
 
 
-def test_two_responses_without_a_verdict_are_refused_with_the_way_out() -> None:
+def test_two_responses_without_a_valid_verdict_raise_a_helpful_error() -> None:
     with pytest.raises(DataError, match=r"no known verdict column\nhint: name the verdict column"):
         load_records([{"prompt": "Q?", "response_a": "A.", "response_b": "B."}], Preference)
     with pytest.raises(DataError, match="choice names neither response_a nor response_b in 1 of 1 rows: '1'"):
@@ -125,18 +125,18 @@ def test_two_responses_without_a_verdict_are_refused_with_the_way_out() -> None:
         ({"prompt": "Translate", "input": "Good morning"}, ["Translate\n\nGood morning"]),
     ],
 )
-def test_what_belongs_to_the_question_is_part_of_it(row: dict[str, Any], prompt: list[str]) -> None:
-    (found,), _ = load_records([{**row, "response": "A."}], Demonstration)
-    turns = [found.prompt] if isinstance(found.prompt, str) else [turn["content"] for turn in found.prompt]
+def test_history_context_and_input_columns_become_part_of_the_prompt(row: dict[str, Any], prompt: list[str]) -> None:
+    (record,), _ = load_records([{**row, "response": "A."}], Demonstration)
+    turns = [record.prompt] if isinstance(record.prompt, str) else [turn["content"] for turn in record.prompt]
     assert turns == prompt
 
 
-def test_images_are_refused_by_name() -> None:
+def test_a_row_with_an_image_column_is_rejected() -> None:
     with pytest.raises(DataError, match="the row has image, but Fairlead reads text only"):
         load_records([{"prompt": "What is this?", "response": "A cat", "image": "a.png"}], Demonstration)
 
 
-def test_what_an_annotator_set_aside_is_dropped() -> None:
+def test_rows_that_an_annotator_rejected_or_ignored_are_dropped() -> None:
     rows = [
         {"prompt": "Q?", "response": "A.", "answer": answer, "_task_hash": 1}
         for answer in ("accept", "reject", "ignore")
@@ -156,11 +156,11 @@ def test_what_an_annotator_set_aside_is_dropped() -> None:
         ("cp1252", "L'élève a déjà mangé à côté de la forêt."),
     ],
 )
-def test_tables_in_a_code_page_of_windows_are_read(tmp_path: Path, encoding: str, text: str) -> None:
+def test_tables_in_windows_code_pages_are_read(tmp_path: Path, encoding: str, text: str) -> None:
     assert read(tmp_path / "a.csv", f"prompt,response\r\nQ?,{text}\r\n".encode(encoding)) == [Demonstration("Q?", text)]
 
 
-def test_a_text_that_may_be_in_several_code_pages_is_refused(tmp_path: Path) -> None:
+def test_a_file_with_an_ambiguous_code_page_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(
         DataError, match=r"a\.csv is not UTF-8, and its encoding could be .* or .*\nhint: save it as UTF-8"
     ):
@@ -184,7 +184,7 @@ def test_a_workbook_is_read_and_its_sheet_can_be_named(tmp_path: Path) -> None:
         list(read_source(f"{path}:third"))
 
 
-def test_a_list_of_questions_serves_as_prompts(tmp_path: Path) -> None:
+def test_a_text_file_of_questions_is_read_as_prompts(tmp_path: Path) -> None:
     assert read(tmp_path / "a.txt", "Q?\n\nR?\n", Prompt) == [Prompt("Q?"), Prompt("R?")]
 
 
@@ -195,12 +195,14 @@ def test_a_list_of_questions_serves_as_prompts(tmp_path: Path) -> None:
         ('{"prompt": "Q?", "response": null}\n{"prompt": "Q?", "response": "A."}\n', Demonstration),
     ],
 )
-def test_the_kind_of_a_file_is_told_by_the_fullest_of_its_first_rows(tmp_path: Path, rows: str, kind: type) -> None:
+def test_the_record_type_is_detected_from_the_most_complete_of_the_first_rows(
+    tmp_path: Path, rows: str, kind: type
+) -> None:
     (tmp_path / "a.jsonl").write_text(rows)
     assert detect_record_type(str(tmp_path / "a.jsonl")) is kind
 
 
-def test_chinese_of_which_most_bytes_look_like_utf_8_is_read_as_chinese(tmp_path):
+def test_gb18030_text_that_mostly_looks_like_utf_8_is_decoded_as_chinese(tmp_path):
     path = tmp_path / "pairs.csv"
     path.write_bytes(f"prompt,response\n{'惭挥峨覆' * 10}惭,Why?\n".encode("gb18030"))
     assert load_records(str(path), Demonstration)[0] == [Demonstration("惭挥峨覆" * 10 + "惭", "Why?")]
@@ -217,7 +219,7 @@ def test_chinese_of_which_most_bytes_look_like_utf_8_is_read_as_chinese(tmp_path
         {"Votes": [("Conversation", None, "Review")]},
     ],
 )
-def test_a_table_is_found_behind_notes_and_may_have_empty_last_cells(tmp_path, sheets, write_only):
+def test_a_table_is_found_after_notes_and_may_have_empty_last_cells(tmp_path, sheets, write_only):
     table = [("prompt", "response", "label"), ("Q?", "A.", 1), ("R?", "B.", 0), ("S?", "C.", None)]
     book = openpyxl.Workbook(write_only=write_only)
     for title, notes in sheets.items():

@@ -1,4 +1,4 @@
-"""How full rows of real pairs are; needs FAIRLEAD_DATA."""
+"""Measures the packing efficiency on real HH-RLHF pairs. The test needs FAIRLEAD_DATA."""
 
 import gzip
 import json
@@ -16,8 +16,8 @@ from fairlead.types import Preference
 
 
 @pytest.mark.skipif("FAIRLEAD_DATA" not in os.environ, reason="FAIRLEAD_DATA names no folder of real data")
-def test_of_hh_pairs_packed_into_rows_of_1024_at_least_97_percent_of_the_tokens_are_real() -> None:
-    """Pairs are forests, their prompt shared: measured on 1,592 pairs."""
+def test_hh_pairs_fill_at_least_97_percent_of_packed_rows_of_1024_tokens() -> None:
+    """The two responses of each of the 1,592 pairs share their prompt."""
     (path,) = (Path(os.environ["FAIRLEAD_DATA"]) / "hh-rlhf").rglob("*.jsonl.gz")
     with gzip.open(path, "rt", encoding="utf-8") as file:
         texts = [json.loads(line)["chosen"] for line in file]
@@ -42,7 +42,7 @@ def test_of_hh_pairs_packed_into_rows_of_1024_at_least_97_percent_of_the_tokens_
     assert report["packed"] == pytest.approx(real)
     assert report["padded"] < 0.6
     prompts = sum(len(tree.prompt) for tree in trees)
-    apart = sum(sum(len(tree.prompt) + len(ids) for ids in tree.responses) for tree in trees)
-    saved = prompts / apart
+    unshared_tokens = sum(sum(len(tree.prompt) + len(ids) for ids in tree.responses) for tree in trees)
+    saved = prompts / unshared_tokens
     print(f"{len(trees)} pairs, {len(rows)} rows: {real:.4f} real, {report['padded']:.3f} padded, {saved:.3f} saved")
     assert saved > 0.25

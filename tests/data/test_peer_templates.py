@@ -81,21 +81,23 @@ def check_conversation(tokenizer, renderer, name):
     turns, options = CONVERSATIONS[name], THINKING if "reasoning" in name else {}
     shown = list_words(turns[:-1], r"ASK\d|Leith")
     prompt = apply(tokenizer, turns[:-1], shown, add_generation_prompt=True, **options)
-    whole = apply(tokenizer, turns, [*shown, *list_words(turns[-1])], **options)
+    full_text = apply(tokenizer, turns, [*shown, *list_words(turns[-1])], **options)
     record = Demonstration(({**turns[0], "chat_template_kwargs": options}, *turns[1:-1]), turns[-1])
     try:
         trees = renderer.trees([record])[0]
     except DataError as error:
-        assert whole is None or prompt is None, f"refused: {error}"
+        assert full_text is None or prompt is None, f"refused: {error}"
         return
     assert list(trees[-1].prompt) == tokenizer(prompt or "", add_special_tokens=False).input_ids, "prompt"
     row = tokenizer.decode(trees[-1].prompt + trees[-1].responses[0][:-1])
     last_turn = row.rpartition("RESULT" if RESULT in turns else "ASK")[2]
     assert last_turn.count("<think>") <= last_turn.count("</think>") <= 1, f"thoughts: {last_turn!r}"
-    is_balanced = whole and whole.count("</think>") >= row.count("</think>")
-    if is_balanced and whole.startswith(prompt) and name != "inline reasoning":
-        end, rest = tokenizer.decode(trees[-1].responses[0][-1:]), whole.removeprefix(row)
-        assert whole.startswith(row) and (rest.startswith(end) or not rest.strip()), f"{last_turn!r} {whole[-90:]!r}"
+    is_balanced = full_text and full_text.count("</think>") >= row.count("</think>")
+    if is_balanced and full_text.startswith(prompt) and name != "inline reasoning":
+        end, rest = tokenizer.decode(trees[-1].responses[0][-1:]), full_text.removeprefix(row)
+        assert full_text.startswith(row) and (rest.startswith(end) or not rest.strip()), (
+            f"{last_turn!r} {full_text[-90:]!r}"
+        )
     runs = [run for tree in trees for run in list_learned_runs(tree)]
     learned = "".join(map(tokenizer.decode, runs))
     assert sorted(list_words(learned)) == sorted(list_words(turns)), f"learned: {learned!r}"

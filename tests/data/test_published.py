@@ -1,5 +1,8 @@
-"""Rows with the fields of data sets that people train on. In each pair the better response speaks of a wren, the worse
-one says "No."; as a demonstration the wren is learned."""
+"""Tests for sample rows in the layouts of widely used datasets.
+
+In each pair, the better response mentions a wren and the worse one says "No.". Demonstrations must use the response
+with the wren.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +33,7 @@ NO_PAIRS = {
     ),
     *("ultrachat-200k.jsonl", "ultrachat-stingning.jsonl", "ultrainteract-sft.jsonl"),
 }
-"""Of which nothing is compared."""
+"""These files contain no comparisons."""
 NO_RESPONSES = {
     "lmflow-conversation-tools.json": "tools contains a string that is not valid JSON",
     "lmflow-float_only.json": "there is no text to train on",
@@ -38,10 +41,10 @@ NO_RESPONSES = {
     "tulu3-rlvr-gsm.jsonl": "does not end in an assistant turn",
 }
 UNJUDGED = {"rlhflow-gen-data.json"}
-"""Sampled responses without a score: the first is taken for the best, which is noted."""
+"""These files have sampled responses without scores. The first is treated as the best, which is noted."""
 
 
-def text(response: str | Message) -> str:
+def get_text(response: str | Message) -> str:
     return response if isinstance(response, str) else response["content"]
 
 
@@ -75,17 +78,20 @@ def test_open_assistant_replies_that_failed_review_are_not_learned() -> None:
 
 
 def test_an_mt_bench_verdict_on_the_first_turn_compares_the_first_responses() -> None:
-    def conversation(*texts: str) -> list[dict[str, str]]:
+    def make_conversation(*texts: str) -> list[dict[str, str]]:
         return [{"role": ("user", "assistant")[index % 2], "content": text} for index, text in enumerate(texts)]
 
-    row = {"conversation_a": conversation("Q", "a1", "R", "a2"), "conversation_b": conversation("Q", "b1", "R", "b2")}
+    row = {
+        "conversation_a": make_conversation("Q", "a1", "R", "a2"),
+        "conversation_b": make_conversation("Q", "b1", "R", "b2"),
+    }
     for convert in (list, repr):
         rows = [{name: convert(value) for name, value in row.items()} | {"winner": "model_b", "turn": 1}]
         assert load_records(rows, Preference)[0] == [Preference(({"role": "user", "content": "Q"},), "b1", "a1")]
 
 
 @pytest.mark.parametrize("name", sorted(NO_PAIRS))
-def test_what_compares_nothing_gives_no_pairs(name: str) -> None:
+def test_a_dataset_without_comparisons_cannot_be_loaded_as_pairs(name: str) -> None:
     with pytest.raises(DataError):
         load_records(str(FILES[name]), Preference)
 
@@ -93,12 +99,12 @@ def test_what_compares_nothing_gives_no_pairs(name: str) -> None:
 @pytest.mark.parametrize("name", sorted(FILES.keys() - NO_RESPONSES.keys() - UNJUDGED))
 def test_the_good_response_is_learned(name: str) -> None:
     records, _ = load_records(str(FILES[name]), Demonstration)
-    assert "wren" in text(records[0].response).lower() or "wren" in str(records[0].prompt).lower()
+    assert "wren" in get_text(records[0].response).lower() or "wren" in str(records[0].prompt).lower()
     assert all(record.prompt for record in records)
 
 
 @pytest.mark.parametrize("name", NO_RESPONSES)
-def test_what_holds_no_responses_is_refused_with_the_reason(name: str) -> None:
+def test_a_dataset_without_usable_responses_is_rejected_with_a_reason(name: str) -> None:
     with pytest.raises(DataError, match=NO_RESPONSES[name]):
         load_records(str(FILES[name]), Demonstration)
 
@@ -108,15 +114,18 @@ def test_responses_without_a_score_are_noted() -> None:
     assert counts.notes["responses without scores, the first is treated as the best"] == 1
 
 
-def test_turns_and_system_texts_go_where_they_belong() -> None:
-    def first(name: str) -> Demonstration:
+def test_system_prompts_and_earlier_turns_become_part_of_the_prompt() -> None:
+    def load_first(name: str) -> Demonstration:
         return load_records(str(FILES[name]), Demonstration)[0][0]
 
-    terse, asked = {"role": "system", "content": "You are terse."}, {"role": "user", "content": "Name a bird."}
+    system_turn, user_turn = (
+        {"role": "system", "content": "You are terse."},
+        {"role": "user", "content": "Name a bird."},
+    )
     for name in ("openorca.jsonl", "openhermes-2.5-system-column.jsonl"):
-        assert first(name).prompt == (terse, asked)
-    said = {"role": "assistant", "content": "A wren."}
-    assert first("capybara.jsonl").prompt == (asked,)
-    assert first("sharegpt.jsonl").prompt == (asked, said, {"role": "user", "content": "One more."})
+        assert load_first(name).prompt == (system_turn, user_turn)
+    assistant_turn = {"role": "assistant", "content": "A wren."}
+    assert load_first("capybara.jsonl").prompt == (user_turn,)
+    assert load_first("sharegpt.jsonl").prompt == (user_turn, assistant_turn, {"role": "user", "content": "One more."})
     helpsteer = load_records(str(FILES["helpsteer2.jsonl"]), Demonstration)[0]
-    assert helpsteer[2].prompt == (asked, said, {"role": "user", "content": "One more."})
+    assert helpsteer[2].prompt == (user_turn, assistant_turn, {"role": "user", "content": "One more."})

@@ -1,4 +1,4 @@
-"""What is learned from conversations with tool calls, reasoning and prefills. Learned text is in «guillemets»."""
+"""Tests for the loss mask of conversations with tool calls, reasoning and prefills. Trained text is in «guillemets»."""
 
 from itertools import groupby
 
@@ -33,15 +33,15 @@ def build_renderer(template=None, **options):
     return Renderer(build_tokenizer(template or build_template(), special, eos="<e>"), max_length=200, **options)
 
 
-def turn(role, content="", **fields):
+def make_turn(role, content="", **fields):
     return {"role": role, "content": content, **fields}
 
 
-def call(**arguments):
-    return turn("assistant", tool_calls=[{"function": {"name": "f", "arguments": arguments}}])
+def make_tool_call(**arguments):
+    return make_turn("assistant", tool_calls=[{"function": {"name": "f", "arguments": arguments}}])
 
 
-def show(rows, template=None, **options):
+def render_with_mask(rows, template=None, **options):
     renderer, texts = build_renderer(template, **options), []
     for tree in renderer.trees(load_records(rows, Demonstration)[0])[0]:
         mask = (tree.prompt_mask or (False,) * len(tree.prompt)) + (True,) * len(tree.responses[0])
@@ -51,8 +51,8 @@ def show(rows, template=None, **options):
     return texts
 
 
-ASK = turn("user", "Q")
-LOOP = [{"messages": [ASK, call(), turn("tool", "R"), turn("assistant", "A")]}]
+USER_TURN = make_turn("user", "Q")
+TOOL_LOOP = [{"messages": [USER_TURN, make_tool_call(), make_turn("tool", "R"), make_turn("assistant", "A")]}]
 
 
 @pytest.mark.parametrize(
@@ -64,18 +64,20 @@ LOOP = [{"messages": [ASK, call(), turn("tool", "R"), turn("assistant", "A")]}]
     ],
 )
 def test_a_tool_call_is_learned_by_default_with_one_end_token(end, expected):
-    assert show(LOOP, build_template(end=end)) == [expected]
-    assert show([{"messages": [ASK, call()]}], build_template(end=end)) == [expected.partition("»")[0] + "»"]
+    assert render_with_mask(TOOL_LOOP, build_template(end=end)) == [expected]
+    assert render_with_mask([{"messages": [USER_TURN, make_tool_call()]}], build_template(end=end)) == [
+        expected.partition("»")[0] + "»"
+    ]
 
 
 def test_an_explicit_loss_on_keeps_its_meaning():
-    assert show(LOOP, loss_on="response") == ["<u>Q<e><a>f{}<e><t>R<e><a>«A<e>»"]
+    assert render_with_mask(TOOL_LOOP, loss_on="response") == ["<u>Q<e><a>f{}<e><t>R<e><a>«A<e>»"]
 
 
 def test_a_turn_that_the_template_rewrites_is_learned_once_in_its_own_row():
-    answers = [turn("assistant", "A"), turn("assistant", "B", thinking="T"), turn("assistant", "C")]
-    assert show(
-        [{"messages": [each for answer in answers for each in (ASK, answer)]}], REWRITING, loss_on="assistant"
+    answers = [make_turn("assistant", "A"), make_turn("assistant", "B", thinking="T"), make_turn("assistant", "C")]
+    assert render_with_mask(
+        [{"messages": [each for answer in answers for each in (USER_TURN, answer)]}], REWRITING, loss_on="assistant"
     ) == [
         "<u>Q<e><a>A<e><u>Q<e><a>«<think>T</think>B<e>»",
         "<u>Q<e><a>«A<e>»<u>Q<e><a>B<e><u>Q<e><a>«C<e>»",
@@ -83,17 +85,25 @@ def test_a_turn_that_the_template_rewrites_is_learned_once_in_its_own_row():
 
 
 def test_arrow_adds_no_null_arguments_and_json_keeps_its_own(tmp_path):
-    rows = [{"messages": [ASK, call(a={"x": 1})]}, {"messages": [ASK, call(a={"y": 2}, b="c")]}]
+    rows = [
+        {"messages": [USER_TURN, make_tool_call(a={"x": 1})]},
+        {"messages": [USER_TURN, make_tool_call(a={"y": 2}, b="c")]},
+    ]
     pyarrow.parquet.write_table(pyarrow.Table.from_pylist(rows), tmp_path / "rows.parquet")
-    assert show(str(tmp_path / "rows.parquet")) == show(datasets.Dataset.from_list(rows)) == show(rows)
-    assert show([{"messages": [ASK, call(a=None)]}]) == ['<u>Q<e><a>«f{"a": null}<e>»']
+    assert (
+        render_with_mask(str(tmp_path / "rows.parquet"))
+        == render_with_mask(datasets.Dataset.from_list(rows))
+        == render_with_mask(rows)
+    )
+    assert render_with_mask([{"messages": [USER_TURN, make_tool_call(a=None)]}]) == ['<u>Q<e><a>«f{"a": null}<e>»']
 
 
 def test_the_template_arguments_of_a_row_override_those_of_the_run():
     rows = [
-        {"prompt": "Q", "response": "A", "chat_template_kwargs": own} for own in ({"mode": "x"}, '{"mode": "y"}', None)
+        {"prompt": "Q", "response": "A", "chat_template_kwargs": row_kwargs}
+        for row_kwargs in ({"mode": "x"}, '{"mode": "y"}', None)
     ]
-    assert show(rows, chat_template_kwargs={"mode": "z"}) == [f"{mode}<u>Q<e><a>«A<e>»" for mode in "xyz"]
+    assert render_with_mask(rows, chat_template_kwargs={"mode": "z"}) == [f"{mode}<u>Q<e><a>«A<e>»" for mode in "xyz"]
 
 
 def sample(renderer, prompt, text):
@@ -102,13 +112,18 @@ def sample(renderer, prompt, text):
 
 
 def test_a_prefilled_prompt_is_continued_in_sampling_and_in_training():
-    renderer, (prompt,) = build_renderer(), load_records([{"prompt": [ASK, turn("assistant", "It is")]}], Prompt)[0]
+    renderer, (prompt,) = (
+        build_renderer(),
+        load_records([{"prompt": [USER_TURN, make_turn("assistant", "It is")]}], Prompt)[0],
+    )
     assert renderer.prompt_text(prompt) == "<u>Q<e><a>It is"
-    assert show(build_sample_rows([sample(renderer, prompt, " four<e>")], 1, renderer)) == ["<u>Q<e><a>It is« four<e>»"]
+    assert render_with_mask(build_sample_rows([sample(renderer, prompt, " four<e>")], 1, renderer)) == [
+        "<u>Q<e><a>It is« four<e>»"
+    ]
 
 
 @pytest.mark.parametrize(
-    ("template", "written", "answer"),
+    ("template", "generated", "answer"),
     [
         (REWRITING, "<think>7</think>4<e>", "4"),
         (REWRITING, "<think>7", ""),
@@ -119,12 +134,12 @@ def test_a_prefilled_prompt_is_continued_in_sampling_and_in_training():
     ],
     ids=range(6),
 )
-def test_files_and_rewards_get_both_parts_and_training_gets_the_sampled_tokens(template, written, answer):
+def test_files_and_rewards_get_both_parts_and_training_gets_the_sampled_tokens(template, generated, answer):
     renderer = build_renderer(template)
-    sampled = sample(renderer, Prompt("Q", {"answer": "4"}), written)
+    sampled = sample(renderer, Prompt("Q", {"answer": "4"}), generated)
     rows = build_sample_rows([sampled], 1, renderer)
     assert (rows[0]["reasoning"], rows[0]["final_answer"]) == ("7", answer)
-    assert show(rows, template)[0].endswith(f"«{written}»")
+    assert render_with_mask(rows, template)[0].endswith(f"«{generated}»")
     assert rows_to_rollouts(rows, renderer)[0].response_ids == sampled.response_ids
 
     def reward(reasonings, final_answers):

@@ -1,3 +1,5 @@
+"""Tests for loading records: row formats, errors, sources, column mappings, weights and held-out splits."""
+
 import copy
 import json
 import pickle
@@ -26,29 +28,29 @@ def assistant(content: str) -> Message:
     return {"role": "assistant", "content": content}
 
 
-TALK: list[Message] = [{"role": "system", "content": "Be brief."}, user("Hi"), assistant("Yes?"), user("Bye")]
+CONVERSATION: list[Message] = [{"role": "system", "content": "Be brief."}, user("Hi"), assistant("Yes?"), user("Bye")]
 HH = "\n\nHuman: Hi\n\nAssistant: Yes?\n\nHuman: Bye\n\nAssistant:"
 
 
-def written(path: Path, *rows: object) -> str:
+def write_rows(path: Path, *rows: object) -> str:
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text("".join(json.dumps(row) + "\n" for row in rows), "utf-8")
     return str(path)
 
 
-# --- forms of rows -------------------------------------------------------------------------------------------------
+# --- row formats ---------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
-    ("row", "kind", "wanted"),
+    ("row", "kind", "expected"),
     [
         ({"text": " a\n", "id": 3}, Text, Text(" a\n")),
         ({"prompt": "q", "response": "a"}, Demonstration, Demonstration("q", "a")),
         ({"prompt": "q", "completion": "a"}, Demonstration, Demonstration("q", "a")),
         ({"question": "q", "answer": "a"}, Demonstration, Demonstration("q", "a")),
-        ({"prompt": TALK, "response": "a"}, Demonstration, Demonstration(tuple(TALK), "a")),
+        ({"prompt": CONVERSATION, "response": "a"}, Demonstration, Demonstration(tuple(CONVERSATION), "a")),
         ({"prompt": [user("q")], "response": [assistant("a")]}, Demonstration, Demonstration((user("q"),), "a")),
-        ({"messages": [*TALK, assistant("a")]}, Demonstration, Demonstration(tuple(TALK), "a")),
+        ({"messages": [*CONVERSATION, assistant("a")]}, Demonstration, Demonstration(tuple(CONVERSATION), "a")),
         ({"prompt": "q", "chosen": "c", "rejected": "r"}, Preference, Preference("q", "c", "r")),
         ({"prompt": "q", "chosen": "c", "rejected": "r", "margin": 2}, Preference, Preference("q", "c", "r", 2.0)),
         ({"prompt": "q", "chosen": "c", "rejected": "r", "margin": None}, Preference, Preference("q", "c", "r")),
@@ -58,15 +60,15 @@ def written(path: Path, *rows: object) -> str:
             Preference,
             Preference("q", "c", "r"),
         ),
-        ({"chosen": f"{HH} c", "rejected": f"{HH} r"}, Preference, Preference(tuple(TALK[1:]), "c", "r")),
+        ({"chosen": f"{HH} c", "rejected": f"{HH} r"}, Preference, Preference(tuple(CONVERSATION[1:]), "c", "r")),
         ({"prompt": "q", "gold": 3, "tag": "x"}, Prompt, Prompt("q", {"gold": 3, "tag": "x"})),
         ({"question": "q"}, Prompt, Prompt("q")),
-        ({"messages": TALK, "tag": "x"}, Prompt, Prompt(tuple(TALK), {"tag": "x"})),
+        ({"messages": CONVERSATION, "tag": "x"}, Prompt, Prompt(tuple(CONVERSATION), {"tag": "x"})),
     ],
 )
-def test_a_row_is_recognised_by_its_fields(row: dict[str, Any], kind: RecordType, wanted: Any) -> None:
+def test_a_row_is_recognised_by_its_fields(row: dict[str, Any], kind: RecordType, expected: Any) -> None:
     (record,) = parse_row(Row(row, "here"), kind)
-    assert record == wanted
+    assert record == expected
     assert type(record) is kind
 
 
@@ -75,7 +77,7 @@ def test_only_the_fields_of_a_message_are_kept() -> None:
     assert parse_row(Row(row, "here"), Demonstration) == [Demonstration((user("q"),), "a")]
 
 
-def test_a_margin_is_a_float_whatever_number_was_written() -> None:
+def test_an_integer_margin_is_converted_to_a_float() -> None:
     (record,) = parse_row(Row({"prompt": "q", "chosen": "c", "rejected": "r", "margin": 2}, "here"), Preference)
     assert (record.margin, type(record.margin)) == (2.0, float)
 
@@ -86,7 +88,7 @@ def test_a_margin_is_a_float_whatever_number_was_written() -> None:
         ({"text": " \n"}, Text, "empty text"),
         ({"prompt": "q", "response": " \n"}, Demonstration, "empty response"),
         ({"messages": [user("q"), assistant("")]}, Demonstration, "empty response"),
-        ({"messages": TALK}, Demonstration, "does not end in an assistant turn"),
+        ({"messages": CONVERSATION}, Demonstration, "does not end in an assistant turn"),
         ({"messages": [assistant("a")]}, Demonstration, "nothing before the response"),
         ({"messages": []}, Demonstration, "no turns"),
         ({"prompt": [], "response": "a"}, Demonstration, "nothing before the response"),
@@ -125,7 +127,7 @@ def test_a_row_that_cannot_be_used_is_dropped_and_counted_by_reason(
     assert (counts.read, counts.kept, dict(counts.dropped)) == (3, 1, {reason: 2})
 
 
-# --- mistakes ------------------------------------------------------------------------------------------------------
+# --- errors --------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -163,7 +165,7 @@ def test_a_row_that_cannot_be_used_is_dropped_and_counted_by_reason(
         ({"prompt": "q", "response": "a"}, Preference, "the data can be used as demonstrations, prompts, texts"),
     ],
 )
-def test_a_wrong_row_is_an_error_that_names_its_file_and_line(
+def test_an_invalid_row_raises_with_its_file_and_line(
     tmp_path: Path, row: dict[str, Any], kind: RecordType, message: str
 ) -> None:
     blank = "\n"
@@ -176,7 +178,7 @@ def test_a_wrong_row_is_an_error_that_names_its_file_and_line(
 
 
 @pytest.mark.parametrize("margin", ["2", "true", "[1]", "Infinity", "-Infinity", '"much"'])
-def test_a_margin_that_is_no_number_is_an_error(tmp_path: Path, margin: str) -> None:
+def test_a_margin_that_is_not_a_finite_number_raises(tmp_path: Path, margin: str) -> None:
     path = tmp_path / "rows.jsonl"
     path.write_text('{"prompt": "q", "chosen": "c", "rejected": "r", "margin": %s}\n' % margin)  # noqa: UP031
     if margin == "2":
@@ -186,36 +188,39 @@ def test_a_margin_that_is_no_number_is_an_error(tmp_path: Path, margin: str) -> 
         load_records(str(path), Preference)
 
 
-def test_rows_in_memory_are_named_by_their_number() -> None:
+def test_errors_identify_in_memory_rows_by_index() -> None:
     with pytest.raises(DataError, match=r"^row 1: no known format has these fields: txt"):
         load_records([{"text": "a"}, {"txt": "b"}], Text)
     with pytest.raises(DataError, match=r"^row 1 must be a mapping of fields, got int"):
         load_records([{"text": "a"}, 3], Text)  # type: ignore[list-item]
 
 
-def test_no_usable_row_is_an_error_that_says_what_was_dropped(tmp_path: Path) -> None:
-    path = written(tmp_path / "rows.jsonl", {"text": ""}, {"text": " "})
+def test_a_file_without_usable_rows_raises_with_the_drop_reasons(tmp_path: Path) -> None:
+    path = write_rows(tmp_path / "rows.jsonl", {"text": ""}, {"text": " "})
     with pytest.raises(DataError, match=r"no usable row in .*rows\.jsonl: 2 read, dropped \{'empty text': 2\}"):
         load_records(path, Text)
 
 
-# --- where rows come from ------------------------------------------------------------------------------------------
+# --- sources -------------------------------------------------------------------------------------------------------
 
 
 def test_several_files_are_read_one_after_the_other(tmp_path: Path) -> None:
-    a, b = written(tmp_path / "a.jsonl", {"text": "1"}), written(tmp_path / "b.jsonl", {"text": "2"}, {"text": "3"})
+    a, b = (
+        write_rows(tmp_path / "a.jsonl", {"text": "1"}),
+        write_rows(tmp_path / "b.jsonl", {"text": "2"}, {"text": "3"}),
+    )
     records, counts = load_records((b, a), Text)
     assert ([record.text for record in records], counts.read) == (["2", "3", "1"], 3)
 
 
 def test_the_limit_counts_usable_records_and_reads_no_further(tmp_path: Path) -> None:
-    path = written(tmp_path / "a.jsonl", {"text": ""}, {"text": "1"}, {"text": "2"}, {"text": "3"}, {"oops": "4"})
+    path = write_rows(tmp_path / "a.jsonl", {"text": ""}, {"text": "1"}, {"text": "2"}, {"text": "3"}, {"oops": "4"})
     records, counts = load_records(path, Text, limit=2)
     assert [record.text for record in records] == ["1", "2"]
     assert (counts.read, counts.kept, dict(counts.dropped)) == (3, 2, {"empty text": 1})
 
 
-def test_the_limit_holds_inside_a_row_that_gives_several() -> None:
+def test_the_limit_applies_within_a_row_that_gives_several_records() -> None:
     records, counts = load_records([{"instruction": "i", "output": ["1", "2", "3"]}], Demonstration, limit=2)
     assert [record.response for record in records] == ["1", "2"]
     assert (counts.read, counts.kept) == (2, 2)
@@ -230,26 +235,26 @@ def test_the_limit_holds_inside_a_row_that_gives_several() -> None:
         (Prompt, "prompts.jsonl", {"prompt": "%s"}),
     ],
 )
-def test_a_prepared_folder_holds_a_file_for_each_kind_of_record(
+def test_a_prepared_folder_has_a_file_for_each_record_type(
     tmp_path: Path, kind: RecordType, name: str, row: Mapping[str, str]
 ) -> None:
     for prefix in ("", "heldout_"):
-        written(
+        write_rows(
             tmp_path / f"{prefix}{name}", {key: value.replace("%s", prefix or "main") for key, value in row.items()}
         )
-    for heldout, wanted in ((False, "main"), (True, "heldout_")):
+    for heldout, expected in ((False, "main"), (True, "heldout_")):
         (record,), _ = load_records(str(tmp_path), kind, heldout=heldout)
-        assert prompt_key(record) == wanted
+        assert prompt_key(record) == expected
 
 
-def test_a_prepared_folder_without_the_file_is_an_error_that_names_it(tmp_path: Path) -> None:
-    written(tmp_path / "sft.jsonl", {"prompt": "q", "response": "a"})
+def test_a_prepared_folder_without_the_needed_file_raises_with_its_name(tmp_path: Path) -> None:
+    write_rows(tmp_path / "sft.jsonl", {"prompt": "q", "response": "a"})
     with pytest.raises(DataError, match=r"has no heldout_sft\.jsonl.*\nhint: pass a data file"):
         load_records(str(tmp_path), Demonstration, heldout=True)
 
 
-def test_a_prepared_folder_without_demonstrations_gives_the_chosen_answers_and_says_so(tmp_path: Path) -> None:
-    written(tmp_path / "preference.jsonl", {"prompt": "q", "chosen": "c", "rejected": "r"})
+def test_a_prepared_folder_without_demonstrations_falls_back_to_chosen_responses_and_reports_it(tmp_path: Path) -> None:
+    write_rows(tmp_path / "preference.jsonl", {"prompt": "q", "chosen": "c", "rejected": "r"})
     records, counts = load_records(str(tmp_path), Demonstration)
     assert records == [Demonstration("q", "c")]
     assert "1 demonstration; using the chosen response" in summarise_counts(counts, Demonstration)
@@ -271,30 +276,30 @@ def test_a_missing_file_is_an_error(name: str) -> None:
         load_records(name, Text)
 
 
-# --- what the user says --------------------------------------------------------------------------------------------
+# --- column and format settings ------------------------------------------------------------------------------------
 
 
-def test_columns_are_taken_under_the_names_of_their_fields() -> None:
+def test_columns_are_mapped_to_fields() -> None:
     rows = [{"ask": "q", "say": "a", "prompt": "another", "id": 3}]
     columns = {"prompt": "ask", "response": "say"}
     assert load_records(rows, Demonstration, columns=columns)[0] == [Demonstration("q", "a")]
     assert load_records(rows, Prompt, columns=columns)[0] == [Prompt("q", {"response": "a", "id": 3})]
 
 
-def test_a_named_column_that_is_missing_is_an_error_with_the_place() -> None:
+def test_a_missing_mapped_column_raises_with_the_location() -> None:
     with pytest.raises(
         DataError, match=r"^row 0: data\.columns maps prompt to the column 'asks', which does not exist\nhint"
     ):
         load_records([{"ask": "q", "say": "a"}], Demonstration, columns={"prompt": "asks"})
 
 
-def test_a_format_that_is_named_wins_over_the_first_that_fits() -> None:
+def test_an_explicit_format_overrides_detection() -> None:
     rows = [{"instruction": "i", "output": "o", "prompt": "q", "response": "a"}]
     assert load_records(rows, Demonstration)[0] == [Demonstration("i", "o")]
     assert load_records(rows, Demonstration, format="prompt-response")[0] == [Demonstration("q", "a")]
 
 
-def test_a_format_that_is_unknown_or_does_not_fit_is_an_error() -> None:
+def test_an_unknown_or_mismatched_format_raises() -> None:
     rows = [{"prompt": "q", "response": "a"}]
     with pytest.raises(ConfigError, match=r"data\.format=alpacca is unknown\nhint: did you mean alpaca\?"):
         load_records(rows, Demonstration, format="alpacca")
@@ -306,7 +311,7 @@ def test_a_format_that_is_unknown_or_does_not_fit_is_an_error() -> None:
         load_records([{"text": "a", "prompt": "q", "response": "a"}], Demonstration, format="text")
 
 
-def test_each_row_of_a_mixed_file_is_recognised_by_itself_and_the_user_is_told(tmp_path: Path) -> None:
+def test_each_row_of_a_mixed_file_is_recognised_separately_and_the_formats_are_reported(tmp_path: Path) -> None:
     rows = [
         {"prompt": "q", "response": "a", "messages": None},
         {"prompt": None, "response": None, "messages": [user("q"), assistant("b")]},
@@ -314,7 +319,7 @@ def test_each_row_of_a_mixed_file_is_recognised_by_itself_and_the_user_is_told(t
         {"prompt": "q", "chosen": "c</s>", "rejected": "r"},
         {"prompt": "q", "response": ""},
     ]
-    records, counts = load_records(written(tmp_path / "rows.jsonl", *rows), Demonstration)
+    records, counts = load_records(write_rows(tmp_path / "rows.jsonl", *rows), Demonstration)
     assert [record.response for record in records] == ["a", "b", "1", "2", "c</s>"]
     assert (counts.read, counts.kept, dict(counts.dropped)) == (6, 5, {"empty response": 1})
     assert summarise_counts(counts, Demonstration) == (
@@ -323,12 +328,12 @@ def test_each_row_of_a_mixed_file_is_recognised_by_itself_and_the_user_is_told(t
     )
 
 
-def test_one_format_is_stated_with_what_it_is() -> None:
+def test_the_summary_of_a_single_format_includes_its_description() -> None:
     _, counts = load_records([{"text": "a"}], Text)
     assert summarise_counts(counts, Text) == "1 row read as text (plain text): 1 text"
 
 
-def test_control_characters_and_line_separators_stay() -> None:
+def test_control_characters_and_line_separators_are_kept() -> None:
     text = "a\x85b\x91c\u2028d\x00"
     assert load_records([{"text": text}], Text)[0] == [Text(text)]
 
@@ -336,30 +341,32 @@ def test_control_characters_and_line_separators_stay() -> None:
 # --- weights -------------------------------------------------------------------------------------------------------
 
 
-def test_a_weight_takes_records_again_or_leaves_some_out(tmp_path: Path) -> None:
-    paths = tuple(written(tmp_path / f"{name}.jsonl", *({"text": f"{name}{i}"} for i in range(400))) for name in "abc")
+def test_weights_repeat_or_subsample_records(tmp_path: Path) -> None:
+    paths = tuple(
+        write_rows(tmp_path / f"{name}.jsonl", *({"text": f"{name}{i}"} for i in range(400))) for name in "abc"
+    )
     records, counts = load_records(paths, Text, weights=(2, 0.5, 1))
-    taken = Counter(record.text for record in records)
-    assert {taken[f"a{i}"] for i in range(400)} == {2}
-    assert {taken[f"c{i}"] for i in range(400)} == {1}
-    halves = sum(taken[f"b{i}"] for i in range(400))
-    assert 150 < halves < 250  # 200 expected, standard deviation 10
-    assert max(taken[f"b{i}"] for i in range(400)) == 1
-    assert counts.kept == len(records) == 1200 + halves
-    assert dict(counts.dropped) == {"left out by the weight of its source": 400 - halves}
+    occurrences = Counter(record.text for record in records)
+    assert {occurrences[f"a{i}"] for i in range(400)} == {2}
+    assert {occurrences[f"c{i}"] for i in range(400)} == {1}
+    num_half_weighted = sum(occurrences[f"b{i}"] for i in range(400))
+    assert 150 < num_half_weighted < 250  # 200 expected, standard deviation 10
+    assert max(occurrences[f"b{i}"] for i in range(400)) == 1
+    assert counts.kept == len(records) == 1200 + num_half_weighted
+    assert dict(counts.dropped) == {"left out by the weight of its source": 400 - num_half_weighted}
     assert counts.read == counts.kept + counts.dropped.total()
     assert counts.notes["repeated by data.weights"] == 400
     assert [record.text for record in load_records(paths, Text, weights=(2, 0.5, 1))[0]] == [r.text for r in records]
 
 
-def test_held_out_records_have_no_weight(tmp_path: Path) -> None:
-    path = written(tmp_path / "a.jsonl", {"text": "1"}, {"text": "2"})
+def test_weights_do_not_apply_to_held_out_records(tmp_path: Path) -> None:
+    path = write_rows(tmp_path / "a.jsonl", {"text": "1"}, {"text": "2"})
     assert len(load_records(path, Text, weights=(3,))[0]) == 6
     assert len(load_records(path, Text, weights=(3,), heldout=True)[0]) == 2
 
 
-def test_a_record_taken_twice_is_held_out_once(tmp_path: Path) -> None:
-    path = written(tmp_path / "a.jsonl", *({"prompt": f"q{i}"} for i in range(100)))
+def test_a_repeated_record_is_held_out_once(tmp_path: Path) -> None:
+    path = write_rows(tmp_path / "a.jsonl", *({"prompt": f"q{i}"} for i in range(100)))
     records, _ = load_records(path, Prompt, weights=(2,))
     train, held_out = split_records(records, 0.3, 0)
     assert len(train) + 2 * len(held_out) == 200
@@ -367,8 +374,8 @@ def test_a_record_taken_twice_is_held_out_once(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("weights", [(1,), (1, 1, 1), (1, -1), (0, 0), (1, float("nan"))])
-def test_weights_that_are_none_are_an_error(tmp_path: Path, weights: tuple[float, ...]) -> None:
-    paths = tuple(written(tmp_path / f"{name}.jsonl", {"text": name}) for name in "ab")
+def test_invalid_weights_raise(tmp_path: Path, weights: tuple[float, ...]) -> None:
+    paths = tuple(write_rows(tmp_path / f"{name}.jsonl", {"text": name}) for name in "ab")
     with pytest.raises(ConfigError, match=r"data\.weights"):
         load_records(paths, Text, weights=weights)
 
@@ -376,7 +383,7 @@ def test_weights_that_are_none_are_an_error(tmp_path: Path, weights: tuple[float
 # --- splits --------------------------------------------------------------------------------------------------------
 
 
-def test_equal_prompts_land_on_one_side_and_nothing_is_lost() -> None:
+def test_equal_prompts_go_to_the_same_split_and_no_record_is_lost() -> None:
     records = [Preference(f"q{i % 100}", f"c{i}", f"r{i}") for i in range(400)]
     train, held_out = split_records(records, 0.25, 0)
     assert sorted([*train, *held_out], key=records.index) == records
@@ -387,7 +394,7 @@ def test_equal_prompts_land_on_one_side_and_nothing_is_lost() -> None:
 
 
 def test_a_prompt_as_text_and_as_its_one_user_turn_are_equal() -> None:
-    """They become the same tokens, so one must not be evaluated on after training on the other."""
+    """Both forms give the same tokens, so one must not be evaluated on after training on the other."""
     both = [Demonstration(f"q{i}", "a") for i in range(60)] + [
         Demonstration(({"role": "user", "content": f"q{i}"},), "b") for i in range(60)
     ]
@@ -396,7 +403,7 @@ def test_a_prompt_as_text_and_as_its_one_user_turn_are_equal() -> None:
         assert {prompt_key(r) for r in side if r.response == "a"} == {prompt_key(r) for r in side if r.response == "b"}
 
 
-def test_prompts_of_other_turns_or_roles_differ() -> None:
+def test_prompts_with_different_turns_or_roles_have_different_keys() -> None:
     prompts: list[Any] = [
         "q",
         ({"role": "system", "content": "q"},),
@@ -438,7 +445,7 @@ TURN = {"role": "user", "content": "l\u2019été 🌞 \x00 \ud800"}
         ({**TURN, "content": None},),
     ],
 )
-def test_a_record_gives_back_what_it_was_given(prompt: Any) -> None:
+def test_a_record_preserves_its_fields_through_copying_and_pickling(prompt: Any) -> None:
     record = Preference(prompt, "a\u2019", "b", 1.5)
     assert (record.prompt, record.chosen, record.rejected) == (prompt, "a\u2019", "b")
     assert type(record.prompt) is type(prompt)
@@ -446,7 +453,7 @@ def test_a_record_gives_back_what_it_was_given(prompt: Any) -> None:
         assert same == record and repr(same) == repr(record)
 
 
-def test_of_few_records_one_prompt_is_held_out() -> None:
+def test_a_small_dataset_holds_out_at_least_one_prompt() -> None:
     records = [Text(f"text {number}") for number in range(5)]
     trained, held_out = split_records(records, 0.01, seed=0)
     assert len(trained) == 4 and len(held_out) == 1 and {*trained, *held_out} == {*records}

@@ -1,4 +1,7 @@
-"""What the published files hold. The numbers were counted with json, wc and grep, not with Fairlead's readers."""
+"""Tests for loading real published files.
+
+The expected counts come from json, wc and grep, not from Fairlead's readers.
+"""
 
 import os
 from pathlib import Path
@@ -16,7 +19,7 @@ READ, TAKEN = "read as ", "taken: "
 
 
 @pytest.fixture
-def data() -> Path:
+def data_dir() -> Path:
     path = Path(os.environ.get("FAIRLEAD_DATA", ""))
     if not os.environ.get("FAIRLEAD_DATA") or not path.is_dir():
         pytest.skip("FAIRLEAD_DATA names no folder with the published files")
@@ -82,10 +85,16 @@ FILES: list[tuple[str, str, RecordType, int, dict[str, int], dict[str, int]]] = 
 
 
 @pytest.mark.parametrize(("name", "format", "kind", "number", "dropped", "noted"), FILES, ids=[row[0] for row in FILES])
-def test_a_published_file_loads_as_what_it_is(
-    data: Path, name: str, format: str, kind: RecordType, number: int, dropped: dict[str, int], noted: dict[str, int]
+def test_a_published_file_loads_with_the_expected_format_and_counts(
+    data_dir: Path,
+    name: str,
+    format: str,
+    kind: RecordType,
+    number: int,
+    dropped: dict[str, int],
+    noted: dict[str, int],
 ) -> None:
-    records, counts = load_records(str(data / name), kind)
+    records, counts = load_records(str(data_dir / name), kind)
     assert (len(records), dict(counts.dropped)) == (number, dropped)
     assert counts.read == number + sum(dropped.values())
     assert {type(record) for record in records} == {kind}
@@ -95,8 +104,8 @@ def test_a_published_file_loads_as_what_it_is(
     assert f"read as {format} (" in summarise_counts(counts, kind)
 
 
-def test_imdb_is_read_from_its_archive_by_split(data: Path) -> None:
-    path = str(data / "imdb/aclImdb_v1.tar.gz")
+def test_imdb_is_read_from_its_archive_by_split(data_dir: Path) -> None:
+    path = str(data_dir / "imdb/aclImdb_v1.tar.gz")
     labelled, counts = load_records(path, Labelled)
     assert (len(labelled), sum(record.label for record in labelled)) == (3600, 1800)
     assert dict(counts.dropped) == {"label is null": 500}  # unsup: 500 reviews that nobody labelled
@@ -105,12 +114,12 @@ def test_imdb_is_read_from_its_archive_by_split(data: Path) -> None:
     assert (len(heldout), sum(record.label for record in heldout), counts.dropped.total()) == (2000, 1000, 0)
 
 
-def test_the_description_of_other_files_is_no_data(data: Path) -> None:
+def test_the_llama_factory_dataset_index_is_rejected(data_dir: Path) -> None:
     with pytest.raises(DataError, match=r"dataset_info\.json:1: this file is LLaMA-Factory's index of data sets"):
-        load_records(str(data / "llamafactory/dataset_info.json"), Demonstration)
+        load_records(str(data_dir / "llamafactory/dataset_info.json"), Demonstration)
 
 
-OTHERS: list[tuple[str, RecordType, int, dict[str, int], str]] = [
+CONVERSIONS: list[tuple[str, RecordType, int, dict[str, int], str]] = [
     ("hh-rlhf/harmless-base/test.jsonl.gz", Demonstration, 1592,
      {"empty response": 4, "two turns of the same role running": 4}, "the chosen response"),
     ("llamafactory/kto_en_demo.json", Demonstration, 113, {"labelled as bad": 107}, "the responses labelled as good"),
@@ -125,27 +134,27 @@ OTHERS: list[tuple[str, RecordType, int, dict[str, int], str]] = [
 ]  # fmt: skip
 
 
-@pytest.mark.parametrize(("name", "kind", "number", "dropped", "taken"), OTHERS)
-def test_a_published_file_serves_as_another_kind_and_says_so(
-    data: Path, name: str, kind: RecordType, number: int, dropped: dict[str, int], taken: str
+@pytest.mark.parametrize(("name", "kind", "number", "dropped", "taken"), CONVERSIONS)
+def test_a_published_file_is_converted_to_another_record_type_and_this_is_reported(
+    data_dir: Path, name: str, kind: RecordType, number: int, dropped: dict[str, int], taken: str
 ) -> None:
-    records, counts = load_records(str(data / name), kind)
+    records, counts = load_records(str(data_dir / name), kind)
     assert (len(records), dict(counts.dropped)) == (number, dropped)
     assert f"using {taken}" in summarise_counts(counts, kind)
 
 
-def load(data: Path, name: str, kind: RecordType) -> list[Any]:
-    return load_records(str(data / name), kind)[0]
+def load(data_dir: Path, name: str, kind: RecordType) -> list[Any]:
+    return load_records(str(data_dir / name), kind)[0]
 
 
-def roles(record: Record) -> tuple[str, ...]:
+def get_roles(record: Record) -> tuple[str, ...]:
     assert not isinstance(record, Text | str)
     assert not isinstance(record.prompt, str)
     return tuple(turn["role"] for turn in record.prompt)
 
 
-def test_tool_calls_of_sharegpt_are_calls_and_their_tools_are_read(data: Path) -> None:
-    records = load(data, "llamafactory/glaive_toolcall_en_demo.json", Demonstration)
+def test_sharegpt_tool_calls_and_tool_definitions_are_parsed(data_dir: Path) -> None:
+    records = load(data_dir, "llamafactory/glaive_toolcall_en_demo.json", Demonstration)
     turns = [turn for record in records for turn in record.prompt]
     calls = [call for turn in turns for call in turn.get("tool_calls", ())]
     assert len(calls) == 149
@@ -154,35 +163,35 @@ def test_tool_calls_of_sharegpt_are_calls_and_their_tools_are_read(data: Path) -
     assert sum(bool(record.tools) for record in records) == 135  # the others have "[]"
 
 
-def test_typed_parts_keep_reasoning_calls_and_tools(data: Path) -> None:
-    records = load(data, "llamafactory/reason_tool_use_demo_50.jsonl", Demonstration)
+def test_typed_parts_keep_reasoning_calls_and_tools(data_dir: Path) -> None:
+    records = load(data_dir, "llamafactory/reason_tool_use_demo_50.jsonl", Demonstration)
     turns = [turn for record in records for turn in (*record.prompt, record.response)]
     assert sum("reasoning_content" in turn for turn in turns) == 93
     assert sum(len(turn.get("tool_calls", ())) for turn in turns) == 59
-    assert all(record.tools and roles(record)[:2] == ("system", "user") for record in records)
+    assert all(record.tools and get_roles(record)[:2] == ("system", "user") for record in records)
 
 
-def test_weights_of_published_messages_leave_every_answer_counting(data: Path) -> None:
-    for record in load(data, "llamafactory/v1_sft_demo.jsonl", Demonstration):
-        assert roles(record) == ("user",)
+def test_published_message_weights_keep_every_response_in_the_loss(data_dir: Path) -> None:
+    for record in load(data_dir, "llamafactory/v1_sft_demo.jsonl", Demonstration):
+        assert get_roles(record) == ("user",)
         assert isinstance(record.response, str)
 
 
-def test_labels_scores_and_judgements_are_those_of_the_files(data: Path) -> None:
-    assert sum(r.label for r in load(data, "llamafactory/kto_en_demo.json", Labelled)) == 113
-    margins = [r.margin for r in load(data, EVAL.format("zephyr-7b-beta.alpaca_eval_gpt4"), Preference)]
+def test_labels_scores_and_judgements_match_the_files(data_dir: Path) -> None:
+    assert sum(r.label for r in load(data_dir, "llamafactory/kto_en_demo.json", Labelled)) == 113
+    margins = [r.margin for r in load(data_dir, EVAL.format("zephyr-7b-beta.alpaca_eval_gpt4"), Preference)]
     assert set(margins) == {1.0}
     turbo = EVAL.format("alpaca-farm-ppo-human.weighted_alpaca_eval_gpt4_turbo")
-    assert all(0 < r.margin <= 1 for r in load(data, turbo, Preference))
-    assert all(r.margin > 0 for r in load(data, "ultrafeedback/train.jsonl", Preference))
+    assert all(0 < r.margin <= 1 for r in load(data_dir, turbo, Preference))
+    assert all(r.margin > 0 for r in load(data_dir, "ultrafeedback/train.jsonl", Preference))
 
 
-def test_system_turns_come_first(data: Path) -> None:
-    assert sum(roles(r)[0] == "system" for r in load(data, "llamafactory/dpo_en_demo.json", Preference)) == 58
-    assert sum(roles(r)[0] == "system" for r in load(data, "llamafactory/dpo_zh_demo.json", Preference)) == 28
+def test_system_turns_come_first(data_dir: Path) -> None:
+    assert sum(get_roles(r)[0] == "system" for r in load(data_dir, "llamafactory/dpo_en_demo.json", Preference)) == 58
+    assert sum(get_roles(r)[0] == "system" for r in load(data_dir, "llamafactory/dpo_zh_demo.json", Preference)) == 28
 
 
-def test_a_second_question_stays_beside_the_first(data: Path) -> None:
-    for record in load(data, "fastchat/mt_bench_question.jsonl", Prompt):
+def test_the_second_mt_bench_question_is_kept_in_the_columns(data_dir: Path) -> None:
+    for record in load(data_dir, "fastchat/mt_bench_question.jsonl", Prompt):
         assert len(record.columns["turns"]) == 1
         assert {"question_id", "category"} <= record.columns.keys()

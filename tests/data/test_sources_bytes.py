@@ -1,3 +1,5 @@
+"""Tests for reading compressed files and text in different encodings."""
+
 import bz2
 import gzip
 import lzma
@@ -13,63 +15,65 @@ from fairlead.data.sources import decode, read_rows
 from fairlead.errors import DataError
 
 
-def rows_of(path: Path, notes: Counter[str] | None = None) -> list[dict[str, Any]]:
+def read_data(path: Path, notes: Counter[str] | None = None) -> list[dict[str, Any]]:
     return [row.data for row in read_rows(path, notes)]
 
 
-def texts_of(path: Path, notes: Counter[str] | None = None) -> list[str]:
-    return [row["text"] for row in rows_of(path, notes)]
+def read_texts(path: Path, notes: Counter[str] | None = None) -> list[str]:
+    return [row["text"] for row in read_data(path, notes)]
 
 
-def saved(path: Path, data: bytes) -> Path:
+def write_file(path: Path, data: bytes) -> Path:
     path.write_bytes(data)
     return path
 
 
-def zstd(data: bytes) -> bytes:
+def compress_zstd(data: bytes) -> bytes:
     return pyarrow.compress(data, codec="zstd", asbytes=True)
 
 
 # --- compression ---------------------------------------------------------------------------------------------------
 
-PACKERS = [("gz", gzip.compress), ("bz2", bz2.compress), ("xz", lzma.compress), ("zst", zstd)]
+COMPRESSORS = [("gz", gzip.compress), ("bz2", bz2.compress), ("xz", lzma.compress), ("zst", compress_zstd)]
 LINES = b"".join(b'{"a": %d}\n' % number for number in range(200))
 
 
-@pytest.mark.parametrize(("suffix", "pack"), PACKERS)
-def test_compression_is_told_by_content(tmp_path: Path, suffix: str, pack: Callable[[bytes], bytes]) -> None:
-    wanted = [{"a": number} for number in range(200)]
-    assert rows_of(saved(tmp_path / f"a.jsonl.{suffix}", pack(LINES))) == wanted
-    assert rows_of(saved(tmp_path / "b.jsonl", pack(LINES))) == wanted
-    assert rows_of(saved(tmp_path / f"c.jsonl.{suffix}", LINES)) == wanted
-    two_parts = pack(LINES[:700]) + pack(LINES[700:])
-    assert rows_of(saved(tmp_path / f"d.jsonl.{suffix}", two_parts)) == wanted
+@pytest.mark.parametrize(("suffix", "compress"), COMPRESSORS)
+def test_compression_is_detected_by_content(tmp_path: Path, suffix: str, compress: Callable[[bytes], bytes]) -> None:
+    expected = [{"a": number} for number in range(200)]
+    assert read_data(write_file(tmp_path / f"a.jsonl.{suffix}", compress(LINES))) == expected
+    assert read_data(write_file(tmp_path / "b.jsonl", compress(LINES))) == expected
+    assert read_data(write_file(tmp_path / f"c.jsonl.{suffix}", LINES)) == expected
+    two_parts = compress(LINES[:700]) + compress(LINES[700:])
+    assert read_data(write_file(tmp_path / f"d.jsonl.{suffix}", two_parts)) == expected
 
 
-@pytest.mark.parametrize(("suffix", "pack"), PACKERS)
-def test_every_cut_of_a_compressed_file_is_an_error_that_names_it(
-    tmp_path: Path, suffix: str, pack: Callable[[bytes], bytes]
+@pytest.mark.parametrize(("suffix", "compress"), COMPRESSORS)
+def test_a_truncated_compressed_file_raises_with_its_name(
+    tmp_path: Path, suffix: str, compress: Callable[[bytes], bytes]
 ) -> None:
-    whole = pack(LINES)
+    compressed = compress(LINES)
     path = tmp_path / f"a.jsonl.{suffix}"
-    for length in range(6, len(whole), 7):
+    for length in range(6, len(compressed), 7):
         with pytest.raises(DataError, match=rf"a\.jsonl\.{suffix} is truncated or damaged"):
-            rows_of(saved(path, whole[:length]))
+            read_data(write_file(path, compressed[:length]))
 
 
-@pytest.mark.parametrize(("suffix", "pack"), PACKERS)
-def test_a_damaged_compressed_file_is_an_error(tmp_path: Path, suffix: str, pack: Callable[[bytes], bytes]) -> None:
-    whole = bytearray(pack(LINES))
-    whole[len(whole) // 4 : -len(whole) // 4] = b"\xff" * len(whole[len(whole) // 4 : -len(whole) // 4])
+@pytest.mark.parametrize(("suffix", "compress"), COMPRESSORS)
+def test_a_damaged_compressed_file_is_an_error(tmp_path: Path, suffix: str, compress: Callable[[bytes], bytes]) -> None:
+    compressed = bytearray(compress(LINES))
+    compressed[len(compressed) // 4 : -len(compressed) // 4] = b"\xff" * len(
+        compressed[len(compressed) // 4 : -len(compressed) // 4]
+    )
     with pytest.raises(DataError):
-        rows_of(saved(tmp_path / f"a.jsonl.{suffix}", bytes(whole)))
+        read_data(write_file(tmp_path / f"a.jsonl.{suffix}", bytes(compressed)))
 
 
 def test_a_gzip_file_with_a_wrong_checksum_is_an_error(tmp_path: Path) -> None:
-    whole = bytearray(gzip.compress(LINES))
-    whole[-8] ^= 1
+    compressed = bytearray(gzip.compress(LINES))
+    compressed[-8] ^= 1
     with pytest.raises(DataError, match="is truncated or damaged"):
-        rows_of(saved(tmp_path / "a.jsonl.gz", bytes(whole)))
+        read_data(write_file(tmp_path / "a.jsonl.gz", bytes(compressed)))
 
 
 # --- encodings of text ---------------------------------------------------------------------------------------------
@@ -92,9 +96,9 @@ def test_a_gzip_file_with_a_wrong_checksum_is_an_error(tmp_path: Path) -> None:
 def test_text_of_any_encoding_is_read_line_by_line(
     tmp_path: Path, data: bytes, lines: list[str], notes: dict[str, int]
 ) -> None:
-    counted = Counter[str]()
-    assert texts_of(saved(tmp_path / "a.txt", data), counted) == lines
-    assert counted == notes
+    actual_notes = Counter[str]()
+    assert read_texts(write_file(tmp_path / "a.txt", data), actual_notes) == lines
+    assert actual_notes == notes
 
 
 def test_a_whole_text_of_mixed_encodings_is_decoded_line_by_line() -> None:
@@ -102,18 +106,18 @@ def test_a_whole_text_of_mixed_encodings_is_decoded_line_by_line() -> None:
     assert decode(b"\x93so\x94\n\x81") == ("\u201cso\u201d\n\x81", "latin-1")
 
 
-def test_places_of_text_count_blank_lines(tmp_path: Path) -> None:
-    path = saved(tmp_path / "a.txt", b"\n \r\nx\n\ny")
+def test_line_numbers_include_blank_lines(tmp_path: Path) -> None:
+    path = write_file(tmp_path / "a.txt", b"\n \r\nx\n\ny")
     assert [(row.data["text"], row.place) for row in read_rows(path)] == [("x", f"{path}:3"), ("y", f"{path}:5")]
 
 
-def test_utf16_that_is_cut_inside_a_character_is_an_error(tmp_path: Path) -> None:
+def test_utf16_that_is_truncated_inside_a_character_raises(tmp_path: Path) -> None:
     with pytest.raises(DataError, match="has a UTF-16 byte order mark, but is truncated or not valid UTF-16"):
-        texts_of(saved(tmp_path / "a.txt", "ab\n".encode("utf-16")[:-1]))
+        read_texts(write_file(tmp_path / "a.txt", "ab\n".encode("utf-16")[:-1]))
 
 
-def test_text_streams(tmp_path: Path) -> None:
-    rows = read_rows(saved(tmp_path / "a.txt.gz", gzip.compress(b"word\n" * 1_000_000)[:-1000]))
+def test_text_is_read_lazily(tmp_path: Path) -> None:
+    rows = read_rows(write_file(tmp_path / "a.txt.gz", gzip.compress(b"word\n" * 1_000_000)[:-1000]))
     assert next(rows).data == {"text": "word"}
     with pytest.raises(DataError, match="truncated"):
         list(rows)

@@ -1,3 +1,5 @@
+"""Tests for reading plain text: encodings, Project Gutenberg boilerplate and splitting into documents."""
+
 import os
 from pathlib import Path
 
@@ -34,18 +36,18 @@ A. Nobody
 """
 
 
-def texts(path: Path, counts: Counts, limit: int = 4000) -> list[str]:
+def read_texts(path: Path, counts: Counts, limit: int = 4000) -> list[str]:
     return [row["text"] for row in read_documents(find_text_files(path), counts, max_characters=limit)]
 
 
 @pytest.mark.parametrize("line_end", ["\n", "\r\n"])
 @pytest.mark.parametrize("mark", ["THIS", "THE"])
-def test_only_the_book_is_left_of_a_project_gutenberg_file(line_end: str, mark: str) -> None:
+def test_project_gutenberg_boilerplate_is_removed(line_end: str, mark: str) -> None:
     book = BOOK.replace("OF THIS", f"OF {mark}").replace("\n", line_end)
     assert strip_gutenberg(book) == "SAND\n\nIt was dry. *** A star."
 
 
-def test_text_that_only_speaks_of_project_gutenberg_stays() -> None:
+def test_text_that_only_mentions_project_gutenberg_is_unchanged() -> None:
     text = "Produced by me.\n\nEnd of the Project Gutenberg affair.\n"
     assert strip_gutenberg(text) == text
 
@@ -60,7 +62,7 @@ def test_text_that_only_speaks_of_project_gutenberg_stays() -> None:
         (b"caf\xe9 \x81", ("café \x81", "latin-1")),
     ],
 )
-def test_encodings_are_found_and_named(data: bytes, expected: tuple[str, str]) -> None:
+def test_the_encoding_is_detected_and_returned(data: bytes, expected: tuple[str, str]) -> None:
     assert decode(data) == expected
 
 
@@ -69,7 +71,7 @@ def test_paragraphs_are_joined_while_they_fit() -> None:
     assert list(split_text(text, 13)) == ["aaaa\nbb\n\n  cc", "dddddd", "eeeeeeee"]
 
 
-def test_a_long_paragraph_is_cut_at_a_line_then_a_sentence_then_a_word() -> None:
+def test_a_long_paragraph_is_split_at_a_line_then_a_sentence_then_a_word() -> None:
     assert list(split_text("one two\nthree four", 12)) == ["one two", "three four"]
     assert list(split_text("One. Two three four", 8)) == ["One. Two", "three", "four"]
     assert list(split_text("It is. So it is", 10)) == ["It is.", "So it is"]
@@ -83,14 +85,14 @@ def test_no_document_is_too_long_or_empty_and_no_word_is_lost(text: str, limit: 
     assert "".join("".join(documents).split()) == "".join(text.split())
 
 
-def test_a_folder_is_read_in_order_whatever_its_files_are(tmp_path: Path) -> None:
+def test_a_folder_of_mixed_files_is_read_in_sorted_order(tmp_path: Path) -> None:
     (tmp_path / "b").mkdir()
     (tmp_path / "b" / "1.txt").write_bytes(b"\xef\xbb\xbfone\r\n\r\ntwo\rthree\r\n")
     (tmp_path / "a.jsonl").write_bytes(b'{"text": "four\\r\\nfive"}\n{"text": " "}\n')
     (tmp_path / "c.txt").write_bytes(b"\xe9t\xe9\n")
     (tmp_path / "d.md").write_bytes(b"no")
     counts = Counts()
-    assert texts(tmp_path, counts, limit=9) == ["four\nfive", "one", "two\nthree", "été"]
+    assert read_texts(tmp_path, counts, limit=9) == ["four\nfive", "one", "two\nthree", "été"]
     assert counts.as_dict() == {
         "read": 4,
         "kept": 3,
@@ -99,22 +101,22 @@ def test_a_folder_is_read_in_order_whatever_its_files_are(tmp_path: Path) -> Non
     }
 
 
-def test_text_that_is_not_there_is_an_error(tmp_path: Path) -> None:
+def test_missing_or_invalid_text_raises(tmp_path: Path) -> None:
     with pytest.raises(DataError, match="does not exist"):
         find_text_files(tmp_path / "nowhere")
     with pytest.raises(DataError, match=r"contains no \.txt or \.jsonl files"):
         find_text_files(tmp_path)
     (tmp_path / "a.jsonl").write_bytes(b'{"text": "x"}\n{"text": ["x"]}\n')
     with pytest.raises(DataError, match=r"a\.jsonl:2: text must be a string, got \['x'\]"):
-        texts(tmp_path, Counts())
+        read_texts(tmp_path, Counts())
 
 
-def test_seven_published_books_lose_their_licence() -> None:
+def test_the_licence_is_removed_from_seven_published_books() -> None:
     folder = Path(os.environ.get("FAIRLEAD_DATA", "")) / "text/gutenberg"
     if not os.environ.get("FAIRLEAD_DATA") or not folder.exists():
         pytest.skip("FAIRLEAD_DATA names no folder with text/gutenberg")
     counts = Counts()
-    documents = texts(folder, counts)
+    documents = read_texts(folder, counts)
     assert counts.notes["Project Gutenberg licence removed"] == 7
     assert (counts.notes["decoded as utf-8"], counts.notes["decoded as cp1252"]) == (6, 1)
     assert not any("gutenberg" in document.lower() for document in documents)

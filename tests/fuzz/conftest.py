@@ -1,4 +1,4 @@
-"""How many examples a property is tried on: few in every run of the tests, many by `make fuzz`."""
+"""Sets how many examples each property is checked on: few in a normal test run, and many with `make fuzz`."""
 
 from __future__ import annotations
 
@@ -6,5 +6,5 @@ import pytest
 
 
 @pytest.fixture(params=[pytest.param(1, id="few"), pytest.param(40, id="many", marks=pytest.mark.slow)])
-def times(request: pytest.FixtureRequest) -> int:
+def example_multiplier(request: pytest.FixtureRequest) -> int:
     return request.param

@@ -1,4 +1,4 @@
-"""Every reader of data on any bytes and any values: rows and records, or an error that names the place."""
+"""Fuzz tests for the data readers: any bytes or values give either records or an error with a message."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from fairlead.data.records import load_records
 from fairlead.data.row_parser import parse_row
 from fairlead.data.sources import Row, read_source
 from fairlead.rollout.rows import read_samples
-from tests.fuzz.hostile import bytes_near, nothing_outside, texts, told, tried, values
+from tests.fuzz.hostile import allow_fairlead_errors, check_property, forbid_writes_outside, mutate_bytes, texts, values
 
 pytestmark = pytest.mark.filterwarnings("ignore:Generating overly large repr")
 RECORDS = [get_args(each)[0] for each in get_args(RecordType)]
@@ -33,13 +33,13 @@ LINES = b'{"prompt": "a", "response": "b"}\n{"messages": [{"role": "user", "cont
 TABLE = pyarrow.table({"prompt": ["a", "b"], "chosen": ["c", "d"], "rejected": ["e", "f"]})
 
 
-def _packed(write: Any) -> bytes:
+def _write_to_bytes(write: Any) -> bytes:
     sink = io.BytesIO()
     write(sink)
     return sink.getvalue()
 
 
-def _tar(sink: io.BytesIO, *names: str) -> None:
+def _write_tar(sink: io.BytesIO, *names: str) -> None:
     with tarfile.open(fileobj=sink, mode="w") as archive:
         for name in names:
             member = tarfile.TarInfo(name)
@@ -47,7 +47,7 @@ def _tar(sink: io.BytesIO, *names: str) -> None:
             archive.addfile(member, io.BytesIO(LINES))
 
 
-def _zip(sink: io.BytesIO, *names: str) -> None:
+def _write_zip(sink: io.BytesIO, *names: str) -> None:
     with zipfile.ZipFile(sink, "w") as archive:
         for name in names:
             archive.writestr(name, LINES)
@@ -60,52 +60,54 @@ SAMPLES = {
     "tsv": b"prompt\tresponse\na\tb\n",
     "txt": "a\nü\x85\n".encode(),
     "pos": b"good\n",
-    "parquet": _packed(lambda sink: parquet.write_table(TABLE, sink)),
-    "arrow": _packed(lambda sink: feather.write_feather(TABLE, sink, compression="uncompressed")),
+    "parquet": _write_to_bytes(lambda sink: parquet.write_table(TABLE, sink)),
+    "arrow": _write_to_bytes(lambda sink: feather.write_feather(TABLE, sink, compression="uncompressed")),
     "jsonl.gz": gzip.compress(LINES, mtime=0),
-    "tar": _packed(lambda sink: _tar(sink, "train.jsonl", "test.jsonl")),
-    "zip": _packed(lambda sink: _zip(sink, "train.jsonl")),
+    "tar": _write_to_bytes(lambda sink: _write_tar(sink, "train.jsonl", "test.jsonl")),
+    "zip": _write_to_bytes(lambda sink: _write_zip(sink, "train.jsonl")),
 }
 
 
 @pytest.mark.parametrize("suffix", SAMPLES)
-def test_any_bytes_are_rows_or_an_error(suffix: str, times: int, tmp_path: Path) -> None:
+def test_any_bytes_give_rows_or_an_error(suffix: str, example_multiplier: int, tmp_path: Path) -> None:
     path = tmp_path / f"rows.{suffix}"
 
-    @tried(40 * times, bytes_near(SAMPLES[suffix], LINES), st.sampled_from(RECORDS))
-    def holds(content: bytes, record: RecordType) -> None:
+    @check_property(40 * example_multiplier, mutate_bytes(SAMPLES[suffix], LINES), st.sampled_from(RECORDS))
+    def check(content: bytes, record: RecordType) -> None:
         path.write_bytes(content)
-        with told(), nothing_outside(tmp_path):
+        with allow_fairlead_errors(), forbid_writes_outside(tmp_path):
             for row in read_source(str(path), notes=Counter()):
                 parse_row(row, record)
-        with told():
+        with allow_fairlead_errors():
             read_samples(path)
 
 
 @pytest.mark.parametrize("name", FORMATS)
-def test_any_values_of_a_formats_fields_are_a_record_or_an_error(name: str, times: int) -> None:
+def test_any_values_in_the_fields_of_a_format_give_a_record_or_an_error(name: str, example_multiplier: int) -> None:
     turns = st.lists(st.dictionaries(st.sampled_from(sorted(TURN)), texts | values, max_size=4) | values, max_size=3)
-    own = [part for names in FORMATS[name].fields for part in names.split("|")]
-    row = st.dictionaries(st.sampled_from(own) | st.sampled_from(FIELDS), texts | turns | values, max_size=5)
+    format_fields = [part for names in FORMATS[name].fields for part in names.split("|")]
+    row = st.dictionaries(st.sampled_from(format_fields) | st.sampled_from(FIELDS), texts | turns | values, max_size=5)
 
-    @tried(30 * times, row, st.sampled_from(RECORDS), st.booleans())
-    def holds(data: dict[str, Any], record: RecordType, is_named: bool) -> None:
-        with told():
+    @check_property(30 * example_multiplier, row, st.sampled_from(RECORDS), st.booleans())
+    def check(data: dict[str, Any], record: RecordType, is_named: bool) -> None:
+        with allow_fairlead_errors():
             parse_row(Row(data, "rows.jsonl:1"), record, format=name if is_named else "auto")
 
 
-def test_any_rows_in_memory_are_records_or_an_error(times: int) -> None:
+def test_any_rows_in_memory_give_records_or_an_error(example_multiplier: int) -> None:
     rows = st.lists(st.dictionaries(st.sampled_from(FIELDS), texts | values, max_size=4) | values, max_size=3)
     columns = st.dictionaries(st.sampled_from(FIELDS) | texts, st.sampled_from(FIELDS) | texts, max_size=2)
 
-    @tried(80 * times, rows, st.sampled_from(RECORDS), columns)
-    def holds(given: list[Any], record: RecordType, named: dict[str, str]) -> None:
-        assume(not any(isinstance(each, str) and Path(each).is_absolute() for each in given))  # "/" is all of a disk
-        with told():
-            load_records(given, record, columns=named)
+    @check_property(80 * example_multiplier, rows, st.sampled_from(RECORDS), columns)
+    def check(input_rows: list[Any], record: RecordType, column_map: dict[str, str]) -> None:
+        assume(
+            not any(isinstance(each, str) and Path(each).is_absolute() for each in input_rows)
+        )  # "/" would read the disk
+        with allow_fairlead_errors():
+            load_records(input_rows, record, columns=column_map)
 
 
-# --- published sets ------------------------------------------------------------------------------------------------
+# --- published datasets --------------------------------------------------------------------------------------------
 
 HH = json.dumps({"chosen": "\n\nHuman: a\n\nAssistant: b", "rejected": "\n\nHuman: a\n\nAssistant: c"}).encode()
 POSTS = (
@@ -125,8 +127,8 @@ RAW = {
 }
 
 
-def test_every_kind_that_reads_rows_of_files_is_tried() -> None:
-    """imdb and rt-polarity are folders of texts, of which any bytes are some; text takes any."""
+def test_every_dataset_kind_that_parses_files_is_fuzzed() -> None:
+    """The exceptions include imdb, rt-polarity and text, for which any bytes are valid text."""
     assert RAW.keys() <= {name for name, kind in KINDS.items() if kind.find is not None}
     assert {name for name, kind in KINDS.items() if kind.find is not None} - RAW.keys() <= {
         "imdb", "rt-polarity", "text", "guanaco", "lmflow",
@@ -134,30 +136,34 @@ def test_every_kind_that_reads_rows_of_files_is_tried() -> None:
 
 
 @pytest.mark.parametrize("kind", RAW)
-def test_any_bytes_of_a_published_set_are_prepared_or_refused(kind: str, times: int, tmp_path: Path) -> None:
+def test_any_bytes_of_a_published_dataset_are_prepared_or_rejected(
+    kind: str, example_multiplier: int, tmp_path: Path
+) -> None:
     name, sample = RAW[kind]
     path, number = tmp_path / "raw" / name, 0
     path.parent.mkdir(parents=True)
 
-    @tried(8 * times, bytes_near(sample))
-    def holds(content: bytes) -> None:
+    @check_property(8 * example_multiplier, mutate_bytes(sample))
+    def check(content: bytes) -> None:
         nonlocal number
         number += 1
         path.write_bytes(content)
-        with told(), nothing_outside(tmp_path):
+        with allow_fairlead_errors(), forbid_writes_outside(tmp_path):
             prepare(kind, tmp_path / "raw", tmp_path / f"out-{number}", say=lambda _: None)
 
 
-# --- places --------------------------------------------------------------------------------------------------------
+# --- paths ---------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("name", ["../outside.jsonl", "/outside.jsonl", "a/../../outside.jsonl"])
-@pytest.mark.parametrize("pack", [_tar, _zip])
-def test_a_member_that_points_outside_of_its_archive_writes_nothing(pack: Any, name: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("write_archive", [_write_tar, _write_zip])
+def test_a_member_that_points_outside_of_its_archive_writes_nothing(
+    write_archive: Any, name: str, tmp_path: Path
+) -> None:
     path = tmp_path / "in" / "rows.archive"
     path.parent.mkdir()
-    path.write_bytes(_packed(lambda sink: pack(sink, name)))
-    with nothing_outside(path.parent):
+    path.write_bytes(_write_to_bytes(lambda sink: write_archive(sink, name)))
+    with forbid_writes_outside(path.parent):
         assert len(list(read_source(str(path)))) == 2
     assert sorted(each.name for each in tmp_path.iterdir()) == ["in"]
 
@@ -177,20 +183,20 @@ def test_a_link_in_an_archive_is_not_followed(tmp_path: Path) -> None:
 
 
 @pytest.mark.timeout(60)
-def test_json_and_xml_that_nest_or_grow_without_end_are_refused(tmp_path: Path) -> None:
+def test_deeply_nested_json_and_xml_entity_expansion_do_not_crash_or_hang(tmp_path: Path) -> None:
     entities = "".join(f'<!ENTITY e{n} "&e{n - 1};&e{n - 1};">' for n in range(1, 40))
     bomb = f'<?xml version="1.0"?><!DOCTYPE posts [<!ENTITY e0 "x">{entities}]><posts><row Id="&e39;"/></posts>'
-    outer = (
+    external_entity = (
         '<?xml version="1.0"?><!DOCTYPE posts [<!ENTITY e SYSTEM "file:///etc/passwd">]><posts><row Id="&e;"/></posts>'
     )
-    for number, text in enumerate((bomb, outer)):
+    for number, text in enumerate((bomb, external_entity)):
         path = tmp_path / f"dump-{number}" / "Posts.xml"
         path.parent.mkdir()
         path.write_text(text)
-        with told():
+        with allow_fairlead_errors():
             prepare("stack-exchange", path.parent, tmp_path / f"out-{number}", say=lambda _: None)
     for number, text in enumerate(("[" * 100_000, '{"a":' * 100_000, '{"a": ' + "9" * 10_000 + "}")):
         path = tmp_path / f"{number}.json"
         path.write_text(text)
-        with told():
+        with allow_fairlead_errors():
             list(read_source(str(path)))

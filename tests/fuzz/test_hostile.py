@@ -1,4 +1,4 @@
-"""The watch over what is written sees what it should."""
+"""Tests that the fuzzing helpers detect stray writes and unexpected errors."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 
 from fairlead.errors import DataError
-from tests.fuzz.hostile import nothing_outside, told
+from tests.fuzz.hostile import allow_fairlead_errors, forbid_writes_outside
 
 
 @pytest.mark.parametrize(
-    "act",
+    "action",
     [
         lambda path: path.write_text("x"),
         lambda path: path.mkdir(),
@@ -23,20 +23,20 @@ from tests.fuzz.hostile import nothing_outside, told
         lambda path: shutil.rmtree(path.parent / "outside too"),
     ],
 )
-def test_whatever_is_written_outside_is_noticed(act, tmp_path: Path) -> None:
+def test_every_kind_of_write_outside_the_allowed_folder_is_detected(action, tmp_path: Path) -> None:
     for name in ("inside", "outside too"):
         (tmp_path / name).mkdir()
     (tmp_path / "inside" / "a").touch()
-    with nothing_outside(tmp_path / "inside"):
+    with forbid_writes_outside(tmp_path / "inside"):
         (tmp_path / "inside" / "b").write_text((tmp_path / "inside" / "a").read_text())
-    with pytest.raises(AssertionError, match="outside"), nothing_outside(tmp_path / "inside"):
-        act(tmp_path / "outside")
+    with pytest.raises(AssertionError, match="outside"), forbid_writes_outside(tmp_path / "inside"):
+        action(tmp_path / "outside")
 
 
-def test_an_error_without_a_message_or_of_another_kind_is_noticed() -> None:
-    with told():
+def test_an_error_without_a_message_or_of_another_type_is_detected() -> None:
+    with allow_fairlead_errors():
         raise DataError("the file is empty")
-    with pytest.raises(AssertionError), told():
+    with pytest.raises(AssertionError), allow_fairlead_errors():
         raise DataError(" ")
-    with pytest.raises(KeyError), told():
+    with pytest.raises(KeyError), allow_fairlead_errors():
         raise KeyError("x")

@@ -1,4 +1,4 @@
-"""No byte leaves the machine unless a recipe names something on the hub: the demonstration with sockets forbidden."""
+"""Tests that Fairlead stays offline unless a recipe refers to the Hub, by running the demo with sockets blocked."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-FORBID = """
+BLOCK_SOCKETS_SCRIPT = """
 import sys
 
 def forbid(event, arguments):
@@ -23,7 +23,7 @@ def forbid(event, arguments):
 
 sys.addaudithook(forbid)
 """
-DEMO = """
+DEMO_SCRIPT = """
 import sys
 from pathlib import Path
 
@@ -46,9 +46,9 @@ main()
 """
 
 
-def _run(code: str, folder: Path, *arguments: object) -> subprocess.CompletedProcess[str]:
+def _run_without_network(code: str, folder: Path, *arguments: object) -> subprocess.CompletedProcess[str]:
     (folder / "hook").mkdir(exist_ok=True)
-    (folder / "hook" / "sitecustomize.py").write_text(f"LOG = {str(folder / 'calls')!r}\n{FORBID}")
+    (folder / "hook" / "sitecustomize.py").write_text(f"LOG = {str(folder / 'calls')!r}\n{BLOCK_SOCKETS_SCRIPT}")
     paths = [str(folder / "hook"), *sys.path]
     environment = {key: value for key, value in os.environ.items() if not key.startswith("HF_")}
     environment |= {"PYTHONPATH": os.pathsep.join(filter(None, paths)), "HF_HOME": str(folder / "cache")}
@@ -56,15 +56,15 @@ def _run(code: str, folder: Path, *arguments: object) -> subprocess.CompletedPro
     return subprocess.run(command, capture_output=True, text=True, env=environment)
 
 
-def test_the_watch_sees_a_call_and_stops_it(tmp_path: Path) -> None:
-    done = _run("import urllib.request as r; r.urlopen('http://127.0.0.1:9')", tmp_path)
-    assert done.returncode != 0 and "forbidden" in done.stderr
+def test_the_audit_hook_logs_and_blocks_a_network_call(tmp_path: Path) -> None:
+    result = _run_without_network("import urllib.request as r; r.urlopen('http://127.0.0.1:9')", tmp_path)
+    assert result.returncode != 0 and "forbidden" in result.stderr
     assert (tmp_path / "calls").read_text().startswith("socket.")
 
 
 @pytest.mark.slow
-def test_the_demonstration_calls_nobody(tmp_path: Path) -> None:
-    done = _run(DEMO, tmp_path, tmp_path)
-    assert done.returncode == 0, done.stderr[-3000:]
+def test_the_demo_makes_no_network_calls(tmp_path: Path) -> None:
+    result = _run_without_network(DEMO_SCRIPT, tmp_path, tmp_path)
+    assert result.returncode == 0, result.stderr[-3000:]
     assert (tmp_path / "small" / "report.html").is_file()
     assert not (tmp_path / "calls").exists(), (tmp_path / "calls").read_text()

@@ -1,5 +1,7 @@
-"""Reports and inspection pages of any content: written, or an error with a message; and no text becomes a part of the
-page."""
+"""Fuzz tests for reports and inspection pages.
+
+Any content gives either a page or an error with a message, and no text is interpreted as HTML.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +18,16 @@ from hypothesis import strategies as st
 from fairlead.data.stats.show import render_page
 from fairlead.inspection import inspect
 from fairlead.report import build_report
-from tests.fuzz.hostile import SMUGGLED, bytes_near, markup, nothing_outside, texts, told, tried, values
+from tests.fuzz.hostile import (
+    SMUGGLED,
+    allow_fairlead_errors,
+    check_property,
+    forbid_writes_outside,
+    markup,
+    mutate_bytes,
+    texts,
+    values,
+)
 from tests.report.run_directories import write_pipeline
 
 FILES = (
@@ -26,7 +37,7 @@ FILES = (
 
 
 class Page(HTMLParser):
-    """What elements a page has, and what texts."""
+    """Collects the elements and the text of an HTML page."""
 
     def __init__(self, text: str) -> None:
         super().__init__(convert_charrefs=True)
@@ -41,19 +52,19 @@ class Page(HTMLParser):
     def handle_data(self, data: str) -> None:
         self.text += data
 
-    def smuggled(self) -> list[Any]:
-        """Elements that a text has become, attributes that it has brought, and what could act."""
-        acts = ("script", "iframe", "object", "embed", "img", "base", "link", "form", SMUGGLED)
+    def find_injections(self) -> list[Any]:
+        """Return the elements that were injected, have injected attributes, or could run or load something."""
+        unsafe_tags = ("script", "iframe", "object", "embed", "img", "base", "link", "form", SMUGGLED)
         return [
             (tag, attributes)
             for tag, attributes in self.elements
-            if tag in acts
+            if tag in unsafe_tags
             or any(name == SMUGGLED or name.startswith("on") for name, _ in attributes)
             or any("javascript:" in (value or "") for name, value in attributes if name in ("href", "src", "action"))
         ]
 
 
-def test_a_page_with_something_smuggled_in_is_known() -> None:
+def test_injected_markup_is_detected() -> None:
     for text in (
         f"<p><{SMUGGLED}>",
         "<script>a</script>",
@@ -61,14 +72,14 @@ def test_a_page_with_something_smuggled_in_is_known() -> None:
         '<a href="javascript:a">',
         f"<p {SMUGGLED}>",
     ):
-        assert Page(text).smuggled()
-    assert not Page(f"<p title='{SMUGGLED}'>&lt;script&gt; {SMUGGLED}</p>").smuggled()
+        assert Page(text).find_injections()
+    assert not Page(f"<p title='{SMUGGLED}'>&lt;script&gt; {SMUGGLED}</p>").find_injections()
 
 
 # --- reports -------------------------------------------------------------------------------------------------------
 
 
-def _written(folder: Path, name: str, value: Any) -> None:
+def _write_file(folder: Path, name: str, value: Any) -> None:
     path = folder / name
     path.parent.mkdir(parents=True, exist_ok=True)
     if name.endswith(".yaml"):
@@ -80,22 +91,24 @@ def _written(folder: Path, name: str, value: Any) -> None:
         path.write_text("".join(json.dumps(row) + "\n" for row in rows))
 
 
-def test_any_bytes_in_a_run_directory_are_shown_or_noted(times: int, tmp_path: Path) -> None:
-    whole = write_pipeline(tmp_path / "whole")
-    samples = [path.read_bytes()[:600] for path in sorted((whole / "ppo").rglob("*.*")) if path.is_file()]
+def test_any_bytes_in_a_run_directory_are_shown_or_noted(example_multiplier: int, tmp_path: Path) -> None:
+    pipeline_dir = write_pipeline(tmp_path / "whole")
+    samples = [path.read_bytes()[:600] for path in sorted((pipeline_dir / "ppo").rglob("*.*")) if path.is_file()]
     number = itertools.count()
 
-    @tried(12 * times, st.dictionaries(st.sampled_from(FILES), bytes_near(*samples), min_size=1, max_size=4))
-    def holds(files: dict[str, bytes]) -> None:
+    @check_property(
+        12 * example_multiplier, st.dictionaries(st.sampled_from(FILES), mutate_bytes(*samples), min_size=1, max_size=4)
+    )
+    def check(files: dict[str, bytes]) -> None:
         run = tmp_path / f"run-{next(number)}"
         for name, content in files.items():
             (run / name).parent.mkdir(parents=True, exist_ok=True)
             (run / name).write_bytes(content)
-        with told(), nothing_outside(run):
+        with allow_fairlead_errors(), forbid_writes_outside(run):
             build_report([run], run)
 
 
-ROW = {
+KEYS_BY_FILE = {
     "metrics.jsonl": ("step", "loss", "eval/loss", "rewards/chosen", "eval/score", "eval/gold", "eval/kl"),
     "samples.jsonl": ("step", "prompt", "response", "finished"),
     "alarms.jsonl": ("step", "alarm", "message"),
@@ -107,26 +120,26 @@ ROW = {
 }
 
 
-def test_any_values_in_a_run_directory_are_shown_or_noted(times: int, tmp_path: Path) -> None:
+def test_any_values_in_a_run_directory_are_shown_or_noted(example_multiplier: int, tmp_path: Path) -> None:
     number = itertools.count()
     estimate = st.fixed_dictionaries({"mean": values}, optional={"low": values, "high": values, "n": values})
     scores = st.dictionaries(st.sampled_from(["gold", "score"]) | texts, values, max_size=2)
     inner = values | st.dictionaries(texts | st.sampled_from(["kl", "score"]), estimate, max_size=3) | scores
 
     def rows(name: str) -> st.SearchStrategy[Any]:
-        row = st.dictionaries(st.sampled_from(ROW[name]) | texts, inner | st.integers(0, 3), max_size=6)
+        row = st.dictionaries(st.sampled_from(KEYS_BY_FILE[name]) | texts, inner | st.integers(0, 3), max_size=6)
         return st.lists(row, min_size=1, max_size=4) if name.endswith("jsonl") else row
 
-    held = {name: rows(name) for name in ROW}
-    one = st.fixed_dictionaries({"manifest.json": held.pop("manifest.json")}, optional=held)
+    file_strategies = {name: rows(name) for name in KEYS_BY_FILE}
+    one = st.fixed_dictionaries({"manifest.json": file_strategies.pop("manifest.json")}, optional=file_strategies)
 
-    @tried(12 * times, st.lists(one, min_size=1, max_size=2))
-    def holds(runs: list[dict[str, Any]]) -> None:
+    @check_property(12 * example_multiplier, st.lists(one, min_size=1, max_size=2))
+    def check(runs: list[dict[str, Any]]) -> None:
         folder = tmp_path / f"runs-{next(number)}"
         for at, files in enumerate(runs):
             for name, value in files.items():
-                _written(folder / str(at), name, value)
-        with told(), nothing_outside(folder):
+                _write_file(folder / str(at), name, value)
+        with allow_fairlead_errors(), forbid_writes_outside(folder):
             build_report([folder / str(at) for at in range(len(runs))], folder)
 
 
@@ -148,23 +161,25 @@ BOMB = "a0: &a0 {x: 1}\n" + "".join(f"a{n}: &a{n} {{x: *a{n - 1}, y: *a{n - 1}}}
         ("summary.json", '{"models": ' + "[" * 100_000),
     ],
 )
-def test_a_file_that_grows_or_nests_without_end_is_noted(name: str, content: str, tmp_path: Path) -> None:
+def test_a_malformed_deeply_nested_or_exponentially_expanding_file_is_noted(
+    name: str, content: str, tmp_path: Path
+) -> None:
     (tmp_path / "manifest.json").write_text("{}")
     (tmp_path / name).write_text(content)
-    with told():
+    with allow_fairlead_errors():
         assert name in Page(build_report([tmp_path], tmp_path / "page.html").read_text()).text
 
 
-def _marked(value: Any, text: str) -> Any:
-    """Every string and every key of a file with a text behind it."""
+def _append_text(value: Any, text: str) -> Any:
+    """Append ``text`` to every string in ``value``, and to every key that the report does not look up."""
     if isinstance(value, dict):
-        return {key if key in _READ else f"{key}{text}": _marked(item, text) for key, item in value.items()}
+        return {key if key in _REPORT_KEYS else f"{key}{text}": _append_text(item, text) for key, item in value.items()}
     if isinstance(value, list):
-        return [_marked(item, text) for item in value]
+        return [_append_text(item, text) for item in value]
     return f"{value}{text}" if isinstance(value, str) else value
 
 
-_READ = {name for names in ROW.values() for name in names} | {
+_REPORT_KEYS = {name for names in KEYS_BY_FILE.values() for name in names} | {
     "mean",
     "low",
     "high",
@@ -174,45 +189,45 @@ _READ = {name for names in ROW.values() for name in names} | {
     "kl",
     "train",
 }
-"""Keys that the report looks for; the others are shown as they are."""
+"""The report looks up these keys and displays all others verbatim."""
 
 
 @pytest.mark.timeout(120)
-def test_no_text_of_a_run_becomes_a_part_of_the_report(times: int, tmp_path: Path) -> None:
-    whole, number = write_pipeline(tmp_path / "whole"), itertools.count()
+def test_text_from_a_run_cannot_inject_markup_into_the_report(example_multiplier: int, tmp_path: Path) -> None:
+    pipeline_dir, number = write_pipeline(tmp_path / "whole"), itertools.count()
 
-    @tried(4 * times, markup, st.booleans())
-    def holds(text: str, is_named: bool) -> None:
+    @check_property(4 * example_multiplier, markup, st.booleans())
+    def check(text: str, is_named: bool) -> None:
         folder = tmp_path / f"runs-{next(number)}"
         runs = [folder / f"{name} {text.replace('/', '|') if is_named else ''}" for name in ("sft", "ppo")]
         for name, run in zip(("sft", "ppo"), runs, strict=True):
-            for path in sorted(path for path in (whole / name).rglob("*.*") if path.is_file()):
-                content, relative = path.read_text(), str(path.relative_to(whole / name))
+            for path in sorted(path for path in (pipeline_dir / name).rglob("*.*") if path.is_file()):
+                content, relative = path.read_text(), str(path.relative_to(pipeline_dir / name))
                 lines = [json.loads(line) for line in content.splitlines()] if path.suffix == ".jsonl" else None
-                _written(run, relative, _marked(lines or yaml.safe_load(content), text))
-        written = build_report(runs, folder / "page.html", title=f"title {text}").read_text()
-        found = Page(written)
-        assert found.smuggled() == []
-        assert f"title {text}" in found.text
+                _write_file(run, relative, _append_text(lines or yaml.safe_load(content), text))
+        html = build_report(runs, folder / "page.html", title=f"title {text}").read_text()
+        page = Page(html)
+        assert page.find_injections() == []
+        assert f"title {text}" in page.text
 
-    plain = Page(build_report([whole / "sft", whole / "ppo"], tmp_path / "plain.html").read_text())
-    assert plain.smuggled() == []
+    plain = Page(build_report([pipeline_dir / "sft", pipeline_dir / "ppo"], tmp_path / "plain.html").read_text())
+    assert plain.find_injections() == []
 
 
 # --- inspection ----------------------------------------------------------------------------------------------------
 
 
-def test_no_text_of_a_row_becomes_a_part_of_the_inspection(times: int, tmp_path: Path) -> None:
+def test_text_from_a_row_cannot_inject_markup_into_the_inspection_page(example_multiplier: int, tmp_path: Path) -> None:
     number = itertools.count()
 
-    @tried(10 * times, markup, markup, st.booleans())
-    def holds(first: str, second: str, is_named: bool) -> None:
+    @check_property(10 * example_multiplier, markup, markup, st.booleans())
+    def check(first: str, second: str, is_named: bool) -> None:
         name = first.replace("/", "|") if is_named else ""
         path = tmp_path / f"rows-{next(number)} {name}.jsonl"
         rows = [{"prompt": f"a {first} {at}", "chosen": f"{second} b", "rejected": "c", "source": first} for at in "xy"]
         path.write_text("".join(json.dumps(row) + "\n" for row in rows))
         data = inspect(str(path)).data
         assert data is not None
-        found = Page(render_page(data))
-        assert found.smuggled() == []
-        assert first in found.text and second in found.text
+        page = Page(render_page(data))
+        assert page.find_injections() == []
+        assert first in page.text and second in page.text

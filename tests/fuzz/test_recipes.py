@@ -1,4 +1,7 @@
-"""Recipes and pipelines of any content: a recipe, or an error that names what is wrong; no name leads elsewhere."""
+"""Fuzz tests for recipes and pipelines.
+
+Any content either resolves or raises an error with a message, and no name escapes the output directory.
+"""
 
 from __future__ import annotations
 
@@ -13,60 +16,73 @@ from fairlead.config.resolve import flatten
 from fairlead.errors import ConfigError
 from fairlead.pipeline.spec import read_pipeline, require_inputs
 from fairlead.run.resolve import resolve
-from tests.fuzz.hostile import bytes_near, markup, nothing_outside, paths, told, tried, values
+from tests.fuzz.hostile import (
+    allow_fairlead_errors,
+    check_property,
+    forbid_writes_outside,
+    markup,
+    mutate_bytes,
+    paths,
+    values,
+)
 
 RECIPES = [path.read_bytes() for path in list_builtin_files().values()]
 PIPELINES = [path.read_bytes() for path in list_builtin_files("pipeline").values()]
 KEYS = sorted({key for text in RECIPES for key in flatten(yaml.safe_load(text))})
-"""Those that shipped recipes set."""
+"""These are the keys that the built-in recipes set."""
 
 
-def test_any_bytes_are_a_recipe_or_an_error_with_a_message(times: int, tmp_path: Path) -> None:
+def test_any_bytes_give_a_recipe_or_an_error_with_a_message(example_multiplier: int, tmp_path: Path) -> None:
     file = tmp_path / "recipe.yaml"
 
-    @tried(100 * times, bytes_near(*RECIPES))
-    def holds(content: bytes) -> None:
+    @check_property(100 * example_multiplier, mutate_bytes(*RECIPES))
+    def check(content: bytes) -> None:
         file.write_bytes(content)
-        with told():
+        with allow_fairlead_errors():
             resolve(file)
 
 
-def test_any_value_of_a_known_key_is_taken_or_refused(times: int) -> None:
-    @tried(150 * times, st.sampled_from(sorted(list_builtin_files())), st.sampled_from(KEYS), values | paths)
-    def holds(recipe: str, key: str, value: object) -> None:
-        with told():
+def test_any_value_of_a_known_key_is_accepted_or_rejected(example_multiplier: int) -> None:
+    @check_property(
+        150 * example_multiplier, st.sampled_from(sorted(list_builtin_files())), st.sampled_from(KEYS), values | paths
+    )
+    def check(recipe: str, key: str, value: object) -> None:
+        with allow_fairlead_errors():
             resolve(recipe, {key: value})
 
 
-def test_any_mapping_is_a_recipe_or_an_error(times: int) -> None:
+def test_any_mapping_gives_a_recipe_or_an_error(example_multiplier: int) -> None:
     names = st.sampled_from(["algorithm", "run", "model", "data", "train", "optim", "dpo", "settings", "", "a.b"])
 
-    @tried(100 * times, st.dictionaries(names | markup, values | st.just("dpo"), max_size=5))
-    def holds(given: dict) -> None:
-        with told():
-            resolve(given)
+    @check_property(100 * example_multiplier, st.dictionaries(names | markup, values | st.just("dpo"), max_size=5))
+    def check(config: dict) -> None:
+        with allow_fairlead_errors():
+            resolve(config)
 
 
-def test_any_text_is_an_override_or_an_error(times: int) -> None:
-    @tried(150 * times, st.text(max_size=30) | st.tuples(st.sampled_from(KEYS), st.text(max_size=20)).map("=".join))
-    def holds(text: str) -> None:
-        with told():
+def test_any_text_gives_an_override_or_an_error(example_multiplier: int) -> None:
+    @check_property(
+        150 * example_multiplier,
+        st.text(max_size=30) | st.tuples(st.sampled_from(KEYS), st.text(max_size=20)).map("=".join),
+    )
+    def check(text: str) -> None:
+        with allow_fairlead_errors():
             parse_override(text)
             resolve("dpo", [text])
 
 
-def test_any_bytes_are_a_pipeline_or_an_error_with_a_message(times: int, tmp_path: Path) -> None:
+def test_any_bytes_give_a_pipeline_or_an_error_with_a_message(example_multiplier: int, tmp_path: Path) -> None:
     file = tmp_path / "pipeline.yaml"
 
-    @tried(100 * times, bytes_near(*PIPELINES))
-    def holds(content: bytes) -> None:
+    @check_property(100 * example_multiplier, mutate_bytes(*PIPELINES))
+    def check(content: bytes) -> None:
         file.write_bytes(content)
-        with told():
+        with allow_fairlead_errors():
             for stage in read_pipeline(file).stages:
                 require_inputs(stage.settings, tmp_path)
 
 
-def test_any_values_of_a_pipeline_are_taken_or_refused(times: int) -> None:
+def test_any_values_of_a_pipeline_are_accepted_or_rejected(example_multiplier: int) -> None:
     verbs = st.sampled_from(
         ["train", "prepare", "evaluate", "report", "merge", "generate", "repeat", "start", "stages"]
     )
@@ -75,40 +91,43 @@ def test_any_values_of_a_pipeline_are_taken_or_refused(times: int) -> None:
     stages = st.dictionaries(st.sampled_from(["a", "b", "..", "a/b", "seed"]) | paths, stage | values, max_size=3)
     top = {"stages": stages | values, "name": values | references | paths, "seed": values, "b": values | references}
 
-    @tried(150 * times, st.fixed_dictionaries({}, optional=top))
-    def holds(given: dict) -> None:
-        with told():
-            read_pipeline(given)
+    @check_property(150 * example_multiplier, st.fixed_dictionaries({}, optional=top))
+    def check(config: dict) -> None:
+        with allow_fairlead_errors():
+            read_pipeline(config)
 
 
-# --- places --------------------------------------------------------------------------------------------------------
+# --- paths ---------------------------------------------------------------------------------------------------------
 
 
-def test_no_name_of_a_run_leads_out_of_its_directory(times: int, tmp_path: Path) -> None:
-    @tried(150 * times, paths)
-    def holds(name: str) -> None:
-        with told():
+def test_a_run_name_cannot_escape_its_directory(example_multiplier: int, tmp_path: Path) -> None:
+    @check_property(150 * example_multiplier, paths)
+    def check(name: str) -> None:
+        with allow_fairlead_errors():
             run = resolve("sft", {"run.name": name, "run.directory": str(tmp_path)}).recipe.run
-            place = tmp_path / (run.name or "sft")
-            assert place != tmp_path and ".." not in place.parts and place.is_relative_to(tmp_path)
-            assert "\0" not in str(place)
+            run_dir = tmp_path / (run.name or "sft")
+            assert run_dir != tmp_path and ".." not in run_dir.parts and run_dir.is_relative_to(tmp_path)
+            assert "\0" not in str(run_dir)
 
 
-def test_no_name_of_a_stage_or_pipeline_leads_out_of_its_folder(times: int, tmp_path: Path) -> None:
-    @tried(150 * times, paths, paths)
-    def holds(name: str, stage: str) -> None:
-        with told():
-            given = {"name": name, "directory": str(tmp_path), "stages": {stage: {"train": "sft"}}}
-            for made in read_pipeline(given).stages:
-                assert made.folder.parent.parent == tmp_path and made.result.parent == made.folder.parent
+def test_a_stage_or_pipeline_name_cannot_escape_its_directory(example_multiplier: int, tmp_path: Path) -> None:
+    @check_property(150 * example_multiplier, paths, paths)
+    def check(name: str, stage: str) -> None:
+        with allow_fairlead_errors():
+            config = {"name": name, "directory": str(tmp_path), "stages": {stage: {"train": "sft"}}}
+            for parsed_stage in read_pipeline(config).stages:
+                assert (
+                    parsed_stage.folder.parent.parent == tmp_path
+                    and parsed_stage.result.parent == parsed_stage.folder.parent
+                )
 
 
 @pytest.mark.parametrize("name", ["../../x", "/x", "a/../../x", "..", ".", "a\0b", ""])
-def test_a_run_that_would_lie_elsewhere_is_refused_before_anything_is_written(name: str, tmp_path: Path) -> None:
+def test_a_run_name_outside_the_directory_is_rejected_before_anything_is_written(name: str, tmp_path: Path) -> None:
     from fairlead import train
 
     folder = tmp_path / "runs" / "here"
-    with nothing_outside(folder), pytest.raises(ConfigError, match=r"run\.name"):
+    with forbid_writes_outside(folder), pytest.raises(ConfigError, match=r"run\.name"):
         train("sft", {"run.name": name, "run.directory": str(folder), "data.path": "x.jsonl", "model.path": "m"})
 
 
@@ -142,8 +161,8 @@ def test_a_run_that_would_lie_elsewhere_is_refused_before_anything_is_written(na
     ],
     ids=lambda text: text[:24] if isinstance(text, str) else "",
 )
-def test_yaml_that_grows_loops_or_acts_is_refused(read, text: str, tmp_path: Path) -> None:
+def test_hostile_yaml_does_not_crash_or_hang(read, text: str, tmp_path: Path) -> None:
     file = tmp_path / "recipe.yaml"
     file.write_text(text)
-    with told():
+    with allow_fairlead_errors():
         read(file)

@@ -1,4 +1,4 @@
-"""Nothing that was handed in is unpickled, evaluated or trusted with code of its own."""
+"""Tests that Fairlead never unpickles arbitrary objects, evaluates input or runs code that comes with a model."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ FORBIDDEN = {
 }
 
 
-def _names(tree: ast.AST) -> Iterator[str]:
-    """Modules that are imported and functions that are called, by their dotted names."""
+def _list_imports_and_calls(tree: ast.AST) -> Iterator[str]:
+    """Yield the dotted names of the imported modules and the called functions."""
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
@@ -36,24 +36,24 @@ def _names(tree: ast.AST) -> Iterator[str]:
             yield ast.unparse(node.func)
 
 
-def _dangers(text: str) -> list[str]:
+def _find_unsafe_code(text: str) -> list[str]:
     tree = ast.parse(text)
-    found = [name for name in _names(tree) if name in FORBIDDEN or name.split(".")[0] in FORBIDDEN]
+    findings = [name for name in _list_imports_and_calls(tree) if name in FORBIDDEN or name.split(".")[0] in FORBIDDEN]
     for node in ast.walk(tree):
         if isinstance(node, ast.Call):
-            called, given = ast.unparse(node.func), {each.arg: ast.unparse(each.value) for each in node.keywords}
-            wanted = dict.fromkeys(("trust_remote_code", "allow_pickle", "shell"), "False")
-            found += [f"{name}={given[name]}" for name in wanted if given.get(name, "False") != "False"]
+            called, kwargs = ast.unparse(node.func), {each.arg: ast.unparse(each.value) for each in node.keywords}
+            safe_values = dict.fromkeys(("trust_remote_code", "allow_pickle", "shell"), "False")
+            findings += [f"{name}={kwargs[name]}" for name in safe_values if kwargs.get(name, "False") != "False"]
             loads = called.endswith(".from_pretrained") and not called.startswith(("Peft", "GenerationConfig"))
-            if loads and given.get("trust_remote_code") != "False":
-                found.append(f"{called} without trust_remote_code=False")
-            if called == "torch.load" and given.get("weights_only") != "True":
-                found.append("torch.load without weights_only=True")
-    return found
+            if loads and kwargs.get("trust_remote_code") != "False":
+                findings.append(f"{called} without trust_remote_code=False")
+            if called == "torch.load" and kwargs.get("weights_only") != "True":
+                findings.append("torch.load without weights_only=True")
+    return findings
 
 
-def test_the_package_unpickles_and_evaluates_nothing_and_trusts_no_code() -> None:
-    assert {path.name: found for path in SOURCES if (found := _dangers(path.read_text("utf-8")))} == {}
+def test_the_package_never_unpickles_evaluates_or_trusts_remote_code() -> None:
+    assert {path.name: findings for path in SOURCES if (findings := _find_unsafe_code(path.read_text("utf-8")))} == {}
 
 
 @pytest.mark.parametrize(
@@ -71,12 +71,12 @@ def test_the_package_unpickles_and_evaluates_nothing_and_trusts_no_code() -> Non
         "subprocess.run(x, shell=True)",
     ],
 )
-def test_the_search_finds_what_it_looks_for(text: str) -> None:
-    assert _dangers(text)
+def test_the_scan_detects_each_unsafe_pattern(text: str) -> None:
+    assert _find_unsafe_code(text)
 
 
-class Attack:
-    """Makes a file when it is unpickled."""
+class PicklePayload:
+    """Creates a file when it is unpickled."""
 
     def __init__(self, trace: Path) -> None:
         self.trace = trace
@@ -85,28 +85,28 @@ class Attack:
         return Path.touch, (self.trace,)
 
 
-def _folder(path: Path) -> Path:
-    made = base("llama")
-    made.model.save_pretrained(path)
-    made.tokenizer.save_pretrained(path)
+def _save_tiny_model(path: Path) -> Path:
+    tiny = base("llama")
+    tiny.model.save_pretrained(path)
+    tiny.tokenizer.save_pretrained(path)
     return path
 
 
 def test_a_bin_file_that_would_run_code_is_refused_by_training_and_merging(tmp_path: Path) -> None:
-    folder, trace = _folder(tmp_path / "model"), tmp_path / "ran"
+    folder, trace = _save_tiny_model(tmp_path / "model"), tmp_path / "ran"
     (folder / "model.safetensors").unlink()
-    torch.save({"model.embed_tokens.weight": Attack(trace)}, folder / "pytorch_model.bin")
+    torch.save({"model.embed_tokens.weight": PicklePayload(trace)}, folder / "pytorch_model.bin")
     with pytest.raises(ModelError, match="is a pickle that contains objects other than tensors"):
         load_base(ModelSection(path=str(folder)), load_tokenizer(str(folder)), None, seed=0, device=CPU)
     with pytest.raises(ModelError, match=r"cannot read .*pytorch_model\.bin"):
         Tensors(folder).read("model.embed_tokens.weight")
     assert not trace.exists()
     torch.load(folder / "pytorch_model.bin", weights_only=False)
-    assert trace.exists()  # the file would have
+    assert trace.exists()  # an unrestricted load does run the payload
 
 
-def test_a_bin_file_of_tensors_alone_is_read(tmp_path: Path) -> None:
-    folder = _folder(tmp_path / "model")
+def test_a_bin_file_with_only_tensors_is_loaded(tmp_path: Path) -> None:
+    folder = _save_tiny_model(tmp_path / "model")
     weights = base("llama").model.state_dict()
     (folder / "model.safetensors").unlink()
     torch.save(weights, folder / "pytorch_model.bin")
@@ -114,8 +114,10 @@ def test_a_bin_file_of_tensors_alone_is_read(tmp_path: Path) -> None:
     assert torch.equal(loaded.model.get_input_embeddings().weight, weights["model.embed_tokens.weight"])
 
 
-def test_code_beside_a_model_is_neither_run_nor_asked_about(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    folder, trace = _folder(tmp_path / "model"), tmp_path / "ran"
+def test_custom_code_in_a_model_folder_is_not_run_and_the_user_is_not_prompted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    folder, trace = _save_tiny_model(tmp_path / "model"), tmp_path / "ran"
     config = json.loads((folder / "config.json").read_text())
     config |= {"model_type": "own_kind", "auto_map": {"AutoConfig": "own.Own", "AutoModelForCausalLM": "own.Model"}}
     (folder / "config.json").write_text(json.dumps(config))

@@ -1,4 +1,4 @@
-"""What `fairlead inspect` says of data first: what they are taken for, and what else they could be."""
+"""Tests for how `fairlead inspect` reports the detected record type, its alternatives, labels and unused columns."""
 
 import json
 
@@ -9,14 +9,14 @@ from fairlead.errors import DataError
 from fairlead.inspection import inspect
 
 
-def write(path, *rows):
+def write_rows(path, *rows):
     path.write_text("".join(json.dumps(row) + "\n" for row in rows), "utf-8")
     return str(path)
 
 
-def test_the_first_line_says_what_the_file_is_and_how_to_read_it_otherwise(tmp_path, capsys):
+def test_the_first_line_reports_the_record_type_and_its_alternatives(tmp_path, capsys):
     pair = {"prompt": "Why?", "chosen": "Because.", "rejected": "So."}
-    file = write(tmp_path / "pairs.jsonl", pair)
+    file = write_rows(tmp_path / "pairs.jsonl", pair)
     print_inspection(inspect(file).data)
     first = capsys.readouterr().out.splitlines()[0]
     assert first == f"{file}: 1 pair (preference); can also be read with --as ranking|sft|labelled|prompt"
@@ -24,17 +24,17 @@ def test_the_first_line_says_what_the_file_is_and_how_to_read_it_otherwise(tmp_p
         assert inspect(file, kind=kind).data.measures.kind == kind
 
 
-def test_columns_that_change_no_record_are_named(tmp_path):
+def test_unused_columns_are_reported(tmp_path):
     rows = [
         {"id": 7, "Question": "Why?", "context": "It rains.", "answer": "Clouds.", "source": "web", "empty": ""},
         {"id": 8, "Question": "Who?", "context": "", "answer": "Ada.", "source": None, "empty": None},
     ]
-    assert inspect(write(tmp_path / "rows.jsonl", *rows)).data.unused == ("id", "source")
+    assert inspect(write_rows(tmp_path / "rows.jsonl", *rows)).data.unused == ("id", "source")
 
 
 def write_votes(tmp_path, *labels):
     rows = [{"prompt": f"Question {i}?", "response": f"Reply {i}.", "label": label} for i, label in enumerate(labels)]
-    return write(tmp_path / "votes.jsonl", *rows)
+    return write_rows(tmp_path / "votes.jsonl", *rows)
 
 
 def test_the_label_mapping_is_applied_and_reported(tmp_path, capsys):
@@ -65,6 +65,6 @@ def test_a_label_column_is_used_even_if_the_first_rows_are_all_good(tmp_path):
 
 def test_ignored_scores_have_no_histogram(tmp_path):
     pair = {"prompt": "Why?", "chosen": "Because.", "rejected": "So.", "chosen_score": 2, "rejected_score": 1}
-    file = write(tmp_path / "pairs.jsonl", pair)
+    file = write_rows(tmp_path / "pairs.jsonl", pair)
     assert "chosen_score" in inspect(file).data.measures.histograms
     assert inspect(file, ["data.ignore_columns=[chosen_score, rejected_score]"]).data.measures.histograms == {}

@@ -1,5 +1,8 @@
-"""`fairlead import axolotl`: configurations in the form of Axolotl's users, with the recipes and notes they become.
-Defaults are those of its configuration schema and, of preference methods, of TRL's trainers beneath."""
+"""Tests for `fairlead import axolotl`, which converts Axolotl configurations to recipes and notes.
+
+The expected defaults come from Axolotl's configuration schema and, for preference methods, from the TRL trainers that
+it uses.
+"""
 
 from __future__ import annotations
 
@@ -106,7 +109,7 @@ differs: output_dir="./outputs/qlora-out": each run is saved in a subfolder name
 """  # noqa: E501
 
 
-def test_a_configuration_of_qlora_becomes_a_whole_recipe(tmp_path: Path) -> None:
+def test_a_qlora_configuration_becomes_a_complete_recipe(tmp_path: Path) -> None:
     path = tmp_path / "qlora.yml"
     path.write_text(QLORA)
     imported = import_config("axolotl", path)
@@ -118,7 +121,7 @@ BASE: dict[str, Any] = {"base_model": "gpt2", "datasets": [{"path": "a/b"}], "le
 
 
 @pytest.mark.parametrize(
-    ("settings", "algorithm", "own"),
+    ("settings", "algorithm", "expected"),
     [
         ({"rl": "dpo", "rl_beta": 0.2}, "dpo", {"beta": 0.2, "loss": "sigmoid", "length": "sum"}),
         ({"rl": "ipo"}, "dpo", {"beta": 0.1, "loss": "ipo", "length": "mean"}),
@@ -129,20 +132,22 @@ BASE: dict[str, Any] = {"base_model": "gpt2", "datasets": [{"path": "a/b"}], "le
         ({"datasets": [{"path": "a/b", "type": "completion", "field": "body"}]}, "pretrain", {}),
     ],
 )
-def test_methods(settings: dict[str, Any], algorithm: str, own: dict[str, Any]) -> None:
+def test_each_method_maps_to_an_algorithm_with_axolotls_defaults(
+    settings: dict[str, Any], algorithm: str, expected: dict[str, Any]
+) -> None:
     recipe = resolve(import_axolotl({**BASE, **settings}).recipe).recipe
     assert recipe.algorithm == algorithm
-    assert {name: getattr(recipe.settings, name) for name in own} == own
+    assert {name: getattr(recipe.settings, name) for name in expected} == expected
     assert (recipe.data.max_length, recipe.train.batch_size, recipe.optim.warmup_ratio) == (512, 1, 0.03)
     assert recipe.data.columns == ({"text": "body"} if algorithm == "pretrain" else {})
 
 
-def test_grpo_reads_the_section_trl() -> None:
-    rounds = {
+def test_grpo_reads_the_trl_section() -> None:
+    trl_section = {
         **{"num_generations": 4, "max_completion_length": 256, "use_vllm": True, "reward_funcs": ["rewards.exact"]},
         **{"vllm_server_port": 8000, "beta": 0.01, "scale_rewards": False, "replay_buffer_size": 8},
     }
-    imported = import_axolotl({**BASE, "rl": "grpo", "micro_batch_size": 16, "trl": rounds})
+    imported = import_axolotl({**BASE, "rl": "grpo", "micro_batch_size": 16, "trl": trl_section})
     recipe = resolve(imported.recipe).recipe
     grpo = recipe.settings
     assert (recipe.train.batch_size, grpo.num_samples, grpo.max_new_tokens) == (4, 4, 256)
@@ -150,16 +155,16 @@ def test_grpo_reads_the_section_trl() -> None:
     assert [note.what for note in imported.notes if note.kind == "not carried over"] == ["trl.replay_buffer_size=8"]
 
 
-def test_full_training_is_in_bfloat16_as_there_and_shared_out() -> None:
+def test_full_fine_tuning_with_fsdp_uses_bfloat16_and_full_sharding() -> None:
     imported = import_axolotl({**BASE, "fsdp_config": {"reshard_after_forward": True}, "fsdp_version": 2, "lora_r": 8})
     recipe = resolve(imported.recipe).recipe
     assert (recipe.model.dtype, recipe.model.adapter, recipe.train.shard) == ("bfloat16", None, "full")
     assert any(str(note).startswith("not imported: lora_r: ignored, because all weights") for note in imported.notes)
 
 
-def test_columns_of_rows_that_a_person_described() -> None:
-    kind = {"field_instruction": "ask", "field_output": "reply", "format": "[INST] {instruction} [/INST]"}
-    imported = import_axolotl({**BASE, "datasets": [{"path": "json", "data_files": "a.jsonl", "type": kind}]})
+def test_a_custom_dataset_type_is_mapped_to_columns() -> None:
+    dataset_type = {"field_instruction": "ask", "field_output": "reply", "format": "[INST] {instruction} [/INST]"}
+    imported = import_axolotl({**BASE, "datasets": [{"path": "json", "data_files": "a.jsonl", "type": dataset_type}]})
     assert imported.recipe["data"]["path"] == "a.jsonl"
     assert imported.recipe["data"]["columns"] == {"instruction": "ask", "output": "reply"}
     assert any(note.what == "datasets: json: format" for note in imported.notes)
@@ -174,6 +179,6 @@ def test_columns_of_rows_that_a_person_described() -> None:
         ({"micro_batch_size": "two"}, "cannot import micro_batch_size='two': expected a number"),
     ],
 )
-def test_what_cannot_be_a_recipe_is_an_error(settings: dict[str, Any], message: str) -> None:
+def test_unsupported_or_invalid_settings_raise(settings: dict[str, Any], message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         import_axolotl({**BASE, **settings})

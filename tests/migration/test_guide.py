@@ -1,4 +1,4 @@
-"""docs/guides/migrate.md: every setting on the right of its tables exists, and they say what `fairlead import` does."""
+"""Tests that the Fairlead settings in docs/guides/migrate.md exist and that its tables agree with `fairlead import`."""
 
 from __future__ import annotations
 
@@ -25,40 +25,44 @@ ROWS = [
     for line in section.splitlines()
     if line.startswith("| ") and line.split(" | ")[1:2] != ["Fairlead"]
 ]
-"""Heading, theirs, ours, remark."""
+"""Each row contains the section heading, the other toolkit's setting, Fairlead's setting and a remark."""
 SETTING = re.compile(r"((?:[a-z_]+\.)+[a-z_0-9]+|seed|algorithm)(?:=(\S+))?")
 
 
-def settings(cell: str) -> Iterator[tuple[str, str | None]]:
-    """Settings in backquotes, each with its value where one is given."""
+def find_settings(cell: str) -> Iterator[tuple[str, str | None]]:
+    """Yield each setting in backquotes together with its value, or with None if it has no value."""
     for code in re.findall(r"`([^`]+)`", cell):
         for word in code.split():
-            found = SETTING.fullmatch(word)
-            if found and (found[1].split(".")[0] in {*REGISTRY, *Recipe.model_fields}):
-                yield found[1], found[2]
+            match = SETTING.fullmatch(word)
+            if match and (match[1].split(".")[0] in {*REGISTRY, *Recipe.model_fields}):
+                yield match[1], match[2]
 
 
-def models_in(annotation: Any) -> Iterator[type[BaseModel]]:
+def find_models(annotation: Any) -> Iterator[type[BaseModel]]:
     if isinstance(annotation, type) and issubclass(annotation, BaseModel):
         yield annotation
     for part in get_args(annotation):
-        yield from models_in(part)
+        yield from find_models(part)
 
 
-def exists(setting: str) -> bool:
+def setting_exists(setting: str) -> bool:
     first, *rest = setting.split(".")
     models: list[type[BaseModel]] = [find(first).settings] if first in REGISTRY else [Recipe]
     for name in rest if first in REGISTRY else [first, *rest]:
         fields = [model.model_fields[name] for model in models if name in model.model_fields]
         if not fields:
             return False
-        models = [inner for field in fields for inner in models_in(field.annotation)]
+        models = [inner for field in fields for inner in find_models(field.annotation)]
     return True
 
 
-def test_the_walk_through_the_schema_finds_what_is_there_and_nothing_else() -> None:
-    assert exists("ppo.adaptive_kl.target") and exists("model.adapter.rank") and exists("seed")
-    assert not exists("ppo.adaptive_kl.goal") and not exists("ppo.target") and not exists("model.rank")
+def test_the_schema_lookup_finds_only_existing_settings() -> None:
+    assert setting_exists("ppo.adaptive_kl.target") and setting_exists("model.adapter.rank") and setting_exists("seed")
+    assert (
+        not setting_exists("ppo.adaptive_kl.goal")
+        and not setting_exists("ppo.target")
+        and not setting_exists("model.rank")
+    )
 
 
 def test_all_tables_were_read() -> None:
@@ -68,16 +72,16 @@ def test_all_tables_were_read() -> None:
 
 
 @pytest.mark.parametrize("row", ROWS, ids=[f"{row[0][:12]}: {row[1][:40]}" for row in ROWS])
-def test_the_settings_on_the_right_exist(row: tuple[str, str, str, str]) -> None:
-    _, _, right, remark = row
-    named = list(settings(right))
-    assert len(named) == len(re.findall(r"`[^`]+`", right)), "the middle column holds settings alone"
-    assert [setting for setting, _ in [*named, *settings(remark)] if not exists(setting)] == []
+def test_the_fairlead_settings_in_each_row_exist(row: tuple[str, str, str, str]) -> None:
+    _, _, fairlead_cell, remark = row
+    named = list(find_settings(fairlead_cell))
+    assert len(named) == len(re.findall(r"`[^`]+`", fairlead_cell)), "the middle column holds settings alone"
+    assert [setting for setting, _ in [*named, *find_settings(remark)] if not setting_exists(setting)] == []
     for code in re.findall(r"`([^`]+)`", remark):
-        given = {setting: value for setting, value in settings(f"`{code}`") if value is not None}
-        if given:
+        overrides = {setting: value for setting, value in find_settings(f"`{code}`") if value is not None}
+        if overrides:
             algorithm = next((name for name in ("dpo", "rloo") if f"{name}." in code), "ppo")
-            resolve(algorithm, [f"{key}={value}" for key, value in given.items()])
+            resolve(algorithm, [f"{key}={value}" for key, value in overrides.items()])
 
 
 TABLES: dict[str, dict[str, Rule]] = {
@@ -94,30 +98,35 @@ TABLES: dict[str, dict[str, Rule]] = {
 @pytest.mark.parametrize("name", TABLES)
 def test_every_setting_that_an_import_writes_exists(name: str) -> None:
     written = {rule.key.replace("*", name) for rule in TABLES[name].values() if rule.key}
-    assert [setting for setting in written if not exists(setting)] == []
+    assert [setting for setting in written if not setting_exists(setting)] == []
 
 
-def test_the_table_of_trl_says_what_the_import_does() -> None:
+def test_the_trl_table_matches_the_importer() -> None:
     tables = {**arguments_keys.ARGUMENTS, **trl_keys.COMMON, **trl_keys.SFT, **trl_keys.DPO, **trl_keys.KTO}
     rules = {**tables, **trl_keys.REWARD, **trl_keys.ONLINE, **trl_keys.GRPO, **trl_keys.RLOO}
     missing = [
-        (theirs, rule.key)
-        for theirs, rule in rules.items()
-        if rule.key and theirs != "vllm_importance_sampling_cap"
+        (source_key, rule.key)
+        for source_key, rule in rules.items()
+        if rule.key and source_key != "vllm_importance_sampling_cap"
         if not any(
-            row[0] == "TRL" and f"`{theirs}`" in row[1] and f"`{rule.key.replace('*', 'grpo')}`" in row[2]
+            row[0] == "TRL" and f"`{source_key}`" in row[1] and f"`{rule.key.replace('*', 'grpo')}`" in row[2]
             for row in ROWS
         )
     ]
     assert missing == []
 
 
-def test_the_table_of_trlx_says_what_the_import_does() -> None:
+def test_the_trlx_table_matches_the_importer() -> None:
     rules = {key.rpartition(".")[2]: rule.key for key, rule in {**COMMON, **PPO, **RFT, **SAMPLING, **PEFT}.items()}
     missing = [
-        (theirs, ours)
-        for theirs, ours in rules.items()
-        if ours and ours != "model.adapter.method" and not theirs.startswith(("lr", "betas", "eps", "weight_decay"))
-        if not any(row[0] == "trlX" and re.search(rf"\b{theirs}\b", row[1]) and f"`{ours}`" in row[2] for row in ROWS)
+        (source_key, fairlead_key)
+        for source_key, fairlead_key in rules.items()
+        if fairlead_key
+        and fairlead_key != "model.adapter.method"
+        and not source_key.startswith(("lr", "betas", "eps", "weight_decay"))
+        if not any(
+            row[0] == "trlX" and re.search(rf"\b{source_key}\b", row[1]) and f"`{fairlead_key}`" in row[2]
+            for row in ROWS
+        )
     ]
     assert missing == []

@@ -1,5 +1,7 @@
-"""`fairlead import llama-factory`: configurations in the form of LLaMA-Factory's users, with the recipes and notes they
-become, and the `dataset_info.json` beside them. Defaults are those of its argument classes."""
+"""Tests for `fairlead import llama-factory`, which converts configurations and their `dataset_info.json` to recipes.
+
+The expected defaults come from LLaMA-Factory's argument classes.
+"""
 
 from __future__ import annotations
 
@@ -63,7 +65,7 @@ per_device_eval_batch_size: 1
 eval_strategy: steps
 eval_steps: 500
 """
-INFO = {
+DATASET_INFO = {
     "pairs": {
         "file_name": "pairs.json",
         "ranking": True,
@@ -83,21 +85,21 @@ INFO = {
 
 @pytest.fixture
 def project(tmp_path: Path) -> Path:
-    """As in its repository: configurations in examples/train_lora, data beside examples."""
+    """Create LLaMA-Factory's layout, with configurations in examples/train_lora and data next to examples."""
     (tmp_path / "examples" / "train_lora").mkdir(parents=True)
     (tmp_path / "data").mkdir()
-    (tmp_path / "data" / "dataset_info.json").write_text(json.dumps(INFO, indent=2))
+    (tmp_path / "data" / "dataset_info.json").write_text(json.dumps(DATASET_INFO, indent=2))
     return tmp_path
 
 
-def imported_from(project: Path, text: str) -> Imported:
+def import_text(project: Path, text: str) -> Imported:
     path = project / "examples" / "train_lora" / "config.yaml"
     path.write_text(text)
     return import_config("llama-factory", path)
 
 
-def test_a_configuration_of_dpo_becomes_a_whole_recipe(project: Path) -> None:
-    imported = imported_from(project, DPO)
+def test_a_dpo_configuration_becomes_a_complete_recipe(project: Path) -> None:
+    imported = import_text(project, DPO)
     assert imported.recipe == {
         "algorithm": "dpo",
         "run": {"directory": "saves/llama3-8b/lora/dpo"},
@@ -128,30 +130,30 @@ def test_a_configuration_of_dpo_becomes_a_whole_recipe(project: Path) -> None:
     ]
 
 
-def test_data_sets_are_read_as_their_entry_says(project: Path) -> None:
+def test_datasets_are_read_according_to_their_dataset_info_entry(project: Path) -> None:
     turns = [{"role": "user", "content": "hi"}, {"role": "assistant", "content": "hello"}]
     (project / "data" / "chats.json").write_text(json.dumps([{"turns": turns}]))
-    data = imported_from(project, "stage: sft\ndataset: chats\nmodel_name_or_path: gpt2").recipe["data"]
+    data = import_text(project, "stage: sft\ndataset: chats\nmodel_name_or_path: gpt2").recipe["data"]
     records, _ = load_records(data["path"], Demonstration, columns=data["columns"])
     assert [record.response for record in records] == ["hello"]
 
 
-def test_several_data_sets_and_those_that_are_not_there(project: Path) -> None:
-    imported = imported_from(project, "stage: sft\ndataset: alpaca, script, gone\nmodel_name_or_path: gpt2")
+def test_unsupported_missing_and_conflicting_datasets_are_noted(project: Path) -> None:
+    imported = import_text(project, "stage: sft\ndataset: alpaca, script, gone\nmodel_name_or_path: gpt2")
     assert imported.recipe["data"]["path"] == "owner/alpaca:en"
     assert [note.what for note in imported.notes if note.kind == "not carried over"] == [
         "dataset: script",
         "dataset: gone",
     ]
-    imported = imported_from(project, "stage: sft\ndataset: alpaca,chats\nmodel_name_or_path: gpt2")
+    imported = import_text(project, "stage: sft\ndataset: alpaca,chats\nmodel_name_or_path: gpt2")
     assert any(note.what == "dataset: columns" for note in imported.notes)
     (project / "data" / "dataset_info.json").unlink()
-    imported = imported_from(project, "stage: sft\ndataset: alpaca\nmodel_name_or_path: gpt2")
+    imported = import_text(project, "stage: sft\ndataset: alpaca\nmodel_name_or_path: gpt2")
     assert any("json was not found; set the file, folder or Hub ID of alpaca" in note.text for note in imported.notes)
 
 
-def test_pretraining_learns_the_column_of_prompts(project: Path) -> None:
-    imported = imported_from(project, "stage: pt\ndataset: texts\nfinetuning_type: full")
+def test_pretraining_uses_the_prompt_column_as_text(project: Path) -> None:
+    imported = import_text(project, "stage: pt\ndataset: texts\nfinetuning_type: full")
     recipe = resolve(imported.recipe).recipe
     assert (recipe.algorithm, recipe.data.packing, recipe.data.columns) == ("pretrain", "wrapped", {})
 
@@ -160,7 +162,7 @@ def test_pretraining_learns_the_column_of_prompts(project: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("settings", "algorithm", "own"),
+    ("settings", "algorithm", "expected"),
     [
         ({"stage": "dpo", "pref_loss": "ipo"}, "dpo", {"beta": 0.1, "loss": "ipo", "length": "mean"}),
         ({"stage": "dpo", "dpo_label_smoothing": 0.1}, "dpo", {"loss": "sigmoid", "label_smoothing": 0.1}),
@@ -172,17 +174,19 @@ def test_pretraining_learns_the_column_of_prompts(project: Path) -> None:
         ({"stage": "sft", "use_dft_loss": True}, "sft", {"loss": "dft"}),
     ],
 )
-def test_stages_and_their_defaults(settings: dict[str, Any], algorithm: str, own: dict[str, Any]) -> None:
+def test_each_stage_maps_to_an_algorithm_with_llama_factorys_defaults(
+    settings: dict[str, Any], algorithm: str, expected: dict[str, Any]
+) -> None:
     recipe = resolve(import_llama_factory({"model_name_or_path": "gpt2", **settings}).recipe).recipe
     assert recipe.algorithm == algorithm
-    assert {name: getattr(recipe.settings, name) for name in own} == own
+    assert {name: getattr(recipe.settings, name) for name in expected} == expected
     adapter = recipe.model.adapter
     assert adapter is not None and (adapter.rank, adapter.alpha, adapter.target_modules) == (8, 16, "all-linear")
     assert (recipe.optim.learning_rate, recipe.optim.schedule, recipe.train.epochs) == (5e-5, "linear", 3)
     assert (recipe.data.max_length, recipe.train.batch_size) == (2048, 8)
 
 
-def test_a_step_of_ppo_there_is_a_round_here() -> None:
+def test_a_llama_factory_ppo_step_becomes_one_rollout_round() -> None:
     settings = {"stage": "ppo", "max_steps": 10, "per_device_train_batch_size": 4, "ppo_buffer_size": 2, "top_k": 0}
     imported = import_llama_factory({**settings, "reward_model": "saves/rm", "max_new_tokens": 512})
     recipe = resolve(imported.recipe).recipe
@@ -193,9 +197,11 @@ def test_a_step_of_ppo_there_is_a_round_here() -> None:
     assert any(note.what == "ppo.reward" and "saves/rm" in note.text for note in imported.notes)
 
 
-def test_adapters_and_frozen_layers() -> None:
-    begun = import_llama_factory({"stage": "dpo", "model_name_or_path": "gpt2", "adapter_name_or_path": "saves/sft"})
-    assert begun.recipe["model"]["path"] == "saves/sft"
+def test_adapters_and_frozen_layers_are_imported_and_unknown_values_raise() -> None:
+    from_adapter = import_llama_factory(
+        {"stage": "dpo", "model_name_or_path": "gpt2", "adapter_name_or_path": "saves/sft"}
+    )
+    assert from_adapter.recipe["model"]["path"] == "saves/sft"
     frozen = import_llama_factory({"finetuning_type": "freeze", "freeze_trainable_layers": 3})
     assert resolve(frozen.recipe).recipe.model.num_layers_unfrozen == 3
     with pytest.raises(ConfigError, match=r"finetuning_type='oft'"):

@@ -1,4 +1,4 @@
-"""Files as people save them, and files that are not what was said."""
+"""Tests for reading configuration files and command lines, including files that belong to a different toolkit."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from fairlead.migration.read import read_configuration
 from fairlead.migration.trl import import_trl
 
 
-def test_values_written_as_text_are_what_they_are(tmp_path: Path) -> None:
+def test_string_values_are_converted_to_their_types(tmp_path: Path) -> None:
     path = tmp_path / "config.yaml"
     path.write_text(
         "a: '2e-4'\nb: yes\nc: Off\nd: '12'\ne: null  # none\nf: none\n"
@@ -38,7 +38,9 @@ def test_values_written_as_text_are_what_they_are(tmp_path: Path) -> None:
         ("llamafactory-cli train --stage dpo --lora_target q,v", {"stage": "dpo", "lora_target": "q,v"}, ""),
     ],
 )  # fmt: skip
-def test_command_lines(tmp_path: Path, command: str, settings: dict[str, object], script: str) -> None:
+def test_command_lines_are_parsed_into_settings_and_a_script_name(
+    tmp_path: Path, command: str, settings: dict[str, object], script: str
+) -> None:
     path = tmp_path / "run.sh"
     path.write_text(command)
     assert read_configuration(path) == (settings, script)
@@ -60,14 +62,16 @@ def test_command_lines(tmp_path: Path, command: str, settings: dict[str, object]
         ("axolotl", "compute_environment: LOCAL\ndowncast_bf16: no", "is not a configuration for Axolotl"),
     ],
 )  # fmt: skip
-def test_what_is_no_configuration_of_the_toolkit(tmp_path: Path, toolkit: str, text: str, message: str) -> None:
+def test_a_file_that_is_not_a_configuration_of_the_toolkit_raises(
+    tmp_path: Path, toolkit: str, text: str, message: str
+) -> None:
     path = tmp_path / "config.yaml"
     path.write_text(text)
     with pytest.raises(ConfigError, match=message):
         import_config(toolkit, path)
 
 
-def test_a_trainer_is_named_for_trl_alone(tmp_path: Path) -> None:
+def test_the_trainer_option_applies_only_to_trl_and_a_missing_file_raises(tmp_path: Path) -> None:
     path = tmp_path / "config.yaml"
     path.write_text("base_model: gpt2")
     with pytest.raises(ConfigError, match="--trainer applies only to trl"):
@@ -77,7 +81,7 @@ def test_a_trainer_is_named_for_trl_alone(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("value", ["words", ["a"], {"a": 1}, 0], ids=str)
-def test_a_value_of_the_wrong_kind_is_a_mistake_and_no_crash(value: object) -> None:
+def test_a_value_of_the_wrong_type_raises_only_config_errors(value: object) -> None:
     for key in trl_keys.KNOWN:
         for trainer in ("dpo", "grpo"):
             with contextlib.suppress(ConfigError):

@@ -1,5 +1,8 @@
-"""`fairlead import trl`: configurations in the form in which TRL's users keep them, with the recipes and notes they
-become. Defaults are those of TRL 1.20's configuration classes, rates those of transformers' schedulers."""
+"""Tests for `fairlead import trl`, which converts TRL configurations to recipes and notes.
+
+The expected defaults come from the configuration classes of TRL 1.20, and the learning rates from the transformers
+schedulers.
+"""
 
 from __future__ import annotations
 
@@ -21,17 +24,17 @@ from fairlead.run.resolve import resolve
 from fairlead.training.optim import learning_rate_factor
 
 
-def written(folder: Path, text: str, name: str = "config.yaml") -> Path:
+def write_file(folder: Path, text: str, name: str = "config.yaml") -> Path:
     path = folder / name
     path.write_text(text, "utf-8")
     return path
 
 
-def said(imported: Imported) -> list[str]:
+def format_notes(imported: Imported) -> list[str]:
     return [str(note) for note in imported.notes]
 
 
-def resolved(imported: Imported) -> Any:
+def resolve_imported(imported: Imported) -> Any:
     return resolve(imported.recipe).recipe
 
 
@@ -110,16 +113,16 @@ dpo:
 """
 
 
-def test_a_configuration_of_dpo_becomes_a_whole_recipe(tmp_path: Path) -> None:
-    imported = import_config("trl", written(tmp_path, DPO))
+def test_a_dpo_configuration_becomes_a_complete_recipe(tmp_path: Path) -> None:
+    imported = import_config("trl", write_file(tmp_path, DPO))
     assert imported.text == DPO_RECIPE
-    assert said(imported) == [
+    assert format_notes(imported) == [
         "unknown: max_grad_nrom=0.5: it was ignored; did you mean max_grad_norm?",
         "differs: per_device_train_batch_size=2: with 8 accumulation steps this is 16 per device; multiply "
         "train.batch_size by the number of devices",
         'differs: output_dir="out/qwen-dpo": each run is saved in a subfolder named after run.name',
     ]
-    assert resolved(imported).settings.loss == {"sigmoid": 1, "sft": 0.2}
+    assert resolve_imported(imported).settings.loss == {"sigmoid": 1, "sft": 0.2}
 
 
 GRPO = """\
@@ -155,32 +158,32 @@ GRPO_RECIPE: dict[str, Any] = {
 }
 
 
-def test_a_script_says_the_trainer_and_how_many_devices_there_were(tmp_path: Path) -> None:
-    imported = import_config("trl", written(tmp_path, GRPO, "run.sh"))
+def test_a_shell_script_provides_the_trainer_and_the_number_of_devices(tmp_path: Path) -> None:
+    imported = import_config("trl", write_file(tmp_path, GRPO, "run.sh"))
     assert imported.recipe == GRPO_RECIPE
-    assert said(imported) == [
+    assert format_notes(imported) == [
         "differs: prompts: prompts longer than 1024 tokens are dropped and counted; raise data.max_length if needed",
         'differs: accelerate_config="zero2.yaml": FSDP2 shards the weights, gradients and optimizer states; '
         "launch with torchrun",
     ]
 
 
-def test_a_command_changes_the_file_it_names(tmp_path: Path) -> None:
-    written(tmp_path, DPO, "dpo.yaml")
-    command = written(tmp_path, "CUDA_VISIBLE_DEVICES=0 trl dpo --config dpo.yaml --beta 0.3", "run.sh")
+def test_command_line_options_override_the_config_file(tmp_path: Path) -> None:
+    write_file(tmp_path, DPO, "dpo.yaml")
+    command = write_file(tmp_path, "CUDA_VISIBLE_DEVICES=0 trl dpo --config dpo.yaml --beta 0.3", "run.sh")
     recipe = import_config("trl", command).recipe
     assert (recipe["dpo"]["beta"], recipe["train"]["steps"]) == (0.3, 1000)
     with pytest.raises(ConfigError, match=r"refers to --config gone\.yaml, which was not found"):
-        import_config("trl", written(tmp_path, "trl dpo --config gone.yaml", "run.sh"))
+        import_config("trl", write_file(tmp_path, "trl dpo --config gone.yaml", "run.sh"))
     with pytest.raises(ConfigError, match="contains 2 commands"):
-        import_config("trl", written(tmp_path, "trl dpo --beta 1\ntrl sft --max_length 9", "run.sh"))
+        import_config("trl", write_file(tmp_path, "trl dpo --beta 1\ntrl sft --max_length 9", "run.sh"))
 
 
 # --- defaults ------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
-    ("trainer", "rate", "own"),
+    ("trainer", "rate", "expected"),
     [
         ("sft", 2e-5, {}),
         ("dpo", 1e-6, {"beta": 0.1, "loss": "sigmoid"}),
@@ -190,18 +193,18 @@ def test_a_command_changes_the_file_it_names(tmp_path: Path) -> None:
         ("rloo", 1e-6, {"num_samples": 2, "max_new_tokens": 512, "kl_coef": 0.05}),
     ],
 )
-def test_what_is_not_said_is_trls_default(trainer: str, rate: float, own: dict[str, Any]) -> None:
+def test_omitted_settings_get_trls_defaults(trainer: str, rate: float, expected: dict[str, Any]) -> None:
     imported = import_trl({"model_name_or_path": "gpt2", "dataset_name": "a/b"}, trainer=trainer)
-    recipe = resolved(imported)
+    recipe = resolve_imported(imported)
     assert recipe.algorithm == trainer and recipe.optim.learning_rate == rate
     assert (recipe.optim.schedule, recipe.optim.betas, recipe.train.epochs) == ("linear", (0.9, 0.999), 3)
-    assert recipe.train.batch_size == (8 // own["num_samples"] if "num_samples" in own else 8)
-    assert recipe.data.max_length == (1024 if "num_samples" not in own else 1536)
-    assert {name: getattr(recipe.settings, name) for name in own} == own
+    assert recipe.train.batch_size == (8 // expected["num_samples"] if "num_samples" in expected else 8)
+    assert recipe.data.max_length == (1024 if "num_samples" not in expected else 1536)
+    assert {name: getattr(recipe.settings, name) for name in expected} == expected
 
 
-def test_a_dump_of_the_arguments_says_little(tmp_path: Path) -> None:
-    """As `TrainingArguments.to_dict` writes it, with tabs, a byte-order mark and Windows' line ends."""
+def test_a_dump_of_training_arguments_produces_few_notes(tmp_path: Path) -> None:
+    """The file has the form of `TrainingArguments.to_dict`, with tabs, a byte order mark and CRLF line endings."""
     dump = {
         **{"output_dir": "out", "learning_rate": 2e-05, "num_train_epochs": 3.0, "max_steps": -1, "bf16": True},
         **{"lr_scheduler_type": "linear", "lr_scheduler_kwargs": None, "warmup_steps": 0, "optim": "adamw_torch_fused"},
@@ -226,7 +229,7 @@ def test_a_dump_of_the_arguments_says_little(tmp_path: Path) -> None:
     assert imported.recipe["data"] == {"max_length": 1024, "loss_on": "response"}
 
 
-# --- which trainer -------------------------------------------------------------------------------------------------
+# --- trainer detection ---------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -240,7 +243,7 @@ def test_a_dump_of_the_arguments_says_little(tmp_path: Path) -> None:
         ({"num_generations": 4, "normalize_advantages": True}, "rloo"),
     ],
 )
-def test_settings_tell_the_trainer(settings: dict[str, Any], trainer: str) -> None:
+def test_the_trainer_is_inferred_from_the_settings(settings: dict[str, Any], trainer: str) -> None:
     assert import_trl(settings).recipe["algorithm"] == trainer
 
 
@@ -255,7 +258,7 @@ def test_settings_tell_the_trainer(settings: dict[str, Any], trainer: str) -> No
         ({"num_generations": 4}, "grpo or rloo"),
     ],
 )
-def test_where_they_do_not_tell_it_is_asked_for(settings: dict[str, Any], message: str) -> None:
+def test_ambiguous_settings_require_an_explicit_trainer(settings: dict[str, Any], message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         import_trl(settings)
     assert import_trl(settings, trainer="kto").recipe["algorithm"] == "kto"
@@ -263,7 +266,7 @@ def test_where_they_do_not_tell_it_is_asked_for(settings: dict[str, Any], messag
         import_trl(settings, trainer="ppo")
 
 
-# --- nothing without a word ----------------------------------------------------------------------------------------
+# --- every setting is imported or reported -------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("trainer", TRAINERS)
@@ -272,20 +275,22 @@ def test_no_setting_of_a_trainer_is_unknown(trainer: str) -> None:
     assert [note for note in imported.notes if note.kind == "not known"] == []
 
 
-def test_settings_of_another_trainer_are_told_apart_from_unknown_ones() -> None:
+def test_settings_of_another_trainer_are_distinguished_from_unknown_ones() -> None:
     imported = import_trl({"beta": 0.1, "desirable_weight": 2, "epsilon": 0.3, "epsylon": 1}, trainer="kto")
-    notes = said(imported)
+    notes = format_notes(imported)
     assert "not imported: epsilon: TRL's kto trainer has no such setting" in notes
     assert "unknown: epsylon=1: it was ignored; did you mean epsilon?" in notes
 
 
-def test_lora_settings_without_use_peft_train_all_weights_as_there() -> None:
+def test_lora_settings_without_use_peft_train_all_weights_as_in_trl() -> None:
     imported = import_trl({"lora_r": 8, "load_in_4bit": False}, trainer="sft")
     assert "adapter" not in imported.recipe["model"]
-    assert "not imported: lora_r: TRL uses them only with use_peft=true, so all weights are trained" in said(imported)
+    assert "not imported: lora_r: TRL uses them only with use_peft=true, so all weights are trained" in format_notes(
+        imported
+    )
 
 
-# --- settings that mean one thing together -------------------------------------------------------------------------
+# --- settings that are imported together ---------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -297,20 +302,20 @@ def test_lora_settings_without_use_peft_train_all_weights_as_there() -> None:
         ({"rpo_alpha": 0.5, "ld_alpha": 0.5}, {"sigmoid": 1, "sft": 0.5}, "sum"),
     ],
 )
-def test_losses_of_dpo(settings: dict[str, Any], loss: Any, length: str) -> None:
-    found = resolved(import_trl(settings, trainer="dpo")).settings
-    assert found.loss == (loss or {"sigmoid": 0.8, "bco": 0.2, "sft": 1})
-    assert found.length == length
-    assert found.label_smoothing == settings.get("label_smoothing", 0)
+def test_dpo_loss_types_are_imported(settings: dict[str, Any], loss: Any, length: str) -> None:
+    dpo = resolve_imported(import_trl(settings, trainer="dpo")).settings
+    assert dpo.loss == (loss or {"sigmoid": 0.8, "bco": 0.2, "sft": 1})
+    assert dpo.length == length
+    assert dpo.label_smoothing == settings.get("label_smoothing", 0)
 
 
-def test_a_loss_that_is_not_here_is_an_error() -> None:
+def test_an_unsupported_loss_raises() -> None:
     with pytest.raises(ConfigError, match=r"loss_type='udpo' is not a supported DPO loss"):
         import_trl({"loss_type": "udpo"}, trainer="dpo")
 
 
 @pytest.mark.parametrize(
-    ("name", "more"),
+    ("name", "extra_settings"),
     [
         ("linear", {"warmup_steps": 10}),
         ("linear", {"warmup_steps": 0.1}),
@@ -321,14 +326,14 @@ def test_a_loss_that_is_not_here_is_an_error() -> None:
         ("polynomial", {"lr_scheduler_kwargs": {"lr_end": 1e-4}}),
     ],
 )
-def test_the_learning_rate_is_that_of_transformers(name: str, more: dict[str, Any]) -> None:
+def test_the_learning_rate_matches_the_transformers_scheduler(name: str, extra_settings: dict[str, Any]) -> None:
     optimizer = torch.optim.SGD([torch.nn.Parameter(torch.zeros(1))], lr=1e-3)
-    warmup = more.get("warmup_steps", 0) or 200 * more.get("warmup_ratio", 0)
+    warmup = extra_settings.get("warmup_steps", 0) or 200 * extra_settings.get("warmup_ratio", 0)
     steps = int(warmup if warmup >= 1 else 200 * warmup)
-    theirs: Any = get_scheduler(name, optimizer, steps, 200, more.get("lr_scheduler_kwargs"))
-    given = {"learning_rate": 1e-3, "max_steps": 200, "lr_scheduler_type": name, **more}
-    imported = import_trl(given, trainer="sft")
-    optim = resolved(imported).optim
+    scheduler: Any = get_scheduler(name, optimizer, steps, 200, extra_settings.get("lr_scheduler_kwargs"))
+    settings = {"learning_rate": 1e-3, "max_steps": 200, "lr_scheduler_type": name, **extra_settings}
+    imported = import_trl(settings, trainer="sft")
+    optim = resolve_imported(imported).optim
     for step in range(1, 201):
         factor = learning_rate_factor(
             step,
@@ -338,28 +343,28 @@ def test_the_learning_rate_is_that_of_transformers(name: str, more: dict[str, An
             floor=optim.min_learning_rate_ratio,
         )
         optimizer.step()
-        theirs.step()  # the rate of step n there is that after n - 1 calls: compared within one step
+        scheduler.step()  # transformers uses this rate one step later; the tolerance allows for that
         assert factor * 1e-3 == pytest.approx(optimizer.param_groups[0]["lr"], abs=1.1e-4)
 
 
-def test_a_schedule_that_is_not_here_is_said() -> None:
+def test_an_unsupported_schedule_is_reported() -> None:
     imported = import_trl({"lr_scheduler_type": "warmup_stable_decay"}, trainer="sft")
     assert imported.recipe["optim"]["schedule"] == "constant"
-    assert any("constant, linear and cosine schedules are supported" in note for note in said(imported))
+    assert any("constant, linear and cosine schedules are supported" in note for note in format_notes(imported))
 
 
-# --- it trains -----------------------------------------------------------------------------------------------------
+# --- end to end ----------------------------------------------------------------------------------------------------
 
 
 def test_an_imported_configuration_trains(tmp_path: Path) -> None:
     rows = [{"prompt": f"{a} + {b} =", "completion": f" {a + b}"} for a in range(6) for b in range(6)]
-    data = written(tmp_path, "\n".join(map(json.dumps, rows)), "sums.jsonl")
+    data = write_file(tmp_path, "\n".join(map(json.dumps, rows)), "sums.jsonl")
     config = {
         **{"model_name_or_path": "tiny", "dataset_name": str(data), "output_dir": str(tmp_path / "runs")},
         **{"max_steps": 2, "per_device_train_batch_size": 4, "gradient_accumulation_steps": 2, "learning_rate": "1e-3"},
         **{"completion_only_loss": True, "max_length": 64, "logging_steps": 1, "save_strategy": "no"},
     }
-    recipe = import_config("trl", written(tmp_path, yaml.safe_dump(config))).recipe
+    recipe = import_config("trl", write_file(tmp_path, yaml.safe_dump(config))).recipe
     del recipe["model"]["path"]
     recipe["model"]["scratch"] = {"hidden_size": 16, "num_layers": 1, "num_heads": 2, "vocab_size": 300}
     result = fairlead.train(recipe, {"data.cache": "none", "tracking.console": False})

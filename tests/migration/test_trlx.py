@@ -1,5 +1,8 @@
-"""`fairlead import trlx`: what becomes of a configuration, and that nothing of it goes without a word. Expected values
-are those of trlX's documentation and of the write-up of March 2023 on OPT-1.3B, and of torch's own schedulers."""
+"""Tests for `fairlead import trlx`, which must import or report every setting of a configuration.
+
+The expected values come from trlX's documentation, from the March 2023 write-up on OPT-1.3B and from the PyTorch
+schedulers.
+"""
 
 from __future__ import annotations
 
@@ -68,13 +71,13 @@ OPT: dict[str, Any] = {
         "gen_kwargs": {"max_new_tokens": 40, "top_k": 0, "top_p": 1.0, "do_sample": True},
     },
 }
-"""The whole configuration of the write-up."""
+"""This is the complete configuration from the write-up."""
 Command = Callable[..., tuple[int, str, str]]
 
 
 @pytest.fixture
 def command(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Command:
-    """Exit code, stdout and stderr of a command run in this process."""
+    """Return a function that runs a command in this process and returns its exit code, stdout and stderr."""
     monkeypatch.setattr(sys, "path", [*sys.path])
 
     def call(*arguments: object) -> tuple[int, str, str]:
@@ -89,8 +92,8 @@ def command(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str])
     return call
 
 
-def changed(base: dict[str, Any] = OPT, **settings: Any) -> Imported:
-    """``base`` with values set by `section__key`; a value of ... takes the key out."""
+def import_with(base: dict[str, Any] = OPT, **settings: Any) -> Imported:
+    """Import ``base`` with overrides given as `section__key`. A value of `...` removes the key."""
     config = deepcopy(base)
     for path, value in settings.items():
         *parents, last = path.split("__")
@@ -104,19 +107,19 @@ def changed(base: dict[str, Any] = OPT, **settings: Any) -> Imported:
     return import_trlx(config)
 
 
-def resolved(imported: Imported) -> ResolvedRecipe:
+def resolve_imported(imported: Imported) -> ResolvedRecipe:
     return resolve(imported.recipe)
 
 
-def noted(imported: Imported, key: str) -> list[str]:
-    """Kind and words of each note on a key."""
+def get_notes(imported: Imported, key: str) -> list[str]:
+    """Return the kind and the text of each note about ``key``."""
     return [f"{note.kind}: {note.text}" for note in imported.notes if note.what.split("=")[0] == key]
 
 
 # --- the write-up's configuration ----------------------------------------------------------------------------------
 
 
-def test_the_configuration_of_the_write_up_trains_what_it_trained(command: Command, tmp_path: Path) -> None:
+def test_the_write_up_configuration_gives_the_expected_trainable_parameters(command: Command, tmp_path: Path) -> None:
     source, recipe = tmp_path / "opt.json", tmp_path / "opt.yaml"
     source.write_text(json.dumps(OPT, indent=4))
     code, out, err = command("import", "trlx", source, "--out", recipe)
@@ -133,9 +136,9 @@ def test_the_configuration_of_the_write_up_trains_what_it_trained(command: Comma
     assert sum(parts.values()) == 262_144 + 2_049
 
 
-def test_every_number_of_the_write_up_arrives() -> None:
-    found = resolved(changed())
-    recipe, ppo = found.recipe, found.recipe.settings
+def test_every_value_of_the_write_up_configuration_is_imported() -> None:
+    resolved = resolve_imported(import_with())
+    recipe, ppo = resolved.recipe, resolved.recipe.settings
     assert recipe.algorithm == "ppo" and recipe.model.path == "facebook/opt-1.3b"
     adapter = recipe.model.adapter
     assert adapter is not None
@@ -150,11 +153,11 @@ def test_every_number_of_the_write_up_arrives() -> None:
     assert (ppo.kl_coef, ppo.adaptive_kl.target, ppo.adaptive_kl.horizon) == (0.05, 6, 10000)
     assert (ppo.gamma, ppo.gae_lambda, ppo.clip_range, ppo.value_clip_range, ppo.value_coef) == (1, 0.95, 0.2, 0.2, 1)
     assert (ppo.reward_scaling, ppo.reward_clip, ppo.top_k, ppo.top_p) == ("none", 10, 0, 1)
-    assert found.warnings == ()
+    assert resolved.warnings == ()
 
 
-def test_the_file_says_where_each_setting_comes_from_and_reads_as_the_recipe() -> None:
-    imported = changed()
+def test_the_recipe_file_annotates_the_origin_of_each_setting_and_parses_to_the_recipe() -> None:
+    imported = import_with()
     lines = [line for line in imported.text.splitlines() if not line.startswith("#") and not line.endswith(":")]
     assert all("  # " in line for line in lines)
     assert "    horizon: 10000  # method.horizon" in lines
@@ -162,7 +165,7 @@ def test_the_file_says_where_each_setting_comes_from_and_reads_as_the_recipe() -
     assert yaml.safe_load(imported.text.replace("1e-0", "1.0e-0")) == imported.recipe
 
 
-def test_yaml_json_and_dotted_keys_are_one_configuration(tmp_path: Path) -> None:
+def test_yaml_json_and_dotted_keys_give_the_same_recipe(tmp_path: Path) -> None:
     flat: dict[str, Any] = {}
 
     def flatten(prefix: str, value: Any) -> None:
@@ -177,15 +180,15 @@ def test_yaml_json_and_dotted_keys_are_one_configuration(tmp_path: Path) -> None
     (tmp_path / "flat.json").write_text(json.dumps(flat))
     hparams = {**OPT, "train.batch_size": 64, "method.gen_kwargs.max_new_tokens": 9}
     (tmp_path / "both.json").write_text(json.dumps(hparams))
-    whole = changed().recipe
-    assert import_config("trlx", tmp_path / "nested.yml").recipe == whole
-    assert import_config("trlx", tmp_path / "flat.json").recipe == whole
+    expected = import_with().recipe
+    assert import_config("trlx", tmp_path / "nested.yml").recipe == expected
+    assert import_config("trlx", tmp_path / "flat.json").recipe == expected
     both = import_config("trlx", tmp_path / "both.json").recipe
     assert (both["train"]["batch_size"], both["ppo"]["max_new_tokens"]) == (64, 9)
     assert both["ppo"]["kl_coef"] == 0.05
 
 
-# --- nothing without a word ----------------------------------------------------------------------------------------
+# --- every setting is imported or reported -------------------------------------------------------------------------
 
 FIELDS: dict[str, Any] = {
     "train.total_steps": 77,
@@ -239,21 +242,21 @@ FIELDS: dict[str, Any] = {
     "method.gen_kwargs": {"temperature": 0.7, "min_length": 5, "do_sample": False, "num_beams": 4, "eos_token_id": 2},
     "method.gen_experience_kwargs": {"top_k": 5, "repetition_penalty": 1.2},
 }
-"""Every field of trlX's PPO configuration (main), none with a value that asks for nothing."""
+"""These are all the fields of trlX's PPO configuration (main branch), each with a value that has an effect."""
 
 
 @pytest.mark.parametrize("key", FIELDS)
-def test_every_field_is_taken_over_or_spoken_of(key: str) -> None:
+def test_every_field_is_imported_or_reported(key: str) -> None:
     config = {**OPT, key: FIELDS[key]}
     imported = import_trlx(config)
-    places = [f"{key}.{name}" for name in FIELDS[key]] if isinstance(FIELDS[key], dict) else [key]
-    said = imported.text + "\n".join(map(str, imported.notes))
-    assert [place for place in places if place not in said] == []
+    keys = [f"{key}.{name}" for name in FIELDS[key]] if isinstance(FIELDS[key], dict) else [key]
+    output = imported.text + "\n".join(map(str, imported.notes))
+    assert [dotted_key for dotted_key in keys if dotted_key not in output] == []
     assert [note for note in imported.notes if note.kind == "not known"] == []
-    resolved(imported)
+    resolve_imported(imported)
 
 
-def test_what_trlx_does_not_know_is_listed_and_stops_nothing(command: Command, tmp_path: Path) -> None:
+def test_unknown_keys_are_reported_and_do_not_stop_the_import(command: Command, tmp_path: Path) -> None:
     source = tmp_path / "config.yml"
     source.write_text(yaml.safe_dump({**OPT, "method.cliprnage": 0.3, "extra": {"a": 1}}))
     code, out, err = command("import", "trlx", source)
@@ -292,26 +295,26 @@ RANDOM_WALKS: dict[str, Any] = {
         "gen_kwargs": {"max_new_tokens": 9, "top_k": 0, "top_p": 1.0, "temperature": 1.0, "do_sample": True},
     },
 }
-"""trlX's own example of RFT."""
+"""This is trlX's own RFT example."""
 
 
-def test_a_configuration_of_rft_becomes_one_with_nothing_unsaid() -> None:
-    imported = changed(RANDOM_WALKS)
-    found = resolved(imported).recipe
-    rft = found.settings
-    assert (found.algorithm, found.train.steps, found.train.batch_size) == ("rft", 1000, 100)
+def test_an_rft_configuration_is_imported_without_unknown_keys() -> None:
+    imported = import_with(RANDOM_WALKS)
+    recipe = resolve_imported(imported).recipe
+    rft = recipe.settings
+    assert (recipe.algorithm, recipe.train.steps, recipe.train.batch_size) == ("rft", 1000, 100)
     assert (rft.num_samples, rft.epochs, rft.start_percentile, rft.end_percentile) == (100, 1, 0.9, 0.95)
-    assert (rft.rollout_size, rft.max_new_tokens, found.optim.schedule) == ("all", 9, "constant")
+    assert (rft.rollout_size, rft.max_new_tokens, recipe.optim.schedule) == ("all", 9, "constant")
     assert not [note for note in imported.notes if note.kind == "not known"]
     assert any(note.what == "batch size" for note in imported.notes)
 
 
 def test_an_epoch_of_rft_is_one_improve_step() -> None:
-    imported = changed(RANDOM_WALKS, train__total_steps=..., train__epochs=10, method__n_improve_steps=4)
-    assert resolved(imported).recipe.train.epochs == 3  # rounds of four of them
+    imported = import_with(RANDOM_WALKS, train__total_steps=..., train__epochs=10, method__n_improve_steps=4)
+    assert resolve_imported(imported).recipe.train.epochs == 3  # each round has four improve steps
 
 
-# --- what has no recipe --------------------------------------------------------------------------------------------
+# --- unsupported configurations ------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -329,12 +332,12 @@ def test_an_epoch_of_rft_is_one_improve_step() -> None:
         ({"method__init_kl_coef": "high"}, "cannot import method.init_kl_coef='high': expected a number"),
     ],
 )  # fmt: skip
-def test_what_cannot_be_a_recipe_is_an_error(settings: dict[str, Any], message: str) -> None:
+def test_unsupported_or_invalid_settings_raise(settings: dict[str, Any], message: str) -> None:
     with pytest.raises(ConfigError, match=message):
-        changed(**settings)
+        import_with(**settings)
 
 
-def test_a_value_the_recipe_refuses_is_an_error(tmp_path: Path) -> None:
+def test_an_out_of_range_value_or_an_unknown_toolkit_raises(tmp_path: Path) -> None:
     source = tmp_path / "config.json"
     source.write_text(json.dumps({**OPT, "method.lam": 1.5}))
     with pytest.raises(ConfigError, match=r"ppo\.gae_lambda.*got 1\.5"):
@@ -343,7 +346,7 @@ def test_a_value_the_recipe_refuses_is_an_error(tmp_path: Path) -> None:
         import_config("trlxx", source)
 
 
-def test_a_file_that_is_there_is_not_written_over(command: Command, tmp_path: Path) -> None:
+def test_an_existing_file_is_not_overwritten(command: Command, tmp_path: Path) -> None:
     source = tmp_path / "config.json"
     source.write_text(json.dumps(OPT))
     code, _, err = command("import", "trlx", source, "--out", source)
@@ -351,21 +354,21 @@ def test_a_file_that_is_there_is_not_written_over(command: Command, tmp_path: Pa
     assert json.loads(source.read_text()) == OPT
 
 
-# --- keys that mean one thing together -----------------------------------------------------------------------------
+# --- settings that are imported together ---------------------------------------------------------------------------
 
 
-def rates(schedule: Any, steps: int) -> list[float]:
-    """Those of torch's scheduler in trlX's loop, one before each step."""
-    found: list[float] = []
+def collect_torch_rates(schedule: Any, steps: int) -> list[float]:
+    """Return the learning rate of a PyTorch scheduler before each step, as in trlX's loop."""
+    rates: list[float] = []
     for _ in range(steps):
-        found.append(schedule.optimizer.param_groups[0]["lr"])
+        rates.append(schedule.optimizer.param_groups[0]["lr"])
         schedule.optimizer.step()
         schedule.step()
-    return found
+    return rates
 
 
-def ours(imported: Imported, steps: int) -> list[float]:
-    optim = resolved(imported).recipe.optim
+def compute_imported_rates(imported: Imported, steps: int) -> list[float]:
+    optim = resolve_imported(imported).recipe.optim
     return [
         optim.learning_rate
         * learning_rate_factor(
@@ -390,38 +393,42 @@ def ours(imported: Imported, steps: int) -> list[float]:
         ("linear", {"start_factor": 1.0, "end_factor": 1.0, "total_iters": 200}, "constant"),
     ],
 )
-def test_the_learning_rate_is_that_of_torchs_scheduler(name: str, kwargs: dict[str, float], kind: str) -> None:
+def test_the_learning_rate_matches_the_pytorch_scheduler(name: str, kwargs: dict[str, float], kind: str) -> None:
     optimizer = torch.optim.SGD([torch.nn.Parameter(torch.zeros(1))], lr=1e-3)
-    made: Any = {
+    scheduler_class: Any = {
         "cosine_annealing": torch.optim.lr_scheduler.CosineAnnealingLR,
         "linear": torch.optim.lr_scheduler.LinearLR,
     }[name]
-    imported = changed(train__total_steps=200, optimizer__kwargs__lr=1e-3, scheduler={"name": name, "kwargs": kwargs})
-    assert resolved(imported).recipe.optim.schedule == kind
-    assert ours(imported, 200) == pytest.approx(rates(made(optimizer, **kwargs), 200), rel=0.02, abs=2e-5)
-    assert noted(imported, "scheduler.kwargs.T_max") == noted(imported, "scheduler.name") == []
+    imported = import_with(
+        train__total_steps=200, optimizer__kwargs__lr=1e-3, scheduler={"name": name, "kwargs": kwargs}
+    )
+    assert resolve_imported(imported).recipe.optim.schedule == kind
+    assert compute_imported_rates(imported, 200) == pytest.approx(
+        collect_torch_rates(scheduler_class(optimizer, **kwargs), 200), rel=0.02, abs=2e-5
+    )
+    assert get_notes(imported, "scheduler.kwargs.T_max") == get_notes(imported, "scheduler.name") == []
 
 
 def test_torchs_linear_schedule_is_a_warm_up_by_default() -> None:
-    imported = changed(scheduler={"name": "linear"})
-    optim = resolved(imported).recipe.optim
+    imported = import_with(scheduler={"name": "linear"})
+    optim = resolve_imported(imported).recipe.optim
     assert (optim.schedule, optim.warmup_steps) == ("constant", 5)
-    assert noted(imported, "scheduler.name") == [
+    assert get_notes(imported, "scheduler.name") == [
         "differs: the learning rate rises from 0 to lr; trlX goes from 0.333 to 1 times lr in 5 steps"
     ]
 
 
 def test_epochs_are_rounds_and_bound_the_steps() -> None:
-    """trlX: min(total_steps, epochs * ppo_epochs * minibatches)."""
-    assert changed(train__epochs=20).recipe["train"]["steps"] == 20 * 4 * 4 == 320
-    assert changed(train__epochs=20, train__batch_size=100).recipe["train"]["steps"] == 20 * 4 * 2
-    assert changed(train__epochs=...).recipe["train"]["steps"] == 10000
+    """trlX trains for min(total_steps, epochs * ppo_epochs * minibatches) steps."""
+    assert import_with(train__epochs=20).recipe["train"]["steps"] == 20 * 4 * 4 == 320
+    assert import_with(train__epochs=20, train__batch_size=100).recipe["train"]["steps"] == 20 * 4 * 2
+    assert import_with(train__epochs=...).recipe["train"]["steps"] == 10000
 
 
-def test_rollouts_come_in_whole_chunks() -> None:
-    imported = changed(method__num_rollouts=140, method__chunk_size=20, train__epochs=1)
+def test_the_rollout_size_is_rounded_up_to_whole_chunks() -> None:
+    imported = import_with(method__num_rollouts=140, method__chunk_size=20, train__epochs=1)
     assert (imported.recipe["ppo"]["rollout_size"], imported.recipe["train"]["steps"]) == (140, 4 * 5)
-    imported = changed(method__num_rollouts=128, method__chunk_size=100, train__epochs=1)
+    imported = import_with(method__num_rollouts=128, method__chunk_size=100, train__epochs=1)
     assert (imported.recipe["ppo"]["rollout_size"], imported.recipe["train"]["steps"]) == (200, 4 * 7)
 
 
@@ -429,60 +436,62 @@ def test_rollouts_come_in_whole_chunks() -> None:
     ("scale", "scaling"),
     [("running", "running"), ("ref", "first"), ("ignored", "none"), (None, "none"), (False, "none")],
 )
-def test_reward_scaling_by_its_names(scale: Any, scaling: str) -> None:
-    imported = changed(method__scale_reward=scale)
-    assert resolved(imported).recipe.settings.reward_scaling == scaling
-    clipped = noted(imported, "method.cliprange_reward")
+def test_reward_scaling_names_are_translated(scale: Any, scaling: str) -> None:
+    imported = import_with(method__scale_reward=scale)
+    assert resolve_imported(imported).recipe.settings.reward_scaling == scaling
+    clipped = get_notes(imported, "method.cliprange_reward")
     assert clipped == (
         ["differs: scores are clipped after scaling; trlX clips them before"] if scaling != "none" else []
     )
 
 
-def test_a_given_reference_deviation_is_a_weight_and_said() -> None:
-    imported = changed(method__scale_reward="ref", method__ref_mean=0.1, method__ref_std=4.0)
+def test_an_explicit_ref_std_is_reported_as_a_reward_weight() -> None:
+    imported = import_with(method__scale_reward="ref", method__ref_mean=0.1, method__ref_std=4.0)
     assert imported.recipe["ppo"]["reward_scaling"] == "none"
-    (note,) = noted(imported, "method.ref_std")
+    (note,) = get_notes(imported, "method.ref_std")
     assert note.startswith("not carried over") and "weight: 0.25" in note
-    assert noted(imported, "method.ref_mean")
-    assert "trlX uses it only with" in noted(changed(method__ref_std=4.0), "method.ref_std")[0]
+    assert get_notes(imported, "method.ref_mean")
+    assert "trlX uses it only with" in get_notes(import_with(method__ref_std=4.0), "method.ref_std")[0]
 
 
 def test_a_falsy_reward_clip_clips_nothing() -> None:
     for value in (0, None, False):
-        assert resolved(changed(method__cliprange_reward=value)).recipe.settings.reward_clip is None
+        assert resolve_imported(import_with(method__cliprange_reward=value)).recipe.settings.reward_clip is None
 
 
-def test_a_fixed_coefficient_has_no_controller() -> None:
-    fixed = changed(method__target=None)
-    assert resolved(fixed).recipe.settings.adaptive_kl is None
-    assert noted(fixed, "method.horizon") == ["not carried over: it has no effect on a fixed KL coefficient"]
-    zero = changed(method__init_kl_coef=0)
-    settings = resolved(zero).recipe.settings
+def test_a_fixed_kl_coefficient_has_no_adaptive_controller() -> None:
+    fixed = import_with(method__target=None)
+    assert resolve_imported(fixed).recipe.settings.adaptive_kl is None
+    assert get_notes(fixed, "method.horizon") == ["not carried over: it has no effect on a fixed KL coefficient"]
+    zero = import_with(method__init_kl_coef=0)
+    settings = resolve_imported(zero).recipe.settings
     assert (settings.kl_coef, settings.adaptive_kl) == (0, None)
-    assert noted(zero, "method.target") == ["not carried over: an adaptive KL coefficient that starts at 0 stays at 0"]
+    assert get_notes(zero, "method.target") == [
+        "not carried over: an adaptive KL coefficient that starts at 0 stays at 0"
+    ]
 
 
-def test_rollouts_sample_by_their_own_arguments_where_given() -> None:
-    imported = changed(
+def test_rollouts_use_gen_experience_kwargs_if_they_are_set() -> None:
+    imported = import_with(
         method__gen_kwargs={"max_new_tokens": 40, "temperature": 0.5, "do_sample": True, "top_p": 0.9},
         method__gen_experience_kwargs={"max_new_tokens": 30, "temperature": 1.0},
     )
-    ppo = resolved(imported).recipe.settings
+    ppo = resolve_imported(imported).recipe.settings
     assert (ppo.max_new_tokens, ppo.temperature, ppo.eval_temperature, ppo.top_p) == (30, 1.0, 0.5, 1.0)
-    assert len(noted(imported, "method.gen_kwargs.max_new_tokens")) == 1
-    assert len(noted(imported, "method.gen_kwargs.top_p")) == 1
+    assert len(get_notes(imported, "method.gen_kwargs.max_new_tokens")) == 1
+    assert len(get_notes(imported, "method.gen_kwargs.top_p")) == 1
 
 
-def test_of_a_list_to_try_at_evaluation_the_first_is_taken() -> None:
-    imported = changed(method__gen_kwargs__temperature=[0.7, 1.0])
+def test_the_first_value_of_a_list_in_gen_kwargs_is_used() -> None:
+    imported = import_with(method__gen_kwargs__temperature=[0.7, 1.0])
     assert imported.recipe["ppo"]["temperature"] == 0.7
-    assert any("the first value is used" in note for note in noted(imported, "method.gen_kwargs.temperature"))
+    assert any("the first value is used" in note for note in get_notes(imported, "method.gen_kwargs.temperature"))
 
 
 # --- models --------------------------------------------------------------------------------------------------------
 
 
-def test_peft_config_is_an_adapter_and_the_layers_beside_it_were_never_read() -> None:
+def test_peft_config_becomes_an_adapter_and_num_layers_unfrozen_is_ignored() -> None:
     config = {
         "peft_type": "LORA",
         "r": 4,
@@ -495,8 +504,8 @@ def test_peft_config_is_an_adapter_and_the_layers_beside_it_were_never_read() ->
         "task_type": "CAUSAL_LM",
         "bias": "none",
     }
-    imported = changed(model={"model_path": "gpt2", "num_layers_unfrozen": 2, "peft_config": config})
-    adapter = resolved(imported).recipe.model.adapter
+    imported = import_with(model={"model_path": "gpt2", "num_layers_unfrozen": 2, "peft_config": config})
+    adapter = resolve_imported(imported).recipe.model.adapter
     assert adapter is not None
     assert (adapter.method, adapter.rank, adapter.alpha, adapter.target_modules) == (
         "rslora",
@@ -510,49 +519,51 @@ def test_peft_config_is_an_adapter_and_the_layers_beside_it_were_never_read() ->
         None,
         0,
     )
-    assert noted(imported, "model.num_layers_unfrozen") == ["not carried over: trlX ignores it when peft_config is set"]
-    assert noted(imported, "model.peft_config.lora_dropout")
+    assert get_notes(imported, "model.num_layers_unfrozen") == [
+        "not carried over: trlX ignores it when peft_config is set"
+    ]
+    assert get_notes(imported, "model.peft_config.lora_dropout")
     with pytest.raises(ConfigError, match=r"layers_to_transform=\[1, 3\].*one contiguous range"):
-        changed(model={"model_path": "gpt2", "peft_config": {"layers_to_transform": [1, 3]}})
+        import_with(model={"model_path": "gpt2", "peft_config": {"layers_to_transform": [1, 3]}})
 
 
-def test_a_regular_expression_of_peft_is_one_here_and_defaults_are_pefts() -> None:
-    imported = changed(model={"model_path": "gpt2", "peft_config": {"target_modules": ".*attn.*"}})
+def test_a_peft_target_regex_is_imported_and_defaults_follow_peft() -> None:
+    imported = import_with(model={"model_path": "gpt2", "peft_config": {"target_modules": ".*attn.*"}})
     adapter = imported.recipe["model"]["adapter"]
     assert adapter == {"rank": 8, "alpha": 8, "target_modules": "re:.*attn.*"}
-    imported = changed(model={"model_path": "gpt2", "peft_config": {"r": 16}})
+    imported = import_with(model={"model_path": "gpt2", "peft_config": {"r": 16}})
     assert imported.recipe["model"]["adapter"] == {"rank": 16, "alpha": 8}
-    assert noted(imported, "model.peft_config.target_modules")
+    assert get_notes(imported, "model.peft_config.target_modules")
 
 
-def test_layers_trained_in_full_and_layers_of_the_value() -> None:
-    imported = changed(model={"model_path": "gpt2", "num_layers_unfrozen": 3}, method__num_value_layers_unfrozen=2)
-    found = resolved(imported).recipe
-    assert (found.model.adapter, found.model.num_layers_unfrozen) == (None, 3)
-    assert (found.settings.value.trunk, found.settings.value.num_layers) == ("layers", 2)
-    assert resolved(changed(model={"model_path": "gpt2"})).recipe.model.num_layers_unfrozen is None
-    beside = changed(method__num_value_layers_unfrozen=2)
-    assert "value" not in beside.recipe["ppo"]
-    assert "ppo.value.backbone=adapter" in noted(beside, "method.num_value_layers_unfrozen")[0]
+def test_unfrozen_policy_and_value_layers_are_imported() -> None:
+    imported = import_with(model={"model_path": "gpt2", "num_layers_unfrozen": 3}, method__num_value_layers_unfrozen=2)
+    recipe = resolve_imported(imported).recipe
+    assert (recipe.model.adapter, recipe.model.num_layers_unfrozen) == (None, 3)
+    assert (recipe.settings.value.trunk, recipe.settings.value.num_layers) == ("layers", 2)
+    assert resolve_imported(import_with(model={"model_path": "gpt2"})).recipe.model.num_layers_unfrozen is None
+    with_adapter = import_with(method__num_value_layers_unfrozen=2)
+    assert "value" not in with_adapter.recipe["ppo"]
+    assert "ppo.value.backbone=adapter" in get_notes(with_adapter, "method.num_value_layers_unfrozen")[0]
 
 
-def test_sft_keeps_dropout_and_its_last_step(tmp_path: Path) -> None:
+def test_sft_keeps_the_dropout_and_the_total_steps(tmp_path: Path) -> None:
     config = {
         **{section: OPT[section] for section in ("model", "optimizer", "scheduler", "tokenizer")},
         "train": {**OPT["train"], "trainer": "AccelerateSFTTrainer", "total_steps": 1000, "epochs": 100},
         "method": {"name": "sftconfig", "gen_kwargs": {"max_new_tokens": 40, "top_k": 0}},
     }
     imported = import_trlx(config)
-    recipe = resolved(imported).recipe
+    recipe = resolve_imported(imported).recipe
     assert recipe.algorithm == "sft" and set(imported.recipe) & {"sft", "ppo"} == set()
     assert recipe.model.adapter is not None and recipe.model.adapter.dropout == 0.05
     assert recipe.train.steps == 1000
-    assert noted(imported, "train.epochs") and noted(imported, "method.gen_kwargs")
-    assert noted(imported, "tokenizer.truncation_side") == []
+    assert get_notes(imported, "train.epochs") and get_notes(imported, "method.gen_kwargs")
+    assert get_notes(imported, "tokenizer.truncation_side") == []
 
 
-def test_the_trainer_decides_where_the_method_is_named_otherwise() -> None:
-    """trlX's own configs/sft_config.yml names `ppoconfig` beside AccelerateSFTTrainer."""
-    imported = changed(train__trainer="AccelerateSFTTrainer")
-    assert resolved(imported).recipe.algorithm == "sft"
-    assert noted(imported, "method.cliprange") == ["not carried over: it belongs to another method"]
+def test_the_trainer_takes_precedence_over_the_method_name() -> None:
+    """trlX's own configs/sft_config.yml combines the method `ppoconfig` with AccelerateSFTTrainer."""
+    imported = import_with(train__trainer="AccelerateSFTTrainer")
+    assert resolve_imported(imported).recipe.algorithm == "sft"
+    assert get_notes(imported, "method.cliprange") == ["not carried over: it belongs to another method"]

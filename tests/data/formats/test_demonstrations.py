@@ -1,4 +1,4 @@
-"""Prompts with answers, with several, with labels, and alone."""
+"""Tests for parsing demonstrations, rows with several responses, labelled responses and bare prompts."""
 
 from collections import Counter
 from typing import Any
@@ -74,19 +74,19 @@ def test_rows_are_recognised_by_their_fields(row: dict[str, Any], format: str, r
 
 
 @pytest.mark.parametrize(
-    "said",
+    "input_text",
     ["noinput", "<noinput>", "No input", "No input.", "<no input>.", "Noinput", "<noinput", "\\<noinput\\>",
      "`<noinput>`", "{\\noinput}", "< noinput >", "<none>"],
 )  # fmt: skip
-def test_an_input_that_says_there_is_none_is_none(said: str) -> None:
+def test_a_placeholder_for_an_empty_input_is_removed(input_text: str) -> None:
     notes = Counter[str]()
-    assert parse({"instruction": "i", "input": said, "output": "o"}, notes) == Demonstration("i", "o")
+    assert parse({"instruction": "i", "input": input_text, "output": "o"}, notes) == Demonstration("i", "o")
     assert notes == {"placeholder for an empty input removed": 1}
 
 
-@pytest.mark.parametrize("said", ["None", "No input was given to the program.", "no", "0", "N/A"])
-def test_other_inputs_stay(said: str) -> None:
-    assert parse({"instruction": "i", "input": said, "output": "o"}) == Demonstration(f"i\n\n{said}", "o")
+@pytest.mark.parametrize("input_text", ["None", "No input was given to the program.", "no", "0", "N/A"])
+def test_inputs_that_are_not_placeholders_are_kept(input_text: str) -> None:
+    assert parse({"instruction": "i", "input": input_text, "output": "o"}) == Demonstration(f"i\n\n{input_text}", "o")
 
 
 @pytest.mark.parametrize(
@@ -103,7 +103,7 @@ def test_other_inputs_stay(said: str) -> None:
         ({"text": True}, "text must be text, got bool True"),
     ],
 )
-def test_a_value_of_the_wrong_type_is_an_error_with_its_place(row: dict[str, Any], error: str) -> None:
+def test_a_value_of_the_wrong_type_raises_with_its_location(row: dict[str, Any], error: str) -> None:
     with pytest.raises(DataError) as caught:
         parse(row)
     assert str(caught.value).startswith(f"a.jsonl:7: {error}")

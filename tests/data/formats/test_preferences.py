@@ -1,4 +1,4 @@
-"""Pairs, judgements and rankings."""
+"""Tests for parsing preference pairs, judgements and rankings."""
 
 import json
 from collections import Counter
@@ -22,8 +22,8 @@ def user(content: str) -> Message:
     return {"role": "user", "content": content}
 
 
-def assistant(content: str, **more: Any) -> Message:
-    return {"role": "assistant", "content": content, **more}  # type: ignore[typeddict-item]
+def assistant(content: str, **extra_fields: Any) -> Message:
+    return {"role": "assistant", "content": content, **extra_fields}  # type: ignore[typeddict-item]
 
 
 SYSTEM: Message = {"role": "system", "content": "s"}
@@ -39,7 +39,7 @@ GPT = {"from": "gpt", "value": "c"}
         ({"query": "q", "positive": "c", "negative": "r"}, "preference", Preference("q", "c", "r")),
         ({"prompt": [user("q")], "chosen": [assistant("c")], "rejected": [assistant("r")]}, "preference",
          Preference((user("q"),), "c", "r")),
-        # UltraFeedback as the hub has it: the prompt again in both conversations, and scores
+        # UltraFeedback on the Hub repeats the prompt in both conversations and has scores.
         ({"prompt": "q", "chosen": [user("q"), assistant("c")], "rejected": [user("q"), assistant("r")],
           "messages": [user("q"), assistant("c")], "score_chosen": 8.5, "score_rejected": 6.0}, "preference",
          Preference("q", "c", "r", 2.5)),
@@ -47,7 +47,7 @@ GPT = {"from": "gpt", "value": "c"}
          "preference", Preference("q", "c", "r", 1.0)),
         ({"prompt": "q", "chosen": "c", "rejected": "r", "margin": 3, "score_chosen": 5, "score_rejected": 4},
          "preference", Preference("q", "c", "r", 3.0)),
-        # the conversations hold more than the prompt, or go on from it
+        # The conversations contain more than the prompt, or continue it.
         ({"prompt": "q", "chosen": [SYSTEM, user("q"), assistant("c")],
           "rejected": [SYSTEM, user("q"), assistant("r")]}, "preference", Preference((SYSTEM, user("q")), "c", "r")),
         ({"prompt": "q", "chosen": [assistant("a"), user("b"), assistant("c")],
@@ -70,7 +70,7 @@ GPT = {"from": "gpt", "value": "c"}
          Preference("q", "c", "r")),
     ],
 )  # fmt: skip
-def test_pairs_come_in_many_forms(row: dict[str, Any], format: str, pair: Preference) -> None:
+def test_pairs_are_parsed_from_each_format(row: dict[str, Any], format: str, pair: Preference) -> None:
     assert recognise(Row(row, "x")).name == format
     assert parse(row) == pair
 
@@ -88,11 +88,11 @@ def test_pairs_come_in_many_forms(row: dict[str, Any], format: str, pair: Prefer
           "rejected": [assistant("r")]}, "a tool call is compared"),
     ],
 )  # fmt: skip
-def test_what_is_no_pair_is_dropped_for_a_reason(row: dict[str, Any], reason: str) -> None:
+def test_an_invalid_pair_is_dropped_with_a_reason(row: dict[str, Any], reason: str) -> None:
     assert parse(row) == reason
 
 
-def test_the_reasoning_of_a_compared_answer_is_left_out_and_noted() -> None:
+def test_the_reasoning_of_a_compared_response_is_removed_and_noted() -> None:
     notes = Counter[str]()
     row = {"prompt": "q", "chosen": [assistant("c", reasoning_content="hm")], "rejected": [assistant("r")]}
     assert parse(row, notes) == Preference("q", "c", "r")
@@ -100,7 +100,7 @@ def test_the_reasoning_of_a_compared_answer_is_left_out_and_noted() -> None:
 
 
 @pytest.mark.parametrize("score", ["five", True, float("nan")])
-def test_a_score_that_is_no_number_is_an_error(score: Any) -> None:
+def test_a_non_numeric_score_raises(score: Any) -> None:
     with pytest.raises(DataError, match=r"^a\.jsonl:7: score_chosen must be a number"):
         parse({"prompt": "q", "chosen": "c", "rejected": "r", "score_chosen": score, "score_rejected": 1})
 
@@ -109,7 +109,7 @@ def test_a_score_that_is_no_number_is_an_error(score: Any) -> None:
 
 
 @pytest.mark.parametrize(
-    ("preference", "judged"),
+    ("preference", "expected"),
     [
         (1, Preference("i", "one", "two", 1.0)),
         (2, Preference("i", "two", "one", 1.0)),
@@ -121,19 +121,19 @@ def test_a_score_that_is_no_number_is_an_error(score: Any) -> None:
         (None, "not judged"),
     ],
 )
-def test_alpaca_eval_says_which_output_is_better_and_how_surely(preference: Any, judged: Any) -> None:
+def test_an_alpaca_eval_preference_gives_the_winner_and_the_margin(preference: Any, expected: Any) -> None:
     row = {"instruction": "i", "output_1": "one", "output_2": "two", "preference": preference, "annotator": "gpt4"}
-    assert parse(row) == judged
+    assert parse(row) == expected
 
 
 @pytest.mark.parametrize("preference", [3, -1, 0.5])
-def test_a_judgement_out_of_its_range_is_an_error(preference: Any) -> None:
+def test_a_judgement_out_of_range_raises(preference: Any) -> None:
     with pytest.raises(DataError, match=r"^a\.jsonl:7: preference must be"):
         parse({"instruction": "i", "output_1": "one", "output_2": "two", "preference": preference})
 
 
 @pytest.mark.parametrize("preference", ["one", True])
-def test_a_judgement_that_is_neither_a_number_nor_a_verdict_is_an_error(preference: Any) -> None:
+def test_a_judgement_that_is_neither_a_number_nor_a_verdict_raises(preference: Any) -> None:
     with pytest.raises(DataError, match=rf"^a\.jsonl:7: preference is {preference!r}, which names neither output_1"):
         parse({"instruction": "i", "output_1": "one", "output_2": "two", "preference": preference})
 
@@ -150,7 +150,7 @@ def test_a_judgement_that_is_neither_a_number_nor_a_verdict_is_an_error(preferen
         ({"prompt": "q", "completions": ["a", "b", "c"], "ranks": [2, 1, 2]},
          Ranking("q", ("b", "a", "c"), (-1.0, -2.0, -2.0))),
         ({"prompt": "q", "responses": ["a", "b"], "scores": None}, Ranking("q", ("a", "b"))),
-        # UltraFeedback as first published
+        # The original UltraFeedback format
         ({"instruction": "i", "models": ["x", "y"],
           "completions": [{"response": "a", "overall_score": 6.5}, {"response": "b", "overall_score": 8.0}]},
          Ranking("i", ("b", "a"), (8.0, 6.5))),
@@ -160,12 +160,12 @@ def test_a_judgement_that_is_neither_a_number_nor_a_verdict_is_an_error(preferen
         ({"prompt": "q", "responses": ["a"]}, "fewer than two responses"),
     ],
 )  # fmt: skip
-def test_a_ranking_stands_best_first(row: dict[str, Any], ranking: Any) -> None:
+def test_a_ranking_is_sorted_best_first(row: dict[str, Any], ranking: Any) -> None:
     assert recognise(Row(row, "x")).name == "ranking"
     assert parse(row) == ranking
 
 
-def test_answers_that_are_empty_or_without_a_score_are_left_out_of_a_ranking() -> None:
+def test_empty_and_unscored_responses_are_removed_from_a_ranking() -> None:
     notes = Counter[str]()
     row = {"prompt": "q", "responses": ["a", " ", "b", "c"], "scores": [1, 5, None, 2]}
     assert parse(row, notes) == Ranking("q", ("c", "a"), (2.0, 1.0))
@@ -176,23 +176,23 @@ def test_answers_that_are_empty_or_without_a_score_are_left_out_of_a_ranking() -
 
 
 @pytest.mark.parametrize(
-    ("more", "error"),
+    ("extra_fields", "error"),
     [
         ({"scores": [1]}, "scores must be a list of 2 numbers, one for each of responses"),
         ({"scores": ["one", 2]}, "scores must be a number, got 'one'"),
         ({"responses": ["a", 3]}, "responses must be a list of texts"),
     ],
 )
-def test_a_wrong_ranking_is_an_error_with_its_place(more: dict[str, Any], error: str) -> None:
+def test_an_invalid_ranking_raises_with_its_location(extra_fields: dict[str, Any], error: str) -> None:
     with pytest.raises(DataError) as caught:
-        parse({"prompt": "q", "responses": ["a", "b"], **more})
+        parse({"prompt": "q", "responses": ["a", "b"], **extra_fields})
     assert str(caught.value).startswith(f"a.jsonl:7: {error}")
 
 
-def test_lmflows_pairs_for_a_reward_model_are_read_without_a_type(tmp_path: Path) -> None:
-    """Its own file: an object of instances, prompt and answer in one text on both sides."""
-    asked = "###Human: Is it safe?###Assistant:"
-    rows = [{"positive": f"{asked} Yes, it is.", "negative": f"{asked} No."}]
+def test_lmflow_reward_model_pairs_are_read_without_a_type_field(tmp_path: Path) -> None:
+    """LMFlow's file is an object of instances in which each side has the prompt and the response in one text."""
+    prompt = "###Human: Is it safe?###Assistant:"
+    rows = [{"positive": f"{prompt} Yes, it is.", "negative": f"{prompt} No."}]
     (tmp_path / "pairs.json").write_text(json.dumps({"instances": rows}), "utf-8")
     records, _ = load_records(str(tmp_path / "pairs.json"), Preference)
     (record,) = records

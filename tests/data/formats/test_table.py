@@ -1,4 +1,4 @@
-"""The table of formats, and how it is asked."""
+"""Tests for the registry of data formats and for matching rows against it."""
 
 from pathlib import Path
 from typing import Any
@@ -18,7 +18,7 @@ from fairlead.types import Demonstration, Preference, Prompt, Text
 DOCS = Path(__file__).parents[3] / "docs/reference/data-formats.md"
 
 
-def test_every_format_stands_in_the_docs_with_its_fields() -> None:
+def test_every_format_is_documented_with_its_fields() -> None:
     lines = DOCS.read_text("utf-8").splitlines()
     rows = [[cell.strip() for cell in line.strip("|").split("|")] for line in lines if line.startswith("| `")]
     table = {row[0].strip("`"): row for row in rows if len(row) == 4}
@@ -29,19 +29,19 @@ def test_every_format_stands_in_the_docs_with_its_fields() -> None:
 
 
 @pytest.mark.parametrize("kind", list(UNSUPPORTED_LMFLOW_TYPES))
-def test_lmflow_types_without_text_are_refused_with_the_reason(kind: str) -> None:
+def test_lmflow_types_without_text_are_rejected_with_a_reason(kind: str) -> None:
     row = Row({"value": 1.5, "text": "a"}, "a.json:1 instance 1", kind)
     with pytest.raises(DataError, match=rf"a\.json:1 instance 1: LMFlow's type {kind} is not supported: its rows"):
         recognise(row)
 
 
-def test_among_the_formats_that_fit_the_wanted_kind_goes_first() -> None:
+def test_the_matching_format_of_the_requested_record_type_is_preferred() -> None:
     row = Row({"text": "\n\nHuman: q\n\nAssistant: a", "prompt": "p"}, "x")
     names = [match_format(row, kinds).name for kinds in ((Demonstration,), (Text,), (Prompt,), (Preference,), None)]  # type: ignore[union-attr]
     assert names == ["transcript", "text", "prompt", "transcript", "transcript"]
 
 
-def test_a_description_of_files_is_no_data() -> None:
+def test_a_llama_factory_dataset_index_is_rejected() -> None:
     row = Row({"a": {"file_name": "a.json"}, "b": {"hf_hub_url": "x/y", "ranking": True}}, "i.json:1")
     with pytest.raises(
         DataError, match=r"is LLaMA-Factory's index of data sets and contains no data\nhint: pass one .*: a, b"
@@ -68,7 +68,7 @@ _rows = st.dictionaries(
 
 
 @given(_rows, st.sampled_from(list(PLURALS)))
-def test_whatever_a_row_holds_it_is_read_dropped_or_named(row: dict[str, Any], kind: Any) -> None:
+def test_any_row_is_parsed_or_dropped_or_raises_with_its_location(row: dict[str, Any], kind: Any) -> None:
     try:
         outcomes = parse_row(Row(row, "a.jsonl:7"), kind)
     except DataError as error:
@@ -79,7 +79,7 @@ def test_whatever_a_row_holds_it_is_read_dropped_or_named(row: dict[str, Any], k
 
 
 @given(st.text(), st.text())
-def test_texts_come_through_unchanged(prompt: str, response: str) -> None:
+def test_prompt_and_response_texts_are_loaded_unchanged(prompt: str, response: str) -> None:
     row = {"prompt": prompt, "response": response}
     if prompt.lstrip().startswith(("Human:", "###", "{", "[")):
         return
@@ -91,6 +91,6 @@ def test_texts_come_through_unchanged(prompt: str, response: str) -> None:
         assert record == Demonstration(prompt, response)
 
 
-def test_a_format_is_known_by_one_name() -> None:
+def test_each_format_is_registered_under_its_name_with_a_lowercase_description() -> None:
     assert all(name == format.name for name, format in FORMATS.items())
     assert all(isinstance(format, Format) and format.about[0].islower() for format in FORMATS.values())

@@ -1,4 +1,4 @@
-"""Small raw data, and what a prepared folder holds."""
+"""Helpers that write small raw datasets and read the files of a prepared folder."""
 
 from __future__ import annotations
 
@@ -15,28 +15,28 @@ from fairlead.data.records import load_records
 from fairlead.types import Demonstration, Labelled, Preference, Prompt, Text
 
 
-def rows(folder: Path, name: str) -> list[dict[str, Any]]:
-    """The rows of an output; none where it was left out."""
+def read_output(folder: Path, name: str) -> list[dict[str, Any]]:
+    """Return the rows of an output file, or an empty list if the file was not written."""
     if (file := folder / f"{name}.parquet").exists():
         return parquet.read_table(file).to_pylist()
     file = folder / f"{name}.jsonl"
     return [json.loads(line) for line in file.read_text("utf-8").split("\n")[:-1]] if file.exists() else []
 
 
-def outputs(folder: Path) -> dict[str, int]:
-    """Outputs and their numbers of rows, counted here."""
+def count_output_rows(folder: Path) -> dict[str, int]:
+    """Return the number of rows in each output, counted from the files."""
     files = sorted({*folder.glob("*.jsonl"), *folder.glob("*.parquet")})
-    return {file.stem: len(rows(folder, file.stem)) for file in files}
+    return {file.stem: len(read_output(folder, file.stem)) for file in files}
 
 
-def contents(folder: Path) -> dict[str, bytes]:
+def read_folder_bytes(folder: Path) -> dict[str, bytes]:
     return {file.name: file.read_bytes() for file in folder.iterdir()}
 
 
-def every_row_loads(folder: Path) -> bool:
-    """Each output is read back as what it is, and no row is lost."""
+def check_every_row_loads(folder: Path) -> bool:
+    """Check that each output loads as its record type without losing a row."""
     kinds = {"pretrain": Text, "sft": Demonstration, "preference": Preference, "labelled": Labelled, "prompts": Prompt}
-    for name, number in outputs(folder).items():
+    for name, number in count_output_rows(folder).items():
         kind = kinds[name.removeprefix("heldout_")]
         records, _ = load_records(str(folder), kind, heldout=name.startswith("heldout_"))
         assert len(records) == number, name
@@ -44,7 +44,7 @@ def every_row_loads(folder: Path) -> bool:
     return True
 
 
-def data_folder(name: str) -> Path:
+def require_data_folder(name: str) -> Path:
     folder = Path(os.environ.get("FAIRLEAD_DATA", "")) / name
     if not os.environ.get("FAIRLEAD_DATA") or not folder.exists():
         pytest.skip(f"FAIRLEAD_DATA names no folder with {name}")
@@ -63,8 +63,8 @@ def question(*turns: str) -> str:
     return "".join(f"\n\n{speakers[i % 2]}: {turn}" for i, turn in enumerate(turns)) + "\n\nAssistant:"
 
 
-def many_hh(path: Path) -> Path:
-    """A hundred conversations, each cut into two prompts, each prompt with two pairs."""
+def write_hh_conversations(path: Path) -> Path:
+    """Write 100 conversations, each with two prompts and two pairs per prompt."""
     prompts = [
         question(*turns)
         for number in range(100)

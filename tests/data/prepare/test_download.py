@@ -1,7 +1,7 @@
-"""Preparing data from URLs, which a local server provides."""
+"""Tests for preparing data from URLs, which a local server provides."""
 
 import pytest
-from tests.data.prepare.raw import hh_file, question, rows
+from tests.data.prepare.raw import hh_file, question, read_output
 from tests.data.prepare.server import QuietHandler, serve_folder
 from typer.testing import CliRunner
 
@@ -33,14 +33,17 @@ def test_a_file_is_downloaded_once_and_then_read_from_the_cache(tmp_path, site):
     assert result.exit_code == 0, result.output
     prepare("hh-rlhf", url, tmp_path / "b", heldout=0)
     for out in "ab":
-        assert [row["response"] for row in rows(tmp_path / out, "sft")] == ["The helpful one."]
+        assert [row["response"] for row in read_output(tmp_path / out, "sft")] == ["The helpful one."]
 
 
 def test_files_with_the_same_name_do_not_overwrite_each_other(tmp_path, site):
     with serve_folder(site) as root:
         urls = [f"{root}/{name}/test.jsonl.gz" for name in ("harmless", "helpful")]
         prepare("hh-rlhf", urls, tmp_path / "out", heldout=0)
-    assert {row["response"] for row in rows(tmp_path / "out", "sft")} == {"The harmless one.", "The helpful one."}
+    assert {row["response"] for row in read_output(tmp_path / "out", "sft")} == {
+        "The harmless one.",
+        "The helpful one.",
+    }
 
 
 def test_an_incomplete_download_is_an_error_and_is_not_cached(tmp_path, site, cache):

@@ -1,3 +1,5 @@
+"""Tests for how `prepare` writes its output folder: reproducibility, atomic replacement, resuming and errors."""
+
 import errno
 import json
 import os
@@ -12,19 +14,19 @@ from typing import Any
 import pyarrow
 import pytest
 from pyarrow import parquet
-from tests.data.prepare.raw import contents, hh_file, many_hh, question, rows
+from tests.data.prepare.raw import hh_file, question, read_folder_bytes, read_output, write_hh_conversations
 
 from fairlead.data.prepare import KINDS, MANIFEST, Kind, Source, prepare
 from fairlead.data.sources import atomic_write, write_jsonl
 from fairlead.errors import ConfigError, DataError
 
 
-def test_text_joins_what_is_pretrained_on(tmp_path: Path) -> None:
+def test_extra_text_is_added_to_the_pretraining_data(tmp_path: Path) -> None:
     (tmp_path / "books").mkdir()
     (tmp_path / "books" / "a.txt").write_bytes(b"Once\r\nupon a time.\r\n")
     path = hh_file(tmp_path / "hh.jsonl.gz", (question("Hi"), "Hello", "Go"))
     manifest = prepare("hh-rlhf", path, tmp_path / "out", text=tmp_path / "books", heldout=0.0)
-    assert rows(tmp_path / "out", "pretrain") == [
+    assert read_output(tmp_path / "out", "pretrain") == [
         {"text": "Human: Hi\n\nAssistant: Hello"},
         {"text": "Once\nupon a time."},
     ]
@@ -38,17 +40,17 @@ def test_text_joins_what_is_pretrained_on(tmp_path: Path) -> None:
     }
 
 
-def test_bytes_do_not_depend_on_the_place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    path = many_hh(tmp_path / "one" / "hh.jsonl.gz")
+def test_output_bytes_do_not_depend_on_the_input_location(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    path = write_hh_conversations(tmp_path / "one" / "hh.jsonl.gz")
     prepare("hh-rlhf", path, tmp_path / "out")
     shutil.copytree(tmp_path / "one", tmp_path / "two" / "deep")
     monkeypatch.chdir(tmp_path / "two" / "deep")
     prepare("hh-rlhf", "hh.jsonl.gz", "out")
-    assert contents(Path("out")) == contents(tmp_path / "out")
+    assert read_folder_bytes(Path("out")) == read_folder_bytes(tmp_path / "out")
 
 
 def test_a_second_call_does_nothing(tmp_path: Path) -> None:
-    path = many_hh(tmp_path / "hh.jsonl.gz")
+    path = write_hh_conversations(tmp_path / "hh.jsonl.gz")
     first = prepare("hh-rlhf", path, tmp_path / "out")
     inode = (tmp_path / "out").stat().st_ino
     assert prepare("hh-rlhf", path, tmp_path / "out") == first
@@ -56,10 +58,10 @@ def test_a_second_call_does_nothing(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("change", ["seed", "option", "input", "output", "missing", "manifest"])
-def test_any_difference_prepares_again(tmp_path: Path, change: str) -> None:
-    path, out = many_hh(tmp_path / "hh.jsonl.gz"), tmp_path / "out"
+def test_any_change_to_inputs_options_or_outputs_prepares_the_data_again(tmp_path: Path, change: str) -> None:
+    path, out = write_hh_conversations(tmp_path / "hh.jsonl.gz"), tmp_path / "out"
     prepare("hh-rlhf", path, out)
-    before = contents(out)
+    before = read_folder_bytes(out)
     if change == "input":
         hh_file(path, (question("Hi"), "Hello", "Go"))
     elif change == "output":
@@ -70,35 +72,35 @@ def test_any_difference_prepares_again(tmp_path: Path, change: str) -> None:
         (out / MANIFEST).write_text("[1")
     options: dict[str, Any] = {"seed": {"seed": 1}, "option": {"heldout": 0.3}}.get(change, {})
     prepare("hh-rlhf", path, out, **options)
-    assert (contents(out) == before) == (change in ("output", "missing", "manifest"))
+    assert (read_folder_bytes(out) == before) == (change in ("output", "missing", "manifest"))
     assert sorted(entry.name for entry in tmp_path.iterdir()) == ["hh.jsonl.gz", "out"]
 
 
-@pytest.mark.parametrize("already", [False, True])
-def test_a_failure_leaves_nothing_half_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, already: bool) -> None:
-    path, out = many_hh(tmp_path / "hh.jsonl.gz"), tmp_path / "out"
-    if already:
+@pytest.mark.parametrize("output_exists", [False, True])
+def test_a_failure_leaves_nothing_half_written(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, output_exists: bool
+) -> None:
+    path, out = write_hh_conversations(tmp_path / "hh.jsonl.gz"), tmp_path / "out"
+    if output_exists:
         prepare("hh-rlhf", path, out)
-    before = contents(out) if already else {}
+    before = read_folder_bytes(out) if output_exists else {}
     calls = iter(range(100))
 
-    def full_after_three(_: int) -> None:
+    def fail_after_three_calls(_: int) -> None:
         if next(calls) >= 3:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
-    monkeypatch.setattr(os, "fsync", full_after_three)
+    monkeypatch.setattr(os, "fsync", fail_after_three_calls)
     with pytest.raises(DataError, match="No space left"):
         prepare("hh-rlhf", path, out, seed=1)
-    assert sorted(e.name for e in tmp_path.iterdir()) == ["hh.jsonl.gz"] + ["out"] * already
-    assert (contents(out) if already else {}) == before
+    assert sorted(e.name for e in tmp_path.iterdir()) == ["hh.jsonl.gz"] + ["out"] * output_exists
+    assert (read_folder_bytes(out) if output_exists else {}) == before
 
 
-def test_an_old_folder_comes_back_when_the_new_one_cannot_take_its_place(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    path, out = many_hh(tmp_path / "hh.jsonl.gz"), tmp_path / "out"
+def test_the_old_folder_is_restored_if_the_final_rename_fails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    path, out = write_hh_conversations(tmp_path / "hh.jsonl.gz"), tmp_path / "out"
     prepare("hh-rlhf", path, out)
-    before = contents(out)
+    before = read_folder_bytes(out)
     rename = Path.rename
 
     def fail(self: Path, target: Path) -> Path:
@@ -109,11 +111,11 @@ def test_an_old_folder_comes_back_when_the_new_one_cannot_take_its_place(
     monkeypatch.setattr(Path, "rename", fail)
     with pytest.raises(DataError, match="cannot be written"):
         prepare("hh-rlhf", path, out, seed=1)
-    assert contents(out) == before
+    assert read_folder_bytes(out) == before
 
 
-def chunks(files: Sequence[Path], folder: Path, options: Any, seed: int, say: Any) -> dict[str, Any]:
-    """A kind that takes up its own work: five pieces, then the output, all from the file's text."""
+def write_pieces(files: Sequence[Path], folder: Path, options: Any, seed: int, say: Any) -> dict[str, Any]:
+    """Write five pieces and then the output, all from the input's text. Existing pieces are reused."""
     (text,) = (file.read_text() for file in files)
     for number in range(5):
         piece = folder / f"piece-{number}"
@@ -132,14 +134,14 @@ class NoOptions:
 
 
 @pytest.fixture
-def pieces(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The kind ``pieces`` is known."""
-    kind = Kind("pieces", "", Source(""), "", NoOptions, lambda path: [path], chunks)
+def pieces_kind(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Register the dataset kind ``pieces``."""
+    kind = Kind("pieces", "", Source(""), "", NoOptions, lambda path: [path], write_pieces)
     monkeypatch.setitem(KINDS, kind.name, kind)
 
 
-def in_a_process_of_its_own(call: Callable[[], object]) -> int:
-    """Runs ``call`` in a fork and returns how it ended: minus the number of the signal that killed it."""
+def run_in_fork(call: Callable[[], object]) -> int:
+    """Run ``call`` in a forked process and return its exit code, which is -N if signal N killed it."""
     sys.stdout.flush()
     if (pid := os.fork()) == 0:
         try:
@@ -150,108 +152,113 @@ def in_a_process_of_its_own(call: Callable[[], object]) -> int:
     return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
 
 
-def killed_at(word: str) -> Callable[[str], None]:
+def kill_on_message(trigger: str) -> Callable[[str], None]:
     def say(text: str) -> None:
-        if text == word:
+        if text == trigger:
             os.kill(os.getpid(), signal.SIGKILL)
 
     return say
 
 
-@pytest.mark.usefixtures("pieces")
-def test_a_killed_preparation_is_taken_up_where_it_stopped(tmp_path: Path) -> None:
+@pytest.mark.usefixtures("pieces_kind")
+def test_a_killed_preparation_resumes_where_it_stopped(tmp_path: Path) -> None:
     (tmp_path / "in.txt").write_text("word")
     (tmp_path / "more.txt").write_text("added")
     source, out, text = tmp_path / "in.txt", tmp_path / "out", tmp_path / "more.txt"
     prepare("pieces", source, tmp_path / "whole", text=text)
-    kill = killed_at("piece 3")
-    assert in_a_process_of_its_own(lambda: prepare("pieces", source, out, text=text, say=kill)) == -signal.SIGKILL
+    kill = kill_on_message("piece 3")
+    assert run_in_fork(lambda: prepare("pieces", source, out, text=text, say=kill)) == -signal.SIGKILL
     assert not out.exists()
-    said: list[str] = []
-    prepare("pieces", source, out, text=text, say=said.append)
-    assert said == ["piece 3", "piece 4"]
-    assert contents(out) == contents(tmp_path / "whole")
-    assert [row["text"] for row in rows(out, "pretrain")] == [*(f"word 0 {number}" for number in range(5)), "added"]
+    messages: list[str] = []
+    prepare("pieces", source, out, text=text, say=messages.append)
+    assert messages == ["piece 3", "piece 4"]
+    assert read_folder_bytes(out) == read_folder_bytes(tmp_path / "whole")
+    assert [row["text"] for row in read_output(out, "pretrain")] == [
+        *(f"word 0 {number}" for number in range(5)),
+        "added",
+    ]
     assert not list(tmp_path.glob(".*"))
 
 
-@pytest.mark.usefixtures("pieces")
-def test_what_another_request_left_is_not_used(tmp_path: Path) -> None:
+@pytest.mark.usefixtures("pieces_kind")
+def test_partial_work_from_a_different_seed_is_not_reused(tmp_path: Path) -> None:
     (tmp_path / "in.txt").write_text("word")
     source, out = tmp_path / "in.txt", tmp_path / "out"
-    assert in_a_process_of_its_own(lambda: prepare("pieces", source, out, say=killed_at("piece 3"))) == -signal.SIGKILL
-    said: list[str] = []
-    prepare("pieces", source, out, seed=1, say=said.append)
-    assert said == [f"piece {number}" for number in range(5)]
-    assert rows(out, "pretrain")[0] == {"text": "word 1 0"}
+    assert run_in_fork(lambda: prepare("pieces", source, out, say=kill_on_message("piece 3"))) == -signal.SIGKILL
+    messages: list[str] = []
+    prepare("pieces", source, out, seed=1, say=messages.append)
+    assert messages == [f"piece {number}" for number in range(5)]
+    assert read_output(out, "pretrain")[0] == {"text": "word 1 0"}
 
 
-@pytest.mark.usefixtures("pieces")
-def test_a_failure_keeps_the_work_and_says_where(tmp_path: Path) -> None:
+@pytest.mark.usefixtures("pieces_kind")
+def test_an_interruption_reports_where_the_finished_parts_are_kept(tmp_path: Path) -> None:
     (tmp_path / "in.txt").write_text("word")
 
     def stop(text: str) -> None:
-        said.append(text)
+        messages.append(text)
         if text == "piece 2":
             raise KeyboardInterrupt
 
-    said: list[str] = []
+    messages: list[str] = []
     with pytest.raises(KeyboardInterrupt):
         prepare("pieces", tmp_path / "in.txt", tmp_path / "out", say=stop)
-    assert said[-1] == f"finished parts are kept in {tmp_path / '.out.partial'}; run the same command to continue"
+    assert messages[-1] == f"finished parts are kept in {tmp_path / '.out.partial'}; run the same command to continue"
 
 
-@pytest.mark.parametrize("already", [False, True])
+@pytest.mark.parametrize("output_exists", [False, True])
 @pytest.mark.parametrize("call", ["fsync", "link", "rename", "rmtree"])
 def test_a_kill_at_any_step_leaves_the_old_folder_or_the_new(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str, already: bool
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str, output_exists: bool
 ) -> None:
-    path, out = many_hh(tmp_path / "hh.jsonl.gz"), tmp_path / "out"
+    path, out = write_hh_conversations(tmp_path / "hh.jsonl.gz"), tmp_path / "out"
     prepare("hh-rlhf", path, tmp_path / "new", seed=1)
-    new, old = contents(tmp_path / "new"), {}
-    if already:
+    new, old = read_folder_bytes(tmp_path / "new"), {}
+    if output_exists:
         prepare("hh-rlhf", path, out)
-        old = contents(out)
+        old = read_folder_bytes(out)
     owner = {"fsync": os, "link": os, "rename": Path, "rmtree": shutil}[call]
-    real, steps, ends = getattr(owner, call), 0, list[int]()
-    while not ends or ends[-1]:
+    original, steps, exit_codes = getattr(owner, call), 0, list[int]()
+    while not exit_codes or exit_codes[-1]:
         allowed = iter(range(steps))
 
-        def step(*arguments: Any, _allowed: Any = allowed, **named: Any) -> Any:
+        def step(*arguments: Any, _allowed: Any = allowed, **kwargs: Any) -> Any:
             if next(_allowed, None) is None:
                 os.kill(os.getpid(), signal.SIGKILL)
-            return real(*arguments, **named)
+            return original(*arguments, **kwargs)
 
         with monkeypatch.context() as patch:
             patch.setattr(owner, call, step)
-            ends.append(in_a_process_of_its_own(lambda: prepare("hh-rlhf", path, out, seed=1)))
-        assert ends[-1] in (0, -signal.SIGKILL)
-        assert not out.exists() or contents(out) in (old, new)
+            exit_codes.append(run_in_fork(lambda: prepare("hh-rlhf", path, out, seed=1)))
+        assert exit_codes[-1] in (0, -signal.SIGKILL)
+        assert not out.exists() or read_folder_bytes(out) in (old, new)
         steps += 1
-    assert contents(out) == new
+    assert read_folder_bytes(out) == new
     assert sorted(entry.name for entry in tmp_path.iterdir()) == ["hh.jsonl.gz", "new", "out"]
-    assert ends[0] == -signal.SIGKILL
+    assert exit_codes[0] == -signal.SIGKILL
 
 
-@pytest.mark.usefixtures("pieces")
-def test_two_processes_do_not_prepare_one_folder(tmp_path: Path) -> None:
+@pytest.mark.usefixtures("pieces_kind")
+def test_a_folder_cannot_be_prepared_twice_concurrently(tmp_path: Path) -> None:
     (tmp_path / "in.txt").write_text("word")
-    source, out, refused = tmp_path / "in.txt", tmp_path / "out", list[str]()
+    source, out, errors = tmp_path / "in.txt", tmp_path / "out", list[str]()
 
-    def meanwhile(text: str) -> None:
+    def prepare_concurrently(text: str) -> None:
         if text == "piece 1":
             with pytest.raises(DataError) as caught:
                 prepare("pieces", source, out)
-            refused.append(str(caught.value))
+            errors.append(str(caught.value))
 
-    prepare("pieces", source, out, say=meanwhile)
-    (message,) = refused
+    prepare("pieces", source, out, say=prepare_concurrently)
+    (message,) = errors
     assert message.startswith(f"{out} is being prepared by process {os.getpid()} on ")
     assert "\nhint: wait for that process to finish" in message
-    assert len(rows(out, "pretrain")) == 5
+    assert len(read_output(out, "pretrain")) == 5
 
 
-def test_text_joins_a_parquet_file_and_the_other_columns_stay(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_extra_text_is_appended_to_a_parquet_output_and_other_columns_are_kept(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def write(files: Sequence[Path], folder: Path, options: Any, seed: int, say: Any) -> dict[str, Any]:
         table = pyarrow.table({"text": ["a", "b"], "author": [1, 2]})
         parquet.write_table(table, folder / "pretrain.parquet")
@@ -269,18 +276,18 @@ def test_text_joins_a_parquet_file_and_the_other_columns_stay(tmp_path: Path, mo
 
 
 def test_a_folder_with_other_files_is_not_touched(tmp_path: Path) -> None:
-    path = many_hh(tmp_path / "hh.jsonl.gz")
+    path = write_hh_conversations(tmp_path / "hh.jsonl.gz")
     (tmp_path / "mine").mkdir()
     (tmp_path / "mine" / "thesis.tex").write_text("years")
     with pytest.raises(DataError, match=r"contains other files: 'thesis\.tex'"):
         prepare("hh-rlhf", path, tmp_path / "mine")
     with pytest.raises(DataError, match="is a file"):
         prepare("hh-rlhf", path, path)
-    assert contents(tmp_path / "mine") == {"thesis.tex": b"years"}
+    assert read_folder_bytes(tmp_path / "mine") == {"thesis.tex": b"years"}
 
 
-def test_mistakes_are_named(tmp_path: Path) -> None:
-    path = many_hh(tmp_path / "hh.jsonl.gz")
+def test_invalid_arguments_raise_descriptive_errors(tmp_path: Path) -> None:
+    path = write_hh_conversations(tmp_path / "hh.jsonl.gz")
     out = tmp_path / "out"
     with pytest.raises(ConfigError, match=r"unknown data set 'hh'\nhint: available: hh-rlhf"):
         prepare("hh", path, out)

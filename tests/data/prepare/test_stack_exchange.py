@@ -1,3 +1,5 @@
+"""Tests for preparing Stack Exchange dumps through `prepare`."""
+
 from collections import Counter
 from itertools import combinations
 from pathlib import Path
@@ -5,15 +7,15 @@ from typing import Any
 from xml.sax.saxutils import quoteattr
 
 import pytest
-from tests.data.prepare.raw import data_folder, every_row_loads, outputs, rows
+from tests.data.prepare.raw import check_every_row_loads, count_output_rows, read_output, require_data_folder
 
 from fairlead.data.prepare import prepare
 
 HELDOUT = ("heldout_sft", "heldout_preference", "heldout_prompts")
 
 
-def site(folder: Path, num_questions: int = 1) -> Path:
-    """Each question has a negative, an accepted and two tied answers; one more has none."""
+def write_site(folder: Path, num_questions: int = 1) -> Path:
+    """Write a dump with questions that have a negative, an accepted and two tied answers, and questions with none."""
     posts: list[dict[str, object]] = []
     for number in range(10, 10 * num_questions + 10, 10):
         for id, kind, score in ((number, 1, 5), (number + 5, 1, 0)):
@@ -29,11 +31,11 @@ def site(folder: Path, num_questions: int = 1) -> Path:
     return folder
 
 
-def only(split: str) -> dict[str, Any]:
+def make_single_split_options(split: str) -> dict[str, Any]:
     return {name: float(name == split) for name in ("finetune", "reward", "rl", "evaluation")}
 
 
-def pick(row: dict[str, Any], names: dict[str, Any]) -> dict[str, Any]:
+def select_columns(row: dict[str, Any], names: dict[str, Any]) -> dict[str, Any]:
     return {name: row[name] for name in names}
 
 
@@ -85,9 +87,13 @@ def test_each_stack_exchange_split_feeds_its_files(
     tmp_path: Path, split: str, expected: dict[str, list[dict[str, Any]]]
 ) -> None:
     out = tmp_path / "out"
-    manifest = prepare("stack-exchange", site(tmp_path / "beer"), out, **only(split))
-    found = {name: rows(out, name) for name in outputs(out)}  # with attribution besides
-    assert {name: [pick(row, expected[name][0]) for row in found[name]] for name in found} == expected
+    manifest = prepare("stack-exchange", write_site(tmp_path / "beer"), out, **make_single_split_options(split))
+    written_rows = {
+        name: read_output(out, name) for name in count_output_rows(out)
+    }  # these rows also have attribution columns
+    assert {
+        name: [select_columns(row, expected[name][0]) for row in written_rows[name]] for name in written_rows
+    } == expected
     counts = manifest["counts"]
     assert (counts["read"], counts["kept"]) == (6, 5)
     assert counts["dropped"] == {"question with fewer than two answers": 1}
@@ -99,18 +105,18 @@ def test_each_stack_exchange_split_feeds_its_files(
 
 
 def test_one_demonstration_is_the_accepted_answer_or_the_best(tmp_path: Path) -> None:
-    folder = site(tmp_path / "beer", 2)
+    folder = write_site(tmp_path / "beer", 2)
     posts = (folder / "Posts.xml").read_text().replace('AcceptedAnswerId="22"', "")
     (folder / "Posts.xml").write_text(posts)
-    prepare("stack-exchange", folder, tmp_path / "out", sft="accepted_or_best", **only("finetune"))
-    responses = [row["response"] for row in rows(tmp_path / "out", "sft")]
+    prepare("stack-exchange", folder, tmp_path / "out", sft="accepted_or_best", **make_single_split_options("finetune"))
+    responses = [row["response"] for row in read_output(tmp_path / "out", "sft")]
     assert responses == ["A12", "A23"]
-    assert len(rows(tmp_path / "out", "pretrain")) == 8
+    assert len(read_output(tmp_path / "out", "pretrain")) == 8
 
 
 def test_no_question_is_in_two_splits(tmp_path: Path) -> None:
-    site(tmp_path / "dumps" / "beer", 150)
-    site(tmp_path / "dumps" / "wine", 200)  # the same questions and fifty more
+    write_site(tmp_path / "dumps" / "beer", 150)
+    write_site(tmp_path / "dumps" / "wine", 200)  # the same questions and fifty more
     out = tmp_path / "out"
     manifest = prepare("stack-exchange", tmp_path / "dumps", out, max_pairs=2)
     counts = manifest["counts"]
@@ -118,20 +124,22 @@ def test_no_question_is_in_two_splits(tmp_path: Path) -> None:
     assert counts["dropped"]["duplicate question"] == 150
     assert {output["sha256"] for output in manifest["inputs"]} and len(manifest["inputs"]) == 2
 
-    prompts = {name: {row["prompt"] for row in rows(out, name)} for name in outputs(out) if name != "pretrain"}
+    prompts = {
+        name: {row["prompt"] for row in read_output(out, name)} for name in count_output_rows(out) if name != "pretrain"
+    }
     groups = [prompts[name] for name in ("sft", "preference", "prompts")]
     groups.append(prompts["heldout_prompts"])
     assert all(not one & other for one, other in combinations(groups, 2))
     assert sum(map(len, groups)) == sum(counts["splits"].values()) == 200
     assert prompts["heldout_sft"] == prompts["heldout_preference"] == groups[-1]
-    texts = [row["text"] for row in rows(out, "pretrain")]
+    texts = [row["text"] for row in read_output(out, "pretrain")]
     assert {text.removeprefix("Question: ").split("\n\nAnswer")[0] for text in texts} == groups[0]
-    assert max(Counter(row["prompt"] for row in rows(out, "preference")).values()) == 2
+    assert max(Counter(row["prompt"] for row in read_output(out, "preference")).values()) == 2
 
 
-def test_the_published_dumps_are_prepared_whole(tmp_path: Path) -> None:
+def test_the_published_dumps_are_prepared_with_the_expected_counts(tmp_path: Path) -> None:
     out = tmp_path / "out"
-    manifest = prepare("stack-exchange", data_folder("stackexchange"), out)
+    manifest = prepare("stack-exchange", require_data_folder("stackexchange"), out)
     counts = manifest["counts"]
     assert (counts["read"], counts["kept"]) == (2354 + 592 + 624 + 1986, 875 + 2550)
     assert counts["dropped"] == {
@@ -140,9 +148,11 @@ def test_the_published_dumps_are_prepared_whole(tmp_path: Path) -> None:
         "question with fewer than two answers": 882,
     }
     assert sum(counts["splits"].values()) == 875
-    prompts = {name: {row["prompt"] for row in rows(out, name)} for name in outputs(out) if name != "pretrain"}
+    prompts = {
+        name: {row["prompt"] for row in read_output(out, name)} for name in count_output_rows(out) if name != "pretrain"
+    }
     groups = [prompts[n] for n in ("sft", "preference", "prompts", HELDOUT[2])]
     assert all(not one & other for one, other in combinations(groups, 2))
-    assert every_row_loads(out)
-    newer = [row for row in rows(out, "preference") if row["site"].startswith("datascience")]
+    assert check_every_row_loads(out)
+    newer = [row for row in read_output(out, "preference") if row["site"].startswith("datascience")]
     assert {row["chosen_licence"] for row in newer} == {"CC BY-SA 3.0", "CC BY-SA 4.0"}

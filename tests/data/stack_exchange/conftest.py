@@ -1,4 +1,4 @@
-"""Fixtures for dumps."""
+"""Fixtures for the Stack Exchange dump tests."""
 
 import pytest
 
@@ -6,6 +6,6 @@ from fairlead.data.prepare.stack_exchange import run
 
 
 @pytest.fixture
-def in_small_parts(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A few posts a part, as if the dump were large."""
+def small_parts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Limit each part to a few posts, so that a small dump is processed like a large one."""
     monkeypatch.setattr(run, "PART_BYTES", (700, 700))

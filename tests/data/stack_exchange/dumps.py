@@ -1,4 +1,4 @@
-"""Small dumps, and what becomes of them."""
+"""Helpers that write small Stack Exchange dumps, prepare them and read the results."""
 
 from pathlib import Path
 from typing import Any
@@ -12,8 +12,8 @@ Attributes = dict[str, object]
 SPLITS = ("finetune", "reward", "rl", "evaluation")
 
 
-def table(path: Path, root: str, *rows: Attributes) -> Path:
-    """A table as Stack Exchange writes it: BOM, CRLF, a row a line."""
+def write_table(path: Path, root: str, *rows: Attributes) -> Path:
+    """Write a table as Stack Exchange does: with a BOM, CRLF line endings and one row per line."""
     lines = (" ".join(f"{k}={quoteattr(str(v))}" for k, v in row.items()) for row in rows)
     text = "".join(f"  <row {line} />\n" for line in lines)
     text = f'\ufeff<?xml version="1.0" encoding="utf-8"?>\n<{root}>\n{text}</{root}>'
@@ -22,50 +22,50 @@ def table(path: Path, root: str, *rows: Attributes) -> Path:
     return path
 
 
-def dump(folder: Path, *posts: Attributes) -> Path:
-    table(folder / "Posts.xml", "posts", *posts)
+def write_dump(folder: Path, *posts: Attributes) -> Path:
+    write_table(folder / "Posts.xml", "posts", *posts)
     return folder
 
 
-def duplicates(folder: Path, *pairs: tuple[int, int], kind: int = 3) -> Path:
+def write_duplicate_links(folder: Path, *pairs: tuple[int, int], kind: int = 3) -> Path:
     links: list[Attributes] = [
         {"Id": n, "PostId": a, "RelatedPostId": b, "LinkTypeId": kind} for n, (a, b) in enumerate(pairs)
     ]
-    return table(folder / "PostLinks.xml", "postlinks", *links)
+    return write_table(folder / "PostLinks.xml", "postlinks", *links)
 
 
-def asked(id: int, **more: object) -> Attributes:
-    return {"Id": id, "PostTypeId": 1, "Score": 1, "Title": f"T{id}", "Body": f"<p>Q{id}</p>"} | more
+def make_question(id: int, **attributes: object) -> Attributes:
+    return {"Id": id, "PostTypeId": 1, "Score": 1, "Title": f"T{id}", "Body": f"<p>Q{id}</p>"} | attributes
 
 
-def answered(id: int, parent: int, score: int = 0, **more: object) -> Attributes:
-    return {"Id": id, "PostTypeId": 2, "ParentId": parent, "Score": score, "Body": f"<p>A{id}</p>"} | more
+def make_answer(id: int, parent: int, score: int = 0, **attributes: object) -> Attributes:
+    return {"Id": id, "PostTypeId": 2, "ParentId": parent, "Score": score, "Body": f"<p>A{id}</p>"} | attributes
 
 
-def thread(id: int, *scores: int) -> list[Attributes]:
-    return [asked(id), *(answered(id + number, id, score) for number, score in enumerate(scores, start=1))]
+def make_thread(id: int, *scores: int) -> list[Attributes]:
+    return [make_question(id), *(make_answer(id + number, id, score) for number, score in enumerate(scores, start=1))]
 
 
-def prepared(dump: Path, out: Path, *, seed: int = 0, workers: int = 1, **options: Any) -> dict[str, Any]:
-    """The counts."""
+def prepare_dump(dump: Path, out: Path, *, seed: int = 0, workers: int = 1, **options: Any) -> dict[str, Any]:
+    """Prepare a dump, check that every post is kept or dropped, and return the counts."""
     out.mkdir(parents=True, exist_ok=True)
     counts = write(posts_files(dump), out, StackExchangeOptions(**options), seed, lambda _: None, workers=workers)
     assert counts["read"] == counts["kept"] + sum(counts["dropped"].values())
     return counts
 
 
-def only(split: str) -> dict[str, Any]:
+def make_single_split_options(split: str) -> dict[str, Any]:
     return {name: float(name == split) for name in SPLITS}
 
 
-def rows(out: Path, name: str) -> list[dict[str, Any]]:
+def read_output(out: Path, name: str) -> list[dict[str, Any]]:
     path = out / f"{name}.parquet"
     return parquet.read_table(path).to_pylist() if path.exists() else []
 
 
-def contents(folder: Path) -> dict[str, bytes]:
+def read_folder_bytes(folder: Path) -> dict[str, bytes]:
     return {file.name: file.read_bytes() for file in folder.iterdir()}
 
 
-def many(folder: Path, number: int = 60) -> Path:
-    return dump(folder, *(post for id in range(1, number * 3, 3) for post in thread(id, 0, 5)))
+def write_many_threads(folder: Path, number: int = 60) -> Path:
+    return write_dump(folder, *(post for id in range(1, number * 3, 3) for post in make_thread(id, 0, 5)))

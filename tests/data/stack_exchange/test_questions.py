@@ -1,3 +1,5 @@
+"""Tests for scoring Stack Exchange answers and sampling preference pairs from them."""
+
 from collections import Counter
 
 import pytest
@@ -23,7 +25,7 @@ from fairlead.data.sources import Counts
         (100, True, 8),
     ],
 )
-def test_scores_are_those_of_askell_et_al(votes: int, is_accepted: bool, score: int) -> None:
+def test_answer_scores_follow_askell_et_al(votes: int, is_accepted: bool, score: int) -> None:
     assert answer_score(votes, is_accepted=is_accepted) == score
 
 
@@ -37,18 +39,18 @@ def test_a_score_is_the_rounded_logarithm_of_one_more_than_the_votes(votes: int)
     assert answer_score(votes + 1, is_accepted=False) >= expected
 
 
-def of_scores(*scores: int, id: int = 1) -> Question:
+def make_question(*scores: int, id: int = 1) -> Question:
     answers = tuple(Answer(n, f"text {n}", score, False, None, None) for n, score in enumerate(scores))
     return Question("site", id, "prompt", answers, None)
 
 
-def pair_ids(question: Question, *, seed: int = 0, limit: int = 10) -> list[tuple[int, int]]:
+def sample_pair_ids(question: Question, *, seed: int = 0, limit: int = 10) -> list[tuple[int, int]]:
     pairs = sample_pairs(question, seed=seed, limit=limit, counts=Counts())
     return [(better.id, worse.id) for better, worse in pairs]
 
 
 def test_the_better_answer_is_first_and_ties_make_no_pair() -> None:
-    assert pair_ids(of_scores(2, 5, 2, -1)) == [(0, 3), (1, 0), (1, 2), (1, 3), (2, 3)]
+    assert sample_pair_ids(make_question(2, 5, 2, -1)) == [(0, 3), (1, 0), (1, 2), (1, 3), (2, 3)]
 
 
 def test_equal_texts_make_no_pair() -> None:
@@ -58,9 +60,9 @@ def test_equal_texts_make_no_pair() -> None:
     assert +counts.dropped == {"equal texts": 1}
 
 
-def test_at_most_ten_pairs_are_drawn_and_the_others_counted() -> None:
+def test_at_most_ten_pairs_are_sampled_and_the_rest_are_counted() -> None:
     counts = Counts()
-    pairs = sample_pairs(of_scores(*range(12), 11), seed=0, limit=10, counts=counts)
+    pairs = sample_pairs(make_question(*range(12), 11), seed=0, limit=10, counts=counts)
     assert len(set(pairs)) == 10
     assert all(better.score > worse.score for better, worse in pairs)
     assert (counts.read, counts.kept) == (78, 10)
@@ -68,9 +70,9 @@ def test_at_most_ten_pairs_are_drawn_and_the_others_counted() -> None:
 
 
 def test_pairs_depend_on_the_seed_and_the_question() -> None:
-    question = of_scores(*range(9))
-    assert pair_ids(question) != pair_ids(question, seed=1)
-    assert pair_ids(question) != pair_ids(of_scores(*range(9), id=2))
+    question = make_question(*range(9))
+    assert sample_pair_ids(question) != sample_pair_ids(question, seed=1)
+    assert sample_pair_ids(question) != sample_pair_ids(make_question(*range(9), id=2))
 
 
 @settings(deadline=None)
@@ -80,22 +82,22 @@ def test_pairs_depend_on_the_seed_and_the_question() -> None:
     seed=st.integers(0, 2**32),
     shuffle=st.randoms(use_true_random=False),
 )
-def test_sampled_pairs_are_few_enough_right_and_the_same_in_any_order_of_reading(
+def test_sampled_pairs_respect_the_limit_and_the_scores_and_ignore_answer_order(
     scores: list[int], limit: int, seed: int, shuffle: object
 ) -> None:
-    question = of_scores(*scores)
-    drawn = pair_ids(question, seed=seed, limit=limit)
+    question = make_question(*scores)
+    sampled = sample_pair_ids(question, seed=seed, limit=limit)
     untied = sum(a != b for n, a in enumerate(scores) for b in scores[:n])
-    assert len(drawn) == len(set(drawn)) == min(limit, untied)
-    assert all(scores[better] > scores[worse] for better, worse in drawn)
-    turned = list(question.answers)
-    shuffle.shuffle(turned)  # type: ignore[attr-defined]
-    assert pair_ids(Question("site", 1, "prompt", tuple(turned), None), seed=seed, limit=limit) == drawn
-    assert set(pair_ids(question, seed=seed, limit=limit + 1)) >= set(drawn)
+    assert len(sampled) == len(set(sampled)) == min(limit, untied)
+    assert all(scores[better] > scores[worse] for better, worse in sampled)
+    shuffled = list(question.answers)
+    shuffle.shuffle(shuffled)  # type: ignore[attr-defined]
+    assert sample_pair_ids(Question("site", 1, "prompt", tuple(shuffled), None), seed=seed, limit=limit) == sampled
+    assert set(sample_pair_ids(question, seed=seed, limit=limit + 1)) >= set(sampled)
 
 
 def test_every_pair_is_about_equally_likely() -> None:
-    drawn = Counter(pair for id in range(400) for pair in pair_ids(of_scores(*range(6), id=id), limit=5))
-    assert len(drawn) == 15
+    sampled = Counter(pair for id in range(400) for pair in sample_pair_ids(make_question(*range(6), id=id), limit=5))
+    assert len(sampled) == 15
     # 400 draws at 1/3 each: 133 expected, standard deviation 9.4.
-    assert 95 < min(drawn.values()) <= max(drawn.values()) < 172
+    assert 95 < min(sampled.values()) <= max(sampled.values()) < 172

@@ -1,4 +1,4 @@
-"""Rows of a table, compared with what ElementTree and lxml read."""
+"""Tests for reading the rows of a dump's XML table, compared with what ElementTree reads."""
 
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -19,14 +19,14 @@ def read(path: Path, on_error: str = "stop", size: int = 1 << 30) -> tuple[list[
     counts = Counts()
     rows = [
         row
-        for stretch in split_into_ranges(path, size)
-        for row in read_table(stretch, "posts", counts, on_error)  # type: ignore[arg-type]
+        for byte_range in split_into_ranges(path, size)
+        for row in read_table(byte_range, "posts", counts, on_error)  # type: ignore[arg-type]
     ]
     assert counts.read == len(rows) + counts.dropped.total()
     return rows, counts
 
 
-def written(folder: Path, content: str | bytes) -> Path:
+def write_posts(folder: Path, content: str | bytes) -> Path:
     path = folder / "Posts.xml"
     path.write_bytes(content if isinstance(content, bytes) else content.encode())
     return path
@@ -43,13 +43,13 @@ tables = st.lists(st.dictionaries(st.sampled_from(["Id", "Body", "Title", "Tags"
 
 @settings(deadline=None)
 @given(tables, st.integers(1, 400), st.sampled_from(["\n", "\r\n", "", "\n\t "]), st.sampled_from([" ", "\n"]))
-def test_rows_are_those_that_elementtree_reads_wherever_the_file_is_cut(
+def test_rows_match_elementtree_wherever_the_file_is_split(
     table: list[dict[str, str]], size: int, end: str, between: str
 ) -> None:
     lines = (between.join(f"{name}={quoteattr(value)}" for name, value in row.items()) for row in table)
     text = "<posts>" + end + "".join(f"<row {line} />{end}" for line in lines) + "</posts>" + end
     with TemporaryDirectory() as folder:
-        path = written(Path(folder), "\ufeff" + text)
+        path = write_posts(Path(folder), "\ufeff" + text)
         rows, counts = read(path, size=size)
     assert rows == [row.attrib for row in ElementTree.fromstring(text)] == table
     assert counts.as_dict() == {"read": len(table), "kept": 0, "dropped": {}, "notes": {}}
@@ -64,13 +64,13 @@ def test_rows_are_those_that_elementtree_reads_wherever_the_file_is_cut(
         '<row Id="1" Body="é&#x1F600;" /> <!-- <b> --> <row Id="2"/><row\nId="3"/>',
     ],
 )
-def test_other_spellings_of_xml_are_read_too(tmp_path: Path, row: str) -> None:
+def test_equivalent_xml_syntax_is_accepted(tmp_path: Path, row: str) -> None:
     text = f"<?xml version='1.0'?><!-- a dump --><posts>{row}</posts>"
-    assert read(written(tmp_path, text))[0] == [row.attrib for row in ElementTree.fromstring(text)]
+    assert read(write_posts(tmp_path, text))[0] == [row.attrib for row in ElementTree.fromstring(text)]
 
 
 def test_characters_that_xml_forbids_are_removed_and_noted(tmp_path: Path) -> None:
-    path = written(tmp_path, f'<posts>{ROWS}<row Id="4" Body="a\0b&#x1F;c&#0;d&#xD800;\x07" /></posts>')
+    path = write_posts(tmp_path, f'<posts>{ROWS}<row Id="4" Body="a\0b&#x1F;c&#0;d&#xD800;\x07" /></posts>')
     rows, counts = read(path)
     assert rows[-1] == {"Id": "4", "Body": "abcd"}
     assert counts.notes == {"row with characters that XML forbids, which were removed": 1}
@@ -78,7 +78,7 @@ def test_characters_that_xml_forbids_are_removed_and_noted(tmp_path: Path) -> No
 
 def test_a_table_may_be_empty(tmp_path: Path) -> None:
     for text in ("<posts></posts>", "<posts />\n", "\ufeff<?xml version='1.0'?>\r\n<posts>\r\n</posts>\r\n"):
-        assert read(written(tmp_path, text))[0] == []
+        assert read(write_posts(tmp_path, text))[0] == []
 
 
 BROKEN = [
@@ -87,16 +87,16 @@ BROKEN = [
     '<row Id="4" Body="x" Body="y" />',
     '<row Id="4" Body="&nbsp;" />',
     '<row Id="4" Body="&#xZZ;" />',
-    '<row Id="4" />\ngarbage </b>',  # the row itself is whole
+    '<row Id="4" />\ngarbage </b>',  # the row itself is valid
     "<row Id=4 />",
     b'<row Id="4" Body="\xff" />'.decode("latin-1"),
 ]
 
 
 @pytest.mark.parametrize("broken", BROKEN)
-def test_broken_xml_in_the_middle_stops_with_its_line_or_is_skipped(tmp_path: Path, broken: str) -> None:
+def test_broken_xml_raises_with_its_line_number_or_is_skipped(tmp_path: Path, broken: str) -> None:
     data = f"<posts>\n{ROWS}".encode() + broken.encode("latin-1") + f"\n{ROWS}</posts>".encode()
-    path = written(tmp_path, data)
+    path = write_posts(tmp_path, data)
     with pytest.raises(ElementTree.ParseError):
         ElementTree.fromstring(data)
     with pytest.raises(DataError, match=r"Posts\.xml:[56]: not valid XML for a data dump: .*\nhint: .*on_error=skip"):
@@ -108,31 +108,31 @@ def test_broken_xml_in_the_middle_stops_with_its_line_or_is_skipped(tmp_path: Pa
         assert counts.notes == {f"broken XML in {tmp_path.name}/Posts.xml": 1}
 
 
-def test_a_file_that_is_cut_off_is_an_error_or_read_to_its_last_whole_row(tmp_path: Path) -> None:
-    whole = f"<posts>\n{ROWS}</posts>".encode()
-    for length in range(len(whole) - 1):
-        path = written(tmp_path, whole[:length])
+def test_a_truncated_file_raises_or_is_read_up_to_its_last_complete_row(tmp_path: Path) -> None:
+    full_content = f"<posts>\n{ROWS}</posts>".encode()
+    for length in range(len(full_content) - 1):
+        path = write_posts(tmp_path, full_content[:length])
         with pytest.raises(DataError, match=r"Posts\.xml:\d: not valid XML for a data dump"):
             read(path)
-        if b"<row " in whole[:length]:
+        if b"<row " in full_content[:length]:
             rows, counts = read(path, "skip")
-            assert len(rows) == whole[:length].count(b"/>")
+            assert len(rows) == full_content[:length].count(b"/>")
             assert counts.notes[f"{tmp_path.name}/Posts.xml is cut off"] == 1
 
 
 @pytest.mark.parametrize("text", ["", "{}", "<html><row /></html>", "<postlinks></postlinks>", "\x1f\x8b"])
-def test_what_is_no_table_of_posts_is_an_error_even_when_broken_xml_is_skipped(tmp_path: Path, text: str) -> None:
+def test_a_file_that_is_not_a_posts_table_raises_even_when_errors_are_skipped(tmp_path: Path, text: str) -> None:
     for on_error in ("stop", "skip"):
         with pytest.raises(DataError, match="it does not begin with <posts>"):
-            read(written(tmp_path, text), on_error)
+            read(write_posts(tmp_path, text), on_error)
 
 
-def test_stretches_tile_the_file_and_begin_with_rows(tmp_path: Path) -> None:
-    path = written(tmp_path, f"<posts>\n{ROWS * 50}</posts>")
+def test_byte_ranges_cover_the_file_and_start_at_rows(tmp_path: Path) -> None:
+    path = write_posts(tmp_path, f"<posts>\n{ROWS * 50}</posts>")
     data = path.read_bytes()
     for size in (1, 7, 100, 1000, 10**6):
-        found = split_into_ranges(path, size)
-        assert [s.start for s in found] == [0, *(s.end for s in found[:-1])]
-        assert found[-1] == ByteRange(path, found[-1].start, len(data), True)
-        assert all(data[s.start :].startswith(b"<row ") for s in found[1:])
-        assert len(found) <= max(1, len(data) // size + 1)
+        ranges = split_into_ranges(path, size)
+        assert [s.start for s in ranges] == [0, *(s.end for s in ranges[:-1])]
+        assert ranges[-1] == ByteRange(path, ranges[-1].start, len(data), True)
+        assert all(data[s.start :].startswith(b"<row ") for s in ranges[1:])
+        assert len(ranges) <= max(1, len(data) // size + 1)

@@ -1,3 +1,5 @@
+"""Tests for dataset statistics: lengths, shared prompts, rates, length bias, histograms and duplicates."""
+
 from __future__ import annotations
 
 import gzip
@@ -27,99 +29,105 @@ PAIRS = [
 ]
 
 
-def renderer(max_length: int = 64, max_prompt_length: int | None = None) -> Renderer:
+def build_renderer(max_length: int = 64, max_prompt_length: int | None = None) -> Renderer:
     return Renderer(tokenizer(), template="question-answer", max_length=max_length, max_prompt_length=max_prompt_length)
 
 
-def size(text: str) -> int:
+def count_tokens(text: str) -> int:
     return len(tokenizer()(text).input_ids)
 
 
 # --- lengths -------------------------------------------------------------------------------------------------------
 
 
-def test_percentiles_are_lengths_that_occur() -> None:
-    """Nearest rank: of 20 values the 1st, 10th and 19th."""
+def test_percentiles_use_the_nearest_rank() -> None:
+    """The nearest-rank method selects the 1st, 10th and 19th of 20 values."""
     assert summarise_lengths(list(range(20, 0, -1))) == Lengths(20, 10.5, 1, 10, 19, 20)
     assert summarise_lengths([7]) == Lengths(1, 7, 7, 7, 7, 7)
 
 
 def test_without_a_tokenizer_lengths_are_in_words_and_characters() -> None:
-    found = measure(PAIRS)
-    assert list(found.lengths) == ["words", "characters"]
-    assert found.lengths["words"]["chosen"] == Lengths(4, 2.0, 1, 1, 3, 3)
-    assert found.lengths["characters"] == {
+    measures = measure(PAIRS)
+    assert list(measures.lengths) == ["words", "characters"]
+    assert measures.lengths["words"]["chosen"] == Lengths(4, 2.0, 1, 1, 3, 3)
+    assert measures.lengths["characters"] == {
         "prompt": Lengths(4, (10 + 10 + 4 + 11) / 4, 4, 10, 11, 11),
         "chosen": Lengths(4, (9 + 3 + 7 + 12) / 4, 3, 7, 12, 12),
         "rejected": Lengths(4, (2 + 10 + 7 + 5) / 4, 2, 5, 10, 10),
         "row": Lengths(4, (21 + 23 + 18 + 28) / 4, 18, 21, 28, 28),
     }
-    assert found.tokenizer is None and found.limits is None and found.packing is None
+    assert measures.tokenizer is None and measures.limits is None and measures.packing is None
 
 
-def test_lengths_in_tokens_are_those_of_whole_records_and_the_limits_say_what_they_cut() -> None:
+def test_token_lengths_are_measured_before_truncation_and_limits_report_their_effect() -> None:
     prompts = ["Question: a?\n\nAnswer:", "Question: why so?\n\nAnswer:"]
     records = [Demonstration("a?", "yes"), Demonstration("why so?", "no " * 40), Demonstration("a?", "no " * 40)]
-    limit = size(prompts[0]) + 8
-    found = measure(records, renderer(max_length=limit, max_prompt_length=size(prompts[0])), tokenizer="tiny")
-    assert found.lengths["tokens"]["prompt"].max == size(prompts[1]) > found.lengths["tokens"]["prompt"].p50
-    assert found.lengths["tokens"]["response"].max == size(" " + "no " * 40) + 1
-    assert found.limits is not None
-    assert (found.limits.kept, found.limits.cut, sum(found.limits.dropped.values())) == (2, 1, 1)
-    assert [tree.num_tokens for tree in found.trees] == [size(prompts[0] + " yes") + 1, limit]
-    assert found.kept == [0, 2]
+    limit = count_tokens(prompts[0]) + 8
+    measures = measure(
+        records, build_renderer(max_length=limit, max_prompt_length=count_tokens(prompts[0])), tokenizer="tiny"
+    )
+    assert (
+        measures.lengths["tokens"]["prompt"].max == count_tokens(prompts[1]) > measures.lengths["tokens"]["prompt"].p50
+    )
+    assert measures.lengths["tokens"]["response"].max == count_tokens(" " + "no " * 40) + 1
+    assert measures.limits is not None
+    assert (measures.limits.kept, measures.limits.cut, sum(measures.limits.dropped.values())) == (2, 1, 1)
+    assert [tree.num_tokens for tree in measures.trees] == [count_tokens(prompts[0] + " yes") + 1, limit]
+    assert measures.kept == [0, 2]
 
 
-def test_prompts_to_sample_from_have_lengths_and_no_responses() -> None:
+def test_prompt_records_have_only_prompt_lengths() -> None:
     records = [Prompt("a?"), Prompt("why so, and why not otherwise?")]
-    limit = size("Question: a?\n\nAnswer:")
-    found = measure(records, renderer(max_length=limit + 1), tokenizer="tiny")
-    assert list(found.lengths["tokens"]) == ["prompt"]
-    assert found.limits is not None and (found.limits.kept, sum(found.limits.dropped.values())) == (1, 1)
-    assert found.packing is None and found.length_bias is None
+    limit = count_tokens("Question: a?\n\nAnswer:")
+    measures = measure(records, build_renderer(max_length=limit + 1), tokenizer="tiny")
+    assert list(measures.lengths["tokens"]) == ["prompt"]
+    assert measures.limits is not None and (measures.limits.kept, sum(measures.limits.dropped.values())) == (1, 1)
+    assert measures.packing is None and measures.length_bias is None
 
 
-def test_a_text_has_neither_prompt_nor_row() -> None:
-    found = measure([Text("one two"), Text("three")], renderer())
-    assert list(found.lengths["tokens"]) == ["text"]
-    assert found.shared_prompts is None
+def test_text_records_have_only_text_lengths() -> None:
+    measures = measure([Text("one two"), Text("three")], build_renderer())
+    assert list(measures.lengths["tokens"]) == ["text"]
+    assert measures.shared_prompts is None
 
 
-def test_good_and_bad_responses_have_lengths_of_their_own_and_empty_prompts_none() -> None:
-    found = measure([Labelled("", "fine", True), Labelled("", "terrible", False), Labelled("", "good", True)])
-    assert list(found.lengths["characters"]) == ["bad response", "good response", "row"]
-    assert found.lengths["characters"]["good response"].number == 2
-    assert found.labels is not None and (found.labels.hits, found.labels.number) == (2, 3)
-    assert found.shared_prompts is None
+def test_good_and_bad_responses_are_measured_separately_and_empty_prompts_are_skipped() -> None:
+    measures = measure([Labelled("", "fine", True), Labelled("", "terrible", False), Labelled("", "good", True)])
+    assert list(measures.lengths["characters"]) == ["bad response", "good response", "row"]
+    assert measures.lengths["characters"]["good response"].number == 2
+    assert measures.labels is not None and (measures.labels.hits, measures.labels.number) == (2, 3)
+    assert measures.shared_prompts is None
 
 
 # --- prompts -------------------------------------------------------------------------------------------------------
 
 
-def test_shared_prompts_are_counted_and_the_tokens_they_save() -> None:
-    found = measure(PAIRS, renderer())
-    prompts = [size(f"Question: {pair.prompt}\n\nAnswer:") for pair in PAIRS if pair.chosen != pair.rejected]
-    responses = [size(f" {text}") + 1 for p in PAIRS if p.chosen != p.rejected for text in (p.chosen, p.rejected)]
+def test_shared_prompts_and_the_tokens_they_save_are_counted() -> None:
+    measures = measure(PAIRS, build_renderer())
+    prompts = [count_tokens(f"Question: {pair.prompt}\n\nAnswer:") for pair in PAIRS if pair.chosen != pair.rejected]
+    responses = [
+        count_tokens(f" {text}") + 1 for p in PAIRS if p.chosen != p.rejected for text in (p.chosen, p.rejected)
+    ]
     separate, shared = 2 * sum(prompts) + sum(responses), sum(prompts) + sum(responses)
-    assert found.shared_prompts is not None
-    assert (found.shared_prompts.prompts, found.shared_prompts.records) == (3, 2)
-    assert found.shared_prompts.saved == pytest.approx(1 - shared / separate)
+    assert measures.shared_prompts is not None
+    assert (measures.shared_prompts.prompts, measures.shared_prompts.records) == (3, 2)
+    assert measures.shared_prompts.saved == pytest.approx(1 - shared / separate)
 
 
-def test_the_share_of_real_tokens_is_that_of_packed_rows_and_of_padded_ones() -> None:
-    """Rows of 20, 12 and 8 tokens in rows of 20: packed 40 of 40, padded to the longest 40 of 60."""
+def test_the_fraction_of_real_tokens_is_reported_for_packing_and_padding() -> None:
+    """Texts of 20, 12 and 8 tokens fill 40 of 40 positions when packed and 40 of 60 when padded."""
     texts = [Text("a" * 19), Text("b" * 11), Text("c" * 7)]
-    sizes = [measure([text], renderer(), tokenizer="tiny").lengths["tokens"]["text"].max for text in texts]
-    found = measure(texts, renderer(max_length=max(sizes))).packing
-    assert found is not None and sizes == [20, 12, 8]
-    assert (found["packed"], found["rows"], found["padded"]) == (1.0, 2, pytest.approx(40 / 60))
+    sizes = [measure([text], build_renderer(), tokenizer="tiny").lengths["tokens"]["text"].max for text in texts]
+    packing = measure(texts, build_renderer(max_length=max(sizes))).packing
+    assert packing is not None and sizes == [20, 12, 8]
+    assert (packing["packed"], packing["rows"], packing["padded"]) == (1.0, 2, pytest.approx(40 / 60))
 
 
-def test_held_out_prompts_that_meet_the_training_data_are_counted() -> None:
+def test_held_out_prompts_that_overlap_the_training_data_are_counted() -> None:
     words = " ".join(f"word{i}" for i in range(20))
     heldout = [Prompt(f"Say {words}"), Prompt(f"Say {words}"), Prompt("Say something of your own choice, would you?")]
-    found = measure([Demonstration("Go on", f"Well, {words} is what I say")], heldout=heldout)
-    assert found.heldout == {"records": 3, "prompts": 2, "near": 1}
+    measures = measure([Demonstration("Go on", f"Well, {words} is what I say")], heldout=heldout)
+    assert measures.heldout == {"records": 3, "prompts": 2, "near": 1}
 
 
 # --- rates ---------------------------------------------------------------------------------------------------------
@@ -129,24 +137,27 @@ def test_held_out_prompts_that_meet_the_training_data_are_counted() -> None:
     ("hits", "number", "low", "high"),
     [(81, 263, 0.2553, 0.3662), (15, 148, 0.0624, 0.1605), (0, 20, 0.0, 0.1611), (1, 29, 0.0061, 0.1718)],
 )
-def test_the_interval_of_a_share_is_that_of_newcombes_table(hits: int, number: int, low: float, high: float) -> None:
-    """Newcombe 1998, "Two-sided confidence intervals for the single proportion", table I, method 3 (Wilson)."""
-    found = rate(hits, number)
-    assert (found.low, found.high) == (pytest.approx(low, abs=5e-5), pytest.approx(high, abs=5e-5))
+def test_the_confidence_interval_of_a_rate_matches_newcombes_table(
+    hits: int, number: int, low: float, high: float
+) -> None:
+    """The values are from Newcombe 1998, "Two-sided confidence intervals for the single proportion", table I, method 3
+    (Wilson)."""
+    estimate = rate(hits, number)
+    assert (estimate.low, estimate.high) == (pytest.approx(low, abs=5e-5), pytest.approx(high, abs=5e-5))
 
 
 @given(st.lists(st.booleans(), min_size=1, max_size=30), st.integers(1, 9))
-def test_copies_of_a_pair_under_one_prompt_say_no_more_than_the_pair(outcomes: list[bool], copies: int) -> None:
+def test_copies_of_a_pair_under_one_prompt_do_not_narrow_the_interval(outcomes: list[bool], copies: int) -> None:
     once = clustered_rate((str(index), outcome) for index, outcome in enumerate(outcomes))
-    often = clustered_rate((str(index), outcome) for index, outcome in enumerate(outcomes) for _ in range(copies))
+    repeated = clustered_rate((str(index), outcome) for index, outcome in enumerate(outcomes) for _ in range(copies))
     plain = rate(sum(outcomes), len(outcomes))
-    assert once is not None and often is not None
+    assert once is not None and repeated is not None
     assert (once.low, once.high) == (pytest.approx(plain.low), pytest.approx(plain.high))
-    assert (often.low, often.high) == (pytest.approx(plain.low), pytest.approx(plain.high))
-    assert often.number == copies * len(outcomes)
+    assert (repeated.low, repeated.high) == (pytest.approx(plain.low), pytest.approx(plain.high))
+    assert repeated.number == copies * len(outcomes)
 
 
-def test_the_length_bias_leaves_equal_lengths_out() -> None:
+def test_the_length_bias_excludes_pairs_of_equal_length() -> None:
     bias = measure(PAIRS).length_bias
     assert bias is not None and bias.unit == "characters"
     assert (bias.longer.hits, bias.longer.number, bias.equal) == (2, 3, 1)
@@ -158,15 +169,15 @@ def test_the_length_bias_of_rankings_compares_the_best_with_the_worst() -> None:
         Ranking("??", ("best", "even longer bad"), (2.0, 1.0)),
         Ranking("???", ("a tie", "of two", "scores"), (1.0, 1.0, 1.0)),
     ]
-    found = measure(rankings)
-    assert found.length_bias is not None
-    assert (found.length_bias.longer.hits, found.length_bias.longer.number) == (1, 2)
-    assert found.histograms["score"] == [Bar(1.0, 1.0, 5), Bar(2.0, 2.0, 2), Bar(3.0, 3.0, 1)]
-    assert found.histograms["margin"] == [Bar(0.0, 0.0, 1), Bar(1.0, 1.0, 1), Bar(2.0, 2.0, 1)]
+    measures = measure(rankings)
+    assert measures.length_bias is not None
+    assert (measures.length_bias.longer.hits, measures.length_bias.longer.number) == (1, 2)
+    assert measures.histograms["score"] == [Bar(1.0, 1.0, 5), Bar(2.0, 2.0, 2), Bar(3.0, 3.0, 1)]
+    assert measures.histograms["margin"] == [Bar(0.0, 0.0, 1), Bar(1.0, 1.0, 1), Bar(2.0, 2.0, 1)]
 
 
 @pytest.mark.skipif(DATA is None, reason="FAIRLEAD_DATA names no folder of real data")
-def test_the_length_bias_of_hh_is_that_counted_from_its_lines() -> None:
+def test_the_length_bias_of_hh_matches_an_independent_count() -> None:
     folder = Path(str(DATA)) / "hh-rlhf" / "harmless-base"
     longer = unequal = equal = 0
     lines = gzip.decompress((folder / "test.jsonl.gz").read_bytes()).decode().split("\n")
@@ -174,7 +185,7 @@ def test_the_length_bias_of_hh_is_that_counted_from_its_lines() -> None:
         prompt, _, chosen = row["chosen"].rpartition("\n\nAssistant:")
         other, _, rejected = row["rejected"].rpartition("\n\nAssistant:")
         speakers = [re.findall(r"\n\n(Human|Assistant):", row[k]) for k in ("chosen", "rejected")]
-        is_broken = any(a == b for found in speakers for a, b in pairwise(found))
+        is_broken = any(a == b for roles in speakers for a, b in pairwise(roles))
         if prompt != other or is_broken or not chosen.strip() or not rejected.strip():
             continue
         a, b = len(chosen.strip()), len(rejected.strip())
@@ -188,7 +199,7 @@ def test_the_length_bias_of_hh_is_that_counted_from_its_lines() -> None:
 # --- histograms and duplicates -------------------------------------------------------------------------------------
 
 
-def test_few_whole_numbers_have_a_bar_each_and_others_twelve_bars_of_equal_width() -> None:
+def test_histograms_have_one_bar_per_integer_or_twelve_bars_of_equal_width() -> None:
     assert histogram([1, 1, -1, 3.0]) == [Bar(-1, -1, 1), Bar(1, 1, 2), Bar(3, 3, 1)]
     bars = histogram([0.0, 0.5, 1.0, 11.99, 12.0])
     assert [bar.number for bar in bars] == [2, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 2]
@@ -197,17 +208,17 @@ def test_few_whole_numbers_have_a_bar_each_and_others_twelve_bars_of_equal_width
 
 
 @given(st.lists(st.floats(-1e6, 1e6), min_size=1, max_size=60))
-def test_the_bars_hold_every_value(values: list[float]) -> None:
+def test_a_histogram_counts_every_value(values: list[float]) -> None:
     assert sum(bar.number for bar in histogram(values)) == len(values)
 
 
-def test_columns_beside_the_records_become_histograms() -> None:
-    found = measure(PAIRS, scores={"chosen_score": [3, 3, 1], "rejected_score": []})
-    assert found.histograms["chosen_score"] == [Bar(1, 1, 1), Bar(3, 3, 2)]
-    assert "rejected_score" not in found.histograms
+def test_score_columns_become_histograms() -> None:
+    measures = measure(PAIRS, scores={"chosen_score": [3, 3, 1], "rejected_score": []})
+    assert measures.histograms["chosen_score"] == [Bar(1, 1, 1), Bar(3, 3, 2)]
+    assert "rejected_score" not in measures.histograms
 
 
-def test_duplicates_are_counted_exact_and_near() -> None:
+def test_exact_and_near_duplicates_are_counted() -> None:
     long = " ".join(f"word{i}" for i in range(40))
-    found: Measures = measure([Text(long), Text(long), Text(long + " more"), Text("other")])
-    assert (found.duplicates.searched, found.duplicates.exact, found.duplicates.near) == (4, 1, 1)
+    measures: Measures = measure([Text(long), Text(long), Text(long + " more"), Text("other")])
+    assert (measures.duplicates.searched, measures.duplicates.exact, measures.duplicates.near) == (4, 1, 1)
