@@ -1,5 +1,4 @@
-"""Runs killed at keyed moments and started again by the same command, until each has ended; then compared byte by byte
-with one that was never interrupted."""
+"""Kills runs at seeded random moments, resumes them and compares them with an uninterrupted run."""
 
 from __future__ import annotations
 
@@ -21,23 +20,31 @@ from pathlib import Path
 from typing import Any
 
 from tests.chaos.left import differing, left_behind
-from tests.chaos.runs import furnish, recipe
-from tests.chaos.watch import BEFORE, FIRST, STARTING, Aim, Watch, make_page, phase_in
+from tests.chaos.runs import build_settings, write_inputs
+from tests.chaos.watch import (
+    IMPORT_PHASE,
+    MIN_START_EVENTS,
+    START_PHASE,
+    KillPoint,
+    PhaseTracker,
+    create_phase_file,
+    read_phase,
+)
 from transformers.utils import logging
 
 import fairlead
 
-PATIENCE = 300.0
-"""Seconds after which a process counts as hanging."""
-MOST_IN_A_ROW = 6
-"""Kills of one run."""
-TIMED = 3
-"""One kill in so many falls a moment after its event, wherever the process is then: inside a write, or a product."""
-LONGEST_DELAY = 0.02
+TIMEOUT = 300.0
+"""The number of seconds after which a process is considered to hang."""
+MAX_KILLS_PER_RUN = 6
+"""The maximum number of times that one run is killed."""
+DELAYED_KILL_EVERY = 3
+"""One in this many kills is delayed after its event, so that it can land inside a write or a matmul."""
+MAX_DELAY = 0.02
 
 
 class ChaosError(Exception):
-    """A process that ended otherwise than by a kill or well."""
+    """Raised when a process neither finishes successfully nor is killed."""
 
 
 @dataclass(slots=True)
@@ -47,9 +54,9 @@ class Tally:
     forked: int = 0
     fresh: int = 0
     phases: Counter[str] = field(default_factory=Counter)
-    """Where the kills fell."""
+    """The number of kills in each phase."""
     in_a_row: int = 0
-    """Kills of a process that had been started after a kill and had left no new checkpoint."""
+    """The number of restarted processes that were killed again before they saved a new checkpoint."""
     restarts: int = 0
     runs: int = 0
     mismatches: list[str] = field(default_factory=list)
@@ -59,130 +66,141 @@ class Tally:
         return {**asdict(self), "phases": dict(sorted(self.phases.items())), "seconds": round(self.seconds, 1)}
 
 
-def once(algorithm: str, place: Path, aim: Aim | None, warn: Connection) -> None:
-    """In a process of its own: the run. The first in a place, and one that is to be killed, are watched."""
-    with (place / "log.txt").open("a") as log:
+def run_in_child(algorithm: str, run_folder: Path, aim: KillPoint | None, warn: Connection) -> None:
+    """Train in a child process. The first run in a folder, and any run that is to be killed, is profiled."""
+    with (run_folder / "log.txt").open("a") as log:
         os.dup2(log.fileno(), 1)
         os.dup2(log.fileno(), 2)
-    os.chdir(place)
-    logging.disable_progress_bar()  # forks share its lock with their parent, and one that is killed may hold it
-    given: Any = ({"algorithm": algorithm}, recipe(algorithm))
+    os.chdir(run_folder)
+    logging.disable_progress_bar()  # Forks share its lock with the parent, and a killed one may hold it.
+    arguments: Any = ({"algorithm": algorithm}, build_settings(algorithm))
     try:
         if aim is None and Path("runs").exists():
-            fairlead.train(*given)
+            fairlead.train(*arguments)
         else:
-            with Watch(place / "phase", aim, lambda: warn.send(None)) as watch:
-                fairlead.train(*given)
+            with PhaseTracker(run_folder / "phase", aim, lambda: warn.send(None)) as watch:
+                fairlead.train(*arguments)
             Path("events.json").write_text(json.dumps(watch.counts))
     except BaseException:
         traceback.print_exc()
         os._exit(1)
-    os._exit(0)  # a forked process owns nothing of what its parent would clean up
+    os._exit(0)  # Skip the cleanup handlers, which belong to the parent.
 
 
-def start(algorithm: str, place: Path, aim: Aim | None, *, fresh: bool = False) -> str | None:
-    """Start the run; the phase it was killed in, or none where it ended well. Raises ChaosError for any other end."""
-    make_page(place / "phase")
+def start_run(algorithm: str, run_folder: Path, aim: KillPoint | None, *, fresh: bool = False) -> str | None:
+    """Start the run and return the phase in which it was killed, or None if it finished.
+
+    Raises ChaosError if it ends in any other way.
+    """
+    create_phase_file(run_folder / "phase")
     context: Any = multiprocessing.get_context("spawn" if fresh else "fork")
-    told, warn = context.Pipe(duplex=False)
-    process = context.Process(target=once, args=(algorithm, place, aim, warn))
+    receiver, warn = context.Pipe(duplex=False)
+    process = context.Process(target=run_in_child, args=(algorithm, run_folder, aim, warn))
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore", DeprecationWarning)  # of forks beside threads, from Python 3.12 on
+        warnings.simplefilter("ignore", DeprecationWarning)  # Python 3.12+ warns about forking with threads.
         process.start()
     warn.close()
-    if told in wait([process.sentinel, told], PATIENCE) and aim is not None and aim.delay is not None:
-        with suppress(EOFError):  # it has ended before
-            told.recv()
+    if receiver in wait([process.sentinel, receiver], TIMEOUT) and aim is not None and aim.delay is not None:
+        with suppress(EOFError):  # The process has already exited.
+            receiver.recv()
             time.sleep(aim.delay)
             process.kill()
-    process.join(PATIENCE)
-    told.close()
+    process.join(TIMEOUT)
+    receiver.close()
     if process.exitcode == -9:
-        return phase_in(place / "phase")
+        return read_phase(run_folder / "phase")
     if process.exitcode != 0:
         process.kill()
-        said = (place / "log.txt").read_text().strip()[-2000:]
-        raise ChaosError(f"{algorithm} in {place} ended with {process.exitcode}:\n{said}")
+        log_tail = (run_folder / "log.txt").read_text().strip()[-2000:]
+        raise ChaosError(f"{algorithm} in {run_folder} ended with {process.exitcode}:\n{log_tail}")
     return None
 
 
-def base_model(folder: Path) -> Path:
-    """A model on disk, for the runs that train adapters. It is trained here: what this process has imported by then,
-    its forks have."""
-    place = folder / "for-base"
-    furnish(place, "pretrain", place)
-    given = recipe("pretrain") | {"run.directory": str(place), "data.path": str(place / "rows.jsonl")}
-    return fairlead.train({"algorithm": "pretrain"}, given | {"data.cache": "none"}).path / "model"
+def train_base_model(folder: Path) -> Path:
+    """Train and save the base model for the runs that use adapters.
+
+    It is trained in this process, so that later forks inherit the imported modules.
+    """
+    run_folder = folder / "for-base"
+    write_inputs(run_folder, "pretrain", run_folder)
+    settings = build_settings("pretrain") | {
+        "run.directory": str(run_folder),
+        "data.path": str(run_folder / "rows.jsonl"),
+    }
+    return fairlead.train({"algorithm": "pretrain"}, settings | {"data.cache": "none"}).path / "model"
 
 
-def chaos(
+def kill_and_resume(
     algorithm: str, folder: Path, base: Path, *, forked: int, fresh: int, seconds: float = 1e9, seed: int = 0
 ) -> Iterator[Tally]:
-    """Kill runs of ``algorithm`` so many times, or until the time is up. Yields the count after every run."""
-    began, tally = time.monotonic(), Tally(algorithm)
-    furnish(folder / "whole", algorithm, base)
-    start(algorithm, folder / "whole", None)
-    whole = left_behind(folder / "whole" / "runs" / algorithm)
-    watched: dict[str, int] = json.loads((folder / "whole" / "events.json").read_text())
-    events = {**watched, FIRST: STARTING}
+    """Kill runs of ``algorithm`` the given number of times, or until the time is up.
+
+    Yields the tally after each run.
+    """
+    start_time, tally = time.monotonic(), Tally(algorithm)
+    write_inputs(folder / "whole", algorithm, base)
+    start_run(algorithm, folder / "whole", None)
+    expected = left_behind(folder / "whole" / "runs" / algorithm)
+    event_counts: dict[str, int] = json.loads((folder / "whole" / "events.json").read_text())
+    events = {**event_counts, START_PHASE: MIN_START_EVENTS}
     kills = Counter(dict.fromkeys(events, 0))
-    while tally.kills < forked + fresh and time.monotonic() - began < seconds:
-        place = folder / f"run-{tally.runs:03d}"
-        furnish(place, algorithm, base)
-        draw = random.Random(f"{seed} {algorithm} run {tally.runs}")
-        planned, ended = draw.randint(1, MOST_IN_A_ROW), False
+    while tally.kills < forked + fresh and time.monotonic() - start_time < seconds:
+        run_folder = folder / f"run-{tally.runs:03d}"
+        write_inputs(run_folder, algorithm, base)
+        rng = random.Random(f"{seed} {algorithm} run {tally.runs}")
+        planned, ended = rng.randint(1, MAX_KILLS_PER_RUN), False
         try:
             while planned and not ended and tally.kills < forked + fresh:
                 is_fresh = (tally.fresh < fresh and tally.kills % 10 == 9) or tally.forked >= forked
-                ended = _kill_once(tally, place, aim_at(kills, events, draw), kills, fresh=is_fresh)
+                ended = _kill_once(tally, run_folder, choose_kill_point(kills, events, rng), kills, fresh=is_fresh)
                 planned -= 1
             if not ended:
                 tally.restarts += 1
-                start(algorithm, place, None)
-            found = differing(whole, left_behind(place / "runs" / algorithm))
+                start_run(algorithm, run_folder, None)
+            differences = differing(expected, left_behind(run_folder / "runs" / algorithm))
         except ChaosError as error:
             print(error, file=sys.stderr)
-            found = ["ended with an error"]
-        tally.mismatches += [f"{place.name}: {each}" for each in found]
+            differences = ["ended with an error"]
+        tally.mismatches += [f"{run_folder.name}: {each}" for each in differences]
         tally.runs += 1
-        if not found:
-            shutil.rmtree(place)
-        tally.seconds = time.monotonic() - began
+        if not differences:
+            shutil.rmtree(run_folder)
+        tally.seconds = time.monotonic() - start_time
         yield tally
 
 
-def aim_at(kills: Counter[str], events: dict[str, int], draw: random.Random) -> Aim:
-    """A moment in the phase that was aimed at the least."""
+def choose_kill_point(kills: Counter[str], events: dict[str, int], rng: random.Random) -> KillPoint:
+    """Choose a random moment in the phase that has been targeted least often."""
     least = min(kills.values())
-    phase = draw.choice([name for name in events if kills[name] == least])
-    delay = draw.uniform(0, LONGEST_DELAY) if draw.randrange(TIMED) == 0 else None
-    return Aim(phase, draw.randint(1, events[phase]), delay)
+    phase = rng.choice([name for name in events if kills[name] == least])
+    delay = rng.uniform(0, MAX_DELAY) if rng.randrange(DELAYED_KILL_EVERY) == 0 else None
+    return KillPoint(phase, rng.randint(1, events[phase]), delay)
 
 
-def _kill_once(tally: Tally, place: Path, aim: Aim, kills: Counter[str], *, fresh: bool) -> bool:
-    """Start the run with a moment to kill it at; whether it ended before that came."""
-    run = place / "runs" / tally.algorithm
-    before = _checkpoints(run)
-    was_begun = (place / "log.txt").exists()
-    tally.restarts += was_begun
-    phase = start(tally.algorithm, place, aim, fresh=fresh)
+def _kill_once(tally: Tally, run_folder: Path, aim: KillPoint, kills: Counter[str], *, fresh: bool) -> bool:
+    """Start the run with a kill point, and return whether the run finished."""
+    run = run_folder / "runs" / tally.algorithm
+    before = _list_checkpoints(run)
+    is_restart = (run_folder / "log.txt").exists()
+    tally.restarts += is_restart
+    phase = start_run(tally.algorithm, run_folder, aim, fresh=fresh)
     if phase is None:
         return True
-    assert phase != BEFORE
+    assert phase != IMPORT_PHASE
     kills[aim.phase] += 1
     tally.kills += 1
     tally.fresh += fresh
     tally.forked += not fresh
     tally.phases[phase] += 1
-    tally.in_a_row += was_begun and _checkpoints(run) == before
+    tally.in_a_row += is_restart and _list_checkpoints(run) == before
     return _is_finished(run)
 
 
-def _checkpoints(run: Path) -> set[str]:
+def _list_checkpoints(run: Path) -> set[str]:
     return {path.parent.name for path in run.glob("checkpoints/step-*/manifest.json")}
 
 
 def _is_finished(run: Path) -> bool:
-    """Killed when all was done: to start it again would be refused."""
+    """Return whether the run finished before the kill, in which case a restart would be refused."""
     summary = run / "summary.json"
     return summary.exists() and json.loads(summary.read_text())["status"] == "finished"

@@ -11,7 +11,7 @@ from typing import Any
 def left_behind(run: Path) -> dict[str, bytes]:
     """Return the bytes of each file in a run directory. Time fields are removed from JSON files."""
     return {
-        str(path.relative_to(run)): _timeless(path)
+        str(path.relative_to(run)): _read_without_time(path)
         for path in sorted(run.rglob("*"))
         if path.is_file() and path.name not in (".lock", "train.log")
     }
@@ -22,9 +22,9 @@ def differing(ours: Mapping[str, bytes], theirs: Mapping[str, bytes]) -> list[st
     return sorted(name for name in ours.keys() | theirs.keys() if ours.get(name) != theirs.get(name))
 
 
-def _timeless(path: Path) -> bytes:
+def _read_without_time(path: Path) -> bytes:
     home, _, _ = str(path).partition("/runs/")
-    data = path.read_bytes().replace(home.encode(), b"")  # an adapter names its base by its whole path
+    data = path.read_bytes().replace(home.encode(), b"")  # An adapter refers to its base by absolute path.
     if path.name == "metrics.jsonl":
         return json.dumps([_without_time(json.loads(line)) for line in data.splitlines()]).encode()
     if path.name in ("summary.json", "state.json"):
@@ -32,7 +32,7 @@ def _timeless(path: Path) -> bytes:
     if path.name != "manifest.json":
         return data
     manifest = json.loads(data)
-    if path.parent.parent.name == "checkpoints":  # holds the digest of a file that tells time
+    if path.parent.parent.name == "checkpoints":  # It has the checksum of a file that contains timings.
         manifest["files"].pop("state.json")
         manifest.pop("sha256", None)
     return json.dumps({name: value for name, value in manifest.items() if name != "created"}).encode()

@@ -1,4 +1,4 @@
-"""A tiny run of each algorithm, with what changes from step to step and from round to round."""
+"""Defines a tiny run of each algorithm, with settings whose state changes between steps and between rounds."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ COMMON: dict[str, Any] = {
     "train.sample_every": 3,
 }
 ADAPTER = {"model.path": "base", "model.adapter": {"rank": 2}}
-OWN: dict[str, dict[str, Any]] = {
+ALGORITHM_SETTINGS: dict[str, dict[str, Any]] = {
     "dpo": ADAPTER,
     "ppo": {
         "model.scratch": SCRATCH,
@@ -41,18 +41,18 @@ OWN: dict[str, dict[str, Any]] = {
     },
     "online_dpo": {"model.scratch": SCRATCH, "online_dpo.num_samples": 3, "online_dpo.reference": "round"},
 }
-"""Iterative DPO is online_dpo whose reference is the round's start."""
+"""Iterative DPO is online_dpo with the policy at the start of each round as its reference."""
 
 
-def recipe(algorithm: str) -> dict[str, Any]:
-    """Settings by dotted key; every path is relative to the folder that the run is started in."""
-    own = OWN.get(algorithm, {"model.scratch": SCRATCH})
+def build_settings(algorithm: str) -> dict[str, Any]:
+    """Return the settings by dotted key. All paths are relative to the run's working directory."""
+    own = ALGORITHM_SETTINGS.get(algorithm, {"model.scratch": SCRATCH})
     reward = {f"{algorithm}.reward": "tests.end_to_end.rows:brevity"} if algorithm in ONLINE else {}
     return settings(algorithm, Path(), **COMMON, **own, **reward) | {"run.directory": "runs"}
 
 
-def furnish(folder: Path, algorithm: str, base: Path) -> None:
-    """Put what a run reads into the folder that it is started in."""
+def write_inputs(folder: Path, algorithm: str, base: Path) -> None:
+    """Create the run's working directory and write its input files."""
     folder.mkdir(parents=True)
     write(folder / "rows.jsonl", ROWS[algorithm])
     write(folder / "text.jsonl", ROWS["pretrain"])

@@ -1,5 +1,7 @@
-"""Three kills of a run at keyed moments: of DPO and PPO always, of the other algorithms with `make slow`. `make chaos`
-kills hundreds of times."""
+"""Kills a run three times and compares it with an uninterrupted one.
+
+PPO is always tested, and the other algorithms with `make slow`. `make chaos` kills each of them hundreds of times.
+"""
 
 from __future__ import annotations
 
@@ -7,15 +9,15 @@ import json
 from pathlib import Path
 
 import pytest
-from tests.chaos.kills import base_model, chaos
+from tests.chaos.kills import kill_and_resume, train_base_model
 from tests.chaos.left import differing
 from tests.chaos.runs import ALGORITHMS
 from tests.end_to_end.rows import ONLINE
 
 from fairlead.algorithms import REGISTRY
 
-SAMPLED = {"sampling", "scoring", "measuring", "round write"}
-ALWAYS = {
+ONLINE_PHASES = {"sampling", "scoring", "measuring", "round write"}
+COMMON_PHASES = {
     "starting",
     "resuming",
     "training",
@@ -30,24 +32,26 @@ ALWAYS = {
 
 @pytest.fixture(scope="module")
 def base(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return base_model(tmp_path_factory.mktemp("base"))
+    return train_base_model(tmp_path_factory.mktemp("base"))
 
 
 @pytest.mark.parametrize(
     "algorithm", [pytest.param(name, marks=[] if name == "ppo" else [pytest.mark.slow]) for name in ALGORITHMS]
 )
-def test_runs_killed_at_any_moment_end_with_the_bytes_of_an_uninterrupted_one(
+def test_killed_and_resumed_runs_match_an_uninterrupted_run_bit_for_bit(
     algorithm: str, base: Path, tmp_path: Path
 ) -> None:
-    *_, tally = chaos(algorithm, tmp_path, base, forked=3, fresh=0)
+    *_, tally = kill_and_resume(algorithm, tmp_path, base, forked=3, fresh=0)
     assert tally.kills == sum(tally.phases.values()) == 3
     assert tally.mismatches == []
     assert tally.restarts >= 1
     events = json.loads((tmp_path / "whole" / "events.json").read_text())
-    assert set(events) == ALWAYS | (SAMPLED if algorithm in ONLINE else set())  # no phase lost its name
+    assert set(events) == COMMON_PHASES | (
+        ONLINE_PHASES if algorithm in ONLINE else set()
+    )  # Every phase is still detected.
 
 
-def test_the_algorithms_are_names_that_there_are() -> None:
+def test_the_listed_algorithms_are_registered() -> None:
     assert set(ALGORITHMS) <= set(REGISTRY)
     assert {"ppo", "rloo", "raft", "online_dpo"} == set(ALGORITHMS) & set(ONLINE)
 

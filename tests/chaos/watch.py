@@ -1,7 +1,7 @@
-"""Knows at every moment in which phase of a run a process is, and ends the process at a chosen event of one.
+"""Tracks the current phase of a run, and kills the process at a chosen event of a phase.
 
-The events are those of Python's profiler: calls, returns and calls of C. They are the same in every process that begins
-from the same files, so a moment is found again by its number.
+The events come from Python's profiler: calls, returns and C calls. They are identical in every process that starts from
+the same files, so an event's number identifies a reproducible moment.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from typing import Any, Self
 
 from fairlead.run.trainer import Trainer
 
-MARKS = {
+PHASE_BY_FUNCTION = {
     ("training/checkpoint.py", "find_latest_checkpoint"): "resuming",
     ("training/checkpoint.py", "RunState.load"): "resuming",
     ("rollout/store.py", "RolloutStore.sample"): "sampling",
@@ -36,50 +36,53 @@ MARKS = {
     ("training/checkpoint.py", "Checkpointer._prune"): "pruning",
     ("run/save.py", "save_final"): "model save",
 }
-"""File and function -> the phase it begins; inside another the inner one counts."""
-BEFORE, FIRST, LAST = "importing", "starting", "finishing"
-"""What is outside of all these: before anything is watched, then until training ends, and from there on."""
-STARTING = 400_000
-"""Events of the start, at least."""
-PHASES = list(dict.fromkeys((BEFORE, FIRST, *MARKS.values(), LAST)))
+"""Maps a file and a function to the phase that it starts. When calls are nested, the innermost one applies."""
+IMPORT_PHASE, START_PHASE, FINISH_PHASE = "importing", "starting", "finishing"
+"""The phases outside those functions: before profiling starts, until training ends, and after that."""
+MIN_START_EVENTS = 400_000
+"""A lower bound on the number of events in the starting phase."""
+PHASES = list(dict.fromkeys((IMPORT_PHASE, START_PHASE, *PHASE_BY_FUNCTION.values(), FINISH_PHASE)))
 
 
 @dataclass(frozen=True, slots=True)
-class Aim:
-    """A moment to end a process at: an event of a phase, counted from 1 in each process."""
+class KillPoint:
+    """The moment at which to kill a process: an event of a phase, counted from 1 in each process."""
 
     phase: str
     event: int
     delay: float | None
-    """Seconds after the event, in which the process goes on; none: at the event itself."""
+    """The seconds that the process keeps running after the event. With None, it is killed at the event."""
 
 
-class Watch:
-    """A context in which the process is watched. ``page`` is a file that holds the phase after the process is gone;
-    ``warn`` tells the parent that the moment has come, where it is the parent that kills."""
+class PhaseTracker:
+    """A context manager that profiles the process.
 
-    def __init__(self, page: Path, aim: Aim | None, warn: Callable[[], Any]) -> None:
+    ``page`` is a file that still contains the phase after the process has died. ``warn`` notifies the parent that the
+    event has occurred, for delayed kills that the parent performs.
+    """
+
+    def __init__(self, page: Path, aim: KillPoint | None, warn: Callable[[], Any]) -> None:
         self._aim, self._warn = aim, warn
         with page.open("r+b") as file:
             self._page = mmap.mmap(file.fileno(), 1)
         self._known: dict[CodeType, str | None] = {}
-        self._inside = [FIRST]
+        self._inside = [START_PHASE]
         self.counts: Counter[str] = Counter()
 
     def __enter__(self) -> Self:
-        self._page[0] = PHASES.index(FIRST)
-        if self._aim is not None and self._aim.phase == FIRST:
+        self._page[0] = PHASES.index(START_PHASE)
+        if self._aim is not None and self._aim.phase == START_PHASE:
             sys.setprofile(self._event)
-        else:  # watching doubles the time, half of which lies before this
+        else:  # Profiling doubles the run time, and half of that time is spent before training.
             self._begin_with(Trainer, "train")
         return self
 
     def _begin_with(self, module: Any, name: str) -> None:
         function = getattr(module, name)
 
-        def watched(*given: Any) -> Any:
+        def watched(*args: Any) -> Any:
             sys.setprofile(self._event)
-            return function(*given)
+            return function(*args)
 
         setattr(module, name, watched)
 
@@ -101,19 +104,21 @@ class Watch:
             self._warn()
         if begins is not None and event == "return":
             if self._inside.pop() == "training":
-                self._inside[0] = LAST
+                self._inside[0] = FINISH_PHASE
             self._page[0] = PHASES.index(self._inside[-1])
 
     def _phase_of(self, code: CodeType) -> str | None:
         if code not in self._known:
             name = "/".join(Path(code.co_filename).parts[-2:]).removeprefix("fairlead/")
-            self._known[code] = MARKS.get((name, code.co_qualname)) if "fairlead" in code.co_filename else None
+            self._known[code] = (
+                PHASE_BY_FUNCTION.get((name, code.co_qualname)) if "fairlead" in code.co_filename else None
+            )
         return self._known[code]
 
 
-def make_page(path: Path) -> None:
-    path.write_bytes(bytes([PHASES.index(BEFORE)]))
+def create_phase_file(path: Path) -> None:
+    path.write_bytes(bytes([PHASES.index(IMPORT_PHASE)]))
 
 
-def phase_in(page: Path) -> str:
+def read_phase(page: Path) -> str:
     return PHASES[page.read_bytes()[0]]

@@ -1,4 +1,4 @@
-"""Runs whole commands on one kind of machine, in a process of its own: python -m tests.devices.chain PROFILE."""
+"""Runs a chain of CLI commands under one device profile: python -m tests.devices.chain PROFILE."""
 
 import builtins
 import contextlib

@@ -1,5 +1,6 @@
-"""Compiles Fairlead's flex attention for a named GPU without having one: python -m tests.devices.lowering CARD [FAMILY
-...].
+"""Compiles Fairlead's flex attention for a given GPU model on a machine without a GPU.
+
+Usage: python -m tests.devices.lowering CARD [FAMILY ...]
 
 Inductor's CUDA lowering runs on CPU tensors, and Triton allocates the kernel's shared memory for the card. No kernel is
 executed. This uses private interfaces of the pinned torch and Triton.
@@ -43,7 +44,7 @@ SHAPES = {
 }
 """Heads, key heads, head dimension and window."""
 LENGTHS = (100, 1000)
-"""In addition to the 300 tokens of the check. The second is compiled with dynamic shapes, as in a run."""
+"""Lengths to compile in addition to the check's 300 tokens. The second uses dynamic shapes, as a run does."""
 
 
 class Lowered(BaseException):

@@ -108,8 +108,7 @@ _library = torch.library.Library("aten", "IMPL")
 _library.impl("_copy_from", _copy, "PrivateUse1")
 for _operator in (*FACTORIES, *RANGES):
     _library.impl(_operator, _wrap_factory(_operator), "PrivateUse1")
-# torch caches which functions obey `with torch.device(...)`, and must see the originals. Otherwise transformers does
-# not
-# notice that it builds a model on the meta device, and leaves its rotary frequencies uninitialised.
+# torch caches which functions obey `with torch.device(...)`, and must see the originals. Otherwise transformers
+# does not notice that it builds a model on the meta device, and leaves its rotary frequencies uninitialised.
 _device._device_constructors()
 torch.tensor, torch.as_tensor = _wrap_constructor(torch.tensor), _wrap_constructor(torch.as_tensor)

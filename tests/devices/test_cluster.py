@@ -1,4 +1,4 @@
-"""Restarts across two torchrun agents on loopback, and SLURM."""
+"""Tests for restarts across two torchrun agents on loopback, and for running under SLURM."""
 
 import os
 import signal

@@ -1,3 +1,5 @@
+"""Runs train, resume, evaluate, chat and merge under each device profile, and checks that no fallback is needed."""
+
 import subprocess
 import sys
 from pathlib import Path
@@ -14,7 +16,7 @@ QUICK = ("mac", "windows")
 )
 def test_train_resume_evaluate_chat_and_merge(profile):
     command = [sys.executable, "-m", "tests.devices.chain", profile]
-    done = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, encoding="utf-8")
-    assert done.returncode == 0, done.stderr[-2500:]
+    process = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, encoding="utf-8")
+    assert process.returncode == 0, process.stderr[-2500:]
     for fallback in ("(kernels:", "(packing:", "(native_sampler:", "(float16:", "(streaming_merge:", "has no locks"):
-        assert fallback not in done.stderr, done.stderr.partition(fallback)[2][:300]
+        assert fallback not in process.stderr, process.stderr.partition(fallback)[2][:300]

@@ -31,7 +31,7 @@ def base(tmp_path_factory):
 
 
 @pytest.fixture(scope="module")
-def expected(base, tmp_path_factory):
+def expected_run(base, tmp_path_factory):
     return train("sft", base, tmp_path_factory.mktemp("runs") / "sft", SGD).path
 
 
@@ -74,7 +74,7 @@ def build_kernel(fault):
 @pytest.mark.parametrize(
     "fault", [None, "large blocks", "compiler", "output", "gradient", "shared memory", "new shape", "backward"]
 )
-def test_compiled_attention_is_used_only_while_it_works(fault, base, expected, tmp_path, monkeypatch, capsys):
+def test_compiled_attention_is_used_only_while_it_works(fault, base, expected_run, tmp_path, monkeypatch, capsys):
     kernel = build_kernel(fault)
     monkeypatch.setattr(devices, "has_cuda_kernels", lambda device: device == CPU)
     monkeypatch.setattr(gpu_attention, "_compiled", lambda: kernel)
@@ -82,15 +82,15 @@ def test_compiled_attention_is_used_only_while_it_works(fault, base, expected, t
     assert list(read_fallbacks(run)) == ["compiled_attention"] * falls_back
     assert "compiled_attention" in json.loads((run / "manifest.json").read_text())["fast_paths"]
     assert capsys.readouterr().err.count("attention uses SDPA") == falls_back
-    assert_same_weights(run, expected)
+    assert_same_weights(run, expected_run)
 
 
-def test_a_kernel_with_a_wrong_gradient_is_not_used(base, expected, tmp_path, monkeypatch):
+def test_a_kernel_with_a_wrong_gradient_is_not_used(base, expected_run, tmp_path, monkeypatch):
     monkeypatch.setattr(devices, "is_accelerator", lambda device: device == CPU)
     monkeypatch.setattr(kernels._Gated, "backward", staticmethod(lambda _, gradient: (gradient, gradient, None)))
     run = train("sft", base, tmp_path / "sft", SGD).path
     assert "gradient differs" in read_fallbacks(run)["kernels"]
-    assert_same_weights(run, expected)
+    assert_same_weights(run, expected_run)
 
 
 @pytest.mark.parametrize(("scale", "dtype"), [(1, torch.float16), (1e8, torch.float32)])
@@ -126,7 +126,7 @@ def limit_memory(monkeypatch, rows):
 
 
 @pytest.mark.slow
-def test_sampling_scoring_and_evaluating_shrink_their_batches(base, tmp_path, monkeypatch):
+def test_sampling_scoring_and_evaluation_shrink_their_batches_when_out_of_memory(base, tmp_path, monkeypatch):
     def run_all(folder):
         folder.mkdir()
         rows = [json.dumps(row | {"prompt": row["prompt"] + "?"}) for row in PAIRS]
@@ -159,7 +159,7 @@ def test_adapters_that_are_evaluated_together_share_their_quantised_base(base, t
 
 
 @pytest.mark.parametrize("algorithm", ["sft", "reward", "dpo", "ppo"])
-def test_a_7b_model_in_4_bits_fits_15_gb_by_the_plan(algorithm):
+def test_the_plan_for_a_7b_model_in_4_bits_fits_in_15_gb(algorithm):
     settings = ["model.path=llama-2-7b", "model.quantize=4bit", *["ppo.reward=rule:length"] * (algorithm == "ppo")]
     plan, *_ = inspect_recipe(algorithm, settings, None, 0, True, False, gpu=15 * 10**9)
     assert plan.step is not None and 3.8e9 < plan.inference < plan.worst <= plan.free

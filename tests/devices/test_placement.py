@@ -1,5 +1,4 @@
-"""Nothing is made on the CPU that belongs beside the model: a step of every algorithm, its sampling and its evaluation
-on a device that is not the CPU."""
+"""Tests that training, sampling and evaluation create their tensors on the model's device and not on the CPU."""
 
 from __future__ import annotations
 
@@ -68,26 +67,28 @@ CASES: dict[str, tuple[str, dict[str, Any]]] = {
         {"grpo.drop_responses": ["truncated"], "model.scratch": {**SCRATCH, "architecture": "stablelm"}},
     ),
 }  # fmt: skip
-ALIKE = {"grpo", "raft", "reinforce", "rft", "rloo"}
-"""On the device they do what others of these do."""
+REDUNDANT_CASES = {"grpo", "raft", "reinforce", "rft", "rloo"}
+"""These algorithms run the same device operations as other cases, so they are marked as slow."""
 
 
-@pytest.mark.parametrize("case", [pytest.param(case, marks=[pytest.mark.slow] * (case in ALIKE)) for case in CASES])
-def test_a_step_meets_no_tensor_of_the_cpu(case: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(torch, "autocast", lambda *_, **__: nullcontext())  # which knows real devices alone
-    name, more = CASES[case]
-    rows = more.get("data.path", ROWS[name])
-    given = {"data": rows, "objects": {"reward": brevity}}
+@pytest.mark.parametrize(
+    "case", [pytest.param(case, marks=[pytest.mark.slow] * (case in REDUNDANT_CASES)) for case in CASES]
+)
+def test_a_step_never_mixes_cpu_and_device_tensors(case: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(torch, "autocast", lambda *_, **__: nullcontext())  # Autocast needs a real device.
+    name, overrides = CASES[case]
+    rows = overrides.get("data.path", ROWS[name])
+    inputs = {"data": rows, "objects": {"reward": brevity}}
     settings = {**SETTINGS, **OWN.get(name, {}), "optim.name": "sgd", "train.steps": 1, "model.scratch": SCRATCH}
     if name in ONLINE:
         settings |= {f"{name}.rollout_size": 4, f"{name}.max_new_tokens": 5}
-    if "model.adapter.rank" in more:
+    if "model.adapter.rank" in overrides:
         settings["model.scratch"] = None
-        given |= {"model": base(num_layers=1).model, "tokenizer": base().tokenizer}
-    settings |= {**more, "data.path": None}
+        inputs |= {"model": base(num_layers=1).model, "tokenizer": base().tokenizer}
+    settings |= {**overrides, "data.path": None}
     recipe, algorithm = resolve({"algorithm": name}, settings).recipe, find(name)
-    stage, _ = assemble(recipe, algorithm, PythonInputs(**given), tmp_path)
-    seen = _Seen()
+    stage, _ = assemble(recipe, algorithm, PythonInputs(**inputs), tmp_path)
+    recorder = _MetricsRecorder()
     with Elsewhere():
         move(stage.models)
         stage.models.exchanged()
@@ -99,17 +100,17 @@ def test_a_step_meets_no_tensor_of_the_cpu(case: str, tmp_path: Path, monkeypatc
             algorithm.passes(recipe.settings),
             source,
             optimizer,
-            [seen],
+            [recorder],
             Clock(),
             seed=0,
             measure=lambda step: measure() if step else {},
         )
-    (metrics,) = seen.metrics
+    (metrics,) = recorder.metrics
     assert metrics["grad_norm"] > 0
     assert any(key.startswith("eval/") for key in metrics)
 
 
-class _Seen:
+class _MetricsRecorder:
     def __init__(self) -> None:
         self.metrics: list[dict[str, float]] = []
 
@@ -119,21 +120,21 @@ class _Seen:
     def close(self) -> None: ...
 
 
-def test_masks_lie_beside_the_rows() -> None:
+def test_attention_masks_are_on_the_same_device_as_the_batch() -> None:
     with Elsewhere():
         batch = token_batch(TREES, packed=True, pad_id=0).to(ELSEWHERE)
         for window in (None, 5):
-            made = build_block_mask(batch.subtree_end, batch.position_ids, window)
-            assert isinstance(made.kv_indices, Far) and isinstance(made.full_kv_indices, Far)
+            block_mask = build_block_mask(batch.subtree_end, batch.position_ids, window)
+            assert isinstance(block_mask.kv_indices, Far) and isinstance(block_mask.full_kv_indices, Far)
             forest = Forest.of(batch)
             index = torch.arange(batch.input_ids.shape[1], device=ELSEWHERE)
             zero = torch.zeros((), dtype=torch.long, device=ELSEWHERE)
-            seen = made.mask_mod(zero, zero, index[:, None], index[None])
-            assert bool((seen == forest.dense(window)[0, 0]).all())
+            visible = block_mask.mask_mod(zero, zero, index[:, None], index[None])
+            assert bool((visible == forest.dense(window)[0, 0]).all())
         assert forest.shared and isinstance(forest.varlen.queries, Far) and isinstance(forest.varlen.key_ends, Far)
 
 
-def test_cuda_is_the_gpu_of_this_rank(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cuda_resolves_to_the_gpu_of_the_local_rank(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     monkeypatch.delenv("LOCAL_RANK", raising=False)
     assert [str(pick_device(name)) for name in ("auto", "cuda", "cuda:1", "cpu")] == ["cuda", "cuda", "cuda:1", "cpu"]
@@ -142,45 +143,45 @@ def test_cuda_is_the_gpu_of_this_rank(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize(("name", "current"), [("cuda:1", ["cuda:1"]), ("cuda", []), ("cpu", [])])
-def test_the_gpu_that_is_named_is_the_current_one(
+def test_an_explicitly_named_gpu_becomes_the_current_device(
     name: str, current: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Memory is measured, and some kernels are started, on the current one."""
-    found: list[str] = []
-    monkeypatch.setattr(torch.cuda, "set_device", lambda device: found.append(str(device)))
+    """Memory is measured on the current device, and some kernels are launched on it."""
+    devices: list[str] = []
+    monkeypatch.setattr(torch.cuda, "set_device", lambda device: devices.append(str(device)))
     monkeypatch.setenv("WORLD_SIZE", "1")
     with start(torch.device(name), 1.0):
-        assert found == current
+        assert devices == current
 
 
 @pytest.mark.parametrize("name", ["adafactor", "lion", "muon"])
-def test_the_states_of_an_optimizer_are_read_to_where_they_belong(name: str) -> None:
-    """A counter stays on the CPU, which reads it at every step."""
+def test_optimizer_states_are_loaded_onto_the_right_device(name: str) -> None:
+    """The step counter stays on the CPU, which reads it at every step."""
     settings = OptimSection.model_validate({"name": name})
     with Elsewhere():
-        far = nn.Parameter(torch.ones(4, 3).to(ELSEWHERE))
-        first, second = (Optimizer(settings, {"weight": far}, 3) for _ in range(2))
-        far.grad = torch.full_like(far, 0.5)
+        parameter = nn.Parameter(torch.ones(4, 3).to(ELSEWHERE))
+        first, second = (Optimizer(settings, {"weight": parameter}, 3) for _ in range(2))
+        parameter.grad = torch.full_like(parameter, 0.5)
         first.step(1)
         second.load_tensors({key: value.cpu() for key, value in first.tensors().items()})
         for key, value in second.tensors().items():
             assert isinstance(value, Far) == (not key.endswith("|step"))
 
 
-def test_tensors_of_two_devices_are_found() -> None:
+def test_the_fake_device_detects_operations_that_mix_devices() -> None:
     with Elsewhere():
-        far = torch.tensor([1.0, 2.0], device=ELSEWHERE)
-        assert isinstance(far, Far) and (far * torch.tensor(2.0)).tolist() == [2.0, 4.0]
-        assert torch.zeros(2).copy_(far).tolist() == far.cpu().tolist() == [1.0, 2.0]
-        near = torch.ones(2)
-        wrong = (
-            lambda: far + near,
-            lambda: near * far.sum(),
-            lambda: torch.where(near > 0, far, 0.0),
-            lambda: torch.stack([far.sum(), torch.tensor(1.0)]),
-            lambda: near.index_add(0, torch.tensor([0, 1], device=ELSEWHERE), near),
-            lambda: near[far > 1],
+        on_device = torch.tensor([1.0, 2.0], device=ELSEWHERE)
+        assert isinstance(on_device, Far) and (on_device * torch.tensor(2.0)).tolist() == [2.0, 4.0]
+        assert torch.zeros(2).copy_(on_device).tolist() == on_device.cpu().tolist() == [1.0, 2.0]
+        on_cpu = torch.ones(2)
+        mixed_operations = (
+            lambda: on_device + on_cpu,
+            lambda: on_cpu * on_device.sum(),
+            lambda: torch.where(on_cpu > 0, on_device, 0.0),
+            lambda: torch.stack([on_device.sum(), torch.tensor(1.0)]),
+            lambda: on_cpu.index_add(0, torch.tensor([0, 1], device=ELSEWHERE), on_cpu),
+            lambda: on_cpu[on_device > 1],
         )
-        for each in wrong:
+        for each in mixed_operations:
             with pytest.raises(RuntimeError, match="two devices"):
                 each()

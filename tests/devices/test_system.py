@@ -1,4 +1,4 @@
-"""Locks, signals, paths and consoles. These tests also run on Windows and macOS."""
+"""Tests for locks, signals, paths and consoles. They also run on Windows and macOS."""
 
 import os
 import subprocess
@@ -67,11 +67,11 @@ def test_a_drive_letter_is_not_a_module(tmp_path):
 
 def test_a_legacy_console_prints_any_text_and_an_unexpected_error_points_to_doctor():
     code = "from fairlead.cli import verbs; verbs.app = lambda: print('\\u6f6e') or 1 / 0; verbs.main()"
-    done = subprocess.run(
+    process = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, env=os.environ | {"PYTHONIOENCODING": "cp1252"}
     )
-    assert done.stdout.decode().strip() == ("\u6f6e" if system.IS_WINDOWS else "\\u6f6e")
-    assert b"ZeroDivisionError" in done.stderr and b"fairlead doctor" in done.stderr
+    assert process.stdout.decode().strip() == ("\u6f6e" if system.IS_WINDOWS else "\\u6f6e")
+    assert b"ZeroDivisionError" in process.stderr and b"fairlead doctor" in process.stderr
 
 
 def test_doctor_lists_the_fast_paths_with_their_reasons():

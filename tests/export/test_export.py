@@ -1,4 +1,4 @@
-"""`fairlead export`: the folder it makes, what it refuses, and how Ollama is told to ask."""
+"""Tests for `fairlead export`: the output folder, error cases and the Ollama Modelfile."""
 
 from __future__ import annotations
 
@@ -30,20 +30,22 @@ TURNS = [("system", "Be brief."), ("user", "Hi?"), ("assistant", "Hello."), ("us
 
 @pytest.fixture
 def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A tiny policy as a run saves it."""
+    """A tiny policy, saved in the same way as a run saves it."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    return saved(tmp_path / "tiny")
+    return save_policy(tmp_path / "tiny")
 
 
-def saved(folder: Path) -> Path:
-    made = Models(prepared("llama"), ("policy",))
-    renderer = Renderer(made.tokenizer, template="question-answer", max_length=200)
-    save_model(made, folder, template="question-answer", chat_template=renderer.chat_template, eos=renderer.eos)
+def save_policy(folder: Path) -> Path:
+    models = Models(prepared("llama"), ("policy",))
+    renderer = Renderer(models.tokenizer, template="question-answer", max_length=200)
+    save_model(models, folder, template="question-answer", chat_template=renderer.chat_template, eos=renderer.eos)
     return folder
 
 
-def test_a_file_holds_template_ends_and_sampling_and_stands_beside_others(folder: Path, tmp_path: Path) -> None:
+def test_exports_contain_the_template_eos_and_sampling_settings_and_share_a_folder(
+    folder: Path, tmp_path: Path
+) -> None:
     first = export(folder, "gguf", kind="f32")
     second = export(folder, "ollama", kind="Q8_0")
     assert [Path(each["file"]).name for each in (first, second)] == ["tiny-F32.gguf", "tiny-Q8_0.gguf"]
@@ -52,23 +54,23 @@ def test_a_file_holds_template_ends_and_sampling_and_stands_beside_others(folder
         "tiny-F32.gguf", "tiny-Q8_0.gguf", "Modelfile", "README.md", "export.json",
     }  # fmt: skip
     reader = gguf.GGUFReader(first["file"])
-    found = {name: field.contents() for name, field in reader.fields.items()}
-    assert found["tokenizer.chat_template"] == json.loads((folder / "tokenizer_config.json").read_text()).get(
+    metadata = {name: field.contents() for name, field in reader.fields.items()}
+    assert metadata["tokenizer.chat_template"] == json.loads((folder / "tokenizer_config.json").read_text()).get(
         "chat_template", (folder / "chat_template.jinja").read_text()
     )
-    assert found["tokenizer.ggml.eos_token_id"] == tokenizer().eos_token_id
-    assert found["general.sampling.temp"] == pytest.approx(0.7)
+    assert metadata["tokenizer.ggml.eos_token_id"] == tokenizer().eos_token_id
+    assert metadata["general.sampling.temp"] == pytest.approx(0.7)
     card = (tmp_path / "exports/tiny/README.md").read_text()
     assert "library_name: gguf" in card and "| tiny-Q8_0.gguf | q8_0 |" in card
     assert "ollama create tiny -f exports/tiny/Modelfile" in describe(second)
 
 
-def test_the_same_command_again_writes_nothing(folder: Path) -> None:
+def test_repeating_an_export_writes_nothing_and_other_folders_are_not_overwritten(folder: Path) -> None:
     file = Path(export(folder, "gguf", kind="f32")["file"])
     before = file.stat().st_mtime_ns
     export(folder, "gguf", kind="f32")
     assert file.stat().st_mtime_ns == before
-    other = saved(folder.parent / "other")
+    other = save_policy(folder.parent / "other")
     with pytest.raises(RunError, match="contains an export of a different model or of different weights"):
         export(other, "gguf", kind="f32", out=file.parent)
     (folder.parent / "full").mkdir()
@@ -77,7 +79,7 @@ def test_the_same_command_again_writes_nothing(folder: Path) -> None:
         export(other, "gguf", kind="f32", out=folder.parent / "full")
 
 
-def test_what_cannot_be_exported_says_why(folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invalid_exports_raise_with_the_reason(folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(ConfigError, match=r"unknown export format --to onnx\nhint: use one of gguf, ollama"):
         export(folder, "onnx")
     monkeypatch.setenv("PATH", str(tmp_path))
@@ -92,10 +94,10 @@ def test_what_cannot_be_exported_says_why(folder: Path, tmp_path: Path, monkeypa
         export(tmp_path / "begun", "gguf")
 
 
-def test_a_file_that_answers_otherwise_is_not_written(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_file_that_fails_verification_is_not_written(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     from fairlead.export import families
 
-    wrong = families.Family("llama", fixed=families.SILU)  # queries and keys as they are
+    wrong = families.Family("llama", fixed=families.SILU)  # Queries and keys are not permuted.
     monkeypatch.setitem(families.FAMILIES, "llama", wrong)
     with pytest.raises(ModelError, match=r"tiny-F32\.gguf.* does not reproduce the model in llama\.cpp"):
         export(folder, "gguf", kind="f32")
@@ -109,7 +111,7 @@ def unverified(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("unverified")
-def test_the_python_api_takes_the_names_of_the_command_and_the_older_ones(folder: Path, tmp_path: Path) -> None:
+def test_the_python_api_accepts_the_cli_argument_names_and_their_older_aliases(folder: Path, tmp_path: Path) -> None:
     result = fairlead.RunResult(folder, {}, None, None)
     new = fairlead.export(model=result, to="gguf", type="bf16", out=tmp_path / "new")
     old = fairlead.export(run=str(folder), to="gguf", kind="bf16", out=str(tmp_path / "old"))
@@ -155,7 +157,7 @@ def test_a_missing_extra_or_family_is_reported_before_merging(
 def test_smaller_types_are_written_by_llama_quantize(
     folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Which is called with the file in 16 bits, the new one and the type."""
+    """llama-quantize is called with the 16-bit file, the output file and the type."""
     tool = tmp_path / "bin/llama-quantize"
     tool.parent.mkdir()
     tool.write_text('#!/bin/sh\ntest "$3" = Q4_K_M || { echo "unknown type $3"; exit 1; }\ncp "$1" "$2"\n')
@@ -180,15 +182,15 @@ func main() {
 """
 
 
-def chatty(name: str) -> Any:
-    """A tokenizer with the template of a name."""
-    made = tokenizer()
-    made.add_special_tokens({"additional_special_tokens": ["<|im_start|>", "<|im_end|>"]})
-    made.chat_template = Renderer(made, template=name, max_length=200).chat_template
-    return made
+def build_chat_tokenizer(name: str) -> Any:
+    """Return a tokenizer with the named chat template."""
+    chat_tokenizer = tokenizer()
+    chat_tokenizer.add_special_tokens({"additional_special_tokens": ["<|im_start|>", "<|im_end|>"]})
+    chat_tokenizer.chat_template = Renderer(chat_tokenizer, template=name, max_length=200).chat_template
+    return chat_tokenizer
 
 
-def test_the_modelfile_asks_in_the_trained_template(folder: Path) -> None:
+def test_the_modelfile_uses_the_training_template(folder: Path) -> None:
     text = build_modelfile(folder, "tiny-F16.gguf")
     assert text.startswith("FROM ./tiny-F16.gguf\n")
     assert '{{ if eq .Role "system" }}System: {{ .Content }}{{ else if eq .Role "assistant" }}\n\nAnswer: ' in text
@@ -198,13 +200,15 @@ def test_the_modelfile_asks_in_the_trained_template(folder: Path) -> None:
 @pytest.mark.skipif(shutil.which("go") is None, reason="Go is not installed")
 @pytest.mark.parametrize("name", ["chatml", "question-answer", "hh", "hash", "alpaca", "plain"])
 @pytest.mark.parametrize("turns", [TURNS, TURNS[1:], TURNS[1:2], TURNS[:2]])
-def test_go_writes_conversations_as_jinja_does(name: str, turns: list[tuple[str, str]], tmp_path: Path) -> None:
-    made = chatty(name)
+def test_the_go_template_renders_conversations_like_the_jinja_template(
+    name: str, turns: list[tuple[str, str]], tmp_path: Path
+) -> None:
+    chat_tokenizer = build_chat_tokenizer(name)
     (tmp_path / "main.go").write_text(GO)
-    (tmp_path / "template").write_text(build_go_template(made))
+    (tmp_path / "template").write_text(build_go_template(chat_tokenizer))
     messages = [{"role": role, "content": content} for role, content in turns]
     data = {"System": turns[0][1] if turns[0][0] == "system" else "", "Messages": messages}
     written = subprocess.run(
         ["go", "run", "main.go", "template"], cwd=tmp_path, input=json.dumps(data), capture_output=True, text=True
     )
-    assert written.stdout == made.apply_chat_template(messages, tokenize=False, add_generation_prompt=True)
+    assert written.stdout == chat_tokenizer.apply_chat_template(messages, tokenize=False, add_generation_prompt=True)

@@ -1,4 +1,4 @@
-"""A tiny model of each family in llama.cpp: the same tokens, greedy answers and log-probabilities."""
+"""Tests that a tiny model of each family gives the same tokens, greedy responses and log-probabilities in llama.cpp."""
 
 from __future__ import annotations
 
@@ -42,10 +42,10 @@ CONFIGS: dict[str, dict[str, Any]] = {
         }
     },
 }  # fmt: skip
-"""Where a family of `tests.families` has what llama.cpp does not know, or more than it has."""
+"""Overrides for `tests.families` that remove settings unsupported by llama.cpp, or add rotary variants."""
 
 
-def saved(name: str, folder: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def save_family(name: str, folder: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     family = "llama" if name.endswith("positions") else name
     monkeypatch.setitem(families.CONFIGS, family, families.CONFIGS[family] | CONFIGS.get(name, {}))
     families.plain(family).save_pretrained(folder)
@@ -55,39 +55,39 @@ def saved(name: str, folder: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 @pytest.mark.skipif(not is_installed(), reason="llama.cpp is not installed: pip install xllamacpp")
 @pytest.mark.parametrize("name", [*FAMILIES, *(name for name in CONFIGS if name.endswith("positions"))])
-def test_llama_cpp_answers_as_the_model_does(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    folder = saved(name, tmp_path / "model", monkeypatch)
+def test_llama_cpp_matches_the_original_model(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    folder = save_family(name, tmp_path / "model", monkeypatch)
     write_gguf(folder, tmp_path / "model.gguf", "f32", about={"name": name})
-    found = verify(tmp_path / "model.gguf", folder, "f32")
-    assert found["same_tokens"] >= 0.95 * found["tokens"] > 50
-    assert found["largest"] < 0.1
+    verification = verify(tmp_path / "model.gguf", folder, "f32")
+    assert verification["same_tokens"] >= 0.95 * verification["tokens"] > 50
+    assert verification["largest"] < 0.1
 
 
-def test_the_families_are_those_of_the_manual() -> None:
+def test_every_tested_family_except_opt_and_gpt_neo_can_be_exported() -> None:
     assert set(FAMILIES) == set(families.CONFIGS) - {"opt", "gpt_neo"}
 
 
 @pytest.mark.skipif(not is_installed(), reason="llama.cpp is not installed: pip install xllamacpp")
-def test_a_beginning_that_tokenizer_and_template_both_write_is_read_once(
+def test_a_bos_token_added_by_both_tokenizer_and_template_appears_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As with Llama 3."""
+    """Llama 3 has such a tokenizer and template."""
     from tokenizers.processors import TemplateProcessing
 
-    folder = saved("llama", tmp_path / "model", monkeypatch)
-    beginning = tokenizer()
-    beginning.add_special_tokens({"bos_token": "<begin>"})
-    beginning.backend_tokenizer.post_processor = TemplateProcessing(
-        single="<begin> $A", special_tokens=[("<begin>", beginning.bos_token_id)]
+    folder = save_family("llama", tmp_path / "model", monkeypatch)
+    bos_tokenizer = tokenizer()
+    bos_tokenizer.add_special_tokens({"bos_token": "<begin>"})
+    bos_tokenizer.backend_tokenizer.post_processor = TemplateProcessing(
+        single="<begin> $A", special_tokens=[("<begin>", bos_tokenizer.bos_token_id)]
     )
-    beginning.chat_template = "{{ bos_token }}{% for m in messages %}{{ m.role }}: {{ m.content }}\n{% endfor %}"
-    beginning.save_pretrained(folder)
+    bos_tokenizer.chat_template = "{{ bos_token }}{% for m in messages %}{{ m.role }}: {{ m.content }}\n{% endfor %}"
+    bos_tokenizer.save_pretrained(folder)
     write_gguf(folder, tmp_path / "model.gguf", "f32", about={"name": "llama"})
     assert verify(tmp_path / "model.gguf", folder, "f32")["conversations"] == 3
 
 
 def save_gemma(folder: Path) -> Path:
-    """A Gemma with its kind of tokenizer: SentencePiece BPE in which runs of spaces are added tokens."""
+    """Save a Gemma model with a SentencePiece BPE tokenizer in which runs of spaces are added tokens."""
     indents = ["▁▁", "▁▁▁▁"]
     tokens = ["<pad>", "<eos>", "<bos>", "<unk>", *(f"<0x{byte:02X}>" for byte in range(256))]
     tokens += [*string.ascii_letters, "▁", *indents]
@@ -131,7 +131,7 @@ def test_a_file_that_decodes_to_different_text_fails_verification(
         verify(tmp_path / "model.gguf", folder, "f32")
 
 
-def test_what_llama_cpp_would_compute_otherwise_is_refused() -> None:
+def test_settings_and_model_types_that_llama_cpp_does_not_support_are_refused() -> None:
     config = families.plain("gpt2").config
     with pytest.raises(ModelError, match=r"scale_attn_by_inverse_layer_idx=True, which llama\.cpp does not support"):
         build_metadata(config)
@@ -141,6 +141,6 @@ def test_what_llama_cpp_would_compute_otherwise_is_refused() -> None:
         build_metadata(families.plain("opt").config)
 
 
-def test_a_window_that_llama_cpp_does_not_know_bounds_the_context() -> None:
+def test_an_unsupported_sliding_window_limits_the_context_length() -> None:
     assert build_metadata(families.plain("mistral").config)["context_length"] == 4
     assert build_metadata(families.plain("llama").config)["context_length"] == 256

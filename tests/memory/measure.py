@@ -1,4 +1,4 @@
-"""Prints the planned and the measured bytes of one step of training, beyond what is held before it."""
+"""Prints the planned and the measured memory of one training step, excluding what is allocated before the step."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ MODES = {
 }
 
 
-def resident(field: str) -> int:
-    """VmRSS, or VmHWM: the most since it was last reset."""
+def read_memory_status(field: str) -> int:
+    """Return VmRSS, or VmHWM (the peak since the last reset), in bytes."""
     for line in Path("/proc/self/status").read_text().splitlines():
         if line.startswith(f"{field}:"):
             return int(line.split()[1]) * 1024
@@ -33,26 +33,28 @@ def resident(field: str) -> int:
 
 
 def measure(mode: str) -> tuple[int, int]:
-    made = base(hidden_size=512, num_layers=8, num_heads=8, context_length=512)
+    base_model = base(hidden_size=512, num_layers=8, num_heads=8, context_length=512)
     with tempfile.TemporaryDirectory() as folder:
-        made.model.config.save_pretrained(folder)
+        base_model.model.config.save_pretrained(folder)
         settings = ["train.micro_batch_tokens=2048", *MODES[mode]]
         recipe = resolve({"algorithm": "sft", "model": {"path": folder}}, settings).recipe
         algorithm = find("sft")
         planned = plan_run(recipe, algorithm, build_models)
-    models = build_models(recipe, algorithm, made, CPU)
+    models = build_models(recipe, algorithm, base_model, CPU)
     passes = algorithm.passes(recipe.settings)
-    backward(models, passes, [_batch(1, 16)])  # libraries take what they keep for themselves
+    backward(models, passes, [_create_batch(1, 16)])  # Warm up, so that libraries allocate their buffers.
     for parameter in models.trainable.values():
         parameter.grad = None
-    before = resident("VmRSS")
+    before = read_memory_status("VmRSS")
     Path("/proc/self/clear_refs").write_text("5")
-    backward(models, passes, [_batch(4, 512)] * 2)  # the second finds the gradients of the first
+    backward(
+        models, passes, [_create_batch(4, 512)] * 2
+    )  # The second micro-batch runs with gradients already allocated.
     assert planned.step is not None
-    return planned.step.bytes + total(planned.parts)["gradients"], resident("VmHWM") - before
+    return planned.step.bytes + total(planned.parts)["gradients"], read_memory_status("VmHWM") - before
 
 
-def _batch(texts: int, length: int):
+def _create_batch(texts: int, length: int):
     return token_batch([Tree((), ((5,) * length,))] * texts, packed=True, pad_id=0)
 
 

@@ -1,4 +1,4 @@
-"""Plans for a GPU elsewhere, and the settings that are tried where a run does not fit."""
+"""Tests memory plans for a GPU of a given size, and the settings that are suggested when a run does not fit."""
 
 from __future__ import annotations
 
@@ -14,61 +14,61 @@ from fairlead.memory.show import build_sections
     ("text", "size"),
     [("24GB", 24e9), ("24 GB", 24e9), ("24g", 24e9), ("80gb", 80e9), ("24GiB", 24 * 2**30), ("8000 MB", 8e9)],
 )
-def test_sizes_are_read_as_people_type_them(text: str, size: float) -> None:
+def test_common_spellings_of_memory_sizes_are_parsed(text: str, size: float) -> None:
     assert parse_memory(text) == size
 
 
 @pytest.mark.parametrize(
-    ("text", "says"),
+    ("text", "message"),
     [("24", "no unit"), ("24XB", "not a memory size"), ("big", "not a memory size"), ("-8GB", "not"), ("1GB", "CUDA")],
 )
-def test_other_sizes_are_refused_with_a_reason(text: str, says: str) -> None:
-    with pytest.raises(ConfigError, match=says):
+def test_invalid_sizes_are_refused_with_a_reason(text: str, message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
         parse_memory(text)
 
 
-def test_a_gpu_elsewhere_is_planned_in_its_types_whatever_is_here() -> None:
+def test_a_plan_for_a_gpu_uses_gpu_dtypes_regardless_of_the_local_device() -> None:
     adapter = ["model.adapter=lora", "model.device=cpu"]
-    here, there = (inspect("opt-1.3b", adapter, memory=memory).plan for memory in (None, "24GB"))
-    assert here is not None and there is not None
-    assert (here.dtype, there.dtype) == ("float32", "bfloat16")
-    assert here.parts[0].weights == 2 * there.parts[0].weights
-    assert (there.size, there.free, there.reuses_freed) == (24e9, 23e9, True)
-    assert any("23 GB free on a 24 GB GPU" in line for section in build_sections(there) for line in section.lines)
+    cpu_plan, gpu_plan = (inspect("opt-1.3b", adapter, memory=memory).plan for memory in (None, "24GB"))
+    assert cpu_plan is not None and gpu_plan is not None
+    assert (cpu_plan.dtype, gpu_plan.dtype) == ("float32", "bfloat16")
+    assert cpu_plan.parts[0].weights == 2 * gpu_plan.parts[0].weights
+    assert (gpu_plan.size, gpu_plan.free, gpu_plan.reuses_freed) == (24e9, 23e9, True)
+    assert any("23 GB free on a 24 GB GPU" in line for section in build_sections(gpu_plan) for line in section.lines)
 
 
-def test_what_does_not_fit_is_tried_with_more_settings_until_it_does() -> None:
-    found = inspect("stack-llama/ppo", memory="24GB")
-    assert found.plan is not None and found.plan.worst > found.plan.free
-    trials = found.as_dict()["model"]["trials"]
+def test_settings_are_added_until_the_run_fits() -> None:
+    inspection = inspect("stack-llama/ppo", memory="24GB")
+    assert inspection.plan is not None and inspection.plan.worst > inspection.plan.free
+    trials = inspection.as_dict()["model"]["trials"]
     assert [trial["fits"] for trial in trials] == [False, True]
-    again = inspect("stack-llama/ppo", [trial["setting"] for trial in trials], memory="24GB").plan
-    assert again is not None and again.worst == trials[-1]["worst"] <= again.free and again.trials == ()
+    new_plan = inspect("stack-llama/ppo", [trial["setting"] for trial in trials], memory="24GB").plan
+    assert new_plan is not None and new_plan.worst == trials[-1]["worst"] <= new_plan.free and new_plan.trials == ()
 
 
-def test_all_weights_are_trained_as_long_as_they_can_be() -> None:
-    """With Adam's states in 8 bits first; adapters are for what does not fit even then."""
+def test_full_fine_tuning_is_preferred_while_it_can_fit() -> None:
+    """8-bit Adam states are tried first. Adapters are suggested only if the run still does not fit."""
 
-    def tried(memory: str) -> list[str]:
+    def list_trials(memory: str) -> list[str]:
         plan = inspect("opt-1.3b", memory=memory).plan
         assert plan is not None and plan.trials[-1].fits
         return [trial.setting for trial in plan.trials]
 
-    assert tried("24GB") == ["optim.name=adamw-8bit", "train.micro_batch_tokens=auto"]
-    assert "model.adapter=lora" in tried("12GB")
+    assert list_trials("24GB") == ["optim.name=adamw-8bit", "train.micro_batch_tokens=auto"]
+    assert "model.adapter=lora" in list_trials("12GB")
 
 
 @pytest.mark.slow
-def test_a_model_too_large_for_any_setting_is_said_to_be() -> None:
+def test_a_model_too_large_for_any_setting_is_reported() -> None:
     plan = inspect("opt-1.3b", memory="1.5GB").plan
     assert plan is not None and not plan.trials[-1].fits
     assert any("use a smaller model" in line for section in build_sections(plan) for line in section.lines)
 
 
 @pytest.mark.slow
-def test_a_setting_that_the_recipe_refuses_is_passed_over() -> None:
-    own = ["algorithm=ppo", "ppo.reward=rule:repetition", "ppo.value.backbone=layers", "ppo.value.num_layers=1"]
-    plan = inspect("opt-1.3b", own, memory="24GB").plan
+def test_a_setting_that_conflicts_with_the_recipe_is_skipped() -> None:
+    settings = ["algorithm=ppo", "ppo.reward=rule:repetition", "ppo.value.backbone=layers", "ppo.value.num_layers=1"]
+    plan = inspect("opt-1.3b", settings, memory="24GB").plan
     assert plan is not None
     tried = [trial.setting for trial in plan.trials]
     assert tried and not any("adapter" in setting for setting in tried)

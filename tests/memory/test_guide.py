@@ -1,4 +1,4 @@
-"""docs/guides/memory.md shows lines that its commands print."""
+"""Tests that the example output in docs/guides/memory.md matches what the commands print."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ def test_there_are_two_examples() -> None:
 
 
 @pytest.mark.parametrize(("command", "shown"), EXAMPLES, ids=[command.split()[2] for command, _ in EXAMPLES])
-def test_the_guide_shows_what_is_printed(command: str, shown: str) -> None:
-    done = CliRunner().invoke(app, shlex.split(command)[1:])
-    left = iter(line.rstrip() for line in done.stdout.splitlines())
-    missing = [line for line in shown.splitlines() if line and line not in left]
+def test_the_guide_matches_the_command_output(command: str, shown: str) -> None:
+    result = CliRunner().invoke(app, shlex.split(command)[1:])
+    remaining = iter(line.rstrip() for line in result.stdout.splitlines())
+    missing = [line for line in shown.splitlines() if line and line not in remaining]
     assert missing == [], "lines that are not printed, or in another order"

@@ -1,5 +1,7 @@
-"""Planned bytes against real ones: parameters, gradients, optimizer states, bitsandbytes' storage, keys and values. The
-plan sees a configuration alone; the real side is a run of the loop on weights."""
+"""Compares planned with actual memory for parameters, gradients, optimizer states, quantised weights and KV caches.
+
+The plan sees only the configuration. The actual sizes come from running the loop on real weights.
+"""
 
 from __future__ import annotations
 
@@ -31,27 +33,29 @@ from fairlead.training.optim import Optimizer
 LORA = ("model.adapter.rank=4", "model.adapter.target_modules=[q_proj,v_proj]")
 
 
-def both(folder: Path, algorithm: str, *settings: str, architecture: str = "llama") -> tuple[Plan, Models, Any]:
-    """The plan of a saved model's configuration, and the roles on the model itself."""
-    made = base(architecture)
-    made.model.config.save_pretrained(folder)
+def plan_and_build(
+    folder: Path, algorithm: str, *settings: str, architecture: str = "llama"
+) -> tuple[Plan, Models, Any]:
+    """Return the plan from a model's saved configuration, the roles built on the real model, and the recipe."""
+    base_model = base(architecture)
+    base_model.model.config.save_pretrained(folder)
     recipe = resolve({"algorithm": algorithm, "model": {"path": str(folder)}}, ["data.max_length=64", *settings]).recipe
-    found = find(algorithm)
-    return plan_run(recipe, found, build_models), build_models(recipe, found, made, CPU), recipe
+    definition = find(algorithm)
+    return plan_run(recipe, definition, build_models), build_models(recipe, definition, base_model, CPU), recipe
 
 
 @pytest.mark.parametrize("settings", [(), LORA], ids=["full", "lora"])
-def test_a_step_of_sft_holds_exactly_what_was_planned(tmp_path: Path, settings: Any) -> None:
-    planned, made, recipe = both(tmp_path, "sft", *settings)
-    backward(made, find("sft").passes(recipe.settings), [token_batch(TREES, packed=True, pad_id=0)])
-    gradients = {name: p.grad.nbytes for name, p in made.named_parameters() if p.grad is not None}
-    stepped = Optimizer(recipe.optim, made.trainable, 1)
-    stepped.step(1)
+def test_an_sft_step_allocates_exactly_the_planned_bytes(tmp_path: Path, settings: Any) -> None:
+    planned, models, recipe = plan_and_build(tmp_path, "sft", *settings)
+    backward(models, find("sft").passes(recipe.settings), [token_batch(TREES, packed=True, pad_id=0)])
+    gradients = {name: p.grad.nbytes for name, p in models.named_parameters() if p.grad is not None}
+    optimizer = Optimizer(recipe.optim, models.trainable, 1)
+    optimizer.step(1)
     sums = total(planned.parts)
-    assert sums["weights"] == sum(p.nbytes for p in made.parameters())
+    assert sums["weights"] == sum(p.nbytes for p in models.parameters())
     assert sums["gradients"] == sum(gradients.values())
-    assert sums["optimizer"] == sum(tensor.nbytes for tensor in stepped.tensors().values())
-    assert planned.buffers == sum(buffer.nbytes for buffer in made.buffers())
+    assert sums["optimizer"] == sum(tensor.nbytes for tensor in optimizer.tensors().values())
+    assert planned.buffers == sum(buffer.nbytes for buffer in models.buffers())
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
@@ -63,9 +67,8 @@ def test_a_step_of_sft_holds_exactly_what_was_planned(tmp_path: Path, settings: 
     ],
     ids=lambda settings: "-".join(settings.values()),
 )
-def test_states_are_those_each_optimizer_makes(settings: dict[str, Any], dtype: torch.dtype) -> None:
-    """An embedding, matrices, a vector and a cube; some below and some above the size from which states are in 8
-    bits."""
+def test_planned_state_sizes_match_each_optimizer(settings: dict[str, Any], dtype: torch.dtype) -> None:
+    """The shapes include an embedding, matrices, vectors and a 3D tensor, below and above the 8-bit threshold."""
     if settings["name"].endswith("8bit"):
         pytest.importorskip("bitsandbytes")
     section = OptimSection(**settings)
@@ -74,10 +77,10 @@ def test_states_are_those_each_optimizer_makes(settings: dict[str, Any], dtype: 
     for parameter in parameters.values():
         parameter.grad = torch.ones_like(parameter)
     embedding = (100, 50)
-    made = Optimizer(section, parameters, 1, [parameters[str(embedding)]])
-    made.step(1)
+    optimizer = Optimizer(section, parameters, 1, [parameters[str(embedding)]])
+    optimizer.step(1)
     for shape in shapes:
-        state = made._torch.state[parameters[str(shape)]]
+        state = optimizer._torch.state[parameters[str(shape)]]
         real = {
             field: value.nbytes
             for field, value in state.items()
@@ -89,15 +92,15 @@ def test_states_are_those_each_optimizer_makes(settings: dict[str, Any], dtype: 
 @pytest.mark.parametrize("architecture", ["llama", "opt", "gpt2", "gpt_neox", "qwen3"])
 @pytest.mark.parametrize("settings", [(), ("model.adapter.rank=4",)], ids=["full", "lora"])
 def test_every_role_of_ppo_is_counted(tmp_path: Path, architecture: str, settings: Any) -> None:
-    planned, made, _ = both(tmp_path, "ppo", *settings, "ppo.max_new_tokens=8", architecture=architecture)
+    planned, models, _ = plan_and_build(tmp_path, "ppo", *settings, "ppo.max_new_tokens=8", architecture=architecture)
     assert planned.untraced is None
-    assert sum(part.parameters for part in planned.parts) == sum(p.numel() for p in made.parameters())
+    assert sum(part.parameters for part in planned.parts) == sum(p.numel() for p in models.parameters())
     by_role = {part.role: part for part in planned.parts}
     assert by_role["value head"].trainable == 32 + 1
     weights = sum(p.numel() for p in base(architecture).model.parameters())
     if settings:
         assert by_role["base"].parameters == weights and by_role["base"].trainable == 0
-        lora = [p.numel() for name, p in made.named_parameters() if ".lora_" in name]
+        lora = [p.numel() for name, p in models.named_parameters() if ".lora_" in name]
         assert by_role["policy adapter"].trainable == sum(lora) == planned.trainable - 33
     else:
         assert by_role["policy"].trainable == by_role["reference"].parameters == weights
@@ -105,48 +108,51 @@ def test_every_role_of_ppo_is_counted(tmp_path: Path, architecture: str, setting
 
 
 @pytest.mark.parametrize("shape", [(64, 128), (100, 37), (333, 512), (11, 3)])
-def test_bytes_of_quantised_weights_are_those_of_bitsandbytes(shape: tuple[int, int]) -> None:
+def test_planned_sizes_of_quantised_weights_match_bitsandbytes(shape: tuple[int, int]) -> None:
     bitsandbytes = pytest.importorskip("bitsandbytes")
     rows, columns = shape
     for double in (True, False):
         layer = bitsandbytes.nn.Linear4bit(columns, rows, bias=False, quant_type="nf4", compress_statistics=double)
         state = layer.to("cpu").weight.quant_state
-        held = [layer.weight.data, state.absmax, state.code]
-        held += [state.state2.absmax, state.state2.code, state.offset] if double else []
-        expected = sum(tensor.nbytes for tensor in held)
+        tensors = [layer.weight.data, state.absmax, state.code]
+        tensors += [state.state2.absmax, state.state2.code, state.offset] if double else []
+        expected = sum(tensor.nbytes for tensor in tensors)
         assert quantised_bytes(rows, columns, QuantizeSection(double_quant=double)) == expected
         assert parameter_sizes(layer)[id(layer.weight)] == (rows * columns, expected)
     layer = bitsandbytes.nn.Linear8bitLt(columns, rows, bias=False, has_fp16_weights=False).to("cpu")
     expected = layer.weight.data.nbytes + layer.weight.SCB.nbytes
-    layer(torch.randn(2, columns))  # moves the scales
+    layer(torch.randn(2, columns))  # The first forward pass moves the scales.
     assert quantised_bytes(rows, columns, QuantizeSection(bits=8)) == expected
     assert parameter_sizes(layer)[id(layer.weight)] == (rows * columns, expected)
 
 
 @pytest.mark.parametrize("architecture", ["llama", "opt", "gpt2", "gpt_neox"])
-def test_the_decoding_cache_takes_what_was_planned(architecture: str) -> None:
+def test_the_decoding_cache_has_the_planned_size(architecture: str) -> None:
     network = base(architecture).model
     cache = create_decoding_cache(network, 24, lambda states: states)
     ids = torch.zeros(3, 16, dtype=torch.long)
     with torch.no_grad():
-        given = {get_cache_argument(type(network)): cache, "attention_mask": torch.ones(3, 1, 16, 16, dtype=torch.bool)}
-        network(input_ids=ids, position_ids=torch.zeros_like(ids), **given)
-    held = 0
+        kwargs = {
+            get_cache_argument(type(network)): cache,
+            "attention_mask": torch.ones(3, 1, 16, 16, dtype=torch.bool),
+        }
+        network(input_ids=ids, position_ids=torch.zeros_like(ids), **kwargs)
+    allocated = 0
     for layer in cache.layers:
         assert isinstance(layer, PreallocatedLayer) and layer._store
-        held += sum(store.nbytes for store in layer._store)
-    assert cache_bytes(network.config, rows=3, length=24, dtype=torch.float32) == held
+        allocated += sum(store.nbytes for store in layer._store)
+    assert cache_bytes(network.config, rows=3, length=24, dtype=torch.float32) == allocated
 
 
-def test_a_model_with_fewer_key_heads_caches_fewer() -> None:
+def test_fewer_key_value_heads_give_a_smaller_cache() -> None:
     from transformers import LlamaConfig
 
     config = LlamaConfig(hidden_size=64, num_attention_heads=8, num_key_value_heads=2, num_hidden_layers=3)
     assert cache_bytes(config, rows=5, length=7, dtype=torch.bfloat16) == 2 * 3 * (2 * 8) * 5 * 7 * 2
 
 
-def test_llama_2_7b_without_weights_gives_the_figures_of_the_sources() -> None:
-    """torch's AdamW keeps its states in the type of the weights: 2 bytes each here, where the sources count 4."""
+def test_the_plan_for_llama_2_7b_matches_the_published_figures() -> None:
+    """torch's AdamW stores states in the weight dtype, so they take 2 bytes here instead of the published 4."""
     recipe = resolve({"algorithm": "sft", "model": {"path": "llama-2-7b", "dtype": "bfloat16"}}).recipe
     planned = plan_run(recipe, find("sft"), build_models)
     layer = 4 * 4096**2 + 3 * 4096 * 11008 + 2 * 4096
@@ -158,9 +164,7 @@ def test_llama_2_7b_without_weights_gives_the_figures_of_the_sources() -> None:
 
 @pytest.mark.parametrize("bits", ["4bit", "8bit", "{bits: 4, double: false, type: fp4}"])
 @pytest.mark.parametrize("architecture", ["llama", "opt", "gpt2"])
-def test_a_quantised_base_is_loaded_in_the_bytes_that_were_planned(
-    tmp_path: Path, bits: str, architecture: str
-) -> None:
+def test_a_quantised_base_has_the_planned_size(tmp_path: Path, bits: str, architecture: str) -> None:
     pytest.importorskip("bitsandbytes")
     source = base(architecture)
     source.model.save_pretrained(tmp_path)
@@ -168,12 +172,12 @@ def test_a_quantised_base_is_loaded_in_the_bytes_that_were_planned(
     recipe = resolve({"algorithm": "sft", "model": {"path": str(tmp_path)}}, settings).recipe
     planned = {part.role: part for part in plan_run(recipe, find("sft"), build_models, tokenizer=tokenizer()).parts}
     loaded = load_base(recipe.model, tokenizer(), None, seed=0, device=CPU)
-    made = build_models(recipe, find("sft"), loaded, CPU)
+    models = build_models(recipe, find("sft"), loaded, CPU)
     frozen = {
-        id(p): p.nbytes for name, p in made.named_parameters() if ".lora_" not in name and name.startswith("network.")
+        id(p): p.nbytes for name, p in models.named_parameters() if ".lora_" not in name and name.startswith("network.")
     }
     scales = 0
-    for module in made.modules():
+    for module in models.modules():
         if not type(module).__module__.startswith("bitsandbytes"):  # peft's wrappers have the same names
             continue
         weight: Any = module.get_parameter("weight")
@@ -186,36 +190,38 @@ def test_a_quantised_base_is_loaded_in_the_bytes_that_were_planned(
     assert scales > 0
     assert planned["base"].weights == sum(frozen.values()) + scales
     assert planned["base"].parameters == source.model.num_parameters()
-    assert planned["policy adapter"].weights == sum(p.nbytes for p in made.trainable.values())
+    assert planned["policy adapter"].weights == sum(p.nbytes for p in models.trainable.values())
 
 
-def test_a_tokenizer_that_grows_the_embeddings_grows_the_plan(tmp_path: Path) -> None:
-    made = base()
-    made.model.config.save_pretrained(tmp_path)
-    grown = tokenizer().__class__.from_pretrained(_saved(tmp_path / "tokenizer"))
+def test_added_tokens_increase_the_planned_embedding_size(tmp_path: Path) -> None:
+    base_model = base()
+    base_model.model.config.save_pretrained(tmp_path)
+    grown = tokenizer().__class__.from_pretrained(_save_tokenizer(tmp_path / "tokenizer"))
     grown.add_tokens([f"<{i}>" for i in range(100)], special_tokens=True)
     settings = {"path": str(tmp_path), "add_tokens": [f"<{i}>" for i in range(100)]}
     recipe = resolve({"algorithm": "sft", "model": settings}, ["data.max_length=64"]).recipe
-    rows = made.model.get_input_embeddings().weight.shape[0]
+    rows = base_model.model.get_input_embeddings().weight.shape[0]
     planned = plan_run(recipe, find("sft"), build_models, tokenizer=grown)
     assert len(grown) > rows
-    assert planned.parameters - made.model.num_parameters() == 32 * (len(grown) - rows)  # tied: once
+    assert planned.parameters - base_model.model.num_parameters() == 32 * (
+        len(grown) - rows
+    )  # Tied weights count once.
 
 
-def _saved(folder: Path) -> Path:
+def _save_tokenizer(folder: Path) -> Path:
     tokenizer().save_pretrained(folder)
     return folder
 
 
 @pytest.mark.parametrize("settings", [LORA, (), ("model.num_layers_unfrozen=1",)], ids=["lora", "full", "hydra"])
 def test_a_continued_adapter_and_its_frozen_copy_are_planned_as_they_are_built(tmp_path: Path, settings: Any) -> None:
-    """PPO on a run of SFT with adapters: continued and compared with themselves; or merged, and trained whole."""
-    first = load(tmp_path, "sft", f"model.path={_base(tmp_path)}", *LORA)[1]
+    """PPO starts from an SFT adapter, which is either continued with a frozen copy as the reference or merged."""
+    first = plan_and_load(tmp_path, "sft", f"model.path={_save_base(tmp_path)}", *LORA)[1]
     save_model(first, tmp_path / "sft", template="plain")
     extra = ("ppo.max_new_tokens=8", "ppo.value.backbone=model") if settings == () else ("ppo.max_new_tokens=8",)
-    planned, made = load(tmp_path, "ppo", f"model.path={tmp_path / 'sft'}", *settings, *extra)
-    assert total(planned.parts)["weights"] == sum(p.nbytes for p in made.parameters())
-    assert planned.trainable == sum(p.numel() for p in made.trainable.values())
+    planned, models = plan_and_load(tmp_path, "ppo", f"model.path={tmp_path / 'sft'}", *settings, *extra)
+    assert total(planned.parts)["weights"] == sum(p.nbytes for p in models.parameters())
+    assert planned.trainable == sum(p.numel() for p in models.trainable.values())
     roles = {part.role for part in planned.parts}
     if settings == LORA:
         assert roles == {"base", "policy adapter", "reference adapter", "value head"}
@@ -224,20 +230,24 @@ def test_a_continued_adapter_and_its_frozen_copy_are_planned_as_they_are_built(t
     assert planned.untraced is None
 
 
-def load(folder: Path, algorithm: str, *settings: str) -> tuple[Plan, Models]:
+def plan_and_load(folder: Path, algorithm: str, *settings: str) -> tuple[Plan, Models]:
     recipe = resolve({"algorithm": algorithm}, ["data.max_length=64", *settings]).recipe
-    found = find(algorithm)
-    planned = plan_run(recipe, found, build_models, tokenizer=tokenizer())
-    return planned, build_models(recipe, found, load_base(recipe.model, tokenizer(), None, seed=0, device=CPU), CPU)
+    definition = find(algorithm)
+    planned = plan_run(recipe, definition, build_models, tokenizer=tokenizer())
+    return planned, build_models(
+        recipe, definition, load_base(recipe.model, tokenizer(), None, seed=0, device=CPU), CPU
+    )
 
 
-def _base(folder: Path) -> Path:
+def _save_base(folder: Path) -> Path:
     base().model.save_pretrained(folder / "base")
-    return _saved(folder / "base")
+    return _save_tokenizer(folder / "base")
 
 
 @pytest.mark.parametrize("preloaded", [False, True])
-def test_the_holes_of_glibc_are_added_where_it_allocates(preloaded: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fragmentation_overhead_is_added_only_for_the_glibc_allocator(
+    preloaded: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("platform.libc_ver", lambda: ("glibc", "2.36"))
     monkeypatch.setenv("LD_PRELOAD", "libtcmalloc_minimal.so.4" if preloaded else "")
     monkeypatch.delenv("MALLOC_MMAP_THRESHOLD_", raising=False)

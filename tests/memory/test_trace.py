@@ -1,4 +1,4 @@
-"""The working memory that is found without weights, against what real passes keep and what a process really takes."""
+"""Compares working memory traced on the meta device with real saved activations and real process memory."""
 
 from __future__ import annotations
 
@@ -28,42 +28,42 @@ SFT = Pass("policy", (), frozenset({"logprobs"}))
 BATCH = token_batch([Tree((), ((0,) * 64,))] * 4, packed=True, pad_id=0)
 
 
-def without_weights(made: Base, folder: Path) -> Base:
-    made.model.config.save_pretrained(folder)
+def build_on_meta_device(base_model: Base, folder: Path) -> Base:
+    base_model.model.config.save_pretrained(folder)
     return build_meta_base(ModelSection(path=str(folder)), torch.device("cpu"))
 
 
-def kept_for_real(made: Models, batch: TokenBatch) -> int:
-    """Bytes that the trunk's graph holds, each storage once, weights aside; and its output."""
-    own = {t.untyped_storage().data_ptr() for t in (*made.parameters(), *made.buffers())}
-    held: dict[int, Any] = {}
+def measure_saved_bytes(models: Models, batch: TokenBatch) -> int:
+    """Return the bytes of the backbone's saved tensors and output, counting each storage once and no weights."""
+    weights = {t.untyped_storage().data_ptr() for t in (*models.parameters(), *models.buffers())}
+    storages: dict[int, Any] = {}
 
     def pack(tensor: torch.Tensor) -> torch.Tensor:
         storage = tensor.untyped_storage()
-        if storage.data_ptr() not in own:
-            held[storage.data_ptr()] = storage  # kept alive, so that no address is used again
+        if storage.data_ptr() not in weights:
+            storages[storage.data_ptr()] = storage  # Keep it alive so that its address is not reused.
         return tensor
 
-    with made.use("policy"), saved_tensors_hooks(pack, lambda tensor: tensor):
-        hidden = made.run_backbone(made.active_network(), batch)
-    held[hidden.untyped_storage().data_ptr()] = hidden.untyped_storage()
-    return sum(storage.nbytes() for storage in held.values())
+    with models.use("policy"), saved_tensors_hooks(pack, lambda tensor: tensor):
+        hidden = models.run_backbone(models.active_network(), batch)
+    storages[hidden.untyped_storage().data_ptr()] = hidden.untyped_storage()
+    return sum(storage.nbytes() for storage in storages.values())
 
 
 @pytest.mark.parametrize("architecture", ["llama", "opt", "gpt2", "gpt_neox", "qwen3", "phi"])
 @pytest.mark.parametrize("adapter", [None, AdapterSection(rank=4)], ids=["full", "lora"])
-def test_activations_are_those_a_real_forward_pass_keeps(architecture: str, adapter: Any, tmp_path: Path) -> None:
+def test_traced_activations_match_a_real_forward_pass(architecture: str, adapter: Any, tmp_path: Path) -> None:
     real = base(architecture)
-    planned = Models(without_weights(real, tmp_path), ("policy",), adapter=adapter)
+    planned = Models(build_on_meta_device(real, tmp_path), ("policy",), adapter=adapter)
     kept = training_peaks(planned, SFT, BATCH).kept
-    assert kept == pytest.approx(kept_for_real(Models(real, ("policy",), adapter=adapter), BATCH), rel=0.02)
+    assert kept == pytest.approx(measure_saved_bytes(Models(real, ("policy",), adapter=adapter), BATCH), rel=0.02)
 
 
-def test_checkpointing_keeps_one_tensor_a_layer_and_recomputes_one_layer(tmp_path: Path) -> None:
+def test_checkpointing_saves_one_tensor_per_layer_and_recomputes_one_layer(tmp_path: Path) -> None:
     plain, recomputed = (
         training_peaks(
             Models(
-                without_weights(base(num_layers=8, hidden_size=64), tmp_path),
+                build_on_meta_device(base(num_layers=8, hidden_size=64), tmp_path),
                 ("policy",),
                 gradient_checkpointing=checkpointing,
             ),
@@ -78,34 +78,39 @@ def test_checkpointing_keeps_one_tensor_a_layer_and_recomputes_one_layer(tmp_pat
     assert recomputed.kept + recomputed.temporaries < 0.5 * plain.kept
 
 
-def test_frozen_layers_below_the_first_trained_one_keep_nothing(tmp_path: Path) -> None:
-    all_layers = training_peaks(Models(without_weights(base(num_layers=8), tmp_path), ("policy",)), SFT, BATCH).kept
-    made = without_weights(base(num_layers=8), tmp_path)
-    made.model.requires_grad_(False)
-    made.model.model.layers[7].requires_grad_(True)
-    assert training_peaks(Models(made, ("policy",)), SFT, BATCH).kept < 0.2 * all_layers
+def test_frozen_layers_below_the_first_trained_one_save_no_activations(tmp_path: Path) -> None:
+    all_layers = training_peaks(
+        Models(build_on_meta_device(base(num_layers=8), tmp_path), ("policy",)), SFT, BATCH
+    ).kept
+    base_model = build_on_meta_device(base(num_layers=8), tmp_path)
+    base_model.model.requires_grad_(False)
+    base_model.model.model.layers[7].requires_grad_(True)
+    assert training_peaks(Models(base_model, ("policy",)), SFT, BATCH).kept < 0.2 * all_layers
 
 
-def test_a_loss_that_weighs_all_tokens_alike_is_followed_too(tmp_path: Path) -> None:
-    """Whether it does is asked of its gradient, which has no values here."""
-    made = Models(without_weights(base(), tmp_path), ("policy",))
-    peaks = training_peaks(made, Pass("policy", (), frozenset({"logprobs"}), same_weight_per_token=True), BATCH)
-    assert peaks.kept == training_peaks(made, SFT, BATCH).kept
+def test_a_loss_with_uniform_token_weights_can_be_traced(tmp_path: Path) -> None:
+    """Uniformity is normally checked on the gradient, which has no values on the meta device."""
+    models = Models(build_on_meta_device(base(), tmp_path), ("policy",))
+    peaks = training_peaks(models, Pass("policy", (), frozenset({"logprobs"}), same_weight_per_token=True), BATCH)
+    assert peaks.kept == training_peaks(models, SFT, BATCH).kept
 
 
-def test_no_weights_are_made_and_no_gradient_stays(tmp_path: Path) -> None:
-    made = Models(without_weights(base(), tmp_path), ("policy", "value"), adapter=AdapterSection(rank=4))
-    training_peaks(made, Pass("policy", (), frozenset({"logprobs", "entropy", "values"})), BATCH)
-    assert {p.device for p in made.parameters()} == {META}
-    assert all(p.grad is None for p in made.parameters())
+def test_tracing_allocates_no_weights_and_leaves_no_gradients(tmp_path: Path) -> None:
+    models = Models(build_on_meta_device(base(), tmp_path), ("policy", "value"), adapter=AdapterSection(rank=4))
+    training_peaks(models, Pass("policy", (), frozenset({"logprobs", "entropy", "values"})), BATCH)
+    assert {p.device for p in models.parameters()} == {META}
+    assert all(p.grad is None for p in models.parameters())
 
 
 @pytest.mark.slow
 @pytest.mark.skipif(not Path("/proc/self/clear_refs").exists(), reason="the kernel says no peak of a process")
 @pytest.mark.parametrize("mode", ["full", "lora", "checkpointing"])
-def test_a_process_takes_what_was_planned(mode: str) -> None:
-    """25 million parameters, micro-batches of 2,048 tokens: the plan of a step, gradients in, against the peak of a
-    process whose allocator gives freed memory back at once."""
+def test_peak_process_memory_matches_the_plan(mode: str) -> None:
+    """Compare the planned memory of a step, including gradients, with the peak of a real process.
+
+    The model has 25 million parameters, micro-batches have 2,048 tokens, and the allocator returns freed memory
+    immediately.
+    """
     result = subprocess.run(
         [sys.executable, "-m", "tests.memory.measure", mode],
         env=os.environ | {"MALLOC_MMAP_THRESHOLD_": "1000000"},
@@ -120,13 +125,13 @@ def test_a_process_takes_what_was_planned(mode: str) -> None:
 
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="torch sees no CUDA device")
 @pytest.mark.parametrize("adapter", [None, AdapterSection(rank=8)], ids=["full", "lora"])
-def test_a_gpu_takes_what_was_planned(adapter: Any, tmp_path: Path) -> None:
-    made, device = base(hidden_size=512, num_layers=8, num_heads=8, context_length=512), torch.device("cuda")
-    planned = Models(without_weights(made, tmp_path), ("policy",), adapter=adapter)
-    models = Models(prepare(made.model, made.tokenizer, None, device), ("policy",), adapter=adapter)
+def test_peak_gpu_memory_matches_the_plan(adapter: Any, tmp_path: Path) -> None:
+    base_model, device = base(hidden_size=512, num_layers=8, num_heads=8, context_length=512), torch.device("cuda")
+    planned = Models(build_on_meta_device(base_model, tmp_path), ("policy",), adapter=adapter)
+    models = Models(prepare(base_model.model, base_model.tokenizer, None, device), ("policy",), adapter=adapter)
     batch = token_batch([Tree((), ((5,) * 512,))] * 4, packed=True, pad_id=0)
     sft = (Pass("policy", (Term("nll", "token", nll),), frozenset({"logprobs"})),)
-    backward(models, sft, [batch])  # gradients are there from now on
+    backward(models, sft, [batch])  # Allocate the gradients before measuring.
     torch.cuda.reset_peak_memory_stats(device)
     before = torch.cuda.memory_allocated(device)
     backward(models, sft, [batch])

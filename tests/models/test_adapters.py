@@ -1,4 +1,4 @@
-"""Which modules get an adapter, in each family; what peft makes of the same settings; what is saved and continued."""
+"""Tests for selecting adapter target modules, for compatibility with peft, and for continuing saved adapters."""
 
 from __future__ import annotations
 
@@ -40,10 +40,10 @@ MLP = {
     "gpt_neox": {"dense_h_to_4h", "dense_4h_to_h"},
     "phi": {"fc1", "fc2"},
 }
-"""By the names in transformers' modelling files; with the module above where the last part alone is not clear."""
+"""Module names from transformers' modelling files, with the parent module where the last part is ambiguous."""
 
 
-def _tiny(family: str) -> Any:
+def _build_tiny_model(family: str) -> Any:
     from transformers import AutoConfig, AutoModelForCausalLM
 
     if family != "gpt_neo":
@@ -55,43 +55,43 @@ def _tiny(family: str) -> Any:
 
 
 @pytest.mark.parametrize("family", ATTENTION)
-def test_attention_and_mlp_name_the_linear_layers_of_each_family(family: str) -> None:
-    model = _tiny(family)
-    found = {
-        wanted: find_target_modules(model, AdapterSection(target_modules=wanted))
-        for wanted in ("attention", "mlp", "all-linear")
+def test_attention_and_mlp_select_the_linear_layers_of_each_family(family: str) -> None:
+    model = _build_tiny_model(family)
+    modules = {
+        target: find_target_modules(model, AdapterSection(target_modules=target))
+        for target in ("attention", "mlp", "all-linear")
     }
-    for wanted, names in (("attention", ATTENTION[family]), ("mlp", MLP[family])):
-        assert len(found[wanted]) == 2 * len(names), found[wanted]
-        assert all(any(full.endswith(f".{name}") for full in found[wanted]) for name in names)
-    assert set(found["all-linear"]) == {*found["attention"], *found["mlp"]}
+    for target, names in (("attention", ATTENTION[family]), ("mlp", MLP[family])):
+        assert len(modules[target]) == 2 * len(names), modules[target]
+        assert all(any(full.endswith(f".{name}") for full in modules[target]) for name in names)
+    assert set(modules["all-linear"]) == {*modules["attention"], *modules["mlp"]}
 
 
-def test_opt_1_3b_has_262_144_parameters_in_the_attention_of_its_last_two_layers_and_a_value_head_beside() -> None:
+def test_opt_1_3b_has_the_published_lora_parameter_count_plus_a_value_head() -> None:
     from transformers import AutoModelForCausalLM, OPTConfig
 
     with torch.device("meta"):
         config = OPTConfig(hidden_size=2048, num_hidden_layers=24, ffn_dim=8192, num_attention_heads=32)
         model = AutoModelForCausalLM.from_config(config)
         section = AdapterSection(rank=8, target_modules="attention", last_n_layers=2)
-        made = Models(Base(model, None, None, True), ("policy", "reference", "value"), adapter=section)
-    counts = made.parameter_counts()
+        models = Models(Base(model, None, None, True), ("policy", "reference", "value"), adapter=section)
+    counts = models.parameter_counts()
     assert counts["heads"] == {"value": 2049}
     assert counts["trainable"] - 2049 == 262_144
-    assert counts["total"] == 1_315_758_080 + 262_144 + 2049  # 1,316,020,224 as the sources print, and the head
-    assert {name.split("layers.")[1].split(".")[0] for name in made.trainable if "lora_" in name} == {"22", "23"}
+    assert counts["total"] == 1_315_758_080 + 262_144 + 2049  # The published 1,316,020,224 plus the head.
+    assert {name.split("layers.")[1].split(".")[0] for name in models.trainable if "lora_" in name} == {"22", "23"}
 
 
-def test_layers_last_names_and_expressions_choose_the_same_layers() -> None:
+def test_layer_indices_names_and_regexes_select_the_same_modules() -> None:
     model = base(num_layers=4).model
-    wanted = [f"model.layers.{i}.self_attn.{name}" for i in (2, 3) for name in ("q_proj", "v_proj")]
+    expected = [f"model.layers.{i}.self_attn.{name}" for i in (2, 3) for name in ("q_proj", "v_proj")]
     for section in (
         AdapterSection(target_modules=("q_proj", "v_proj"), last_n_layers=2),
         AdapterSection(target_modules=("self_attn.q_proj", "v_proj"), layers=(2, 3)),
         AdapterSection(target_modules=r"re:.*\.[23]\.self_attn\.[qv]_proj"),
-        AdapterSection(target_modules=tuple(wanted)),
+        AdapterSection(target_modules=tuple(expected)),
     ):
-        assert find_target_modules(model, section) == wanted
+        assert find_target_modules(model, section) == expected
 
 
 @pytest.mark.parametrize(
@@ -106,7 +106,7 @@ def test_layers_last_names_and_expressions_choose_the_same_layers() -> None:
         ({"modules_to_save": ("embeddings",)}, r"no module is named embeddings\n.*embed_tokens"),
     ],
 )
-def test_what_matches_nothing_is_an_error_that_lists_what_there_is(settings: dict[str, Any], message: str) -> None:
+def test_settings_that_match_no_module_raise_and_list_the_options(settings: dict[str, Any], message: str) -> None:
     with pytest.raises(ModelError, match=rf"(?s){message}"):
         find_target_modules(base().model, AdapterSection(**settings))
 
@@ -118,11 +118,11 @@ def test_a_model_whose_weights_were_all_frozen_is_refused() -> None:
         Models(start, ("policy",))
 
 
-# --- beside plain peft ---------------------------------------------------------------------------------------------
+# --- comparison with peft --------------------------------------------------------------------------------------------
 
 
-def saved_base(folder: Path, **sizes: Any) -> Base:
-    """A tiny base on disk, and loaded from there."""
+def save_and_load_base(folder: Path, **sizes: Any) -> Base:
+    """Save a tiny base model and load it back from disk."""
     start = base(**sizes)
     start.model.config._attn_implementation = "sdpa"
     start.model.save_pretrained(folder)
@@ -134,23 +134,23 @@ def load(folder: Path, adapter: AdapterSection | None = None) -> Base:
     return load_base(ModelSection(path=str(folder), adapter=adapter), tokenizer(), None, seed=0, device=CPU)
 
 
-def logprobs(made: Models, role: str = "policy") -> list[torch.Tensor]:
+def compute_logprobs(models: Models, role: str = "policy") -> list[torch.Tensor]:
     batch = token_batch(TREES, packed=True, pad_id=0)
-    with torch.no_grad(), made.use(role):
-        return split_by_response(made(batch, LOGPROBS).logprobs, batch)
+    with torch.no_grad(), models.use(role):
+        return split_by_response(models(batch, LOGPROBS).logprobs, batch)
 
 
-def plain_logprobs(model: Any) -> list[torch.Tensor]:
-    found = []
+def compute_plain_logprobs(model: Any) -> list[torch.Tensor]:
+    logprobs = []
     for tree in separate(TREES):
         ids = torch.tensor([[*tree.prompt, *tree.responses[0]]])
         with torch.no_grad():
-            every = model(ids).logits.float().log_softmax(-1)[0, :-1].gather(1, ids[0, 1:, None])[:, 0]
-        found.append(every[max(len(tree.prompt) - 1, 0) :])
-    return found
+            token_logprobs = model(ids).logits.float().log_softmax(-1)[0, :-1].gather(1, ids[0, 1:, None])[:, 0]
+        logprobs.append(token_logprobs[max(len(tree.prompt) - 1, 0) :])
+    return logprobs
 
 
-FORMS = {
+ADAPTER_VARIANTS = {
     "lora": AdapterSection(rank=4),
     "rslora": AdapterSection(method="rslora", rank=4),
     "dora": AdapterSection(method="dora", rank=4),
@@ -161,80 +161,82 @@ FORMS = {
 
 
 @pytest.mark.parametrize("tied", [False, True])
-@pytest.mark.parametrize("form", FORMS)
+@pytest.mark.parametrize("variant", ADAPTER_VARIANTS)
 def test_a_saved_adapter_gives_the_same_logprobs_in_plain_peft_and_when_continued(
-    form: str, tied: bool, tmp_path: Path
+    variant: str, tied: bool, tmp_path: Path
 ) -> None:
     from peft import PeftModel
     from transformers import AutoModelForCausalLM
 
-    section = FORMS[form]
-    made = Models(saved_base(tmp_path / "base", tie_embeddings=tied), ("policy", "reference"), adapter=section)
-    start = logprobs(made, "reference")
-    torch.testing.assert_close(logprobs(made), start, atol=1e-6, rtol=0)
-    scatter(made)
-    wanted = logprobs(made)
-    assert max(float((a - b).abs().max()) for a, b in zip(wanted, start, strict=True)) > 1e-2
-    torch.testing.assert_close(logprobs(made, "reference"), start, atol=0, rtol=0)
+    section = ADAPTER_VARIANTS[variant]
+    models = Models(
+        save_and_load_base(tmp_path / "base", tie_embeddings=tied), ("policy", "reference"), adapter=section
+    )
+    start = compute_logprobs(models, "reference")
+    torch.testing.assert_close(compute_logprobs(models), start, atol=1e-6, rtol=0)
+    scatter(models)
+    expected = compute_logprobs(models)
+    assert max(float((a - b).abs().max()) for a, b in zip(expected, start, strict=True)) > 1e-2
+    torch.testing.assert_close(compute_logprobs(models, "reference"), start, atol=0, rtol=0)
 
-    save_model(made, tmp_path / "run" / "model", template="plain")
+    save_model(models, tmp_path / "run" / "model", template="plain")
     plain = PeftModel.from_pretrained(
         AutoModelForCausalLM.from_pretrained(tmp_path / "base"), str(tmp_path / "run" / "model")
     )
-    torch.testing.assert_close(plain_logprobs(plain), wanted, atol=1e-5, rtol=0)
+    torch.testing.assert_close(compute_plain_logprobs(plain), expected, atol=1e-5, rtol=0)
 
-    again = load(tmp_path / "run", section)
-    continued = Models(again, ("policy", "reference"), adapter=section)
-    assert again.start is not None and again.origin == str(tmp_path / "base")
-    assert continued.trainable.keys() == made.trainable.keys()
+    reloaded = load(tmp_path / "run", section)
+    continued = Models(reloaded, ("policy", "reference"), adapter=section)
+    assert reloaded.start is not None and reloaded.origin == str(tmp_path / "base")
+    assert continued.trainable.keys() == models.trainable.keys()
     for role in ("policy", "reference"):
-        torch.testing.assert_close(logprobs(continued, role), wanted, atol=0, rtol=0)
+        torch.testing.assert_close(compute_logprobs(continued, role), expected, atol=0, rtol=0)
     scatter(continued, 0.1, seed=2)
-    torch.testing.assert_close(logprobs(continued, "reference"), wanted, atol=0, rtol=0)
-    assert any(f"sha256 {again.start.sha256}" in note for note in continued.notes)
+    torch.testing.assert_close(compute_logprobs(continued, "reference"), expected, atol=0, rtol=0)
+    assert any(f"sha256 {reloaded.start.sha256}" in note for note in continued.notes)
 
 
 def test_an_adapter_made_by_plain_peft_is_continued(tmp_path: Path) -> None:
     from peft import LoraConfig, get_peft_model
     from transformers import AutoModelForCausalLM
 
-    saved_base(tmp_path / "base")
+    save_and_load_base(tmp_path / "base")
     config = LoraConfig(
         r=4, lora_alpha=16, target_modules=["q_proj", "v_proj"], layers_to_transform=[1], init_lora_weights=False
     )
     plain = get_peft_model(AutoModelForCausalLM.from_pretrained(tmp_path / "base"), config)
     plain.save_pretrained(str(tmp_path / "adapter"))
     section = AdapterSection(rank=4, alpha=16, target_modules=("q_proj", "v_proj"), last_n_layers=1)
-    made = Models(load(tmp_path / "adapter", section), ("policy", "reference"), adapter=section)
+    models = Models(load(tmp_path / "adapter", section), ("policy", "reference"), adapter=section)
     for role in ("policy", "reference"):
-        torch.testing.assert_close(logprobs(made, role), plain_logprobs(plain), atol=1e-5, rtol=0)
+        torch.testing.assert_close(compute_logprobs(models, role), compute_plain_logprobs(plain), atol=1e-5, rtol=0)
 
 
-# --- what is refused -----------------------------------------------------------------------------------------------
+# --- errors ----------------------------------------------------------------------------------------------------------
 
 
-def _run(folder: Path, section: AdapterSection, **sizes: Any) -> Path:
-    made = Models(saved_base(folder / "base", **sizes), ("policy",), adapter=section)
-    save_model(made, folder / "run" / "model", template="plain")
+def _save_run(folder: Path, section: AdapterSection, **sizes: Any) -> Path:
+    models = Models(save_and_load_base(folder / "base", **sizes), ("policy",), adapter=section)
+    save_model(models, folder / "run" / "model", template="plain")
     return folder / "run"
 
 
-def test_other_settings_than_the_saved_adapters_are_refused_with_what_differs(tmp_path: Path) -> None:
-    run = _run(tmp_path, AdapterSection(rank=4, target_modules="attention"))
-    wanted = AdapterSection(rank=8, target_modules="mlp")
+def test_settings_that_differ_from_the_saved_adapter_raise_and_list_the_differences(tmp_path: Path) -> None:
+    run = _save_run(tmp_path, AdapterSection(rank=4, target_modules="attention"))
+    section = AdapterSection(rank=8, target_modules="mlp")
     with pytest.raises(
         ConfigError, match=r"(?s)its rank is 4, not 8; its target_modules is 8 modules \(k_.*fairlead merge"
     ):
-        Models(load(run, wanted), ("policy",), adapter=wanted)
+        Models(load(run, section), ("policy",), adapter=section)
 
 
-def test_an_adapter_of_another_base_is_refused_by_the_hash_and_by_the_shapes(tmp_path: Path) -> None:
+def test_an_adapter_for_a_different_base_is_detected_by_hash_and_by_shape(tmp_path: Path) -> None:
     section = AdapterSection(rank=4)
-    run = _run(tmp_path, section)
-    saved_base(tmp_path / "base", seed=1)
+    run = _save_run(tmp_path, section)
+    save_and_load_base(tmp_path / "base", seed=1)
     with pytest.raises(ModelError, match=r"have changed since the adapter .* was trained"):
         load(run, section)
-    _run(tmp_path / "wide", section, hidden_size=64)
+    _save_run(tmp_path / "wide", section, hidden_size=64)
     other = prepare(base().model, tokenizer(), None, CPU)
     start = StartAdapter.read(tmp_path / "wide" / "run" / "model")
     with pytest.raises(
@@ -243,48 +245,48 @@ def test_an_adapter_of_another_base_is_refused_by_the_hash_and_by_the_shapes(tmp
         Models(Base(other.model, other.tokenizer, None, True, start=start), ("policy",), adapter=section)
 
 
-def test_an_adapter_of_a_kind_that_cannot_be_continued_says_to_merge_it(tmp_path: Path) -> None:
-    run = _run(tmp_path, AdapterSection(rank=4))
+def test_an_adapter_that_cannot_be_continued_raises_and_suggests_merging(tmp_path: Path) -> None:
+    run = _save_run(tmp_path, AdapterSection(rank=4))
     file = run / "model" / "adapter_config.json"
     file.write_text(json.dumps(json.loads(file.read_text()) | {"rank_pattern": {"q_proj": 8}}))
     with pytest.raises(ModelError, match=r"(?s)cannot continue .*, which uses rank_pattern\n.*fairlead merge"):
         StartAdapter.read(run / "model")
 
 
-class CastUp(TorchDispatchMode):
-    """How many tensors were cast to float32."""
+class UpcastCounter(TorchDispatchMode):
+    """Counts the tensors that are cast to float32."""
 
     number = 0
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        found = func(*args, **(kwargs or {}))
-        self.number += func is torch.ops.aten._to_copy.default and found.dtype == torch.float32
-        return found
+        result = func(*args, **(kwargs or {}))
+        self.number += func is torch.ops.aten._to_copy.default and result.dtype == torch.float32
+        return result
 
 
-def test_adapters_share_the_states_of_their_layers_under_autocast_and_cast_them_without() -> None:
-    """peft casts them up for each layer, and autocast down again, to a copy of its own."""
+def test_adapters_add_no_upcasts_under_autocast_and_keep_the_input_dtype_without_it() -> None:
+    """By default, peft upcasts the input of each layer, and autocast then downcasts it to a new copy."""
     batch, casts = token_batch(TREES, packed=True, pad_id=0), list[int]()
     for lora in (False, True):
-        made = models(("policy",), lora=lora, dtype=torch.bfloat16, autocast=torch.bfloat16)
-        with CastUp() as cast, made.use("policy"):
-            made(batch, frozenset({"logprobs"}))
+        role_models = models(("policy",), lora=lora, dtype=torch.bfloat16, autocast=torch.bfloat16)
+        with UpcastCounter() as cast, role_models.use("policy"):
+            role_models(batch, frozenset({"logprobs"}))
         casts.append(cast.number)
     assert casts[0] == casts[1] > 0
-    made = models(("policy",), lora=True, dtype=torch.bfloat16)
-    layer = next(module for module in made.network.modules() if hasattr(module, "lora_A"))
+    role_models = models(("policy",), lora=True, dtype=torch.bfloat16)
+    layer = next(module for module in role_models.network.modules() if hasattr(module, "lora_A"))
     assert layer(torch.ones(1, layer.in_features, dtype=torch.bfloat16)).dtype == torch.bfloat16
 
 
 def test_peft_switches_adapters_only_where_the_role_changes(monkeypatch: pytest.MonkeyPatch) -> None:
-    made, switched = models(("policy", "reference"), lora=True), list[str]()
-    tuner = type(made.network.base_model)
+    role_models, switched = models(("policy", "reference"), lora=True), list[str]()
+    tuner = type(role_models.network.base_model)
     for name in ("set_adapter", "disable_adapter_layers"):
         plain = getattr(tuner, name)
         monkeypatch.setattr(
             tuner, name, lambda self, *args, name=name, plain=plain: (switched.append(name), plain(self, *args))
         )
     for role in ("policy", "policy", "reference", "reference", "policy"):
-        with made.use(role):
-            assert all(parameter.requires_grad for parameter in made.trainable.values())
+        with role_models.use(role):
+            assert all(parameter.requires_grad for parameter in role_models.trainable.values())
     assert switched == ["disable_adapter_layers", "set_adapter"]

@@ -1,4 +1,4 @@
-"""Every way to compute attention over a forest against the definition: a token sees itself and its ancestors."""
+"""Tests each attention backend against the definition: a token attends to itself and its ancestors in the forest."""
 
 from __future__ import annotations
 
@@ -23,23 +23,23 @@ from tests.families import plain, prepared
 from tests.tiny import CPU, TREES, separate, tokenizer
 
 needs_gpu = pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")
-FORMS = [(None, None, 2), (4, None, 1), (None, 0.5, 2), (4, 0.5, 2)]
-"""Sliding window, soft cap, heads that share a key."""
+VARIANTS = [(None, None, 2), (4, None, 1), (None, 0.5, 2), (4, 0.5, 2)]
+"""Each entry is a sliding window, a soft cap and the number of query heads per key head."""
 
 
-def _visible(batch: TokenBatch, window: int | None) -> Tensor:
-    """[B, T, T] bool, by following each token's chain of predecessors."""
-    seen: list[list[list[bool]]] = []
+def _build_visibility_mask(batch: TokenBatch, window: int | None) -> Tensor:
+    """Build the [B, T, T] boolean mask by following each token's chain of predecessors."""
+    visible: list[list[list[bool]]] = []
     for previous, positions in zip(batch.previous.tolist(), batch.position_ids.tolist(), strict=True):
-        seen.append([[i == j for j in range(len(previous))] for i in range(len(previous))])
+        visible.append([[i == j for j in range(len(previous))] for i in range(len(previous))])
         for token, ancestor in enumerate(previous):
             while ancestor >= 0:
-                seen[-1][token][ancestor] = window is None or positions[token] - positions[ancestor] < window
+                visible[-1][token][ancestor] = window is None or positions[token] - positions[ancestor] < window
                 ancestor = previous[ancestor]
-    return torch.tensor(seen)
+    return torch.tensor(visible)
 
 
-def _definition(q: Tensor, k: Tensor, v: Tensor, visible: Tensor, softcap: float | None) -> Tensor:
+def _compute_reference_attention(q: Tensor, k: Tensor, v: Tensor, visible: Tensor, softcap: float | None) -> Tensor:
     groups = q.shape[1] // k.shape[1]
     k, v = (t.repeat_interleave(groups, 1) for t in (k, v))
     scores = q @ k.mT / q.shape[-1] ** 0.5
@@ -47,7 +47,7 @@ def _definition(q: Tensor, k: Tensor, v: Tensor, visible: Tensor, softcap: float
     return (scores.masked_fill(~visible[:, None], -torch.inf).softmax(-1) @ v).transpose(1, 2)
 
 
-def _states(
+def _create_qkv(
     width: int,
     groups: int,
     rows: int = 1,
@@ -58,63 +58,65 @@ def _states(
     generator = torch.Generator().manual_seed(0)
 
     def normal(heads: int) -> Tensor:
-        drawn = torch.randn(rows, heads, width, size, generator=generator, dtype=torch.float64)
-        return drawn.to(device, dtype)
+        values = torch.randn(rows, heads, width, size, generator=generator, dtype=torch.float64)
+        return values.to(device, dtype)
 
     return normal(2 * groups), normal(2), normal(2)
 
 
-ALIKE = [
+SHARED_PREFIX_TREES = [
     Tree((1, 2, 3, 4), ((5, 6), (7,))),
     Tree((1, 2, 3, 8), ((9,),)),
     Tree((1, 2, 3, 8, 9), ((4, 4), (5,))),
     Tree((1, 5), ((6,),)),
 ]
-"""Prompts that begin alike, of which the row holds the beginnings once."""
+"""Prompts with common prefixes, which a packed row stores only once."""
 
 
-def _batches() -> list[TokenBatch]:
+def _create_batches() -> list[TokenBatch]:
     return [
         token_batch(trees, packed=packed, pad_id=0)
-        for trees, packed in ((TREES, True), (ALIKE, True), (TREES[1:], False))
+        for trees, packed in ((TREES, True), (SHARED_PREFIX_TREES, True), (TREES[1:], False))
     ]
 
 
-@pytest.mark.parametrize("way", ["sdpa", "eager"])
-@pytest.mark.parametrize(("window", "softcap", "groups"), FORMS)
-def test_attention_over_a_forest_is_that_of_the_definition(
-    way: str, window: int | None, softcap: float | None, groups: int
+@pytest.mark.parametrize("backend", ["sdpa", "eager"])
+@pytest.mark.parametrize(("window", "softcap", "groups"), VARIANTS)
+def test_forest_attention_matches_the_reference(
+    backend: str, window: int | None, softcap: float | None, groups: int
 ) -> None:
-    for batch in _batches():
+    for batch in _create_batches():
         rows, width = batch.input_ids.shape
-        q, k, v = _states(width, groups, rows)
-        wanted = _definition(q, k, v, _visible(batch, window), softcap)
-        forest = Forest.of(batch, way)
-        got, _ = forest_attention(
+        q, k, v = _create_qkv(width, groups, rows)
+        expected = _compute_reference_attention(q, k, v, _build_visibility_mask(batch, window), softcap)
+        forest = Forest.of(batch, backend)
+        actual, _ = forest_attention(
             torch.nn.Module(), q, k, v, None, sliding_window=window, softcap=softcap, forest=forest
         )
         real = batch.subtree_end > 0
-        torch.testing.assert_close(got[real], wanted[real])
+        torch.testing.assert_close(actual[real], expected[real])
 
 
 @pytest.mark.filterwarnings("ignore:flex_attention called without torch.compile")
-@pytest.mark.parametrize(("window", "softcap", "groups"), FORMS)
-def test_flex_attention_with_our_block_mask_is_the_definition(
+@pytest.mark.parametrize(("window", "softcap", "groups"), VARIANTS)
+def test_flex_attention_with_our_block_mask_matches_the_reference(
     window: int | None, softcap: float | None, groups: int
 ) -> None:
-    """Forward alone: torch has no backward of it on CPUs."""
+    """Only the forward pass is checked, because torch has no backward pass for flex attention on the CPU."""
     from fairlead.models.fast.gpu_attention import flex
 
     batch = token_batch(TREES * 4, packed=True, pad_id=0)
-    q, k, v = _states(batch.input_ids.shape[1], groups, size=16)
+    q, k, v = _create_qkv(batch.input_ids.shape[1], groups, size=16)
     with torch.no_grad():
         blocks = build_block_mask(batch.subtree_end, batch.position_ids, window)
-        got = flex(q, k, v, blocks, scaling=None, softcap=softcap).transpose(1, 2)
-    torch.testing.assert_close(got, _definition(q, k, v, _visible(batch, window), softcap))
+        actual = flex(q, k, v, blocks, scaling=None, softcap=softcap).transpose(1, 2)
+    torch.testing.assert_close(
+        actual, _compute_reference_attention(q, k, v, _build_visibility_mask(batch, window), softcap)
+    )
 
 
 def test_rows_of_many_shapes_and_windows_stay_compiled(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Ten graphs, where torch's own limit is 8: above it flex attention would hold every score."""
+    """This needs ten graphs. Above torch's default limit of 8, flex attention would materialise every score."""
     from torch._dynamo import config
 
     graphs: list[Any] = []
@@ -135,98 +137,100 @@ def test_rows_of_many_shapes_and_windows_stay_compiled(monkeypatch: pytest.Monke
         for batch in (*packed, *padded):
             rows, width = batch.input_ids.shape
             for window in (None, 5):
-                q, k, v = _states(width, 2, rows, size=16)
+                q, k, v = _create_qkv(width, 2, rows, size=16)
                 gpu_attention.flex(q, k, v, Forest.of(batch).blocks(window), scaling=None, softcap=None)
     gpu_attention._compiled.cache_clear()
     assert 8 < len(graphs) <= 12
 
 
 @pytest.mark.parametrize("window", [None, 20, 280])
-def test_blocks_hold_every_visible_pair_and_full_ones_no_other(window: int | None) -> None:
-    """What a fused kernel reads, and the plain one does not: which blocks are listed."""
+def test_listed_blocks_cover_every_visible_pair_and_full_blocks_contain_no_masked_pair(window: int | None) -> None:
+    """The fused kernel reads the lists of blocks, which the unfused implementation ignores."""
     from fairlead.data.render import Tree
 
     long = [Tree(tuple(range(3, 303)), (tuple(range(3, 203)), tuple(range(3, 153)))), TREES[1]]
     batch = token_batch([*long, *long], packed=True, pad_id=0)
-    visible = _visible(batch, window)[0]
+    visible = _build_visibility_mask(batch, window)[0]
     width = visible.shape[0]
     blocks = -(-width // BLOCK)
-    made = build_block_mask(batch.subtree_end, batch.position_ids, window)
+    block_mask = build_block_mask(batch.subtree_end, batch.position_ids, window)
     listed = {}
     for kind, counts, indices in (
-        ("some", made.kv_num_blocks, made.kv_indices),
-        ("full", made.full_kv_num_blocks, made.full_kv_indices),
+        ("some", block_mask.kv_num_blocks, block_mask.kv_indices),
+        ("full", block_mask.full_kv_num_blocks, block_mask.full_kv_indices),
     ):
-        found = torch.zeros(blocks, blocks, dtype=torch.bool)
+        is_listed = torch.zeros(blocks, blocks, dtype=torch.bool)
         for q in range(blocks):
-            found[q, indices[0, 0, q, : counts[0, 0, q]].long()] = True
-        listed[kind] = found.repeat_interleave(BLOCK, 0).repeat_interleave(BLOCK, 1)[:width, :width]
+            is_listed[q, indices[0, 0, q, : counts[0, 0, q]].long()] = True
+        listed[kind] = is_listed.repeat_interleave(BLOCK, 0).repeat_interleave(BLOCK, 1)[:width, :width]
     assert not (visible & ~(listed["some"] | listed["full"])).any()
     assert not (listed["full"] & ~visible).any()
     assert not (listed["full"] & listed["some"]).any()
     assert listed["full"].any() or window == 20
-    assert (listed["some"] | listed["full"]).float().mean() < 0.55  # causal alone would list more than half
+    assert (listed["some"] | listed["full"]).float().mean() < 0.55  # A causal mask would list more than half.
 
 
 @pytest.mark.parametrize("window", [None, 4])
-def test_the_sequences_of_varlen_attention_are_the_definition(window: int | None) -> None:
-    """Each with its last query at its last key, as flash-attn aligns them, and its window counted along the keys."""
-    for batch in _batches():
+def test_varlen_sequences_match_the_reference(window: int | None) -> None:
+    """As in flash-attn, the last query is aligned with the last key, and the window is counted along the keys."""
+    for batch in _create_batches():
         rows, width = batch.input_ids.shape
-        states = _states(width, 1, rows)
+        states = _create_qkv(width, 1, rows)
         q, k, v = (t.transpose(1, 2).flatten(0, 1) for t in states)
         plan = Forest.of(batch).varlen
         out = torch.zeros_like(q)
         for i in range(len(plan.query_ends) - 1):
             queries = plan.queries[plan.query_ends[i] : plan.query_ends[i + 1]]
             keys = plan.keys[plan.key_ends[i] : plan.key_ends[i + 1]]
-            place = torch.arange(len(keys))
-            own = place[-len(queries) :]
-            seen = own[:, None] >= place
+            key_positions = torch.arange(len(keys))
+            query_positions = key_positions[-len(queries) :]
+            visible = query_positions[:, None] >= key_positions
             if window is not None:
-                seen &= own[:, None] - place < window
+                visible &= query_positions[:, None] - key_positions < window
             scores = torch.einsum("qhd,khd->hqk", q[queries], k[keys]) / q.shape[-1] ** 0.5
-            weights = scores.masked_fill(~seen, -torch.inf).softmax(-1)
+            weights = scores.masked_fill(~visible, -torch.inf).softmax(-1)
             out[queries] = torch.einsum("hqk,khd->qhd", weights, v[keys])
-        wanted = _definition(*states, visible=_visible(batch, window), softcap=None).flatten(0, 1)
+        expected = _compute_reference_attention(
+            *states, visible=_build_visibility_mask(batch, window), softcap=None
+        ).flatten(0, 1)
         real = (batch.subtree_end > 0).flatten()
-        torch.testing.assert_close(out[real], wanted[real])
+        torch.testing.assert_close(out[real], expected[real])
         assert plan.longest == (max(plan.query_ends.diff()), max(plan.key_ends.diff()))
 
 
-def test_a_forest_knows_whether_a_prompt_is_shared() -> None:
+def test_a_forest_reports_whether_a_prompt_is_shared() -> None:
     assert Forest.of(token_batch(TREES, packed=True, pad_id=0)).shared
     assert not Forest.of(token_batch(separate(TREES), packed=False, pad_id=0)).shared
     assert not Forest.of(token_batch([TREES[2]] * 3, packed=True, pad_id=0)).shared
 
 
-@pytest.mark.parametrize("way", ["sdpa", "eager"])
-def test_the_way_asked_for_gives_the_logprobs_of_the_default(way: str) -> None:
+@pytest.mark.parametrize("backend", ["sdpa", "eager"])
+def test_an_explicit_backend_gives_the_same_logprobs_as_the_default(backend: str) -> None:
     batch = token_batch(TREES, packed=True, pad_id=0)
     rows = []
-    for chosen in ("auto", way):
-        made = Models(prepared("gemma2", torch.float64, way=chosen), ("policy",))
-        with torch.no_grad(), made.use("policy"):
-            rows.append(torch.cat(split_by_response(made(batch, frozenset({"logprobs"})).logprobs, batch)))
+    for chosen in ("auto", backend):
+        models = Models(prepared("gemma2", torch.float64, way=chosen), ("policy",))
+        with torch.no_grad(), models.use("policy"):
+            rows.append(torch.cat(split_by_response(models(batch, frozenset({"logprobs"})).logprobs, batch)))
     torch.testing.assert_close(*rows, rtol=1e-10, atol=1e-10)
 
 
 @pytest.mark.parametrize(
-    ("way", "reason"), [("flex", "no backward pass for flex attention"), ("flash", "CUDA devices only")]
+    ("backend", "reason"), [("flex", "no backward pass for flex attention"), ("flash", "CUDA devices only")]
 )
-def test_a_way_the_device_cannot_take_is_refused_with_the_reason(way: str, reason: str) -> None:
+def test_a_backend_that_the_device_does_not_support_raises_with_the_reason(backend: str, reason: str) -> None:
     with pytest.raises(ConfigError, match=reason):
-        prepared("llama", way=way)
+        prepared("llama", way=backend)
 
 
-def test_flash_without_flash_attn_says_what_to_install() -> None:
+def test_flash_raises_if_flash_attn_is_not_installed() -> None:
     if attention.has_flash():
         pytest.skip("flash-attn is installed")
     with pytest.raises(ConfigError, match="flash-attn 2 is not installed"):
         attention.require_device("flash", torch.device("cuda"))
 
 
-def test_a_family_with_attention_of_its_own_only_refuses_another(tmp_path) -> None:
+def test_a_family_with_only_its_own_attention_refuses_other_backends(tmp_path) -> None:
     plain("gpt_neo").save_pretrained(tmp_path)
     assert not load_base(
         ModelSection(path=str(tmp_path), attention="eager"), tokenizer(), None, seed=0, device=CPU
@@ -242,27 +246,29 @@ def test_a_dense_mask_of_a_long_row_is_refused() -> None:
 
 
 @needs_gpu
-@pytest.mark.parametrize("way", ["flex", "flash"])
-@pytest.mark.parametrize(("window", "softcap", "groups"), FORMS)
-def test_on_a_gpu_fused_attention_has_the_values_and_gradients_of_the_definition(
-    way: str, window: int | None, softcap: float | None, groups: int
+@pytest.mark.parametrize("backend", ["flex", "flash"])
+@pytest.mark.parametrize(("window", "softcap", "groups"), VARIANTS)
+def test_fused_attention_on_a_gpu_matches_the_reference_outputs_and_gradients(
+    backend: str, window: int | None, softcap: float | None, groups: int
 ) -> None:
-    if way == "flash" and not attention.has_flash():
+    if backend == "flash" and not attention.has_flash():
         pytest.skip("needs flash-attn")
-    dtype = torch.float32 if way == "flex" else torch.bfloat16
+    dtype = torch.float32 if backend == "flex" else torch.bfloat16
     batch = token_batch(TREES * 6, packed=True, pad_id=0)
-    visible = _visible(batch, window).cuda()
-    states = [t.requires_grad_(True) for t in _states(batch.input_ids.shape[1], groups, 1, 32, "cuda", dtype)]
-    wide = [t.detach().double().requires_grad_(True) for t in states]
-    got, _ = forest_attention(
+    visible = _build_visibility_mask(batch, window).cuda()
+    states = [t.requires_grad_(True) for t in _create_qkv(batch.input_ids.shape[1], groups, 1, 32, "cuda", dtype)]
+    double_states = [t.detach().double().requires_grad_(True) for t in states]
+    actual, _ = forest_attention(
         torch.nn.Module(), *states, attention_mask=None, sliding_window=window, softcap=softcap,
-        forest=Forest.of(batch.to(torch.device("cuda")), way),
+        forest=Forest.of(batch.to(torch.device("cuda")), backend),
     )  # fmt: skip
-    wanted = _definition(*wide, visible=visible, softcap=softcap)
-    bound = 2e-3 if way == "flex" else 3e-2  # tf32 products; bfloat16
-    torch.testing.assert_close(got.double(), wanted, atol=bound, rtol=0)
-    pull = torch.randn_like(wanted)
+    expected = _compute_reference_attention(*double_states, visible=visible, softcap=softcap)
+    bound = 2e-3 if backend == "flex" else 3e-2  # flex uses tf32 matmuls, and flash uses bfloat16.
+    torch.testing.assert_close(actual.double(), expected, atol=bound, rtol=0)
+    grad_output = torch.randn_like(expected)
     for ours, theirs in zip(
-        torch.autograd.grad(got, states, pull.to(dtype)), torch.autograd.grad(wanted, wide, pull), strict=True
+        torch.autograd.grad(actual, states, grad_output.to(dtype)),
+        torch.autograd.grad(expected, double_states, grad_output),
+        strict=True,
     ):
         assert float((ours.double() - theirs).norm() / theirs.norm()) < 5 * bound

@@ -1,4 +1,4 @@
-"""The model card says what the run's own files say, and no path of the machine."""
+"""Tests that the model card reflects the files of the run and contains no local paths."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ MANIFEST: dict[str, Any] = {
 }
 
 
-def a_run(folder: Path) -> Path:
+def create_run(folder: Path) -> Path:
     prepared = folder / "prepared"
     prepared.mkdir()
     about = {"kind": "hh-rlhf", "source": "https://example.org/hh", "licence": "MIT", "research_only": False}
@@ -48,20 +48,20 @@ def a_run(folder: Path) -> Path:
     return run
 
 
-def card(folder: Path, run: Path | None, **options: Any) -> tuple[dict[str, Any], str]:
+def write_and_read_card(folder: Path, run: Path | None, **options: Any) -> tuple[dict[str, Any], str]:
     write_card(folder, run, **options)
     text = (folder / "README.md").read_text("utf-8")
-    _, matter, body = text.split("---\n", 2)
-    return yaml.safe_load(matter), body
+    _, front_matter, body = text.split("---\n", 2)
+    return yaml.safe_load(front_matter), body
 
 
-def test_a_card_names_base_data_with_licence_method_and_versions(tmp_path: Path) -> None:
-    run = a_run(tmp_path)
+def test_a_card_lists_the_base_model_data_licence_method_and_versions(tmp_path: Path) -> None:
+    run = create_run(tmp_path)
     model = tmp_path / "model"
     model.mkdir()
     (model / "config.json").write_text('{"architectures": ["LlamaForCausalLM"]}')
-    matter, body = card(model, run)
-    assert matter == {
+    front_matter, body = write_and_read_card(model, run)
+    assert front_matter == {
         "library_name": "transformers",
         "pipeline_tag": "text-generation",
         "tags": ["fairlead", "dpo"],
@@ -79,33 +79,33 @@ def test_a_card_names_base_data_with_licence_method_and_versions(tmp_path: Path)
         "- fairlead 0.1.0, torch 2.13.0\n",
     ):
         assert line in body, line
-    assert "train.steps" not in body  # it was not given
+    assert "train.steps" not in body  # It is not set in the recipe.
     assert "/home/someone" not in body
     assert str(tmp_path) not in body
 
 
-def test_data_that_change_under_their_name_are_named_with_their_revision(tmp_path: Path) -> None:
-    run = a_run(tmp_path)
-    for path, told in (("owner/pairs", "owner/pairs"), ("studio:/home/someone/runs/mine", "mine")):
+def test_a_mutable_dataset_is_listed_with_its_revision(tmp_path: Path) -> None:
+    run = create_run(tmp_path)
+    for path, display_name in (("owner/pairs", "owner/pairs"), ("studio:/home/someone/runs/mine", "mine")):
         recipe = yaml.safe_load((run / "recipe.yaml").read_text())
         (run / "recipe.yaml").write_text(yaml.safe_dump(recipe | {"data": {"path": path}}))
         manifest = json.loads((run / "manifest.json").read_text())
         inputs = {"data.path": {"path": path, "revision": "57"}}
         (run / "manifest.json").write_text(json.dumps(manifest | {"inputs": inputs}))
-        body = card(tmp_path, run)[1]
-        assert f"- {told}: licence not stated, revision 57\n" in body and "/home" not in body
+        body = write_and_read_card(tmp_path, run)[1]
+        assert f"- {display_name}: licence not stated, revision 57\n" in body and "/home" not in body
 
 
-def test_figures_come_with_their_intervals_where_there_are_some(tmp_path: Path) -> None:
-    run = a_run(tmp_path)
+def test_results_are_listed_with_confidence_intervals_when_available(tmp_path: Path) -> None:
+    run = create_run(tmp_path)
     summary: dict[str, Any] = {"status": "interrupted", "metrics": {"eval/loss": {"mean": 0.61, "low": None, "n": 1}}}
     (run / "summary.json").write_text(json.dumps(summary))
-    assert "## Results" not in card(tmp_path, run)[1]
+    assert "## Results" not in write_and_read_card(tmp_path, run)[1]
     (run / "summary.json").write_text(json.dumps({**summary, "status": "finished"}))
-    assert "| eval/loss | 0.61 |  |  |" in card(tmp_path, run)[1]
+    assert "| eval/loss | 0.61 |  |  |" in write_and_read_card(tmp_path, run)[1]
     metrics = {"win_rate": {"mean": 0.625, "low": 0.5, "high": 0.75, "n": 64}, "kl": {}}
     (run / "evaluation" / "metrics.json").write_text(json.dumps({"metrics": metrics}))
-    body = card(tmp_path, run)[1]
+    body = write_and_read_card(tmp_path, run)[1]
     assert "| win_rate | 0.625 | 0.5 to 0.75 | 64 |" in body
     assert "eval/loss" not in body
     assert "| kl" not in body
@@ -124,18 +124,18 @@ def test_the_card_of_a_merge_names_its_base_on_the_hub_and_the_differences(tmp_p
         "verification": check,
         "versions": {"peft": "0.21.2"},
     }
-    matter, body = card(tmp_path, None, merged=merged)
-    assert (matter["base_model"], matter["pipeline_tag"]) == ("owner/base", "text-classification")
+    front_matter, body = write_and_read_card(tmp_path, None, merged=merged)
+    assert (front_matter["base_model"], front_matter["pipeline_tag"]) == ("owner/base", "text-classification")
     assert "compared with its adapters on 10 scores: largest difference 1.5e-05, mean 3e-06, bound 0.02\n" in (body)
     assert "- compared with the adapters on the original base: largest difference 0.5, mean 0.12\n" in body
     assert "the licence of owner/base also applies" in body
 
 
-def test_an_adapters_card_is_of_peft(tmp_path: Path) -> None:
+def test_the_card_of_an_adapter_names_peft_as_its_library(tmp_path: Path) -> None:
     settings = {"base_model_name_or_path": "owner/base", "task_type": "SEQ_CLS"}
     (tmp_path / "adapter_config.json").write_text(json.dumps(settings))
-    matter, _ = card(tmp_path, None)
-    assert matter == {
+    front_matter, _ = write_and_read_card(tmp_path, None)
+    assert front_matter == {
         "library_name": "peft",
         "pipeline_tag": "text-classification",
         "tags": ["fairlead"],
@@ -144,16 +144,16 @@ def test_an_adapters_card_is_of_peft(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("adapter", [None, AdapterSection(rank=2)])
-def test_the_cards_program_talks_to_the_model(
+def test_the_example_code_in_the_card_generates_text(
     adapter: AdapterSection | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     base = prepared("llama")
     base.model.save_pretrained(tmp_path / "base")
     base.model.name_or_path = str(tmp_path / "base")
-    made = Models(base, ("policy", "reference") if adapter else ("policy",), adapter=adapter)
-    renderer = Renderer(made.tokenizer, template="question-answer", max_length=200)
-    save_model(made, tmp_path / "model", template="question-answer", chat_template=renderer.chat_template)
-    _, body = card(tmp_path / "model", None)
+    models = Models(base, ("policy", "reference") if adapter else ("policy",), adapter=adapter)
+    renderer = Renderer(models.tokenizer, template="question-answer", max_length=200)
+    save_model(models, tmp_path / "model", template="question-answer", chat_template=renderer.chat_template)
+    _, body = write_and_read_card(tmp_path / "model", None)
     program = re.search(r"```python\n(.+?)```", body, re.DOTALL)
     assert program is not None
     monkeypatch.chdir(tmp_path / "model")

@@ -1,5 +1,8 @@
-"""For a tiny random model of each family: our rows give what plain transformers gives for each sequence by itself, the
-sampler draws from what the trainer scores, adapters load in plain peft. Gradients: test_gradients."""
+"""Tests a tiny random model of each family against transformers and peft.
+
+They cover packed log-probabilities, agreement between the sampler and the trainer, and saved adapters. Gradients are
+tested in test_gradients.py.
+"""
 
 from __future__ import annotations
 
@@ -25,36 +28,38 @@ from tests.tiny import CPU, TREES, scatter, separate, tokenizer
 LOGPROBS = frozenset({"logprobs"})
 
 
-def _ours(made: Models, trees: list[Tree], temperature: float = 1.0) -> list[Tensor]:
-    """Log-probabilities of each response, prompts shared and rows packed where the family takes them so."""
-    batch = token_batch(trees, packed=made.forest, pad_id=0)
-    with torch.no_grad(), made.use("policy"):
-        return split_by_response(made(batch, LOGPROBS, temperature).logprobs, batch)
+def _compute_logprobs(models: Models, trees: list[Tree], temperature: float = 1.0) -> list[Tensor]:
+    """Return the log-probabilities of each response, with shared prompts and packing if the family supports them."""
+    batch = token_batch(trees, packed=models.forest, pad_id=0)
+    with torch.no_grad(), models.use("policy"):
+        return split_by_response(models(batch, LOGPROBS, temperature).logprobs, batch)
 
 
-def _plain(model: Any, tree: Tree) -> Tensor:
+def _compute_plain_logprobs(model: Any, tree: Tree) -> Tensor:
     ids = torch.tensor([[*tree.prompt, *tree.responses[0]]])
     with torch.no_grad():
         logprobs = model(ids, attention_mask=torch.ones_like(ids)).logits.log_softmax(-1)[0, :-1]
     return logprobs.gather(1, ids[0, 1:, None])[:, 0][max(len(tree.prompt) - 1, 0) :]
 
 
-def test_every_family_of_the_table_is_tested() -> None:
+def test_every_supported_family_is_tested() -> None:
     assert set(CONFIGS) > FAMILIES
 
 
 @pytest.mark.parametrize("family", sorted(CONFIGS))
 @pytest.mark.parametrize("kernel", ["auto", "none"])
-def test_logprobs_are_those_of_plain_transformers_on_each_sequence(family: str, kernel: str) -> None:
-    """In fp64, where the plain families' own rounding to fp32 is the difference that is left."""
-    made = Models(prepared(family, torch.float64, kernel=kernel), ("policy",))
+def test_logprobs_match_transformers_on_each_sequence(family: str, kernel: str) -> None:
+    """The test runs in fp64, so the only remaining difference comes from the models' own casts to fp32."""
+    models = Models(prepared(family, torch.float64, kernel=kernel), ("policy",))
     model = plain(family, torch.float64)
-    for tree, got in zip(separate(TREES), _ours(made, TREES), strict=True):
-        torch.testing.assert_close(got, _plain(model, tree), atol=2e-5 if kernel == "auto" else 1e-6, rtol=0)
+    for tree, actual in zip(separate(TREES), _compute_logprobs(models, TREES), strict=True):
+        torch.testing.assert_close(
+            actual, _compute_plain_logprobs(model, tree), atol=2e-5 if kernel == "auto" else 1e-6, rtol=0
+        )
 
 
-def test_a_family_that_takes_no_forest_falls_back_to_padded_rows_and_says_so() -> None:
-    """GPT-Neo counts the window of its local layers by place in the row, not by position."""
+def test_a_family_without_packing_support_falls_back_to_padded_rows_with_a_note() -> None:
+    """GPT-Neo computes its local attention window from the index in the row, not from the position IDs."""
     base = prepared("gpt_neo")
     assert not base.forest
     assert any("gpt_neo" in note and "rows are padded" in note for note in base.notes)
@@ -63,17 +68,15 @@ def test_a_family_that_takes_no_forest_falls_back_to_padded_rows_and_says_so() -
 
 @pytest.mark.parametrize("family", ["cohere", "gemma2", "gemma3_text", "granite", "gpt_neo", "mistral", "opt"])
 @pytest.mark.parametrize("temperature", [1.0, 0.7])
-def test_the_samplers_logprobs_are_the_trainers_where_logits_are_capped_or_scaled(
-    family: str, temperature: float
-) -> None:
-    made = Models(prepared(family, torch.float64), ("policy",))
-    sampler = NativeSampler(made, Renderer(tokenizer(), template="question-answer", max_length=200))
+def test_sampler_and_trainer_logprobs_match_when_logits_are_capped_or_scaled(family: str, temperature: float) -> None:
+    models = Models(prepared(family, torch.float64), ("policy",))
+    sampler = NativeSampler(models, Renderer(tokenizer(), template="question-answer", max_length=200))
     prompts = [Prompt(text) for text in ("why?", "Question: why does the lamp flicker?", "a")]
     rollouts = sampler.generate(prompts, sampling=Sampling(12, temperature=temperature), key=(0,))
     trees = [Tree(rollout.prompt_ids, (rollout.response_ids,)) for rollout in rollouts]
-    for rollout, wanted in zip(rollouts, _ours(made, trees, temperature), strict=True):
-        got = torch.tensor(rollout.behaviour_logprobs, dtype=torch.float64)
-        torch.testing.assert_close(got, wanted, atol=1e-6, rtol=0)
+    for rollout, expected in zip(rollouts, _compute_logprobs(models, trees, temperature), strict=True):
+        actual = torch.tensor(rollout.behaviour_logprobs, dtype=torch.float64)
+        torch.testing.assert_close(actual, expected, atol=1e-6, rtol=0)
 
 
 @pytest.mark.parametrize("family", sorted(CONFIGS))
@@ -83,13 +86,13 @@ def test_a_trained_adapter_loads_in_plain_peft_with_the_same_logprobs(family: st
 
     plain(family).save_pretrained(tmp_path / "base")
     section = ModelSection(path=str(tmp_path / "base"), adapter=AdapterSection(rank=2))
-    made = Models(load_base(section, tokenizer(), None, seed=0, device=CPU), ("policy",), adapter=section.adapter)
-    scatter(made, 0.05)
-    save_model(made, tmp_path / "run", template="plain")
+    models = Models(load_base(section, tokenizer(), None, seed=0, device=CPU), ("policy",), adapter=section.adapter)
+    scatter(models, 0.05)
+    save_model(models, tmp_path / "run", template="plain")
     loaded = PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained(tmp_path / "base"), tmp_path / "run")
     model = plain(family)
     changed = 0.0
-    for tree, got in zip(separate(TREES), _ours(made, TREES), strict=True):
-        torch.testing.assert_close(got, _plain(loaded, tree), atol=2e-5, rtol=1e-5)
-        changed = max(changed, float((got - _plain(model, tree)).abs().max()))
+    for tree, actual in zip(separate(TREES), _compute_logprobs(models, TREES), strict=True):
+        torch.testing.assert_close(actual, _compute_plain_logprobs(loaded, tree), atol=2e-5, rtol=1e-5)
+        changed = max(changed, float((actual - _compute_plain_logprobs(model, tree)).abs().max()))
     assert changed > 0.01

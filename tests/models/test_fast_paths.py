@@ -28,7 +28,7 @@ def base(tmp_path_factory):
 
 
 @pytest.fixture(scope="module")
-def expected(base, tmp_path_factory):
+def expected_run(base, tmp_path_factory):
     run = train("sft", base, tmp_path_factory.mktemp("runs") / "sft", SGD).path
     assert read_fallbacks(run) == {}
     return run
@@ -48,13 +48,15 @@ FAULTS = {
 
 
 @pytest.mark.parametrize("name", FAULTS)
-def test_a_broken_path_changes_neither_weights_nor_samples(name, base, expected, tmp_path, monkeypatch, capsys):
+def test_a_broken_path_changes_neither_weights_nor_samples(name, base, expected_run, tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(f"fairlead.{FAULTS[name][0]}", FAULTS[name][1])
     run = train("sft", base, tmp_path / "sft", SGD).path
     assert name in read_fallbacks(run) and capsys.readouterr().err.count(f"({name}: ") == 1
-    actual, wanted = (load_file(path / "model" / "adapter_model.safetensors") for path in (run, expected))
-    torch.testing.assert_close(actual, wanted, atol=1e-5, rtol=0)
-    assert (run / "samples.jsonl").read_text() == (expected / "samples.jsonl").read_text()
+    actual_weights, expected_weights = (
+        load_file(path / "model" / "adapter_model.safetensors") for path in (run, expected_run)
+    )
+    torch.testing.assert_close(actual_weights, expected_weights, atol=1e-5, rtol=0)
+    assert (run / "samples.jsonl").read_text() == (expected_run / "samples.jsonl").read_text()
 
 
 def test_failing_previews_and_forecasts_do_not_end_a_run(base, tmp_path, monkeypatch, caplog):
@@ -65,7 +67,7 @@ def test_failing_previews_and_forecasts_do_not_end_a_run(base, tmp_path, monkeyp
     assert caplog.text.count("sample previews are skipped") == 1
 
 
-def test_a_full_disk_is_found_before_the_first_step(base, tmp_path, monkeypatch):
+def test_a_full_disk_is_detected_before_the_first_step(base, tmp_path, monkeypatch):
     usage = shutil.disk_usage(tmp_path)._replace(free=10)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
     with pytest.raises(ModelError, match=r"needs [\d.]+ kB, but the disk of .* has only \d+ bytes free"):
@@ -110,19 +112,19 @@ def test_the_generic_path_gives_the_same_outputs_and_gradients():
 
 
 @pytest.mark.parametrize("family", ["qwen3", "lfm2"])
-def test_every_reader_samples_the_same_texts(family):
-    readers, texts = ("native_sampler", "batched_cache", "cache"), set()
+def test_every_decoding_path_samples_the_same_texts(family):
+    paths, texts = ("native_sampler", "batched_cache", "cache"), set()
     for count in range(4):
-        models = build_models(family, *readers[:count])
+        models = build_models(family, *paths[:count])
         sampler = NativeSampler(models, Renderer(models.tokenizer, max_length=99))
         sampling = Sampling(8, shortest_limit=1)
         rollouts = sampler.generate([Prompt("Hi"), Prompt("Why not?")], sampling=sampling, key=(0,), num_samples=2)
         texts.add(tuple(rollout.response_ids for rollout in rollouts))
-        assert all(map(models.fast_paths.allows, readers[count:]))
+        assert all(map(models.fast_paths.allows, paths[count:]))
     assert len(texts) == 1
 
 
-def test_the_router_loss_and_its_gradient_are_those_of_transformers(tmp_path):
+def test_the_router_loss_and_its_gradient_match_transformers(tmp_path):
     base = save_checkpoint("mixtral", tmp_path / "base", output_router_logits=True, router_aux_loss_coef=5.0)
     settings = {"model.adapter": None, "train.steps": 1, "data.loss_on": "all", "train.num_samples": 1}
     metrics = train("sft", base, tmp_path / "sft", settings, DEMONSTRATIONS).summary["metrics"]

@@ -44,7 +44,7 @@ def count_calls(models):
     [LAST_LAYER, LAST_LAYER | {"gradient_checkpointing": True}, {"num_layers_unfrozen": 1}],
     ids=["lora", "checkpointing", "unfrozen"],
 )
-def test_outputs_and_gradients_are_those_of_complete_passes(family, options):
+def test_outputs_and_gradients_match_complete_passes(family, options):
     models = Models(prepared(family, torch.float64), ROLES, **options)
     scatter(models, 0.3)
     minibatch = pack([TREES[2], Tree(TREES[1].prompt, TREES[1].responses[1:]), TREES[0]])

@@ -1,4 +1,4 @@
-"""A GGUF file written here, as llama.cpp writes a Llama: what is read from it is the model it was written from."""
+"""Tests GGUF import on a tiny Llama that is written here in the same format as llama.cpp writes it."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ TEMPLATE = "{% for message in messages %}{{ message.role }}: {{ message.content 
 
 
 @functools.cache
-def llama() -> LlamaForCausalLM:
+def build_llama() -> LlamaForCausalLM:
     torch.manual_seed(0)
     sizes: dict[str, Any] = {
         "hidden_size": 32,
@@ -43,8 +43,8 @@ def llama() -> LlamaForCausalLM:
 
 
 def write(path: Path, *, architecture: str = "llama", weights: bool = True, leave_out: str = "none") -> Path:
-    """The Llama of this file; its queries and keys are permuted as llama.cpp's rotary embedding wants them."""
-    tokenizer, model = tiny.tokenizer(), llama()
+    """Write the tiny Llama as GGUF, with queries and keys permuted for llama.cpp's rotary embedding."""
+    tokenizer, model = tiny.tokenizer(), build_llama()
     config: Any = model.config
     content = json.loads(tokenizer.backend_tokenizer.to_str())["model"]
     writer = gguf.GGUFWriter(str(path), architecture)
@@ -89,7 +89,7 @@ def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "cache" / "fairlead" / "gguf"
 
 
-def test_a_file_gives_the_logits_ids_template_and_ends_of_the_model_it_was_written_from(tmp_path: Path, cache: Path):
+def test_an_imported_file_has_the_original_logits_token_ids_template_and_eos_tokens(tmp_path: Path, cache: Path):
     folder = resolve_folder(str(write(tmp_path / "tiny.gguf")))
     model: Any = AutoModelForCausalLM.from_pretrained(str(folder))
     tokenizer = AutoTokenizer.from_pretrained(str(folder))
@@ -97,7 +97,7 @@ def test_a_file_gives_the_logits_ids_template_and_ends_of_the_model_it_was_writt
     ids = tiny.tokenizer()(text, return_tensors="pt")["input_ids"]
     assert tokenizer(text)["input_ids"] == ids[0].tolist()
     with torch.no_grad():
-        torch.testing.assert_close(model(ids).logits, llama()(ids).logits)
+        torch.testing.assert_close(model(ids).logits, build_llama()(ids).logits)
     assert len(tokenizer) == model.config.vocab_size
     assert model.dtype == torch.float32
     assert model.get_output_embeddings().weight is model.get_input_embeddings().weight
@@ -106,9 +106,9 @@ def test_a_file_gives_the_logits_ids_template_and_ends_of_the_model_it_was_writt
     assert [path for path in cache.iterdir() if path.suffix != ".lock"] == [folder]
 
 
-def test_two_at_once_convert_a_file_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+def test_concurrent_calls_convert_a_file_only_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     file, convert, calls = write(tmp_path / "tiny.gguf"), reader._convert, list[Path]()
-    monkeypatch.setattr(reader, "_convert", lambda *given: (calls.append(given[-1]), convert(*given)))
+    monkeypatch.setattr(reader, "_convert", lambda *args: (calls.append(args[-1]), convert(*args)))
     with ThreadPoolExecutor(2) as pool:
         first, second = pool.map(convert_gguf, [file, shutil.copy(file, tmp_path / "copy.gguf")])
     assert first == second
@@ -116,35 +116,37 @@ def test_two_at_once_convert_a_file_once(tmp_path: Path, monkeypatch: pytest.Mon
 
 
 @pytest.mark.parametrize(
-    ("given", "said"),
+    ("options", "message"),
     [
         ({"architecture": "starfish"}, "cannot read .*, whose architecture is starfish"),
         ({"weights": False}, "contains a vocabulary but no weights"),
         ({"leave_out": "model.layers.1.mlp"}, "is missing model.layers.1.mlp.down_proj.weight"),
     ],
 )
-def test_what_is_no_whole_model_of_a_known_family_is_refused(tmp_path: Path, cache: Path, given: Any, said: str):
-    with pytest.raises(ModelError, match=said):
-        convert_gguf(write(tmp_path / "other.gguf", **given))
+def test_an_incomplete_model_or_unknown_architecture_is_refused(
+    tmp_path: Path, cache: Path, options: Any, message: str
+):
+    with pytest.raises(ModelError, match=message):
+        convert_gguf(write(tmp_path / "other.gguf", **options))
     assert not [path for path in cache.iterdir() if path.suffix != ".lock"]
 
 
-@pytest.mark.parametrize("share", [0.0, 0.001, 0.3, 0.9, 0.999])
-def test_a_file_that_was_cut_short_is_refused(tmp_path: Path, share: float):
+@pytest.mark.parametrize("fraction", [0.0, 0.001, 0.3, 0.9, 0.999])
+def test_a_truncated_file_is_refused(tmp_path: Path, fraction: float):
     file = write(tmp_path / "cut.gguf")
-    file.write_bytes(file.read_bytes()[: int(share * file.stat().st_size)])
+    file.write_bytes(file.read_bytes()[: int(fraction * file.stat().st_size)])
     with pytest.raises(ModelError, match="damaged or truncated"):
         convert_gguf(file)
 
 
-def test_where_there_is_no_room_the_size_and_another_place_are_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+def test_insufficient_disk_space_raises_with_the_size_and_a_hint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     usage = shutil.disk_usage(tmp_path)._replace(free=1000)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
     with pytest.raises(ModelError, match=r"GB in float32, but only 0.0 GB are free\nhint: set XDG_CACHE_HOME"):
         convert_gguf(write(tmp_path / "tiny.gguf"))
 
 
-def test_a_cache_that_cannot_be_made_is_named(tmp_path: Path):
+def test_a_cache_that_cannot_be_created_is_named_in_the_error(tmp_path: Path):
     (tmp_path / "cache").write_text("no folder")
     with pytest.raises(ModelError, match=r"cannot be converted in .*cache"):
         convert_gguf(write(tmp_path / "tiny.gguf"))

@@ -1,4 +1,4 @@
-"""Kernels compute what the modules they stand in for compute, keep less, and change nothing else in the process."""
+"""Tests that kernels match the modules they replace, save fewer activations and affect no other model."""
 
 from __future__ import annotations
 
@@ -28,38 +28,41 @@ PATCHED = {
     "gpt2": set(),
     "opt": set(),
 }
-"""Cohere rotates pairs of neighbours and has another norm, Phi-3 another MLP: those keep their own."""
+"""Cohere keeps its own norm and its interleaved rotary embedding, and Phi-3 keeps its own MLP."""
 IDS = torch.tensor([[3, 7, 5, 9, 40, 41, 2, 6, 8, 30, 31, 32]] * 2)
 
 
-def _patched(model: nn.Module) -> set[str]:
+def _find_patched_modules(model: nn.Module) -> set[str]:
     return {type(module).__name__ for module in model.modules() if "forward" in vars(module)}
 
 
-def _outcome(model: Any) -> tuple[Tensor, dict[str, Tensor]]:
+def _compute_logits_and_gradients(model: Any) -> tuple[Tensor, dict[str, Tensor]]:
     logits = model(IDS, attention_mask=torch.ones_like(IDS)).logits
     weights = torch.randn(logits.shape, generator=torch.Generator().manual_seed(0)).to(logits.dtype)
     (logits * weights).sum().backward()
-    found = {name: p.grad for name, p in model.named_parameters() if p.grad is not None}
+    gradients = {name: p.grad for name, p in model.named_parameters() if p.grad is not None}
     model.zero_grad()
-    return logits.detach(), found
+    return logits.detach(), gradients
 
 
-@pytest.mark.parametrize("given", [kernels.CPU_KERNELS, kernels.GPU_KERNELS], ids=["ours", "torch"])
+@pytest.mark.parametrize("kernel_set", [kernels.CPU_KERNELS, kernels.GPU_KERNELS], ids=["ours", "torch"])
 @pytest.mark.parametrize("family", sorted(PATCHED))
 def test_a_model_with_kernels_gives_the_logits_and_gradients_of_the_plain_one(
-    family: str, given: kernels.Kernels
+    family: str, kernel_set: kernels.Kernels
 ) -> None:
-    """In fp32, where Gemma's layers enlarge the rounding of each module; the plain model is of transformers alone."""
+    """The test runs in fp32, where Gemma's layers amplify each module's rounding. The reference is unpatched."""
     reference, fast = plain(family), plain(family)
-    kernels.patch(fast, given)
-    assert _patched(fast) == PATCHED[family]
-    (wanted, wanted_gradients), (got, gradients) = _outcome(reference), _outcome(fast)
-    assert float((got - wanted).abs().max() / wanted.abs().max()) < 3e-5  # 1.2e-5 on a CPU without AVX-512
-    assert gradients.keys() == wanted_gradients.keys()
+    kernels.patch(fast, kernel_set)
+    assert _find_patched_modules(fast) == PATCHED[family]
+    (expected, expected_gradients), (actual, gradients) = (
+        _compute_logits_and_gradients(reference),
+        _compute_logits_and_gradients(fast),
+    )
+    assert float((actual - expected).abs().max() / expected.abs().max()) < 3e-5  # 1.2e-5 on a CPU without AVX-512
+    assert gradients.keys() == expected_gradients.keys()
     for name, gradient in gradients.items():
-        bound = 5e-5 * float(wanted_gradients[name].norm()) + 1e-5  # of key biases, rounding is all there is
-        assert float((gradient - wanted_gradients[name]).norm()) < bound, name
+        bound = 5e-5 * float(expected_gradients[name].norm()) + 1e-5  # Key bias gradients are only rounding noise.
+        assert float((gradient - expected_gradients[name]).norm()) < bound, name
 
 
 @pytest.mark.parametrize("family", sorted(kernels.FAMILIES))
@@ -67,12 +70,12 @@ def test_a_known_family_gets_all_its_kernels_in_every_release_of_transformers(fa
     assert kernels.install(plain(family), "auto", CPU) == ()
 
 
-def test_what_stays_with_the_model_though_its_family_is_known_is_said(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_kernel_that_does_not_match_a_known_family_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     import transformers
 
     monkeypatch.setattr(kernels, "supports_rotary_kernel", lambda kind: False)
     base = prepared("llama")
-    assert _patched(base.model) == PATCHED["llama"] - {"LlamaAttention"}
+    assert _find_patched_modules(base.model) == PATCHED["llama"] - {"LlamaAttention"}
     assert base.notes == (
         f"llama: the faster rotary embedding kernels do not match transformers {transformers.__version__}, "
         "so the model's own code is used",
@@ -80,21 +83,21 @@ def test_what_stays_with_the_model_though_its_family_is_known_is_said(monkeypatc
     assert prepared("llama", kernel="none").notes == ()
 
 
-def test_kernels_that_transformers_put_on_a_model_make_room_for_ours(tmp_path: Path) -> None:
+def test_our_kernels_replace_those_that_transformers_installed(tmp_path: Path) -> None:
     from transformers import AutoModelForCausalLM
 
     plain("llama").save_pretrained(tmp_path)
     model = AutoModelForCausalLM.from_pretrained(tmp_path)
     kernels.install(model, "auto", CPU)
     assert not model.use_kernels
-    assert _patched(model) == PATCHED["llama"]
+    assert _find_patched_modules(model) == PATCHED["llama"]
 
 
 @pytest.mark.parametrize("family", ["llama", "gemma2", "qwen3", "gemma3_text"])
 def test_each_module_equals_the_plain_one_to_a_millionth(family: str) -> None:
     reference, fast = plain(family), plain(family)
     kernels.patch(fast, kernels.CPU_KERNELS)
-    states, pull = torch.randn(2, 2, 12, 32, generator=torch.Generator().manual_seed(0)).unbind()
+    states, grad_output = torch.randn(2, 2, 12, 32, generator=torch.Generator().manual_seed(0)).unbind()
     compared = 0
     for ours, theirs in zip(fast.modules(), reference.modules(), strict=True):
         if "forward" not in vars(ours) or type(ours).__name__.endswith("Attention"):
@@ -104,7 +107,7 @@ def test_each_module_equals_the_plain_one_to_a_millionth(family: str) -> None:
         out = [module(x) for module, x in zip((ours, theirs), inputs, strict=True)]
         torch.testing.assert_close(*out, rtol=1e-6, atol=1e-6)
         for y in out:
-            y.backward(pull[..., : y.shape[-1]])
+            y.backward(grad_output[..., : y.shape[-1]])
         torch.testing.assert_close(inputs[0].grad, inputs[1].grad, rtol=2e-6, atol=2e-6)
         for a, b in zip(ours.parameters(), theirs.parameters(), strict=True):
             torch.testing.assert_close(a.grad, b.grad, rtol=1e-5, atol=1e-5)
@@ -112,14 +115,14 @@ def test_each_module_equals_the_plain_one_to_a_millionth(family: str) -> None:
     assert compared >= 7
 
 
-def test_where_a_part_of_each_head_rotates_the_familys_own_function_does_it() -> None:
-    reference, fast = (_partial_phi3() for _ in range(2))
+def test_partial_rotary_embeddings_match_the_plain_model() -> None:
+    reference, fast = (_build_partial_rotary_phi3() for _ in range(2))
     kernels.patch(fast, kernels.CPU_KERNELS)
     with torch.no_grad():
         torch.testing.assert_close(fast(IDS).logits, reference(IDS).logits, rtol=1e-5, atol=1e-5)
 
 
-def _partial_phi3() -> Any:
+def _build_partial_rotary_phi3() -> Any:
     from transformers import AutoConfig, AutoModelForCausalLM
 
     torch.manual_seed(0)
@@ -133,7 +136,7 @@ def _partial_phi3() -> Any:
 
 @pytest.mark.parametrize("offset", [0.0, 1.0])
 @pytest.mark.parametrize("shape", [(3, 4, 6), (5, 6)])
-def test_each_kernel_has_the_slopes_of_its_values(offset: float, shape: tuple[int, ...]) -> None:
+def test_each_kernel_passes_gradcheck(offset: float, shape: tuple[int, ...]) -> None:
     generator = torch.Generator().manual_seed(0)
 
     def normal(*sizes: int) -> Tensor:
@@ -149,7 +152,7 @@ def test_each_kernel_has_the_slopes_of_its_values(offset: float, shape: tuple[in
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
-def test_in_half_precision_the_plain_modules_compute(dtype: torch.dtype) -> None:
+def test_cpu_kernels_fall_back_to_the_plain_modules_in_half_precision(dtype: torch.dtype) -> None:
     reference, fast = plain("llama", dtype), plain("llama", dtype)
     kernels.patch(fast, kernels.CPU_KERNELS)
     with torch.no_grad():
@@ -157,60 +160,67 @@ def test_in_half_precision_the_plain_modules_compute(dtype: torch.dtype) -> None
 
 
 @pytest.mark.parametrize("family", ["llama", "gemma2", "qwen3"])
-def test_in_half_precision_the_kernels_of_a_gpu_are_as_near_to_fp32_as_the_plain_modules(family: str) -> None:
+def test_half_precision_gpu_kernels_are_as_accurate_as_the_plain_modules(family: str) -> None:
     exact, reference, fast = plain(family), plain(family, torch.bfloat16), plain(family, torch.bfloat16)
     exact.load_state_dict(reference.state_dict())
     kernels.install(fast, "auto", torch.device("cuda"))
-    assert _patched(fast) == PATCHED[family]
-    (wanted, slopes), *others = (_outcome(model) for model in (exact, reference, fast))
+    assert _find_patched_modules(fast) == PATCHED[family]
+    (expected, exact_gradients), *others = (_compute_logits_and_gradients(model) for model in (exact, reference, fast))
     errors = [
         (
-            float((logits - wanted).norm() / wanted.norm()),
-            sum(float((g - slopes[name]).norm() / slopes[name].norm()) for name, g in found.items()) / len(found),
+            float((logits - expected).norm() / expected.norm()),
+            sum(
+                float((g - exact_gradients[name]).norm() / exact_gradients[name].norm())
+                for name, g in gradients.items()
+            )
+            / len(gradients),
         )
-        for logits, found in others
+        for logits, gradients in others
     ]
     for plain_error, own_error in zip(*errors, strict=True):
         assert 0 < own_error < 1.2 * plain_error
 
 
-def test_under_autocast_the_gradients_stay_those_of_the_plain_modules() -> None:
+def test_gradients_match_the_plain_modules_under_autocast() -> None:
     reference, fast = plain("llama"), plain("llama")
     kernels.patch(fast, kernels.CPU_KERNELS)
     with torch.autocast("cpu", torch.bfloat16):
-        (wanted, wanted_gradients), (got, gradients) = _outcome(reference), _outcome(fast)
-    assert float((got - wanted).abs().max() / wanted.abs().max()) < 3e-2  # bfloat16 rounds at 4e-3
+        (expected, expected_gradients), (actual, gradients) = (
+            _compute_logits_and_gradients(reference),
+            _compute_logits_and_gradients(fast),
+        )
+    assert float((actual - expected).abs().max() / expected.abs().max()) < 3e-2  # bfloat16 rounds at 4e-3
     for name, gradient in gradients.items():
-        assert float((gradient - wanted_gradients[name]).norm() / wanted_gradients[name].norm()) < 5e-2, name
+        assert float((gradient - expected_gradients[name]).norm() / expected_gradients[name].norm()) < 5e-2, name
 
 
-def test_kernels_keep_less_for_the_backward_pass() -> None:
-    kept = []
+def test_kernels_save_fewer_bytes_for_the_backward_pass() -> None:
+    saved_bytes = []
     for patch in (False, True):
         model, storages = plain("llama"), dict[int, int]()
         if patch:
             kernels.patch(model, kernels.CPU_KERNELS)
-        own = {p.untyped_storage().data_ptr() for p in model.parameters()}
+        weights = {p.untyped_storage().data_ptr() for p in model.parameters()}
 
-        def note(tensor: Tensor, own: set[int] = own, storages: dict[int, int] = storages) -> Tensor:
+        def record(tensor: Tensor, weights: set[int] = weights, storages: dict[int, int] = storages) -> Tensor:
             storage = tensor.untyped_storage()
-            if storage.data_ptr() not in own:
+            if storage.data_ptr() not in weights:
                 storages[storage.data_ptr()] = storage.nbytes()
             return tensor
 
-        with torch.autograd.graph.saved_tensors_hooks(note, lambda tensor: tensor):
+        with torch.autograd.graph.saved_tensors_hooks(record, lambda tensor: tensor):
             logits = model(IDS).logits
-        kept.append(sum(storages.values()))
+        saved_bytes.append(sum(storages.values()))
         del logits
-    assert kept[1] < 0.9 * kept[0]
+    assert saved_bytes[1] < 0.9 * saved_bytes[0]
 
 
-def test_one_model_alone_is_changed_and_its_copy_computes_with_its_own_weights() -> None:
+def test_patching_affects_one_model_and_a_deep_copy_uses_its_own_weights() -> None:
     fast, other = plain("llama"), plain("llama")
     kernels.patch(fast, kernels.CPU_KERNELS)
-    assert not _patched(other) and not _patched(plain("llama"))
+    assert not _find_patched_modules(other) and not _find_patched_modules(plain("llama"))
     twin = copy.deepcopy(fast)
-    assert _patched(twin) == _patched(fast)
+    assert _find_patched_modules(twin) == _find_patched_modules(fast)
     with torch.no_grad():
         before = fast(IDS).logits
         for parameter in twin.parameters():
@@ -219,17 +229,17 @@ def test_one_model_alone_is_changed_and_its_copy_computes_with_its_own_weights()
         assert not twin(IDS).logits.any()
 
 
-def test_saved_weights_and_configuration_know_nothing_of_kernels(tmp_path: Path) -> None:
+def test_kernels_do_not_change_the_saved_files(tmp_path: Path) -> None:
     for name, kernel in (("plain", "none"), ("fast", "auto")):
         model = prepared("llama", kernel=kernel).model
-        assert bool(_patched(model)) == (kernel == "auto")
+        assert bool(_find_patched_modules(model)) == (kernel == "auto")
         model.save_pretrained(tmp_path / name)
     files = {path.name for path in (tmp_path / "plain").iterdir()}
     assert files == {path.name for path in (tmp_path / "fast").iterdir()}
     assert all((tmp_path / "plain" / f).read_bytes() == (tmp_path / "fast" / f).read_bytes() for f in files)
 
 
-def test_adapters_on_the_projections_are_computed() -> None:
+def test_kernels_apply_the_adapters_on_the_projections() -> None:
     from peft import LoraConfig, get_peft_model
 
     outcomes = []
@@ -243,12 +253,12 @@ def test_adapters_on_the_projections_are_computed() -> None:
             for parameter in adapted.parameters():
                 if parameter.requires_grad:
                     parameter.copy_(torch.randn(parameter.shape, generator=generator) * 0.3)
-        outcomes.append(_outcome(adapted))
-    (wanted, wanted_gradients), (got, gradients) = outcomes
-    assert float((got - wanted).abs().max() / wanted.abs().max()) < 5e-6
-    assert gradients.keys() == wanted_gradients.keys() and len(gradients) == 16
+        outcomes.append(_compute_logits_and_gradients(adapted))
+    (expected, expected_gradients), (actual, gradients) = outcomes
+    assert float((actual - expected).abs().max() / expected.abs().max()) < 5e-6
+    assert gradients.keys() == expected_gradients.keys() and len(gradients) == 16
     for name, gradient in gradients.items():
-        assert float((gradient - wanted_gradients[name]).norm() / wanted_gradients[name].norm()) < 1e-5, name
+        assert float((gradient - expected_gradients[name]).norm() / expected_gradients[name].norm()) < 1e-5, name
 
 
 def test_liger_without_a_gpu_is_refused_with_the_reason() -> None:
@@ -263,12 +273,15 @@ def test_ligers_kernels_give_the_logits_and_gradients_of_the_plain_model(family:
     global IDS
     reference, fast = plain(family).cuda(), plain(family).cuda()
     kernels.install(fast, "liger", torch.device("cuda"))
-    assert _patched(fast) == PATCHED[family]
+    assert _find_patched_modules(fast) == PATCHED[family]
     ids, IDS = IDS, IDS.cuda()
     try:
-        (wanted, wanted_gradients), (got, gradients) = _outcome(reference), _outcome(fast)
+        (expected, expected_gradients), (actual, gradients) = (
+            _compute_logits_and_gradients(reference),
+            _compute_logits_and_gradients(fast),
+        )
     finally:
         IDS = ids
-    assert float((got - wanted).abs().max() / wanted.abs().max()) < 1e-3
+    assert float((actual - expected).abs().max() / expected.abs().max()) < 1e-3
     for name, gradient in gradients.items():
-        assert float((gradient - wanted_gradients[name]).norm() / wanted_gradients[name].norm()) < 1e-2, name
+        assert float((gradient - expected_gradients[name]).norm() / expected_gradients[name].norm()) < 1e-2, name

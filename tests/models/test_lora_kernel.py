@@ -22,7 +22,7 @@ def small_layers(monkeypatch):
     monkeypatch.setattr(onednn, "MIN_WEIGHT_ELEMENTS", 1)
 
 
-def build(architecture="llama", *, notices=None, checkpointing=False, **adapter):
+def build_models(architecture="llama", *, notices=None, checkpointing=False, **adapter):
     loaded = base(architecture)
     loaded.fast_paths.notify = pytest.fail if notices is None else notices.append
     section = AdapterSection(rank=3, **adapter)
@@ -37,7 +37,7 @@ def count_fast_layers(models):
     return sum(type(module) is lora_kernel.Linear for module in models.modules())
 
 
-def compute(models, length):
+def compute_logprobs_and_gradients(models, length):
     batch = token_batch([Tree((5, 6, 7), [tuple(range(8, 8 + length)), (9, 4)])] * 3, packed=True, pad_id=0)
     torch.manual_seed(0)
     with models.use("reference"), torch.no_grad():
@@ -59,32 +59,32 @@ def compute(models, length):
         ("llama", 2, {"method": "dora"}),
     ],
 )
-def test_outputs_and_gradients_are_those_of_peft(architecture, length, options, uses_onednn, monkeypatch):
+def test_outputs_and_gradients_match_peft(architecture, length, options, uses_onednn, monkeypatch):
     compute_with(monkeypatch, onednn=uses_onednn)
-    models = build(architecture, **options)
+    models = build_models(architecture, **options)
     assert count_fast_layers(models) >= 8
-    actual = compute(copy.deepcopy(models), length)
+    actual = compute_logprobs_and_gradients(copy.deepcopy(models), length)
     lora_kernel.uninstall(models)
-    assert relative_error(actual, compute(models, length)) < 1e-4
+    assert relative_error(actual, compute_logprobs_and_gradients(models, length)) < 1e-4
 
 
-def test_a_run_that_began_without_it_keeps_the_bits_of_peft(monkeypatch):
-    models = build()
+def test_results_match_peft_bit_for_bit_when_fused_lora_is_disabled(monkeypatch):
+    models = build_models()
     compute_with(monkeypatch, fused_lora=False)
-    actual = compute(models, 30)
+    actual = compute_logprobs_and_gradients(models, 30)
     lora_kernel.uninstall(models)
-    torch.testing.assert_close(actual, compute(models, 30), atol=0, rtol=0)
+    torch.testing.assert_close(actual, compute_logprobs_and_gradients(models, 30), atol=0, rtol=0)
 
 
-def test_a_wrong_gradient_leaves_the_layers_of_peft_with_one_notice(monkeypatch):
+def test_a_wrong_gradient_falls_back_to_peft_layers_with_one_notice(monkeypatch):
     compute_with(monkeypatch, onednn=True)
     monkeypatch.setattr(onednn, "matmul", lambda left, right: 2 * left @ right)
     notices = []
-    assert count_fast_layers(build(notices=notices)) == 0
+    assert count_fast_layers(build_models(notices=notices)) == 0
     assert len(notices) == 1 and "peft's own forward method (fused_lora: its results differ" in notices[0]
 
 
-def test_the_user_gets_the_layers_of_peft_back():
-    models = build()
+def test_restoring_the_model_brings_back_the_peft_layers():
+    models = build_models()
     models.restore_attention()
     assert {type(module) for module in models.modules() if isinstance(module, lora.Linear)} == {lora.Linear}

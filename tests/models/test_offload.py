@@ -1,4 +1,4 @@
-"""Activations kept elsewhere: the same gradients, each copied once, and no weight or cast of one."""
+"""Tests that activation offloading preserves gradients, copies each activation once and never copies weights."""
 
 from __future__ import annotations
 
@@ -18,100 +18,100 @@ LOGPROBS = frozenset({"logprobs"})
 
 @pytest.mark.parametrize("lora", [False, True])
 @pytest.mark.parametrize("checkpointing", [False, True])
-def test_gradients_are_those_without(lora: bool, checkpointing: bool) -> None:
-    found: list[dict[str, torch.Tensor]] = []
+def test_offloading_does_not_change_gradients(lora: bool, checkpointing: bool) -> None:
+    results: list[dict[str, torch.Tensor]] = []
     batch = token_batch(TREES, packed=True, pad_id=0)
-    for smallest in (None, 0):
-        made = models(("policy",), lora=lora, gradient_checkpointing=checkpointing)
-        scatter(made)
-        with made.use("policy"):
-            if smallest is None:
-                logprobs = made(batch, LOGPROBS).logprobs
+    for min_size in (None, 0):
+        role_models = models(("policy",), lora=lora, gradient_checkpointing=checkpointing)
+        scatter(role_models)
+        with role_models.use("policy"):
+            if min_size is None:
+                logprobs = role_models(batch, LOGPROBS).logprobs
             else:
-                with offload_saved_tensors(made.parameters(), smallest):
-                    logprobs = made(batch, LOGPROBS).logprobs
+                with offload_saved_tensors(role_models.parameters(), min_size):
+                    logprobs = role_models(batch, LOGPROBS).logprobs
             logprobs.sum().backward()
-        found.append(gradients(made))
-    assert all(torch.equal(gradient, found[1][name]) for name, gradient in found[0].items())
+        results.append(gradients(role_models))
+    assert all(torch.equal(gradient, results[1][name]) for name, gradient in results[0].items())
 
 
 def test_activations_are_copied_and_weights_are_not() -> None:
     weight = torch.nn.Parameter(torch.randn(6, 4))
     states = torch.randn(3, 4, requires_grad=True) * 1
-    held = torch.nn.functional.linear(states, weight)
+    output = torch.nn.functional.linear(states, weight)
     with offload_saved_tensors([weight], 0):
-        made = torch.nn.functional.linear(states, weight).grad_fn
-    assert held.grad_fn is not None
-    assert made is not None
-    kept = [getattr(made, name) for name in dir(made) if name.startswith("_saved_") and "raw" not in name]
-    places = {t.untyped_storage().data_ptr() for t in kept if isinstance(t, torch.Tensor)}
-    assert weight.untyped_storage().data_ptr() in places
-    assert states.untyped_storage().data_ptr() not in places
+        grad_fn = torch.nn.functional.linear(states, weight).grad_fn
+    assert output.grad_fn is not None
+    assert grad_fn is not None
+    saved = [getattr(grad_fn, name) for name in dir(grad_fn) if name.startswith("_saved_") and "raw" not in name]
+    pointers = {t.untyped_storage().data_ptr() for t in saved if isinstance(t, torch.Tensor)}
+    assert weight.untyped_storage().data_ptr() in pointers
+    assert states.untyped_storage().data_ptr() not in pointers
 
 
-class Copied(TorchDispatchMode):
-    """The shapes and types of what was copied into another tensor."""
+class CopyRecorder(TorchDispatchMode):
+    """Records the shape and dtype of each tensor that is copied into another."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.found: list[tuple[tuple[int, ...], torch.dtype]] = []
+        self.copies: list[tuple[tuple[int, ...], torch.dtype]] = []
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if func is torch.ops.aten.copy_.default:
-            self.found.append((tuple(args[1].shape), args[1].dtype))
+            self.copies.append((tuple(args[1].shape), args[1].dtype))
         return func(*args, **(kwargs or {}))
 
 
 @pytest.mark.parametrize("trained", [True, False])
-def test_casts_of_weights_stay_under_autocast(trained: bool) -> None:
-    """Three products of one input: it goes once for each cast, of which autocast makes one a product."""
+def test_autocast_copies_of_weights_are_not_offloaded(trained: bool) -> None:
+    """Three matmuls share one input. Autocast casts it once per matmul, and each cast is offloaded."""
     layers = [torch.nn.Linear(6, 4, bias=False).requires_grad_(trained) for _ in range(3)]
     states = torch.randn(5, 6, requires_grad=True) * 1
     parameters = [layer.weight for layer in layers]
-    with Copied() as copied, offload_saved_tensors(parameters, 0), torch.autocast("cpu", torch.bfloat16):
+    with CopyRecorder() as recorder, offload_saved_tensors(parameters, 0), torch.autocast("cpu", torch.bfloat16):
         torch.stack([layer(states) for layer in layers]).sum()
-    assert copied.found == [((5, 6), torch.bfloat16)] * (3 if trained else 0)
+    assert recorder.copies == [((5, 6), torch.bfloat16)] * (3 if trained else 0)
 
 
-def test_no_weight_of_a_model_travels_under_autocast() -> None:
-    made = models(("policy",), autocast=torch.bfloat16)
-    weights = {tuple(sorted(p.shape)) for p in made.parameters() if p.ndim == 2}
+def test_no_model_weight_is_offloaded_under_autocast() -> None:
+    role_models = models(("policy",), autocast=torch.bfloat16)
+    weights = {tuple(sorted(p.shape)) for p in role_models.parameters() if p.ndim == 2}
     batch = token_batch(TREES, packed=True, pad_id=0)
-    with made.use("policy"), Copied() as copied, offload_saved_tensors(made.parameters(), 0):
-        made(batch, LOGPROBS)
-    shapes = [tuple(sorted(shape)) for shape, _ in copied.found]
+    with role_models.use("policy"), CopyRecorder() as recorder, offload_saved_tensors(role_models.parameters(), 0):
+        role_models(batch, LOGPROBS)
+    shapes = [tuple(sorted(shape)) for shape, _ in recorder.copies]
     assert len(shapes) > 20
     assert not weights & set(shapes)
 
 
-def test_what_several_operations_save_is_copied_once_and_comes_back_to_all() -> None:
+def test_a_tensor_saved_by_several_operations_is_copied_once_and_restored_for_all() -> None:
     weights = [torch.nn.Parameter(torch.randn(4, 4)) for _ in range(3)]
-    given = torch.randn(2, 4, requires_grad=True)
-    with Copied() as copied, offload_saved_tensors(weights, 0):
-        states = given * 1
+    inputs = torch.randn(2, 4, requires_grad=True)
+    with CopyRecorder() as recorder, offload_saved_tensors(weights, 0):
+        states = inputs * 1
         loss = torch.stack([states @ weight for weight in weights]).sum()
-    assert copied.found == [((2, 4), torch.float32)]
+    assert recorder.copies == [((2, 4), torch.float32)]
     loss.backward()
-    assert all(torch.equal(weight.grad, given.detach().T @ torch.ones(2, 4)) for weight in weights)
+    assert all(torch.equal(weight.grad, inputs.detach().T @ torch.ones(2, 4)) for weight in weights)
 
 
-def test_what_stays_is_freed_with_its_operation() -> None:
-    given = torch.randn(3, requires_grad=True)
+def test_a_tensor_that_is_not_offloaded_is_freed_with_its_operation() -> None:
+    inputs = torch.randn(3, requires_grad=True)
     with offload_saved_tensors([]):
-        held = StorageWeakRef(given.exp().untyped_storage())
-    assert held.expired()
+        storage_ref = StorageWeakRef(inputs.exp().untyped_storage())
+    assert storage_ref.expired()
 
 
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")
-def test_a_gpu_holds_less_between_the_passes() -> None:
-    held: list[int] = []
-    for smallest in (1 << 40, 0):
+def test_offloading_reduces_gpu_memory_between_the_forward_and_backward_passes() -> None:
+    allocated: list[int] = []
+    for min_size in (1 << 40, 0):
         torch.manual_seed(0)
         layers = torch.nn.Sequential(*[torch.nn.Linear(1024, 1024, device="cuda") for _ in range(8)])
         states = torch.randn(4096, 1024, device="cuda")
         before = torch.cuda.memory_allocated()
-        with offload_saved_tensors(layers.parameters(), smallest):
+        with offload_saved_tensors(layers.parameters(), min_size):
             result = layers(states).sum()
-        held.append(torch.cuda.memory_allocated() - before)
+        allocated.append(torch.cuda.memory_allocated() - before)
         result.backward()
-    assert held[1] < held[0] / 4
+    assert allocated[1] < allocated[0] / 4

@@ -41,7 +41,7 @@ class Handler(BaseHTTPRequestHandler):
 
 @pytest.fixture(autouse=True)
 def hub(monkeypatch, tmp_path):
-    """`private` is None until the repository exists."""
+    """A mock Hub server. Its `private` attribute is None until the repository exists."""
     with HTTPServer(("127.0.0.1", 0), Handler) as server:
         server.url, server.uploads = f"http://127.0.0.1:{server.server_port}", []
         server.private, server.private_by_default, server.status, server.hangs_up = None, False, None, False
@@ -95,7 +95,7 @@ def test_a_run_result_and_a_folder_of_gguf_files_can_be_pushed(hub, folder, tmp_
     assert hub.uploads == [folder, tmp_path / "exports"]
 
 
-def test_each_failure_says_what_to_do(hub, folder, monkeypatch):
+def test_each_failure_comes_with_a_hint(hub, folder, monkeypatch):
     def fail():
         with pytest.raises(RunError) as caught:
             push(folder, "owner/name")
@@ -112,7 +112,7 @@ def test_each_failure_says_what_to_do(hub, folder, monkeypatch):
     assert hub.uploads == []
 
 
-def test_what_nobody_could_load_is_not_pushed(folder: Path, tmp_path: Path) -> None:
+def test_a_folder_that_others_could_not_load_is_not_pushed(folder: Path, tmp_path: Path) -> None:
     (folder / "adapter_config.json").write_text(json.dumps({"base_model_name_or_path": str(tmp_path)}))
     with pytest.raises(ModelError, match=r"is an adapter whose base model \(.*\) exists only on this machine"):
         push(folder, "owner/name")

@@ -1,4 +1,4 @@
-"""A quantised base, for real on the CPU build of bitsandbytes; each value beside bitsandbytes, peft or plain torch."""
+"""Tests quantised base models on the CPU build of bitsandbytes, compared with bitsandbytes, peft or torch."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from fairlead.models.roles import Models
 from fairlead.models.saving.save import save_model
 from tests.tiny import CPU, TREES, base, gradients, relative_error, scatter, tokenizer
 
-FORMS: list[dict[str, Any]] = [
+QUANTIZATIONS: list[dict[str, Any]] = [
     {"bits": 8},
     {"bits": 4},
     {"bits": 4, "type": "fp4", "double_quant": False},
@@ -36,29 +36,29 @@ LOGPROBS = frozenset({"logprobs"})
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     path = tmp_path_factory.mktemp("base")
-    made = base("llama", hidden_size=64, num_layers=2)
-    made.model.save_pretrained(path)
+    loaded = base("llama", hidden_size=64, num_layers=2)
+    loaded.model.save_pretrained(path)
     tokenizer().save_pretrained(path)
     return path
 
 
 def load(path: Path, quantize: Any = None, **settings: Any) -> Base:
-    given = {"path": str(path), "adapter": {"rank": 4}, "quantize": quantize} | settings
-    section = ModelSection.model_validate(given)
+    fields = {"path": str(path), "adapter": {"rank": 4}, "quantize": quantize} | settings
+    section = ModelSection.model_validate(fields)
     return load_base(section, tokenizer(), None, seed=0, device=CPU)
 
 
-def linears(model: Any) -> dict[str, Any]:
+def find_linears(model: Any) -> dict[str, Any]:
     return {name: m for name, m in model.named_modules() if isinstance(m, nn.Linear)}
 
 
-def dequantised(path: Path, section: QuantizeSection) -> Any:
-    """The plain model whose linear layers hold what bitsandbytes makes of them, there and back; the head is left."""
+def load_dequantised(path: Path, section: QuantizeSection) -> Any:
+    """Return the plain model after quantising and dequantising every linear layer except the head."""
     from bitsandbytes import functional as bnb
     from transformers import AutoModelForCausalLM
 
     model = AutoModelForCausalLM.from_pretrained(path, dtype=torch.float32)
-    for name, module in linears(model).items():
+    for name, module in find_linears(model).items():
         if name == "lm_head":
             continue
         weight = module.get_parameter("weight").data
@@ -71,7 +71,7 @@ def dequantised(path: Path, section: QuantizeSection) -> Any:
     return model
 
 
-def test_bitsandbytes_is_imported_for_a_quantised_base_alone(folder: Path) -> None:
+def test_bitsandbytes_is_imported_only_for_a_quantised_base(folder: Path) -> None:
     code = """
 import sys
 from pathlib import Path
@@ -85,85 +85,90 @@ for quantize in (None, "4bit"):
     subprocess.run([sys.executable, "-c", code, str(folder)], check=True, cwd=Path(__file__).parents[2])
 
 
-@pytest.mark.parametrize("form", FORMS, ids=str)
-def test_logits_are_those_of_the_dequantised_weights(folder: Path, form: dict[str, Any]) -> None:
-    section = QuantizeSection.model_validate(form)
-    made, plain = load(folder, form).model, dequantised(folder, section)
-    made.set_attn_implementation("sdpa")
+@pytest.mark.parametrize("quantization", QUANTIZATIONS, ids=str)
+def test_logits_match_the_dequantised_weights(folder: Path, quantization: dict[str, Any]) -> None:
+    section = QuantizeSection.model_validate(quantization)
+    model, plain = load(folder, quantization).model, load_dequantised(folder, section)
+    model.set_attn_implementation("sdpa")
     ids = torch.arange(3, 40)[None]
     with torch.no_grad():
-        found, wanted = made(ids).logits, plain(ids).logits
-    bound = 1e-5 if section.compute_dtype == "auto" else 2e-2  # bfloat16 rounds what is multiplied
-    assert float((found - wanted).norm() / wanted.norm()) < bound
+        actual, expected = model(ids).logits, plain(ids).logits
+    bound = 1e-5 if section.compute_dtype == "auto" else 2e-2  # bfloat16 rounds the matmul inputs.
+    assert float((actual - expected).norm() / expected.norm()) < bound
 
 
-@pytest.mark.parametrize("form", FORMS[:2], ids=str)
-def test_gradients_of_adapters_are_those_over_the_dequantised_weights(folder: Path, form: dict[str, Any]) -> None:
-    found = []
+@pytest.mark.parametrize("quantization", QUANTIZATIONS[:2], ids=str)
+def test_adapter_gradients_match_the_dequantised_weights(folder: Path, quantization: dict[str, Any]) -> None:
+    results = []
     for quantised in (True, False):
-        made = load(folder, form if quantised else None)
+        loaded = load(folder, quantization if quantised else None)
         if not quantised:
-            made.model.load_state_dict(dequantised(folder, QuantizeSection.model_validate(form)).state_dict())
-        models = Models(made, ("policy",), adapter=ModelSection.model_validate({"adapter": {"rank": 4}}).adapter)
+            loaded.model.load_state_dict(
+                load_dequantised(folder, QuantizeSection.model_validate(quantization)).state_dict()
+            )
+        models = Models(loaded, ("policy",), adapter=ModelSection.model_validate({"adapter": {"rank": 4}}).adapter)
         scatter(models)
         with models.use("policy"):
             models(token_batch(TREES, packed=True, pad_id=0), LOGPROBS).logprobs.sum().backward()
-        found.append(gradients(models))
-    assert relative_error(*found) < 1e-4
+        results.append(gradients(models))
+    assert relative_error(*results) < 1e-4
 
 
-@pytest.mark.parametrize("form", FORMS[:2], ids=str)
-def test_a_text_has_the_same_logprobs_beside_any_other_in_training_and_sampling(
-    folder: Path, form: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("quantization", QUANTIZATIONS[:2], ids=str)
+def test_logits_do_not_depend_on_other_rows_in_training_or_evaluation_mode(
+    folder: Path, quantization: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """LLM.int8 leaves columns unrounded where any row of a batch has a large value in them, and multiplies integers,
-    which many CPUs do one by one."""
+    """LLM.int8 is avoided for two reasons.
+
+    It leaves a column unquantised if any row of the batch has an outlier in it, and its integer matmul is not
+    vectorised on many CPUs.
+    """
     monkeypatch.delattr(torch, "_int_mm")
-    model = load(folder, form).model
+    model = load(folder, quantization).model
     model.set_attn_implementation("sdpa")
     with torch.no_grad():
-        model.get_input_embeddings().weight[300:].mul_(100)  # tokens whose states are outliers
+        model.get_input_embeddings().weight[300:].mul_(100)  # These tokens produce outliers.
         ids = torch.stack([torch.arange(3, 40), torch.arange(270, 307)])
-        found = [model.train(mode)(rows).logits[0] for mode in (True, False) for rows in (ids[:1], ids)]
-    for other in found[1:]:
-        torch.testing.assert_close(other, found[0], atol=1e-5, rtol=0)
+        logits = [model.train(mode)(rows).logits[0] for mode in (True, False) for rows in (ids[:1], ids)]
+    for other in logits[1:]:
+        torch.testing.assert_close(other, logits[0], atol=1e-5, rtol=0)
 
 
-@pytest.mark.parametrize("form", FORMS[:2], ids=str)
-def test_checkpointing_changes_no_gradient(folder: Path, form: dict[str, Any]) -> None:
-    """Though no input requires gradients, which the reentrant kind would need."""
-    found = []
+@pytest.mark.parametrize("quantization", QUANTIZATIONS[:2], ids=str)
+def test_checkpointing_changes_no_gradient(folder: Path, quantization: dict[str, Any]) -> None:
+    """No input requires gradients here, which reentrant checkpointing would need."""
+    results = []
     for checkpointing in (False, True):
-        models = Models(load(folder, form), ("policy",), adapter=ModelSection.model_validate(
+        models = Models(load(folder, quantization), ("policy",), adapter=ModelSection.model_validate(
             {"adapter": {"rank": 4}}).adapter, gradient_checkpointing=checkpointing)  # fmt: skip
         scatter(models)
         with models.use("policy"):
             models(token_batch(TREES, packed=True, pad_id=0), LOGPROBS).logprobs.sum().backward()
-        found.append(gradients(models))
-    assert relative_error(*found) < 1e-6
+        results.append(gradients(models))
+    assert relative_error(*results) < 1e-6
 
 
-def test_gradients_still_pass_after_a_call_without_gradients(folder: Path) -> None:
-    """On CPUs with bfloat16 instructions bitsandbytes would repack the weights at such a call, for good."""
+def test_gradients_still_flow_after_a_no_grad_call(folder: Path) -> None:
+    """On CPUs with bfloat16 instructions, bitsandbytes would permanently repack the weights during such a call."""
     models = Models(load(folder, "4bit"), ("policy",), adapter=ModelSection.model_validate({"adapter": "lora"}).adapter)
     scatter(models)
     batch = token_batch(TREES, packed=True, pad_id=0)
-    before = {name: module.weight.clone() for name, module in linears(models.causal).items()}
+    before = {name: module.weight.clone() for name, module in find_linears(models.causal).items()}
     models.eval()
     with torch.no_grad(), models.use("policy"):
         models(batch, LOGPROBS)
     models.train()
-    assert all(torch.equal(module.weight, before[name]) for name, module in linears(models.causal).items())
+    assert all(torch.equal(module.weight, before[name]) for name, module in find_linears(models.causal).items())
     with models.use("policy"):
         models(batch, LOGPROBS).logprobs.sum().backward()
     assert all(float(gradient.norm()) > 0 for gradient in gradients(models).values())
 
 
-@pytest.mark.parametrize("form", FORMS[:2], ids=str)
-def test_the_base_is_frozen_and_stays_byte_for_byte_while_adapters_train(folder: Path, form: dict[str, Any]) -> None:
-    made = load(folder, form)
-    before = {name: p.detach().clone() for name, p in made.model.named_parameters()}
-    models = Models(made, ("policy",), adapter=ModelSection.model_validate({"adapter": {"rank": 4}}).adapter)
+@pytest.mark.parametrize("quantization", QUANTIZATIONS[:2], ids=str)
+def test_the_base_is_frozen_and_unchanged_while_adapters_train(folder: Path, quantization: dict[str, Any]) -> None:
+    loaded = load(folder, quantization)
+    before = {name: p.detach().clone() for name, p in loaded.model.named_parameters()}
+    models = Models(loaded, ("policy",), adapter=ModelSection.model_validate({"adapter": {"rank": 4}}).adapter)
     assert all(".lora_" in name for name in models.trainable)
     assert {p.dtype for p in models.trainable.values()} == {torch.float32}
     scatter(models)
@@ -195,43 +200,43 @@ def test_every_layer_but_head_and_embeddings_is_quantised(tmp_path: Path, archit
 @pytest.mark.skipif(sys.platform != "linux", reason="reads what the process has mapped")
 @pytest.mark.parametrize("bits", [8, 4])
 def test_the_unquantised_checkpoint_does_not_stay_in_memory(folder: Path, tmp_path: Path, bits: int) -> None:
-    place = shutil.copytree(folder, tmp_path / "base")
-    quantised = load(place, {"bits": bits})
-    assert str(place) not in Path("/proc/self/maps").read_text()
-    whole = load(place)
-    assert str(place) in Path("/proc/self/maps").read_text()
-    embeddings = (each.model.get_input_embeddings().weight for each in (quantised, whole))
+    path = shutil.copytree(folder, tmp_path / "base")
+    quantised = load(path, {"bits": bits})
+    assert str(path) not in Path("/proc/self/maps").read_text()
+    unquantised = load(path)
+    assert str(path) in Path("/proc/self/maps").read_text()
+    embeddings = (each.model.get_input_embeddings().weight for each in (quantised, unquantised))
     assert torch.equal(*embeddings)
 
 
-def test_norms_compute_in_fp32_and_the_stream_keeps_its_type(folder: Path) -> None:
-    """As peft's preparation has it, but the embedding and the head are not widened."""
+def test_norms_compute_in_fp32_and_hidden_states_keep_their_dtype(folder: Path) -> None:
+    """This matches peft's preparation, except that the embeddings and the head are not upcast."""
     from transformers import AutoModelForCausalLM
 
     plain = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.bfloat16)
-    made = copy.deepcopy(plain)
-    prepare_quantised(made)
-    dtypes = {name: p.dtype for name, p in made.named_parameters()}
+    model = copy.deepcopy(plain)
+    prepare_quantised(model)
+    dtypes = {name: p.dtype for name, p in model.named_parameters()}
     assert {dtype for name, dtype in dtypes.items() if "norm" in name} == {torch.float32}
     assert {dtype for name, dtype in dtypes.items() if "norm" not in name} == {torch.bfloat16}
     states = torch.randn(2, 5, 64, generator=torch.Generator().manual_seed(0)).bfloat16()
-    norm, reference = made.model.norm, plain.model.norm.float()
+    norm, reference = model.model.norm, plain.model.norm.float()
     norm.weight.data.uniform_(0.5, 2.0)
     reference.weight.data.copy_(norm.weight)
     assert torch.equal(norm(states), reference(states.float()).bfloat16())
-    assert not any(p.requires_grad for p in made.parameters())
-    assert not made.is_gradient_checkpointing
+    assert not any(p.requires_grad for p in model.parameters())
+    assert not model.is_gradient_checkpointing
 
 
 def test_a_base_prepared_by_peft_gives_the_same_log_probabilities(folder: Path) -> None:
-    """On an fp32 stream the two preparations are one."""
+    """With fp32 hidden states, the two preparations are equivalent."""
     from peft import prepare_model_for_kbit_training
     from transformers import AutoModelForCausalLM
 
     config = build_bnb_config(QuantizeSection(), CPU)
     theirs: Any = AutoModelForCausalLM.from_pretrained(folder, quantization_config=config, dtype=torch.float32)
     theirs = prepare_model_for_kbit_training(theirs, use_gradient_checkpointing=False)
-    theirs.train()  # else bitsandbytes repacks the weights on some CPUs
+    theirs.train()  # In eval mode, bitsandbytes repacks the weights on some CPUs.
     ids = torch.arange(3, 40)[None]
     ours = load(folder, "4bit").model
     ours.set_attn_implementation("sdpa")
@@ -242,27 +247,27 @@ def test_a_base_prepared_by_peft_gives_the_same_log_probabilities(folder: Path) 
 # --- stages on a quantised base -----------------------------------------------------------------------------------
 
 
-def saved(path: Path, on: Path, quantize: Any) -> Path:
-    made = load(on, quantize)
-    models = Models(made, ("policy",), adapter=ModelSection.model_validate({"adapter": {"rank": 4}}).adapter)
+def save_adapter(path: Path, base_path: Path, quantize: Any) -> Path:
+    loaded = load(base_path, quantize)
+    models = Models(loaded, ("policy",), adapter=ModelSection.model_validate({"adapter": {"rank": 4}}).adapter)
     scatter(models)
     save_model(models, path, template="plain")
     return path
 
 
 def test_an_adapter_is_continued_on_the_bare_quantised_base(folder: Path, tmp_path: Path) -> None:
-    first = saved(tmp_path / "first", folder, "4bit")
-    made = load(first, "4bit")
-    assert made.start is not None
-    assert made.start.path == first
-    assert {type(m).__name__ for n, m in linears(made.model).items() if n != "lm_head"} == {"Linear4bit"}
+    first = save_adapter(tmp_path / "first", folder, "4bit")
+    loaded = load(first, "4bit")
+    assert loaded.start is not None
+    assert loaded.start.path == first
+    assert {type(m).__name__ for n, m in find_linears(loaded.model).items() if n != "lm_head"} == {"Linear4bit"}
     bare = load(folder, "4bit")
     for name, parameter in bare.model.named_parameters():
-        assert torch.equal(made.model.get_parameter(name), parameter), name
+        assert torch.equal(loaded.model.get_parameter(name), parameter), name
 
 
 def test_nothing_is_merged_into_a_quantised_base(folder: Path, tmp_path: Path) -> None:
-    first = saved(tmp_path / "first", folder, "4bit")
+    first = save_adapter(tmp_path / "first", folder, "4bit")
     with pytest.raises(ModelError, match="cannot be merged while loading") as caught:
         load(first, adapter=None)
     assert caught.value.hint is not None
@@ -276,7 +281,7 @@ def test_nothing_is_merged_into_a_quantised_base(folder: Path, tmp_path: Path) -
         load(second, "4bit")
 
 
-# --- refusals -----------------------------------------------------------------------------------------------------
+# --- errors ----------------------------------------------------------------------------------------------------------
 
 
 def test_a_quantised_base_needs_an_adapter() -> None:
@@ -290,7 +295,7 @@ def test_a_model_from_scratch_is_not_quantised(adapter: str | None) -> None:
         ModelSection.model_validate({"scratch": {}, "quantize": "8bit", "adapter": adapter})
 
 
-def test_bitsandbytes_that_is_missing_is_named_with_the_extra(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_bitsandbytes_raises_and_names_the_extra(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "bitsandbytes", None)
     with pytest.raises(ConfigError, match="bitsandbytes, which is not installed") as caught:
         load(folder, "4bit")
@@ -298,40 +303,42 @@ def test_bitsandbytes_that_is_missing_is_named_with_the_extra(folder: Path, monk
 
 
 @pytest.mark.parametrize(
-    ("asked", "message"),
+    ("requested", "message"),
     [
         ("8bit", r"is stored in 4 bits, which does not match model\.quantize"),
         ({"type": "fp4"}, r"is stored in 4 bits, which does not match"),
         ({"double_quant": False}, r"is stored in 4 bits, which does not match"),
     ],
 )
-def test_a_checkpoint_stored_in_another_form_is_refused(folder: Path, tmp_path: Path, asked: Any, message: str) -> None:
+def test_a_checkpoint_stored_with_different_quantisation_is_refused(
+    folder: Path, tmp_path: Path, requested: Any, message: str
+) -> None:
     from transformers import AutoModelForCausalLM
 
     settings = build_bnb_config(QuantizeSection(), CPU)
     AutoModelForCausalLM.from_pretrained(folder, quantization_config=settings).save_pretrained(tmp_path)
     tokenizer().save_pretrained(tmp_path)
     with pytest.raises(ModelError, match=message) as caught:
-        load(tmp_path, asked)
+        load(tmp_path, requested)
     assert caught.value.hint is not None
     assert "model.quantize.bits=4 model.quantize.type=nf4 model.quantize.double_quant=true" in caught.value.hint
 
 
-def test_a_checkpoint_stored_in_the_form_asked_for_is_read_as_it_is(folder: Path, tmp_path: Path) -> None:
+def test_a_checkpoint_stored_with_the_requested_quantisation_is_loaded_unchanged(folder: Path, tmp_path: Path) -> None:
     from transformers import AutoModelForCausalLM
 
     settings = build_bnb_config(QuantizeSection(), CPU)
     stored: Any = AutoModelForCausalLM.from_pretrained(folder, quantization_config=settings)
     stored.save_pretrained(tmp_path)
-    made = load(tmp_path, {"bits": 4, "compute_dtype": "bfloat16"}).model
-    plain = linears(load(folder, "4bit").model)
-    for name, module in linears(made).items():
+    model = load(tmp_path, {"bits": 4, "compute_dtype": "bfloat16"}).model
+    plain = find_linears(load(folder, "4bit").model)
+    for name, module in find_linears(model).items():
         assert torch.equal(module.get_parameter("weight"), plain[name].get_parameter("weight")), name
         if name != "lm_head":
             assert getattr(module, "compute_dtype") == torch.bfloat16  # noqa: B009
 
 
-def test_a_checkpoint_quantised_by_others_is_refused(folder: Path, tmp_path: Path) -> None:
+def test_a_checkpoint_quantised_with_another_method_is_refused(folder: Path, tmp_path: Path) -> None:
     config = json.loads((folder / "config.json").read_text()) | {
         "quantization_config": {"quant_method": "gptq", "bits": 4}
     }
@@ -341,21 +348,21 @@ def test_a_checkpoint_quantised_by_others_is_refused(folder: Path, tmp_path: Pat
 
 
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")
-@pytest.mark.parametrize("form", FORMS[:2], ids=str)
-def test_a_quantised_base_trains_adapters_on_a_gpu(folder: Path, form: dict[str, Any]) -> None:
-    section = ModelSection.model_validate({"path": str(folder), "adapter": {"rank": 4}, "quantize": form})
+@pytest.mark.parametrize("quantization", QUANTIZATIONS[:2], ids=str)
+def test_a_quantised_base_trains_adapters_on_a_gpu(folder: Path, quantization: dict[str, Any]) -> None:
+    section = ModelSection.model_validate({"path": str(folder), "adapter": {"rank": 4}, "quantize": quantization})
     device = torch.device("cuda")
-    made = load_base(section, tokenizer(), None, seed=0, device=device)
-    models = Models(made, ("policy",), adapter=section.adapter, autocast=torch.bfloat16)
+    loaded = load_base(section, tokenizer(), None, seed=0, device=device)
+    models = Models(loaded, ("policy",), adapter=section.adapter, autocast=torch.bfloat16)
     scatter(models)
     batch = token_batch(TREES, packed=True, pad_id=0).to(device)
     with models.use("policy"):
-        found = models(batch, LOGPROBS).logprobs
-        found.sum().backward()
-    assert made.model.dtype == choose_dtype(section, device)
+        actual = models(batch, LOGPROBS).logprobs
+        actual.sum().backward()
+    assert loaded.model.dtype == choose_dtype(section, device)
     assert all(float(gradient.norm()) > 0 for gradient in gradients(models).values())
     plain = Models(load(folder), ("policy",), adapter=section.adapter)
     scatter(plain)
     with torch.no_grad(), plain.use("policy"):
-        wanted = plain(token_batch(TREES, packed=True, pad_id=0), LOGPROBS).logprobs
-    assert float((found.detach().cpu() - wanted).abs().mean()) < 0.2
+        expected = plain(token_batch(TREES, packed=True, pad_id=0), LOGPROBS).logprobs
+    assert float((actual.detach().cpu() - expected).abs().mean()) < 0.2

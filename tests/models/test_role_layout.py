@@ -1,5 +1,8 @@
-"""Every way in which roles share weights: gradients are those of models of their own, training one role leaves the
-bytes of the others, and the reference stays what it was."""
+"""Tests every way in which roles can share weights.
+
+Gradients must match those of separate models, training one role must not change the others, and the reference must stay
+fixed.
+"""
 
 from __future__ import annotations
 
@@ -34,26 +37,26 @@ ROLES = ("policy", "reference", "value")
 
 
 @pytest.fixture(scope="module")
-def saved(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A base, an SFT adapter and a reward adapter on it, all with random weights."""
+def saved_models(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A folder with a base model, an SFT adapter and a reward adapter, all with random weights."""
     folder = tmp_path_factory.mktemp("saved")
     start = base()
     start.model.config._attn_implementation = "sdpa"
     start.model.save_pretrained(folder / "base")
     start.tokenizer.save_pretrained(folder / "base")
     for name, role, section in (("sft", "policy", SECTION), ("reward", "reward", REWARD)):
-        made = Models(load(folder / "base"), (role,), adapter=section)
-        scatter(made, seed=3)
-        save_model(made, folder / name, template="plain")
+        models = Models(load(folder / "base"), (role,), adapter=section)
+        scatter(models, seed=3)
+        save_model(models, folder / name, template="plain")
     return folder
 
 
 def load(folder: Path, adapter: AdapterSection | None = None, quantize: bool = False) -> Base:
-    found = load_base(ModelSection(path=str(folder), adapter=adapter), tokenizer(), None, seed=0, device=CPU)
-    return replace(found, model=_nf4(Path(found.origin or "")).model) if quantize else found
+    loaded = load_base(ModelSection(path=str(folder), adapter=adapter), tokenizer(), None, seed=0, device=CPU)
+    return replace(loaded, model=_load_nf4(Path(loaded.origin or "")).model) if quantize else loaded
 
 
-def _nf4(folder: Path) -> Base:
+def _load_nf4(folder: Path) -> Base:
     pytest.importorskip("bitsandbytes")
     from transformers import AutoModelForCausalLM, BitsAndBytesConfig
 
@@ -62,60 +65,64 @@ def _nf4(folder: Path) -> Base:
     return prepare(model, tokenizer(), None, CPU)
 
 
-def four_roles(saved: Path, *, quantize: bool = False, **options: Any) -> Models:
-    """Policy and value continue the SFT adapter, the reference is it, the reward is another; values made random."""
-    made = Models(
-        load(saved / "sft", SECTION, quantize),
+def build_four_roles(folder: Path, *, quantize: bool = False, **options: Any) -> Models:
+    """Build all four roles on one base, with random trainable weights.
+
+    The policy and the value continue the SFT adapter, the reference is that adapter frozen, and the reward is a
+    separate adapter.
+    """
+    models = Models(
+        load(folder / "sft", SECTION, quantize),
         ROLES,
         adapter=SECTION,
         value_trunk="adapter",
-        reward=StartAdapter.read(saved / "reward"),
+        reward=StartAdapter.read(folder / "reward"),
         **options,
     )
-    scatter(made)
-    return made
+    scatter(models)
+    return models
 
 
-def _batch() -> Any:
+def _create_batch() -> Any:
     return token_batch(TREES, packed=True, pad_id=0)
 
 
-def _outputs(made: Models, role: str) -> Tensor:
+def _compute_outputs(models: Models, role: str) -> Tensor:
     needs = {"value": VALUES, "reward": SCORES}.get(role, LOGPROBS)
-    with torch.no_grad(), made.use(role):
-        outputs = made(_batch(), needs)
+    with torch.no_grad(), models.use(role):
+        outputs = models(_create_batch(), needs)
     return getattr(outputs, next(iter(needs)))
 
 
-def _backward(made: Models, role: str) -> None:
-    with made.use(role):
+def _backward(models: Models, role: str) -> None:
+    with models.use(role):
         if role == "value":
-            (made(_batch(), VALUES).values ** 2).sum().backward()
+            (models(_create_batch(), VALUES).values ** 2).sum().backward()
         else:
-            made(_batch(), LOGPROBS).logprobs.sum().backward()
+            models(_create_batch(), LOGPROBS).logprobs.sum().backward()
 
 
-def _step(made: Models, role: str) -> set[str]:
-    """The parameters, of all there are, whose bytes a step of one role changes."""
-    everything = dict(made.named_parameters())
+def _step(models: Models, role: str) -> set[str]:
+    """Take one optimizer step for a role and return the names of all parameters that changed."""
+    everything = dict(models.named_parameters())
     before = {name: parameter.detach().clone() for name, parameter in everything.items()}
-    optimizer = torch.optim.SGD(list(made.trainable.values()), lr=0.1)
-    _backward(made, role)
+    optimizer = torch.optim.SGD(list(models.trainable.values()), lr=0.1)
+    _backward(models, role)
     optimizer.step()
     return {name for name, parameter in everything.items() if not torch.equal(parameter, before[name])}
 
 
 @pytest.mark.parametrize("quantize", [False, True])
-def test_four_roles_on_one_base_have_the_gradients_of_models_of_their_own(saved: Path, quantize: bool) -> None:
-    together = four_roles(saved, quantize=quantize)
-    for role in ("policy", "value"):  # as in one step of PPO, the frozen roles in between
-        _outputs(together, "reference")
+def test_four_roles_on_one_base_have_the_same_gradients_as_separate_models(saved_models: Path, quantize: bool) -> None:
+    together = build_four_roles(saved_models, quantize=quantize)
+    for role in ("policy", "value"):  # As in a PPO step, the frozen roles run in between.
+        _compute_outputs(together, "reference")
         _backward(together, role)
-        _outputs(together, "reward")
-    found = gradients(together)
-    assert found.keys() == together.trainable.keys()
+        _compute_outputs(together, "reward")
+    actual = gradients(together)
+    assert actual.keys() == together.trainable.keys()
     for role, other in (("policy", "value"), ("value", "policy")):
-        alone = Models(load(saved / "sft", SECTION, quantize), ("policy", "value"), adapter=SECTION)
+        alone = Models(load(saved_models / "sft", SECTION, quantize), ("policy", "value"), adapter=SECTION)
         ours = {name: p for name, p in together.trainable.items() if f".{other}." not in name}
         names = {name.replace(".value.", ".policy.") if ".lora_" in name else name: name for name in ours}
         with torch.no_grad():
@@ -126,193 +133,204 @@ def test_four_roles_on_one_base_have_the_gradients_of_models_of_their_own(saved:
             _backward(alone, "policy")
         else:
             with alone.use("policy"):
-                (alone(_batch(), VALUES).values ** 2).sum().backward()
-        wanted = {names[name]: gradient for name, gradient in gradients(alone).items()}
-        assert relative_error({name: found[name] for name in wanted}, wanted) < 1e-6
+                (alone(_create_batch(), VALUES).values ** 2).sum().backward()
+        expected = {names[name]: gradient for name, gradient in gradients(alone).items()}
+        assert relative_error({name: actual[name] for name in expected}, expected) < 1e-6
 
 
 @pytest.mark.parametrize("role", ["policy", "value"])
-def test_training_one_role_leaves_every_byte_of_the_others_and_of_the_base(saved: Path, role: str) -> None:
-    made = four_roles(saved)
-    others = {name: _outputs(made, name) for name in made.roles if name != role}
-    changed = _step(made, role)
-    own = {name for name in made.trainable if f".{role}." in name}
+def test_training_one_role_does_not_change_the_others_or_the_base(saved_models: Path, role: str) -> None:
+    models = build_four_roles(saved_models)
+    others = {name: _compute_outputs(models, name) for name in models.roles if name != role}
+    changed = _step(models, role)
+    own = {name for name in models.trainable if f".{role}." in name}
     assert changed == own
     for name, before in others.items():
-        torch.testing.assert_close(_outputs(made, name), before, atol=0, rtol=0)
+        torch.testing.assert_close(_compute_outputs(models, name), before, atol=0, rtol=0)
 
 
-def test_checkpointing_changes_no_gradient_of_any_role(saved: Path) -> None:
-    plain, recomputed = four_roles(saved), four_roles(saved, gradient_checkpointing=True)
-    for made in (plain, recomputed):
+def test_checkpointing_changes_no_gradient_of_any_role(saved_models: Path) -> None:
+    plain, recomputed = build_four_roles(saved_models), build_four_roles(saved_models, gradient_checkpointing=True)
+    for models in (plain, recomputed):
         for role in ("policy", "value"):
-            _backward(made, role)
+            _backward(models, role)
     assert relative_error(gradients(recomputed), gradients(plain)) < 1e-6
 
 
-def test_a_policy_without_a_start_has_the_base_as_its_reference_and_a_separate_one_a_copy_of_it(saved: Path) -> None:
+def test_the_reference_of_a_new_policy_is_the_base_or_a_copy_of_it(saved_models: Path) -> None:
     for section, separate in ((SECTION, False), (SECTION, True), (None, False)):
-        made = Models(load(saved / "base"), ("policy", "reference"), adapter=section, separate=separate)
-        assert (made.reference is None) is (section is not None and not separate)
-        start = _outputs(made, "policy")
-        torch.testing.assert_close(_outputs(made, "reference"), start, atol=0, rtol=0)
-        scatter(made)
-        assert float((_outputs(made, "policy") - start).abs().max()) > 1e-2
-        torch.testing.assert_close(_outputs(made, "reference"), start, atol=0, rtol=0)
+        models = Models(load(saved_models / "base"), ("policy", "reference"), adapter=section, separate=separate)
+        assert (models.reference is None) is (section is not None and not separate)
+        start = _compute_outputs(models, "policy")
+        torch.testing.assert_close(_compute_outputs(models, "reference"), start, atol=0, rtol=0)
+        scatter(models)
+        assert float((_compute_outputs(models, "policy") - start).abs().max()) > 1e-2
+        torch.testing.assert_close(_compute_outputs(models, "reference"), start, atol=0, rtol=0)
 
 
 @pytest.mark.parametrize("separate", [False, True])
-def test_a_continued_policy_has_the_adapter_it_started_from_as_its_reference(saved: Path, separate: bool) -> None:
-    made = Models(load(saved / "sft", SECTION), ("policy", "reference"), adapter=SECTION, separate=separate)
-    start = _outputs(Models(load(saved / "sft"), ("policy",)), "policy")  # merged on load
-    torch.testing.assert_close(_outputs(made, "policy"), start, atol=1e-5, rtol=0)
-    scatter(made)
-    torch.testing.assert_close(_outputs(made, "reference"), start, atol=1e-5, rtol=0)
-    assert all(".policy." in name for name in made.trainable)
+def test_a_continued_policy_has_the_adapter_it_started_from_as_its_reference(
+    saved_models: Path, separate: bool
+) -> None:
+    models = Models(load(saved_models / "sft", SECTION), ("policy", "reference"), adapter=SECTION, separate=separate)
+    start = _compute_outputs(
+        Models(load(saved_models / "sft"), ("policy",)), "policy"
+    )  # The adapter is merged on loading.
+    torch.testing.assert_close(_compute_outputs(models, "policy"), start, atol=1e-5, rtol=0)
+    scatter(models)
+    torch.testing.assert_close(_compute_outputs(models, "reference"), start, atol=1e-5, rtol=0)
+    assert all(".policy." in name for name in models.trainable)
 
 
 @pytest.mark.parametrize("number", [None, 1])
-def test_a_reference_that_is_asked_before_training_alone_needs_no_copy_and_is_refused_later(number: int | None) -> None:
-    made = Models(base(), ("policy", "reference"), reference="first", num_layers_unfrozen=number)
-    assert made.reference is None
-    torch.testing.assert_close(_outputs(made, "reference"), _outputs(made, "policy"), atol=0, rtol=0)
-    _step(made, "policy")
+def test_a_reference_used_only_before_training_needs_no_copy_and_raises_afterwards(number: int | None) -> None:
+    models = Models(base(), ("policy", "reference"), reference="first", num_layers_unfrozen=number)
+    assert models.reference is None
+    torch.testing.assert_close(
+        _compute_outputs(models, "reference"), _compute_outputs(models, "policy"), atol=0, rtol=0
+    )
+    _step(models, "policy")
     with pytest.raises(ModelError, match="no longer serve as its own reference"):
-        _outputs(made, "reference")
+        _compute_outputs(models, "reference")
 
 
-def test_parameters_of_a_base_in_4_bits_are_counted_as_what_they_stand_for(saved: Path) -> None:
-    plain, packed = (four_roles(saved, quantize=quantize).parameter_counts() for quantize in (False, True))
+def test_a_4_bit_base_reports_its_unpacked_parameter_count(saved_models: Path) -> None:
+    plain, packed = (build_four_roles(saved_models, quantize=quantize).parameter_counts() for quantize in (False, True))
     assert packed == plain
 
 
-def test_an_adapter_trained_on_a_base_of_another_precision_is_said_to_be(saved: Path) -> None:
-    found = replace(load(saved / "sft", SECTION), quantize=QuantizeSection(bits=4))
-    notes = Models(found, ("policy", "reference"), adapter=SECTION).notes
+def test_an_adapter_trained_on_a_base_of_different_precision_is_reported(saved_models: Path) -> None:
+    loaded = replace(load(saved_models / "sft", SECTION), quantize=QuantizeSection(bits=4))
+    notes = Models(loaded, ("policy", "reference"), adapter=SECTION).notes
     assert notes[1].endswith("its base model was unquantised in training and is in 4 bits now")
 
 
-def test_layers_unfrozen_share_what_is_frozen_with_the_reference() -> None:
-    made = Models(base(num_layers=3), ("policy", "reference", "value"), num_layers_unfrozen=1)
-    trained = {name for name in made.trainable if not name.startswith("heads.")}
+def test_frozen_layers_are_shared_with_the_reference() -> None:
+    models = Models(base(num_layers=3), ("policy", "reference", "value"), num_layers_unfrozen=1)
+    trained = {name for name in models.trainable if not name.startswith("heads.")}
     assert trained and all(".layers.2." in name for name in trained)
-    ours, theirs = dict(made.network.named_parameters()), dict(made.reference.named_parameters())
+    ours, theirs = dict(models.network.named_parameters()), dict(models.reference.named_parameters())
     assert {name for name in ours if ours[name] is not theirs[name]} == {n.removeprefix("network.") for n in trained}
-    start, reference = _outputs(made, "policy"), _outputs(made, "reference")
+    start, reference = _compute_outputs(models, "policy"), _compute_outputs(models, "reference")
     torch.testing.assert_close(reference, start, atol=0, rtol=0)
-    scatter(made)
-    torch.testing.assert_close(_outputs(made, "reference"), start, atol=0, rtol=0)
-    _backward(made, "policy")
+    scatter(models)
+    torch.testing.assert_close(_compute_outputs(models, "reference"), start, atol=0, rtol=0)
+    _backward(models, "policy")
     whole = Models(base(num_layers=3), ("policy",))
     with torch.no_grad():
         for name, parameter in whole.trainable.items():
             parameter.copy_(ours[name.removeprefix("network.")])
     _backward(whole, "policy")
-    wanted = {name: gradient for name, gradient in gradients(whole).items() if name in trained}
-    assert relative_error({name: gradients(made)[name] for name in wanted}, wanted) < 1e-6
+    expected = {name: gradient for name, gradient in gradients(whole).items() if name in trained}
+    assert relative_error({name: gradients(models)[name] for name in expected}, expected) < 1e-6
 
 
 @pytest.mark.parametrize("trunk", ["layers", "model"])
-def test_a_value_with_layers_or_a_model_of_its_own_starts_as_the_policys_and_is_trained_apart(trunk: str) -> None:
+def test_a_separate_value_backbone_starts_from_the_policy_and_is_trained_separately(trunk: str) -> None:
     options: dict[str, Any] = {"value_trunk": trunk, "num_value_layers": 1}
-    made = Models(base(num_layers=2), ROLES, **options)
+    models = Models(base(num_layers=2), ROLES, **options)
     plain = Models(base(num_layers=2), ROLES)
-    for each in (made, plain):
+    for each in (models, plain):
         with torch.no_grad():
             each.heads["value"].get_parameter("linear.weight").fill_(0.1)
     with torch.no_grad(), plain.use("policy"):
-        wanted = plain(_batch(), VALUES).values
-    torch.testing.assert_close(_outputs(made, "value"), wanted, atol=0, rtol=0)
-    policy = _outputs(made, "policy")
-    changed = _step(made, "value")
+        expected = plain(_create_batch(), VALUES).values
+    torch.testing.assert_close(_compute_outputs(models, "value"), expected, atol=0, rtol=0)
+    policy = _compute_outputs(models, "policy")
+    changed = _step(models, "value")
     own = [name for name in changed if name.startswith(("value.", "heads.value"))]
     if trunk == "model":
         assert len(own) == len(changed)
-        torch.testing.assert_close(_outputs(made, "policy"), policy, atol=0, rtol=0)
-    else:  # the layers below are the policy's
+        torch.testing.assert_close(_compute_outputs(models, "policy"), policy, atol=0, rtol=0)
+    else:  # The lower layers are shared with the policy.
         assert {name for name in changed if ".layers.1." in name} == {n for n in own if ".layers.1." in n}
         assert any(".layers.0." in name for name in changed)
-    assert not any("lm_head" in name for name in made.trainable if name.startswith("value."))
+    assert not any("lm_head" in name for name in models.trainable if name.startswith("value."))
 
 
-def test_a_value_that_starts_as_the_reward_gives_its_scores_before_training(saved: Path) -> None:
-    made = Models(
-        load(saved / "sft", SECTION),
+def test_a_value_initialised_from_the_reward_adapter_gives_its_scores(saved_models: Path) -> None:
+    models = Models(
+        load(saved_models / "sft", SECTION),
         ROLES,
         adapter=SECTION,
         value_trunk="adapter",
         value_start="reward",
-        reward=StartAdapter.read(saved / "reward"),
+        reward=StartAdapter.read(saved_models / "reward"),
     )
     rows = [Tree((3, 4, 5), ((6, 7, 8),)), Tree((9,), ((4, 4),))]
     longer = [Tree((*tree.prompt, *tree.responses[0]), ((1,),)) for tree in rows]
-    with torch.no_grad(), made.use("reward"):
-        scores = made(token_batch(rows, packed=False, pad_id=0), SCORES).scores
+    with torch.no_grad(), models.use("reward"):
+        scores = models(token_batch(rows, packed=False, pad_id=0), SCORES).scores
     batch = token_batch(longer, packed=False, pad_id=0)
-    with torch.no_grad(), made.use("value"):
-        values = made(batch, VALUES).values[batch.loss_mask]
+    with torch.no_grad(), models.use("value"):
+        values = models(batch, VALUES).values[batch.loss_mask]
     torch.testing.assert_close(values, scores, atol=1e-6, rtol=0)
-    assert not any(".reward." in name for name in made.trainable)
-    assert any(".value." in name for name in made.trainable)
+    assert not any(".reward." in name for name in models.trainable)
+    assert any(".value." in name for name in models.trainable)
 
 
-def _whole_reward(folder: Path, **fields: Any) -> Path:
-    made = Models(base(**fields), ("reward",))
-    scatter(made, seed=5)
-    save_model(made, folder, template="plain")
+def _save_full_reward_model(folder: Path, **fields: Any) -> Path:
+    models = Models(base(**fields), ("reward",))
+    scatter(models, seed=5)
+    save_model(models, folder, template="plain")
     return folder
 
 
 @pytest.mark.parametrize("adapter", [None, SECTION])
 @pytest.mark.parametrize("slope", [1.0, 0.25])
-def test_a_value_starts_as_a_reward_with_weights_of_its_own(
-    adapter: AdapterSection | None, slope: float, saved: Path, tmp_path: Path
+def test_a_value_initialised_from_a_full_reward_model_gives_its_scaled_scores(
+    adapter: AdapterSection | None, slope: float, saved_models: Path, tmp_path: Path
 ) -> None:
-    folder = _whole_reward(tmp_path / "reward")
+    folder = _save_full_reward_model(tmp_path / "reward")
     weights = RewardWeights(folder, slope)
-    form: dict[str, Any] = {"value_trunk": "model", "value_start": "reward", "value_weights": weights}
-    made = Models(load(saved / "base"), ROLES, adapter=adapter, **form)
+    options: dict[str, Any] = {"value_trunk": "model", "value_start": "reward", "value_weights": weights}
+    models = Models(load(saved_models / "base"), ROLES, adapter=adapter, **options)
     rows = [Tree((3, 4, 5), ((6, 7, 8),)), Tree((9,), ((4, 4),))]
-    judged = AutoModelForSequenceClassification.from_pretrained(folder)
+    classifier = AutoModelForSequenceClassification.from_pretrained(folder)
     with torch.no_grad():
         ids = [torch.tensor([[*tree.prompt, *tree.responses[0]]]) for tree in rows]
-        scores = torch.cat([judged(each, torch.ones_like(each)).logits[0] for each in ids])
+        scores = torch.cat([classifier(each, torch.ones_like(each)).logits[0] for each in ids])
     longer = [Tree((*tree.prompt, *tree.responses[0]), ((1,),)) for tree in rows]
     batch = token_batch(longer, packed=False, pad_id=0)
-    with torch.no_grad(), made.use("value"):
-        values = made(batch, VALUES).values[batch.loss_mask]
+    with torch.no_grad(), models.use("value"):
+        values = models(batch, VALUES).values[batch.loss_mask]
     torch.testing.assert_close(values, slope * scores, atol=1e-6, rtol=1e-5)
-    assert any(name.startswith("value.") for name in made.trainable)
-    assert made.notes[-1] == f"value: a separate model, initialised from the reward model {folder}"
+    assert any(name.startswith("value.") for name in models.trainable)
+    assert models.notes[-1] == f"value: a separate model, initialised from the reward model {folder}"
 
 
-def test_roles_on_weights_that_wait_for_their_place_share_them_and_have_the_same(saved: Path, tmp_path: Path) -> None:
-    weights = RewardWeights(_whole_reward(tmp_path / "reward"))
-    form: dict[str, Any] = {"value_trunk": "model", "value_start": "reward", "value_weights": weights}
-    plain = load(saved / "base")
-    made, wanted = (
-        Models(each, ROLES, **form) for each in (replace(plain, place=ShardTarget(CPU, torch.float32)), plain)
+def test_roles_built_for_sharding_share_storage_and_match_unsharded_roles(saved_models: Path, tmp_path: Path) -> None:
+    weights = RewardWeights(_save_full_reward_model(tmp_path / "reward"))
+    options: dict[str, Any] = {"value_trunk": "model", "value_start": "reward", "value_weights": weights}
+    plain = load(saved_models / "base")
+    models, expected = (
+        Models(each, ROLES, **options) for each in (replace(plain, place=ShardTarget(CPU, torch.float32)), plain)
     )
-    first, second = dict(made.named_parameters()), dict(wanted.named_parameters())
+    first, second = dict(models.named_parameters()), dict(expected.named_parameters())
     assert first.keys() == second.keys()
     assert all(torch.equal(first[name], second[name]) for name in second)
     assert all(first[name].requires_grad == second[name].requires_grad for name in second)
-    places = {name: parameter.data_ptr() for name, parameter in first.items()}
-    assert all(places[name.replace("reference.", "network.", 1)] == place for name, place in places.items()
+    pointers = {name: parameter.data_ptr() for name, parameter in first.items()}
+    assert all(pointers[name.replace("reference.", "network.", 1)] == pointer for name, pointer in pointers.items()
                if name.startswith("reference."))  # fmt: skip
 
 
-def test_a_value_does_not_start_as_a_reward_of_another_form_or_tokenizer(saved: Path, tmp_path: Path) -> None:
-    wide, other = _whole_reward(tmp_path / "wide", intermediate_size=96), _whole_reward(tmp_path / "other")
-    words = AutoTokenizer.from_pretrained(other)
-    words.add_tokens(["<another>"])
-    words.save_pretrained(other)
+def test_a_value_cannot_start_from_a_reward_with_a_different_architecture_or_tokenizer(
+    saved_models: Path, tmp_path: Path
+) -> None:
+    wide, other = (
+        _save_full_reward_model(tmp_path / "wide", intermediate_size=96),
+        _save_full_reward_model(tmp_path / "other"),
+    )
+    other_tokenizer = AutoTokenizer.from_pretrained(other)
+    other_tokenizer.add_tokens(["<another>"])
+    other_tokenizer.save_pretrained(other)
     for folder, message in ((wide, "whose architecture differs"), (other, "its tokenizer differs")):
-        form: dict[str, Any] = {"value_start": "reward", "value_weights": RewardWeights(folder)}
+        options: dict[str, Any] = {"value_start": "reward", "value_weights": RewardWeights(folder)}
         with pytest.raises(ModelError, match=message):
-            Models(load(saved / "base"), ROLES, value_trunk="model", **form)
+            Models(load(saved_models / "base"), ROLES, value_trunk="model", **options)
         with pytest.raises(ModelError, match="needs a separate value model"):
-            Models(load(saved / "base"), ROLES, value_trunk="layers", **form)
+            Models(load(saved_models / "base"), ROLES, value_trunk="layers", **options)
 
 
 REFUSED: dict[str, tuple[dict[str, Any], str]] = {
@@ -324,31 +342,31 @@ REFUSED: dict[str, tuple[dict[str, Any], str]] = {
 
 
 @pytest.mark.parametrize("case", REFUSED)
-def test_forms_that_do_not_go_together_are_refused(case: str) -> None:
+def test_incompatible_options_are_refused(case: str) -> None:
     options, message = REFUSED[case]
     with pytest.raises(ModelError, match=message):
         Models(base(), ROLES, **options)
 
 
-def test_a_reward_without_its_score_head_is_refused(saved: Path) -> None:
+def test_a_reward_without_its_score_head_is_refused(saved_models: Path) -> None:
     with pytest.raises(ModelError, match="is missing its score head"):
-        Models(load(saved / "base"), ROLES, adapter=SECTION, reward=StartAdapter.read(saved / "sft"))
+        Models(load(saved_models / "base"), ROLES, adapter=SECTION, reward=StartAdapter.read(saved_models / "sft"))
 
 
-def test_each_form_is_said_for_the_manifest(saved: Path) -> None:
+def test_each_layout_is_described_in_the_notes(saved_models: Path) -> None:
     make: Callable[..., Models] = lambda folder, **options: Models(  # noqa: E731
-        load(saved / folder, options.get("adapter")), ("policy", "reference"), **options
+        load(saved_models / folder, options.get("adapter")), ("policy", "reference"), **options
     )
-    digest = hashlib.sha256((saved / "sft" / "adapter_model.safetensors").read_bytes()).hexdigest()
-    place = saved / "base"
+    digest = hashlib.sha256((saved_models / "sft" / "adapter_model.safetensors").read_bytes()).hexdigest()
+    base_path = saved_models / "base"
     assert make("base").notes == ("reference: a frozen copy of all weights",)
-    assert make("base", adapter=SECTION).notes == (f"reference: {place} with adapters disabled",)
+    assert make("base", adapter=SECTION).notes == (f"reference: {base_path} with adapters disabled",)
     assert make("base", num_layers_unfrozen=1).notes == (
         "reference: a frozen copy of the last layer; the other layers are shared",
     )
     assert make("sft", adapter=SECTION).notes == (
-        f"policy: continues the adapter {saved / 'sft'} on its base model {place}, without merging",
-        f"reference: the frozen adapter {saved / 'sft'}, sha256 {digest}",
+        f"policy: continues the adapter {saved_models / 'sft'} on its base model {base_path}, without merging",
+        f"reference: the frozen adapter {saved_models / 'sft'}, sha256 {digest}",
     )
 
 

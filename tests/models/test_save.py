@@ -1,4 +1,4 @@
-"""What is saved loads in plain transformers and peft, and gives the same log-probabilities and scores."""
+"""Tests that saved models load in transformers and peft, and give the same log-probabilities and scores."""
 
 from __future__ import annotations
 
@@ -18,17 +18,17 @@ from fairlead.models.lora.adapters import StartAdapter
 from fairlead.models.merge import merge
 from fairlead.models.roles import Models
 from fairlead.models.saving.save import finish_files, save_model
-from tests.models.test_adapters import load, saved_base
+from tests.models.test_adapters import load, save_and_load_base
 from tests.tiny import TREES, base, models, scatter, separate
 
 
-def _logprobs(made) -> list[torch.Tensor]:
+def _compute_logprobs(models) -> list[torch.Tensor]:
     batch = token_batch(TREES, packed=True, pad_id=0)
-    with torch.no_grad(), made.use("policy"):
-        return split_by_response(made(batch, frozenset({"logprobs"})).logprobs, batch)
+    with torch.no_grad(), models.use("policy"):
+        return split_by_response(models(batch, frozenset({"logprobs"})).logprobs, batch)
 
 
-def _plain_logprobs(model, tree) -> torch.Tensor:
+def _compute_plain_logprobs(model, tree) -> torch.Tensor:
     ids = torch.tensor([[*tree.prompt, *tree.responses[0]]])
     with torch.no_grad():
         logprobs = model(ids).logits.float().log_softmax(-1)[0, :-1]
@@ -38,12 +38,12 @@ def _plain_logprobs(model, tree) -> torch.Tensor:
 def test_a_fully_trained_policy_loads_in_transformers_with_the_same_logprobs(tmp_path: Path) -> None:
     from transformers import AutoModelForCausalLM, AutoTokenizer
 
-    made = models(("policy", "value"))
-    scatter(made)
-    save_model(made, tmp_path / "model", template="hh")
+    role_models = models(("policy", "value"))
+    scatter(role_models)
+    save_model(role_models, tmp_path / "model", template="hh")
     loaded = AutoModelForCausalLM.from_pretrained(tmp_path / "model")
-    for tree, got in zip(separate(TREES), _logprobs(made), strict=True):
-        torch.testing.assert_close(got, _plain_logprobs(loaded, tree), atol=1e-5, rtol=0)
+    for tree, actual in zip(separate(TREES), _compute_logprobs(role_models), strict=True):
+        torch.testing.assert_close(actual, _compute_plain_logprobs(loaded, tree), atol=1e-5, rtol=0)
     assert AutoTokenizer.from_pretrained(tmp_path / "model").eos_token == "<eos>"
     assert (tmp_path / "model" / "value_head.safetensors").is_file()
 
@@ -55,26 +55,26 @@ def test_an_adapter_loads_in_peft_on_its_base_and_merged_through_our_loader(tmp_
     start = base()
     start.model.config._attn_implementation = "sdpa"
     start.model.save_pretrained(tmp_path / "base")
-    made = models(("policy", "reference"), lora=True)
-    made.network.peft_config["policy"].base_model_name_or_path = str(tmp_path / "base")
-    save_model(made, tmp_path / "model", template="plain")
+    role_models = models(("policy", "reference"), lora=True)
+    role_models.network.peft_config["policy"].base_model_name_or_path = str(tmp_path / "base")
+    save_model(role_models, tmp_path / "model", template="plain")
     adapted = PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained(tmp_path / "base"), tmp_path / "model")
     merged = load_causal(str(tmp_path / "model"), torch.float32)
-    for tree, got in zip(separate(TREES), _logprobs(made), strict=True):
-        torch.testing.assert_close(got, _plain_logprobs(adapted, tree), atol=1e-5, rtol=0)
-        torch.testing.assert_close(got, _plain_logprobs(merged, tree), atol=1e-5, rtol=0)
+    for tree, actual in zip(separate(TREES), _compute_logprobs(role_models), strict=True):
+        torch.testing.assert_close(actual, _compute_plain_logprobs(adapted, tree), atol=1e-5, rtol=0)
+        torch.testing.assert_close(actual, _compute_plain_logprobs(merged, tree), atol=1e-5, rtol=0)
 
 
-REWARDED = TREES[:2]
+SCORED_TREES = TREES[:2]
 
 
-def _scores(made) -> torch.Tensor:
-    with torch.no_grad(), made.use("reward"):
-        return made(token_batch(REWARDED, packed=True, pad_id=0), frozenset({"scores"})).scores
+def _compute_scores(models) -> torch.Tensor:
+    with torch.no_grad(), models.use("reward"):
+        return models(token_batch(SCORED_TREES, packed=True, pad_id=0), frozenset({"scores"})).scores
 
 
-def _plain_scores(classifier) -> torch.Tensor:
-    rows = [[*tree.prompt, *tree.responses[0]] for tree in separate(REWARDED)]
+def _compute_plain_scores(classifier) -> torch.Tensor:
+    rows = [[*tree.prompt, *tree.responses[0]] for tree in separate(SCORED_TREES)]
     with torch.no_grad():
         return torch.stack([classifier(torch.tensor([row])).logits[0, 0] for row in rows])
 
@@ -82,11 +82,11 @@ def _plain_scores(classifier) -> torch.Tensor:
 def test_a_reward_model_loads_as_a_sequence_classifier_with_its_head(tmp_path: Path) -> None:
     from transformers import AutoModelForSequenceClassification
 
-    made = models(("reward",))
-    scatter(made)
-    save_model(made, tmp_path / "model", template="plain")
+    role_models = models(("reward",))
+    scatter(role_models)
+    save_model(role_models, tmp_path / "model", template="plain")
     loaded = AutoModelForSequenceClassification.from_pretrained(tmp_path / "model")
-    torch.testing.assert_close(_plain_scores(loaded), _scores(made), atol=1e-5, rtol=0)
+    torch.testing.assert_close(_compute_plain_scores(loaded), _compute_scores(role_models), atol=1e-5, rtol=0)
 
 
 @pytest.mark.parametrize("architecture", ["llama", "opt", "gpt2", "gpt_neox", "qwen3", "phi"])
@@ -96,13 +96,13 @@ def test_a_reward_adapter_loads_in_peft_over_a_sequence_classifier_with_its_head
     from peft import PeftModel
     from transformers import AutoModelForSequenceClassification
 
-    start = saved_base(tmp_path / "base", architecture=architecture)
-    made = Models(start, ("reward",), adapter=AdapterSection(rank=4))
-    scatter(made)
-    save_model(made, tmp_path / "model", template="plain")
+    start = save_and_load_base(tmp_path / "base", architecture=architecture)
+    models = Models(start, ("reward",), adapter=AdapterSection(rank=4))
+    scatter(models)
+    save_model(models, tmp_path / "model", template="plain")
     classifier = AutoModelForSequenceClassification.from_pretrained(tmp_path / "base", num_labels=1)
     loaded = PeftModel.from_pretrained(classifier, str(tmp_path / "model"))
-    torch.testing.assert_close(_plain_scores(loaded), _scores(made), atol=1e-5, rtol=0)
+    torch.testing.assert_close(_compute_plain_scores(loaded), _compute_scores(models), atol=1e-5, rtol=0)
     digest = hashlib.sha256((tmp_path / "base" / "model.safetensors").read_bytes()).hexdigest()
     meta = json.loads((tmp_path / "model" / "fairlead.json").read_text())
     assert (meta["template"], meta["role"]) == ("plain", "reward")
@@ -116,13 +116,13 @@ HEADS = {
 }
 
 
-def _head_scores(made) -> torch.Tensor:
-    with torch.no_grad(), made.use("reward"):
-        return made(token_batch(REWARDED, packed=True, pad_id=0), frozenset({"scores"})).head_scores
+def _compute_head_scores(models) -> torch.Tensor:
+    with torch.no_grad(), models.use("reward"):
+        return models(token_batch(SCORED_TREES, packed=True, pad_id=0), frozenset({"scores"})).head_scores
 
 
-def _plain_head_scores(classifier) -> torch.Tensor:
-    rows = [[*tree.prompt, *tree.responses[0]] for tree in separate(REWARDED)]
+def _compute_plain_head_scores(classifier) -> torch.Tensor:
+    rows = [[*tree.prompt, *tree.responses[0]] for tree in separate(SCORED_TREES)]
     with torch.no_grad():
         return torch.stack([classifier.eval()(torch.tensor([row])).logits[0] for row in rows])
 
@@ -132,16 +132,16 @@ def test_several_heads_load_as_the_labels_of_a_sequence_classifier(kind: str, tm
     from transformers import AutoModelForSequenceClassification
 
     heads = HEADS[kind]
-    made = models(("reward",), reward_heads=heads)
-    scatter(made)
-    save_model(made, tmp_path / "model", template="plain")
+    role_models = models(("reward",), reward_heads=heads)
+    scatter(role_models)
+    save_model(role_models, tmp_path / "model", template="plain")
     loaded = AutoModelForSequenceClassification.from_pretrained(tmp_path / "model")
-    torch.testing.assert_close(_plain_head_scores(loaded), _head_scores(made), atol=1e-5, rtol=0)
+    torch.testing.assert_close(_compute_plain_head_scores(loaded), _compute_head_scores(role_models), atol=1e-5, rtol=0)
     names = ["reward"] if heads is None else list(heads.names)
     assert loaded.config.num_labels == len(names)
     assert loaded.config.id2label == dict(enumerate(names))
     meta = json.loads((tmp_path / "model" / "fairlead.json").read_text())
-    wanted = {
+    expected = {
         "one": {},
         "ensemble": {
             "heads": {
@@ -155,7 +155,7 @@ def test_several_heads_load_as_the_labels_of_a_sequence_classifier(kind: str, tm
             "heads": {"kind": "attributes", "names": ["kind", "right"], "combine": "mean", "weights": [2.0, -1.0]}
         },
     }
-    assert meta == {"template": "plain", "role": "reward"} | wanted[kind]
+    assert meta == {"template": "plain", "role": "reward"} | expected[kind]
 
 
 @pytest.mark.parametrize("architecture", ["llama", "gpt2"])
@@ -168,28 +168,28 @@ def test_an_adapter_with_several_heads_loads_in_transformers_in_peft_and_as_a_ro
 
     heads = HEADS[kind]
     assert heads is not None
-    start = saved_base(tmp_path / "base", architecture=architecture)
-    made = Models(start, ("reward",), adapter=AdapterSection(rank=4), reward_heads=heads)
-    scatter(made, 0.2)
-    save_model(made, tmp_path / "model", template="plain")
-    wanted = _head_scores(made)
+    start = save_and_load_base(tmp_path / "base", architecture=architecture)
+    models = Models(start, ("reward",), adapter=AdapterSection(rank=4), reward_heads=heads)
+    scatter(models, 0.2)
+    save_model(models, tmp_path / "model", template="plain")
+    expected = _compute_head_scores(models)
     labels = {"num_labels": len(heads.names), "id2label": dict(enumerate(heads.names))}
     direct = AutoModelForSequenceClassification.from_pretrained(tmp_path / "model", **labels)
-    torch.testing.assert_close(_plain_head_scores(direct), wanted, atol=1e-5, rtol=0)
+    torch.testing.assert_close(_compute_plain_head_scores(direct), expected, atol=1e-5, rtol=0)
     assert direct.config.id2label == labels["id2label"]
     classifier = AutoModelForSequenceClassification.from_pretrained(tmp_path / "base", **labels)
     by_peft = PeftModel.from_pretrained(classifier, str(tmp_path / "model"))
-    torch.testing.assert_close(_plain_head_scores(by_peft), wanted, atol=1e-5, rtol=0)
+    torch.testing.assert_close(_compute_plain_head_scores(by_peft), expected, atol=1e-5, rtol=0)
     role = Models(load(tmp_path / "base"), (), reward=StartAdapter.read(tmp_path / "model"))
     assert role.reward_heads == heads
-    torch.testing.assert_close(_scores(role), heads.combined(wanted), atol=1e-5, rtol=0)
+    torch.testing.assert_close(_compute_scores(role), heads.combined(expected), atol=1e-5, rtol=0)
 
 
-def test_a_value_that_starts_as_several_heads_starts_at_their_mean(tmp_path: Path) -> None:
-    start = saved_base(tmp_path / "base")
-    made = Models(start, ("reward",), adapter=AdapterSection(rank=4), reward_heads=HEADS["attributes"])
-    scatter(made, 0.2)
-    save_model(made, tmp_path / "model", template="plain")
+def test_a_value_initialised_from_several_heads_uses_their_weighted_combination(tmp_path: Path) -> None:
+    start = save_and_load_base(tmp_path / "base")
+    models = Models(start, ("reward",), adapter=AdapterSection(rank=4), reward_heads=HEADS["attributes"])
+    scatter(models, 0.2)
+    save_model(models, tmp_path / "model", template="plain")
     role = Models(
         load(tmp_path / "base"),
         ("policy", "value"),
@@ -198,39 +198,39 @@ def test_a_value_that_starts_as_several_heads_starts_at_their_mean(tmp_path: Pat
         value_start="reward",
         reward=StartAdapter.read(tmp_path / "model"),
     )
-    kind, right = made.heads["reward"].get_parameter("linear.weight").detach()
+    kind, right = models.heads["reward"].get_parameter("linear.weight").detach()
     torch.testing.assert_close(role.heads["value"].get_parameter("linear.weight").detach()[0], 2 * kind - right)
 
 
 def test_a_merged_adapter_keeps_the_names_of_its_heads(tmp_path: Path) -> None:
     from transformers import AutoModelForSequenceClassification
 
-    start = saved_base(tmp_path / "base")
-    made = Models(start, ("reward",), adapter=AdapterSection(rank=4), reward_heads=HEADS["ensemble"])
-    scatter(made, 0.2)
-    save_model(made, tmp_path / "model", template="plain")
+    start = save_and_load_base(tmp_path / "base")
+    models = Models(start, ("reward",), adapter=AdapterSection(rank=4), reward_heads=HEADS["ensemble"])
+    scatter(models, 0.2)
+    save_model(models, tmp_path / "model", template="plain")
     merge(str(tmp_path / "model"), tmp_path / "out")
     merged = AutoModelForSequenceClassification.from_pretrained(tmp_path / "out")
-    torch.testing.assert_close(_plain_head_scores(merged), _head_scores(made), atol=1e-5, rtol=0)
+    torch.testing.assert_close(_compute_plain_head_scores(merged), _compute_head_scores(models), atol=1e-5, rtol=0)
     assert merged.config.id2label == {0: "member_1", 1: "member_2", 2: "member_3"}
     assert RewardHeads.read(read_meta(tmp_path / "out"), 3, "out") == HEADS["ensemble"]
 
 
-def test_what_the_value_has_of_its_own_is_saved_beside_the_policy(tmp_path: Path) -> None:
+def test_value_specific_weights_are_saved_next_to_the_policy(tmp_path: Path) -> None:
     from safetensors.torch import load_file
 
-    made = models(("policy", "value"), lora=True, value_trunk="adapter")
-    save_model(made, tmp_path / "adapter", template="plain")
+    role_models = models(("policy", "value"), lora=True, value_trunk="adapter")
+    save_model(role_models, tmp_path / "adapter", template="plain")
     saved = load_file(tmp_path / "adapter" / "value" / "adapter_model.safetensors")
     policy = load_file(tmp_path / "adapter" / "adapter_model.safetensors")
     assert saved.keys() == policy.keys()
     for name, tensor in saved.items():
         full = name.replace(".weight", ".value.weight")
-        assert torch.equal(tensor, made.trainable[f"network.{full}"])
-    made = models(("policy", "value"), value_trunk="layers")
-    save_model(made, tmp_path / "layers", template="plain")
+        assert torch.equal(tensor, role_models.trainable[f"network.{full}"])
+    role_models = models(("policy", "value"), value_trunk="layers")
+    save_model(role_models, tmp_path / "layers", template="plain")
     saved = load_file(tmp_path / "layers" / "value" / "layers.safetensors")
-    assert saved and all(torch.equal(tensor, made.value.get_parameter(name)) for name, tensor in saved.items())
+    assert saved and all(torch.equal(tensor, role_models.value.get_parameter(name)) for name, tensor in saved.items())
     assert all(".layers.1." in name for name in saved)
 
 
@@ -245,36 +245,36 @@ def test_generation_stops_at_the_token_that_ends_a_response(tmp_path: Path) -> N
     assert GenerationConfig.from_pretrained(tmp_path / "plain").eos_token_id == 1
 
 
-def test_generation_stops_wherever_the_published_model_stopped_too(tmp_path: Path) -> None:
-    """Qwen, Llama 3 and Gemma list several tokens; some publish a temperature without sampling."""
+def test_the_eos_tokens_of_the_published_model_are_kept(tmp_path: Path) -> None:
+    """Qwen, Llama 3 and Gemma list several EOS tokens. Some models set a temperature without enabling sampling."""
     from transformers import GenerationConfig
 
-    made = models(("policy",))
+    role_models = models(("policy",))
     (tmp_path / "generation_config.json").write_text('{"eos_token_id": [5, 9, 1], "temperature": 0.6}')
-    made.causal.generation_config = GenerationConfig.from_pretrained(tmp_path)
-    save_model(made, tmp_path / "model", template="chat", ends=(7, 9))
+    role_models.causal.generation_config = GenerationConfig.from_pretrained(tmp_path)
+    save_model(role_models, tmp_path / "model", template="chat", ends=(7, 9))
     saved = json.loads((tmp_path / "model" / "generation_config.json").read_text())
     assert (saved["eos_token_id"], saved["temperature"]) == ([7, 9, 1, 5], 0.6)
-    assert made.causal.generation_config.eos_token_id == [5, 9, 1]
+    assert role_models.causal.generation_config.eos_token_id == [5, 9, 1]
 
 
 def test_the_saved_tokenizer_renders_with_the_template_of_the_run(tmp_path: Path) -> None:
-    made, asked = models(("policy",)), [{"role": "user", "content": "Why?"}]
+    role_models, messages = models(("policy",)), [{"role": "user", "content": "Why?"}]
     template = "{% for turn in messages %}Human: {{ turn.content }}\n\n{% endfor %}Assistant:"
-    save_model(made, tmp_path / "model", template="hh", chat_template=template)
+    save_model(role_models, tmp_path / "model", template="hh", chat_template=template)
     saved = load_tokenizer(str(tmp_path / "model"))
-    assert saved.apply_chat_template(asked, tokenize=False) == "Human: Why?\n\nAssistant:"
-    assert made.tokenizer.chat_template is None
+    assert saved.apply_chat_template(messages, tokenize=False) == "Human: Why?\n\nAssistant:"
+    assert role_models.tokenizer.chat_template is None
     saved.chat_template = {"default": template, "tool_use": "{{ tools }}"}
-    made.tokenizer = saved
-    save_model(made, tmp_path / "same", template="chat", chat_template=template)
+    role_models.tokenizer = saved
+    save_model(role_models, tmp_path / "same", template="chat", chat_template=template)
     assert load_tokenizer(str(tmp_path / "same")).chat_template == saved.chat_template
 
 
-SCALED = {"rope_type": "llama3", "factor": 8.0, "low_freq_factor": 1.0, "high_freq_factor": 4.0,
+LLAMA3_ROPE_SCALING = {"rope_type": "llama3", "factor": 8.0, "low_freq_factor": 1.0, "high_freq_factor": 4.0,
           "original_max_position_embeddings": 64}  # fmt: skip
-FOR_4 = {
-    "llama": ({"rope_theta": 5e5, **SCALED}, {"rope_theta": 5e5, "rope_scaling": SCALED}),
+ROPE_SETTINGS = {
+    "llama": ({"rope_theta": 5e5, **LLAMA3_ROPE_SCALING}, {"rope_theta": 5e5, "rope_scaling": LLAMA3_ROPE_SCALING}),
     "phi": (
         {"rope_theta": 3e3, "partial_rotary_factor": 0.5, "rope_type": "default"},
         {"rope_theta": 3e3, "partial_rotary_factor": 0.5},
@@ -291,31 +291,33 @@ FOR_4 = {
         {"rope_theta": 1e6, "rope_local_base_freq": 1e4, "rope_scaling": {"rope_type": "linear", "factor": 8.0}},
     ),
 }
-"""By family: rotary positions as transformers 5 saves them, and the names that 4.57 reads (its configuration classes).
-With these it computed the same log-probabilities as 5.23 for each family of tests/families.py."""
+"""For each family, the rotary settings as transformers 5 saves them and as the config classes of 4.57 read them.
+
+With these settings, 4.57 computed the same log-probabilities as 5.23 for each family in tests/families.py.
+"""
 
 
-@pytest.mark.parametrize("family", FOR_4)
-def test_what_is_saved_is_read_alike_by_transformers_4(family: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("family", ROPE_SETTINGS)
+def test_saved_configs_have_the_fields_that_transformers_4_reads(family: str, tmp_path: Path) -> None:
     from transformers import AutoConfig
 
-    rope, wanted = FOR_4[family]
+    rope, expected = ROPE_SETTINGS[family]
     config = AutoConfig.for_model(family, rope_parameters=rope, dtype="bfloat16")
     config.save_pretrained(tmp_path)
     tokenizer = models(("policy",)).tokenizer
     tokenizer.save_pretrained(tmp_path)
     finish_files(tmp_path)
     saved = json.loads((tmp_path / "config.json").read_text())
-    assert {key: saved[key] for key in wanted} == wanted
+    assert {key: saved[key] for key in expected} == expected
     assert saved["torch_dtype"] == "bfloat16"
-    again = AutoConfig.from_pretrained(tmp_path)
-    assert again.rope_parameters == config.rope_parameters
+    reloaded = AutoConfig.from_pretrained(tmp_path)
+    assert reloaded.rope_parameters == config.rope_parameters
     assert json.loads((tmp_path / "tokenizer_config.json").read_text())["tokenizer_class"] == "PreTrainedTokenizerFast"
     assert load_tokenizer(str(tmp_path)).get_vocab() == tokenizer.get_vocab()
 
 
 def test_special_tokens_have_the_name_that_both_versions_read(tmp_path: Path) -> None:
-    """4.57 takes `extra_special_tokens` for a mapping, and fails on a list."""
+    """transformers 4.57 expects `extra_special_tokens` to be a mapping, and fails on a list."""
     tokenizer = copy.deepcopy(models(("policy",)).tokenizer)
     tokenizer.add_special_tokens({"extra_special_tokens": ["<tool>", "<end>"]})
     tokenizer.save_pretrained(tmp_path)
@@ -327,8 +329,8 @@ def test_special_tokens_have_the_name_that_both_versions_read(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("adds_bos", [False, True])
-def test_a_tokenizer_that_begins_no_text_is_saved_as_one(adds_bos: bool, tmp_path: Path) -> None:
-    """Llama's class of 4.57 adds the token whatever tokenizer.json says, unless its settings forbid it."""
+def test_add_bos_token_is_saved_explicitly(adds_bos: bool, tmp_path: Path) -> None:
+    """In 4.57, the Llama tokenizer adds a BOS token regardless of tokenizer.json unless its config disables it."""
     from transformers import LlamaTokenizer
 
     LlamaTokenizer(add_bos_token=adds_bos).save_pretrained(tmp_path)
@@ -339,11 +341,11 @@ def test_a_tokenizer_that_begins_no_text_is_saved_as_one(adds_bos: bool, tmp_pat
     assert (1 in load_tokenizer(str(tmp_path))("a").input_ids) == adds_bos
 
 
-def test_what_is_saved_tells_neither_the_order_of_a_set_nor_how_the_base_was_loaded(tmp_path: Path) -> None:
-    """Both differ from process to process, and a run that goes on in another one is to end with the same bytes."""
+def test_saved_files_do_not_depend_on_set_order_or_on_how_the_base_was_loaded(tmp_path: Path) -> None:
+    """Both vary between processes, and a run that resumes in a new process must save identical bytes."""
     save_model(models(("policy", "reference"), lora=True), tmp_path / "first", template="plain")
-    told = json.loads((tmp_path / "first" / "adapter_config.json").read_text())
-    assert len(told["target_modules"]) == 7 * 2 and told["target_modules"] == sorted(told["target_modules"])
+    config = json.loads((tmp_path / "first" / "adapter_config.json").read_text())
+    assert len(config["target_modules"]) == 7 * 2 and config["target_modules"] == sorted(config["target_modules"])
     load_tokenizer(str(tmp_path / "first")).save_pretrained(tmp_path / "second")
     finish_files(tmp_path / "second")
     first, second = (

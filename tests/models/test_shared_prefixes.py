@@ -1,4 +1,4 @@
-"""A prefix that is computed once gives what each text gives alone."""
+"""Tests that computing a shared prefix once gives the same results as computing each text separately."""
 
 import pytest
 import torch
@@ -14,7 +14,7 @@ from fairlead.rollout.rewards.reward_model import ClassifierReward
 from tests.end_to_end.rows import SCRATCH, settings
 from tests.tiny import CPU, base, gradients, models, relative_error, tokenizer
 
-ALIKE = [
+SHARED_PREFIX_TREES = [
     Tree((1, 2, 3, 4), ((5, 6), (7,))),
     Tree((1, 2, 3, 8, 9, 3), ((9,),), (False, False, False, False, True, False)),
     Tree((1, 2, 3, 8, 9), ((4, 4), (5,))),
@@ -23,16 +23,19 @@ ALIKE = [
 
 
 @pytest.mark.parametrize("lora", [False, True])
-def test_logprobs_and_gradients_are_those_of_padded_rows(lora):
-    found = {}
+def test_logprobs_and_gradients_match_padded_rows(lora):
+    results = {}
     for packed, shape in ((True, (1, 17)), (False, (6, 7))):
-        made, batch = models(("policy",), dtype=torch.float64, lora=lora), token_batch(ALIKE, packed=packed, pad_id=0)
+        role_models, batch = (
+            models(("policy",), dtype=torch.float64, lora=lora),
+            token_batch(SHARED_PREFIX_TREES, packed=packed, pad_id=0),
+        )
         assert batch.input_ids.shape == shape
-        with made.use("policy"):
-            logprobs = made(batch, frozenset({"logprobs"})).logprobs[batch.loss_mask]
+        with role_models.use("policy"):
+            logprobs = role_models(batch, frozenset({"logprobs"})).logprobs[batch.loss_mask]
             logprobs.square().sum().backward()
-        found[packed] = {"logprobs": logprobs.detach(), **gradients(made)}
-    assert relative_error(found[True], found[False]) < 1e-10
+        results[packed] = {"logprobs": logprobs.detach(), **gradients(role_models)}
+    assert relative_error(results[True], results[False]) < 1e-10
 
 
 @pytest.mark.parametrize("family", sorted(FAMILIES))
@@ -46,22 +49,22 @@ def test_a_reward_model_reads_a_prompt_once_and_scores_as_transformers_does(fami
     tokenizer().save_pretrained(tmp_path)
     rows = [(3, 4, 5, 6, 7), (9, 8), (3, 4, 5, 8), (3, 4, 5, 6, 7), (3, 4), (7,)]
     with torch.no_grad():
-        wanted = [float(model(torch.tensor([row])).logits) for row in rows]
-    read = []
-    model.get_input_embeddings().register_forward_hook(lambda _, given, __: read.append(given[0].numel()))
+        expected = [float(model(torch.tensor([row])).logits) for row in rows]
+    token_counts = []
+    model.get_input_embeddings().register_forward_hook(lambda _, inputs, __: token_counts.append(inputs[0].numel()))
     for shared in (False, True):
         with numerics.using(numerics.Numerics(shared_prefixes=shared)):
-            found = ClassifierReward(str(tmp_path), model, CPU).score_ids(rows)
-        assert found == pytest.approx(wanted, abs=1e-5)
-    assert found[0] == found[3]
-    assert read == [6 * 5, 12, 10, 2 + 4 + 2 + 1 + 2]  # The two in the middle are the check of packing.
+            actual = ClassifierReward(str(tmp_path), model, CPU).score_ids(rows)
+        assert actual == pytest.approx(expected, abs=1e-5)
+    assert actual[0] == actual[3]
+    assert token_counts == [6 * 5, 12, 10, 2 + 4 + 2 + 1 + 2]  # The two in the middle are the check of packing.
 
 
 @pytest.mark.parametrize("alpha", [0.0, 5.0])
 def test_with_neftune_each_sequence_keeps_its_own_tokens(alpha, tmp_path, monkeypatch):
     forward, batches = Models.forward, []
-    monkeypatch.setattr(Models, "forward", lambda *given, **more: batches.append(given[1]) or forward(*given, **more))
+    monkeypatch.setattr(Models, "forward", lambda *args, **kwargs: batches.append(args[1]) or forward(*args, **kwargs))
     rows = [{"prompt": f"Say this number in a word, please: {number}", "response": "no"} for number in range(40)]
-    given = settings("sft", tmp_path, **{"model.scratch": SCRATCH, "sft.neftune_alpha": alpha})
-    fairlead.train({"algorithm": "sft"}, given, data=rows)
+    args = settings("sft", tmp_path, **{"model.scratch": SCRATCH, "sft.neftune_alpha": alpha})
+    fairlead.train({"algorithm": "sft"}, args, data=rows)
     assert any(batch.input_ids.numel() < batch.num_tokens for batch in batches) == (not alpha)

@@ -1,4 +1,4 @@
-"""The output head by oneDNN, on any processor."""
+"""Tests the oneDNN path of the output head, on any processor."""
 
 import pytest
 import torch
@@ -10,16 +10,18 @@ from fairlead.ops.logprobs import token_logprobs
 
 @pytest.mark.skipif(not onednn.is_available(), reason="this build of torch has no oneDNN")
 @pytest.mark.parametrize("rows", [1, 7, 150])
-@pytest.mark.parametrize("chosen", [True, False])
-def test_logprobs_and_gradients_are_those_of_plain_logits(monkeypatch, rows, chosen):
-    compute_with(monkeypatch, onednn=chosen)
+@pytest.mark.parametrize("uses_onednn", [True, False])
+def test_logprobs_and_gradients_match_plain_logits(monkeypatch, rows, uses_onednn):
+    compute_with(monkeypatch, onednn=uses_onednn)
     calls, linear = [], onednn.linear
-    monkeypatch.setattr(onednn, "linear", lambda *given: calls.append(1) or linear(*given))
+    monkeypatch.setattr(onednn, "linear", lambda *args: calls.append(1) or linear(*args))
     torch.manual_seed(0)
     hidden, weight = torch.randn(rows, 64, requires_grad=True), (torch.randn(4099, 64) / 8).requires_grad_()
-    targets, pull = torch.randint(4099, (rows,)), torch.randn(rows)
-    found = token_logprobs(hidden, weight, targets)[0]
-    wanted = (hidden.double() @ weight.double().T).log_softmax(1)[range(rows), targets].float()
-    torch.testing.assert_close(found, wanted)
-    torch.testing.assert_close(*(torch.autograd.grad(each, (hidden, weight), pull) for each in (found, wanted)))
-    assert bool(calls) == chosen
+    targets, grad_output = torch.randint(4099, (rows,)), torch.randn(rows)
+    actual = token_logprobs(hidden, weight, targets)[0]
+    expected = (hidden.double() @ weight.double().T).log_softmax(1)[range(rows), targets].float()
+    torch.testing.assert_close(actual, expected)
+    torch.testing.assert_close(
+        *(torch.autograd.grad(each, (hidden, weight), grad_output) for each in (actual, expected))
+    )
+    assert bool(calls) == uses_onednn

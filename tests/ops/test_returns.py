@@ -1,3 +1,5 @@
+"""Tests for GAE, shaped rewards, rewards-to-go and group baselines."""
+
 import math
 
 import pytest
@@ -9,8 +11,8 @@ from fairlead.ops.returns import gae, group_advantages, leave_one_out, rewards_t
 NAN = math.nan
 
 
-def ragged() -> tuple[Tensor, Tensor, Tensor]:
-    """rewards, values, lengths; past the ends stands nan."""
+def create_ragged_batch() -> tuple[Tensor, Tensor, Tensor]:
+    """Return rewards, values and lengths. Positions past the end of a row contain NaN."""
     generator = torch.Generator().manual_seed(3)
     rewards, values = torch.randn(2, 4, 6, generator=generator, dtype=torch.float64)
     lengths = torch.tensor([1, 6, 3, 5])
@@ -28,7 +30,7 @@ def test_advantages_and_returns_by_hand() -> None:
     assert returns.tolist() == [[2.125, 3.5, 4.0], [3.0, 0.0, 0.0]]
 
 
-def test_lambda_zero_is_the_error_of_one_step() -> None:
+def test_lambda_zero_gives_the_one_step_td_error() -> None:
     """r_t + gamma V_{t+1} - V_t: 1 + 0.9 * 3 - 2 and 5 - 3."""
     rewards, values = torch.tensor([[1.0, 5.0]]).double(), torch.tensor([[2.0, 3.0]]).double()
     advantages, _ = gae(rewards, values, torch.tensor([2]), gamma=0.9, gae_lambda=0.0)
@@ -36,18 +38,18 @@ def test_lambda_zero_is_the_error_of_one_step() -> None:
 
 
 @pytest.mark.parametrize("gamma", [1.0, 0.9, 0.0])
-def test_lambda_one_is_the_discounted_return_less_the_value(gamma: float) -> None:
-    rewards, values, lengths = ragged()
+def test_lambda_one_gives_the_discounted_return_minus_the_value(gamma: float) -> None:
+    rewards, values, lengths = create_ragged_batch()
     advantages, returns = gae(rewards, values, lengths, gamma=gamma, gae_lambda=1.0)
     for row, length in enumerate(lengths.tolist()):
         for t in range(length):
-            wanted = sum(gamma ** (k - t) * rewards[row, k].item() for k in range(t, length))
-            assert returns[row, t].item() == pytest.approx(wanted, rel=1e-12)
-            assert advantages[row, t].item() == pytest.approx(wanted - values[row, t].item(), rel=1e-12, abs=1e-14)
+            expected = sum(gamma ** (k - t) * rewards[row, k].item() for k in range(t, length))
+            assert returns[row, t].item() == pytest.approx(expected, rel=1e-12)
+            assert advantages[row, t].item() == pytest.approx(expected - values[row, t].item(), rel=1e-12, abs=1e-14)
 
 
-def test_rows_of_other_lengths_beside_it_do_not_change_a_row_and_padding_is_zero() -> None:
-    rewards, values, lengths = ragged()
+def test_a_row_does_not_depend_on_other_rows_and_padding_is_zero() -> None:
+    rewards, values, lengths = create_ragged_batch()
     together = gae(rewards, values, lengths, gamma=0.97, gae_lambda=0.8)
     for row, length in enumerate(lengths.tolist()):
         one = slice(row, row + 1)
@@ -58,13 +60,13 @@ def test_rows_of_other_lengths_beside_it_do_not_change_a_row_and_padding_is_zero
 
 
 def test_the_advantage_is_the_weighted_sum_of_equation_16() -> None:
-    rewards, values, lengths = ragged()
+    rewards, values, lengths = create_ragged_batch()
     advantages, _ = gae(rewards, values, lengths, gamma=0.95, gae_lambda=0.7)
     for row, length in enumerate(lengths.tolist()):
         r, v = rewards[row, :length].tolist(), [*values[row, :length].tolist(), 0.0]
         deltas = [r[t] + 0.95 * v[t + 1] - v[t] for t in range(length)]
-        wanted = [sum((0.95 * 0.7) ** k * d for k, d in enumerate(deltas[t:])) for t in range(length)]
-        assert advantages[row, :length].tolist() == pytest.approx(wanted, rel=1e-12)
+        expected = [sum((0.95 * 0.7) ** k * d for k, d in enumerate(deltas[t:])) for t in range(length)]
+        assert advantages[row, :length].tolist() == pytest.approx(expected, rel=1e-12)
 
 
 def test_shaped_rewards_are_the_price_of_the_kl_and_the_score_at_the_last_token() -> None:
@@ -73,8 +75,8 @@ def test_shaped_rewards_are_the_price_of_the_kl_and_the_score_at_the_last_token(
     assert rewards.tolist() == [[-0.5, -1.0, 1.5 + 10.0], [-2.5 - 4.0, 0.0, 0.0]]
 
 
-def test_the_sum_of_shaped_rewards_is_the_score_less_the_kl_of_the_response() -> None:
-    """gamma = lambda = 1: the first token's return is score - kl_coef * KL."""
+def test_shaped_rewards_sum_to_the_score_minus_the_kl_penalty() -> None:
+    """With gamma = lambda = 1, the return of the first token is score - kl_coef * KL."""
     scores, kl, lengths = torch.tensor([2.0]).double(), torch.tensor([[0.3, 0.1, 0.2, 9.0]]).double(), torch.tensor([3])
     rewards = shaped_rewards(scores, kl, lengths, kl_coef=0.1)
     _, returns = gae(rewards, torch.zeros_like(kl), lengths, gamma=1.0, gae_lambda=1.0)

@@ -1,4 +1,4 @@
-"""Installed as a wheel or from a git URL, Fairlead trains, samples, reports and has its manual outside the checkout."""
+"""Tests that Fairlead, installed from a wheel or a git URL, works outside the checkout."""
 
 from __future__ import annotations
 
@@ -17,34 +17,38 @@ ROOT = Path(__file__).parents[2]
 
 
 @pytest.fixture(params=["wheel", "git"])
-def bin(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
-    """The commands of an environment that has Fairlead by itself, and the libraries of this one."""
-    here = tmp_path / "environment"
-    venv.create(here, symlinks=True)
-    site = sysconfig.get_path("purelib", "venv", {"base": str(here), "platbase": str(here)})
-    Path(site, "libraries.pth").write_text(sysconfig.get_path("purelib") + "\n", "utf-8")  # no editable install in it
+def bin_directory(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
+    """The bin directory of a new environment with its own Fairlead and the dependencies of the current one."""
+    environment = tmp_path / "environment"
+    venv.create(environment, symlinks=True)
+    site = sysconfig.get_path("purelib", "venv", {"base": str(environment), "platbase": str(environment)})
+    Path(site, "libraries.pth").write_text(sysconfig.get_path("purelib") + "\n", "utf-8")  # Skips the editable install.
     pip = [sys.executable, "-m", "pip", "-q"]
     source = f"git+file://{ROOT}"
     if request.param == "wheel":
         build = ["wheel", "--no-deps", "--no-build-isolation", "-w", str(tmp_path / "dist"), str(ROOT)]
         subprocess.run([*pip, *build], check=True)
         source = str(next((tmp_path / "dist").glob("fairlead_align-*.whl")))
-    into = ["--python", str(here / "bin" / "python"), "install", "--no-deps", "--no-build-isolation", source]
-    subprocess.run([*pip, *into], check=True)
-    return here / "bin"
+    install = ["--python", str(environment / "bin" / "python"), "install", "--no-deps", "--no-build-isolation", source]
+    subprocess.run([*pip, *install], check=True)
+    return environment / "bin"
 
 
 @pytest.mark.slow
-def test_an_installed_package_does_its_main_job_outside_the_checkout(bin: Path, tmp_path: Path) -> None:
-    def fairlead(*words: str) -> str:
-        done = subprocess.run([bin / "fairlead", *words], cwd=tmp_path, env=env, capture_output=True, text=True)
-        assert done.returncode == 0, done.stderr
-        return done.stdout
+def test_an_installed_package_trains_generates_reports_and_shows_its_docs(bin_directory: Path, tmp_path: Path) -> None:
+    def fairlead(*arguments: str) -> str:
+        process = subprocess.run(
+            [bin_directory / "fairlead", *arguments], cwd=tmp_path, env=env, capture_output=True, text=True
+        )
+        assert process.returncode == 0, process.stderr
+        return process.stdout
 
     env = {key: value for key, value in os.environ.items() if key != "PYTHONPATH"}
     where = "import fairlead; print(fairlead.__file__)"
-    found = subprocess.run([bin / "python", "-c", where], cwd=tmp_path, env=env, capture_output=True, text=True)
-    assert Path(found.stdout.strip()).is_relative_to(bin.parent)
+    location = subprocess.run(
+        [bin_directory / "python", "-c", where], cwd=tmp_path, env=env, capture_output=True, text=True
+    )
+    assert Path(location.stdout.strip()).is_relative_to(bin_directory.parent)
     write(tmp_path / "rows.jsonl", DEMONSTRATIONS)
     write(tmp_path / "prompts.jsonl", PROMPTS)
     scratch = f"model.scratch={json.dumps(SCRATCH)}"

@@ -1,4 +1,4 @@
-"""The gradient of one step of an algorithm, on one rank or several, over rows whose shares differ in size."""
+"""Computes the gradients of one training step on one or more ranks, with data that splits unevenly across them."""
 
 from __future__ import annotations
 
@@ -24,30 +24,35 @@ STEP = {"train.micro_batch_tokens": 64, "data.eval_fraction": 0, "model.dtype": 
 def step(
     algorithm: str, ranks: Ranks, folder: Path, more: dict[str, Any] | None = None, rows: Any = None
 ) -> dict[str, Any]:
-    """Gradients and metrics over all ranks, how many micro-batches each of them had, and what was sampled."""
+    """Return the gradients and metrics over all ranks, each rank's number of micro-batches, and the samples."""
     settings = {**SETTINGS, "model.scratch": SCRATCH, **OWN.get(algorithm, {}), **STEP, **(more or {})}
     if settings.get("model.path"):
         settings["model.scratch"] = None
-    recipe, found = resolve({"algorithm": algorithm}, settings).recipe, find(algorithm)
-    given = PythonInputs(data=rows or ROWS[algorithm], objects={"reward": brevity})
-    stage, _ = assemble(recipe, found, given, folder, ranks=ranks)
-    source = found.source(stage)
-    scatter(stage.models.trainable, ranks)
+    recipe, definition = resolve({"algorithm": algorithm}, settings).recipe, find(algorithm)
+    inputs = PythonInputs(data=rows or ROWS[algorithm], objects={"reward": brevity})
+    stage, _ = assemble(recipe, definition, inputs, folder, ranks=ranks)
+    source = definition.source(stage)
+    randomize_parameters(stage.models.trainable, ranks)
     ranks.begin_step(1)
     micro_batches = next(iter(source))
-    metrics = backward(stage.models, found.passes(recipe.settings), micro_batches, ranks)
+    metrics = backward(stage.models, definition.passes(recipe.settings), micro_batches, ranks)
     return {
-        "gradients": {n: whole(p.grad).clone() for n, p in stage.models.trainable.items() if p.grad is not None},
+        "gradients": {
+            n: gather_full_tensor(p.grad).clone() for n, p in stage.models.trainable.items() if p.grad is not None
+        },
         "metrics": metrics,
         "micro_batches": ranks.gather(len(micro_batches)),
         "texts": [path.read_text() for path in sorted(folder.glob("rounds/000/*.jsonl"))],
-        "tokens": sampled(folder),
+        "tokens": read_sampled_tokens(folder),
     }
 
 
 @torch.no_grad()
-def scatter(parameters: Mapping[str, Tensor], ranks: Ranks) -> None:
-    """Away from the reference, so that losses that couple a batch have something to couple; the same on all ranks."""
+def randomize_parameters(parameters: Mapping[str, Tensor], ranks: Ranks) -> None:
+    """Move the weights away from the reference, identically on all ranks.
+
+    Losses that couple the examples of a batch would otherwise be trivial.
+    """
     generator = torch.Generator().manual_seed(1)
     for parameter in parameters.values():
         values = 0.05 * torch.randn(parameter.shape, generator=generator, dtype=torch.float64)
@@ -55,15 +60,15 @@ def scatter(parameters: Mapping[str, Tensor], ranks: Ranks) -> None:
         get_local_shard(parameter).copy_(values[first:last] if values.ndim else values)
 
 
-def whole(tensor: Any) -> Tensor:
-    """A tensor of which each rank has a part, in one piece."""
+def gather_full_tensor(tensor: Any) -> Tensor:
+    """Return the full version of a tensor that may be sharded across ranks."""
     return tensor.full_tensor() if hasattr(tensor, "full_tensor") else tensor
 
 
-def sampled(folder: Path) -> list[list[int]]:
-    """The tokens of each response of the first round; none where none is sampled."""
+def read_sampled_tokens(folder: Path) -> list[list[int]]:
+    """Return the tokens of each response in the first round, or an empty list if nothing was sampled."""
     path = folder / "rounds" / "000" / "round.safetensors"
     if not path.exists():
         return []
-    held = load_file(path)
-    return [ids.tolist() for ids in held["response_ids"].split(held["response_lengths"].tolist())]
+    tensors = load_file(path)
+    return [ids.tolist() for ids in tensors["response_ids"].split(tensors["response_lengths"].tolist())]

@@ -1,4 +1,4 @@
-"""What happens when memory runs out, or what fits is asked for, or a run ceases to become better."""
+"""Tests for out-of-memory recovery, the automatic micro-batch size and early stopping."""
 
 from __future__ import annotations
 
@@ -24,21 +24,21 @@ from fairlead.training.early_stopping import EarlyStopping
 from fairlead.types import Progress
 
 
-def run(folder: Path, **more: Any) -> Path:
-    given = settings("dpo", folder, **{"model.scratch": SCRATCH, "data.eval_fraction": 0, **more})
-    return fairlead.train({"algorithm": "dpo"}, given, data=ROWS["dpo"]).path
+def train_dpo(folder: Path, **overrides: Any) -> Path:
+    run_settings = settings("dpo", folder, **{"model.scratch": SCRATCH, "data.eval_fraction": 0, **overrides})
+    return fairlead.train({"algorithm": "dpo"}, run_settings, data=ROWS["dpo"]).path
 
 
-def limited(monkeypatch: pytest.MonkeyPatch, tokens: int, error: Exception) -> list[int]:
-    """Models whose training forward takes no more than so many tokens."""
-    plain, sizes = Models.forward, list[int]()
+def limit_forward_tokens(monkeypatch: pytest.MonkeyPatch, tokens: int, error: Exception) -> list[int]:
+    """Make training forward passes raise ``error`` above ``tokens`` tokens, and record their sizes."""
+    original, sizes = Models.forward, list[int]()
 
-    def forward(self: Models, batch: Any, *more: Any, **others: Any) -> Any:
+    def forward(self: Models, batch: Any, *args: Any, **kwargs: Any) -> Any:
         if torch.is_grad_enabled():
             sizes.append(batch.num_tokens)
             if batch.num_tokens > tokens:
                 raise error
-        return plain(self, batch, *more, **others)
+        return original(self, batch, *args, **kwargs)
 
     monkeypatch.setattr(Models, "forward", forward)
     return sizes
@@ -51,45 +51,45 @@ ERRORS = [
 
 
 @pytest.mark.parametrize("error", ERRORS)
-def test_a_step_for_which_memory_runs_out_is_done_again_in_smaller_parts(
+def test_a_step_that_runs_out_of_memory_is_retried_with_smaller_micro_batches(
     error: Exception, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    wanted = run(tmp_path / "whole")
-    sizes = limited(monkeypatch, 100, error)
-    got = run(tmp_path / "halved")
+    expected = train_dpo(tmp_path / "whole")
+    sizes = limit_forward_tokens(monkeypatch, 100, error)
+    actual = train_dpo(tmp_path / "halved")
     assert max(sizes) > 100 and max(sizes[-4:]) <= 100
-    notes = json.loads((got / "manifest.json").read_text())["notes"]
+    notes = json.loads((actual / "manifest.json").read_text())["notes"]
     (note,) = [note for note in notes if note.startswith("out of memory in step 1: continuing with forward passes of ")]
     tokens = int(re.findall(r"passes of (\d+) tokens", note)[0])
     assert tokens < 256
     losses = [
         [json.loads(line)["loss"] for line in (path / "metrics.jsonl").read_text().splitlines()]
-        for path in (wanted, got)
+        for path in (expected, actual)
     ]
     assert losses[1] == pytest.approx(losses[0], rel=1e-5)
-    state = json.loads((got / "checkpoints" / "step-000004" / "state.json").read_text())
+    state = json.loads((actual / "checkpoints" / "step-000004" / "state.json").read_text())
     assert (state["budget"]["tokens"], set(state["budget"]["halved"])) == (tokens, {1})
 
 
-def test_what_fits_nowhere_is_an_error_that_says_what_to_do(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    limited(monkeypatch, 3, ERRORS[0])
+def test_a_forward_pass_that_cannot_be_split_further_raises(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    limit_forward_tokens(monkeypatch, 3, ERRORS[0])
     with pytest.raises(TrainingError, match=r"step 1: out of memory in a forward pass of \d+ tokens, which cannot be"):
-        run(tmp_path)
+        train_dpo(tmp_path)
 
 
 @pytest.mark.parametrize(
-    "said",
+    "message",
     [
         "CUDA error: CUBLAS_STATUS_ALLOC_FAILED when calling `cublasCreate(handle)`",
         "CUDA error: out of memory",
         "MPS backend out of memory (MPS allocated: 17.75 GB)",
     ],
 )
-def test_want_of_memory_is_known_by_what_is_said_of_it(said: str) -> None:
-    assert is_out_of_memory(RuntimeError(said))
+def test_out_of_memory_errors_are_recognised_by_their_message(message: str) -> None:
+    assert is_out_of_memory(RuntimeError(message))
 
 
-def test_other_errors_are_not_taken_for_it() -> None:
+def test_other_errors_are_not_mistaken_for_out_of_memory() -> None:
     assert not is_out_of_memory(RuntimeError("CUDA error: an illegal memory access was encountered"))
     assert not is_out_of_memory(RuntimeError("shape mismatch"))
     assert not is_out_of_memory(MemoryError())
@@ -97,7 +97,9 @@ def test_other_errors_are_not_taken_for_it() -> None:
     assert (budget.halve(3), budget.tokens, budget.halve(4), budget.halved) == (True, 20, False, [3])
 
 
-def test_auto_takes_what_the_plan_says_will_fit(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_auto_chooses_a_micro_batch_size_that_fits_the_memory_plan(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     recipe = resolve(
         {"algorithm": "sft", "model": {"scratch": {**SCRATCH, "context_length": 4096}}},
         {"train.micro_batch_tokens": "auto", "data.max_length": 128},
@@ -107,20 +109,20 @@ def test_auto_takes_what_the_plan_says_will_fit(monkeypatch: pytest.MonkeyPatch,
 
     for free in (200e6, 2e9):
         monkeypatch.setattr(memory, "read_available_memory", lambda _, free=free: (int(free), int(3e10)))
-        found = plan_run(recipe, algorithm, build_models)
-        assert found.micro_batch_tokens % 128 == 0
-        assert found.worst <= 0.85 * free
-        double = plan_run(with_budget(recipe, 2 * found.micro_batch_tokens), algorithm, build_models)
-        assert double.worst > 0.8 * free or found.micro_batch_tokens == 65536
-    given = settings("sft", tmp_path, **{"model.scratch": SCRATCH, "train.micro_batch_tokens": "auto"})
-    path = fairlead.train({"algorithm": "sft"}, given, data=ROWS["sft"]).path
+        plan = plan_run(recipe, algorithm, build_models)
+        assert plan.micro_batch_tokens % 128 == 0
+        assert plan.worst <= 0.85 * free
+        double = plan_run(with_budget(recipe, 2 * plan.micro_batch_tokens), algorithm, build_models)
+        assert double.worst > 0.8 * free or plan.micro_batch_tokens == 65536
+    run_settings = settings("sft", tmp_path, **{"model.scratch": SCRATCH, "train.micro_batch_tokens": "auto"})
+    path = fairlead.train({"algorithm": "sft"}, run_settings, data=ROWS["sft"]).path
     assert json.loads((path / "manifest.json").read_text())["micro_batch_tokens"] >= 48
 
 
-def test_a_run_ends_when_it_has_not_become_better_for_so_long(tmp_path: Path) -> None:
-    more = {"model.scratch": SCRATCH, "train.steps": 30, "train.eval_every": 1, "train.early_stopping_patience": 3}
-    given = settings("sft", tmp_path, **{**more, "optim.learning_rate": 0.5, "optim.schedule": "constant"})
-    result = fairlead.train({"algorithm": "sft"}, given, data=ROWS["sft"])
+def test_a_run_stops_early_when_the_metric_stops_improving(tmp_path: Path) -> None:
+    overrides = {"model.scratch": SCRATCH, "train.steps": 30, "train.eval_every": 1, "train.early_stopping_patience": 3}
+    run_settings = settings("sft", tmp_path, **{**overrides, "optim.learning_rate": 0.5, "optim.schedule": "constant"})
+    result = fairlead.train({"algorithm": "sft"}, run_settings, data=ROWS["sft"])
     rows = [json.loads(line) for line in (result.path / "metrics.jsonl").read_text().splitlines()]
     losses = [row["eval/loss"] for row in rows]
     best = losses.index(min(losses))
@@ -128,13 +130,13 @@ def test_a_run_ends_when_it_has_not_become_better_for_so_long(tmp_path: Path) ->
     assert result.summary["steps"] == best + 3 < 30
 
 
-def test_patience_begins_anew_at_every_best_value() -> None:
+def test_patience_resets_at_every_new_best_value() -> None:
     patience = EarlyStopping("eval/accuracy", 2)
     over: list[bool] = []
     for step, value in enumerate([0.5, 0.4, 0.6, 0.6, 0.5]):
         patience.after_step(Progress(step, 9, {"eval/accuracy": value}, 0, 0.0))
         over.append(patience.is_over)
     assert over == [False, False, False, False, True]
-    again = EarlyStopping("eval/accuracy", 2)
-    again.load_state_dict(patience.state_dict())
-    assert again.is_over
+    restored = EarlyStopping("eval/accuracy", 2)
+    restored.load_state_dict(patience.state_dict())
+    assert restored.is_over

@@ -1,3 +1,5 @@
+"""Tests for saving, verifying, restoring and pruning checkpoints."""
+
 import errno
 import json
 import os
@@ -29,7 +31,7 @@ from fairlead.types import Progress
 
 
 class Part:
-    """A part of the run whose state is one value."""
+    """A stateful component of a run whose state is a single value."""
 
     def __init__(self, value: Any = None) -> None:
         self.value = value
@@ -41,7 +43,7 @@ class Part:
         self.value = state["value"]
 
 
-def fresh(seed: int = 0, part: Any = None) -> RunState:
+def create_state(seed: int = 0, part: Any = None) -> RunState:
     generator = torch.Generator().manual_seed(seed)
     parameters = {
         "weight": nn.Parameter(torch.randn(4, 3, generator=generator).T),  # not contiguous
@@ -60,21 +62,21 @@ def train(state: RunState, *steps: int) -> None:
         state.optimizer.step(step)
 
 
-def tensors(state: RunState) -> dict[str, Tensor]:
+def copy_tensors(state: RunState) -> dict[str, Tensor]:
     weights = {name: parameter.detach() for name, parameter in state.parameters.items()}
     return {name: value.clone() for name, value in (weights | state.optimizer.tensors()).items()}
 
 
-def assert_equal(found: dict[str, Tensor], wanted: dict[str, Tensor]) -> None:
-    assert found.keys() == wanted.keys()
-    for name, value in wanted.items():
-        assert found[name].dtype == value.dtype
-        assert torch.equal(found[name], value), name
+def assert_equal(actual: dict[str, Tensor], expected: dict[str, Tensor]) -> None:
+    assert actual.keys() == expected.keys()
+    for name, value in expected.items():
+        assert actual[name].dtype == value.dtype
+        assert torch.equal(actual[name], value), name
 
 
-def saved(folder: Path, step: int) -> Path:
-    """A whole checkpoint of ``step``; the weights say which."""
-    state = fresh(seed=step, part=step)
+def save_checkpoint(folder: Path, step: int) -> Path:
+    """Save a complete checkpoint whose weights are seeded by ``step``."""
+    state = create_state(seed=step, part=step)
     train(state, 1)
     path = folder / f"step-{step:06d}"
     state.save(path, step)
@@ -87,24 +89,24 @@ def rewrite_manifest(folder: Path, **changes: Any) -> None:
     path.write_text(serialize_manifest(manifest | changes))
 
 
-# --- there and back ------------------------------------------------------------------------------------------------
+# --- round trip ------------------------------------------------------------------------------------------------------
 
 
 def test_a_checkpoint_brings_weights_optimizer_and_parts_back_bit_for_bit(tmp_path: Path) -> None:
-    state = fresh(part={"cursor": 3, "float": 0.1 + 0.2, "none": None})
+    state = create_state(part={"cursor": 3, "float": 0.1 + 0.2, "none": None})
     train(state, 1, 2, 3)
     state.save(tmp_path / "step-000003", 3)
-    restored = fresh(seed=9)
+    restored = create_state(seed=9)
     restored.load(tmp_path / "step-000003")
-    assert_equal(tensors(restored), tensors(state))
+    assert_equal(copy_tensors(restored), copy_tensors(state))
     assert restored.parts["part"].state_dict() == {"value": {"cursor": 3, "float": 0.1 + 0.2, "none": None}}
     for each in (state, restored):
         train(each, 4, 5)
-    assert_equal(tensors(restored), tensors(state))
+    assert_equal(copy_tensors(restored), copy_tensors(state))
 
 
-def test_a_checkpoint_holds_tensors_and_json_and_the_checksum_of_every_file(tmp_path: Path) -> None:
-    folder = saved(tmp_path, 7)
+def test_a_checkpoint_contains_tensors_json_and_a_checksum_for_every_file(tmp_path: Path) -> None:
+    folder = save_checkpoint(tmp_path, 7)
     names = {path.name for path in folder.iterdir()}
     assert names == {"model.safetensors", "optimizer.safetensors", "state.json", "manifest.json"}
     manifest = json.loads((folder / "manifest.json").read_text())
@@ -113,44 +115,44 @@ def test_a_checkpoint_holds_tensors_and_json_and_the_checksum_of_every_file(tmp_
     assert os.listdir(tmp_path) == ["step-000007"]
 
 
-def test_the_weights_can_be_loaded_alone(tmp_path: Path) -> None:
-    folder, state = saved(tmp_path, 2), fresh(seed=5)
+def test_the_weights_can_be_loaded_without_the_optimizer(tmp_path: Path) -> None:
+    folder, state = save_checkpoint(tmp_path, 2), create_state(seed=5)
     before = state.optimizer.tensors()
     load_weights(folder, state.parameters)
-    wanted = load_file(folder / "model.safetensors")
-    assert_equal({name: parameter.detach() for name, parameter in state.parameters.items()}, wanted)
+    expected = load_file(folder / "model.safetensors")
+    assert_equal({name: parameter.detach() for name, parameter in state.parameters.items()}, expected)
     assert state.optimizer.tensors() == before == {}
 
 
-def test_parameters_of_another_model_are_an_error(tmp_path: Path) -> None:
-    folder, state = saved(tmp_path, 1), fresh()
+def test_parameters_of_a_different_model_raise(tmp_path: Path) -> None:
+    folder, state = save_checkpoint(tmp_path, 1), create_state()
     other = RunState({**state.parameters, "more": nn.Parameter(torch.zeros(1))}, state.optimizer, state.parts)
     with pytest.raises(CheckpointError, match=r"do not match this model: more"):
         other.load(folder)
 
 
 def test_another_number_of_threads_is_an_error_that_says_which_to_set(tmp_path: Path) -> None:
-    folder, state = saved(tmp_path, 1), fresh(seed=8)
-    before = tensors(state)
+    folder, state = save_checkpoint(tmp_path, 1), create_state(seed=8)
+    before = copy_tensors(state)
     rewrite_manifest(folder, threads=77)
     with pytest.raises(CheckpointError, match=r"trained with 77 CPU threads.*\nhint: set threads=77") as caught:
         state.load(folder)
     assert caught.value.exit_code == 6
-    assert_equal(tensors(state), before)
+    assert_equal(copy_tensors(state), before)
 
 
-# --- torn, damaged, foreign ----------------------------------------------------------------------------------------
+# --- damaged and incompatible checkpoints ----------------------------------------------------------------------------
 
 
 def remove_manifest(folder: Path) -> None:
     (folder / "manifest.json").unlink()
 
 
-def cut(name: str) -> Callable[[Path], None]:
+def truncate_file(name: str) -> Callable[[Path], None]:
     return lambda folder: os.truncate(folder / name, (folder / name).stat().st_size // 2)
 
 
-def flip(name: str) -> Callable[[Path], None]:
+def flip_bit(name: str) -> Callable[[Path], None]:
     def damage(folder: Path) -> None:
         data = bytearray((folder / name).read_bytes())
         data[-3] ^= 1
@@ -162,14 +164,14 @@ def flip(name: str) -> Callable[[Path], None]:
 DAMAGES = {
     "no manifest": remove_manifest,
     "empty manifest": lambda folder: os.truncate(folder / "manifest.json", 0),
-    "cut manifest": cut("manifest.json"),
+    "cut manifest": truncate_file("manifest.json"),
     "manifest of another kind": lambda folder: (folder / "manifest.json").write_text("[]"),
     "manifest without files": lambda folder: (folder / "manifest.json").write_text('{"format_version": 2}'),
-    "cut weights": cut("model.safetensors"),
-    "cut state": cut("state.json"),
-    "flipped weights": flip("model.safetensors"),
-    "flipped optimizer": flip("optimizer.safetensors"),
-    "flipped state": flip("state.json"),
+    "cut weights": truncate_file("model.safetensors"),
+    "cut state": truncate_file("state.json"),
+    "flipped weights": flip_bit("model.safetensors"),
+    "flipped optimizer": flip_bit("optimizer.safetensors"),
+    "flipped state": flip_bit("state.json"),
     "no weights": lambda folder: (folder / "model.safetensors").unlink(),
 }
 
@@ -178,44 +180,42 @@ DAMAGES = {
 def test_a_damaged_checkpoint_is_named_and_the_one_before_it_is_used(
     tmp_path: Path, damage: Callable[[Path], Any]
 ) -> None:
-    whole, damaged = saved(tmp_path, 1), saved(tmp_path, 2)
-    said: list[str] = []
-    assert find_latest_checkpoint(tmp_path, said.append) == damaged
-    assert said == []
+    intact, damaged = save_checkpoint(tmp_path, 1), save_checkpoint(tmp_path, 2)
+    warnings: list[str] = []
+    assert find_latest_checkpoint(tmp_path, warnings.append) == damaged
+    assert warnings == []
     damage(damaged)
-    assert find_latest_checkpoint(tmp_path, said.append) == whole
-    assert len(said) == 1
-    assert "step-000002" in said[0]
+    assert find_latest_checkpoint(tmp_path, warnings.append) == intact
+    assert len(warnings) == 1
+    assert "step-000002" in warnings[0]
 
 
-def test_no_checkpoint_is_none_and_no_word_is_lost_about_it(tmp_path: Path) -> None:
-    said: list[str] = []
-    assert find_latest_checkpoint(tmp_path / "checkpoints", said.append) is None
-    remove_manifest(saved(tmp_path, 1))
+def test_no_valid_checkpoint_returns_none_and_only_damaged_ones_are_reported(tmp_path: Path) -> None:
+    warnings: list[str] = []
+    assert find_latest_checkpoint(tmp_path / "checkpoints", warnings.append) is None
+    remove_manifest(save_checkpoint(tmp_path, 1))
     (tmp_path / ".writing-step-000002").mkdir()
-    assert said == []
-    assert find_latest_checkpoint(tmp_path, said.append) is None
-    assert len(said) == 1
+    assert warnings == []
+    assert find_latest_checkpoint(tmp_path, warnings.append) is None
+    assert len(warnings) == 1
 
 
 @pytest.mark.parametrize("bit", [1, 0x20])
-def test_any_byte_that_changes_in_any_file_is_noticed_and_the_checkpoint_before_is_used(
-    tmp_path: Path, bit: int
-) -> None:
-    before, folder = saved(tmp_path, 1), saved(tmp_path, 2)
+def test_a_changed_byte_in_any_file_is_detected_and_the_previous_checkpoint_is_used(tmp_path: Path, bit: int) -> None:
+    before, folder = save_checkpoint(tmp_path, 1), save_checkpoint(tmp_path, 2)
     for path in folder.iterdir():
         data = path.read_bytes()
         for at in range(0, len(data), 1 if path.name == "manifest.json" else 7):
             path.write_bytes(bytes([*data[:at], data[at] ^ bit, *data[at + 1 :]]))
-            said: list[str] = []
-            assert find_latest_checkpoint(tmp_path, said.append) == before, f"{path.name}, byte {at}"
-            assert len(said) == 1 and "using the previous checkpoint" in said[0]
+            warnings: list[str] = []
+            assert find_latest_checkpoint(tmp_path, warnings.append) == before, f"{path.name}, byte {at}"
+            assert len(warnings) == 1 and "using the previous checkpoint" in warnings[0]
         path.write_bytes(data)
     assert find_latest_checkpoint(tmp_path, print) == folder
 
 
-def test_a_manifest_written_before_manifests_had_a_checksum_is_of_another_version(tmp_path: Path) -> None:
-    path = saved(tmp_path, 1) / "manifest.json"
+def test_an_old_manifest_without_a_checksum_raises_a_version_error(tmp_path: Path) -> None:
+    path = save_checkpoint(tmp_path, 1) / "manifest.json"
     old = {name: value for name, value in json.loads(path.read_text()).items() if name != "sha256"}
     path.write_text(json.dumps(old | {"format_version": 1}, indent=1) + "\n")
     with pytest.raises(CheckpointError, match="has format version 1, this Fairlead reads 2"):
@@ -223,11 +223,15 @@ def test_a_manifest_written_before_manifests_had_a_checksum_is_of_another_versio
 
 
 @pytest.mark.parametrize("version", [0, 1, 3, "2", None])
-def test_another_format_version_is_an_error_and_not_passed_over(tmp_path: Path, version: Any) -> None:
-    saved(tmp_path, 1)
-    folder = saved(tmp_path, 2)
+def test_a_different_format_version_raises_instead_of_being_skipped(tmp_path: Path, version: Any) -> None:
+    save_checkpoint(tmp_path, 1)
+    folder = save_checkpoint(tmp_path, 2)
     rewrite_manifest(folder, format_version=version)
-    for act in (lambda: verify(folder), lambda: find_latest_checkpoint(tmp_path, print), lambda: fresh().load(folder)):
+    for act in (
+        lambda: verify(folder),
+        lambda: find_latest_checkpoint(tmp_path, print),
+        lambda: create_state().load(folder),
+    ):
         with pytest.raises(
             CheckpointError, match=rf"has format version {version}, this Fairlead reads 2\nhint: "
         ) as caught:
@@ -235,17 +239,17 @@ def test_another_format_version_is_an_error_and_not_passed_over(tmp_path: Path, 
         assert caught.value.exit_code == 6
 
 
-def test_the_newest_is_that_of_the_highest_step_also_after_a_million(tmp_path: Path) -> None:
-    million = saved(tmp_path, 1_000_000)
-    saved(tmp_path, 999_999)
+def test_the_latest_checkpoint_is_found_numerically_beyond_a_million_steps(tmp_path: Path) -> None:
+    million = save_checkpoint(tmp_path, 1_000_000)
+    save_checkpoint(tmp_path, 999_999)
     assert find_latest_checkpoint(tmp_path, print) == million
 
 
 # --- writing -------------------------------------------------------------------------------------------------------
 
 
-def test_a_whole_checkpoint_is_not_written_again_and_a_damaged_one_is(tmp_path: Path) -> None:
-    folder, state = saved(tmp_path, 1), fresh(seed=4)
+def test_an_intact_checkpoint_is_not_rewritten_but_a_damaged_one_is(tmp_path: Path) -> None:
+    folder, state = save_checkpoint(tmp_path, 1), create_state(seed=4)
     first = (folder / "manifest.json").read_bytes()
     state.save(folder, 1)
     assert (folder / "manifest.json").read_bytes() == first
@@ -253,67 +257,72 @@ def test_a_whole_checkpoint_is_not_written_again_and_a_damaged_one_is(tmp_path: 
         damage(folder)
         state.save(folder, 1)
         assert verify(folder) is None
-        load_weights(folder, restored := fresh().parameters)
+        load_weights(folder, restored := create_state().parameters)
         assert torch.equal(restored["weight"], state.parameters["weight"])
 
 
-def test_what_a_killed_process_left_is_replaced(tmp_path: Path) -> None:
-    left = tmp_path / ".writing-step-000001"
-    left.mkdir()
-    (left / "rubbish").touch()
-    folder = saved(tmp_path, 1)
+def test_a_partial_checkpoint_from_a_killed_process_is_replaced(tmp_path: Path) -> None:
+    partial = tmp_path / ".writing-step-000001"
+    partial.mkdir()
+    (partial / "rubbish").touch()
+    folder = save_checkpoint(tmp_path, 1)
     assert verify(folder) is None
     assert os.listdir(tmp_path) == ["step-000001"]
 
 
-def full(*_: Any) -> None:
+def raise_disk_full(*_: Any) -> None:
     raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
 
-def full_at_the_second_file() -> Callable[..., None]:
-    calls = iter([real_save_file, full])
+def fail_on_second_file() -> Callable[..., None]:
+    calls = iter([real_save_file, raise_disk_full])
     return lambda *arguments: next(calls)(*arguments)
 
 
 @pytest.mark.parametrize(
     ("name", "failing"),
-    [("save_file", full), ("save_file", full_at_the_second_file()), ("write_text", full), ("fsync", full)],
+    [
+        ("save_file", raise_disk_full),
+        ("save_file", fail_on_second_file()),
+        ("write_text", raise_disk_full),
+        ("fsync", raise_disk_full),
+    ],
     ids=["weights", "optimizer", "state", "sync"],
 )
-def test_a_full_disk_leaves_the_checkpoint_before_and_nothing_of_the_new_one(
+def test_a_full_disk_keeps_the_previous_checkpoint_and_leaves_no_partial_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, failing: Callable[..., None]
 ) -> None:
-    before = saved(tmp_path, 1)
+    before = save_checkpoint(tmp_path, 1)
     with monkeypatch.context() as patch:
         patch.setattr(stored if name == "save_file" else checkpoint, name, failing)
         with pytest.raises(CheckpointError, match=r"step 2 could not be written .*No space left.*\nhint: ") as caught:
-            saved(tmp_path, 2)
+            save_checkpoint(tmp_path, 2)
     assert caught.value.exit_code == 6
     assert os.listdir(tmp_path) == ["step-000001"]
     assert find_latest_checkpoint(tmp_path, print) == before
-    assert verify(saved(tmp_path, 2)) is None
+    assert verify(save_checkpoint(tmp_path, 2)) is None
 
 
 @pytest.mark.skipif(not Path("/dev/full").is_char_device(), reason="no device that is always full")
-def test_a_device_that_is_full_is_a_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Opened and written by Python alone: what writes by renaming would replace the device."""
+def test_a_write_to_dev_full_is_reported_as_a_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The device is opened directly, because a writer that renames a temporary file would replace it."""
 
-    def to_full(path: Path, text: str) -> None:
+    def write_to_dev_full(path: Path, text: str) -> None:
         with open("/dev/full", "w") as file:
             file.write(text)
 
-    before = saved(tmp_path, 1)
+    before = save_checkpoint(tmp_path, 1)
     with monkeypatch.context() as patch:
-        patch.setattr(checkpoint, "write_text", to_full)
+        patch.setattr(checkpoint, "write_text", write_to_dev_full)
         with pytest.raises(CheckpointError, match=r"step 2 could not be written .*No space left"):
-            saved(tmp_path, 2)
+            save_checkpoint(tmp_path, 2)
     assert os.listdir(tmp_path) == ["step-000001"]
     assert find_latest_checkpoint(tmp_path, print) == before
 
 
-def test_a_file_that_cannot_be_written_to_its_end_leaves_nothing(tmp_path: Path) -> None:
-    """The system refuses files of more than 64 kB, the weights are 400 kB: the error is that of the real writer."""
-    before, parameters = saved(tmp_path, 1), {"weight": nn.Parameter(torch.zeros(100_000))}
+def test_a_write_that_fails_partway_leaves_no_partial_checkpoint(tmp_path: Path) -> None:
+    """Files are limited to 64 kB and the weights take 400 kB, so the error comes from the real writer."""
+    before, parameters = save_checkpoint(tmp_path, 1), {"weight": nn.Parameter(torch.zeros(100_000))}
     state = RunState(parameters, Optimizer(OptimSection(), parameters, 1), {})
     soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (1 << 16, hard))
@@ -326,14 +335,14 @@ def test_a_file_that_cannot_be_written_to_its_end_leaves_nothing(tmp_path: Path)
     assert find_latest_checkpoint(tmp_path, print) == before
 
 
-def test_a_folder_that_cannot_be_made_is_an_error_of_the_checkpoint(tmp_path: Path) -> None:
+def test_a_folder_that_cannot_be_created_raises_a_checkpoint_error(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(CheckpointError, match="step 1 could not be written"):
-        saved(tmp_path / "file", 1)
+        save_checkpoint(tmp_path / "file", 1)
 
 
-def test_a_mistake_of_the_program_is_no_full_disk_and_leaves_nothing_either(tmp_path: Path) -> None:
-    state = fresh(part=object())
+def test_a_programming_error_propagates_and_leaves_no_partial_checkpoint(tmp_path: Path) -> None:
+    state = create_state(part=object())
     with pytest.raises(TypeError, match="not JSON serializable"):
         state.save(tmp_path / "step-000001", 1)
     assert os.listdir(tmp_path) == []
@@ -342,11 +351,13 @@ def test_a_mistake_of_the_program_is_no_full_disk_and_leaves_nothing_either(tmp_
 # --- when to save --------------------------------------------------------------------------------------------------
 
 
-def steps_of(folder: Path) -> list[int]:
+def list_saved_steps(folder: Path) -> list[int]:
     return sorted(int(path.name.removeprefix("step-")) for path in folder.iterdir())
 
 
-def walk(checkpointer: Checkpointer, num_steps: int, metrics: Callable[[int], dict[str, float]] = lambda _: {}) -> None:
+def run_steps(
+    checkpointer: Checkpointer, num_steps: int, metrics: Callable[[int], dict[str, float]] = lambda _: {}
+) -> None:
     for step in range(1, num_steps + 1):
         checkpointer.after_step(Progress(step, num_steps, metrics(step), 0, 0.0))
 
@@ -358,48 +369,48 @@ def walk(checkpointer: Checkpointer, num_steps: int, metrics: Callable[[int], di
 def test_checkpoints_are_saved_every_so_many_steps_and_at_the_end(
     tmp_path: Path, every: str | int, wanted: list[int]
 ) -> None:
-    walk(Checkpointer(tmp_path, fresh(), every=every, keep=99, best=None), 7)
-    assert steps_of(tmp_path) == wanted
+    run_steps(Checkpointer(tmp_path, create_state(), every=every, keep=99, best=None), 7)
+    assert list_saved_steps(tmp_path) == wanted
     assert all(verify(path) is None for path in tmp_path.iterdir())
 
 
-def test_checkpoints_are_saved_when_the_time_since_the_last_one_is_up(
+def test_checkpoints_are_saved_when_the_time_interval_has_elapsed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """One step takes 4 of the 10 seconds: saved after 12, and again 12 later."""
+    """Each step takes 4 seconds and the interval is 10 seconds, so a checkpoint is saved every 12 seconds."""
     now = 1000.0
     monkeypatch.setattr(checkpoint.time, "monotonic", lambda: now)
-    checkpointer = Checkpointer(tmp_path, fresh(), every="10s", keep=99, best=None)
+    checkpointer = Checkpointer(tmp_path, create_state(), every="10s", keep=99, best=None)
     for step in range(1, 9):
         now += 4
         checkpointer.after_step(Progress(step, 100, {}, 0, 0.0))
-    assert steps_of(tmp_path) == [3, 6]
+    assert list_saved_steps(tmp_path) == [3, 6]
 
 
-def test_only_the_newest_checkpoints_stay(tmp_path: Path) -> None:
-    walk(Checkpointer(tmp_path, fresh(), every=1, keep=2, best=None), 6)
-    assert steps_of(tmp_path) == [5, 6]
+def test_only_the_newest_checkpoints_are_kept(tmp_path: Path) -> None:
+    run_steps(Checkpointer(tmp_path, create_state(), every=1, keep=2, best=None), 6)
+    assert list_saved_steps(tmp_path) == [5, 6]
 
 
-def test_what_a_kill_left_to_be_pruned_is_pruned_when_the_run_ends(tmp_path: Path) -> None:
-    checkpointer = Checkpointer(tmp_path, fresh(), every=1, keep=2, best=None)
-    walk(checkpointer, 3)
+def test_checkpoints_left_unpruned_by_a_kill_are_pruned_when_the_run_ends(tmp_path: Path) -> None:
+    checkpointer = Checkpointer(tmp_path, create_state(), every=1, keep=2, best=None)
+    run_steps(checkpointer, 3)
     (tmp_path / "step-000001").mkdir()
     checkpointer.close()
-    assert steps_of(tmp_path) == [2, 3]
+    assert list_saved_steps(tmp_path) == [2, 3]
 
 
-def test_pruning_goes_by_number_also_after_a_million(tmp_path: Path) -> None:
-    checkpointer = Checkpointer(tmp_path, fresh(), every=1, keep=1, best=None)
+def test_pruning_sorts_numerically_beyond_a_million_steps(tmp_path: Path) -> None:
+    checkpointer = Checkpointer(tmp_path, create_state(), every=1, keep=1, best=None)
     for step in (999_998, 999_999, 1_000_000, 1_000_001):
         checkpointer.after_step(Progress(step, 2_000_000, {}, 0, 0.0))
-    assert steps_of(tmp_path) == [1_000_001]
+    assert list_saved_steps(tmp_path) == [1_000_001]
 
 
 @pytest.mark.parametrize(
     ("best", "values", "step"),
     [
-        ("eval/loss", [3.0, 1.0, 2.0, 1.0, 4.0], 2),  # smaller is better; the first of equals stays
+        ("eval/loss", [3.0, 1.0, 2.0, 1.0, 4.0], 2),  # Smaller is better, and the first of equal values wins.
         ("eval/perplexity", [9.0, 8.0, 7.0, 8.0, 9.0], 3),
         ("-objective/kl", [3.0, 2.0, 9.0, 9.0, 9.0], 2),
         ("-eval/loss", [3.0, 1.0, 2.0, 1.0, 4.0], 2),
@@ -410,41 +421,41 @@ def test_pruning_goes_by_number_also_after_a_million(tmp_path: Path) -> None:
 def test_the_best_checkpoint_is_saved_at_once_and_stays_besides(
     tmp_path: Path, best: str, values: list[float], step: int
 ) -> None:
-    checkpointer = Checkpointer(tmp_path, fresh(), every="never", keep=1, best=best)
-    walk(checkpointer, 5, lambda at: {best.removeprefix("-"): values[at - 1]})
+    checkpointer = Checkpointer(tmp_path, create_state(), every="never", keep=1, best=best)
+    run_steps(checkpointer, 5, lambda at: {best.removeprefix("-"): values[at - 1]})
     assert checkpointer.best_step == step
     assert checkpointer.best_value == values[step - 1]
-    assert steps_of(tmp_path) == [step, 5]
+    assert list_saved_steps(tmp_path) == [step, 5]
 
 
 def test_a_model_that_was_best_before_the_first_step_is_kept(tmp_path: Path) -> None:
-    checkpointer = Checkpointer(tmp_path, fresh(), every=1, keep=1, best="eval/loss")
+    checkpointer = Checkpointer(tmp_path, create_state(), every=1, keep=1, best="eval/loss")
     checkpointer.after_step(Progress(0, 4, {"eval/loss": 1.0}, 0, 0.0))
-    walk(checkpointer, 4, lambda _: {"eval/loss": 2.0})
+    run_steps(checkpointer, 4, lambda _: {"eval/loss": 2.0})
     assert checkpointer.best_step == 0
-    assert steps_of(tmp_path) == [0, 4]
+    assert list_saved_steps(tmp_path) == [0, 4]
     assert verify(checkpointer.path(0)) is None
 
 
-def test_steps_without_the_metric_leave_the_best_alone(tmp_path: Path) -> None:
-    checkpointer = Checkpointer(tmp_path, fresh(), every="never", keep=1, best="eval/loss")
-    walk(checkpointer, 5, lambda at: {"eval/loss": 1.0} if at == 2 else {"loss": 0.0})
-    assert (checkpointer.best_step, steps_of(tmp_path)) == (2, [2, 5])
+def test_steps_without_the_metric_do_not_change_the_best_checkpoint(tmp_path: Path) -> None:
+    checkpointer = Checkpointer(tmp_path, create_state(), every="never", keep=1, best="eval/loss")
+    run_steps(checkpointer, 5, lambda at: {"eval/loss": 1.0} if at == 2 else {"loss": 0.0})
+    assert (checkpointer.best_step, list_saved_steps(tmp_path)) == (2, [2, 5])
 
 
-def test_what_was_best_survives_a_restart(tmp_path: Path) -> None:
-    first = Checkpointer(tmp_path, fresh(), every="never", keep=1, best="eval/loss")
+def test_the_best_step_and_value_survive_a_restart(tmp_path: Path) -> None:
+    first = Checkpointer(tmp_path, create_state(), every="never", keep=1, best="eval/loss")
     first.after_step(Progress(1, 9, {"eval/loss": 1.0}, 0, 0.0))
-    second = Checkpointer(tmp_path, fresh(), every="never", keep=1, best="eval/loss")
+    second = Checkpointer(tmp_path, create_state(), every="never", keep=1, best="eval/loss")
     second.load_state_dict(json.loads(json.dumps(first.state_dict())))
     second.after_step(Progress(2, 9, {"eval/loss": 2.0}, 0, 0.0))
-    assert (second.best_step, second.best_value, steps_of(tmp_path)) == (1, 1.0, [1])
+    assert (second.best_step, second.best_value, list_saved_steps(tmp_path)) == (1, 1.0, [1])
 
 
-def test_a_checkpoint_knows_that_it_is_the_best(tmp_path: Path) -> None:
-    """The state is taken after the comparison, so that a run continued from the best knows it."""
+def test_the_best_checkpoint_records_itself_as_the_best(tmp_path: Path) -> None:
+    """The state is saved after the comparison, so a run that resumes from the best checkpoint knows its value."""
     parts: dict[str, Any] = {}
-    state = RunState(fresh().parameters, fresh().optimizer, parts)
+    state = RunState(create_state().parameters, create_state().optimizer, parts)
     parts["checkpointer"] = checkpointer = Checkpointer(tmp_path, state, every="never", keep=1, best="eval/loss")
     checkpointer.after_step(Progress(3, 9, {"eval/loss": 0.5}, 0, 0.0))
     stored = json.loads((checkpointer.path(3) / "state.json").read_text())
@@ -453,7 +464,7 @@ def test_a_checkpoint_knows_that_it_is_the_best(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(("reason", "code"), [("SIGINT", 130), ("SIGTERM", 143)])
 def test_a_request_to_stop_saves_and_interrupts(tmp_path: Path, reason: str, code: int) -> None:
-    checkpointer = Checkpointer(tmp_path, fresh(), every="never", keep=2, best=None)
+    checkpointer = Checkpointer(tmp_path, create_state(), every="never", keep=2, best=None)
     checkpointer.after_step(Progress(1, 9, {}, 0, 0.0))
     checkpointer.stop_reason = reason
     with pytest.raises(
@@ -461,20 +472,22 @@ def test_a_request_to_stop_saves_and_interrupts(tmp_path: Path, reason: str, cod
     ) as caught:
         checkpointer.after_step(Progress(2, 9, {}, 0, 0.0))
     assert caught.value.exit_code == code
-    assert steps_of(tmp_path) == [2]
+    assert list_saved_steps(tmp_path) == [2]
     assert verify(checkpointer.path(2)) is None
 
 
 def test_a_request_to_stop_at_the_last_step_lets_the_run_finish(tmp_path: Path) -> None:
-    checkpointer = Checkpointer(tmp_path, fresh(), every="never", keep=2, best=None)
+    checkpointer = Checkpointer(tmp_path, create_state(), every="never", keep=2, best=None)
     checkpointer.stop_reason = "SIGINT"
     checkpointer.after_step(Progress(9, 9, {}, 0, 0.0))
-    assert steps_of(tmp_path) == [9]
+    assert list_saved_steps(tmp_path) == [9]
 
 
-def test_nothing_is_said_to_be_saved_when_the_disk_is_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    checkpointer = Checkpointer(tmp_path, fresh(), every="never", keep=2, best=None)
+def test_a_stop_request_on_a_full_disk_raises_instead_of_reporting_a_checkpoint(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    checkpointer = Checkpointer(tmp_path, create_state(), every="never", keep=2, best=None)
     checkpointer.stop_reason = "SIGINT"
-    monkeypatch.setattr(stored, "save_file", full)
+    monkeypatch.setattr(stored, "save_file", raise_disk_full)
     with pytest.raises(CheckpointError, match="could not be written"):
         checkpointer.after_step(Progress(2, 9, {}, 0, 0.0))

@@ -1,4 +1,4 @@
-"""Several ranks do what one process does, and end together when one of them cannot go on."""
+"""Tests that several ranks compute the same results as one process, and stop together when one of them fails."""
 
 from __future__ import annotations
 
@@ -26,20 +26,20 @@ from fairlead.training.distributed import SHORT_MESSAGE_BYTES, Group
 from fairlead.types import Ranks
 
 
-class Seat(Ranks):
-    """One of several ranks, of which only the sharing is asked."""
+class FakeRank(Ranks):
+    """One of several ranks. It can split work but cannot communicate."""
 
     def __init__(self, rank: int, size: int) -> None:
         self.rank, self.size = rank, size
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 8])
-def test_shares_hold_every_item_once_and_differ_by_less_than_the_largest(size: int) -> None:
-    draw = random.Random(size)
+def test_splits_contain_every_item_once_and_are_balanced(size: int) -> None:
+    rng = random.Random(size)
     for number in (0, 1, 5, 40):
-        sizes = [draw.randint(1, 100) for _ in range(number)]
-        shares = [Seat(rank, size).split_by_size(sizes) for rank in range(size)]
-        parts = [list(Seat(rank, size).split_range(number)) for rank in range(size)]
+        sizes = [rng.randint(1, 100) for _ in range(number)]
+        shares = [FakeRank(rank, size).split_by_size(sizes) for rank in range(size)]
+        parts = [list(FakeRank(rank, size).split_range(number)) for rank in range(size)]
         assert sorted(i for share in shares for i in share) == list(range(number))
         assert [i for part in parts for i in part] == list(range(number))
         loads = [sum(sizes[i] for i in share) for share in shares]
@@ -47,8 +47,8 @@ def test_shares_hold_every_item_once_and_differ_by_less_than_the_largest(size: i
         assert max(map(len, parts)) - min(map(len, parts)) <= 1
 
 
-def test_what_one_rank_says_all_know(tmp_path: Path) -> None:
-    def say(ranks: Group) -> Any:
+def test_collectives_give_every_rank_the_same_result(tmp_path: Path) -> None:
+    def communicate(ranks: Group) -> Any:
         long = "é" * (SHORT_MESSAGE_BYTES * ranks.rank)
         tensors = {"a": torch.arange(3.0), "b": torch.tensor(True)} if ranks.rank else {}
         return [
@@ -59,12 +59,12 @@ def test_what_one_rank_says_all_know(tmp_path: Path) -> None:
             ranks.gather_concat([torch.full((2,), float(ranks.rank)), torch.tensor([7.0])] if ranks.rank else []),
         ]
 
-    first, second = on_ranks(2, tmp_path, say)
-    for said, tensors, leader, sums, whole in (first, second):
-        assert said == [[0, float("inf"), ""], [1, float("inf"), "é" * SHORT_MESSAGE_BYTES]]
+    first, second = on_ranks(2, tmp_path, communicate)
+    for gathered, tensors, leader, sums, concatenated in (first, second):
+        assert gathered == [[0, float("inf"), ""], [1, float("inf"), "é" * SHORT_MESSAGE_BYTES]]
         assert tensors[0] == {} and tensors[1]["a"].tolist() == [0, 1, 2] and bool(tensors[1]["b"])
         assert leader == "leader" and sums == {"both": 1.0, "only 0": 2.0, "only 1": 2.0}
-        assert whole.tolist() == [1, 1, 7]
+        assert concatenated.tolist() == [1, 1, 7]
 
 
 OFFLINE: list[tuple[str, dict[str, Any]]] = [
@@ -88,68 +88,72 @@ ONLINE: list[tuple[str, dict[str, Any]]] = [
 ]
 
 
-def differences(size: int, cases: list[tuple[str, dict[str, Any]]], folder: Path) -> dict[str, float]:
-    """Largest relative difference of a gradient on so many ranks from that of one process, by case."""
+def measure_gradient_errors(size: int, cases: list[tuple[str, dict[str, Any]]], folder: Path) -> dict[str, float]:
+    """Return each case's largest relative gradient error between ``size`` ranks and a single process."""
 
     def work(ranks: Ranks) -> list[Any]:
         return [
-            step(algorithm, ranks, folder / f"{ranks.size}-{number}", more)
-            for number, (algorithm, more) in enumerate(cases)
+            step(algorithm, ranks, folder / f"{ranks.size}-{number}", overrides)
+            for number, (algorithm, overrides) in enumerate(cases)
         ]
 
     alone, several = on_ranks(1, folder / "one", lambda _: work(Ranks())), on_ranks(size, folder / "several", work)
     assert not any(isinstance(each, str) for each in (*alone, *several)), (alone, several)
-    found: dict[str, float] = {}
-    for (algorithm, more), wanted, *got in zip(cases, alone[0], *several, strict=True):
-        name = f"{algorithm} {more}"
-        assert len({tuple(each["micro_batches"]) for each in got}) == 1 and len(got[0]["micro_batches"]) == size, name
-        for each in got:
-            assert each["metrics"] == pytest.approx(wanted["metrics"], rel=1e-9, abs=1e-12, nan_ok=True), name
-            assert each["texts"] == wanted["texts"], name
-            found[name] = max(found.get(name, 0.0), relative_error(each["gradients"], wanted["gradients"]))
-        for tensors in zip(*(each["gradients"].values() for each in got), strict=True):
+    errors: dict[str, float] = {}
+    for (algorithm, overrides), expected, *actual in zip(cases, alone[0], *several, strict=True):
+        name = f"{algorithm} {overrides}"
+        assert (
+            len({tuple(each["micro_batches"]) for each in actual}) == 1 and len(actual[0]["micro_batches"]) == size
+        ), name
+        for each in actual:
+            assert each["metrics"] == pytest.approx(expected["metrics"], rel=1e-9, abs=1e-12, nan_ok=True), name
+            assert each["texts"] == expected["texts"], name
+            errors[name] = max(errors.get(name, 0.0), relative_error(each["gradients"], expected["gradients"]))
+        for tensors in zip(*(each["gradients"].values() for each in actual), strict=True):
             assert all(torch.equal(tensors[0], other) for other in tensors), name
-    return found
+    return errors
 
 
-def test_two_ranks_have_the_gradients_of_one(tmp_path: Path) -> None:
-    found = differences(2, OFFLINE, tmp_path)
-    assert len(found) == len(OFFLINE) and max(found.values()) <= 1e-12, found
+def test_two_ranks_give_the_same_gradients_as_one(tmp_path: Path) -> None:
+    errors = measure_gradient_errors(2, OFFLINE, tmp_path)
+    assert len(errors) == len(OFFLINE) and max(errors.values()) <= 1e-12, errors
 
 
-def test_two_ranks_sample_the_texts_of_one_and_have_its_gradients(tmp_path: Path) -> None:
-    found = differences(2, ONLINE, tmp_path)
-    assert len(found) == len(ONLINE) and max(found.values()) <= 1e-12, found
+def test_two_ranks_give_the_same_samples_and_gradients_as_one(tmp_path: Path) -> None:
+    errors = measure_gradient_errors(2, ONLINE, tmp_path)
+    assert len(errors) == len(ONLINE) and max(errors.values()) <= 1e-12, errors
 
 
 @pytest.mark.slow
-def test_four_ranks_have_the_texts_and_gradients_of_one(tmp_path: Path) -> None:
-    found = differences(4, OFFLINE + ONLINE, tmp_path)
-    assert max(found.values()) <= 1e-12, found
+def test_four_ranks_give_the_same_samples_and_gradients_as_one(tmp_path: Path) -> None:
+    errors = measure_gradient_errors(4, OFFLINE + ONLINE, tmp_path)
+    assert max(errors.values()) <= 1e-12, errors
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("size", [2, 4])
-def test_in_fp32_they_agree_within_one_in_a_hundred_thousand(size: int, tmp_path: Path) -> None:
-    found = differences(size, [(name, {**more, "model.dtype": "float32"}) for name, more in OFFLINE], tmp_path)
-    assert max(found.values()) <= 1e-5, found
+def test_fp32_gradients_agree_within_one_in_a_hundred_thousand(size: int, tmp_path: Path) -> None:
+    errors = measure_gradient_errors(
+        size, [(name, {**overrides, "model.dtype": "float32"}) for name, overrides in OFFLINE], tmp_path
+    )
+    assert max(errors.values()) <= 1e-5, errors
 
 
-# --- when one cannot go on ---
+# --- rank failures ---------------------------------------------------------------------------------------------------
 
 
-def test_the_error_of_one_is_the_error_of_all(tmp_path: Path) -> None:
+def test_an_error_on_one_rank_is_raised_on_all_ranks(tmp_path: Path) -> None:
     def work(ranks: Group) -> Any:
-        seen = list[str]()
+        messages = list[str]()
         for error in (TrainingError("no loss"), torch.OutOfMemoryError("CUDA out of memory")):
             try:
                 with ranks.shared_errors():
                     if ranks.rank == 1:
                         raise error
                     ranks.gather("the others are still busy")
-            except Exception as found:
-                seen.append(f"{type(found).__name__}: {found}")
-        return [*seen, ranks.gather("and go on")]
+            except Exception as caught:
+                messages.append(f"{type(caught).__name__}: {caught}")
+        return [*messages, ranks.gather("and go on")]
 
     first, second = on_ranks(2, tmp_path, work)
     assert first[:2] == [
@@ -160,50 +164,50 @@ def test_the_error_of_one_is_the_error_of_all(tmp_path: Path) -> None:
     assert first[2] == second[2] == ["and go on"] * 2
 
 
-def test_a_step_that_ran_out_of_memory_gives_its_memory_back(tmp_path: Path) -> None:
+def test_a_step_that_runs_out_of_memory_frees_its_activations(tmp_path: Path) -> None:
     def work(ranks: Group) -> bool:
-        held: list[Any] = []
+        references: list[Any] = []
 
         def fail() -> None:
             activations = torch.zeros(3)
-            held.append(weakref.ref(activations))
+            references.append(weakref.ref(activations))
             raise torch.OutOfMemoryError("CUDA out of memory")
 
         with contextlib.suppress(torch.OutOfMemoryError), ranks.shared_errors():
             fail()
         gc.collect()
-        return held[0]() is None
+        return references[0]() is None
 
     assert on_ranks(2, tmp_path, work) == [True, True]
 
 
-@pytest.mark.parametrize("way", ["fails", "dies", "hangs"])
-def test_when_one_rank_is_gone_the_others_stop_and_name_it_and_its_step(way: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("failure", ["fails", "dies", "hangs"])
+def test_when_a_rank_fails_the_others_stop_and_report_the_rank_and_step(failure: str, tmp_path: Path) -> None:
     def work(ranks: Group) -> None:
         ranks.begin_step(7)
         if ranks.rank == 1:
-            if way == "fails":
+            if failure == "fails":
                 raise ValueError("the shelf is bare")
-            if way == "dies":
+            if failure == "dies":
                 os.kill(os.getpid(), signal.SIGKILL)
             time.sleep(15)
             os.kill(os.getpid(), signal.SIGKILL)
         ranks.begin_step(8)
         ranks.gather(None)
 
-    found = on_ranks(3, tmp_path, work, timeout=5.0)
-    wanted = {
+    errors = on_ranks(3, tmp_path, work, timeout=5.0)
+    patterns = {
         "fails": r"RanksError: rank 1 \(process \d+ on .*\) in step 7 failed: .*the shelf is bare",
         "dies": r"RanksError: rank 1 \(process \d+ on .*\) in step 7 died",
         "hangs": r"RanksError: rank 1 \(process \d+ on .*\) in step 7 did not respond for \d+ s",
     }
-    for each in (found[0], found[2]):
-        assert re.match(wanted[way], each), each
+    for each in (errors[0], errors[2]):
+        assert re.match(patterns[failure], each), each
     assert RanksError.exit_code == 8
 
 
-def test_a_rank_that_hangs_in_a_sharded_step_is_named(tmp_path: Path) -> None:
-    """Where a device waits for the others inside its forward pass, which has no end of its own."""
+def test_a_rank_that_hangs_in_a_sharded_step_is_reported(tmp_path: Path) -> None:
+    """With sharding, a device waits for the others inside its forward pass, which has no timeout of its own."""
 
     def work(ranks: Group) -> None:
         ranks.is_sharded = True
@@ -214,18 +218,21 @@ def test_a_rank_that_hangs_in_a_sharded_step_is_named(tmp_path: Path) -> None:
         with ranks.shared_errors():
             pass
 
-    found = on_ranks(2, tmp_path, work, timeout=4.0)
-    assert re.match(r"RanksError: rank 1 \(.*\) in step 7 did not respond for \d+ s", found[0]), found[0]
+    errors = on_ranks(2, tmp_path, work, timeout=4.0)
+    assert re.match(r"RanksError: rank 1 \(.*\) in step 7 did not respond for \d+ s", errors[0]), errors[0]
 
 
-def test_a_process_outlives_a_failed_exchange_between_gpus(monkeypatch: pytest.MonkeyPatch) -> None:
-    """torchrun asks for its end, before which nothing could be said; read when the group is made."""
-    known: dict[str, str] = {}
+def test_a_process_survives_a_failed_nccl_collective(monkeypatch: pytest.MonkeyPatch) -> None:
+    """torchrun's default ends the process before it can report anything.
+
+    The environment variable that controls this is read when the process group is created.
+    """
+    environment: dict[str, str] = {}
     for name in distributed.NCCL_ENVIRONMENT:
         monkeypatch.setenv(name, "1")
-    monkeypatch.setattr(dist, "init_process_group", lambda *_, **__: known.update(os.environ))
+    monkeypatch.setattr(dist, "init_process_group", lambda *_, **__: environment.update(os.environ))
     group = Group(dist.HashStore(), 0, 2, device=torch.device("cuda"), timeout=5.0)
-    assert known["TORCH_NCCL_ASYNC_ERROR_HANDLING"] == "2"  # the exchange is given up, the process is not
+    assert environment["TORCH_NCCL_ASYNC_ERROR_HANDLING"] == "2"  # Abort the collective but not the process.
 
     class Device:
         ended = 0
@@ -239,13 +246,16 @@ def test_a_process_outlives_a_failed_exchange_between_gpus(monkeypatch: pytest.M
     assert device.ended == 1
 
 
-def test_gradients_are_summed_in_parts_of_bounded_size(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Of 4, 6, 2 and 3 numbers at most 8 go at once; nobody has the last, and the first rank alone the third."""
+def test_gradients_are_summed_in_buckets_of_bounded_size(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The parameters have 4, 6, 2 and 3 elements, and a bucket takes at most 8.
+
+    Only the first rank has a gradient for the third parameter, and no rank has one for the last.
+    """
     monkeypatch.setattr(optimizers, "BUCKET_ELEMENTS", 8)
 
     def work(ranks: Group) -> Any:
-        sent, plain = list[int](), ranks._all_reduce
-        monkeypatch.setattr(ranks, "_all_reduce", lambda tensor: (sent.append(tensor.numel()), plain(tensor)))
+        sent, original = list[int](), ranks._all_reduce
+        monkeypatch.setattr(ranks, "_all_reduce", lambda tensor: (sent.append(tensor.numel()), original(tensor)))
         parameters = [torch.nn.Parameter(torch.zeros(size)) for size in (4, 6, 2, 3)]
         for parameter in parameters[: 3 - ranks.rank]:
             parameter.grad = torch.full_like(parameter, 1.0 + ranks.rank)

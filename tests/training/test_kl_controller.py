@@ -1,4 +1,4 @@
-"""The controller on simulated policies, whose response to the learning rate is known."""
+"""Tests the KL controller on simulated policies whose response to the learning rate is known."""
 
 import math
 import random

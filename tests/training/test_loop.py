@@ -1,4 +1,4 @@
-"""What the loop refuses, and what it takes from a source that has a say in its pace."""
+"""Tests the training loop's error checks, host synchronisation, per-step pacing and dropout."""
 
 from __future__ import annotations
 
@@ -26,15 +26,15 @@ PASSES = (Pass("policy", (Term("nll", "token", nll),), frozenset({"logprobs"})),
 def test_a_batch_in_which_every_token_is_masked_is_refused_by_name() -> None:
     batch = token_batch(TREES, packed=True, pad_id=0)
     masked = replace(batch, loss_mask=torch.zeros_like(batch.loss_mask), counts={**batch.counts, "token": 0.0})
-    made = models(("policy",))
+    role_models = models(("policy",))
     with pytest.raises(TrainingError, match=r"step 7: .*no token in the batch contributes to the loss"):
-        backward(made, PASSES, [masked], step=7)
-    assert backward(made, PASSES, [masked, batch])["loss"] > 0
+        backward(role_models, PASSES, [masked], step=7)
+    assert backward(role_models, PASSES, [masked, batch])["loss"] > 0
 
 
-def test_the_host_asks_for_nothing_while_a_step_is_computed() -> None:
-    """Not for what was measured, which it reads at the end, nor for the places of the tokens that count."""
-    made, batch = models(("policy",)), token_batch(TREES, packed=True, pad_id=0)
+def test_the_host_does_not_synchronise_during_a_step() -> None:
+    """Metrics are read only at the end of the step, and loss token positions are computed on the host."""
+    role_models, batch = models(("policy",)), token_batch(TREES, packed=True, pad_id=0)
 
     def loss(outputs: Outputs, batch: TokenBatch) -> tuple[torch.Tensor, Metrics]:
         total = (outputs.logprobs**2).sum()
@@ -42,27 +42,27 @@ def test_the_host_asks_for_nothing_while_a_step_is_computed() -> None:
 
     passes = (Pass("policy", (Term("square", "token", loss),), frozenset({"logprobs"}), same_weight_per_token=False),)
     with Read() as read:
-        one, four = (backward(made, passes, [batch] * number) for number in (1, 4))
-    assert read.number <= 5  # the head's backward pass asks whether all tokens weigh the same
+        one, four = (backward(role_models, passes, [batch] * number) for number in (1, 4))
+    assert read.number <= 5  # The head's backward pass checks whether all tokens have the same weight.
     assert one["half"] == pytest.approx(one["loss/square"] * batch.counts["token"] / 4)
     assert four == pytest.approx(one)
 
 
-def test_what_a_metric_was_computed_from_is_not_kept() -> None:
-    made, held = models(("policy",)), list[StorageWeakRef]()
+def test_the_inputs_of_a_metric_are_not_kept_alive() -> None:
+    role_models, references = models(("policy",)), list[StorageWeakRef]()
 
     def loss(outputs: Outputs, batch: TokenBatch) -> tuple[torch.Tensor, Metrics]:
-        assert all(each.expired() for each in held)
-        apart = outputs.logprobs.exp()
-        held.append(StorageWeakRef(apart.untyped_storage()))
-        return -outputs.logprobs.sum(), {"apart": Mean(apart.exp().sum(), 1.0)}
+        assert all(each.expired() for each in references)
+        intermediate = outputs.logprobs.exp()
+        references.append(StorageWeakRef(intermediate.untyped_storage()))
+        return -outputs.logprobs.sum(), {"apart": Mean(intermediate.exp().sum(), 1.0)}
 
     passes = (Pass("policy", (Term("nll", "token", loss),), frozenset({"logprobs"})),)
-    backward(made, passes, [token_batch(TREES, packed=True, pad_id=0)] * 3)
-    assert len(held) == 3
+    backward(role_models, passes, [token_batch(TREES, packed=True, pad_id=0)] * 3)
+    assert len(references) == 3
 
 
-def test_a_loss_that_is_no_number_is_refused_with_its_forward_pass() -> None:
+def test_a_nan_loss_raises_and_names_its_forward_pass() -> None:
     def loss(outputs: Outputs, batch: TokenBatch) -> tuple[torch.Tensor, Metrics]:
         bad = float("nan") if batch.counts["token"] == 7 else 1.0
         return bad * outputs.logprobs.sum(), {}
@@ -74,18 +74,18 @@ def test_a_loss_that_is_no_number_is_refused_with_its_forward_pass() -> None:
         backward(models(("policy",)), passes, [batch, bad, batch], step=3)
 
 
-def test_counted_tokens_are_found_where_the_batch_was_before_it_went_to_a_device() -> None:
+def test_loss_token_positions_are_read_from_the_host_copy_of_the_batch() -> None:
     batch = token_batch(TREES, packed=True, pad_id=0)
     moved = batch.to(CPU)
     assert moved.host is batch and moved.to(CPU).host is batch
-    nothing = replace(moved, host=replace(batch, loss_mask=torch.zeros_like(batch.loss_mask)))
-    made = models(("policy",))
-    assert made(moved, frozenset({"logprobs"})).logprobs.count_nonzero() == batch.counts["token"]
-    assert made(nothing, frozenset({"logprobs"})).logprobs.count_nonzero() == 0
+    fully_masked = replace(moved, host=replace(batch, loss_mask=torch.zeros_like(batch.loss_mask)))
+    role_models = models(("policy",))
+    assert role_models(moved, frozenset({"logprobs"})).logprobs.count_nonzero() == batch.counts["token"]
+    assert role_models(fully_masked, frozenset({"logprobs"})).logprobs.count_nonzero() == 0
 
 
-class Paced:
-    """Steps on one batch, each with a pace of its own."""
+class PacedSource:
+    """A source that yields the same batch with a different pace at each step."""
 
     ended = ""
 
@@ -109,8 +109,8 @@ class Paced:
     def load_state_dict(self, state: Mapping[str, Any]) -> None: ...
 
 
-class Kept:
-    """An observer that keeps the losses, the learning rates, and Adam's number of steps so far."""
+class Recorder:
+    """An observer that records the losses, the learning rates and Adam's step count."""
 
     def __init__(self, optimizer: Optimizer) -> None:
         self._optimizer, self.losses, self.rates, self.counts = optimizer, list[float](), list[float](), list[int]()
@@ -124,36 +124,36 @@ class Kept:
     def close(self) -> None: ...
 
 
-def _trained(made: Models, *paces: Pace, rate: float = 0.01) -> Kept:
-    source = Paced(*paces)
+def _train(models: Models, *paces: Pace, rate: float = 0.01) -> Recorder:
+    source = PacedSource(*paces)
     section = OptimSection(learning_rate=rate, schedule="constant", warmup_ratio=0.0)
-    optimizer = Optimizer(section, made.trainable, source.num_steps)
-    kept = Kept(optimizer)
-    run(made, PASSES, source, optimizer, [kept], Clock(), seed=0, measure=lambda _: {})
-    return kept
+    optimizer = Optimizer(section, models.trainable, source.num_steps)
+    recorder = Recorder(optimizer)
+    run(models, PASSES, source, optimizer, [recorder], Clock(), seed=0, measure=lambda _: {})
+    return recorder
 
 
 def test_a_source_has_a_say_in_the_rate_of_a_step_and_in_what_the_optimizer_remembers() -> None:
-    kept = _trained(models(("policy",)), Pace(), Pace(rate=0.5), Pace(rate=0.25, fresh=True), Pace())
-    assert kept.rates == pytest.approx([0.01, 0.005, 0.0025, 0.01])
-    assert kept.counts == [1, 2, 1, 2]
+    recorder = _train(models(("policy",)), Pace(), Pace(rate=0.5), Pace(rate=0.25, fresh=True), Pace())
+    assert recorder.rates == pytest.approx([0.01, 0.005, 0.0025, 0.01])
+    assert recorder.counts == [1, 2, 1, 2]
 
 
-def _with_dropout() -> Models:
-    made = Models(base(), ("policy",), adapter=AdapterSection(rank=4, dropout=0.5), compared=False)
-    scatter(made)
-    return made
+def _build_models_with_dropout() -> Models:
+    models = Models(base(), ("policy",), adapter=AdapterSection(rank=4, dropout=0.5), compared=False)
+    scatter(models)
+    return models
 
 
 def test_each_step_has_a_dropout_of_its_own_and_every_run_the_same() -> None:
-    """At a rate that moves nothing: what differs between steps is what was dropped."""
-    first, again = (_trained(_with_dropout(), Pace(), Pace(), Pace(), rate=1e-30).losses for _ in range(2))
-    assert len(set(first)) == 3 and first == again
+    """The learning rate is too small to change any weight, so only dropout differs between steps."""
+    first, second = (_train(_build_models_with_dropout(), Pace(), Pace(), Pace(), rate=1e-30).losses for _ in range(2))
+    assert len(set(first)) == 3 and first == second
 
 
 def test_held_out_losses_are_those_without_dropout() -> None:
     batch = [token_batch(TREES, packed=True, pad_id=0)]
-    found = evaluate(made := _with_dropout(), PASSES, batch)
+    metrics = evaluate(models := _build_models_with_dropout(), PASSES, batch)
     plain = Models(base(), ("policy",), adapter=AdapterSection(rank=4), compared=False)
     scatter(plain)
-    assert found["loss"] == backward(plain, PASSES, batch)["loss"] and made.training
+    assert metrics["loss"] == backward(plain, PASSES, batch)["loss"] and models.training

@@ -1,4 +1,4 @@
-"""Loss scaling: the rule beside torch's, and a run that overflows and recovers."""
+"""Tests loss scaling against torch's GradScaler, and on a run that overflows and recovers."""
 
 from __future__ import annotations
 
@@ -41,8 +41,8 @@ def test_the_factor_follows_torchs_own_rule() -> None:
     assert ours.skipped == skipped > 0
 
 
-class _Same:
-    """A source that yields one batch again and again."""
+class _RepeatingSource:
+    """A source that yields the same batch at every step."""
 
     def __init__(self, num_steps: int) -> None:
         self.num_steps = num_steps
@@ -63,7 +63,7 @@ class _Same:
     def load_state_dict(self, state: Mapping[str, Any]) -> None: ...
 
 
-class _Record:
+class _Recorder:
     def __init__(self, parameters: Mapping[str, nn.Parameter]) -> None:
         self._parameters = parameters
         self.rows: list[Mapping[str, float]] = []
@@ -76,36 +76,36 @@ class _Record:
     def close(self) -> None: ...
 
 
-def train(made: Models, num_steps: int, scale: LossScale | None) -> tuple[_Record, Optimizer]:
+def train(role_models: Models, num_steps: int, scale: LossScale | None) -> tuple[_Recorder, Optimizer]:
     settings = OptimSection(learning_rate=1e-2, schedule="constant", max_grad_norm=None)
-    optimizer, record = Optimizer(settings, made.trainable, num_steps), _Record(made.trainable)
-    run(made, sft.passes(sft.Settings()), _Same(num_steps), optimizer, [record], Clock(), seed=0, scale=scale,
-        measure=lambda _: {})  # fmt: skip
+    optimizer, record = Optimizer(settings, role_models.trainable, num_steps), _Recorder(role_models.trainable)
+    run(role_models, sft.passes(sft.Settings()), _RepeatingSource(num_steps), optimizer, [record], Clock(), seed=0,
+        scale=scale, measure=lambda _: {})  # fmt: skip
     return record, optimizer
 
 
 def test_a_run_in_fp16_skips_the_steps_that_overflow_and_recovers() -> None:
-    made = models(("policy",), autocast=torch.float16)
-    start = {name: p.detach().clone() for name, p in made.trainable.items()}
+    role_models = models(("policy",), autocast=torch.float16)
+    start = {name: p.detach().clone() for name, p in role_models.trainable.items()}
     scale = LossScale(2.0**40)
-    record, optimizer = train(made, 40, scale)
+    record, optimizer = train(role_models, 40, scale)
     skipped = [row["learning_rate"] == 0 for row in record.rows]
-    number = sum(skipped)
-    assert skipped == [True] * number + [False] * (40 - number)
-    assert 0 < number < 30
-    assert scale.value == 2.0 ** (40 - number)
-    assert [row["loss_scale"] for row in record.rows[:number]] == [2.0 ** (39 - i) for i in range(number)]
-    assert record.rows[-1]["skipped_steps"] == number
-    assert all("grad_norm" not in row for row in record.rows[:number])
-    assert all(torch.equal(record.weights[number - 1][name], tensor) for name, tensor in start.items())
+    num_skipped = sum(skipped)
+    assert skipped == [True] * num_skipped + [False] * (40 - num_skipped)
+    assert 0 < num_skipped < 30
+    assert scale.value == 2.0 ** (40 - num_skipped)
+    assert [row["loss_scale"] for row in record.rows[:num_skipped]] == [2.0 ** (39 - i) for i in range(num_skipped)]
+    assert record.rows[-1]["skipped_steps"] == num_skipped
+    assert all("grad_norm" not in row for row in record.rows[:num_skipped])
+    assert all(torch.equal(record.weights[num_skipped - 1][name], tensor) for name, tensor in start.items())
     assert record.rows[-1]["loss"] < record.rows[0]["loss"]
-    held = optimizer.tensors()
-    assert {value.dtype for key, value in held.items() if "exp_avg" in key} == {torch.float32}
-    assert {p.dtype for p in made.trainable.values()} == {torch.float32}
+    state = optimizer.tensors()
+    assert {value.dtype for key, value in state.items() if "exp_avg" in key} == {torch.float32}
+    assert {p.dtype for p in role_models.trainable.values()} == {torch.float32}
 
 
 def test_scaled_losses_give_the_gradients_of_unscaled_ones() -> None:
-    """In fp32 a power of two is exact."""
+    """Scaling by a power of two is exact in fp32."""
     scaled, plain = models(("policy",)), models(("policy",))
     first, second = train(scaled, 3, LossScale(1024.0))[0], train(plain, 3, None)[0]
     assert [row["grad_norm"] for row in first.rows] == pytest.approx(
@@ -116,16 +116,16 @@ def test_scaled_losses_give_the_gradients_of_unscaled_ones() -> None:
 
 
 def test_gradients_that_overflow_unscaled_are_an_error() -> None:
-    """A weight of infinite gradient: no factor helps, and the run does not skip for ever."""
-    made = Models(base(), ("policy",))
-    name, weight = next(iter(made.trainable.items()))
+    """No scale can fix an infinite gradient, so the run must not skip steps forever."""
+    models = Models(base(), ("policy",))
+    name, weight = next(iter(models.trainable.items()))
     weight.register_hook(lambda gradient: gradient * math.inf)
     with pytest.raises(TrainingError, match="the gradient norm is") as caught:
-        train(made, 40, LossScale(4.0))
+        train(models, 40, LossScale(4.0))
     assert "step 3" in str(caught.value), name
 
 
-def test_the_factor_is_brought_back_from_a_checkpoint() -> None:
+def test_the_scale_is_restored_from_its_state_dict() -> None:
     scale = LossScale()
     for finite in (True, False, True, True):
         scale.update(finite=finite)

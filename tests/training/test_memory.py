@@ -1,4 +1,4 @@
-"""Training never holds logits of a whole batch: no tensor of a step comes near [B, T, V]."""
+"""Tests that training never materialises the [B, T, V] logits of a full batch."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from fairlead.ops import logprobs
 from fairlead.training.loop import backward
 
 
-class Largest(TorchDispatchMode):
-    """Remembers the number of elements of the largest tensor any operation returned."""
+class LargestTensor(TorchDispatchMode):
+    """Records the number of elements in the largest tensor that any operation returns."""
 
     numel = 0
 
@@ -41,7 +41,7 @@ def test_a_step_never_materialises_the_logits_of_its_rows(algorithm: str, monkey
     sizes = ScratchSection(hidden_size=16, num_layers=1, num_heads=2, vocab_size=300, context_length=256)
     model = build(sizes, tokenizer(), 0, torch.float32)
     model.resize_token_embeddings(5000, mean_resizing=False)
-    made = Models(prepare(model, tokenizer(), None, CPU), ("policy",), compared=False)
+    models = Models(prepare(model, tokenizer(), None, CPU), ("policy",), compared=False)
     trees = [Tree((5, 6, 7), (tuple(range(8, 108)), tuple(range(9, 109))))] * 2
     if algorithm == "sft":
         batch, passes = token_batch(trees, packed=True, pad_id=0), sft.passes(sft.Settings())
@@ -49,21 +49,21 @@ def test_a_step_never_materialises_the_logits_of_its_rows(algorithm: str, monkey
         batch = preference_batch(trees, packed=True, pad_id=0, reference_logprobs=[torch.zeros(100)] * 4)
         passes = dpo.passes(dpo.Settings())
     full = int(batch.loss_mask.sum()) * 5000
-    with Largest() as seen:
-        backward(made, passes, [batch])
-    assert seen.numel == 5000 * 16  # the embedding's gradient: larger than any chunk of logits
-    assert seen.numel < full / 20
+    with LargestTensor() as largest:
+        backward(models, passes, [batch])
+    assert largest.numel == 5000 * 16  # The embedding gradient is larger than any chunk of logits.
+    assert largest.numel < full / 20
 
 
-def test_a_rollout_is_measured_without_logits_of_its_rows(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_measuring_a_rollout_never_materialises_its_full_logits(monkeypatch: pytest.MonkeyPatch) -> None:
     from tests.tiny import models
 
     from fairlead.rollout.collect import measure_tokens
 
     monkeypatch.setattr(logprobs, "CHUNK_ELEMENTS", 3200)
     compute_with(monkeypatch, logit_rows=1)
-    made = models(("policy", "reference", "value"))
+    role_models = models(("policy", "reference", "value"))
     trees = [Tree((5, 6, 7), (tuple(range(8, 108)),))] * 4
-    with Largest() as seen:
-        measure_tokens(made, trees, temperature=ppo.Settings().temperature, budget=4096)
-    assert seen.numel < 400 * 320 / 2
+    with LargestTensor() as largest:
+        measure_tokens(role_models, trees, temperature=ppo.Settings().temperature, budget=4096)
+    assert largest.numel < 400 * 320 / 2

@@ -1,4 +1,4 @@
-"""Tiny bases and adapters of random weights, saved as transformers and peft save them, and what they answer."""
+"""Helpers that save tiny random base models and adapters with transformers and peft, and compute their outputs."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ EMBEDDING = {"llama": "embed_tokens", "gpt2": "wte"}
 
 
 def save_base(folder: Path, architecture: str = "llama", *, seed: int = 0, **options: Any) -> Path:
-    """A base in several files of weights, with its tokenizer; wide enough for bitsandbytes."""
+    """Save a sharded base model and its tokenizer. The model is wide enough for bitsandbytes."""
     dtype = options.pop("dtype", torch.float32)
     sizes = {"hidden_size": 64, "tie_embeddings": False} | options
     model = base(architecture, dtype, seed, **sizes).model
@@ -29,23 +29,28 @@ def save_base(folder: Path, architecture: str = "llama", *, seed: int = 0, **opt
     return folder
 
 
-def save_adapter(over: Path, folder: Path, *, task: str = "CAUSAL_LM", seed: int = 1, **settings: Any) -> Path:
-    """A random adapter over a saved base, or over another adapter's merged base, that names it."""
-    model = plain(over, scores=task == "SEQ_CLS")
+def save_adapter(base_path: Path, folder: Path, *, task: str = "CAUSAL_LM", seed: int = 1, **settings: Any) -> Path:
+    """Save a random adapter whose configuration names the model in ``base_path`` as its base."""
+    model = load_plain(base_path, scores=task == "SEQ_CLS")
     is_transposed = model.config.model_type == "gpt2"
-    given: dict[str, Any] = {"r": 4, "lora_alpha": 6, "target_modules": "all-linear", "fan_in_fan_out": is_transposed}
+    defaults: dict[str, Any] = {
+        "r": 4,
+        "lora_alpha": 6,
+        "target_modules": "all-linear",
+        "fan_in_fan_out": is_transposed,
+    }
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
         torch.manual_seed(seed)
-        wrapped: Any = get_peft_model(model, LoraConfig(task_type=task, **(given | settings)))
-        scatter(wrapped, seed)
-        wrapped.peft_config["default"].base_model_name_or_path = str(over)
+        wrapped: Any = get_peft_model(model, LoraConfig(task_type=task, **(defaults | settings)))
+        randomize_adapter(wrapped, seed)
+        wrapped.peft_config["default"].base_model_name_or_path = str(base_path)
         wrapped.save_pretrained(folder)
     return folder
 
 
-def scatter(wrapped: Any, seed: int = 1) -> None:
-    """Random adapters, magnitudes beside the norms, and modules trained in full."""
+def randomize_adapter(wrapped: Any, seed: int = 1) -> None:
+    """Add noise to the LoRA weights, the DoRA magnitudes and the modules that are trained in full."""
     generator = torch.Generator().manual_seed(seed)
     with torch.no_grad():
         for name, parameter in wrapped.named_parameters():
@@ -56,36 +61,36 @@ def scatter(wrapped: Any, seed: int = 1) -> None:
                 parameter += noise
 
 
-def plain(folder: Path, *, scores: bool = False, **options: Any) -> Any:
-    """As a user of transformers alone would load it."""
+def load_plain(folder: Path, *, scores: bool = False, **options: Any) -> Any:
+    """Load a model with transformers only."""
     if scores:
         return AutoModelForSequenceClassification.from_pretrained(folder, num_labels=1, pad_token_id=0, **options)
     return AutoModelForCausalLM.from_pretrained(folder, **options)
 
 
-def with_adapter(over: Path | Any, adapter: Path, *, scores: bool = False) -> Any:
-    """As a user of peft alone would load it."""
+def load_with_peft(base_model: Path | Any, adapter: Path, *, scores: bool = False) -> Any:
+    """Load an adapter onto a base model with peft only."""
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
-        model = plain(over, scores=scores) if isinstance(over, Path) else over
+        model = load_plain(base_model, scores=scores) if isinstance(base_model, Path) else base_model
         return PeftModel.from_pretrained(model, adapter).eval()
 
 
 @torch.no_grad()
-def answers(model: Any, *, scores: bool = False) -> Tensor:
-    """Log-probabilities of the tokens of TEXTS, or their scores."""
-    found: list[Tensor] = []
+def compute_outputs(model: Any, *, scores: bool = False) -> Tensor:
+    """Return the token log-probabilities of TEXTS, or their scores if ``scores`` is set."""
+    outputs: list[Tensor] = []
     for text in TEXTS:
         ids = tokenizer()(text, return_tensors="pt")["input_ids"].to(model.device)
         logits = model.eval()(ids).logits.float()
         if scores:
-            found.append(logits[:, 0])
+            outputs.append(logits[:, 0])
         else:
-            found.append(logits.log_softmax(-1)[0, :-1].gather(1, ids[0, 1:, None])[:, 0])
-    return torch.cat(found).cpu()
+            outputs.append(logits.log_softmax(-1)[0, :-1].gather(1, ids[0, 1:, None])[:, 0])
+    return torch.cat(outputs).cpu()
 
 
-def merged_by_peft(over: Path, adapter: Path, *, scores: bool = False) -> dict[str, Tensor]:
+def merge_with_peft(base_path: Path, adapter: Path, *, scores: bool = False) -> dict[str, Tensor]:
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
-        return with_adapter(over, adapter, scores=scores).merge_and_unload().state_dict()
+        return load_with_peft(base_path, adapter, scores=scores).merge_and_unload().state_dict()

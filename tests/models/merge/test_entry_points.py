@@ -1,4 +1,4 @@
-"""`fairlead.merge`, and the cached merge that `serve` and `export` share."""
+"""Tests for `fairlead.merge` and for the cached merge that `serve` and `export` share."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def test_a_second_caller_waits_for_the_first_and_reuses_its_merge(adapter, monke
     assert first == second and (first / "model.safetensors").is_file() and calls == [True]
 
 
-def test_a_cache_that_cannot_be_written_names_the_variable_that_moves_it(adapter, tmp_path):
+def test_an_unwritable_cache_raises_and_suggests_xdg_cache_home(adapter, tmp_path):
     (tmp_path / "cache").write_text("not a folder")
     with pytest.raises(RunError, match=r"cannot write the merged model to .*\nhint: set XDG_CACHE_HOME"):
         whole.get_merged_folder(str(adapter))

@@ -1,4 +1,4 @@
-"""Merging holds little more than one file of weights, and never two whole models."""
+"""Tests that merging needs little more memory than one weight file, and never enough for two full models."""
 
 from __future__ import annotations
 
@@ -45,7 +45,9 @@ print(json.dumps({"growth": highest - start, "written": sum(p.stat().st_size for
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("shard_size", "copies"), [(2 << 30, 1.5), (100_000_000, 0.75)], ids=["one file", "many"])
-def test_the_peak_while_merging_stays_near_one_copy(tmp_path: Path, shard_size: int, copies: float) -> None:
+def test_peak_memory_during_a_merge_stays_near_one_copy_of_the_weights(
+    tmp_path: Path, shard_size: int, copies: float
+) -> None:
     config = LlamaConfig(
         vocab_size=32_000,
         hidden_size=768,
@@ -60,7 +62,7 @@ def test_the_peak_while_merging_stays_near_one_copy(tmp_path: Path, shard_size: 
     tokenizer().save_pretrained(tmp_path / "base")
     save_adapter(tmp_path / "base", tmp_path / "adapter", use_dora=True)
     command = [sys.executable, "-c", MEASURE, tmp_path / "adapter", tmp_path / "out", str(shard_size)]
-    done = subprocess.run(command, capture_output=True, text=True, check=True)
-    found = json.loads(done.stdout.splitlines()[-1])
-    assert found["written"] > 4 * 100e6
-    assert found["growth"] < copies * found["written"], found
+    process = subprocess.run(command, capture_output=True, text=True, check=True)
+    usage = json.loads(process.stdout.splitlines()[-1])
+    assert usage["written"] > 4 * 100e6
+    assert usage["growth"] < copies * usage["written"], usage

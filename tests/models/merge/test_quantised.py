@@ -1,4 +1,7 @@
-"""Merging from a quantised base: the weights bitsandbytes computes with, plus the adapter; or the original ones."""
+"""Tests for merging an adapter that was trained on a quantised base.
+
+The result is the adapter plus either the dequantised weights that bitsandbytes computes with or the original weights.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,14 @@ from safetensors.torch import load_file
 
 from fairlead.errors import ConfigError
 from fairlead.models.merge import merge
-from tests.models.merge.made import answers, merged_by_peft, plain, save_adapter, save_base, with_adapter
+from tests.models.merge.made import (
+    compute_outputs,
+    load_plain,
+    load_with_peft,
+    merge_with_peft,
+    save_adapter,
+    save_base,
+)
 
 functional = pytest.importorskip("bitsandbytes.functional", reason="bitsandbytes is not installed")
 pytestmark = pytest.mark.filterwarnings("ignore:MatMul8bitLt. inputs will be cast:UserWarning")
@@ -25,23 +35,23 @@ FP4: dict[str, Any] = {"bits": 4, "type": "fp4", "double_quant": False}
 INT8: dict[str, Any] = {"bits": 8}
 
 
-def a_run(folder: Path, adapter: Path, quantize: dict[str, Any], dtype: str = "auto") -> Path:
-    """A run directory around an adapter that was trained on a quantised base."""
+def create_run(folder: Path, adapter: Path, quantize: dict[str, Any], dtype: str = "auto") -> Path:
+    """Create a run directory for an adapter that was trained on a quantised base."""
     shutil.copytree(adapter, folder / "model")
     recipe = {"algorithm": "sft", "model": {"adapter": {"rank": 4}, "quantize": quantize, "dtype": dtype}}
     (folder / "recipe.yaml").write_text(yaml.safe_dump(recipe), "utf-8")
     return folder
 
 
-def through_4_bits(weight: torch.Tensor, settings: dict[str, Any]) -> torch.Tensor:
+def round_trip_4_bits(weight: torch.Tensor, settings: dict[str, Any]) -> torch.Tensor:
     packed, state = functional.quantize_4bit(
         weight, quant_type=settings["type"], compress_statistics=settings["double_quant"]
     )
     return functional.dequantize_4bit(packed, state)
 
 
-def through_8_bits(weight: torch.Tensor, _: dict[str, Any]) -> torch.Tensor:
-    """Each row in steps of its largest magnitude / 127, from fp16 (Dettmers et al. 2022)."""
+def round_trip_8_bits(weight: torch.Tensor, _: dict[str, Any]) -> torch.Tensor:
+    """Round each fp16 row to multiples of its largest magnitude / 127 (Dettmers et al. 2022)."""
     half = weight.half().float()
     scale = half.abs().amax(1, keepdim=True) / 127
     return (half / scale).round() * scale
@@ -49,33 +59,33 @@ def through_8_bits(weight: torch.Tensor, _: dict[str, Any]) -> torch.Tensor:
 
 @pytest.mark.parametrize("architecture", ["llama", "gpt2"])
 @pytest.mark.parametrize(
-    ("settings", "through", "exact", "step"),
-    [(NF4, through_4_bits, 1e-6, 1e-6), (FP4, through_4_bits, 1e-6, 1e-6), (INT8, through_8_bits, 2e-5, 1e-3)],
+    ("settings", "round_trip", "exact", "step"),
+    [(NF4, round_trip_4_bits, 1e-6, 1e-6), (FP4, round_trip_4_bits, 1e-6, 1e-6), (INT8, round_trip_8_bits, 2e-5, 1e-3)],
     ids=["nf4", "fp4", "8bit"],
 )
-def test_the_weights_are_those_that_the_layers_computed_with_plus_the_adapter(
+def test_merged_weights_are_the_dequantised_weights_plus_the_adapter(
     tmp_path: Path,
     architecture: str,
     settings: dict[str, Any],
-    through: Callable[[torch.Tensor, dict[str, Any]], torch.Tensor],
+    round_trip: Callable[[torch.Tensor, dict[str, Any]], torch.Tensor],
     exact: float,
     step: float,
 ) -> None:
     base = save_base(tmp_path / "base", architecture)
     adapter = save_adapter(base, tmp_path / "adapter")
-    result = merge(a_run(tmp_path / "run", adapter, settings), tmp_path / "out")
-    merged, original = plain(tmp_path / "out").state_dict(), plain(base).state_dict()
-    added = {name: tensor - original[name] for name, tensor in merged_by_peft(base, adapter).items()}
+    result = merge(create_run(tmp_path / "run", adapter, settings), tmp_path / "out")
+    merged, original = load_plain(tmp_path / "out").state_dict(), load_plain(base).state_dict()
+    added = {name: tensor - original[name] for name, tensor in merge_with_peft(base, adapter).items()}
     is_linear = {name for name, delta in added.items() if float(delta.abs().max()) > 0}
     assert len(is_linear) == (14 if architecture == "llama" else 8)
     for name, tensor in original.items():
-        if name in is_linear:  # GPT-2's lie as [in, out], and bitsandbytes holds [out, in]
-            turned = tensor.T.contiguous() if architecture == "gpt2" else tensor
-            seen = through(turned, settings)
-            tensor = (seen.T if architecture == "gpt2" else seen) + added[name]
-        off = (merged[name] - tensor).abs()  # of 8 bits, a number between two steps may go to either
-        assert float(off.max()) <= step, name
-        assert float((off > exact).float().mean()) < 1e-3, name
+        if name in is_linear:  # GPT-2 stores weights as [in, out], and bitsandbytes as [out, in].
+            transposed = tensor.T.contiguous() if architecture == "gpt2" else tensor
+            dequantised = round_trip(transposed, settings)
+            tensor = (dequantised.T if architecture == "gpt2" else dequantised) + added[name]
+        error = (merged[name] - tensor).abs()  # In 8 bits, a value between two levels may round to either.
+        assert float(error.max()) <= step, name
+        assert float((error > exact).float().mean()) < 1e-3, name
     check = result["verification"]
     assert check["largest"] <= 1e-4 < check["against_original"]["largest"]
     assert (check["against"], result["into"], result["quantised"]["bits"]) == (
@@ -86,37 +96,35 @@ def test_the_weights_are_those_that_the_layers_computed_with_plus_the_adapter(
 
 
 @pytest.mark.parametrize("architecture", ["llama", "gpt2"])
-def test_the_merged_model_answers_as_the_adapter_on_the_quantised_base_itself(
-    tmp_path: Path, architecture: str
-) -> None:
+def test_the_merged_model_matches_the_adapter_on_the_quantised_base(tmp_path: Path, architecture: str) -> None:
     from transformers import BitsAndBytesConfig
 
     base = save_base(tmp_path / "base", architecture)
     adapter = save_adapter(base, tmp_path / "adapter")
-    merge(a_run(tmp_path / "run", adapter, NF4), tmp_path / "out")
+    merge(create_run(tmp_path / "run", adapter, NF4), tmp_path / "out")
     config = BitsAndBytesConfig(
         load_in_4bit=True,
         bnb_4bit_quant_type="nf4",
         bnb_4bit_use_double_quant=True,
         bnb_4bit_compute_dtype=torch.float32,
     )
-    quantised = plain(base, quantization_config=config)
+    quantised = load_plain(base, quantization_config=config)
     for module in quantised.modules():
         if type(module).__name__ == "Linear4bit":
-            module.support_avx512bf16_for_cpu = False  # which would compute in bf16
-    trained_on = answers(with_adapter(quantised, adapter))
-    gap = (answers(plain(tmp_path / "out")) - trained_on).abs().max()
+            module.support_avx512bf16_for_cpu = False  # That path would compute in bf16.
+    trained_on = compute_outputs(load_with_peft(quantised, adapter))
+    gap = (compute_outputs(load_plain(tmp_path / "out")) - trained_on).abs().max()
     assert float(gap) <= 2e-2
-    assert float((answers(with_adapter(base, adapter)) - trained_on).abs().max()) > 10 * float(gap)
+    assert float((compute_outputs(load_with_peft(base, adapter)) - trained_on).abs().max()) > 10 * float(gap)
 
 
-def test_into_the_original_weights_if_asked_with_the_quantisations_error_stated(tmp_path: Path) -> None:
+def test_merging_into_the_original_weights_reports_the_quantisation_error(tmp_path: Path) -> None:
     base = save_base(tmp_path / "base")
     adapter = save_adapter(base, tmp_path / "adapter")
-    run = a_run(tmp_path / "run", adapter, NF4)
+    run = create_run(tmp_path / "run", adapter, NF4)
     result = merge(run, tmp_path / "out", into="original")
     stored = load_file(tmp_path / "out" / "model.safetensors")
-    for name, tensor in merged_by_peft(base, adapter).items():
+    for name, tensor in merge_with_peft(base, adapter).items():
         torch.testing.assert_close(stored[name], tensor, atol=1e-6, rtol=1e-5)
     check = result["verification"]
     other = merge(run, tmp_path / "other")["verification"]
@@ -126,13 +134,13 @@ def test_into_the_original_weights_if_asked_with_the_quantisations_error_stated(
         merge(run, tmp_path / "third", into="half")
 
 
-def test_an_adapter_without_its_run_says_itself_how_its_base_was_quantised(tmp_path: Path) -> None:
+def test_quantisation_settings_are_read_from_the_adapter_if_there_is_no_run(tmp_path: Path) -> None:
     base = save_base(tmp_path / "base")
     adapter = save_adapter(base, tmp_path / "adapter")
     assert merge(adapter, tmp_path / "plain")["quantised"] is None
     (adapter / "fairlead.json").write_text(json.dumps({"base": {"quantize": NF4}}))
     merge(adapter, tmp_path / "out")
-    merge(a_run(tmp_path / "run", adapter, NF4), tmp_path / "same")
+    merge(create_run(tmp_path / "run", adapter, NF4), tmp_path / "same")
     stored, same = (load_file(tmp_path / name / "model.safetensors") for name in ("out", "same"))
     assert all(torch.equal(stored[name], same[name]) for name in same)
 
@@ -144,15 +152,15 @@ def test_a_base_that_is_stored_quantised_is_dequantised(tmp_path: Path) -> None:
     config = BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4", bnb_4bit_use_double_quant=True)
     base = tmp_path / "base"
     shutil.copytree(original, base, ignore=shutil.ignore_patterns("model*", "config.json"))
-    plain(original, quantization_config=config, dtype=torch.float32).save_pretrained(base)
+    load_plain(original, quantization_config=config, dtype=torch.float32).save_pretrained(base)
     adapter = save_adapter(original, tmp_path / "adapter")
     settings = adapter / "adapter_config.json"
     settings.write_text(settings.read_text().replace(str(original), str(base)))
     result = merge(adapter, tmp_path / "out")
-    merge(a_run(tmp_path / "run", save_adapter(original, tmp_path / "same"), NF4), tmp_path / "wanted")
-    stored, wanted = (load_file(tmp_path / name / "model.safetensors") for name in ("out", "wanted"))
-    assert stored.keys() == wanted.keys()
-    for name, tensor in wanted.items():
+    merge(create_run(tmp_path / "run", save_adapter(original, tmp_path / "same"), NF4), tmp_path / "wanted")
+    stored, expected = (load_file(tmp_path / name / "model.safetensors") for name in ("out", "wanted"))
+    assert stored.keys() == expected.keys()
+    for name, tensor in expected.items():
         torch.testing.assert_close(stored[name], tensor, atol=1e-6, rtol=0)
     assert result["quantised"]["bnb_4bit_quant_type"] == "nf4"
     assert "quantization_config" not in json.loads((tmp_path / "out" / "config.json").read_text())
@@ -163,22 +171,22 @@ def test_a_base_that_is_stored_quantised_is_dequantised(tmp_path: Path) -> None:
 def test_a_reward_on_a_quantised_base_keeps_its_head(tmp_path: Path) -> None:
     base = save_base(tmp_path / "base")
     adapter = save_adapter(base, tmp_path / "adapter", task="SEQ_CLS")
-    result = merge(a_run(tmp_path / "run", adapter, NF4), tmp_path / "out")
+    result = merge(create_run(tmp_path / "run", adapter, NF4), tmp_path / "out")
     head = load_file(adapter / "adapter_model.safetensors")["base_model.model.score.weight"]
     assert torch.equal(load_file(tmp_path / "out" / "model.safetensors")["score.weight"], head)
     assert (result["verification"]["quantity"], result["verification"]["largest"] <= 1e-4) == ("scores", True)
 
 
-def test_weights_that_were_rounded_to_bfloat16_before_they_were_quantised_are_merged_so(tmp_path: Path) -> None:
+def test_weights_cast_to_bfloat16_before_quantisation_are_cast_the_same_way_in_the_merge(tmp_path: Path) -> None:
     base = save_base(tmp_path / "base")
     adapter = save_adapter(base, tmp_path / "adapter")
-    merge(a_run(tmp_path / "run", adapter, NF4, dtype="bfloat16"), tmp_path / "out", dtype="float32")
+    merge(create_run(tmp_path / "run", adapter, NF4, dtype="bfloat16"), tmp_path / "out", dtype="float32")
     name = "model.layers.0.mlp.up_proj.weight"
-    original = plain(base).state_dict()
-    added = merged_by_peft(base, adapter)[name] - original[name]
+    original = load_plain(base).state_dict()
+    added = merge_with_peft(base, adapter)[name] - original[name]
     stored = load_file(tmp_path / "out" / "model.safetensors")
     torch.testing.assert_close(
-        stored[name], through_4_bits(original[name].bfloat16(), NF4).float() + added, atol=1e-6, rtol=1e-5
+        stored[name], round_trip_4_bits(original[name].bfloat16(), NF4).float() + added, atol=1e-6, rtol=1e-5
     )
     embedding = "model.embed_tokens.weight"
     assert torch.equal(stored[embedding], original[embedding].bfloat16().float())
