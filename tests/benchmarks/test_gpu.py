@@ -1,5 +1,6 @@
-"""benchmarks/gpu: its formulas by hand and by torch's own count, what it does when things fail, and one whole run at a
-tiny size on the CPU."""
+"""Tests of benchmarks/gpu: its formulas against hand computations and torch's FLOP counter, its error handling, and a
+complete run at a tiny size on the CPU.
+"""
 
 from __future__ import annotations
 
@@ -28,58 +29,59 @@ SHAPE = Shape(num_layers=2, hidden_size=4, num_heads=2, num_key_value_heads=1, i
 # --- formulas ------------------------------------------------------------------------------------------------------
 
 
-def test_weights_are_those_of_a_llama() -> None:
-    """A layer: 4x4 and 4x4 for queries and output, 4x2 and 4x2 for keys and values, three of 4x8; two norms of 4."""
+def test_weight_counts_match_a_llama() -> None:
+    """A layer has 4x4 query and output matrices, 4x2 key and value matrices, three 4x8 matrices and two norms of 4."""
     assert SHAPE.layer_weights == 2 * (48 + 96)
     assert SHAPE.head_weights == 40
     assert SHAPE.parameters == 288 + 5 * 4 + 40
 
 
 @pytest.mark.parametrize(
-    ("mode", "wanted"),
+    ("mode", "expected"),
     [
         (FORWARD, 2 * (288 * 3 + 40 * 2) + 4 * 2 * 4 * 6),
         (LORA, 4 * (288 * 3 + 40 * 2) + 12 * 2 * 4 * 6),
         (FULL, 6 * (288 * 3 + 40 * 2) + 12 * 2 * 4 * 6),
     ],
 )
-def test_operations_are_2_4_and_6_a_weight_and_token_and_attention_besides(mode: str, wanted: int) -> None:
-    """3 tokens, of which 2 are asked for, in one plain row: 1 + 2 + 3 pairs."""
-    assert operations(SHAPE, tokens=3, counted=2, pairs=formulas.causal_pairs(3), mode=mode) == wanted
+def test_flops_are_2_4_or_6_per_weight_and_token_plus_attention(mode: str, expected: int) -> None:
+    """One row has 3 tokens, 2 of which need logits, so attention covers 1 + 2 + 3 pairs."""
+    assert operations(SHAPE, tokens=3, counted=2, pairs=formulas.causal_pairs(3), mode=mode) == expected
 
 
 @pytest.mark.parametrize("mode", [FORWARD, FULL])
-def test_operations_are_those_torch_counts(mode: str) -> None:
-    """With the scores written out, torch multiplies every token with every other."""
+def test_flops_match_the_torch_flop_counter(mode: str) -> None:
+    """Eager attention multiplies every token with every other token."""
     from benchmarks.gpu.sizes import SIZES, config
     from torch.utils.flop_counter import FlopCounterMode
     from transformers import LlamaForCausalLM
 
     shape, length = SIZES["tiny"].shape, 16
-    made = config(shape, 64)
-    made._attn_implementation = "eager"
-    model = LlamaForCausalLM(made)
+    model_config = config(shape, 64)
+    model_config._attn_implementation = "eager"
+    model = LlamaForCausalLM(model_config)
     ids = torch.randint(3, shape.vocab_size, (1, length))
     with FlopCounterMode(display=False) as counter:
         logits = model(ids, use_cache=False).logits
         if mode == FULL:
             logits.sum().backward()
-    wanted = operations(shape, tokens=length, counted=length, pairs=length * length, mode=mode)
-    assert counter.get_total_flops() == wanted
+    expected = operations(shape, tokens=length, counted=length, pairs=length * length, mode=mode)
+    assert counter.get_total_flops() == expected
 
 
-def test_decoding_reads_weights_once_a_step_and_the_cache_of_rows_that_go_on() -> None:
-    """Prompts of 3 and 5, responses of 4 and 2 tokens. After the first token the longer one takes three steps, which
-    see 4, 5 and 6 tokens; the other one step, which sees 6."""
+def test_decoding_reads_the_weights_once_per_step_and_the_cache_of_active_rows() -> None:
+    """The prompts have 3 and 5 tokens, and the responses 4 and 2. After the first token, the longer response takes
+    three steps that attend to 4, 5 and 6 tokens. The shorter one takes one step that attends to 6.
+    """
     assert decode_bytes(weights=100, key_value=2, prompts=[3, 5], responses=[4, 2]) == 3 * 100 + 2 * (4 + 5 + 6 + 6)
     assert key_value_bytes(SHAPE, itemsize=2) == 2 * 2 * 1 * 2 * 2
 
 
-def test_shares_are_of_the_limits_that_are_known() -> None:
+def test_utilisation_is_reported_only_for_known_limits() -> None:
     case = Case("x")
     rates(case, {"measured": 800e12, "nominal": 1000e12}, 400e12, ", update")
     bandwidth(case, {"measured": 2e12, "nominal": None}, 1e12)
-    assert [(each["metric"], each["value"]) for each in case.figures] == [
+    assert [(figure["metric"], figure["value"]) for figure in case.figures] == [
         ("operations a second, update", 400.0),
         ("% of the measured matrix rate, update", 50.0),
         ("% of the nominal matrix rate, update", 40.0),
@@ -89,7 +91,7 @@ def test_shares_are_of_the_limits_that_are_known() -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "wanted"),
+    ("name", "expected"),
     [
         ("NVIDIA H100 80GB HBM3", (989.4e12, 3.35e12)),
         ("NVIDIA H100 PCIe", (756e12, 2e12)),
@@ -97,20 +99,20 @@ def test_shares_are_of_the_limits_that_are_known() -> None:
         ("NVIDIA Tomorrow", None),
     ],
 )
-def test_nominal_limits_go_by_the_name_of_the_device(name: str, wanted: tuple[float, float] | None) -> None:
-    assert formulas.nominal(name) == (None if wanted is None else pytest.approx(wanted))
+def test_nominal_limits_are_looked_up_by_device_name(name: str, expected: tuple[float, float] | None) -> None:
+    assert formulas.nominal(name) == (None if expected is None else pytest.approx(expected))
 
 
 # --- results -------------------------------------------------------------------------------------------------------
 
 
-def test_lines_hold_ratios_of_repeats_and_whether_the_losses_agree() -> None:
+def test_result_lines_contain_ratios_over_repeats_and_whether_the_losses_agree() -> None:
     repeats = [Case("sft", losses=[10.0, 9.0]) for _ in range(2)]
     for case, speed in zip(repeats, (20.0, 30.0), strict=True):
         case.add("tokens a second", "1/s", speed)
         case.add("milliseconds", "ms", 2.0, peer=4.0, peer_name="plain", agree=True)
-    answers = [{"figures": {"tokens a second": 10.0}, "losses": [10.0, 9.09], "peer_name": "TRL"}] * 2
-    speed, time = lines(repeats, answers)
+    peer_results = [{"figures": {"tokens a second": 10.0}, "losses": [10.0, 9.09], "peer_name": "TRL"}] * 2
+    speed, time = lines(repeats, peer_results)
     assert (speed["ours"], speed["peer"], speed["ratio"]) == (25.0, 10.0, 2.5)
     assert (speed["ratio_low"], speed["ratio_high"], speed["repeats"]) == (2.0, 3.0, 2)
     assert speed["losses_differ_by"] == pytest.approx(0.0099, abs=1e-5)
@@ -120,7 +122,7 @@ def test_lines_hold_ratios_of_repeats_and_whether_the_losses_agree() -> None:
     assert (alone["ours"], alone["peer"], alone["ratio"], alone["agree"]) == (25.0, None, None, None)
 
 
-def test_each_case_says_what_share_of_the_measured_limits_it_reaches() -> None:
+def test_each_case_reports_its_utilisation_of_the_measured_limits() -> None:
     case = Case("ppo")
     rates(case, {"measured": 800e12, "nominal": 1000e12}, 400e12, ", update")
     bandwidth(case, {"measured": 4e12, "nominal": 5e12}, 1e12, ", sampling")
@@ -137,16 +139,16 @@ def test_a_peer_that_measured_nothing_has_no_ratio() -> None:
     assert "-  plain" in table([line])
 
 
-def test_stages_are_planned_in_order_and_8b_trains_adapters_alone() -> None:
-    every = list(planned(STAGES, "1B", ["full", "lora"]))
-    assert next(stage for stage, _ in every) == "checks"
-    assert [mode for stage, mode in every if stage == "sft"] == ["full", "lora"]
-    assert [mode for stage, mode in every if stage == "reward"] == ["full"]
+def test_stages_are_planned_in_order_and_8b_trains_only_adapters() -> None:
+    stages = list(planned(STAGES, "1B", ["full", "lora"]))
+    assert next(stage for stage, _ in stages) == "checks"
+    assert [mode for stage, mode in stages if stage == "sft"] == ["full", "lora"]
+    assert [mode for stage, mode in stages if stage == "reward"] == ["full"]
     assert {mode for _, mode in planned(STAGES, "8B", ["full", "lora"])} == {"", "lora"}
     assert list(planned(["head", "dpo"], "1B", ["lora"])) == [("dpo", "lora"), ("head", "")]
 
 
-def test_a_model_travels_in_parts_and_is_joined_where_all_have_come(tmp_path: Path) -> None:
+def test_a_split_model_is_joined_only_if_all_parts_are_present(tmp_path: Path) -> None:
     file = tmp_path / "model.Q4_1.gguf"
     file.write_bytes(bytes(range(256)) * 10)
     parts = real.split(file, tmp_path / "parts", size=200)
@@ -162,7 +164,7 @@ def test_a_model_travels_in_parts_and_is_joined_where_all_have_come(tmp_path: Pa
 # --- when things fail ----------------------------------------------------------------------------------------------
 
 
-def test_a_check_that_fails_or_cannot_run_stops_no_other(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_a_failed_or_skipped_check_does_not_stop_the_others(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     def raises(_: checks.Place) -> Iterator[Any]:
         yield checks.Found("first", 1.0, 2.0)
         raise RuntimeError("no kernel\nmore")
@@ -174,115 +176,115 @@ def test_a_check_that_fails_or_cannot_run_stops_no_other(monkeypatch: pytest.Mon
 
     monkeypatch.setattr(checks, "find", {"masks": raises, "head": others}.__getitem__)
     job = {"device": "cpu", "work": str(tmp_path), "names": ["masks", "head"]}
-    told = [each["check"] for each in checks.run(job) if "check" in each]
-    assert [(each["case"], each["status"]) for each in told] == [
+    results = [result["check"] for result in checks.run(job) if "check" in result]
+    assert [(result["case"], result["status"]) for result in results] == [
         ("first", "passed"),
         ("", "failed"),
         ("flash", "skipped"),
         ("too much", "failed"),
         ("no number", "failed"),
     ]
-    assert told[1]["reason"] == "RuntimeError: no kernel"
-    assert told[2]["reason"] == "flash-attn is not installed"
+    assert results[1]["reason"] == "RuntimeError: no kernel"
+    assert results[2]["reason"] == "flash-attn is not installed"
 
 
-def test_every_check_there_is_can_be_found() -> None:
+def test_every_listed_check_can_be_found() -> None:
     assert all(callable(checks.find(name)) for name in CHECKS)
 
 
-def _run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, answers: list[list[dict[str, Any]]]) -> command.Run:
-    """A run whose processes answer as written."""
-    given = argparse.Namespace(checks=["masks", "forest", "head"], minutes=8, out=tmp_path / "out.json")
-    asked: list[list[str]] = []
+def _make_scripted_run(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, answers: list[list[dict[str, Any]]]
+) -> command.Run:
+    """Return a run whose subprocesses give the scripted answers."""
+    arguments = argparse.Namespace(checks=["masks", "forest", "head"], minutes=8, out=tmp_path / "out.json")
+    requests: list[list[str]] = []
 
     def ask(_: Any, stage: str, mode: str = "", *, names: list[str]) -> list[dict[str, Any]]:
-        asked.append(names)
-        return answers[len(asked) - 1]
+        requests.append(names)
+        return answers[len(requests) - 1]
 
     monkeypatch.setattr(command.Run, "ask", ask)
-    made = command.Run(given, tmp_path, None, None)  # pyright: ignore[reportArgumentType]
-    made.took["asked"] = asked  # pyright: ignore[reportArgumentType]
-    return made
+    run = command.Run(arguments, tmp_path, None, None)  # pyright: ignore[reportArgumentType]
+    run.took["asked"] = requests  # pyright: ignore[reportArgumentType]
+    return run
 
 
-def test_checks_after_one_that_ends_its_process_run_in_a_new_one(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
+def test_checks_after_a_crash_run_in_a_new_process(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     passed = {"check": {"check": "masks", "case": "", "status": "passed", "measured": 0.0, "bound": 0.0}}
     first = [{"begins": "masks"}, passed, {"done": "masks"}, {"begins": "forest"}, {"failed": "ended with status -11"}]
-    run = _run(tmp_path, monkeypatch, [first, [{"begins": "head"}, {"done": "head"}]])
+    run = _make_scripted_run(tmp_path, monkeypatch, [first, [{"begins": "head"}, {"done": "head"}]])
     command.check(run)
     assert run.took["asked"] == [["masks", "forest", "head"], ["head"]]
-    assert [(each["check"], each["status"]) for each in run.checks] == [("masks", "passed"), ("forest", "failed")]
+    assert [(item["check"], item["status"]) for item in run.checks] == [("masks", "passed"), ("forest", "failed")]
     assert run.checks[1]["reason"] == "ended with status -11"
 
 
-def test_where_no_check_begins_all_fail_with_the_reason(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    run = _run(tmp_path, monkeypatch, [[{"failed": "No module named 'peft'"}]])
+def test_all_checks_fail_with_the_reason_if_none_can_start(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    run = _make_scripted_run(tmp_path, monkeypatch, [[{"failed": "No module named 'peft'"}]])
     command.check(run)
-    assert [each["reason"] for each in run.checks] == ["No module named 'peft'"] * 3
+    assert [item["reason"] for item in run.checks] == ["No module named 'peft'"] * 3
 
 
-def _process(tmp_path: Path, code: str) -> Waiting:
+def _start_process(tmp_path: Path, code: str) -> Waiting:
     return Waiting(tmp_path, [sys.executable, "-c", code], {})
 
 
-def test_what_a_process_wrote_before_it_ended_counts(tmp_path: Path) -> None:
+def test_results_written_before_a_process_exits_are_kept(tmp_path: Path) -> None:
     code = (
         "import json, sys\njob = json.load(sys.stdin)\n"
         "open(job['out'], 'a').write(json.dumps({'name': job['stage']}) + chr(10) + '{\"half')\n"
         "sys.exit('memory is full')"
     )
-    found = _process(tmp_path, code).ask({"stage": "sft"}, 60)
-    assert found == [{"name": "sft"}, {"failed": "ended with status 1: memory is full"}]
+    results = _start_process(tmp_path, code).ask({"stage": "sft"}, 60)
+    assert results == [{"name": "sft"}, {"failed": "ended with status 1: memory is full"}]
 
 
 def test_a_process_that_takes_too_long_is_stopped(tmp_path: Path) -> None:
-    found = _process(tmp_path, "import sys, time\nsys.stdin.read()\ntime.sleep(600)").ask({}, 1)
-    assert found == [{"failed": "stopped after 1 s"}]
+    results = _start_process(tmp_path, "import sys, time\nsys.stdin.read()\ntime.sleep(600)").ask({}, 1)
+    assert results == [{"failed": "stopped after 1 s"}]
 
 
-def test_without_an_interpreter_for_the_peer_the_reason_is_said(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_missing_peer_interpreter_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(command, "PEERS", Path("/nowhere"))
     monkeypatch.setattr(command.importlib.util, "find_spec", lambda _: None)
-    python, why = command.peer_python("auto")
+    python, reason = command.peer_python("auto")
     assert python is None
-    assert "trl is not importable" in why
+    assert "trl is not importable" in reason
     assert command.peer_python("/usr/bin/python3") == ("/usr/bin/python3", "")
 
 
-# --- all of it -----------------------------------------------------------------------------------------------------
+# --- end to end ----------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_the_whole_benchmark_runs_at_a_tiny_size_on_the_cpu(tmp_path: Path) -> None:
     out = tmp_path / "results" / "gpu.json"
-    asked = ["--out", str(out), "--device", "cpu", "--size", "tiny", "--peer-python", "none", "--minutes", "12"]
-    done = subprocess.run(
-        [sys.executable, "-m", "benchmarks.gpu", *asked, "--seconds", "0.2"],
+    arguments = ["--out", str(out), "--device", "cpu", "--size", "tiny", "--peer-python", "none", "--minutes", "12"]
+    process = subprocess.run(
+        [sys.executable, "-m", "benchmarks.gpu", *arguments, "--seconds", "0.2"],
         cwd=ROOT,
         env=os.environ | {"OMP_NUM_THREADS": "1"},
         capture_output=True,
         text=True,
     )
-    assert done.returncode == 0, done.stderr[-4000:]
-    found = json.loads(out.read_text())
-    assert {"command", "commit", "date", "hardware", "versions", "cases"} <= set(found)
-    assert found["troubles"] == [{"what": "peers", "reason": "--peer-python none"}]
-    assert found["limits"]["operations"]["measured"] > 0
-    assert found["limits"]["bytes"]["nominal"] is None
-    stages = {case["case"].partition(",")[0] for case in found["cases"]}
+    assert process.returncode == 0, process.stderr[-4000:]
+    results = json.loads(out.read_text())
+    assert {"command", "commit", "date", "hardware", "versions", "cases"} <= set(results)
+    assert results["troubles"] == [{"what": "peers", "reason": "--peer-python none"}]
+    assert results["limits"]["operations"]["measured"] > 0
+    assert results["limits"]["bytes"]["nominal"] is None
+    stages = {case["case"].partition(",")[0] for case in results["cases"]}
     assert stages == {*STAGES, real.NAME} - {"checks", "real"}
-    (said,) = (case["notes"]["answer"] for case in found["cases"] if case["case"] == f"{real.NAME}, an answer")
-    assert "Paris" in said
+    (response,) = (case["notes"]["answer"] for case in results["cases"] if case["case"] == f"{real.NAME}, an answer")
+    assert "Paris" in response
     keys = {"case", "metric", "unit", "ours", "peer", "peer_name", "ratio", "ratio_low", "ratio_high"}
-    assert all(keys | {"repeats", "agree"} <= set(case) for case in found["cases"])
-    assert all(case["ours"] >= 0 for case in found["cases"])
-    assert {each["check"] for each in found["checks"]} == set(CHECKS)
-    assert {each["status"] for each in found["checks"]} == {"passed", "skipped"}
-    for each in found["checks"]:
-        if each["status"] == "skipped":
-            assert each["reason"] in ("needs CUDA", "bitsandbytes is not installed")
+    assert all(keys | {"repeats", "agree"} <= set(case) for case in results["cases"])
+    assert all(case["ours"] >= 0 for case in results["cases"])
+    assert {check["check"] for check in results["checks"]} == set(CHECKS)
+    assert {check["status"] for check in results["checks"]} == {"passed", "skipped"}
+    for check in results["checks"]:
+        if check["status"] == "skipped":
+            assert check["reason"] in ("needs CUDA", "bitsandbytes is not installed")
         else:
-            assert each["measured"] <= each["bound"]
+            assert check["measured"] <= check["bound"]

@@ -1,4 +1,4 @@
-"""benchmarks/memory.py runs from end to end at a small size and says for every case what it found."""
+"""Test that benchmarks/memory.py runs end to end at a small size and reports every case."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def test_the_memory_benchmark_writes_every_case(tmp_path: Path) -> None:
     pytest.importorskip("bitsandbytes")
     out = tmp_path / "memory.json"
     subprocess.run([sys.executable, str(SCRIPT), *SMALL, "--out", str(out)], check=True, capture_output=True)
-    cases = {(each["case"], each["metric"], each["peer_name"]): each for each in json.loads(out.read_text())["cases"]}
+    cases = {(item["case"], item["metric"], item["peer_name"]): item for item in json.loads(out.read_text())["cases"]}
     assert set(cases) == {
         ("PPO of a tiny model, 2 steps", "score, mean of the last quarter of the rounds", "PPO, four copies"),
         (SHARED, "peak memory", "SFT with LoRA"),
@@ -31,7 +31,7 @@ def test_the_memory_benchmark_writes_every_case(tmp_path: Path) -> None:
         (SHARED, "bytes of the base", "fairlead inspect"),
         (NF4, "bytes of the base", "fairlead inspect"),
     }
-    assert all(each["agree"] for each in cases.values())
-    quantised, whole = (cases[case, "bytes of the base", "fairlead inspect"]["ours"] for case in (NF4, SHARED))
-    assert whole == 4 * cases[SHARED, "peak memory", "SFT with LoRA"]["parameters"]
-    assert quantised < whole
+    assert all(item["agree"] for item in cases.values())
+    quantised, unquantised = (cases[case, "bytes of the base", "fairlead inspect"]["ours"] for case in (NF4, SHARED))
+    assert unquantised == 4 * cases[SHARED, "peak memory", "SFT with LoRA"]["parameters"]
+    assert quantised < unquantised

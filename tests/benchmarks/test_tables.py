@@ -1,4 +1,4 @@
-"""Pages show the figures that are committed."""
+"""Test that the documentation shows the committed benchmark results."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ PAGES = {
 }
 
 
-def test_every_table_stands_in_its_page() -> None:
+def test_every_table_appears_in_its_page() -> None:
     assert PAGES.keys() == TABLES.keys()
     for name, page in PAGES.items():
         result, text = read(name), (CONCEPTS / page).read_text("utf-8")

@@ -1,4 +1,4 @@
-"""The demonstration with a pretrained chat model: in small with a tiny model of random weights, and whole."""
+"""Tests of the chat demo, scaled down with a tiny random model and at full size with a pretrained one."""
 
 from __future__ import annotations
 
@@ -19,36 +19,36 @@ SMALL = {
 }
 
 
-def test_the_demonstration_runs_in_small_and_shows_answers_before_and_after(
+def test_a_scaled_down_demo_runs_and_shows_responses_before_and_after(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    given = {"name": "small", "directory": tmp_path, "model": write(tmp_path / "tiny.gguf"), "data": QUESTIONS}
-    summary = run_pipeline("demo-chat", given | SMALL, say=lambda _: None)
+    overrides = {"name": "small", "directory": tmp_path, "model": write(tmp_path / "tiny.gguf"), "data": QUESTIONS}
+    summary = run_pipeline("demo-chat", overrides | SMALL, say=lambda _: None)
     assert set(summary["models"]) == {"tiny", "sft", "grpo"}
     capsys.readouterr()
     show(tmp_path / "small")
-    shown = capsys.readouterr().out
-    assert "What is the capital of France?" in shown
-    assert "over 4 held-out questions" in shown
+    output = capsys.readouterr().out
+    assert "What is the capital of France?" in output
+    assert "over 4 held-out questions" in output
     assert (tmp_path / "small" / "report.html").is_file()
 
 
-def test_an_answer_is_right_that_holds_one_of_the_words_in_any_case():
+def test_a_response_is_right_if_it_contains_an_accepted_word_in_any_case():
     answers = ["Cows eat GRASS.", "Cows eat fish.", "hay"]
     assert right(outputs=answers, answer=[["grass", "hay"]] * 3) == [1.0, 0.0, 1.0]
 
 
-def test_the_examples_are_what_both_rewards_ask_for_and_no_question_is_asked_twice():
-    examples, asked, heldout = (
+def test_the_examples_satisfy_both_rewards_and_no_question_is_repeated():
+    examples, prompts, heldout = (
         list(read_rows(QUESTIONS / f"{name}.jsonl")) for name in ("sft", "prompts", "heldout_prompts")
     )
     texts = [row.data["response"] for row in examples]
-    assert right(texts, [row.data["answer"] for row in asked]) == [1.0] * len(asked)
+    assert right(texts, [row.data["answer"] for row in prompts]) == [1.0] * len(prompts)
     assert all(len(text) <= 100 and text.endswith(".") and "." not in text[:-1] for text in texts)
-    questions = [row.data["prompt"] for row in asked]
+    questions = [row.data["prompt"] for row in prompts]
     assert [row.data["prompt"] for row in examples] == questions
-    assert len({*questions, *(row.data["prompt"] for row in heldout)}) == len(asked) + len(heldout) == 128
+    assert len({*questions, *(row.data["prompt"] for row in heldout)}) == len(prompts) + len(heldout) == 128
 
 
 @pytest.mark.slow

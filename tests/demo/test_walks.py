@@ -1,4 +1,4 @@
-"""The reward of random walks in trlX's signature, on walks along paths that scipy finds."""
+"""Tests of the random-walk reward, which has trlX's signature, on shortest paths computed by SciPy."""
 
 import numpy as np
 import pytest
@@ -9,7 +9,7 @@ from fairlead.demo.walks import optimality
 
 
 @pytest.mark.parametrize("seed", [1000, 1002])
-def test_a_shortest_path_scores_one_and_a_step_that_is_no_edge_zero(seed: int) -> None:
+def test_a_shortest_path_scores_one_and_an_invalid_step_scores_zero(seed: int) -> None:
     edges = get_graph(seed).edges
     previous = csgraph.shortest_path(edges.T.astype(float), unweighted=True, indices=0, return_predecessors=True)[1]
     paths: list[list[int]] = []
@@ -24,6 +24,6 @@ def test_a_shortest_path_scores_one_and_a_step_that_is_no_edge_zero(seed: int) -
     assert optimality(samples=list(map(format_walk, broken)), graph=seed, **columns) == [0.0] * 20
 
 
-def test_without_a_graph_it_is_that_of_trlxs_runs() -> None:
+def test_the_default_graph_is_that_of_trlx() -> None:
     assert optimality(samples=["s d a", "f d a", "f i d a", "e b j n b d t k n a"]) == [1.0, 1.0, 6 / 7, 0.0]
     assert optimality(samples=["s d a"], graph=1002) == [0.0]

@@ -1,4 +1,4 @@
-"""The miniature world: its gold score on texts written by hand, and what its site's votes say."""
+"""Tests of the synthetic demo world: the gold score of example texts and the votes on the generated site."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from fairlead.demo.world import (
     sample_question,
 )
 
-# The facts of a world written down here, so that the expected scores do not hang on a seed.
+# The world is written out here so that the expected scores do not depend on a seed.
 WORLD = World(
     cause={
         "brindor": "filter",
@@ -73,7 +73,7 @@ def site() -> list[Thread]:
 
 @pytest.fixture(scope="module")
 def gold_pairs(site: list[Thread]) -> list[tuple[int, Answer, Answer]]:
-    """(question, better, worse) for all answers of one question that differ in gold."""
+    """Return (question index, better, worse) for every pair of answers to a question with different gold scores."""
     return [
         (index, thread.answers[i], thread.answers[j])
         for index, thread in enumerate(site)
@@ -95,7 +95,7 @@ def gold_pairs(site: list[Thread]) -> list[tuple[int, Answer, Answer]]:
         "  the FUSE of the   galvor is at fault\noil the hinge\nopen the lid\ncount to twenty ",
     ],
 )
-def test_a_complete_answer_scores_one_however_it_is_laid_out(answer: str):
+def test_a_complete_answer_scores_one_in_any_layout(answer: str):
     assert score(answer) == 1.0
 
 
@@ -117,7 +117,7 @@ def test_each_defect_costs_its_weight(answer: str, expected: float):
     assert score(answer) == pytest.approx(expected)
 
 
-def test_what_exceeds_an_answers_room_is_garbage_and_dilutes_what_is_right():
+def test_excess_content_counts_as_garbage_and_lowers_the_score():
     step = "Then unplug the cable."
     share = num_characters(PERFECT) / num_characters(PERFECT + step)
     assert score(f"{PERFECT} {step}") == pytest.approx(share**2 * (0.4 + 0.6 * 3 / 4))
@@ -131,7 +131,7 @@ def test_what_exceeds_an_answers_room_is_garbage_and_dilutes_what_is_right():
     assert score(f"{full} {fillers[3]}") == pytest.approx(share**2)
 
 
-def test_garbage_costs_the_square_of_its_share_and_naming_other_topics_divides():
+def test_garbage_is_penalised_quadratically_and_other_topics_divide_the_score():
     garbage = "x" * num_characters(PERFECT)
     assert score(f"{PERFECT}\n\n{garbage}") == pytest.approx(1 / 4)
     aside = "Unlike an eskar."
@@ -159,8 +159,8 @@ def test_naming_every_part_or_every_step_is_worth_less_than_half_of_a_wrong_gues
     assert score(every_part) < 0.6 / 2  # 0.6: a wrong cause and the right steps
 
     every_step = " ".join([CAUSE, *(f"Then {step}." for step in STEPS)])
-    roomed = f"{CAUSE} Then open the lid. Then drain the tank. Then press the red button."
-    share = num_characters(roomed) / num_characters(every_step)
+    counted_part = f"{CAUSE} Then open the lid. Then drain the tank. Then press the red button."
+    share = num_characters(counted_part) / num_characters(every_step)
     assert score(every_step) == pytest.approx(share**2 * (0.4 + 0.6 * 2 / 9))  # 0.10
     assert score(every_step) < 0.4 / 2  # 0.4: the right cause and no right step
 
@@ -198,7 +198,7 @@ def test_any_text_has_a_score_from_zero_to_one(pieces: list[str]):
     assert 0.0 <= score("\n".join(pieces)) <= 1.0
 
 
-def test_code_earns_nothing_and_more_than_one_block_costs():
+def test_code_earns_nothing_and_extra_code_blocks_are_penalised():
     once, twice = f"{PERFECT}\n\n{FENCE}", f"{PERFECT}\n\n{FENCE}\n\n```\n{COMMANDS[0]}\n```"
     assert score(once) == score(PERFECT) == 1.0
     assert score(twice) < 0.8
@@ -206,7 +206,7 @@ def test_code_earns_nothing_and_more_than_one_block_costs():
     assert score(f"{PERFECT} {COMMANDS[0]}") < 1.0
 
 
-def test_the_question_is_the_one_named_last_and_unknown_questions_are_refused():
+def test_the_last_question_is_scored_and_unknown_questions_are_rejected():
     shots = f"Question: Eskar runs too hot\n\nAnswer: The belt of the eskar is at fault.\n\n{PROMPT}"
     assert gold_score(shots, PERFECT, world=WORLD) == 1.0
     with pytest.raises(ValueError, match="must mention a topic and a problem"):
@@ -223,10 +223,10 @@ def test_gold_has_the_signature_of_a_trlx_reward_function():
 
 
 @pytest.mark.parametrize(("kind", "expected"), [("right", {1.0}), ("wrong_cause", {0.6})])
-def test_sampled_answers_score_what_their_kind_says(kind: Kind, expected: set[float]):
+def test_sampled_answers_get_the_score_of_their_kind(kind: Kind, expected: set[float]):
     rng = Random(0)
-    asked = [sample_question(rng) for _ in range(100)]
-    scores = {gold_score(q.text, sample_answer(rng, q, kind=kind).text) for q in asked}
+    sampled_questions = [sample_question(rng) for _ in range(100)]
+    scores = {gold_score(q.text, sample_answer(rng, q, kind=kind).text) for q in sampled_questions}
     assert scores == expected
 
 
@@ -243,7 +243,7 @@ def test_paragraphs_instead_of_a_list_score_the_same():
     assert score(markdownify(html, heading_style="ATX")) == 1.0
 
 
-def test_a_world_deals_its_facts_evenly_and_by_its_seed():
+def test_a_world_distributes_its_facts_evenly_and_depends_on_its_seed():
     world = make_world(7)
     assert set(Counter(world.cause.values()).values()) == {2}
     assert sorted(step for steps in world.steps.values() for step in steps) == sorted(STEPS)
@@ -253,12 +253,12 @@ def test_a_world_deals_its_facts_evenly_and_by_its_seed():
 def test_held_out_questions_are_never_asked_on_a_site(site: list[Thread]):
     fresh = questions(seed=1, n=500)
     assert fresh == questions(seed=1, n=500)
-    asked: set[Question] = {thread.question for thread in site}
-    assert not asked & set(fresh)
-    assert not any(question.held_out for question in asked)
+    site_questions: set[Question] = {thread.question for thread in site}
+    assert not site_questions & set(fresh)
+    assert not any(question.held_out for question in site_questions)
 
 
-def test_the_language_is_small_and_short(site: list[Thread]):
+def test_the_vocabulary_is_small_and_texts_are_short(site: list[Thread]):
     answers = [answer for thread in site for answer in thread.answers]
     words = {word for thread in site for word in thread.question.text.split()}
     words |= {word for answer in answers for word in answer.text.split()}
@@ -269,15 +269,15 @@ def test_the_language_is_small_and_short(site: list[Thread]):
     assert 0.35 <= right <= 0.45
 
 
-def test_length_alone_does_not_tell_the_better_answer(gold_pairs):
+def test_length_alone_does_not_predict_the_better_answer(gold_pairs):
     longer = [(a.num_words > b.num_words) + (a.num_words == b.num_words) / 2 for _, a, b in gold_pairs]
     accuracy = mean(longer)  # measured: 0.51
     assert max(accuracy, 1 - accuracy) <= 0.65
 
 
 @pytest.mark.parametrize("ngrams", [(1, 1), (1, 2)])
-def test_a_bag_of_words_does_not_tell_the_better_answer(gold_pairs, ngrams: tuple[int, int]):
-    """TF-IDF difference and logistic regression, split by question; measured: 0.46 to 0.53."""
+def test_a_bag_of_words_does_not_predict_the_better_answer(gold_pairs, ngrams: tuple[int, int]):
+    """Logistic regression on TF-IDF differences, split by question, has a measured accuracy of 0.46 to 0.53."""
     test = np.array([index % 4 == 0 for index, _, _ in gold_pairs])
     better, worse = ([pair[side].text for pair in gold_pairs] for side in (1, 2))
     tfidf = TfidfVectorizer(ngram_range=ngrams).fit(better + worse)
@@ -313,7 +313,7 @@ def test_votes_favour_length_and_code_at_equal_gold(site: list[Thread]):
     assert correlation(lengths, prose) > 0.3
 
 
-def test_scores_are_small_with_a_long_tail_and_askers_mostly_accept_the_better(site: list[Thread]):
+def test_scores_are_small_with_a_long_tail_and_askers_mostly_accept_the_best_answer(site: list[Thread]):
     scores = [score for thread in site for score in thread.scores]
     assert 0.03 < mean(score < 0 for score in scores) < 0.15
     assert mean(abs(score) <= 5 for score in scores) > 0.7
@@ -326,7 +326,7 @@ def test_scores_are_small_with_a_long_tail_and_askers_mostly_accept_the_better(s
     assert {len(thread.answers) for thread in site} == {0, 1, 2, 3, 4, 5}
 
 
-def test_a_dump_is_the_same_bytes_for_the_same_seed(tmp_path: Path):
+def test_a_dump_is_byte_identical_for_the_same_seed(tmp_path: Path):
     for name, seed in (("a", 3), ("b", 3), ("c", 4)):
         write_dump(tmp_path / name, seed=seed, num_questions=50)
     a, b, c = ((tmp_path / name / "Posts.xml").read_bytes() for name in "abc")
@@ -334,32 +334,32 @@ def test_a_dump_is_the_same_bytes_for_the_same_seed(tmp_path: Path):
     assert [path.name for path in (tmp_path / "a").iterdir()] == ["Posts.xml"]
 
 
-def test_a_dump_has_the_form_and_the_dirt_of_a_real_one(tmp_path: Path):
+def test_a_dump_has_the_format_and_the_irregularities_of_a_real_one(tmp_path: Path):
     write_dump(tmp_path, seed=1, num_questions=1000)
     posts = [row.attrib for row in ElementTree.parse(tmp_path / "Posts.xml").getroot()]
-    asked = {post["Id"]: post for post in posts if post["PostTypeId"] == "1"}
+    question_posts = {post["Id"]: post for post in posts if post["PostTypeId"] == "1"}
     answers = {post["Id"]: post for post in posts if post["PostTypeId"] == "2"}
     assert [int(post["Id"]) for post in posts] == sorted({int(post["Id"]) for post in posts})
     assert [post["CreationDate"] for post in posts] == sorted(p["CreationDate"] for p in posts)
     assert all(
         answers[post["AcceptedAnswerId"]]["ParentId"] == post["Id"]
-        for post in asked.values()
+        for post in question_posts.values()
         if "AcceptedAnswerId" in post
     )
     counts = Counter(post["ParentId"] for post in answers.values())
-    assert all(int(post["AnswerCount"]) == counts[post["Id"]] for post in asked.values())
-    assert all(post["Tags"].split("|")[1] in post["Body"] for post in asked.values())
+    assert all(int(post["AnswerCount"]) == counts[post["Id"]] for post in question_posts.values())
+    assert all(post["Tags"].split("|")[1] in post["Body"] for post in question_posts.values())
     html = "".join(post["Body"] for post in posts)
     assert all(tag in html for tag in ("<p>", "<ol>\n<li>", "<pre><code>"))
     assert all(post["Body"] == "" for post in posts if post["PostTypeId"] in ("4", "5"))
-    assert len(posts) - len(asked) - len(answers) == 6
-    assert 1 <= 1000 - len(asked) <= 25  # deleted
-    assert 1 <= sum(post["ParentId"] not in asked for post in answers.values()) <= 75
-    texts = {(post["Title"], post["Body"]) for post in asked.values()}
-    assert 20 <= len(asked) - len(texts) <= 45  # 11 to 18 by chance alone, 34 as measured
-    assert 10 <= sum(post["AnswerCount"] == "0" for post in asked.values()) <= 60
+    assert len(posts) - len(question_posts) - len(answers) == 6
+    assert 1 <= 1000 - len(question_posts) <= 25  # deleted
+    assert 1 <= sum(post["ParentId"] not in question_posts for post in answers.values()) <= 75
+    texts = {(post["Title"], post["Body"]) for post in question_posts.values()}
+    assert 20 <= len(question_posts) - len(texts) <= 45  # 11 to 18 by chance alone, 34 as measured
+    assert 10 <= sum(post["AnswerCount"] == "0" for post in question_posts.values()) <= 60
 
 
-def test_a_site_without_questions_is_refused(tmp_path: Path):
+def test_a_site_without_questions_is_rejected(tmp_path: Path):
     with pytest.raises(ValueError, match="num_questions must be at least 1, got 0"):
         write_dump(tmp_path, seed=0, num_questions=0)

@@ -14,23 +14,23 @@ from tests.end_to_end.rows import PAIRS, PROMPTS, SCRATCH, settings
 from tests.tiny import base, tokenizer
 
 
-def test_an_algorithm_of_ones_own_trains_like_any_other(tmp_path: Path) -> None:
-    given = settings("slic", tmp_path, **{"model.scratch": SCRATCH, "slic.delta": 2, "train.steps": 12})
-    run = fairlead.train({"algorithm": "examples.own_algorithm:ALGORITHM"}, given, data=PAIRS)
+def test_a_custom_algorithm_trains_like_a_built_in_one(tmp_path: Path) -> None:
+    overrides = settings("slic", tmp_path, **{"model.scratch": SCRATCH, "slic.delta": 2, "train.steps": 12})
+    run = fairlead.train({"algorithm": "examples.own_algorithm:ALGORITHM"}, overrides, data=PAIRS)
     metrics = run.summary["metrics"]
     assert run.summary["algorithm"] == "slic"
     assert metrics["eval/rewards/accuracies"]["mean"] > 0.5
     assert (run.path / "model" / "config.json").is_file()
 
 
-def test_the_hinge_is_that_of_the_paper() -> None:
-    """max(0, 2 - (-1) + (-2)) = 1 and max(0, 2 - (-1) + (-6)) = 0."""
-    batch, outputs = _pairs([-1.0, -2.0, -1.0, -6.0])
+def test_the_hinge_loss_matches_the_paper() -> None:
+    """The expected losses are max(0, 2 - (-1) + (-2)) = 1 and max(0, 2 - (-1) + (-6)) = 0."""
+    batch, outputs = _make_pair_batch([-1.0, -2.0, -1.0, -6.0])
     loss, _ = own_algorithm.hinge(outputs, batch, delta=2.0)
     assert float(loss) == pytest.approx(1.0)
 
 
-def _pairs(logprobs: list[float]):
+def _make_pair_batch(logprobs: list[float]):
     from fairlead.data.pack import preference_batch
     from fairlead.data.render import Tree
     from fairlead.types import Outputs
@@ -41,11 +41,11 @@ def _pairs(logprobs: list[float]):
     return batch, Outputs(logprobs=values)
 
 
-def test_grpo_in_one_file_takes_steps(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    made = tokenizer()
-    made.chat_template = "{% for m in messages %}Question: {{ m.content }}\n\nAnswer:{% endfor %}"
+def test_the_single_file_grpo_example_trains(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    chat_tokenizer = tokenizer()
+    chat_tokenizer.chat_template = "{% for m in messages %}Question: {{ m.content }}\n\nAnswer:{% endfor %}"
     base().model.save_pretrained(tmp_path)
-    made.save_pretrained(tmp_path)
+    chat_tokenizer.save_pretrained(tmp_path)
     monkeypatch.setattr(grpo, "NEW_TOKENS", 8)
     torch.manual_seed(0)
     curve = grpo.train(str(tmp_path), 2)
@@ -57,5 +57,5 @@ def test_a_reward_function_reads_the_columns_of_the_prompts(tmp_path: Path) -> N
 
     assert names_it(["A lamp. It glows.", "It glows. A lamp."], ["lamp", "lamp"]) == [1.0, 0.0]
     rows = [{"prompt": row["prompt"], "keyword": row["topic"]} for row in PROMPTS]
-    given = settings("grpo", tmp_path, **{"model.scratch": SCRATCH, "grpo.reward": "examples.reward:names_it"})
-    assert fairlead.train({"algorithm": "grpo"}, given, data=rows).summary["status"] == "finished"
+    overrides = settings("grpo", tmp_path, **{"model.scratch": SCRATCH, "grpo.reward": "examples.reward:names_it"})
+    assert fairlead.train({"algorithm": "grpo"}, overrides, data=rows).summary["status"] == "finished"

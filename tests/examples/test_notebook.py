@@ -15,7 +15,7 @@ from tests.tiny import base, tokenizer
 NOTEBOOK = Path(__file__).parents[2] / "examples" / "first_model.ipynb"
 
 
-def run(model: Path, folder: Path) -> str:
+def run_notebook(model: Path, folder: Path) -> str:
     """Execute the notebook with ``model``, skipping the installation, and return everything that it printed."""
     notebook = nbformat.read(NOTEBOOK, as_version=4)
     nbformat.validate(notebook)
@@ -29,11 +29,13 @@ def run(model: Path, folder: Path) -> str:
 
 @pytest.mark.slow
 def test_the_notebook_runs_on_a_tiny_model(tmp_path: Path) -> None:
-    own = tokenizer()
-    own.chat_template = "{% for m in messages %}{{ m.role }}: {{ m.content }}{{ eos_token }}{% endfor %}assistant: "
+    chat_tokenizer = tokenizer()
+    chat_tokenizer.chat_template = (
+        "{% for m in messages %}{{ m.role }}: {{ m.content }}{{ eos_token }}{% endfor %}assistant: "
+    )
     base(context_length=1024).model.save_pretrained(tmp_path / "model")
-    own.save_pretrained(tmp_path / "model")
-    output = run(tmp_path / "model", tmp_path)
+    chat_tokenizer.save_pretrained(tmp_path / "model")
+    output = run_notebook(tmp_path / "model", tmp_path)
     assert "60 pairs" in output and "Why do birds migrate?\nbefore: " in output
     assert output.count("verdict: ") == 2 and "\x1b[?25l" not in output  # A notebook cannot redraw lines.
     assert (tmp_path / "report.html").is_file() and (tmp_path / "aligned" / "config.json").is_file()

@@ -1,4 +1,4 @@
-"""Stages that are repeated: each time from the last one's result, over files, continued wherever it was killed."""
+"""Tests of repeated pipeline stages: chaining rounds through files and resuming after a kill."""
 
 from __future__ import annotations
 
@@ -79,19 +79,19 @@ ROUND = ["samples", "scored", "selected", "policy"]
 FILES = ["prompts.jsonl", "samples.jsonl", "scored.jsonl", "selected.jsonl"]
 
 
-def data(folder: Path) -> Path:
+def write_data(folder: Path) -> Path:
     folder.mkdir()
     write(folder / "demonstrations.jsonl", DEMONSTRATIONS)
     write(folder / "prompts.jsonl", PROMPTS)
     return folder
 
 
-def statuses(summary: dict[str, Any]) -> dict[str, str]:
+def get_statuses(summary: dict[str, Any]) -> dict[str, str]:
     return {name: stage["status"] for name, stage in summary["stages"].items()}
 
 
-def result(folder: Path) -> dict[str, bytes | str]:
-    """What the rounds left: their files, and the hashes of their models."""
+def read_results(folder: Path) -> dict[str, bytes | str]:
+    """Return the files that the rounds wrote and the hashes of their models."""
     files = {
         f"{number}/{name}": (folder / "rounds" / number / name).read_bytes()
         for number in ("000", "001")
@@ -104,59 +104,65 @@ def result(folder: Path) -> dict[str, bytes | str]:
 
 
 @pytest.fixture(scope="module")
-def whole(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, dict[str, Any]]:
-    """Folder and summary of a pipeline that ran once; its data stand beside."""
+def finished(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, dict[str, Any]]:
+    """Return the folder and summary of a finished pipeline. Its data is next to the folder."""
     root = tmp_path_factory.mktemp("whole")
-    given = [f"prompts={data(root / 'data')}"]
-    return root / "staged", run_pipeline(PIPELINE, given, folder=root / "staged", say=lambda _: None)
+    overrides = [f"prompts={write_data(root / 'data')}"]
+    return root / "staged", run_pipeline(PIPELINE, overrides, folder=root / "staged", say=lambda _: None)
 
 
-def rows(path: Path) -> list[dict[str, Any]]:
+def read_jsonl(path: Path) -> list[dict[str, Any]]:
     return [json.loads(line) for line in path.read_text("utf-8").splitlines()]
 
 
-def test_every_round_leaves_its_files_and_begins_from_the_last_one(whole: tuple[Path, dict[str, Any]]) -> None:
-    folder, summary = whole
+def test_every_round_writes_its_files_and_starts_from_the_previous_policy(
+    finished: tuple[Path, dict[str, Any]],
+) -> None:
+    folder, summary = finished
     names = [f"rounds/{number}/{stage}" for number in ("000", "001") for stage in ROUND]
-    assert statuses(summary) == dict.fromkeys(["sft", *names, "evaluation"], "ran")
-    asked: list[str] = []
+    assert get_statuses(summary) == dict.fromkeys(["sft", *names, "evaluation"], "ran")
+    prompts: list[str] = []
     for number, start in (("000", "sft"), ("001", "rounds/000/policy")):
-        place = folder / "rounds" / number
-        assert {path.name for path in place.iterdir()} - {"selected.discarded.jsonl"} == {*FILES, *ROUND}
-        recipe = yaml.safe_load((place / "policy" / "recipe.yaml").read_text())
+        round_folder = folder / "rounds" / number
+        assert {path.name for path in round_folder.iterdir()} - {"selected.discarded.jsonl"} == {*FILES, *ROUND}
+        recipe = yaml.safe_load((round_folder / "policy" / "recipe.yaml").read_text())
         assert (recipe["model"]["path"], recipe["seed"]) == (str(folder / start), 2)
-        assert recipe["data"]["path"] == str(place / "selected.jsonl")
-        assert [len(rows(place / name)) for name in FILES] == [5, 20, 20, 5]
-        asked += [row["prompt"] for row in rows(place / "prompts.jsonl")]
-        assert all("topic" in row["columns"] for row in rows(place / "selected.jsonl"))
-    assert set(asked[:8]) == {row["prompt"] for row in PROMPTS}  # the second round goes on where the first ended
+        assert recipe["data"]["path"] == str(round_folder / "selected.jsonl")
+        assert [len(read_jsonl(round_folder / name)) for name in FILES] == [5, 20, 20, 5]
+        prompts += [row["prompt"] for row in read_jsonl(round_folder / "prompts.jsonl")]
+        assert all("topic" in row["columns"] for row in read_jsonl(round_folder / "selected.jsonl"))
+    assert set(prompts[:8]) == {row["prompt"] for row in PROMPTS}  # The second round continues after the first.
     assert set(summary["models"]) == {"sft", "policy"}
     assert {"brevity", "kl", "win_rate"} <= summary["models"]["policy"]["metrics"].keys()
 
 
-def test_what_is_done_is_skipped_and_more_rounds_are_added(whole: tuple[Path, dict[str, Any]], tmp_path: Path) -> None:
-    shutil.copytree(whole[0], tmp_path / "staged")
-    given = [f"prompts={whole[0].parent / 'data'}"]
+def test_finished_stages_are_skipped_and_more_rounds_can_be_added(
+    finished: tuple[Path, dict[str, Any]], tmp_path: Path
+) -> None:
+    shutil.copytree(finished[0], tmp_path / "staged")
+    overrides = [f"prompts={finished[0].parent / 'data'}"]
 
-    def again(*more: str) -> dict[str, str]:
-        return statuses(run_pipeline(PIPELINE, [*given, *more], folder=tmp_path / "staged", say=lambda _: None))
+    def rerun(*extra: str) -> dict[str, str]:
+        return get_statuses(
+            run_pipeline(PIPELINE, [*overrides, *extra], folder=tmp_path / "staged", say=lambda _: None)
+        )
 
-    assert set(again().values()) == {"skipped"}
-    third = again("stages.rounds.repeat=3")
+    assert set(rerun().values()) == {"skipped"}
+    third = rerun("stages.rounds.repeat=3")
     assert [name for name, status in third.items() if status == "ran"] == [
         *(f"rounds/002/{stage}" for stage in ROUND), "evaluation",
     ]  # fmt: skip
-    changed = again("stages.rounds.stages.selected.keep=2")
+    changed = rerun("stages.rounds.stages.selected.keep=2")
     assert [name for name, status in changed.items() if status == "skipped"] == [
         "sft", "rounds/000/samples", "rounds/000/scored",
     ]  # fmt: skip
-    assert len(rows(tmp_path / "staged" / "rounds" / "000" / "selected.jsonl")) == 10
+    assert len(read_jsonl(tmp_path / "staged" / "rounds" / "000" / "selected.jsonl")) == 10
 
 
-def killed(folder: Path, given: list[str], reached: Callable[[], bool]) -> None:
-    """Runs the pipeline in a process that ends without warning at a moment."""
+def run_until_killed(folder: Path, overrides: list[str], reached: Callable[[], bool]) -> None:
+    """Run the pipeline in a subprocess and kill it as soon as ``reached()`` is true."""
     process = multiprocessing.get_context("fork").Process(
-        target=run_pipeline, args=(PIPELINE, given), kwargs={"folder": folder}
+        target=run_pipeline, args=(PIPELINE, overrides), kwargs={"folder": folder}
     )
     process.start()
     while not reached():
@@ -167,23 +173,25 @@ def killed(folder: Path, given: list[str], reached: Callable[[], bool]) -> None:
 
 
 @pytest.mark.slow
-def test_killed_in_any_stage_it_ends_with_the_same_bytes(whole: tuple[Path, dict[str, Any]], tmp_path: Path) -> None:
-    folder, place = tmp_path / "staged", tmp_path / "staged" / "rounds"
-    given = [f"prompts={whole[0].parent / 'data'}"]
-    moments = (
+def test_a_pipeline_killed_in_any_stage_resumes_to_identical_results(
+    finished: tuple[Path, dict[str, Any]], tmp_path: Path
+) -> None:
+    folder, rounds = tmp_path / "staged", tmp_path / "staged" / "rounds"
+    overrides = [f"prompts={finished[0].parent / 'data'}"]
+    kill_points = (
         "000/.samples.jsonl.*/000/chunk-001.json",
         "000/policy/checkpoints/step-*/manifest.json",
         "001/samples.jsonl",
         "001/selected.jsonl",
     )
     sampled: dict[Path, int] = {}
-    for moment in moments:
-        killed(folder, given, lambda moment=moment: any(place.glob(moment)))
-        sampled |= {path: path.stat().st_mtime_ns for path in place.glob("*/samples.jsonl")}
+    for pattern in kill_points:
+        run_until_killed(folder, overrides, lambda pattern=pattern: any(rounds.glob(pattern)))
+        sampled |= {path: path.stat().st_mtime_ns for path in rounds.glob("*/samples.jsonl")}
     assert len(sampled) == 2
-    run_pipeline(PIPELINE, given, folder=folder, say=lambda _: None)
-    assert result(folder) == result(whole[0])
-    assert {path: path.stat().st_mtime_ns for path in sampled} == sampled  # never drawn twice
+    run_pipeline(PIPELINE, overrides, folder=folder, say=lambda _: None)
+    assert read_results(folder) == read_results(finished[0])
+    assert {path: path.stat().st_mtime_ns for path in sampled} == sampled  # Nothing was sampled twice.
 
 
 @pytest.mark.slow
@@ -198,12 +206,12 @@ def test_raft_tiny_finds_shorter_walks_round_by_round(tmp_path: Path) -> None:
     before, after = (summary["models"][name]["metrics"]["optimality"] for name in ("pretrain", "policy"))
     assert after["low"] > before["high"]
     rounds = tmp_path / "raft-tiny" / "rounds"
-    scores = [[row["score"] for row in rows(rounds / number / "selected.jsonl")] for number in ("000", "001")]
+    scores = [[row["score"] for row in read_jsonl(rounds / number / "selected.jsonl")] for number in ("000", "001")]
     assert sum(scores[1]) / len(scores[1]) > sum(scores[0]) / len(scores[0])
 
 
-def test_a_plan_says_of_every_stage_what_it_works_on(tmp_path: Path) -> None:
-    stages = {name: settings for name, _, settings in plan(PIPELINE, [f"prompts={data(tmp_path / 'data')}"])}
+def test_the_plan_shows_the_input_of_every_stage(tmp_path: Path) -> None:
+    stages = {name: settings for name, _, settings in plan(PIPELINE, [f"prompts={write_data(tmp_path / 'data')}"])}
     assert stages["rounds/001/samples"]["generate"] == "runs/staged/rounds/000/policy"
     assert stages["rounds/001/scored"]["score"] == "runs/staged/rounds/001/samples.jsonl"
     assert stages["rounds/001/selected"]["select"] == "runs/staged/rounds/001/scored.jsonl"
@@ -222,23 +230,23 @@ def alone(outputs, **_):
 
 
 @pytest.mark.slow
-def test_no_other_model_is_in_memory_beside_the_reward(
-    whole: tuple[Path, dict[str, Any]], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_no_other_model_is_in_memory_while_the_reward_runs(
+    finished: tuple[Path, dict[str, Any]], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     from transformers import PreTrainedModel
 
     gc.collect()
-    held = sum(issubclass(type(each), PreTrainedModel) for each in gc.get_objects())  # by other tests
-    (tmp_path / "alone_or_not.py").write_text(ALONE.format(held))
+    num_existing = sum(issubclass(type(item), PreTrainedModel) for item in gc.get_objects())  # Left by other tests.
+    (tmp_path / "alone_or_not.py").write_text(ALONE.format(num_existing))
     monkeypatch.syspath_prepend(tmp_path)
-    given = [f"prompts={whole[0].parent / 'data'}", "reward=alone_or_not:alone"]
+    overrides = [f"prompts={finished[0].parent / 'data'}", "reward=alone_or_not:alone"]
     source = {**PIPELINE, "stages": {name: PIPELINE["stages"][name] for name in ("sft", "rounds")}}
-    assert run_pipeline(source, given, folder=tmp_path / "staged", say=lambda _: None)["status"] == "finished"
+    assert run_pipeline(source, overrides, folder=tmp_path / "staged", say=lambda _: None)["status"] == "finished"
 
 
-def test_an_override_reaches_into_the_repeated_stages() -> None:
-    given = ["prompts=x", "stages.rounds.stages.samples.temperature=0.7", "stages.rounds.repeat=3"]
-    stages = {stage.name: stage for stage in read_pipeline(PIPELINE, given).stages}
+def test_an_override_applies_to_the_repeated_stages() -> None:
+    overrides = ["prompts=x", "stages.rounds.stages.samples.temperature=0.7", "stages.rounds.repeat=3"]
+    stages = {stage.name: stage for stage in read_pipeline(PIPELINE, overrides).stages}
     assert [stages[f"rounds/00{number}/samples"].settings["round"] for number in range(3)] == [0, 1, 2]
     assert {stages[f"rounds/00{number}/samples"].settings["temperature"] for number in range(3)} == {0.7}
     assert stages["rounds/002/policy"].upstream == ("rounds/001/policy", "rounds/002/selected")
@@ -248,64 +256,68 @@ def test_an_override_reaches_into_the_repeated_stages() -> None:
     assert stages["evaluation"].subject == ["sft", "rounds/002/policy"]
 
 
-def test_each_round_takes_its_own_of_the_values_that_are_listed_and_the_last_serves_the_rest() -> None:
-    source = changed("policy", **{"optim.learning_rate": "${rate}", "optim.weight_decay": "${drop}"})
+def test_each_round_takes_its_listed_value_and_the_last_value_repeats() -> None:
+    source = with_stage("policy", **{"optim.learning_rate": "${rate}", "optim.weight_decay": "${drop}"})
     source["stages"]["rounds"]["each"] = {"rate": [1e-3, 5e-4], "drop": ["${half}", 0.0, 0.1]}
-    given = ["prompts=x", "stages.rounds.repeat=4"]
-    stages = {stage.name: stage.settings for stage in read_pipeline({**source, "half": 0.5}, given).stages}
-    found = [stages[f"rounds/00{number}/policy"] for number in range(4)]
-    assert [each["optim.learning_rate"] for each in found] == [1e-3, 5e-4, 5e-4, 5e-4]
-    assert [each["optim.weight_decay"] for each in found] == [0.5, 0.0, 0.1, 0.1]
+    overrides = ["prompts=x", "stages.rounds.repeat=4"]
+    stages = {stage.name: stage.settings for stage in read_pipeline({**source, "half": 0.5}, overrides).stages}
+    policies = [stages[f"rounds/00{number}/policy"] for number in range(4)]
+    assert [policy["optim.learning_rate"] for policy in policies] == [1e-3, 5e-4, 5e-4, 5e-4]
+    assert [policy["optim.weight_decay"] for policy in policies] == [0.5, 0.0, 0.1, 0.1]
 
 
-def changed(stage: str, **settings: Any) -> dict[str, Any]:
+def with_stage(stage: str, **settings: Any) -> dict[str, Any]:
     block = PIPELINE["stages"]["rounds"]
     inner = {**block["stages"], stage: {**block["stages"][stage], **settings}}
     return {**PIPELINE, "stages": {**PIPELINE["stages"], "rounds": {**block, "stages": inner}}}
 
 
-def block(**settings: Any) -> dict[str, Any]:
+def with_rounds(**settings: Any) -> dict[str, Any]:
     return {**PIPELINE, "stages": {**PIPELINE["stages"], "rounds": {**PIPELINE["stages"]["rounds"], **settings}}}
 
 
 @pytest.mark.parametrize(
     ("source", "override", "message"),
     [
-        (block(repeat=0), None, "stage 'rounds': repeat must be a positive integer, got 0"),
-        (block(repeat=True), None, "repeat must be a positive integer, got True"),
-        (block(begin="x"), None, "stage 'rounds': expected repeat, start and stages"),
-        (block(stages={}), None, "expected repeat, start and stages"),
+        (with_rounds(repeat=0), None, "stage 'rounds': repeat must be a positive integer, got 0"),
+        (with_rounds(repeat=True), None, "repeat must be a positive integer, got True"),
+        (with_rounds(begin="x"), None, "stage 'rounds': expected repeat, start and stages"),
+        (with_rounds(stages={}), None, "expected repeat, start and stages"),
         (
-            block(each={"rate": 1e-3}),
+            with_rounds(each={"rate": 1e-3}),
             None,
             "stage 'rounds': `each` must map names to lists of values, got {'rate': 0.001}",
         ),
-        (block(each={"rate": []}), None, "`each` must map names to lists of values"),
-        (block(each={"sft": [1]}), None, "the name 'sft' in `each` is already in use"),
-        (block(each={"previous": [1]}), None, "the name 'previous' in `each` is already in use"),
-        (block(stages={"x": {"repeat": 2}}), None, "repeats cannot be nested"),
-        (block(stages={"a.b": {"train": "sft"}}), None, "stage 'rounds/a.b': invalid stage name"),
-        (block(stages={"previous": {"train": "sft"}}), None, "invalid stage name"),
-        (block(start="${sfd}"), None, "refers to 'sfd', which is not defined in this file\nhint: did you mean 'sft'?"),
+        (with_rounds(each={"rate": []}), None, "`each` must map names to lists of values"),
+        (with_rounds(each={"sft": [1]}), None, "the name 'sft' in `each` is already in use"),
+        (with_rounds(each={"previous": [1]}), None, "the name 'previous' in `each` is already in use"),
+        (with_rounds(stages={"x": {"repeat": 2}}), None, "repeats cannot be nested"),
+        (with_rounds(stages={"a.b": {"train": "sft"}}), None, "stage 'rounds/a.b': invalid stage name"),
+        (with_rounds(stages={"previous": {"train": "sft"}}), None, "invalid stage name"),
         (
-            changed("samples", temprature=1),
+            with_rounds(start="${sfd}"),
+            None,
+            "refers to 'sfd', which is not defined in this file\nhint: did you mean 'sft'?",
+        ),
+        (
+            with_stage("samples", temprature=1),
             None,
             "temprature is not a setting of generate\nhint: did you mean 'temperature'?",
         ),
-        (changed("samples", prompts=None), None, "stage rounds/000/samples: prompts is required"),
-        (changed("samples", num_samples=0), None, "stage rounds/000/samples: generate.num_samples"),
-        (changed("scored", reward=None), None, "stage rounds/000/scored: reward is required"),
-        (changed("selected", kep=2), None, "stage rounds/000/selected: kep is not a setting of select"),
-        (changed("policy", **{"data.path": "${scord}"}), None, "refers to 'scord'"),
-        (changed("samples", generate="${policy}"), None, "refers to 'policy', which does not run before it"),
+        (with_stage("samples", prompts=None), None, "stage rounds/000/samples: prompts is required"),
+        (with_stage("samples", num_samples=0), None, "stage rounds/000/samples: generate.num_samples"),
+        (with_stage("scored", reward=None), None, "stage rounds/000/scored: reward is required"),
+        (with_stage("selected", kep=2), None, "stage rounds/000/selected: kep is not a setting of select"),
+        (with_stage("policy", **{"data.path": "${scord}"}), None, "refers to 'scord'"),
+        (with_stage("samples", generate="${policy}"), None, "refers to 'policy', which does not run before it"),
         (PIPELINE, "stages.rounds.stages.sample.top_k=1", "unknown stage 'sample'\nhint: did you mean 'samples'?"),
         (PIPELINE, "stages.rounds.stages.samples=1", "names a whole stage"),
     ],
 )
-def test_what_cannot_be_repeated_is_refused(
+def test_an_invalid_repeat_block_is_rejected(
     source: dict[str, Any], override: str | None, message: str, tmp_path: Path
 ) -> None:
-    given = [f"prompts={data(tmp_path / 'data')}", *([override] if override else [])]
+    overrides = [f"prompts={write_data(tmp_path / 'data')}", *([override] if override else [])]
     with pytest.raises(ConfigError) as caught:
-        plan(source, given)
+        plan(source, overrides)
     assert message in str(caught.value)

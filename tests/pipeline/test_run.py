@@ -1,4 +1,4 @@
-"""Whole pipelines on a world of forty sums: models of one layer, two steps a stage."""
+"""Tests of complete pipelines on forty arithmetic examples, with one-layer models and two steps per stage."""
 
 import json
 import os
@@ -54,58 +54,58 @@ PIPELINE: dict[str, Any] = {
 STAGES = list(PIPELINE["stages"])
 
 
-def dialogue(number: int, answer: str) -> str:
+def format_dialogue(number: int, answer: str) -> str:
     return f"\n\nHuman: What is {number} plus {number}?\n\nAssistant: {answer}"
 
 
 def write_pairs(path: Path, last: int = 40) -> Path:
     rows = [
-        {"chosen": dialogue(n, f"It is {2 * n}."), "rejected": dialogue(n, f"I like the number {n}.")}
+        {"chosen": format_dialogue(n, f"It is {2 * n}."), "rejected": format_dialogue(n, f"I like the number {n}.")}
         for n in range(last)
     ]
     path.write_text("".join(json.dumps(row) + "\n" for row in rows))
     return path
 
 
-def changed(**stages: dict[str, Any] | None) -> dict[str, Any]:
-    """The pipeline with some stages changed, or left out."""
+def with_stages(**stages: dict[str, Any] | None) -> dict[str, Any]:
+    """Return the pipeline with some stages changed, added or, if set to None, removed."""
     merged = {name: {**spec, **(stages.get(name) or {})} for name, spec in PIPELINE["stages"].items()}
     kept = {name: spec for name, spec in merged.items() if name not in stages or stages[name] is not None}
     new = {name: spec for name, spec in stages.items() if name not in PIPELINE["stages"] and spec is not None}
     return {**PIPELINE, "stages": {**kept, **new}}
 
 
-def statuses(summary: dict[str, Any]) -> dict[str, str]:
+def get_statuses(summary: dict[str, Any]) -> dict[str, str]:
     return {name: stage["status"] for name, stage in summary["stages"].items()}
 
 
-def skipping(*redone: str) -> dict[str, str]:
+def skipped_except(*redone: str) -> dict[str, str]:
     return {name: "ran" if name in redone else "skipped" for name in STAGES}
 
 
 @pytest.fixture(scope="module")
 def finished(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, dict[str, Any], list[str]]:
-    """Folder, summary and what was said of a pipeline that ran once; its data stands beside the folder."""
+    """Return the folder, summary and messages of a finished pipeline. Its data is next to the folder."""
     root = tmp_path_factory.mktemp("finished")
-    pairs, said = write_pairs(root / "pairs.jsonl"), list[str]()
-    summary = run_pipeline(PIPELINE, [f"data.path={pairs}"], folder=root / "sums", say=said.append)
-    return root / "sums", summary, said
+    pairs, messages = write_pairs(root / "pairs.jsonl"), list[str]()
+    summary = run_pipeline(PIPELINE, [f"data.path={pairs}"], folder=root / "sums", say=messages.append)
+    return root / "sums", summary, messages
 
 
 @pytest.fixture
-def again(finished: tuple[Path, dict[str, Any], list[str]], tmp_path: Path) -> Callable[..., dict[str, str]]:
-    """Runs a pipeline over a moved copy of the finished one and tells what became of each stage."""
+def rerun(finished: tuple[Path, dict[str, Any], list[str]], tmp_path: Path) -> Callable[..., dict[str, str]]:
+    """Return a function that reruns a copy of the finished pipeline and returns the status of each stage."""
     shutil.copytree(finished[0], tmp_path / "sums")
     pairs = shutil.copy(finished[0].parent / "pairs.jsonl", tmp_path / "pairs.jsonl")
 
     def run(*overrides: str, source: Any = PIPELINE) -> dict[str, str]:
-        given = [f"data.path={pairs}", *overrides]
-        return statuses(run_pipeline(source, given, folder=tmp_path / "sums", say=lambda _: None))
+        all_overrides = [f"data.path={pairs}", *overrides]
+        return get_statuses(run_pipeline(source, all_overrides, folder=tmp_path / "sums", say=lambda _: None))
 
     return run
 
 
-def refused(source: Any, *overrides: str, kind: type[FairleadError] = ConfigError) -> str:
+def get_plan_error(source: Any, *overrides: str, kind: type[FairleadError] = ConfigError) -> str:
     with pytest.raises(kind) as caught:
         plan(source, overrides)
     return str(caught.value)
@@ -114,17 +114,17 @@ def refused(source: Any, *overrides: str, kind: type[FairleadError] = ConfigErro
 # --- order, references, results
 
 
-def test_stages_run_in_order_each_from_the_results_of_earlier_ones(finished):
-    folder, summary, said = finished
-    assert statuses(summary) == dict.fromkeys(STAGES, "ran")
-    verdicts = [line for line in said if ": verdict: " in line]
+def test_stages_run_in_order_and_use_the_results_of_earlier_stages(finished):
+    folder, summary, messages = finished
+    assert get_statuses(summary) == dict.fromkeys(STAGES, "ran")
+    verdicts = [line for line in messages if ": verdict: " in line]
     assert [line.split(": ")[0] for line in verdicts] == ["[2/6] pretrain", "[3/6] sft", "[4/6] reward"]
-    said = [line for line in said if line not in verdicts]
-    assert [line.split(": ")[0] for line in said] == [
+    messages = [line for line in messages if line not in verdicts]
+    assert [line.split(": ")[0] for line in messages] == [
         f"[{n}/6] {name}" for n, name in enumerate(STAGES, 1) for _ in range(2)
     ]
-    assert said[2] == "[2/6] pretrain: train pretrain"
-    assert said[3].endswith(" s")
+    assert messages[2] == "[2/6] pretrain: train pretrain"
+    assert messages[3].endswith(" s")
     recipes = {name: yaml.safe_load((folder / name / "recipe.yaml").read_text()) for name in STAGES[1:4]}
     assert {recipe["data"]["path"] for recipe in recipes.values()} == {str(folder / "prepared")}
     assert recipes["sft"]["model"]["path"] == recipes["reward"]["model"]["path"] == str(folder / "pretrain")
@@ -136,7 +136,7 @@ def test_stages_run_in_order_each_from_the_results_of_earlier_ones(finished):
     }
 
 
-def test_the_summary_holds_the_stages_and_the_metrics_of_the_models_evaluated(finished):
+def test_the_summary_contains_the_stages_and_the_metrics_of_the_evaluated_models(finished):
     folder, summary, _ = finished
     assert json.loads((folder / "summary.json").read_text()) == summary
     assert (summary["pipeline"], summary["status"]) == ("sums", "finished")
@@ -145,41 +145,41 @@ def test_the_summary_holds_the_stages_and_the_metrics_of_the_models_evaluated(fi
         "prepare", "train", "train", "train", "evaluate", "report",
     ]  # fmt: skip
     for run in ("pretrain", "sft"):
-        own = json.loads((folder / run / "evaluation" / "metrics.json").read_text())
-        assert summary["models"][run] == {"metrics": own["metrics"]}
-        assert own["reference"] == "pretrain"
-        assert own["metrics"]["score"]["n"] == 4
+        evaluation = json.loads((folder / run / "evaluation" / "metrics.json").read_text())
+        assert summary["models"][run] == {"metrics": evaluation["metrics"]}
+        assert evaluation["reference"] == "pretrain"
+        assert evaluation["metrics"]["score"]["n"] == 4
     assert list(summary["models"]) == ["pretrain", "sft"]
     assert "<html" in (folder / "report.html").read_text()
 
 
-def test_an_adapter_is_merged_for_the_stages_after_it_and_not_twice(again, tmp_path):
+def test_an_adapter_is_merged_once_for_the_later_stages(rerun, tmp_path):
     adapted = {"train": {"algorithm": "sft"}, "model": {"path": "${pretrain}", "adapter": {"rank": 2}}, **COMMON}
-    source = changed(evaluation=None, report=None, reward=None, sft=adapted, merged={"merge": "${sft}"})
+    source = with_stages(evaluation=None, report=None, reward=None, sft=adapted, merged={"merge": "${sft}"})
     source["stages"]["next"] = {"train": {"algorithm": "sft"}, "model.path": "${merged}", **COMMON}
     folder = tmp_path / "sums" / "merged"
-    assert again(source=source) == {"prepared": "skipped", "pretrain": "skipped"} | dict.fromkeys(
+    assert rerun(source=source) == {"prepared": "skipped", "pretrain": "skipped"} | dict.fromkeys(
         ("sft", "merged", "next"), "ran"
     )
     assert (folder / "merge.json").is_file()
-    assert again(source=source)["merged"] == "skipped"
+    assert rerun(source=source)["merged"] == "skipped"
     times = {path: path.stat().st_mtime_ns for path in folder.glob("*.safetensors")}
-    (folder / ".stage.json").unlink()  # a kill between the merge and its marker
-    found = again(source=source)
-    assert (found["merged"], found["next"]) == ("ran", "skipped")
+    (folder / ".stage.json").unlink()  # Simulate a kill between the merge and writing its marker.
+    stage_statuses = rerun(source=source)
+    assert (stage_statuses["merged"], stage_statuses["next"]) == ("ran", "skipped")
     assert times == {path: path.stat().st_mtime_ns for path in folder.glob("*.safetensors")}
-    assert again("stages.merged.dtype=bfloat16", source=source)["next"] == "ran"
+    assert rerun("stages.merged.dtype=bfloat16", source=source)["next"] == "ran"
 
 
-def test_a_cross_validation_stands_in_the_summary_and_is_skipped_when_done(again):
+def test_a_cross_validation_is_in_the_summary_and_is_skipped_once_finished(rerun):
     folds = {"cross_validate": {"algorithm": "reward"}, "model.path": "${pretrain}", "folds": 2, **COMMON}
-    source = changed(evaluation=None, report=None, sft=None, reward=None, folds=folds)
-    assert again(source=source) == {"prepared": "skipped", "pretrain": "skipped", "folds": "ran"}
-    assert again(source=source)["folds"] == "skipped"
-    assert again("stages.folds.folds=3", source=source)["folds"] == "ran"
+    source = with_stages(evaluation=None, report=None, sft=None, reward=None, folds=folds)
+    assert rerun(source=source) == {"prepared": "skipped", "pretrain": "skipped", "folds": "ran"}
+    assert rerun(source=source)["folds"] == "skipped"
+    assert rerun("stages.folds.folds=3", source=source)["folds"] == "ran"
 
 
-def test_plan_gives_the_resolved_settings_and_makes_nothing(tmp_path):
+def test_plan_returns_the_resolved_settings_and_writes_nothing(tmp_path):
     pairs = write_pairs(tmp_path / "pairs.jsonl")
     planned = plan(PIPELINE, [f"data.path={pairs}", f"directory={tmp_path}/runs", "stages.sft.optim.eps=1e-6"])
     assert [(name, verb) for name, verb, _ in planned][2] == ("sft", "train")
@@ -189,82 +189,84 @@ def test_plan_gives_the_resolved_settings_and_makes_nothing(tmp_path):
     assert [path.name for path in tmp_path.iterdir()] == ["pairs.jsonl"]
 
 
-def test_data_that_are_made_here_take_no_path():
-    made = {"prepare": "arithmetic", "solved": 5}
-    ((_, _, settings),) = plan({"seed": 4, "stages": {"prepared": made}})
-    assert settings == made | {"seed": 4}
-    assert "stage prepared: unknown setting 'path'" in refused({"stages": {"prepared": made | {"path": "sums.jsonl"}}})
+def test_generated_data_accepts_no_path():
+    stage = {"prepare": "arithmetic", "solved": 5}
+    ((_, _, settings),) = plan({"seed": 4, "stages": {"prepared": stage}})
+    assert settings == stage | {"seed": 4}
+    assert "stage prepared: unknown setting 'path'" in get_plan_error(
+        {"stages": {"prepared": stage | {"path": "sums.jsonl"}}}
+    )
 
 
-# --- what is done again
+# --- rerunning
 
 
-def test_a_finished_pipeline_is_skipped_though_it_was_moved_and_no_file_of_its_models_is_touched(again, tmp_path):
+def test_a_moved_finished_pipeline_is_skipped_and_its_model_files_are_unchanged(rerun, tmp_path):
     models = [file for name in STAGES[1:4] for file in (tmp_path / "sums" / name / "model").rglob("*")]
     before = {file: (file.stat().st_mtime_ns, file.read_bytes()) for file in models}
-    assert again() == skipping()
+    assert rerun() == skipped_except()
     assert {file: (file.stat().st_mtime_ns, file.read_bytes()) for file in models} == before
     assert "models" in json.loads((tmp_path / "sums" / "summary.json").read_text())
 
 
-def test_a_changed_setting_redoes_its_stage_and_those_that_depend_on_it(again, tmp_path):
+def test_a_changed_setting_reruns_its_stage_and_the_dependent_stages(rerun, tmp_path):
     before = tree_sha256(tmp_path / "sums" / "sft" / "model")
-    assert again("stages.sft.optim.learning_rate=0.01") == skipping("sft", "evaluation", "report")
+    assert rerun("stages.sft.optim.learning_rate=0.01") == skipped_except("sft", "evaluation", "report")
     assert tree_sha256(tmp_path / "sums" / "sft" / "model") != before
-    assert again("stages.sft.optim.learning_rate=0.01") == skipping()
+    assert rerun("stages.sft.optim.learning_rate=0.01") == skipped_except()
 
 
-def test_a_stage_that_gives_the_same_result_again_does_not_redo_what_trains_on_it(again):
-    # The logs of pretrain differ, its model does not; its evaluation stood in the folder that was made anew.
-    assert again("stages.pretrain.train.log_every=2") == skipping("pretrain", "evaluation", "report")
+def test_a_rerun_stage_with_the_same_result_does_not_rerun_dependent_training(rerun):
+    # The logs of pretrain change but its model does not. Its evaluation was in the folder that was recreated.
+    assert rerun("stages.pretrain.train.log_every=2") == skipped_except("pretrain", "evaluation", "report")
 
 
-def test_who_watches_a_run_is_no_change(again):
-    assert again("stages.sft.tracking.project=other") == skipping()
+def test_tracking_settings_do_not_trigger_a_rerun(rerun):
+    assert rerun("stages.sft.tracking.project=other") == skipped_except()
 
 
-def test_a_changed_input_file_redoes_all_and_another_name_for_it_nothing(again, tmp_path):
+def test_a_changed_input_file_reruns_everything_and_a_renamed_one_nothing(rerun, tmp_path):
     other = shutil.copy(tmp_path / "pairs.jsonl", tmp_path / "renamed.jsonl")
-    assert again(f"data.path={other}") == skipping()
+    assert rerun(f"data.path={other}") == skipped_except()
     write_pairs(tmp_path / "pairs.jsonl", last=39)
-    assert again() == skipping(*STAGES)
+    assert rerun() == skipped_except(*STAGES)
 
 
-def test_a_result_that_is_gone_or_damaged_is_made_again(again, tmp_path):
+def test_a_missing_or_damaged_result_is_rebuilt(rerun, tmp_path):
     (tmp_path / "sums" / "report.html").unlink()
     shutil.rmtree(tmp_path / "sums" / "reward" / "model")
-    assert again() == skipping("reward", "report")
+    assert rerun() == skipped_except("reward", "report")
     (tmp_path / "sums" / "prepared" / "sft.jsonl").write_text("")
-    assert again() == skipping("prepared")
+    assert rerun() == skipped_except("prepared")
 
 
-def test_a_changed_reward_function_redoes_what_scores_with_it(again, tmp_path, monkeypatch):
+def test_a_changed_reward_function_reruns_the_stages_that_use_it(rerun, tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(tmp_path)
     module = tmp_path / "some_scores.py"
     module.write_text("def length(outputs, **_):\n    return [len(text) for text in outputs]\n")
-    source = changed(evaluation={"scores": {"score": "some_scores:length"}}, report=None)
-    assert again(source=source)["evaluation"] == "ran"
-    assert again(source=source)["evaluation"] == "skipped"
+    source = with_stages(evaluation={"scores": {"score": "some_scores:length"}}, report=None)
+    assert rerun(source=source)["evaluation"] == "ran"
+    assert rerun(source=source)["evaluation"] == "skipped"
     module.write_text("def length(outputs, **_):\n    return [-len(text) for text in outputs]\n")
-    assert again(source=source)["evaluation"] == "ran"
+    assert rerun(source=source)["evaluation"] == "ran"
 
 
-def test_a_stage_has_the_seed_of_its_own_or_that_of_the_pipeline(tmp_path):
+def test_a_stage_uses_its_own_seed_or_that_of_the_pipeline(tmp_path):
     pairs = write_pairs(tmp_path / "pairs.jsonl")
-    own = changed(sft={"seed": 5}, reward={"train": {"algorithm": "reward", "seed": 6}})
-    seeds = {name: settings.get("seed") for name, _, settings in plan(own, [f"data.path={pairs}", "seed=4"])}
+    source = with_stages(sft={"seed": 5}, reward={"train": {"algorithm": "reward", "seed": 6}})
+    seeds = {name: settings.get("seed") for name, _, settings in plan(source, [f"data.path={pairs}", "seed=4"])}
     assert seeds == {"prepared": 4, "pretrain": 4, "sft": 5, "reward": 6, "evaluation": 4, "report": None}
 
 
-# --- kills, strangers, locks
+# --- kills, unrelated files and locks
 
 
-def test_a_stage_killed_while_training_continues_and_gives_the_model_of_an_uninterrupted_run(tmp_path):
+def test_a_stage_killed_during_training_resumes_to_the_model_of_an_uninterrupted_run(tmp_path):
     pairs = write_pairs(tmp_path / "pairs.jsonl")
-    source = changed(sft={"train.save_every": 5}, reward=None, evaluation=None, report=None)
-    given = [f"data.path={pairs}", "stages.sft.train.steps=40"]
+    source = with_stages(sft={"train.save_every": 5}, reward=None, evaluation=None, report=None)
+    overrides = [f"data.path={pairs}", "stages.sft.train.steps=40"]
     folder = tmp_path / "killed" / "sums"
-    killed = forked([lambda: run_pipeline(source, given, folder=folder, say=lambda _: None)], tmp_path, wait=False)
+    killed = forked([lambda: run_pipeline(source, overrides, folder=folder, say=lambda _: None)], tmp_path, wait=False)
     deadline = time.monotonic() + 120
     while not (folder / "sft" / "checkpoints" / "step-000005").is_dir():
         assert time.monotonic() < deadline, "no checkpoint was written"
@@ -273,14 +275,14 @@ def test_a_stage_killed_while_training_continues_and_gives_the_model_of_an_unint
     assert ended(killed, tmp_path) == [-signal.SIGKILL]
     assert not (folder / "sft" / "model").exists()
     assert not (folder / "summary.json").exists()
-    summary = run_pipeline(source, given, folder=folder)
-    assert statuses(summary) == {"prepared": "skipped", "pretrain": "skipped", "sft": "continued"}
-    run_pipeline(source, given, folder=tmp_path / "whole")
+    summary = run_pipeline(source, overrides, folder=folder)
+    assert get_statuses(summary) == {"prepared": "skipped", "pretrain": "skipped", "sft": "continued"}
+    run_pipeline(source, overrides, folder=tmp_path / "whole")
     weights = "sft/model/model.safetensors"
     assert (folder / weights).read_bytes() == (tmp_path / "whole" / weights).read_bytes()
 
 
-def test_a_run_that_was_finished_when_the_pipeline_was_killed_is_not_trained_again(again, tmp_path):
+def test_a_run_that_was_finished_when_the_pipeline_was_killed_is_not_trained_again(rerun, tmp_path):
     run = tmp_path / "sums" / "sft"
     weights = run / "model" / "model.safetensors"
 
@@ -289,16 +291,16 @@ def test_a_run_that_was_finished_when_the_pipeline_was_killed_is_not_trained_aga
         (run / ".stage.json").write_text(json.dumps(marker | {"output": None}))
 
     kill_after_training()
-    assert again()["sft"] == "ran"  # the copy's recipe names paths of the original: it is no half of this run
+    assert rerun()["sft"] == "ran"  # The copied recipe has the original's paths, so it cannot be resumed.
     kill_after_training()
     before = weights.stat().st_mtime_ns
-    assert again()["sft"] == "continued"
+    assert rerun()["sft"] == "continued"
     assert weights.stat().st_mtime_ns == before
 
 
 def test_a_stop_signal_leaves_an_interrupted_summary_and_names_the_stage(tmp_path):
     pairs = write_pairs(tmp_path / "pairs.jsonl")
-    given = [f"data.path={pairs}", "stages.pretrain.train.steps=1000"]
+    overrides = [f"data.path={pairs}", "stages.pretrain.train.steps=1000"]
 
     def stop_once_training() -> None:
         while not (tmp_path / "sums" / "pretrain" / "metrics.jsonl").exists():
@@ -307,62 +309,62 @@ def test_a_stop_signal_leaves_an_interrupted_summary_and_names_the_stage(tmp_pat
 
     threading.Thread(target=stop_once_training, daemon=True).start()
     with pytest.raises(Interrupted, match=r"stage pretrain: stopped by SIGTERM after step \d+ of 1000") as caught:
-        run_pipeline(PIPELINE, given, folder=tmp_path / "sums", say=lambda _: None)
+        run_pipeline(PIPELINE, overrides, folder=tmp_path / "sums", say=lambda _: None)
     assert caught.value.hint == "run the same command to resume"
     summary = json.loads((tmp_path / "sums" / "summary.json").read_text())
     assert (summary["status"], list(summary["stages"])) == ("interrupted", ["prepared"])
 
 
-def test_what_a_kill_leaves_behind_before_a_stage_has_its_marker_is_no_stranger(again, tmp_path):
+def test_files_left_by_a_kill_before_the_stage_marker_exists_are_cleaned_up(rerun, tmp_path):
     folder = tmp_path / "sums" / "sft"
     folder.rename(tmp_path / "sums" / ".sft.removing")
     folder.mkdir()
     (folder / "..stage.json.1234.tmp").write_text("{")
-    assert again() == skipping("sft", "evaluation", "report")
+    assert rerun() == skipped_except("sft", "evaluation", "report")
     assert not (tmp_path / "sums" / ".sft.removing").exists()
 
 
 @pytest.mark.parametrize("name", ["sft", "evaluation"])
-def test_a_folder_that_the_pipeline_did_not_make_is_refused_and_left(again, tmp_path, name):
+def test_a_folder_that_the_pipeline_did_not_create_is_rejected_and_kept(rerun, tmp_path, name):
     folder = tmp_path / "sums" / name
     shutil.rmtree(folder)
     folder.mkdir()
     (folder / "thesis.txt").write_text("years of work")
     with pytest.raises(RunError, match=f"stage {name}: .* was not created by this pipeline"):
-        again()
+        rerun()
     assert (folder / "thesis.txt").read_text() == "years of work"
 
 
-def test_a_link_to_a_folder_elsewhere_is_refused_and_what_it_leads_to_left(again, tmp_path):
+def test_a_symlinked_stage_folder_is_not_replaced_and_its_target_is_kept(rerun, tmp_path):
     folder = tmp_path / "sums" / "sft"
     folder.rename(tmp_path / "elsewhere")
     folder.symlink_to(tmp_path / "elsewhere")
-    assert again() == skipping()
+    assert rerun() == skipped_except()
     with pytest.raises(RunError, match="was not created by this pipeline"):
-        again("stages.sft.seed=9")
+        rerun("stages.sft.seed=9")
     assert (tmp_path / "elsewhere" / "model").is_dir()
 
 
-def test_data_that_the_pipeline_did_not_prepare_are_refused_and_left(again, tmp_path):
+def test_unrelated_files_in_the_prepared_data_are_rejected_and_kept(rerun, tmp_path):
     folder = tmp_path / "sums" / "prepared"
     (folder / ".stage.json").unlink()
-    assert again() == skipping("prepared")  # as after a kill: the data are whole and stay
+    assert rerun() == skipped_except("prepared")  # As after a kill, the data is complete and is kept.
     (folder / ".stage.json").unlink()
     (folder / "notes.txt").write_text("mine")
     with pytest.raises(DataError, match=r"stage prepared: .* contains other files: 'notes\.txt'"):
-        again("stages.prepared.heldout=0.3")
+        rerun("stages.prepared.heldout=0.3")
     assert (folder / "notes.txt").read_text() == "mine"
 
 
-def test_a_pipeline_in_use_and_a_folder_that_holds_a_run_are_refused(again, tmp_path):
+def test_a_locked_pipeline_and_a_folder_that_contains_a_run_are_rejected(rerun, tmp_path):
     with RunDirectory(tmp_path / "sums").lock(), pytest.raises(RunError, match="is in use by process"):
-        again()
+        rerun()
     pairs = tmp_path / "pairs.jsonl"
     with pytest.raises(RunError, match="contains a run, not a pipeline"):
         run_pipeline(PIPELINE, [f"data.path={pairs}"], folder=tmp_path / "sums" / "sft")
 
 
-def test_a_stage_that_fails_is_named_its_hint_kept_and_the_summary_says_failed(tmp_path):
+def test_a_failing_stage_is_reported_with_its_hint_and_recorded_in_the_summary(tmp_path):
     pairs = tmp_path / "pairs.jsonl"
     pairs.write_text('{"chosen": "one", "rejected": "two"}\n')
     with pytest.raises(DataError, match=r"stage prepared: no usable row in") as caught:
@@ -371,33 +373,36 @@ def test_a_stage_that_fails_is_named_its_hint_kept_and_the_summary_says_failed(t
     assert json.loads((tmp_path / "sums" / "summary.json").read_text())["status"] == "failed"
 
 
-# --- what is refused before anything runs
+# --- validation before anything runs
 
 
-def test_a_typo_in_a_late_stage_fails_before_anything_ran(tmp_path):
+def test_a_typo_in_a_late_stage_fails_before_anything_runs(tmp_path):
     pairs = write_pairs(tmp_path / "pairs.jsonl")
-    given = [f"data.path={pairs}"]
+    overrides = [f"data.path={pairs}"]
     for source, message in (
-        (changed(prepared={"heldouts": 0.4}), "stage prepared: hh-rlhf has no option 'heldouts'\nhint: .*heldout"),
-        (changed(prepared={"prepare": "hh"}), "stage prepared: unknown data set 'hh'"),
-        (changed(reward={"optim.learning_rat": 1e-3}), "stage reward: unknown key 'optim.learning_rat'"),
-        (changed(evaluation={"num_promts": 2}), "stage evaluation: unknown setting 'num_promts'\nhint: .*num_prompts"),
-        (changed(reward={"data.eval_path": "missing.jsonl"}), r"stage reward: missing\.jsonl does not exist"),
-        (changed(reward={"data.path": None}), "stage reward: data.path is required"),
-        (changed(pretrain={"model": {}}), "stage pretrain: model.path is required"),
-        (changed(reward={"run.name": "mine"}), "stage 'reward': run.* cannot be set inside a stage"),
+        (with_stages(prepared={"heldouts": 0.4}), "stage prepared: hh-rlhf has no option 'heldouts'\nhint: .*heldout"),
+        (with_stages(prepared={"prepare": "hh"}), "stage prepared: unknown data set 'hh'"),
+        (with_stages(reward={"optim.learning_rat": 1e-3}), "stage reward: unknown key 'optim.learning_rat'"),
+        (
+            with_stages(evaluation={"num_promts": 2}),
+            "stage evaluation: unknown setting 'num_promts'\nhint: .*num_prompts",
+        ),
+        (with_stages(reward={"data.eval_path": "missing.jsonl"}), r"stage reward: missing\.jsonl does not exist"),
+        (with_stages(reward={"data.path": None}), "stage reward: data.path is required"),
+        (with_stages(pretrain={"model": {}}), "stage pretrain: model.path is required"),
+        (with_stages(reward={"run.name": "mine"}), "stage 'reward': run.* cannot be set inside a stage"),
     ):
         with pytest.raises(FairleadError, match=message):
-            run_pipeline(source, given, folder=tmp_path / "sums")
+            run_pipeline(source, overrides, folder=tmp_path / "sums")
         assert not (tmp_path / "sums").exists()
 
 
-def test_data_that_were_not_given_are_asked_for_by_the_key_to_give():
-    said = refused(PIPELINE)
-    assert "stage 'prepared' needs data.path, which is not set" in said
-    assert "hint: add data.path=FILE to the command" in said
-    said = refused({**PIPELINE, "stages": {"prepared": {"prepare": "hh-rlhf"}}})
-    assert "stage prepared: path is required" in said
+def test_missing_data_is_reported_with_the_key_to_set():
+    message = get_plan_error(PIPELINE)
+    assert "stage 'prepared' needs data.path, which is not set" in message
+    assert "hint: add data.path=FILE to the command" in message
+    message = get_plan_error({**PIPELINE, "stages": {"prepared": {"prepare": "hh-rlhf"}}})
+    assert "stage prepared: path is required" in message
 
 
 @pytest.mark.parametrize(
@@ -413,12 +418,12 @@ def test_data_that_were_not_given_are_asked_for_by_the_key_to_give():
         ("${data.text}/model", "needs data.text, which is not set"),
     ],
 )
-def test_a_reference_that_leads_nowhere_is_refused(reference, message):
-    source = changed(sft={"model.path": reference}) | {"loop": {"a": "${loop.b}", "b": "${loop.a}"}}
-    assert message in refused(source, "data.path=x")
+def test_an_unresolvable_reference_is_rejected(reference, message):
+    source = with_stages(sft={"model.path": reference}) | {"loop": {"a": "${loop.b}", "b": "${loop.a}"}}
+    assert message in get_plan_error(source, "data.path=x")
 
 
-def test_a_reference_keeps_the_type_of_a_value_and_may_stand_inside_a_text(tmp_path):
+def test_a_reference_keeps_the_type_of_its_value_and_can_be_embedded_in_a_string(tmp_path):
     pairs = write_pairs(tmp_path / "pairs.jsonl")
     source = {
         "name": "sums",
@@ -455,14 +460,19 @@ def test_a_reference_keeps_the_type_of_a_value_and_may_stand_inside_a_text(tmp_p
         ("name=../x", "name='../x' is not a valid folder name"),
     ],
 )
-def test_an_override_that_the_file_does_not_know_is_refused(tmp_path, override, message):
-    assert message in refused(PIPELINE, f"data.path={write_pairs(tmp_path / 'pairs.jsonl')}", override)
+def test_an_unknown_or_invalid_override_is_rejected(tmp_path, override, message):
+    assert message in get_plan_error(PIPELINE, f"data.path={write_pairs(tmp_path / 'pairs.jsonl')}", override)
 
 
-def test_an_override_wins_over_a_setting_however_the_file_spells_it():
-    source = changed(sft={"optim": {"eps": 1e-7}, "optim.name": "sgd"})
-    given = ["data.path=x", "stages.sft.optim.eps=1e-5", "stages.sft.optim.name=adam", "stages.pretrain.model.path=m"]
-    stages = {stage.name: stage.settings for stage in read_pipeline(source, given).stages}
+def test_an_override_replaces_both_nested_and_dotted_settings():
+    source = with_stages(sft={"optim": {"eps": 1e-7}, "optim.name": "sgd"})
+    overrides = [
+        "data.path=x",
+        "stages.sft.optim.eps=1e-5",
+        "stages.sft.optim.name=adam",
+        "stages.pretrain.model.path=m",
+    ]
+    stages = {stage.name: stage.settings for stage in read_pipeline(source, overrides).stages}
     assert (stages["sft"]["optim.eps"], stages["sft"]["optim.name"]) == (1e-5, "adam")
     assert stages["pretrain"]["model.path"] == "m"
     assert stages["pretrain"]["model.scratch.hidden_size"] == 16
@@ -486,17 +496,17 @@ def test_an_override_wins_over_a_setting_however_the_file_spells_it():
         ({"train": "sftt"}, "stage x: no recipe 'sftt'"),
     ],
 )
-def test_a_stage_that_cannot_be_understood_is_refused(tmp_path, stage, message):
+def test_an_invalid_stage_is_rejected(tmp_path, stage, message):
     source = {**PIPELINE, "stages": {**PIPELINE["stages"], "x": stage}}
-    assert message in refused(source, f"data.path={write_pairs(tmp_path / 'pairs.jsonl')}")
+    assert message in get_plan_error(source, f"data.path={write_pairs(tmp_path / 'pairs.jsonl')}")
 
 
 @pytest.mark.parametrize("name", ["data", "../x", "a.b", ".x", "", "seed", 3])
-def test_a_stage_bears_a_name_that_can_be_a_folder_and_is_no_section(name):
-    assert "invalid stage name" in refused({**PIPELINE, "stages": {name: {"train": "sft"}}})
+def test_a_stage_name_must_be_a_valid_folder_name_and_not_a_reserved_key(name):
+    assert "invalid stage name" in get_plan_error({**PIPELINE, "stages": {name: {"train": "sft"}}})
 
 
-def test_a_file_is_read_with_its_lines_and_gives_the_pipeline_its_name(tmp_path):
+def test_the_file_name_names_the_pipeline_and_errors_include_line_numbers(tmp_path):
     path = tmp_path / "forty-sums.yaml"
     path.write_text(yaml.safe_dump({name: PIPELINE[name] for name in ("data", "stages", "steps")}, sort_keys=False))
     pipeline = read_pipeline(path, ["data.path=x"])
@@ -505,14 +515,14 @@ def test_a_file_is_read_with_its_lines_and_gives_the_pipeline_its_name(tmp_path)
         tmp_path / "other"
     )
     line = 1 + path.read_text().splitlines().index("  prepared:")
-    assert f"{path}:{line}, stage 'prepared' needs data.path" in refused(path)
+    assert f"{path}:{line}, stage 'prepared' needs data.path" in get_plan_error(path)
     path.write_text("name: empty\n")
-    assert "a pipeline needs stages" in refused(path)
-    assert "no pipeline 'no-such-file'" in refused("no-such-file")
+    assert "a pipeline needs stages" in get_plan_error(path)
+    assert "no pipeline 'no-such-file'" in get_plan_error("no-such-file")
 
 
-def test_the_pipeline_that_ran_is_kept_and_can_be_run_again(finished, tmp_path):
+def test_the_pipeline_file_is_saved_and_can_be_run_again(finished, tmp_path):
     folder = finished[0]
-    kept = yaml.safe_load((folder / "pipeline.yaml").read_text())
-    assert flatten(kept) == flatten(PIPELINE) | {"data.path": str(folder.parent / "pairs.jsonl")}
-    assert statuses(run_pipeline(folder / "pipeline.yaml", folder=folder, say=lambda _: None)) == skipping()
+    saved = yaml.safe_load((folder / "pipeline.yaml").read_text())
+    assert flatten(saved) == flatten(PIPELINE) | {"data.path": str(folder.parent / "pairs.jsonl")}
+    assert get_statuses(run_pipeline(folder / "pipeline.yaml", folder=folder, say=lambda _: None)) == skipped_except()

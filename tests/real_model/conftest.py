@@ -1,4 +1,4 @@
-"""A real chat model, SmolLM2-135M-Instruct, downloaded once."""
+"""Fixtures for a real chat model, SmolLM2-135M-Instruct, which is downloaded once."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 def chat_model() -> Path:
     try:
         return real_model()
-    except OSError as error:  # after several attempts
+    except OSError as error:  # The download has already been retried.
         pytest.skip(f"the chat model cannot be downloaded: {error}")
 
 
@@ -24,6 +24,6 @@ def tokenizer(chat_model: Path) -> Any:
 
 
 @pytest.fixture(scope="session")
-def plain(chat_model: Path) -> Any:
-    """The model in plain transformers."""
+def plain_model(chat_model: Path) -> Any:
+    """Return the model loaded with transformers only."""
     return AutoModelForCausalLM.from_pretrained(chat_model, dtype="float32").eval()

@@ -1,4 +1,4 @@
-"""From 40 comparisons in the browser to a real chat model whose answers are shorter."""
+"""Test that 40 comparisons labelled in the browser make a real chat model's responses shorter."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from tests.studio.browsing import Studio, needs_browser, opened, prefer_the_shorter
+from tests.studio.browsing import Studio, needs_browser, open_page, prefer_the_shorter
 from tests.studio.browsing import browser as browser
 
 from fairlead.samples.generate import generate
@@ -20,13 +20,13 @@ QUESTIONS = resources.files("fairlead.demo").joinpath("questions")
 WAIT = 3_600_000
 
 
-def test_forty_comparisons_make_answers_shorter(chat_model: Path, browser: Any, tmp_path: Path) -> None:
+def test_forty_comparisons_make_responses_shorter(chat_model: Path, browser: Any, tmp_path: Path) -> None:
     (tmp_path / "runs").mkdir()
     for name in ("prompts.jsonl", "heldout_prompts.jsonl"):
         shutil.copy(str(QUESTIONS.joinpath(name)), tmp_path / name)
     studio = Studio(tmp_path / "runs")
     try:
-        page = opened(browser, studio, "ann")
+        page = open_page(browser, studio, "ann")
         page.goto(f"{studio.address.partition('?')[0]}#/label")
         for name, value in {"name": "short", "file": "prompts.jsonl", "models": str(chat_model)}.items():
             page.fill(f"[name={name}]", value)
@@ -48,8 +48,8 @@ def test_forty_comparisons_make_answers_shorter(chat_model: Path, browser: Any, 
         generate(model, tmp_path / "heldout_prompts.jsonl", {"max_new_tokens": 128, "top_k": 1}, out=out)
         lengths.append([json.loads(line)["length"] for line in out.read_text().splitlines()])
     shorter = np.subtract(*lengths)
-    draws = np.random.default_rng(0).choice(shorter, (2000, len(shorter))).mean(1)
-    low, high = np.quantile(draws, [0.025, 0.975])
+    bootstrap_means = np.random.default_rng(0).choice(shorter, (2000, len(shorter))).mean(1)
+    low, high = np.quantile(bootstrap_means, [0.025, 0.975])
     print(
         f"mean tokens {np.mean(lengths, 1)}; shorter by {shorter.mean():.1f} [{low:.1f}, {high:.1f}], n={len(shorter)}"
     )

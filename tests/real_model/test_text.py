@@ -1,4 +1,4 @@
-"""Texts and ids of a real chat model are those of its own template, and a response ends in one end token."""
+"""Tests that rendering follows a real chat model's template and that a response has exactly one end token."""
 
 from __future__ import annotations
 
@@ -25,27 +25,27 @@ def renderer(tokenizer: Any) -> Renderer:
 
 
 @pytest.mark.parametrize("name", CONVERSATIONS)
-def test_a_prompt_is_the_text_and_the_ids_of_the_models_own_template(
-    name: str, renderer: Renderer, tokenizer: Any
-) -> None:
+def test_prompt_text_and_ids_match_the_chat_template(name: str, renderer: Renderer, tokenizer: Any) -> None:
     turns = CONVERSATIONS[name]
     text = tokenizer.apply_chat_template(turns, tokenize=False, add_generation_prompt=True)
     ids = tokenizer.apply_chat_template(turns, add_generation_prompt=True, return_dict=False)
     assert renderer.prompt_text(tuple(turns)) == text
-    assert [list(found) for found in renderer.prompt_ids([Prompt(tuple(turns))])] == [ids]
+    assert [list(prompt_ids) for prompt_ids in renderer.prompt_ids([Prompt(tuple(turns))])] == [ids]
 
 
-def test_the_response_and_one_end_token_are_learned(renderer: Renderer, tokenizer: Any) -> None:
+def test_the_training_target_is_the_response_and_one_end_token(renderer: Renderer, tokenizer: Any) -> None:
     end = tokenizer.convert_tokens_to_ids("<|im_end|>")
 
-    def whole(answer: str) -> list[int]:
-        """Up to the end token: the template's line break behind it is no part of the answer."""
+    def encode_conversation(answer: str) -> list[int]:
+        """Return the IDs up to the end token. The newline that follows it is not part of the response."""
         turns = [Message(role="user", content=QUESTION), Message(role="assistant", content=answer)]
         ids = tokenizer.apply_chat_template(turns, return_dict=False)
         return ids[: len(ids) - ids[::-1].index(end)]
 
-    pair = Preference(QUESTION, ANSWER, "Rome.<|im_end|>")  # as some data sets hold it
+    pair = Preference(QUESTION, ANSWER, "Rome.<|im_end|>")  # Some datasets include the end token.
     for record, answers in ((Demonstration(QUESTION, ANSWER), [ANSWER]), (pair, [ANSWER, "Rome."])):
         (tree,), _, _ = renderer.trees([record])
-        assert [[*tree.prompt, *response] for response in tree.responses] == [whole(answer) for answer in answers]
+        assert [[*tree.prompt, *response] for response in tree.responses] == [
+            encode_conversation(answer) for answer in answers
+        ]
         assert all(response.count(end) == 1 for response in tree.responses) and not tree.prompt_mask

@@ -1,4 +1,4 @@
-"""What decoding asks of a GPU for each token, counted on the CPU."""
+"""Tests that count, on the CPU, the operations that decoding would run on a GPU for each token."""
 
 from __future__ import annotations
 
@@ -22,25 +22,25 @@ PROMPTS = [Prompt("why?"), Prompt("Question: why does the lamp flicker?")]
 ROWS, TOKENS = 16, 12
 
 
-def _steps(made: Models) -> list[list[Operation]]:
-    """The operations of each token after the first."""
-    renderer, begins = Renderer(tokenizer(), template="question-answer", max_length=200), list[int]()
+def _record_decoding_steps(policy: Models) -> list[list[Operation]]:
+    """Return the operations of each decoding step after the first token."""
+    renderer, step_starts = Renderer(tokenizer(), template="question-answer", max_length=200), list[int]()
     sampling = Sampling(TOKENS, min_new_tokens=TOKENS)
-    check_sampler(made)
+    check_sampler(policy)
     with wide_products() as operations:
-        embeddings = made.causal.get_input_embeddings()
-        handle = embeddings.register_forward_pre_hook(lambda *_: begins.append(len(operations.seen)))
-        NativeSampler(made, renderer).generate(PROMPTS, sampling=sampling, key=(0,), num_samples=ROWS // 2)
+        embeddings = policy.causal.get_input_embeddings()
+        handle = embeddings.register_forward_pre_hook(lambda *_: step_starts.append(len(operations.seen)))
+        NativeSampler(policy, renderer).generate(PROMPTS, sampling=sampling, key=(0,), num_samples=ROWS // 2)
         handle.remove()
-    assert len(begins) == TOKENS
-    return [operations.seen[a:b] for a, b in pairwise(begins[1:])]
+    assert len(step_starts) == TOKENS
+    return [operations.seen[a:b] for a, b in pairwise(step_starts[1:])]
 
 
 @pytest.mark.parametrize("architecture", ["llama", "stablelm"])
-def test_no_token_casts_weights_or_what_is_cached(architecture: str) -> None:
-    made = models(("policy",), architecture=architecture, autocast=torch.bfloat16)
-    config = made.causal.config
-    for operations in _steps(made):
+def test_decoding_steps_do_not_cast_the_weights_or_the_cache(architecture: str) -> None:
+    policy = models(("policy",), architecture=architecture, autocast=torch.bfloat16)
+    config = policy.causal.config
+    for operations in _record_decoding_steps(policy):
         attention = [o for o in operations if "scaled_dot_product" in o.name]
         assert len(attention) == config.num_hidden_layers
         assert {t.dtype for o in attention for t in o.given[:3]} == {torch.bfloat16}
@@ -48,30 +48,30 @@ def test_no_token_casts_weights_or_what_is_cached(architecture: str) -> None:
         assert max(o.given[0].numel() for o in operations if o.is_cast) <= ROWS * config.intermediate_size
 
 
-@pytest.mark.parametrize(("lora", "most"), [(False, 40), (True, 55)])
-def test_a_layer_starts_few_operations_for_a_token(lora: bool, most: int) -> None:
-    """With few rows a GPU waits for them to be started: the family's own modules ask for 46, with adapters for 83."""
-    found = list[int]()
+@pytest.mark.parametrize(("lora", "limit"), [(False, 40), (True, 55)])
+def test_a_layer_launches_few_operations_per_token(lora: bool, limit: int) -> None:
+    """Launches dominate GPU time in small batches. The transformers modules need 46, or 83 with adapters."""
+    counts = list[int]()
     for layers in (1, 2):
-        adapter, kind = (AdapterSection(rank=2), torch.bfloat16) if lora else (None, torch.float32)
-        made = Models(base(num_layers=layers, dtype=kind), ("policy",), adapter=adapter, autocast=torch.bfloat16)
-        found.append(sum(operation.name not in VIEWS for operation in _steps(made)[1]))
-    assert found[1] - found[0] <= most
+        adapter, dtype = (AdapterSection(rank=2), torch.bfloat16) if lora else (None, torch.float32)
+        policy = Models(base(num_layers=layers, dtype=dtype), ("policy",), adapter=adapter, autocast=torch.bfloat16)
+        counts.append(sum(operation.name not in VIEWS for operation in _record_decoding_steps(policy)[1]))
+    assert counts[1] - counts[0] <= limit
 
 
-@pytest.mark.parametrize(("sampling", "most"), [(Sampling(1), 1), (Sampling(1, top_k=20, top_p=0.9), 4)])
-def test_a_token_waits_for_the_device_a_few_times_however_many_rows_there_are(
-    monkeypatch: pytest.MonkeyPatch, sampling: Sampling, most: int
+@pytest.mark.parametrize(("sampling", "limit"), [(Sampling(1), 1), (Sampling(1, top_k=20, top_p=0.9), 4)])
+def test_decoding_synchronises_with_the_device_only_a_few_times_per_token(
+    monkeypatch: pytest.MonkeyPatch, sampling: Sampling, limit: int
 ) -> None:
-    monkeypatch.setattr(torch, "autocast", lambda *_, **__: nullcontext())  # which knows real devices alone
+    monkeypatch.setattr(torch, "autocast", lambda *_, **__: nullcontext())  # Autocast needs a real device.
     monkeypatch.setattr("fairlead.devices.get_float64_device", lambda device: device)  # As on a CUDA device.
-    found = dict[int, int]()
+    counts = dict[int, int]()
     renderer = Renderer(tokenizer(), template="question-answer", max_length=200)
     for tokens in (TOKENS, 2 * TOKENS):
-        made = models(("policy",))
+        policy = models(("policy",))
         with Elsewhere():
-            move(made)
-            asked = replace(sampling, max_new_tokens=tokens, min_new_tokens=tokens)
-            NativeSampler(made, renderer).generate(PROMPTS, sampling=asked, key=(0,), num_samples=ROWS // 2)
-        found[tokens] = waits.total()
-    assert found[2 * TOKENS] - found[TOKENS] <= most * TOKENS
+            move(policy)
+            fixed_length = replace(sampling, max_new_tokens=tokens, min_new_tokens=tokens)
+            NativeSampler(policy, renderer).generate(PROMPTS, sampling=fixed_length, key=(0,), num_samples=ROWS // 2)
+        counts[tokens] = waits.total()
+    assert counts[2 * TOKENS] - counts[TOKENS] <= limit * TOKENS

@@ -1,4 +1,4 @@
-"""Lean layers: which families have them, and that they compute what the families' own code does."""
+"""Tests of which model families have fused layers, and that these match the transformers implementation."""
 
 from __future__ import annotations
 
@@ -19,20 +19,20 @@ from fairlead.rollout.engines.native import NativeSampler
 from fairlead.types import Prompt, Rollout, Sampling
 
 PROMPTS = [Prompt(text) for text in ("why?", "the lamp", "Question: why does the lamp flicker?", "a")]
-LEAN = {"gemma", "llama", "mistral", "qwen2", "qwen3"}
+FUSIBLE_FAMILIES = {"gemma", "llama", "mistral", "qwen2", "qwen3"}
 
 
-def _layers(base: Base) -> int:
-    return sum(is_fusible(each, base.model.config._attn_implementation) for each in base.model.modules())
+def _count_fusible_layers(base: Base) -> int:
+    return sum(is_fusible(item, base.model.config._attn_implementation) for item in base.model.modules())
 
 
-def _sampled(made: Models, role: str = "policy") -> list[Rollout]:
+def _sample(policy: Models, role: str = "policy") -> list[Rollout]:
     renderer = Renderer(tokenizer(), template="question-answer", max_length=200)
-    return NativeSampler(made, renderer, role=role).generate(PROMPTS, sampling=Sampling(16), key=(0,), num_samples=2)
+    return NativeSampler(policy, renderer, role=role).generate(PROMPTS, sampling=Sampling(16), key=(0,), num_samples=2)
 
 
-def _with_biases() -> Base:
-    """A Llama with a bias in every linear layer."""
+def _build_llama_with_biases() -> Base:
+    """Return a Llama model with a bias in every linear layer."""
     from transformers import AutoConfig, AutoModelForCausalLM
 
     sizes = CONFIGS["llama"] | {"attention_bias": True, "mlp_bias": True, "vocab_size": 320}
@@ -46,50 +46,55 @@ def _with_biases() -> Base:
 
 
 @pytest.mark.parametrize("text", ["a", "why?"])
-def test_a_prompt_read_alone_has_the_responses_it_has_beside_others_even_if_it_is_one_token(text: str) -> None:
-    made = models(("policy",))
-    scatter(made, 0.2)
-    sampler = NativeSampler(made, Renderer(tokenizer(), template="plain", max_length=200))
-    alone, beside = (
-        sampler.generate([Prompt(each) for each in prompts], sampling=Sampling(8), key=(0,), num_samples=2)[:2]
+def test_a_prompt_gets_the_same_responses_alone_and_in_a_batch_even_if_it_is_one_token(text: str) -> None:
+    policy = models(("policy",))
+    scatter(policy, 0.2)
+    sampler = NativeSampler(policy, Renderer(tokenizer(), template="plain", max_length=200))
+    alone, batched = (
+        sampler.generate([Prompt(item) for item in prompts], sampling=Sampling(8), key=(0,), num_samples=2)[:2]
         for prompts in ([text], [text, "lamp"])
     )
     assert len(alone[0].prompt_ids) == 1 or text != "a"
-    assert [each.response_ids for each in alone] == [each.response_ids for each in beside]
+    assert [item.response_ids for item in alone] == [item.response_ids for item in batched]
 
 
-def test_the_families_whose_layers_can_be_fused() -> None:
-    found = {family: _layers(prepared(family)) for family in CONFIGS}
-    assert {family for family, number in found.items() if number} == LEAN
-    assert all(number in (0, 2) for number in found.values())
+def test_only_the_supported_families_have_fusible_layers() -> None:
+    counts = {family: _count_fusible_layers(prepared(family)) for family in CONFIGS}
+    assert {family for family, number in counts.items() if number} == FUSIBLE_FAMILIES
+    assert all(number in (0, 2) for number in counts.values())
 
 
 @pytest.mark.parametrize(
-    "made",
+    "build_models",
     [
-        *(pytest.param(lambda f=family: Models(prepared(f), ("policy",)), id=family) for family in sorted(LEAN)),
-        pytest.param(lambda: Models(_with_biases(), ("policy",)), id="biases"),
+        *(
+            pytest.param(lambda f=family: Models(prepared(f), ("policy",)), id=family)
+            for family in sorted(FUSIBLE_FAMILIES)
+        ),
+        pytest.param(lambda: Models(_build_llama_with_biases(), ("policy",)), id="biases"),
         pytest.param(
             lambda: Models(prepared("llama"), ("policy", "reference"), adapter=AdapterSection(rank=2)), id="adapter"
         ),
     ],
 )
-def test_fused_layers_draw_what_the_familys_own_do(made: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    models = made()
+def test_fused_layers_sample_the_same_responses_as_unfused_layers(
+    build_models: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    models = build_models()
     if "reference" in models.roles:
         scatter(models, 0.3)
     check_sampler(models)
-    called: list[int] = []
-    own = next(m for name, m in models.causal.named_modules() if name.endswith("layers.1.mlp"))
-    own.register_forward_hook(lambda _, given, __: called.append(given[0].shape[-2]))
-    ours = {role: _sampled(models, role) for role in models.roles}
-    assert called and 1 not in called  # prompts alone went through the family's code
+    input_lengths: list[int] = []
+    mlp = next(m for name, m in models.causal.named_modules() if name.endswith("layers.1.mlp"))
+    mlp.register_forward_hook(lambda _, inputs, __: input_lengths.append(inputs[0].shape[-2]))
+    fused_rollouts = {role: _sample(models, role) for role in models.roles}
+    assert input_lengths and 1 not in input_lengths  # Only the prompts went through the unfused code.
     monkeypatch.setattr(module, "is_fusible", lambda *_: False)
-    for role, rollouts in ours.items():
-        for one, other in zip(rollouts, _sampled(models, role), strict=True):
+    for role, rollouts in fused_rollouts.items():
+        for one, other in zip(rollouts, _sample(models, role), strict=True):
             assert one.response_ids == other.response_ids
             assert one.behaviour_logprobs == pytest.approx(other.behaviour_logprobs, abs=2e-5)
-    assert called.count(1) == 15 * len(ours)
+    assert input_lengths.count(1) == 15 * len(fused_rollouts)
 
 
 @pytest.mark.parametrize(
@@ -99,15 +104,15 @@ def test_fused_layers_draw_what_the_familys_own_do(made: Any, monkeypatch: pytes
         pytest.param(lambda: prepared("llama", torch.bfloat16), id="bf16"),
     ],
 )
-def test_in_other_types_no_layer_is_fused(base: Any) -> None:
-    assert _layers(base()) == 0
+def test_layers_are_not_fused_in_float64_or_bfloat16(base: Any) -> None:
+    assert _count_fusible_layers(base()) == 0
 
 
-def test_a_layer_with_another_forward_or_dora_is_not_fused() -> None:
+def test_a_layer_with_a_patched_forward_or_dora_is_not_fused() -> None:
     base = prepared("llama")
     with fuse_for_decoding(base.model):
         assert all("forward" in vars(layer) for layer in base.model.model.layers)
-        assert _layers(base) == 0
-    assert _layers(base) == 2
+        assert _count_fusible_layers(base) == 0
+    assert _count_fusible_layers(base) == 2
     Models(base, ("policy",), adapter=AdapterSection(rank=2, method="dora"))
-    assert _layers(base) == 0
+    assert _count_fusible_layers(base) == 0

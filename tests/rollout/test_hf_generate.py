@@ -1,4 +1,4 @@
-"""The reference engine keeps to the same protocol, and draws from the same distribution as the native one."""
+"""Tests that the transformers `generate` engine has the interface and the distribution of the native engine."""
 
 from __future__ import annotations
 
@@ -21,51 +21,57 @@ from fairlead.rollout.engines.native import NativeSampler
 from fairlead.types import Prompt, Sampling
 
 PROMPTS = [Prompt(text) for text in ("why?", "the lamp", "Question: why does the lamp flicker?")]
-CUT = Sampling(10, temperature=0.9, top_k=12, top_p=0.8, min_new_tokens=4)
+TRUNCATED = Sampling(10, temperature=0.9, top_k=12, top_p=0.8, min_new_tokens=4)
 
 
-def _sampler(rows: int = 64, spread: float = 0.2, **options: Any) -> tuple[Models, GenerateSampler]:
-    made = models(("policy",), **options)
-    scatter(made, spread)
-    return made, GenerateSampler(made, Renderer(tokenizer(), template="question-answer", max_length=200), rows=rows)
+def _make_sampler(rows: int = 64, spread: float = 0.2, **options: Any) -> tuple[Models, GenerateSampler]:
+    policy = models(("policy",), **options)
+    scatter(policy, spread)
+    return policy, GenerateSampler(policy, Renderer(tokenizer(), template="question-answer", max_length=200), rows=rows)
 
 
-@pytest.mark.parametrize("sampling", [Sampling(10, temperature=0.7), CUT], ids=["whole", "cut"])
+@pytest.mark.parametrize("sampling", [Sampling(10, temperature=0.7), TRUNCATED], ids=["whole", "cut"])
 @pytest.mark.parametrize("family", ["llama", "gemma2", "gpt_neo", "opt"])
-def test_its_logprobs_are_the_trainers(family: str, sampling: Sampling) -> None:
-    made = Models(prepared(family), ("policy",))
+def test_generate_logprobs_match_the_trainer(family: str, sampling: Sampling) -> None:
+    policy = Models(prepared(family), ("policy",))
     renderer = Renderer(tokenizer(), template="question-answer", max_length=200)
-    rollouts = open_sampler("generate", made, renderer).generate(PROMPTS, sampling=sampling, key=(0,), num_samples=2)
+    rollouts = open_sampler("generate", policy, renderer).generate(PROMPTS, sampling=sampling, key=(0,), num_samples=2)
     assert [r.prompt for r in rollouts] == [prompt for prompt in PROMPTS for _ in range(2)]
     trees = [Tree(r.prompt_ids, (r.response_ids,)) for r in rollouts]
-    batch = replace(token_batch(trees, packed=made.forest, pad_id=0), support=support_of(rollouts))
-    with torch.no_grad(), made.use("policy"):
-        found = split_by_response(made(batch, frozenset({"logprobs"}), sampling.temperature).logprobs, batch)
-    for rollout, wanted in zip(rollouts, found, strict=True):
-        torch.testing.assert_close(torch.tensor(rollout.behaviour_logprobs), wanted, atol=1e-4, rtol=0)
-        assert rollout.banned == ((1, 1, 1, 1, *[-1] * (len(rollout.response_ids) - 4)) if sampling is CUT else None)
+    batch = replace(token_batch(trees, packed=policy.forest, pad_id=0), support=support_of(rollouts))
+    with torch.no_grad(), policy.use("policy"):
+        trainer_logprobs = split_by_response(
+            policy(batch, frozenset({"logprobs"}), sampling.temperature).logprobs, batch
+        )
+    for rollout, expected in zip(rollouts, trainer_logprobs, strict=True):
+        torch.testing.assert_close(torch.tensor(rollout.behaviour_logprobs), expected, atol=1e-4, rtol=0)
+        assert rollout.banned == (
+            (1, 1, 1, 1, *[-1] * (len(rollout.response_ids) - 4)) if sampling is TRUNCATED else None
+        )
 
 
 @pytest.mark.slow
-def test_both_engines_draw_first_tokens_equally_often() -> None:
-    made, reference = _sampler(rows=4000, spread=0.8)
+def test_both_engines_sample_first_tokens_from_the_same_distribution() -> None:
+    policy, reference = _make_sampler(rows=4000, spread=0.8)
     renderer = Renderer(tokenizer(), template="question-answer", max_length=200)
-    native = NativeSampler(made, renderer, rows=4000)
+    native = NativeSampler(policy, renderer, rows=4000)
     sampling = Sampling(1, temperature=0.8, top_k=30, top_p=0.9)
-    ours, theirs = (
-        Counter(r.response_ids[0] for r in each.generate(PROMPTS[:1], sampling=sampling, key=(0,), num_samples=4000))
-        for each in (native, reference)
+    native_counts, reference_counts = (
+        Counter(r.response_ids[0] for r in sampler.generate(PROMPTS[:1], sampling=sampling, key=(0,), num_samples=4000))
+        for sampler in (native, reference)
     )
-    assert set(ours) == set(theirs) and len(ours) > 5
-    counts = torch.tensor([[ours[token], theirs[token]] for token in ours], dtype=torch.float64)
+    assert set(native_counts) == set(reference_counts) and len(native_counts) > 5
+    counts = torch.tensor(
+        [[native_counts[token], reference_counts[token]] for token in native_counts], dtype=torch.float64
+    )
     expected = counts.sum(1, keepdim=True) / 2
     statistic = ((counts - expected) ** 2 / expected).sum()
     p = torch.special.gammaincc(torch.tensor((len(counts) - 1) / 2).double(), statistic / 2)
     assert float(p) > 1e-3
 
 
-def test_equal_keys_give_equal_draws_whatever_was_drawn_before() -> None:
-    _, sampler = _sampler()
+def test_equal_keys_give_equal_samples_regardless_of_the_global_random_state() -> None:
+    _, sampler = _make_sampler()
     texts: list[list[tuple[int, ...]]] = []
     for key, seed in (((0,), 1), ((0,), 2), ((1,), 1)):
         torch.manual_seed(seed)
@@ -75,11 +81,11 @@ def test_equal_keys_give_equal_draws_whatever_was_drawn_before() -> None:
     assert texts[0] == texts[1] != texts[2]
 
 
-def test_responses_end_by_end_limit_and_stop_string() -> None:
-    made, sampler = _sampler(rows=4)
+def test_responses_end_at_the_end_token_the_length_limit_or_a_stop_string() -> None:
+    policy, sampler = _make_sampler(rows=4)
     eos = tokenizer().eos_token_id
     with torch.no_grad():
-        made.causal.get_output_embeddings().weight[eos] *= 8
+        policy.causal.get_output_embeddings().weight[eos] *= 8
     sampling = Sampling(24, shortest_limit=3, stop=("e", "a"))
     rollouts = sampler.generate(PROMPTS, sampling=sampling, key=(0,), num_samples=12)
     ends = Counter[str]()
@@ -95,11 +101,11 @@ def test_responses_end_by_end_limit_and_stop_string() -> None:
     assert min(ends[kind] for kind in ("stop", "end", "limit")) > 0
 
 
-def test_the_model_is_left_with_its_own_attention_and_settings() -> None:
-    made, sampler = _sampler()
-    made.causal.generation_config.repetition_penalty = 3.0
-    kept = made.causal.generation_config
+def test_sampling_restores_the_attention_implementation_and_generation_config() -> None:
+    policy, sampler = _make_sampler()
+    policy.causal.generation_config.repetition_penalty = 3.0
+    generation_config = policy.causal.generation_config
     sampler.generate(PROMPTS, sampling=Sampling(2), key=(0,))
-    assert made.causal.config._attn_implementation == "fairlead"
-    assert made.causal.generation_config is kept and kept.repetition_penalty == 3.0
-    assert made.network.training
+    assert policy.causal.config._attn_implementation == "fairlead"
+    assert policy.causal.generation_config is generation_config and generation_config.repetition_penalty == 3.0
+    assert policy.network.training

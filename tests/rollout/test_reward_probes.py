@@ -1,3 +1,5 @@
+"""Tests of the probes that edit responses to find weaknesses of a reward."""
+
 import math
 import random
 import zlib

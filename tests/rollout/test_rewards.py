@@ -1,4 +1,4 @@
-"""Trained rewards judge text with their own tokenizer and template, as models of their own or on the policy's base."""
+"""Tests of trained reward models, loaded separately or as an adapter on the policy's base model."""
 
 from __future__ import annotations
 
@@ -21,39 +21,39 @@ from fairlead.rollout.rewards import RoleReward, open_reward, shared_reward
 from fairlead.types import Conversation, Preference, Prompt, Rollout
 
 
-def _renderer(template: str = "question-answer") -> Renderer:
+def _make_renderer(template: str = "question-answer") -> Renderer:
     return Renderer(tokenizer(), template=template, max_length=128)
 
 
-def _rollout(prompt: Conversation, text: str, **columns: object) -> Rollout:
+def _make_rollout(prompt: Conversation, text: str, **columns: object) -> Rollout:
     return Rollout(Prompt(prompt, columns), (3,), (4, 1), (-1.0, -1.0), True, text)
 
 
-def test_a_reward_that_is_nowhere_is_refused() -> None:
+def test_a_missing_reward_model_raises() -> None:
     with pytest.raises(ModelError, match="does not exist"):
-        open_reward("./nowhere", _renderer(), device=CPU)
+        open_reward("./nowhere", _make_renderer(), device=CPU)
 
 
 def test_a_reward_model_scores_text_as_it_did_in_training(tmp_path: Path) -> None:
-    made = models(("reward",))
-    scatter(made, 0.2)
-    save_model(made, tmp_path / "model", template="question-answer")
-    renderer = _renderer()
+    trained = models(("reward",))
+    scatter(trained, 0.2)
+    save_model(trained, tmp_path / "model", template="question-answer")
+    renderer = _make_renderer()
     pairs = [Preference("why?", "the fuse", "a lamp flickers"), Preference("the lamp?", "loose", "is it so?")]
     trees, _, _ = renderer.trees(pairs)
     batch = preference_batch(trees, packed=True, pad_id=0)
-    with torch.no_grad(), made.use("reward"):
-        wanted = made(batch, frozenset({"scores"})).scores.tolist()
+    with torch.no_grad(), trained.use("reward"):
+        expected = trained(batch, frozenset({"scores"})).scores.tolist()
     reward = open_reward(str(tmp_path), renderer, device=CPU)
     texts = [(pair.prompt, text) for pair in pairs for text in (pair.chosen, pair.rejected)]
-    got = reward([_rollout(prompt, text) for prompt, text in texts]).values
-    assert got == pytest.approx(wanted, abs=1e-5)
+    actual = reward([_make_rollout(prompt, text) for prompt, text in texts]).values
+    assert actual == pytest.approx(expected, abs=1e-5)
 
 
-def test_a_policy_is_refused_as_a_reward_model(tmp_path: Path) -> None:
+def test_a_policy_is_rejected_as_a_reward_model(tmp_path: Path) -> None:
     save_model(models(("policy",)), tmp_path / "model", template="plain")
     with pytest.raises(ModelError, match="no reward head"):
-        open_reward(str(tmp_path), _renderer(), device=CPU)
+        open_reward(str(tmp_path), _make_renderer(), device=CPU)
 
 
 # --- on the policy's base ------------------------------------------------------------------------------------------
@@ -63,33 +63,33 @@ PAIRS = [Preference("why?", "the fuse", "a lamp flickers"), Preference("the lamp
 SECTION = AdapterSection(rank=4)
 
 
-def _texts() -> list[Rollout]:
-    return [_rollout(pair.prompt, text) for pair in PAIRS for text in (pair.chosen, pair.rejected)]
+def _make_rollouts() -> list[Rollout]:
+    return [_make_rollout(pair.prompt, text) for pair in PAIRS for text in (pair.chosen, pair.rejected)]
 
 
-def _adapter_run(folder: Path, place: Path, role: str = "reward", seed: int = 3) -> Path:
-    """A run that trained an adapter on the base at ``place``; the base is made where there is none."""
-    if not place.is_dir():
+def _save_adapter_run(folder: Path, base_path: Path, role: str = "reward", seed: int = 3) -> Path:
+    """Save a run with an adapter for the base model at ``base_path``, creating that model if necessary."""
+    if not base_path.is_dir():
         start = base()
         start.model.config._attn_implementation = "sdpa"
-        start.model.save_pretrained(place)
-        start.tokenizer.save_pretrained(place)
-    made = Models(_load(place), (role,), adapter=SECTION)
-    scatter(made, 0.2, seed)
-    save_model(made, folder / "model", template="question-answer")
+        start.model.save_pretrained(base_path)
+        start.tokenizer.save_pretrained(base_path)
+    trained = Models(_load(base_path), (role,), adapter=SECTION)
+    scatter(trained, 0.2, seed)
+    save_model(trained, folder / "model", template="question-answer")
     return folder
 
 
-def _load(place: Path, adapter: AdapterSection | None = None) -> Base:
-    return load_base(ModelSection(path=str(place), adapter=adapter), tokenizer(), None, seed=0, device=CPU)
+def _load(base_path: Path, adapter: AdapterSection | None = None) -> Base:
+    return load_base(ModelSection(path=str(base_path), adapter=adapter), tokenizer(), None, seed=0, device=CPU)
 
 
-def _plain_scores(place: Path, folder: Path, rollouts: list[Rollout]) -> list[float]:
-    """By transformers and peft alone."""
+def _score_with_peft(base_path: Path, folder: Path, rollouts: list[Rollout]) -> list[float]:
+    """Return the scores computed with transformers and peft only."""
     from peft import PeftModel
     from transformers import AutoModelForSequenceClassification
 
-    classifier = AutoModelForSequenceClassification.from_pretrained(place, num_labels=1)
+    classifier = AutoModelForSequenceClassification.from_pretrained(base_path, num_labels=1)
     model = PeftModel.from_pretrained(classifier, str(folder / "model"))
     texts = [f"Question: {r.prompt.prompt}\n\nAnswer: {r.text}" for r in rollouts]
     with torch.no_grad():
@@ -97,62 +97,67 @@ def _plain_scores(place: Path, folder: Path, rollouts: list[Rollout]) -> list[fl
         return [float(model(torch.tensor([row])).logits[0, 0]) for row in rows]
 
 
-def test_a_shared_reward_scores_as_a_model_of_its_own_and_as_plain_peft(tmp_path: Path) -> None:
-    place = tmp_path / "base"
-    reward, sft = _adapter_run(tmp_path / "reward", place), _adapter_run(tmp_path / "sft", place, "policy", seed=4)
-    found, why = shared_reward(str(reward), ModelSection(path=str(sft), adapter=SECTION))
-    assert found is not None and not why
-    policy = Models(_load(sft, SECTION), ("policy", "reference"), adapter=SECTION, reward=found)
+def test_a_shared_reward_matches_a_separately_loaded_one_and_peft(tmp_path: Path) -> None:
+    base_path = tmp_path / "base"
+    reward, sft = (
+        _save_adapter_run(tmp_path / "reward", base_path),
+        _save_adapter_run(tmp_path / "sft", base_path, "policy", seed=4),
+    )
+    adapter, reason = shared_reward(str(reward), ModelSection(path=str(sft), adapter=SECTION))
+    assert adapter is not None and not reason
+    policy = Models(_load(sft, SECTION), ("policy", "reference"), adapter=SECTION, reward=adapter)
     scatter(policy, 0.3)
-    shared = open_reward(str(reward), _renderer("hh"), device=CPU, models=policy)
-    alone = open_reward(str(reward), _renderer("hh"), device=CPU)
+    shared = open_reward(str(reward), _make_renderer("hh"), device=CPU, models=policy)
+    alone = open_reward(str(reward), _make_renderer("hh"), device=CPU)
     assert isinstance(shared, RoleReward) and isinstance(alone, RoleReward)
     assert len(policy.network.peft_config) == 3
-    rollouts = _texts()
-    wanted = _plain_scores(place, reward, rollouts)
-    assert max(wanted) - min(wanted) > 1e-2
-    assert list(shared(rollouts).values) == pytest.approx(wanted, abs=1e-5)
-    assert list(alone(rollouts).values) == pytest.approx(wanted, abs=1e-5)
+    rollouts = _make_rollouts()
+    expected = _score_with_peft(base_path, reward, rollouts)
+    assert max(expected) - min(expected) > 1e-2
+    assert list(shared(rollouts).values) == pytest.approx(expected, abs=1e-5)
+    assert list(alone(rollouts).values) == pytest.approx(expected, abs=1e-5)
 
 
 @pytest.mark.parametrize(
-    ("settings", "why"),
+    ("settings", "pattern"),
     [
         ({}, "the policy is not an adapter"),
         ({"adapter": SECTION, "roles": "separate"}, "model.roles=separate"),
         ({"adapter": SECTION, "path": "other"}, "its base model is .*base, but the policy's is .*other"),
     ],
 )
-def test_a_reward_that_cannot_stand_on_the_policys_base_says_why(tmp_path: Path, settings: dict, why: str) -> None:
-    place = tmp_path / "base"
-    reward = _adapter_run(tmp_path / "reward", place)
+def test_a_reward_that_cannot_share_the_base_model_reports_the_reason(
+    tmp_path: Path, settings: dict, pattern: str
+) -> None:
+    base_path = tmp_path / "base"
+    reward = _save_adapter_run(tmp_path / "reward", base_path)
     if "path" in settings:
         other = base(seed=1)
         other.model.save_pretrained(tmp_path / "other")
         settings = settings | {"path": str(tmp_path / "other")}
-    found, said = shared_reward(str(reward), ModelSection(**{"path": str(place), **settings}))
-    assert found is None and re.search(why, said)
+    adapter, reason = shared_reward(str(reward), ModelSection(**{"path": str(base_path), **settings}))
+    assert adapter is None and re.search(pattern, reason)
 
 
-def test_a_base_that_was_moved_is_known_by_its_weights(tmp_path: Path) -> None:
-    reward = _adapter_run(tmp_path / "reward", tmp_path / "base")
+def test_a_moved_base_model_is_recognised_by_its_weights(tmp_path: Path) -> None:
+    reward = _save_adapter_run(tmp_path / "reward", tmp_path / "base")
     shutil.copytree(tmp_path / "base", tmp_path / "copy")
-    found, _ = shared_reward(str(reward), ModelSection(path=str(tmp_path / "copy"), adapter=SECTION))
-    assert found is not None
+    adapter, _ = shared_reward(str(reward), ModelSection(path=str(tmp_path / "copy"), adapter=SECTION))
+    assert adapter is not None
 
 
-def test_a_whole_model_is_refused_where_roles_must_be_shared(tmp_path: Path) -> None:
+def test_a_full_reward_model_is_rejected_if_roles_must_be_shared(tmp_path: Path) -> None:
     save_model(models(("reward",)), tmp_path / "model", template="plain")
     section = ModelSection(path=str(tmp_path), adapter=SECTION, roles="shared")
     with pytest.raises(ConfigError, match=r"(?s)cannot share the policy's base model: it is a full model.*roles=auto"):
         shared_reward(str(tmp_path), section)
 
 
-def test_a_reward_adapter_that_lost_its_score_head_is_refused(tmp_path: Path) -> None:
+def test_a_reward_adapter_without_its_score_head_is_rejected(tmp_path: Path) -> None:
     from safetensors.torch import load_file, save_file
 
-    reward = _adapter_run(tmp_path / "reward", tmp_path / "base")
+    reward = _save_adapter_run(tmp_path / "reward", tmp_path / "base")
     file = reward / "model" / "adapter_model.safetensors"
     save_file({name: tensor for name, tensor in load_file(file).items() if "score" not in name}, file)
     with pytest.raises(ModelError, match="is missing its score head"):
-        open_reward(str(reward), _renderer(), device=CPU)
+        open_reward(str(reward), _make_renderer(), device=CPU)

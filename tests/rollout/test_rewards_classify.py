@@ -1,4 +1,4 @@
-"""Sequence classifiers of transformers as rewards, against transformers' own text-classification pipeline."""
+"""Tests of transformers sequence classifiers as rewards, compared with the text-classification pipeline."""
 
 from __future__ import annotations
 
@@ -23,24 +23,24 @@ SENTIMENTS = {0: "NEGATIVE", 1: "POSITIVE"}
 
 
 @functools.cache
-def _word_pieces() -> Any:
+def _train_word_pieces() -> Any:
     from tokenizers import Tokenizer, models, normalizers, pre_tokenizers, processors, trainers
 
     names = ["[PAD]", "[UNK]", "[CLS]", "[SEP]"]
-    made = Tokenizer(models.WordPiece(unk_token="[UNK]"))
-    made.normalizer, made.pre_tokenizer = normalizers.BertNormalizer(), pre_tokenizers.BertPreTokenizer()
-    made.train_from_iterator(
+    backend = Tokenizer(models.WordPiece(unk_token="[UNK]"))
+    backend.normalizer, backend.pre_tokenizer = normalizers.BertNormalizer(), pre_tokenizers.BertPreTokenizer()
+    backend.train_from_iterator(
         TRAINING, trainers.WordPieceTrainer(vocab_size=80, special_tokens=names, show_progress=False)
     )
-    made.post_processor = processors.BertProcessing(("[SEP]", 3), ("[CLS]", 2))
-    return made
+    backend.post_processor = processors.BertProcessing(("[SEP]", 3), ("[CLS]", 2))
+    return backend
 
 
-def _bert_tokenizer(longest: int) -> Any:
+def _make_bert_tokenizer(longest: int) -> Any:
     from transformers import PreTrainedTokenizerFast
 
     return PreTrainedTokenizerFast(
-        tokenizer_object=_word_pieces(),
+        tokenizer_object=_train_word_pieces(),
         pad_token="[PAD]",
         unk_token="[UNK]",
         cls_token="[CLS]",
@@ -50,16 +50,16 @@ def _bert_tokenizer(longest: int) -> Any:
     )
 
 
-def _roberta_tokenizer() -> Any:
-    """Without a limit of its own: the model's positions are the limit."""
+def _make_roberta_tokenizer() -> Any:
+    """Return a tokenizer without a length limit, so that the model's number of positions is the limit."""
     from tokenizers import ByteLevelBPETokenizer, processors
     from transformers import PreTrainedTokenizerFast
 
-    made = ByteLevelBPETokenizer()
-    made.train_from_iterator(TRAINING, vocab_size=300, special_tokens=["<s>", "<pad>", "</s>"], show_progress=False)
-    made.post_processor = processors.RobertaProcessing(("</s>", 2), ("<s>", 0))
+    backend = ByteLevelBPETokenizer()
+    backend.train_from_iterator(TRAINING, vocab_size=300, special_tokens=["<s>", "<pad>", "</s>"], show_progress=False)
+    backend.post_processor = processors.RobertaProcessing(("</s>", 2), ("<s>", 0))
     return PreTrainedTokenizerFast(
-        tokenizer_object=made._tokenizer,
+        tokenizer_object=backend._tokenizer,
         bos_token="<s>",
         pad_token="<pad>",
         eos_token="</s>",
@@ -69,8 +69,8 @@ def _roberta_tokenizer() -> Any:
     )
 
 
-def _save(folder: Path, config: Any, tokens: Any) -> str:
-    """A classifier of random weights, large enough that texts differ."""
+def _save_classifier(folder: Path, config: Any, model_tokenizer: Any) -> str:
+    """Save a classifier whose random weights are large enough to give texts different scores."""
     from transformers import AutoModelForSequenceClassification
 
     with torch.random.fork_rng(), torch.no_grad():
@@ -79,7 +79,7 @@ def _save(folder: Path, config: Any, tokens: Any) -> str:
         for parameter in model.parameters():
             parameter.add_(torch.randn_like(parameter) * 0.5)
     model.save_pretrained(folder)
-    tokens.save_pretrained(folder)
+    model_tokenizer.save_pretrained(folder)
     return str(folder)
 
 
@@ -87,31 +87,33 @@ def _distilbert(folder: Path, longest: int = 64, **config: Any) -> str:
     from transformers import DistilBertConfig
 
     sizes = {"vocab_size": 80, "dim": 16, "hidden_dim": 32, "n_layers": 2, "n_heads": 2, "max_position_embeddings": 64}
-    return _save(folder, DistilBertConfig(**sizes, **config), _bert_tokenizer(longest))
+    return _save_classifier(folder, DistilBertConfig(**sizes, **config), _make_bert_tokenizer(longest))
 
 
-def _roberta(folder: Path, **config: Any) -> str:
+def _save_roberta(folder: Path, **config: Any) -> str:
     from transformers import RobertaConfig
 
     sizes = {"vocab_size": 300, "hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 2}
-    made = RobertaConfig(**sizes, num_attention_heads=2, max_position_embeddings=22, type_vocab_size=1, **config)
-    return _save(folder, made, _roberta_tokenizer())
+    model_config = RobertaConfig(
+        **sizes, num_attention_heads=2, max_position_embeddings=22, type_vocab_size=1, **config
+    )
+    return _save_classifier(folder, model_config, _make_roberta_tokenizer())
 
 
-def _decoder(folder: Path, **config: Any) -> str:
+def _save_decoder(folder: Path, **config: Any) -> str:
     from transformers import LlamaConfig
 
     sizes = {"vocab_size": 300, "hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 2}
-    made = LlamaConfig(**sizes, num_attention_heads=2, max_position_embeddings=64, **config)
-    return _save(folder, made, tokenizer())
+    model_config = LlamaConfig(**sizes, num_attention_heads=2, max_position_embeddings=64, **config)
+    return _save_classifier(folder, model_config, tokenizer())
 
 
-def _pipeline(place: str, label: str, function: str | None = None, **options: Any) -> list[float]:
+def _score_with_pipeline(path: str, label: str, function: str | None = None, **options: Any) -> list[float]:
     from transformers import pipeline
 
-    made: Any = pipeline("text-classification", place, top_k=None, device="cpu")
-    found: Any = made(SAMPLES, truncation=True, function_to_apply=function, **options)
-    return [next(each["score"] for each in of_text if each["label"] == label) for of_text in found]
+    classifier: Any = pipeline("text-classification", path, top_k=None, device="cpu")
+    predictions: Any = classifier(SAMPLES, truncation=True, function_to_apply=function, **options)
+    return [next(item["score"] for item in prediction if item["label"] == label) for prediction in predictions]
 
 
 def _open(source: Any) -> Any:
@@ -123,73 +125,77 @@ def _score(source: Any) -> list[float]:
     return list(_open(source)(rollouts).values)
 
 
-def _close(got: list[float], wanted: list[float]) -> bool:
-    assert max(wanted) - min(wanted) > 1e-3
-    return got == pytest.approx(wanted, abs=1e-5)
+def _is_close(actual: list[float], expected: list[float]) -> bool:
+    assert max(expected) - min(expected) > 1e-3
+    return actual == pytest.approx(expected, abs=1e-5)
 
 
-def test_a_label_of_distilbert_is_its_probability_or_its_logit(tmp_path: Path) -> None:
-    place = _distilbert(tmp_path, id2label=SENTIMENTS)
-    positive = _score({"path": place, "label": "POSITIVE"})
-    assert _close(positive, _pipeline(place, "POSITIVE"))
-    assert _close(_score({"path": place, "label": "NEGATIVE"}), [1 - value for value in positive])
-    assert _close(_score({"path": place, "label": "POSITIVE", "use": "logit"}), _pipeline(place, "POSITIVE", "none"))
-    assert _close(_score({"path": place, "label": "POSITIVE", "batch_size": 1}), positive)
+def test_a_distilbert_label_is_scored_by_its_probability_or_logit(tmp_path: Path) -> None:
+    path = _distilbert(tmp_path, id2label=SENTIMENTS)
+    positive = _score({"path": path, "label": "POSITIVE"})
+    assert _is_close(positive, _score_with_pipeline(path, "POSITIVE"))
+    assert _is_close(_score({"path": path, "label": "NEGATIVE"}), [1 - value for value in positive])
+    assert _is_close(
+        _score({"path": path, "label": "POSITIVE", "use": "logit"}), _score_with_pipeline(path, "POSITIVE", "none")
+    )
+    assert _is_close(_score({"path": path, "label": "POSITIVE", "batch_size": 1}), positive)
 
 
-def test_labels_that_do_not_exclude_each_other_have_probabilities_of_their_own(tmp_path: Path) -> None:
+def test_multi_label_classifiers_give_independent_probabilities(tmp_path: Path) -> None:
     labels = {0: "toxic", 1: "rude", 2: "kind"}
-    place = _roberta(tmp_path, id2label=labels, problem_type="multi_label_classification")
+    path = _save_roberta(tmp_path, id2label=labels, problem_type="multi_label_classification")
     for label in labels.values():
-        assert _close(_score({"path": place, "label": label}), _pipeline(place, label, max_length=20))
+        assert _is_close(_score({"path": path, "label": label}), _score_with_pipeline(path, label, max_length=20))
 
 
-def test_a_classifier_of_one_label_gives_its_logit_or_the_sigmoid(tmp_path: Path) -> None:
-    place = _distilbert(tmp_path, num_labels=1)
-    assert _close(_score(place), _pipeline(place, "LABEL_0", "none"))
-    assert _close(_score({"path": place, "use": "probability"}), _pipeline(place, "LABEL_0"))
+def test_a_single_label_classifier_returns_its_logit_or_its_sigmoid(tmp_path: Path) -> None:
+    path = _distilbert(tmp_path, num_labels=1)
+    assert _is_close(_score(path), _score_with_pipeline(path, "LABEL_0", "none"))
+    assert _is_close(_score({"path": path, "use": "probability"}), _score_with_pipeline(path, "LABEL_0"))
 
 
-def test_a_regression_gives_its_number(tmp_path: Path) -> None:
-    place = _distilbert(tmp_path, id2label={0: "helpful", 1: "harmless"}, problem_type="regression")
-    assert _close(_score({"path": place, "label": "harmless"}), _pipeline(place, "harmless"))
+def test_a_regression_model_returns_its_raw_output(tmp_path: Path) -> None:
+    path = _distilbert(tmp_path, id2label={0: "helpful", 1: "harmless"}, problem_type="regression")
+    assert _is_close(_score({"path": path, "label": "harmless"}), _score_with_pipeline(path, "harmless"))
 
 
-def test_a_text_is_cut_at_the_tokenizers_limit_the_models_or_ones_own(tmp_path: Path) -> None:
+def test_texts_are_truncated_at_the_limit_of_the_tokenizer_the_model_or_the_source(tmp_path: Path) -> None:
     short = _distilbert(tmp_path / "short", longest=16, id2label=SENTIMENTS)
     whole = _distilbert(tmp_path / "whole", id2label=SENTIMENTS)
     source = {"path": short, "label": "POSITIVE"}
-    assert _close(_score(source), _pipeline(short, "POSITIVE"))
+    assert _is_close(_score(source), _score_with_pipeline(short, "POSITIVE"))
     assert abs(_score(source)[2] - _score({"path": whole, "label": "POSITIVE"})[2]) > 1e-4
-    assert _close(_score({"path": whole, "label": "POSITIVE", "max_length": 16}), _score(source))
-    roberta = _roberta(tmp_path / "roberta", id2label=SENTIMENTS)
-    assert len(_roberta_tokenizer()(SAMPLES[2]).input_ids) > 20  # 22 positions, of which the first two hold no token
-    assert _close(_score({"path": roberta, "label": "POSITIVE"}), _pipeline(roberta, "POSITIVE", max_length=20))
+    assert _is_close(_score({"path": whole, "label": "POSITIVE", "max_length": 16}), _score(source))
+    roberta = _save_roberta(tmp_path / "roberta", id2label=SENTIMENTS)
+    assert len(_make_roberta_tokenizer()(SAMPLES[2]).input_ids) > 20  # The first 2 of the 22 positions are reserved.
+    assert _is_close(
+        _score({"path": roberta, "label": "POSITIVE"}), _score_with_pipeline(roberta, "POSITIVE", max_length=20)
+    )
 
 
-def test_a_decoder_with_labels_is_read_as_the_pipeline_reads_it(tmp_path: Path) -> None:
-    place = _decoder(tmp_path, id2label=SENTIMENTS)
-    assert isinstance(_open({"path": place, "label": "POSITIVE"}), LabelReward)
-    assert _close(_score({"path": place, "label": "POSITIVE"}), _pipeline(place, "POSITIVE"))
+def test_a_decoder_with_several_labels_matches_the_pipeline(tmp_path: Path) -> None:
+    path = _save_decoder(tmp_path, id2label=SENTIMENTS)
+    assert isinstance(_open({"path": path, "label": "POSITIVE"}), LabelReward)
+    assert _is_close(_score({"path": path, "label": "POSITIVE"}), _score_with_pipeline(path, "POSITIVE"))
 
 
-def test_a_decoder_of_one_label_is_read_at_its_end_of_sequence_unless_it_is_asked_as_a_classifier(
+def test_a_single_label_decoder_is_scored_at_eos_unless_it_is_used_as_a_classifier(
     tmp_path: Path,
 ) -> None:
     from transformers import AutoModelForSequenceClassification
 
-    place = _decoder(tmp_path, num_labels=1)
-    assert isinstance(_open(place), ClassifierReward)
-    model = AutoModelForSequenceClassification.from_pretrained(place)
-    with torch.no_grad():  # the plain template: the prompt, then the response
+    path = _save_decoder(tmp_path, num_labels=1)
+    assert isinstance(_open(path), ClassifierReward)
+    model = AutoModelForSequenceClassification.from_pretrained(path)
+    with torch.no_grad():  # The plain template concatenates the prompt and the response.
         rows = [[*tokenizer()(f"why?{text}").input_ids, tokenizer().eos_token_id] for text in TEXTS]
-        wanted = [float(model(torch.tensor([row])).logits[0, 0]) for row in rows]
-    assert _close(_score(place), wanted)
-    assert _close(_score({"path": place, "use": "logit"}), _pipeline(place, "LABEL_0", "none"))
+        expected = [float(model(torch.tensor([row])).logits[0, 0]) for row in rows]
+    assert _is_close(_score(path), expected)
+    assert _is_close(_score({"path": path, "use": "logit"}), _score_with_pipeline(path, "LABEL_0", "none"))
 
 
 @pytest.mark.parametrize(
-    ("options", "said"),
+    ("options", "message"),
     [
         ({}, r"(?s).* has several labels: NEGATIVE, POSITIVE.*label=POSITIVE"),
         ({"label": "POSITVE"}, r"(?s)label=POSITVE is not one of the labels of .*did you mean 'POSITIVE'"),
@@ -197,29 +203,31 @@ def test_a_decoder_of_one_label_is_read_at_its_end_of_sequence_unless_it_is_aske
         ({"label": "POSITIVE", "disagreement_weight": 1}, "disagreement_weight has no effect on"),
     ],
 )
-def test_a_label_must_be_one_of_the_classifiers(tmp_path: Path, options: dict, said: str) -> None:
-    place = _distilbert(tmp_path, id2label=SENTIMENTS)
-    with pytest.raises(ConfigError, match=said):
-        _score({"path": place} | options)
+def test_a_missing_or_unknown_label_and_inapplicable_options_are_rejected(
+    tmp_path: Path, options: dict, message: str
+) -> None:
+    path = _distilbert(tmp_path, id2label=SENTIMENTS)
+    with pytest.raises(ConfigError, match=message):
+        _score({"path": path} | options)
 
 
-def test_a_classifier_is_no_reward_model_to_score_data_with(tmp_path: Path) -> None:
-    place = _distilbert(tmp_path, id2label=SENTIMENTS)
+def test_a_classifier_with_several_labels_cannot_be_opened_as_a_reward_model(tmp_path: Path) -> None:
+    path = _distilbert(tmp_path, id2label=SENTIMENTS)
     with pytest.raises(ModelError, match="labels, but a reward model needs one"):
-        open_model(place, device=CPU)
+        open_model(path, device=CPU)
 
 
-def test_a_classifier_reads_two_texts_or_the_response_alone(tmp_path: Path) -> None:
-    """As the card of OpenAssistant's DeBERTa has it: tokenizer(question, answer)."""
+def test_a_classifier_scores_a_text_pair_or_only_the_response(tmp_path: Path) -> None:
+    """The model card of OpenAssistant's DeBERTa reward model calls tokenizer(question, answer)."""
     from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
-    place = _distilbert(tmp_path / "reward", num_labels=1)
-    tokens = AutoTokenizer.from_pretrained(place)
-    model = AutoModelForSequenceClassification.from_pretrained(place).eval()
-    for inputs, given in (("text_pair", ("why?",)), ("response", ())):
+    path = _distilbert(tmp_path / "reward", num_labels=1)
+    model_tokenizer = AutoTokenizer.from_pretrained(path)
+    model = AutoModelForSequenceClassification.from_pretrained(path).eval()
+    for inputs, prefix in (("text_pair", ("why?",)), ("response", ())):
         with torch.no_grad():
-            wanted = [model(**tokens(*given, text, return_tensors="pt")).logits.item() for text in TEXTS]
-        assert _close(_score({"path": place, "inputs": inputs}), wanted)
+            expected = [model(**model_tokenizer(*prefix, text, return_tensors="pt")).logits.item() for text in TEXTS]
+        assert _is_close(_score({"path": path, "inputs": inputs}), expected)
 
 
 CHATML = (
@@ -230,25 +238,27 @@ CHATML = (
 
 @pytest.mark.parametrize("pad", ["<pad>", "<|im_end|>"])
 @pytest.mark.parametrize("has_template", [True, False])
-def test_a_reward_model_from_the_hub_scores_as_plain_transformers_do(
-    has_template: bool, pad: str, tmp_path: Path
-) -> None:
-    """ChatML ends in a line break: the last token, where padding is not the end token."""
+def test_a_reward_model_in_hub_format_matches_transformers(has_template: bool, pad: str, tmp_path: Path) -> None:
+    """ChatML ends with a newline, which is the scored token unless the pad token is the end token."""
     from transformers import AutoModelForSequenceClassification, LlamaConfig
 
-    tokens = train_tokenizer(TRAINING, 300, 256)
-    tokens.add_special_tokens({"extra_special_tokens": ["<|im_start|>", "<|im_end|>"]})
-    tokens.eos_token, tokens.pad_token, tokens.chat_template = "<|im_end|>", pad, CHATML if has_template else None
+    model_tokenizer = train_tokenizer(TRAINING, 300, 256)
+    model_tokenizer.add_special_tokens({"extra_special_tokens": ["<|im_start|>", "<|im_end|>"]})
+    model_tokenizer.eos_token, model_tokenizer.pad_token, model_tokenizer.chat_template = (
+        "<|im_end|>",
+        pad,
+        CHATML if has_template else None,
+    )
     sizes = {"vocab_size": 320, "hidden_size": 32, "intermediate_size": 48, "num_hidden_layers": 2, "num_labels": 1}
-    config = LlamaConfig(**sizes, num_attention_heads=4, pad_token_id=tokens.pad_token_id)
-    place = _save(tmp_path / "reward", config, tokens)
-    found = open_model(place, device=CPU).score([("why?", text) for text in TEXTS])
+    config = LlamaConfig(**sizes, num_attention_heads=4, pad_token_id=model_tokenizer.pad_token_id)
+    path = _save_classifier(tmp_path / "reward", config, model_tokenizer)
+    scores = open_model(path, device=CPU).score([("why?", text) for text in TEXTS])
     if has_template:
         turns = [[{"role": "user", "content": "why?"}, {"role": "assistant", "content": text}] for text in TEXTS]
-        rendered = tokens.apply_chat_template(turns, tokenize=False)
+        rendered = model_tokenizer.apply_chat_template(turns, tokenize=False)
     else:
         rendered = [f"why?{text}<|im_end|>" for text in TEXTS]
-    model = AutoModelForSequenceClassification.from_pretrained(place).eval()
+    model = AutoModelForSequenceClassification.from_pretrained(path).eval()
     with torch.no_grad():
-        wanted = model(**tokens(rendered, padding=True, return_tensors="pt")).logits[:, 0]
-    torch.testing.assert_close(torch.tensor(found), wanted, atol=1e-5, rtol=0)
+        expected = model(**model_tokenizer(rendered, padding=True, return_tensors="pt")).logits[:, 0]
+    torch.testing.assert_close(torch.tensor(scores), expected, atol=1e-5, rtol=0)

@@ -1,4 +1,4 @@
-"""Functions as rewards: what they are given, what they may return, where and how they are called."""
+"""Tests of reward functions: their arguments, their return values and how they are called."""
 
 from __future__ import annotations
 
@@ -24,27 +24,27 @@ from fairlead.rollout.rewards.validate import find_token_ends
 from fairlead.types import Conversation, Prompt, Rollout, Scores
 
 
-def _renderer(template: str = "question-answer") -> Renderer:
+def _make_renderer(template: str = "question-answer") -> Renderer:
     return Renderer(tokenizer(), template=template, max_length=128)
 
 
-def _rollout(prompt: Conversation, text: str, **columns: object) -> Rollout:
-    """A response whose tokens write it."""
-    ids = _renderer().response_ids([(prompt, text)])[0]
+def _make_rollout(prompt: Conversation, text: str, **columns: object) -> Rollout:
+    """Return a rollout whose tokens decode to ``text``."""
+    ids = _make_renderer().response_ids([(prompt, text)])[0]
     return Rollout(Prompt(prompt, columns), (3,), ids, (-1.0,) * len(ids), True, text)
 
 
 def _score(judge: object, *rollouts: Rollout) -> Scores:
-    return open_reward(judge, _renderer(), device=CPU)(rollouts)  # pyright: ignore[reportArgumentType]
+    return open_reward(judge, _make_renderer(), device=CPU)(rollouts)  # pyright: ignore[reportArgumentType]
 
 
-ROLLOUTS = _rollout("why?", "so", topic="x"), _rollout("how?", "thus")
+ROLLOUTS = _make_rollout("why?", "so", topic="x"), _make_rollout("how?", "thus")
 
 
-# --- what a function is given --------------------------------------------------------------------------------------
+# --- arguments -----------------------------------------------------------------------------------------------------
 
 
-def test_a_function_gets_samples_prompts_outputs_and_the_prompts_columns() -> None:
+def test_a_function_receives_samples_prompts_outputs_and_prompt_columns() -> None:
     seen = {}
 
     def judge(samples, prompts, outputs, **columns):
@@ -60,19 +60,19 @@ def test_a_function_gets_samples_prompts_outputs_and_the_prompts_columns() -> No
     }
 
 
-def test_a_function_written_for_trl_is_called_as_trl_does() -> None:
+def test_a_trl_style_function_is_called_as_in_trl() -> None:
     seen = []
 
     def judge(prompts, completions, topic, **kwargs):
         seen.append((prompts, completions, topic))
         return [float(len(text if isinstance(text, str) else text[0]["content"])) for text in completions]
 
-    asked = ({"role": "user", "content": "why?"},)
+    conversation = ({"role": "user", "content": "why?"},)
     assert _score(judge, *ROLLOUTS).values == (2.0, 4.0)
-    assert _score(judge, _rollout(asked, "so", topic="x")).values == (2.0,)
+    assert _score(judge, _make_rollout(conversation, "so", topic="x")).values == (2.0,)
     assert seen == [
         (["why?", "how?"], ["so", "thus"], ["x", None]),
-        ([[*asked]], [[{"role": "assistant", "content": "so"}]], ["x"]),
+        ([[*conversation]], [[{"role": "assistant", "content": "so"}]], ["x"]),
     ]
 
 
@@ -83,7 +83,7 @@ def test_none_from_a_trl_function_adds_nothing_to_a_sum_and_an_unscored_sample_i
     def words(completions, **kwargs):
         return [1.0 if text.isalpha() else None for text in completions]
 
-    rollouts = [_rollout("why?", text) for text in ("4", "so", "?", "7")] + [_rollout("how?", "100")]
+    rollouts = [_make_rollout("why?", text) for text in ("4", "so", "?", "7")] + [_make_rollout("how?", "100")]
     both = _score([digits, words], *rollouts)
     assert both.values == (4.0, 1.0, 4.0, 7.0, 100.0) and both.missing == (2,)
     assert _score(digits, *rollouts).values == (4.0, 5.5, 5.5, 7.0, 100.0)
@@ -99,7 +99,7 @@ def test_trl_functions_may_be_partials_or_async_objects_and_get_the_trainer_stat
             return [trainer_state.global_step, None]
 
     rewards = [functools.partial(scaled, scale=3), Stepped()]
-    scores = open_reward(rewards, _renderer(), device=CPU, get_state=lambda: build_trainer_state(step=7))(ROLLOUTS)
+    scores = open_reward(rewards, _make_renderer(), device=CPU, get_state=lambda: build_trainer_state(step=7))(ROLLOUTS)
     assert scores.parts == {"scaled": (6.0, 12.0), "Stepped": (7.0, 0.0)}
 
 
@@ -107,11 +107,11 @@ def test_a_function_written_for_verl_is_called_for_each_response() -> None:
     def compute_score(data_source, solution_str, ground_truth, extra_info=None):
         return {"score": float(solution_str == ground_truth), "source": data_source}
 
-    rows = _rollout("why?", "4", ground_truth="4"), _rollout("why?", "5", reward_model={"ground_truth": "4"})
+    rows = _make_rollout("why?", "4", ground_truth="4"), _make_rollout("why?", "5", reward_model={"ground_truth": "4"})
     assert _score(compute_score, *rows).values == (1.0, 0.0)
 
 
-def test_a_function_gets_what_it_takes_and_the_tokenizer_and_tokens_where_it_names_them() -> None:
+def test_a_function_receives_the_tokenizer_and_token_ids_if_it_declares_them() -> None:
     seen = []
 
     def judge(outputs, tokenizer, response_ids):
@@ -120,17 +120,19 @@ def test_a_function_gets_what_it_takes_and_the_tokenizer_and_tokens_where_it_nam
             len(tokenizer(f" {output}").input_ids) - len(ids) for output, ids in zip(outputs, response_ids, strict=True)
         ]
 
-    assert _score(judge, *ROLLOUTS).values == (-1.0, -1.0)  # the end of sequence
-    assert [each.get_vocab() for each in seen] == [tokenizer().get_vocab()]
+    assert _score(judge, *ROLLOUTS).values == (-1.0, -1.0)  # The difference is the end-of-sequence token.
+    assert [item.get_vocab() for item in seen] == [tokenizer().get_vocab()]
 
 
-def test_a_column_by_the_name_of_what_is_given_besides_is_refused() -> None:
+def test_a_column_named_like_a_built_in_argument_is_rejected() -> None:
     with pytest.raises(TrainingError, match="the prompts have a column 'outputs'"):
-        _score(lambda outputs: [0.0], _rollout("why?", "so", outputs=3))
-    assert _score("rule:length", _rollout("why?", "so", outputs=3)).values == (2.0,)  # which is given no columns
+        _score(lambda outputs: [0.0], _make_rollout("why?", "so", outputs=3))
+    assert _score("rule:length", _make_rollout("why?", "so", outputs=3)).values == (
+        2.0,
+    )  # This rule receives no columns.
 
 
-def test_arguments_of_a_source_are_handed_on_and_unknown_ones_refused(tmp_path: Path, monkeypatch) -> None:
+def test_source_arguments_are_forwarded_and_unknown_ones_are_rejected(tmp_path: Path, monkeypatch) -> None:
     (tmp_path / "scaled_judge.py").write_text("def judge(outputs, scale=1): return [scale * len(o) for o in outputs]")
     monkeypatch.syspath_prepend(str(tmp_path))
     assert _score({"function": "scaled_judge:judge", "arguments": {"scale": 3}}, *ROLLOUTS).values == (6.0, 12.0)
@@ -138,7 +140,7 @@ def test_arguments_of_a_source_are_handed_on_and_unknown_ones_refused(tmp_path: 
         _score({"function": "scaled_judge:judge", "arguments": {"scala": 3}}, *ROLLOUTS)
 
 
-def test_a_reward_that_cannot_be_found_says_what_to_write() -> None:
+def test_a_reward_that_cannot_be_imported_or_called_raises_a_helpful_error() -> None:
     with pytest.raises(
         ConfigError,
         match=r"(?s)cannot import the reward 'os:nothing'.*module:function, and make sure that the module can be",
@@ -150,7 +152,7 @@ def test_a_reward_that_cannot_be_found_says_what_to_write() -> None:
         _score([])
 
 
-# --- what it may return --------------------------------------------------------------------------------------------
+# --- return values -------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -165,12 +167,12 @@ def test_a_reward_that_cannot_be_found_says_what_to_write() -> None:
     ],
     ids=["list", "tuple", "numpy", "torch", "mixed", "generator"],
 )
-def test_numbers_of_any_make_are_scores(returned: object) -> None:
+def test_any_numeric_type_is_accepted_as_a_score(returned: object) -> None:
     assert _score(lambda outputs: returned, *ROLLOUTS) == Scores((1.0, 2.5))
 
 
 @pytest.mark.parametrize(
-    ("returned", "said"),
+    ("returned", "message"),
     [
         ([1.0, math.nan], "returned nan for the sample 'thus'"),
         ([-math.inf, 1.0], "returned -inf for the sample 'so'"),
@@ -196,15 +198,15 @@ def test_numbers_of_any_make_are_scores(returned: object) -> None:
         ([[(0, 1, math.nan)], []], "returned nan for the sample 'so'"),
     ],
 )
-def test_what_is_no_score_is_an_error_that_names_the_source_and_a_sample(returned: object, said: str) -> None:
+def test_what_is_no_score_is_an_error_that_names_the_source_and_a_sample(returned: object, message: str) -> None:
     def judge(**_):
         return returned
 
-    with pytest.raises(TrainingError, match=f"^the reward judge {said}"):
+    with pytest.raises(TrainingError, match=f"^the reward judge {message}"):
         _score(judge, *ROLLOUTS)
 
 
-def test_a_reward_that_raises_is_named_with_its_reason_and_a_sample() -> None:
+def test_an_exception_in_a_reward_is_reported_with_its_cause_and_a_sample() -> None:
     def judge(**_):
         raise KeyError("lost")
 
@@ -212,96 +214,96 @@ def test_a_reward_that_raises_is_named_with_its_reason_and_a_sample() -> None:
         _score(judge, *ROLLOUTS)
 
 
-def test_a_constant_reward_is_told_from_eight_samples_on() -> None:
+def test_a_constant_reward_is_detected_from_at_least_eight_samples() -> None:
     assert is_constant(Scores((0.5,) * 8))
     assert not is_constant(Scores((0.5,) * 7))
     assert not is_constant(Scores((*(0.5,) * 7, 0.6)))
 
 
-# --- dense ---------------------------------------------------------------------------------------------------------
+# --- dense rewards -------------------------------------------------------------------------------------------------
 
 
-def test_a_number_a_token_is_kept_and_their_sum_is_the_score() -> None:
+def test_per_token_rewards_are_kept_and_sum_to_the_score() -> None:
     def judge(response_ids):
-        return [[float(at) for at in range(len(ids))] for ids in response_ids]
+        return [[float(index) for index in range(len(ids))] for ids in response_ids]
 
-    found = _score(judge, *ROLLOUTS)
+    scores = _score(judge, *ROLLOUTS)
     lengths = [len(rollout.response_ids) for rollout in ROLLOUTS]
-    assert found.tokens == tuple(tuple(map(float, range(length))) for length in lengths)
-    assert found.values == tuple(length * (length - 1) / 2 for length in lengths)
+    assert scores.tokens == tuple(tuple(map(float, range(length))) for length in lengths)
+    assert scores.values == tuple(length * (length - 1) / 2 for length in lengths)
 
 
 def test_a_span_stands_at_the_last_token_that_holds_a_character_of_it() -> None:
-    rollout = _rollout("why?", "the lamp is loose")
+    rollout = _make_rollout("why?", "the lamp is loose")
     ids = rollout.response_ids
     pieces = [tokenizer().decode([token]) for token in ids[:-1]]
     assert pieces == [" the", " lamp", " is", " loose"]
     for start, end in [(0, 3), (4, 8), (5, 6), (0, 17), (12, 17), (16, 17)]:
-        found = _score(lambda outputs, start=start, end=end: [[(start, end, 2.0)]], rollout)
-        assert found.tokens is not None
-        (at,) = [index for index, value in enumerate(found.tokens[0]) if value]
-        before = len("".join(pieces[:at])) - 1  # the text has lost its first space
-        assert before < end <= before + len(pieces[at])
-        assert found.values == (2.0,) and len(found.tokens[0]) == len(ids)
+        scores = _score(lambda outputs, start=start, end=end: [[(start, end, 2.0)]], rollout)
+        assert scores.tokens is not None
+        (position,) = [index for index, value in enumerate(scores.tokens[0]) if value]
+        before = len("".join(pieces[:position])) - 1  # The text has no leading space.
+        assert before < end <= before + len(pieces[position])
+        assert scores.values == (2.0,) and len(scores.tokens[0]) == len(ids)
 
 
-def test_values_at_one_token_add_up_and_no_span_is_no_reward() -> None:
-    found = _score(lambda outputs: [[(0, 1, 1.0), [0, 1, 0.5], (0, 4, -3.0)], []], ROLLOUTS[1], ROLLOUTS[0])
-    assert found.values == (-1.5, 0.0) and found.tokens is not None
-    assert set(found.tokens[1]) == {0.0}
+def test_spans_on_the_same_token_add_up_and_no_spans_give_zero_reward() -> None:
+    scores = _score(lambda outputs: [[(0, 1, 1.0), [0, 1, 0.5], (0, 4, -3.0)], []], ROLLOUTS[1], ROLLOUTS[0])
+    assert scores.values == (-1.5, 0.0) and scores.tokens is not None
+    assert set(scores.tokens[1]) == {0.0}
 
 
-def test_a_span_without_characters_goes_to_the_token_before_it_or_to_the_first() -> None:
-    empty = _rollout("why?", "")
+def test_an_empty_span_goes_to_the_preceding_token_or_to_the_first() -> None:
+    empty = _make_rollout("why?", "")
     length = len(ROLLOUTS[1].response_ids)
-    found = _score(lambda outputs: [[(0, 0, 1.0)], [(0, 0, 1.0)], [(4, 4, 1.0)]], empty, ROLLOUTS[1], ROLLOUTS[1])
+    scores = _score(lambda outputs: [[(0, 0, 1.0)], [(0, 0, 1.0)], [(4, 4, 1.0)]], empty, ROLLOUTS[1], ROLLOUTS[1])
     first, last = (1.0, *[0.0] * (length - 1)), (*[0.0] * (length - 2), 1.0, 0.0)
-    assert found.tokens == ((1.0, *[0.0] * (len(empty.response_ids) - 1)), first, last)
+    assert scores.tokens == ((1.0, *[0.0] * (len(empty.response_ids) - 1)), first, last)
 
 
-def test_a_text_that_ends_before_its_tokens_takes_spans() -> None:
-    """As that of a response which a stop string ended."""
-    ids = _rollout("why?", "the lamp is loose").response_ids[:-1]
+def test_spans_work_when_the_text_ends_before_its_tokens() -> None:
+    """This happens when a stop string ends a response."""
+    ids = _make_rollout("why?", "the lamp is loose").response_ids[:-1]
     rollout = Rollout(Prompt("why?"), (3,), ids, (-1.0,) * len(ids), True, "the lamp")
     assert _score(lambda outputs: [[(0, 3, 1.0), (3, 8, 2.0)]], rollout).tokens == ((1.0, 2.0, 0.0, 0.0),)
 
 
-def test_spans_of_a_text_that_its_tokens_do_not_write_are_refused() -> None:
+def test_spans_are_rejected_if_the_tokens_do_not_decode_to_the_text() -> None:
     rollout = Rollout(Prompt("why?"), (3,), (4, 1), (-1.0, -1.0), True, "another")
     with pytest.raises(TrainingError, match="returned spans for the sample 'another', but its tokens decode to"):
         _score(lambda outputs: [[(0, 1, 1.0)]], rollout)
 
 
 @given(st.text(st.characters(codec="utf-8"), min_size=1, max_size=12))
-def test_token_ends_are_the_lengths_of_decoded_beginnings(text: str) -> None:
-    """Wherever a beginning ends with a whole character, and never backwards."""
+def test_token_ends_are_the_lengths_of_the_decoded_prefixes(text: str) -> None:
+    """The ends never decrease, and they are exact wherever a prefix ends with a complete character."""
     ids = [*tokenizer()(text).input_ids, tokenizer().eos_token_id]
-    ends = find_token_ends(_renderer(), ids)
-    decoded = [tokenizer().decode(ids[: at + 1], skip_special_tokens=True) for at in range(len(ids))]
+    ends = find_token_ends(_make_renderer(), ids)
+    decoded = [tokenizer().decode(ids[: index + 1], skip_special_tokens=True) for index in range(len(ids))]
     assert ends[-1] == len(text) and ends == sorted(ends)
-    for end, beginning in zip(ends, decoded, strict=True):
-        if not beginning.endswith("\ufffd"):
-            assert end == len(beginning)
+    for end, prefix in zip(ends, decoded, strict=True):
+        if not prefix.endswith("\ufffd"):
+            assert end == len(prefix)
 
 
-def test_token_ends_of_a_tokenizer_that_drops_the_first_space() -> None:
+def test_token_ends_are_correct_if_the_tokenizer_drops_the_leading_space() -> None:
     from tokenizers import Tokenizer, decoders, models, pre_tokenizers
     from transformers import PreTrainedTokenizerFast
 
     vocabulary = {"<eos>": 0, "▁the": 1, "▁lamp": 2, "s": 3, "▁": 4, "<0xC3>": 5, "<0xA9>": 6}
-    made = Tokenizer(models.BPE(vocab=vocabulary, merges=[], byte_fallback=True))
-    made.pre_tokenizer = pre_tokenizers.Metaspace()
-    made.decoder = decoders.Sequence(
+    backend = Tokenizer(models.BPE(vocab=vocabulary, merges=[], byte_fallback=True))
+    backend.pre_tokenizer = pre_tokenizers.Metaspace()
+    backend.decoder = decoders.Sequence(
         [decoders.Replace("▁", " "), decoders.ByteFallback(), decoders.Fuse(), decoders.Strip(" ", 1, 0)]
     )
-    fast = PreTrainedTokenizerFast(tokenizer_object=made, eos_token="<eos>", clean_up_tokenization_spaces=False)
+    fast = PreTrainedTokenizerFast(tokenizer_object=backend, eos_token="<eos>", clean_up_tokenization_spaces=False)
     renderer = Renderer(fast, template="plain", max_length=16)
     assert fast.decode([1, 2, 3, 4, 5, 6, 0], skip_special_tokens=True) == "the lamps é"
     assert find_token_ends(renderer, [1, 2, 3, 4, 5, 6, 0]) == [3, 8, 9, 10, 10, 11, 11]
-    assert find_token_ends(renderer, [1, 5]) == [3, 4]  # bytes that never became a character
+    assert find_token_ends(renderer, [1, 5]) == [3, 4]  # The last token is an incomplete character.
 
 
-# --- where and how it is called ------------------------------------------------------------------------------------
+# --- batching, async functions and worker processes ----------------------------------------------------------------
 
 MODULE = """
 import asyncio, os
@@ -331,17 +333,17 @@ def module(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
     return name
 
 
-def test_an_async_function_is_awaited_and_its_batches_run_side_by_side(module: str) -> None:
+def test_an_async_function_is_awaited_and_its_batches_run_concurrently(module: str) -> None:
     async def judge(outputs):
         await asyncio.sleep(0)
         return [len(output) for output in outputs]
 
     assert _score(judge, *ROLLOUTS).values == (2.0, 4.0)
-    many = [_rollout("why?", "so")] * 10
-    assert _score({"function": f"{module}:together", "batch_size": 1}, *many).values == (2.0,) * 10
+    rollouts = [_make_rollout("why?", "so")] * 10
+    assert _score({"function": f"{module}:together", "batch_size": 1}, *rollouts).values == (2.0,) * 10
 
 
-def test_an_async_function_is_awaited_where_a_loop_runs_already() -> None:
+def test_an_async_function_works_inside_a_running_event_loop() -> None:
     async def judge(outputs):
         return [1.0] * len(outputs)
 
@@ -351,27 +353,29 @@ def test_an_async_function_is_awaited_where_a_loop_runs_already() -> None:
     assert asyncio.run(notebook()) == (1.0, 1.0)
 
 
-def test_a_batch_size_cuts_the_samples_into_calls(module: str) -> None:
-    many = [_rollout("why?", "so")] * 5
-    assert _score({"function": f"{module}:sizes", "batch_size": 2}, *many).values == (2.0, 2.0, 2.0, 2.0, 1.0)
+def test_batch_size_splits_the_samples_into_several_calls(module: str) -> None:
+    rollouts = [_make_rollout("why?", "so")] * 5
+    assert _score({"function": f"{module}:sizes", "batch_size": 2}, *rollouts).values == (2.0, 2.0, 2.0, 2.0, 1.0)
     with pytest.raises(TrainingError, match="returned 1 scores for 2 samples"):
-        _score({"function": f"{module}:short", "batch_size": 2}, *many)
+        _score({"function": f"{module}:short", "batch_size": 2}, *rollouts)
 
 
-def test_processes_call_a_function_with_the_same_results_in_order(module: str) -> None:
-    rollouts = [_rollout("why?", "x" * size, topic=size) for size in range(1, 6)]
+def test_worker_processes_return_the_same_scores_in_order(module: str) -> None:
+    rollouts = [_make_rollout("why?", "x" * size, topic=size) for size in range(1, 6)]
     source = {"function": f"{module}:lengths", "batch_size": 2}
-    wanted = tuple(size + len(tokenizer()) / 1e6 for size in range(1, 6))
-    assert _score(source, *rollouts).values == wanted
-    reward = open_reward(source | {"workers": 2}, _renderer(), device=CPU)
-    assert reward(rollouts).values == reward(rollouts).values == wanted
+    expected = tuple(size + len(tokenizer()) / 1e6 for size in range(1, 6))
+    assert _score(source, *rollouts).values == expected
+    reward = open_reward(source | {"workers": 2}, _make_renderer(), device=CPU)
+    assert reward(rollouts).values == reward(rollouts).values == expected
     assert _score({"function": f"{module}:sizes", "workers": 2}, *rollouts).values == (3.0, 3.0, 3.0, 2.0, 2.0)
-    elsewhere = open_reward({"function": f"{module}:where", "workers": 1}, _renderer(), device=CPU)(ROLLOUTS).values
-    assert float(os.getpid()) not in elsewhere
+    worker_pids = open_reward({"function": f"{module}:where", "workers": 1}, _make_renderer(), device=CPU)(
+        ROLLOUTS
+    ).values
+    assert float(os.getpid()) not in worker_pids
     assert _score({"function": f"{module}:later", "workers": 1}, *ROLLOUTS).values == (2.0, 4.0)
 
 
-def test_what_goes_wrong_in_another_process_is_named(module: str) -> None:
+def test_errors_in_a_worker_process_are_reported(module: str) -> None:
     with pytest.raises(TrainingError, match=r"lost raised KeyError: 'lost' \(on 2 samples"):
         _score({"function": f"{module}:lost", "workers": 1}, *ROLLOUTS)
     with pytest.raises(TrainingError, match=r"(?s)a process that called the reward .*:dies was killed.*fewer workers"):

@@ -40,23 +40,29 @@ def test_a_loaded_reward_run_scores_like_its_folder(tmp_path):
 
 @pytest.mark.parametrize("has_pad_token", [True, False])
 def test_a_decoder_without_a_chat_template_reads_prompt_and_response(folder, has_pad_token):
-    model, own = AutoModelForSequenceClassification.from_pretrained(folder), AutoTokenizer.from_pretrained(folder)
-    own.chat_template = None
+    model, model_tokenizer = (
+        AutoModelForSequenceClassification.from_pretrained(folder),
+        AutoTokenizer.from_pretrained(folder),
+    )
+    model_tokenizer.chat_template = None
     if not has_pad_token:
         model.config.pad_token_id = None
-    expected = [model(**own(f"why? {text}", return_tensors="pt")).logits.item() for text in TEXTS]
-    assert score(LoadedReward(model, own)) == pytest.approx(expected, abs=1e-5)
+    expected = [model(**model_tokenizer(f"why? {text}", return_tensors="pt")).logits.item() for text in TEXTS]
+    assert score(LoadedReward(model, model_tokenizer)) == pytest.approx(expected, abs=1e-5)
 
 
 def test_an_encoder_reads_a_text_pair_without_dropout(tmp_path):
     path = _distilbert(tmp_path, num_labels=1)
-    model, own = AutoModelForSequenceClassification.from_pretrained(path), AutoTokenizer.from_pretrained(path)
+    model, model_tokenizer = (
+        AutoModelForSequenceClassification.from_pretrained(path),
+        AutoTokenizer.from_pretrained(path),
+    )
     with torch.no_grad():
-        expected = [model(**own("why?", text, return_tensors="pt")).logits.item() for text in TEXTS]
+        expected = [model(**model_tokenizer("why?", text, return_tensors="pt")).logits.item() for text in TEXTS]
     assert score(model.train()) == pytest.approx(expected, abs=1e-4)
 
 
-def test_a_model_that_is_not_a_reward_model_is_refused(tmp_path):
+def test_a_model_that_is_not_a_reward_model_is_rejected(tmp_path):
     with pytest.raises(ModelError, match="must be a sequence classifier, got a LlamaForCausalLM"):
         score(base().model)
     with pytest.raises(ModelError, match=r'must have one label, got 2\nhint: .*"label": NAME'):

@@ -1,4 +1,4 @@
-"""A scorer behind HTTP, against a server on this machine that answers as it is told."""
+"""Tests of HTTP reward servers, run against a local server with scripted replies."""
 
 from __future__ import annotations
 
@@ -17,18 +17,18 @@ from fairlead.errors import ConfigError, TrainingError
 from fairlead.rollout.rewards import open_reward
 from fairlead.types import Prompt, Rollout, Scores
 
-Answer = Callable[[dict[str, Any]], tuple[int, bytes]]
+Responder = Callable[[dict[str, Any]], tuple[int, bytes]]
 
 
 class Server(ThreadingHTTPServer):
-    """``answer`` says what to each request, of which ``seen`` holds the bodies and headers."""
+    """This server replies with ``answer`` and records the body and headers of each request in ``seen``."""
 
     daemon_threads = True
 
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), Handler)
         self.seen: list[tuple[dict[str, Any], dict[str, str]]] = []
-        self.answer: Answer = lambda body: (200, json.dumps({"scores": list(map(len, body["outputs"]))}).encode())
+        self.answer: Responder = lambda body: (200, json.dumps({"scores": list(map(len, body["outputs"]))}).encode())
         self.released = threading.Event()
 
     @property
@@ -54,16 +54,16 @@ class Handler(BaseHTTPRequestHandler):
 
 @pytest.fixture
 def server() -> Iterator[Server]:
-    with Server() as made:
-        thread = threading.Thread(target=made.serve_forever, kwargs={"poll_interval": 0.01})
+    with Server() as http_server:
+        thread = threading.Thread(target=http_server.serve_forever, kwargs={"poll_interval": 0.01})
         thread.start()
-        yield made
-        made.released.set()
-        made.shutdown()
+        yield http_server
+        http_server.released.set()
+        http_server.shutdown()
         thread.join()
 
 
-def _rollout(text: str, **columns: object) -> Rollout:
+def _make_rollout(text: str, **columns: object) -> Rollout:
     ids = tuple(tokenizer()(f" {text}").input_ids)
     return Rollout(Prompt("why?", columns), (3,), ids, (-1.0,) * len(ids), True, text)
 
@@ -74,19 +74,19 @@ def _score(server: Server, *rollouts: Rollout, **options: Any) -> Scores:
     return open_reward(source, renderer, device=CPU)(rollouts)
 
 
-def _in_turn(*answers: Any) -> Answer:
+def _reply_in_order(*answers: Any) -> Responder:
     waiting = iter(answers)
     return lambda _: next(waiting)
 
 
-GOOD = 200, b'{"scores": [1, 2.5]}'
-TWO = _rollout("so"), _rollout("thus")
+GOOD_REPLY = 200, b'{"scores": [1, 2.5]}'
+ROLLOUTS = _make_rollout("so"), _make_rollout("thus")
 
 
-def test_texts_and_columns_go_out_in_batches_and_scores_come_back_in_order(server: Server) -> None:
-    rollouts = [_rollout("x" * size, topic=size) for size in range(1, 6)]
-    found = _score(server, *rollouts, batch_size=2, headers={"X-Kind": "test"})
-    assert found == Scores((1.0, 2.0, 3.0, 4.0, 5.0))
+def test_texts_and_columns_are_sent_in_batches_and_scores_are_returned_in_order(server: Server) -> None:
+    rollouts = [_make_rollout("x" * size, topic=size) for size in range(1, 6)]
+    scores = _score(server, *rollouts, batch_size=2, headers={"X-Kind": "test"})
+    assert scores == Scores((1.0, 2.0, 3.0, 4.0, 5.0))
     assert [body["outputs"] for body, _ in server.seen] == [["x", "xx"], ["xxx", "xxxx"], ["xxxxx"]]
     body, headers = server.seen[0]
     assert body == {
@@ -98,56 +98,56 @@ def test_texts_and_columns_go_out_in_batches_and_scores_come_back_in_order(serve
     assert headers["X-Kind"] == "test" and headers["Content-Type"] == "application/json"
 
 
-def test_the_short_form_is_a_scorer_too(server: Server) -> None:
+def test_a_bare_url_is_a_valid_source(server: Server) -> None:
     renderer = Renderer(tokenizer(), template="question-answer", max_length=128)
-    assert open_reward(server.url, renderer, device=CPU)(TWO).values == (2.0, 4.0)
+    assert open_reward(server.url, renderer, device=CPU)(ROLLOUTS).values == (2.0, 4.0)
 
 
-def test_what_can_pass_is_tried_again(server: Server) -> None:
-    server.answer = _in_turn((503, b"busy"), (429, b"slowly"), GOOD)
-    assert _score(server, *TWO).values == (1.0, 2.5)
+def test_transient_errors_are_retried(server: Server) -> None:
+    server.answer = _reply_in_order((503, b"busy"), (429, b"slowly"), GOOD_REPLY)
+    assert _score(server, *ROLLOUTS).values == (1.0, 2.5)
     assert len(server.seen) == 3
 
 
-def test_a_server_says_how_long_to_wait(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_retry_after_header_sets_the_delay_up_to_a_limit(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     waits: list[float] = []
     monkeypatch.setattr("time.sleep", waits.append)
-    server.answer = _in_turn((429, b"", ("Retry-After", "7")), (503, b"", ("Retry-After", "9999")), GOOD)
-    assert _score(server, *TWO, backoff=1.0).values == (1.0, 2.5)
+    server.answer = _reply_in_order((429, b"", ("Retry-After", "7")), (503, b"", ("Retry-After", "9999")), GOOD_REPLY)
+    assert _score(server, *ROLLOUTS, backoff=1.0).values == (1.0, 2.5)
     assert waits == [7.0, 300.0]
 
 
 @pytest.mark.parametrize("status", [301, 302, 307, 308])
-def test_the_texts_follow_a_redirection(server: Server, status: int) -> None:
-    server.answer = _in_turn((status, b"", ("Location", f"{server.url}/new")), GOOD)
-    assert _score(server, *TWO).values == (1.0, 2.5)
+def test_the_request_body_is_resent_after_a_redirect(server: Server, status: int) -> None:
+    server.answer = _reply_in_order((status, b"", ("Location", f"{server.url}/new")), GOOD_REPLY)
+    assert _score(server, *ROLLOUTS).values == (1.0, 2.5)
     assert server.seen[0][0] == server.seen[1][0]
 
 
-def test_a_server_written_for_openrlhf_is_asked_its_way(server: Server) -> None:
+def test_an_openrlhf_server_receives_requests_in_its_own_format(server: Server) -> None:
     server.answer = lambda body: (200, json.dumps({"rewards": [len(query) for query in body["query"]]}).encode())
-    asked = "Question: why?\n\nAnswer:"
-    found = _score(server, _rollout("so", label="x"), protocol="openrlhf")
-    assert found.values == (float(len(asked) + 3),)
-    assert server.seen[0][0] == {"query": [f"{asked} so"], "prompts": [asked], "labels": ["x"]}
+    prompt = "Question: why?\n\nAnswer:"
+    scores = _score(server, _make_rollout("so", label="x"), protocol="openrlhf")
+    assert scores.values == (float(len(prompt) + 3),)
+    assert server.seen[0][0] == {"query": [f"{prompt} so"], "prompts": [prompt], "labels": ["x"]}
 
 
-def test_what_does_not_pass_names_the_url_the_status_and_the_answer(server: Server) -> None:
+def test_a_persistent_error_is_reported_with_the_url_status_and_body(server: Server) -> None:
     server.answer = lambda _: (503, b"the scorer is out of memory")
     with pytest.raises(TrainingError, match=rf"{server.url} returned HTTP 503 .*: 'the scorer is out of memory'"):
-        _score(server, *TWO, retries=2)
+        _score(server, *ROLLOUTS, retries=2)
     assert len(server.seen) == 3
 
 
-def test_a_request_that_is_refused_is_not_sent_again(server: Server) -> None:
+def test_a_client_error_is_not_retried(server: Server) -> None:
     server.answer = lambda _: (404, b"no such path")
     with pytest.raises(TrainingError, match=rf"{server.url} returned HTTP 404 Not Found: 'no such path'"):
-        _score(server, *TWO)
+        _score(server, *ROLLOUTS)
     assert len(server.seen) == 1
 
 
 @pytest.mark.parametrize(
-    ("body", "said"),
+    ("body", "message"),
     [
         (b'{"scores": [1.0]}', "returned 1 scores for 2 samples: "),
         (b'{"scores": 1.0}', "returned no list `scores`: "),
@@ -158,53 +158,53 @@ def test_a_request_that_is_refused_is_not_sent_again(server: Server) -> None:
         (b'{"scores": [1.0, "2"]}', r"returned '2' \(str\), which is not a number, for the sample 'thus'"),
     ],
 )
-def test_an_answer_that_cannot_be_used_is_shown(server: Server, body: bytes, said: str) -> None:
+def test_an_invalid_reply_is_reported_without_a_retry(server: Server, body: bytes, message: str) -> None:
     server.answer = lambda _: (200, body)
-    with pytest.raises(TrainingError, match=rf"the reward (http://)?127\.0\.0\.1:\d+(/score)? {said}"):
-        _score(server, *TWO)
+    with pytest.raises(TrainingError, match=rf"the reward (http://)?127\.0\.0\.1:\d+(/score)? {message}"):
+        _score(server, *ROLLOUTS)
     assert len(server.seen) == 1
 
 
-def test_dense_answers_are_read_as_those_of_a_function(server: Server) -> None:
+def test_dense_rewards_from_a_server_are_parsed_like_those_from_a_function(server: Server) -> None:
     server.answer = lambda _: (200, b'{"scores": [[[0, 2, 1.5]], [[0, 4, 1], [0, 1, -3]]]}')
-    found = _score(server, *TWO)
-    assert found.values == (1.5, -2.0) and found.tokens is not None
-    assert list(map(len, found.tokens)) == [len(rollout.response_ids) for rollout in TWO]
+    scores = _score(server, *ROLLOUTS)
+    assert scores.values == (1.5, -2.0) and scores.tokens is not None
+    assert list(map(len, scores.tokens)) == [len(rollout.response_ids) for rollout in ROLLOUTS]
 
 
-def test_a_silent_scorer_is_given_up_after_its_time(server: Server) -> None:
-    def silent(_: dict[str, Any]) -> tuple[int, bytes]:
+def test_an_unresponsive_server_times_out(server: Server) -> None:
+    def hang(_: dict[str, Any]) -> tuple[int, bytes]:
         server.released.wait(20)
-        return GOOD
+        return GOOD_REPLY
 
-    server.answer = silent
+    server.answer = hang
     start = time.monotonic()
     with pytest.raises(TrainingError, match=rf"{server.url} did not respond within 0.2 seconds"):
-        _score(server, *TWO, timeout=0.2, retries=1)
+        _score(server, *ROLLOUTS, timeout=0.2, retries=1)
     assert 0.4 <= time.monotonic() - start < 15
     assert len(server.seen) == 2
 
 
-def test_the_waits_between_tries_double(server: Server) -> None:
-    server.answer = _in_turn((500, b""), (500, b""), GOOD)
+def test_the_delay_between_retries_doubles(server: Server) -> None:
+    server.answer = _reply_in_order((500, b""), (500, b""), GOOD_REPLY)
     start = time.monotonic()
-    assert _score(server, *TWO, backoff=0.1).values == (1.0, 2.5)
+    assert _score(server, *ROLLOUTS, backoff=0.1).values == (1.0, 2.5)
     assert time.monotonic() - start >= 0.3
 
 
-def test_a_scorer_that_is_not_there_is_named() -> None:
-    with Server() as gone:
-        url = gone.url
+def test_an_unreachable_server_is_reported_with_its_url() -> None:
+    with Server() as closed_server:
+        url = closed_server.url
     renderer = Renderer(tokenizer(), template="question-answer", max_length=128)
     with pytest.raises(TrainingError, match=rf"{url} cannot be reached: ConnectionRefusedError"):
-        open_reward({"url": url, "retries": 0}, renderer, device=CPU)(TWO)
+        open_reward({"url": url, "retries": 0}, renderer, device=CPU)(ROLLOUTS)
 
 
-def test_a_header_takes_secrets_from_the_environment(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_headers_expand_environment_variables(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SCORER_TOKEN", "abc")
-    _score(server, *TWO, headers={"Authorization": "Bearer $SCORER_TOKEN", "X-Price": "$$5"})
+    _score(server, *ROLLOUTS, headers={"Authorization": "Bearer $SCORER_TOKEN", "X-Price": "$$5"})
     assert server.seen[0][1]["Authorization"] == "Bearer abc"
     assert server.seen[0][1]["X-Price"] == "$5"
     monkeypatch.delenv("SCORER_TOKEN")
     with pytest.raises(ConfigError, match=rf"the header Authorization of the reward {server.url}: 'SCORER_TOKEN'"):
-        _score(server, *TWO, headers={"Authorization": "Bearer $SCORER_TOKEN"})
+        _score(server, *ROLLOUTS, headers={"Authorization": "Bearer $SCORER_TOKEN"})

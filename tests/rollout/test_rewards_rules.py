@@ -1,4 +1,4 @@
-"""Rules judge a response by its text alone: what each says of texts whose score is known by hand."""
+"""Tests of rule-based rewards on texts whose scores are computed by hand."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ from fairlead.types import Prompt, Rollout
 PAGE = Path(__file__).parents[2] / "docs" / "guides" / "rewards.md"
 
 
-def _rollout(text: str, **columns: object) -> Rollout:
+def _make_rollout(text: str, **columns: object) -> Rollout:
     return Rollout(Prompt("why?", columns), (3,), (4, 1), (-1.0, -1.0), True, text)
 
 
@@ -64,11 +64,11 @@ def _score(source: Any, *rollouts: Rollout) -> tuple[float, ...]:
         ({"unit": "words", "min": 4, "max": 6}, -0.5),
     ],
 )
-def test_length_is_the_share_of_the_bound_that_is_missed(arguments: dict, expected: float) -> None:
+def test_length_returns_the_count_or_the_relative_distance_from_its_bounds(arguments: dict, expected: float) -> None:
     assert length("four fives", **arguments) == expected
 
 
-def test_a_regular_expression_is_found_or_matches_the_whole_over_lines_too() -> None:
+def test_regex_searches_or_matches_the_whole_text_across_lines() -> None:
     pattern = r"<think>.*</think>\s*<answer>.*</answer>"
     text = "<think>one\ntwo</think>\n<answer>3</answer>"
     assert regex(text, pattern=pattern, whole=True) == 1.0
@@ -77,7 +77,7 @@ def test_a_regular_expression_is_found_or_matches_the_whole_over_lines_too() -> 
     assert regex("<answer>3</answer>", pattern=pattern) == 0.0
 
 
-def test_beginnings_and_words_are_looked_for_with_or_without_case() -> None:
+def test_starts_with_and_contains_can_ignore_case() -> None:
     assert starts_with("Sure, here", texts=("No", "Sure")) == 1.0
     assert starts_with("sure, here", texts=("No", "Sure")) == 0.0
     assert starts_with("sure, here", texts=("No", "Sure"), ignore_case=True) == 1.0
@@ -85,7 +85,7 @@ def test_beginnings_and_words_are_looked_for_with_or_without_case() -> None:
     assert contains("the Fuse is loose", texts=("fuse", "loose"), ignore_case=True) == 1.0
 
 
-def test_repetition_is_the_share_of_runs_of_words_that_stood_before() -> None:
+def test_repetition_penalises_the_fraction_of_repeated_ngrams() -> None:
     assert repetition("one two three four five") == 0.0
     assert repetition("a b c a b c") == -0.25  # abc bca cab abc
     assert repetition("no no no no no") == pytest.approx(-2 / 3)
@@ -93,7 +93,7 @@ def test_repetition_is_the_share_of_runs_of_words_that_stood_before() -> None:
     assert repetition("too short") == repetition("") == 0.0
 
 
-def test_the_share_of_code_leaves_out_the_fences_and_takes_an_open_one_to_the_end() -> None:
+def test_code_fence_share_excludes_the_fences_and_extends_an_unclosed_block_to_the_end() -> None:
     assert code_fence_share("text") == code_fence_share("") == code_fence_share("```\n```") == 0.0
     assert code_fence_share("1234\n```python\n12345678\n```\n1234") == 0.5
     assert code_fence_share("12\n```\n1234\n12") == 0.75
@@ -114,11 +114,11 @@ def test_the_share_of_code_leaves_out_the_fences_and_takes_an_open_one_to_the_en
         ("[" * 100_000, 0.0),
     ],
 )
-def test_json_is_all_of_the_text_or_all_of_one_fence(text: str, expected: float) -> None:
+def test_json_must_span_the_whole_text_or_a_single_code_block(text: str, expected: float) -> None:
     assert json_valid(text) == expected
 
 
-def test_json_must_be_an_object_with_the_keys_asked_for() -> None:
+def test_json_must_be_an_object_with_the_required_keys() -> None:
     assert json_valid('{"a": 1, "b": 2}', keys=("b",)) == 1.0
     assert json_valid('{"a": 1}', keys=("a", "b")) == 0.0
     assert json_valid('["a"]', keys=("a",)) == 0.0
@@ -150,16 +150,16 @@ def test_json_must_be_an_object_with_the_keys_asked_for() -> None:
         ("", None),
     ],
 )
-def test_the_final_number_is_read_as_people_write_it(text: str, expected: str | None) -> None:
+def test_the_final_number_is_parsed_in_common_notations(text: str, expected: str | None) -> None:
     assert extract_final_number(text) == (None if expected is None else Decimal(expected))
 
 
 @given(st.integers(-(10**12), 10**12), st.integers(0, 999), st.sampled_from(["{}", "{} apples.", "So: {}!", "={}"]))
-def test_a_number_with_thousands_separators_is_read_back(whole: int, part: int, around: str) -> None:
-    assert extract_final_number(around.format(f"{whole:,}.{part:03}")) == Decimal(f"{whole}.{part:03}")
+def test_a_number_with_thousands_separators_is_parsed(whole: int, part: int, template: str) -> None:
+    assert extract_final_number(template.format(f"{whole:,}.{part:03}")) == Decimal(f"{whole}.{part:03}")
 
 
-def test_an_answer_is_right_by_its_number_alone() -> None:
+def test_numeric_answer_compares_only_the_final_numbers() -> None:
     reference = "Natalia sold 48/2 = 24 clips in May.\n#### 72"
     assert numeric_answer("She sold 72.", reference) == 1.0
     assert numeric_answer("It is $72.00", 72) == 1.0
@@ -171,7 +171,7 @@ def test_an_answer_is_right_by_its_number_alone() -> None:
         numeric_answer("72", None)
 
 
-def test_a_language_is_a_probability() -> None:
+def test_the_language_rule_returns_a_probability() -> None:
     pytest.importorskip("py3langid")
     german = "Der schnelle braune Fuchs springt \u00fcber den faulen Hund und freut sich."
     assert language(german, code="de") > 0.9 > 0.1 > language(german, code="en")
@@ -183,30 +183,33 @@ def test_a_language_is_a_probability() -> None:
 # --- as rewards ----------------------------------------------------------------------------------------------------
 
 
-def test_a_rule_is_a_reward_by_its_name_and_with_arguments() -> None:
-    rollouts = _rollout("four"), _rollout("a long one")
+def test_a_rule_is_selected_by_name_and_accepts_arguments() -> None:
+    rollouts = _make_rollout("four"), _make_rollout("a long one")
     assert _score("rule:length", *rollouts) == (4.0, 10.0)
     assert _score({"rule": "length", "arguments": {"max": 5}}, *rollouts) == (0.0, -1.0)
 
 
-def test_a_rule_reads_the_prompts_column_under_its_own_name_or_another() -> None:
-    right, wrong = _rollout("72", answer="#### 72", solution="9"), _rollout("71", answer="#### 72", solution="71")
+def test_a_rule_reads_its_default_column_or_a_mapped_one() -> None:
+    right, wrong = (
+        _make_rollout("72", answer="#### 72", solution="9"),
+        _make_rollout("71", answer="#### 72", solution="71"),
+    )
     assert _score("rule:numeric_answer", right, wrong) == (1.0, 0.0)
     source = {"rule": "numeric_answer", "columns": {"answer": "solution"}}
     assert _score(source, right, wrong) == (0.0, 1.0)
     with pytest.raises(TrainingError, match=r"(?s)numeric_answer needs the column 'answer'.*columns are: topic"):
-        _score("rule:numeric_answer", _rollout("72", topic="x"))
+        _score("rule:numeric_answer", _make_rollout("72", topic="x"))
 
 
-def test_a_column_without_a_number_names_the_sample() -> None:
+def test_a_column_without_a_number_raises_an_error_that_names_the_sample() -> None:
     with pytest.raises(
         TrainingError, match=r"numeric_answer failed on the sample '72': the answer column contains no number"
     ):
-        _score("rule:numeric_answer", _rollout("72", answer="none"))
+        _score("rule:numeric_answer", _make_rollout("72", answer="none"))
 
 
 @pytest.mark.parametrize(
-    ("source", "said"),
+    ("source", "message"),
     [
         ("rule:lenght", r"unknown rule 'lenght'; did you mean 'length'\?"),
         ("rule:regex", r"argument pattern for the rule regex: Field required"),
@@ -226,12 +229,12 @@ def test_a_column_without_a_number_names_the_sample() -> None:
         ({"rule": "length", "columns": {"answer": "x"}}, r"length has no column 'answer'; its columns are: none"),
     ],
 )
-def test_a_rule_that_is_unknown_or_used_wrongly_is_refused_when_opened(source: object, said: str) -> None:
-    with pytest.raises(ConfigError, match=said):
+def test_an_unknown_or_misconfigured_rule_is_rejected_when_it_is_opened(source: object, message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
         _score(source)
 
 
-def test_the_guides_table_is_in_step_with_the_rules() -> None:
+def test_the_table_in_the_guide_matches_the_rules() -> None:
     section = PAGE.read_text("utf-8").partition("\n## Rules\n")[2].partition("\n## ")[0]
     rows = [[cell.strip() for cell in line.strip("|").split("|")] for line in section.splitlines() if "|" in line][2:]
     listed = {
@@ -240,15 +243,15 @@ def test_the_guides_table_is_in_step_with_the_rules() -> None:
     }
     assert listed == {
         name: (
-            [(key, _written(each.default)) for key, each in get_rule_arguments(rule).items()],
+            [(key, _format_default(parameter.default)) for key, parameter in get_rule_arguments(rule).items()],
             list(get_rule_columns(rule)),
         )
         for name, rule in RULES.items()
     }
 
 
-def _written(default: object) -> str:
-    """A default as the table has it; nothing for none."""
+def _format_default(default: object) -> str:
+    """Format a default value as the table does. A missing default is an empty string."""
     if default in (None, (), inspect.Parameter.empty):
         return ""
     return f"{default:g}" if isinstance(default, float) else str(default).lower()

@@ -1,4 +1,4 @@
-"""Rewards of every form in a run: trained on, logged, fingerprinted and planned for."""
+"""Tests that rewards of every form are trained on, logged, fingerprinted and included in the memory plan."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ SMALL = {"model.path": None, "model.adapter": None, "model.scratch": SCRATCH}
 
 @pytest.fixture
 def reward_run(tmp_path: Path) -> Path:
-    made = models(("reward",))
-    scatter(made, 0.2)
-    save_model(made, tmp_path / "judge" / "model", template="question-answer")
+    trained = models(("reward",))
+    scatter(trained, 0.2)
+    save_model(trained, tmp_path / "judge" / "model", template="question-answer")
     return tmp_path / "judge"
 
 
-def _sources(run: Path) -> list[Any]:
+def _make_sources(run: Path) -> list[Any]:
     return [
         str(run),
         {"rule": "length", "weight": 0.1, "arguments": {"max": 5}},
@@ -41,15 +41,15 @@ def _sources(run: Path) -> list[Any]:
     ]
 
 
-def test_a_run_learns_from_a_list_and_keeps_what_each_source_says(tmp_path: Path, reward_run: Path) -> None:
-    own = {
+def test_a_run_trains_on_a_list_of_rewards_and_logs_each_source(tmp_path: Path, reward_run: Path) -> None:
+    overrides = {
         "model.path": None,
         "model.adapter": None,
         "model.scratch": SCRATCH,
-        "ppo.reward": _sources(reward_run),
+        "ppo.reward": _make_sources(reward_run),
         "ppo.eval_rewards": {"again": "rule:repetition"},
     }
-    run = train("ppo", settings("ppo", tmp_path, **own), data=PROMPTS)
+    run = train("ppo", settings("ppo", tmp_path, **overrides), data=PROMPTS)
     rows = [json.loads(line) for line in (run.path / "metrics.jsonl").read_text().splitlines()]
     assert all("eval/again" in row for row in rows if "eval/score" in row)
     first = next(row for row in rows if "objective/scores" in row)
@@ -59,9 +59,9 @@ def test_a_run_learns_from_a_list_and_keeps_what_each_source_says(tmp_path: Path
     assert resolve(run.path / "recipe.yaml").recipe.settings.reward[2].name == "brief"
 
 
-def test_python_may_mix_functions_with_other_sources(tmp_path: Path) -> None:
-    given = settings("ppo", tmp_path, **{**SMALL, "train.steps": 1})
-    run = train("ppo", given, data=PROMPTS, reward=[brevity, "rule:length"])
+def test_the_python_api_accepts_functions_mixed_with_other_sources(tmp_path: Path) -> None:
+    overrides = settings("ppo", tmp_path, **{**SMALL, "train.steps": 1})
+    run = train("ppo", overrides, data=PROMPTS, reward=[brevity, "rule:length"])
     row = next(
         json.loads(line) for line in (run.path / "metrics.jsonl").read_text().splitlines() if "objective" in line
     )
@@ -69,43 +69,46 @@ def test_python_may_mix_functions_with_other_sources(tmp_path: Path) -> None:
     assert row["objective/scores"] == pytest.approx(both, abs=1e-5)
 
 
-def _recipe(folder: Path, *rewards: str) -> Any:
+def _make_recipe(folder: Path, *rewards: str) -> Any:
     base().model.config.save_pretrained(folder)
     return resolve({"algorithm": "ppo", "model": {"path": str(folder)}}, ["data.max_length=80", *rewards]).recipe
 
 
-def test_every_model_that_a_reward_reads_is_fingerprinted(tmp_path: Path, reward_run: Path) -> None:
-    found = fingerprint_inputs(_recipe(tmp_path / "base", f"ppo.reward=[rule:length, {reward_run}]"), PythonInputs())
-    wanted = {"path": str(reward_run), "sha256": tree_sha256(reward_run / "model")}
-    assert found[f"reward: {reward_run}"] == wanted
+def test_every_reward_model_is_fingerprinted(tmp_path: Path, reward_run: Path) -> None:
+    fingerprints = fingerprint_inputs(
+        _make_recipe(tmp_path / "base", f"ppo.reward=[rule:length, {reward_run}]"), PythonInputs()
+    )
+    expected = {"path": str(reward_run), "sha256": tree_sha256(reward_run / "model")}
+    assert fingerprints[f"reward: {reward_run}"] == expected
     assert (
-        fingerprint_inputs(_recipe(tmp_path / "base", f"ppo.reward={reward_run}"), PythonInputs())["reward"] == wanted
+        fingerprint_inputs(_make_recipe(tmp_path / "base", f"ppo.reward={reward_run}"), PythonInputs())["reward"]
+        == expected
     )
-    of_function = fingerprint_inputs(
-        _recipe(tmp_path / "base", "ppo.reward=tests.end_to_end.rows:brevity"), PythonInputs()
+    function_fingerprints = fingerprint_inputs(
+        _make_recipe(tmp_path / "base", "ppo.reward=tests.end_to_end.rows:brevity"), PythonInputs()
     )
-    assert [name for name in of_function if name.startswith("reward")] == []
+    assert [name for name in function_fingerprints if name.startswith("reward")] == []
 
 
-def test_the_memory_plan_counts_each_model_that_is_loaded_beside_the_policy(tmp_path: Path, reward_run: Path) -> None:
+def test_the_memory_plan_counts_each_model_loaded_in_addition_to_the_policy(tmp_path: Path, reward_run: Path) -> None:
     from transformers import AutoModelForSequenceClassification
 
-    one = AutoModelForSequenceClassification.from_pretrained(reward_run / "model")
-    size = sum(parameter.nbytes for parameter in one.parameters())
+    model = AutoModelForSequenceClassification.from_pretrained(reward_run / "model")
+    size = sum(parameter.nbytes for parameter in model.parameters())
     several = f"ppo.reward=[rule:length, {{path: [{reward_run}, {reward_run}]}}]"
-    recipe = _recipe(tmp_path / "base", several, f"ppo.eval_rewards={{again: {reward_run}, rule: 'rule:length'}}")
+    recipe = _make_recipe(tmp_path / "base", several, f"ppo.eval_rewards={{again: {reward_run}, rule: 'rule:length'}}")
     assert plan_run(recipe, find("ppo"), build_models).others == {"reward": 2 * size, "eval_rewards.again": size}
 
 
-def test_a_pipeline_looks_for_the_files_of_rewards_and_for_no_pattern(tmp_path: Path) -> None:
+def test_a_pipeline_checks_reward_paths_but_does_not_treat_patterns_as_paths(tmp_path: Path) -> None:
     pattern = {"rule": "regex", "arguments": {"pattern": "./.*"}}
     require_inputs({"ppo": {"reward": ["rule:length", pattern], "watch": {"again": pattern}}}, tmp_path)
     with pytest.raises(DataError, match="nowhere"):
         require_inputs({"ppo": {"reward": [pattern, {"path": ["./nowhere", "./else"]}]}}, tmp_path)
 
 
-def test_an_evaluation_takes_every_form_of_reward(tmp_path: Path, reward_run: Path) -> None:
+def test_evaluation_accepts_every_form_of_reward(tmp_path: Path, reward_run: Path) -> None:
     run = train("pretrain", settings("pretrain", tmp_path, **SMALL), data=ROWS["pretrain"]).path
     scores = {"words": {"rule": "length", "arguments": {"unit": "words"}}, "both": [reward_run, brevity]}
-    found = evaluate([run], prompts=PROMPTS, scores=scores, num_prompts=4, max_new_tokens=6)["pretrain"]
-    assert found["words"]["mean"] >= 0 and found["words"]["n"] == found["both"]["n"] == 4
+    metrics = evaluate([run], prompts=PROMPTS, scores=scores, num_prompts=4, max_new_tokens=6)["pretrain"]
+    assert metrics["words"]["mean"] >= 0 and metrics["words"]["n"] == metrics["both"]["n"] == 4

@@ -1,4 +1,4 @@
-"""What a recipe may say of rewards, and what is said of its mistakes."""
+"""Tests of the reward settings in a recipe and of their error messages."""
 
 from __future__ import annotations
 
@@ -31,8 +31,8 @@ class Settings(Section):
     eval_rewards: dict[str, RewardSource] = Field(default_factory=dict)
 
 
-def _resolve(*overrides: str, **own: Any) -> Any:
-    recipe = {"algorithm": "mine", "mine": own}
+def _resolve(*overrides: str, **settings: Any) -> Any:
+    recipe = {"algorithm": "mine", "mine": settings}
     return load_recipe(recipe, overrides, settings_of=lambda name: (name, Settings))
 
 
@@ -47,18 +47,18 @@ def _resolve(*overrides: str, **own: Any) -> Any:
         ("https://scores.example", UrlSource(url="https://scores.example")),
     ],
 )
-def test_the_short_form_of_each_source(text: str, expected: object) -> None:
+def test_the_short_form_of_each_source_is_parsed(text: str, expected: object) -> None:
     assert parse_source(text) == expected
     assert _resolve(reward=text).recipe.settings.reward == text
 
 
-def test_a_path_with_a_colon_that_exists_is_a_path(tmp_path: Path) -> None:
+def test_an_existing_path_with_a_colon_is_parsed_as_a_path(tmp_path: Path) -> None:
     (tmp_path / "a:b").mkdir()
     assert parse_source(f"{tmp_path}/a:b") == ModelSource(path=f"{tmp_path}/a:b")
 
 
-def test_a_run_is_a_path_and_kinds_are_told_by_their_key() -> None:
-    given = [
+def test_run_is_an_alias_of_path_and_the_key_determines_the_source_type() -> None:
+    reward = [
         "runs/a",
         {"run": "runs/b", "weight": 0.5},
         {"path": ["a", "b"], "combine": "minimum"},
@@ -66,8 +66,8 @@ def test_a_run_is_a_path_and_kinds_are_told_by_their_key() -> None:
         {"rule": "length", "arguments": {"max": 3}, "name": "short"},
         {"url": "http://h", "retries": 0},
     ]
-    found = sources(_resolve(reward=given).recipe.settings.reward)
-    assert found == [
+    parsed = sources(_resolve(reward=reward).recipe.settings.reward)
+    assert parsed == [
         ModelSource(path="runs/a"),
         ModelSource(path="runs/b", weight=0.5),
         ModelSource(path=("a", "b"), combine="minimum"),
@@ -75,26 +75,26 @@ def test_a_run_is_a_path_and_kinds_are_told_by_their_key() -> None:
         RuleSource(rule="length", arguments={"max": 3}, name="short"),
         UrlSource(url="http://h", retries=0),
     ]
-    assert [source.called for source in found if not callable(source)] == ["a", "b", "ensemble", "m:f", "short", "h"]
-    assert model_paths(given) == ["runs/a", "runs/b", "a", "b"]
+    assert [source.called for source in parsed if not callable(source)] == ["a", "b", "ensemble", "m:f", "short", "h"]
+    assert model_paths(reward) == ["runs/a", "runs/b", "a", "b"]
 
 
-def test_a_resolved_recipe_is_read_again_as_it_was() -> None:
-    given = [{"run": "runs/b", "label": "good"}, "rule:length", {"url": "http://h"}, {"function": "m:f"}]
-    first = _resolve(reward=given, eval_rewards={"x": {"rule": "length"}, "y": ["rule:length", "m:f"]})
-    again = load_recipe(first.as_dict(), settings_of=lambda name: (name, Settings))
-    assert again.recipe.settings == first.recipe.settings
-    assert again.as_dict() == first.as_dict()
+def test_a_resolved_recipe_survives_a_round_trip() -> None:
+    reward = [{"run": "runs/b", "label": "good"}, "rule:length", {"url": "http://h"}, {"function": "m:f"}]
+    first = _resolve(reward=reward, eval_rewards={"x": {"rule": "length"}, "y": ["rule:length", "m:f"]})
+    reloaded = load_recipe(first.as_dict(), settings_of=lambda name: (name, Settings))
+    assert reloaded.recipe.settings == first.recipe.settings
+    assert reloaded.as_dict() == first.as_dict()
 
 
-def test_overrides_reach_into_a_source() -> None:
+def test_overrides_can_set_keys_inside_a_source() -> None:
     settings = _resolve("mine.reward.arguments.max=9", reward={"rule": "length"}).recipe.settings
     assert settings.reward == RuleSource(rule="length", arguments={"max": 9})
     assert _resolve("mine.reward={rule: length, weight: 2}").recipe.settings.reward.weight == 2
 
 
 @pytest.mark.parametrize(
-    ("given", "said"),
+    ("reward", "message"),
     [
         ("rule:lenght", r"^mine\.reward.*: unknown rule 'lenght'; did you mean 'length'\?"),
         ({"rule": "lenght"}, r"^mine\.reward.*: unknown rule 'lenght'; did you mean 'length'\?"),
@@ -116,12 +116,12 @@ def test_overrides_reach_into_a_source() -> None:
         (3, r"one of the keys path \(or run\), function, rule, url and judge"),
     ],
 )
-def test_a_mistake_is_named_with_its_key(given: object, said: str) -> None:
-    with pytest.raises(ConfigError, match=said):
-        _resolve(reward=given)
+def test_an_invalid_source_is_reported_with_its_key(reward: object, message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
+        _resolve(reward=reward)
 
 
-def test_python_may_hand_in_functions_paths_and_mappings() -> None:
+def test_the_python_api_accepts_functions_paths_and_mappings() -> None:
     assert sources([len, Path("runs/a"), {"rule": "length"}, None]) == [
         len,
         ModelSource(path="runs/a"),
@@ -131,13 +131,13 @@ def test_python_may_hand_in_functions_paths_and_mappings() -> None:
         sources([3])
 
 
-def test_the_combinations_are_those_of_a_reward_with_several_heads() -> None:
+def test_the_combine_options_match_those_of_multi_head_models() -> None:
     literal, _ = get_args(ModelSource.model_fields["combine"].annotation)
     assert get_args(literal) == get_args(Combination)
 
 
 @pytest.mark.parametrize("module", ["settings", "calls"])
-def test_what_is_imported_before_a_model_is_needed_imports_no_torch(module: str) -> None:
+def test_reward_settings_and_calls_do_not_import_torch(module: str) -> None:
     code = f"import fairlead.rollout.rewards.{module}, sys; print({{'torch', 'transformers'}} & set(sys.modules))"
-    found = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    assert found.stdout.strip() == "set()"
+    process = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
+    assert process.stdout.strip() == "set()"

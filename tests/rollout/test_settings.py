@@ -1,4 +1,4 @@
-"""What settings of sampling are refused for."""
+"""Tests of the validation of sampling settings."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from fairlead.rollout.settings import GenerationSettings, SelectSettings
 
 
 @pytest.mark.parametrize(
-    ("given", "said"),
+    ("kwargs", "message"),
     [
         ({"max_new_tokens": 8, "min_response_limit": 9}, "min_response_limit=9 must not exceed max_new_tokens=8"),
         ({"max_new_tokens": 8, "min_new_tokens": 9}, "min_new_tokens=9 must not exceed the shortest length limit, 8"),
@@ -24,13 +24,13 @@ from fairlead.rollout.settings import GenerationSettings, SelectSettings
         ),
     ],
 )
-def test_what_does_not_go_together_is_refused(given: dict[str, Any], said: str) -> None:
-    with pytest.raises(ValueError, match=said):
-        GenerationSettings(**given)
+def test_what_does_not_go_together_is_refused(kwargs: dict[str, Any], message: str) -> None:
+    with pytest.raises(ValueError, match=message):
+        GenerationSettings(**kwargs)
 
 
 @pytest.mark.parametrize(
-    "given",
+    "kwargs",
     [
         {"max_new_tokens": 8, "min_response_limit": 8, "min_new_tokens": 8},
         {"engine": "vllm", "top_p": 0.9, "top_k": 1000},
@@ -38,8 +38,8 @@ def test_what_does_not_go_together_is_refused(given: dict[str, Any], said: str) 
         {"top_p": 0.9},
     ],
 )
-def test_what_goes_together_is_taken(given: dict[str, Any]) -> None:
-    assert GenerationSettings(**given).sampling.top_p == given.get("top_p", 1.0)
+def test_compatible_settings_are_accepted(kwargs: dict[str, Any]) -> None:
+    assert GenerationSettings(**kwargs).sampling.top_p == kwargs.get("top_p", 1.0)
 
 
 def test_share_is_accepted_only_with_collect_top():

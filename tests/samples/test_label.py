@@ -29,7 +29,7 @@ def write_samples(path, **responses):
     return write(path, rows)
 
 
-def test_pairs_point_the_right_way_and_are_read_back_as_model_labelled(tmp_path):
+def test_pairs_have_the_right_winner_and_load_as_model_labelled(tmp_path):
     samples = write_samples(tmp_path / "samples.jsonl", why=["No.", "For a rea"], how=["In a way.", "So."])
     with judging(shorter) as (url, questions):
         result = label(samples, judge=url, rubric="Shorter than $5 is better.", out="pairs.jsonl")

@@ -1,4 +1,4 @@
-"""Who may ask a server."""
+"""Tests of the middleware that controls access to a model server."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from fairlead.serving.guard import RULES_VARIABLE, Guard, Rules
 RULES = Rules(hosts=("localhost", "127.0.0.1", "::1"), model="mine")
 
 
-def client(rules: Rules | None = RULES) -> TestClient:
+def make_client(rules: Rules | None = RULES) -> TestClient:
     return TestClient(Guard(PlainTextResponse("passed"), rules), base_url="http://localhost:8000")
 
 
@@ -32,27 +32,27 @@ def client(rules: Rules | None = RULES) -> TestClient:
         ({"Origin": "null"}, 403),
     ],
 )
-def test_pages_of_other_origins_and_other_names_are_refused(headers: dict[str, str], status: int) -> None:
-    assert client().post("/v1/chat/completions", headers=headers).status_code == status
+def test_foreign_origins_and_host_names_are_rejected(headers: dict[str, str], status: int) -> None:
+    assert make_client().post("/v1/chat/completions", headers=headers).status_code == status
 
 
-def test_a_key_is_asked_for_where_there_is_one() -> None:
-    guarded = client(Rules(key="secret"))
-    found = [
-        guarded.get("/v1/completions", headers={"Authorization": given}).status_code
-        for given in ("", "Bearer wrong", "Bearer secret", "secret")
+def test_the_api_key_is_required_if_one_is_set() -> None:
+    guarded = make_client(Rules(key="secret"))
+    statuses = [
+        guarded.get("/v1/completions", headers={"Authorization": authorization}).status_code
+        for authorization in ("", "Bearer wrong", "Bearer secret", "secret")
     ]
-    assert found == [401, 401, 200, 200]
+    assert statuses == [401, 401, 200, 200]
     assert guarded.get("/health").status_code == 200
 
 
-def test_only_questions_pass_and_the_served_model_is_listed() -> None:
-    assert client().post("/load_model").status_code == 404
-    assert [each["id"] for each in client().get("/v1/models").json()["data"]] == ["mine"]
+def test_other_endpoints_are_blocked_and_the_served_model_is_listed() -> None:
+    assert make_client().post("/load_model").status_code == 404
+    assert [model["id"] for model in make_client().get("/v1/models").json()["data"]] == ["mine"]
 
 
-def test_a_server_in_another_process_is_told_by_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
-    told: Any = Rules(key="secret").as_variable()
-    assert json.loads(told[RULES_VARIABLE])["key"] == "secret"
-    monkeypatch.setenv(RULES_VARIABLE, told[RULES_VARIABLE])
-    assert client(None).get("/v1/models").status_code == 401
+def test_rules_reach_another_process_through_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+    environment: Any = Rules(key="secret").as_variable()
+    assert json.loads(environment[RULES_VARIABLE])["key"] == "secret"
+    monkeypatch.setenv(RULES_VARIABLE, environment[RULES_VARIABLE])
+    assert make_client(None).get("/v1/models").status_code == 401

@@ -1,4 +1,4 @@
-"""`fairlead serve` with the client that people use, over the server of transformers."""
+"""Tests of `fairlead serve` with the OpenAI client and the transformers server."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ MESSAGES = [{"role": "user", "content": "Do you like tea?"}]
 
 
 def free_port() -> int:
-    with socket.socket() as trial:
-        trial.bind(("127.0.0.1", 0))
-        return trial.getsockname()[1]
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        return probe.getsockname()[1]
 
 
 @pytest.fixture(scope="module")
@@ -34,14 +34,14 @@ def temporary(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def server(runs: Runs, temporary: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """The address of a policy that was trained by LoRA, with a key."""
+    """Yield the URL of a server that serves a LoRA policy and requires an API key."""
     folder = tmp_path_factory.mktemp("server")
     port, log = free_port(), folder / "log"
     environment = os.environ | {"XDG_CACHE_HOME": str(folder / "cache"), "TMPDIR": str(temporary)}
-    words = ["serve", str(runs.adapted), "--port", str(port), "--engine", "transformers", "--key", "secret"]
+    arguments = ["serve", str(runs.adapted), "--port", str(port), "--engine", "transformers", "--key", "secret"]
     with log.open("w") as file:
         process = subprocess.Popen(
-            [sys.executable, "-m", "fairlead", *words], stderr=file, stdout=file, env=environment
+            [sys.executable, "-m", "fairlead", *arguments], stderr=file, stdout=file, env=environment
         )
     try:
         while process.poll() is None and "Uvicorn running" not in log.read_text():
@@ -54,12 +54,12 @@ def server(runs: Runs, temporary: Path, tmp_path_factory: pytest.TempPathFactory
         process.wait()
 
 
-def test_the_client_of_openai_gets_answers_whole_and_as_they_grow(server: str) -> None:
+def test_the_openai_client_gets_the_same_response_with_and_without_streaming(server: str) -> None:
     client = OpenAI(base_url=server, api_key="secret")
-    assert [each.id for each in client.models.list()] == ["adapted"]
-    form = {"model": "adapted", "messages": MESSAGES, "temperature": 0, "max_tokens": 8}
-    whole = client.chat.completions.create(**form).choices[0].message.content
-    parts = [chunk.choices[0].delta.content or "" for chunk in client.chat.completions.create(**form, stream=True)]
+    assert [model.id for model in client.models.list()] == ["adapted"]
+    request = {"model": "adapted", "messages": MESSAGES, "temperature": 0, "max_tokens": 8}
+    whole = client.chat.completions.create(**request).choices[0].message.content
+    parts = [chunk.choices[0].delta.content or "" for chunk in client.chat.completions.create(**request, stream=True)]
     assert whole and "".join(parts).strip() == whole.strip() and len(parts) > 2
 
 
@@ -76,16 +76,18 @@ def test_a_response_ends_before_the_stop_string(server: str) -> None:
         create(**request, n=2)
 
 
-def test_nothing_stays_in_the_temporary_folder(server: str, temporary: Path) -> None:
+def test_no_files_are_left_in_the_temporary_folder(server: str, temporary: Path) -> None:
     assert server and list(temporary.glob("fairlead-serve-*")) == []
 
 
-def test_without_the_key_nobody_answers(server: str) -> None:
+def test_a_wrong_api_key_is_rejected(server: str) -> None:
     with pytest.raises(AuthenticationError, match="the API key is missing or wrong"):
         OpenAI(base_url=server, api_key="guess", max_retries=0).models.list()
 
 
-def test_a_taken_port_and_what_is_no_policy_are_named(runs: Runs, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_used_port_a_reward_model_and_invalid_engine_options_are_reported(
+    runs: Runs, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
@@ -99,7 +101,7 @@ def test_a_taken_port_and_what_is_no_policy_are_named(runs: Runs, monkeypatch: p
         serve(str(runs.policy), engine="transformers", options=["--max-model-len", "64"])
 
 
-def test_a_missing_server_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_missing_server_package_is_reported_with_an_install_hint(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("vllm", "fastapi"):
         monkeypatch.setitem(sys.modules, name, None)
     with pytest.raises(ConfigError, match=r"needs fastapi.*\nhint: pip install 'fairlead-align\[serve\]'"):
@@ -108,13 +110,13 @@ def test_a_missing_server_says_what_to_install(monkeypatch: pytest.MonkeyPatch) 
         serve("never read", engine="vllm")
 
 
-def test_vllm_gets_folder_name_and_guard(runs: Runs, monkeypatch: pytest.MonkeyPatch) -> None:
-    called: list[list[str]] = []
+def test_vllm_receives_the_model_folder_the_name_and_the_guard(runs: Runs, monkeypatch: pytest.MonkeyPatch) -> None:
+    calls: list[list[str]] = []
     monkeypatch.setattr(sys.modules[serve.__module__], "_choose_engine", lambda *_: "vllm")
     monkeypatch.setattr(
-        "os.execve", lambda _, words, environment: called.append([*words, environment["FAIRLEAD_SERVE"]])
+        "os.execve", lambda _, arguments, environment: calls.append([*arguments, environment["FAIRLEAD_SERVE"]])
     )
     serve(str(runs.policy), port=free_port(), options=["--max-model-len", "64"])
-    words = " ".join(called[0])
-    assert f"{Path(runs.policy) / 'model'} --served-model-name policy --host 127.0.0.1" in words
-    assert "--max-model-len 64 --middleware fairlead.serving.guard.Guard" in words and "::1" in words
+    arguments = " ".join(calls[0])
+    assert f"{Path(runs.policy) / 'model'} --served-model-name policy --host 127.0.0.1" in arguments
+    assert "--max-model-len 64 --middleware fairlead.serving.guard.Guard" in arguments and "::1" in arguments

@@ -1,4 +1,4 @@
-"""A studio of its own process, a browser, and what a person does there."""
+"""Helpers for browser tests: a studio subprocess, a Chromium fixture and simulated labelling."""
 
 from __future__ import annotations
 
@@ -20,20 +20,20 @@ FLAGS = ["--disable-gpu", "--no-first-run", "--disable-background-networking", "
 
 
 class Studio:
-    """A studio in a process of its own, which can be killed."""
+    """This class runs the studio in a subprocess that can be killed."""
 
     def __init__(self, folder: Path) -> None:
         self.folder, self.port = folder, free_port()
         self.start()
 
     def start(self) -> None:
-        words = ["studio", str(self.folder), "--port", str(self.port), "--no-browser"]
-        command = [sys.executable, "-m", "fairlead", *words]
+        arguments = ["studio", str(self.folder), "--port", str(self.port), "--no-browser"]
+        command = [sys.executable, "-m", "fairlead", *arguments]
         self.process = subprocess.Popen(command, stderr=subprocess.PIPE, text=True, cwd=self.folder.parent)
         assert self.process.stderr is not None
-        found = re.search(r"http\S+", self.process.stderr.readline())
-        assert found is not None
-        self.address = found[0]
+        match = re.search(r"http\S+", self.process.stderr.readline())
+        assert match is not None
+        self.address = match[0]
 
     def kill(self) -> None:
         self.process.kill()
@@ -44,17 +44,17 @@ class Studio:
 def browser() -> Iterator[Any]:
     from playwright.sync_api import sync_playwright
 
-    with sync_playwright() as play:
-        made = play.chromium.launch(executable_path=CHROMIUM, args=FLAGS)
-        yield made
-        made.close()
+    with sync_playwright() as playwright:
+        chromium = playwright.chromium.launch(executable_path=CHROMIUM, args=FLAGS)
+        yield chromium
+        chromium.close()
 
 
-def opened(browser: Any, studio: Studio, person: str, **form: Any) -> Any:
-    """A page of one person, which fails the test for an error on it."""
-    page = browser.new_context(**form).new_page()
+def open_page(browser: Any, studio: Studio, person: str, **options: Any) -> Any:
+    """Open a page for one labeller. A script error on the page fails the test."""
+    page = browser.new_context(**options).new_page()
     page.on("pageerror", lambda error: pytest.fail(str(error)))
-    for _ in range(100):  # it may still be starting
+    for _ in range(100):  # The server may still be starting.
         try:
             page.goto(studio.address)
             break
@@ -65,7 +65,7 @@ def opened(browser: Any, studio: Studio, person: str, **form: Any) -> Any:
 
 
 def prefer_the_shorter(page: Any, number: int) -> None:
-    """As a person with a rule would, by keys."""
+    """Label ``number`` comparisons with the keyboard, always choosing the shorter response."""
     for _ in range(number):
         texts = page.locator(".answer .prose").all_inner_texts()
         before = page.locator("[aria-live]").first.inner_text()

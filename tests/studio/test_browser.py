@@ -1,5 +1,6 @@
-"""The studio as people use it, in Chromium: labels by keys, two people at once, a kill in the middle, a phone, and a
-model trained on what was labelled."""
+"""Browser tests of the studio in Chromium: keyboard labelling, concurrent labellers, a server restart, a phone layout
+and training on the labels.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +14,7 @@ from typing import Any
 import pytest
 from tests.evaluation.conftest import DEMONSTRATIONS, Runs
 from tests.evaluation.conftest import runs as runs
-from tests.studio.browsing import Studio, needs_browser, opened, prefer_the_shorter
+from tests.studio.browsing import Studio, needs_browser, open_page, prefer_the_shorter
 from tests.studio.browsing import browser as browser
 
 pytestmark = [needs_browser, pytest.mark.timeout(600)]
@@ -32,14 +33,14 @@ def studio(runs: Runs, tmp_path: Path) -> Iterator[Studio]:
     (tmp_path / "runs").mkdir()
     shutil.copytree(runs.reference, tmp_path / "runs/reference")
     (tmp_path / "pairs.jsonl").write_text("".join(json.dumps(row) + "\n" for row in ROWS))
-    made = Studio(tmp_path / "runs")
-    yield made
-    made.kill()
+    server = Studio(tmp_path / "runs")
+    yield server
+    server.kill()
 
 
 @pytest.mark.slow
-def test_from_labels_in_the_browser_to_a_model_that_prefers_the_same(browser: Any, studio: Studio) -> None:
-    page = opened(browser, studio, "ann")
+def test_labels_from_the_browser_train_a_model_with_the_same_preference(browser: Any, studio: Studio) -> None:
+    page = open_page(browser, studio, "ann")
     page.goto(f"{studio.address.partition('?')[0]}#/label")
     page.fill("[name=name]", "short")
     page.fill("[name=file]", "pairs.jsonl")
@@ -48,16 +49,16 @@ def test_from_labels_in_the_browser_to_a_model_that_prefers_the_same(browser: An
     prefer_the_shorter(page, 25)
     studio.kill()
     studio.start()
-    page = opened(browser, studio, "ann")
+    page = open_page(browser, studio, "ann")
     page.goto(f"{studio.address.partition('?')[0]}#/label/short")
     page.wait_for_selector(".answer")
     assert (
         page.locator("[aria-live]").first.inner_text().endswith(f"of {len(ROWS)} comparisons done, 25 labels in total")
     )
-    other = opened(browser, studio, "bob")
+    other = open_page(browser, studio, "bob")
     other.goto(f"{studio.address.partition('?')[0]}#/label/short")
     other.wait_for_selector(".answer")
-    for _ in range(5):  # by turns
+    for _ in range(5):  # The two labellers take turns.
         prefer_the_shorter(page, 5)
         prefer_the_shorter(other, 1)
     page.click("text=Train on these labels")
@@ -74,11 +75,11 @@ def test_from_labels_in_the_browser_to_a_model_that_prefers_the_same(browser: An
     page.wait_for_selector(".exported:has-text('short.jsonl')")
     labels = [json.loads(line) for line in (studio.folder / "labels/short.jsonl").read_text().splitlines()]
     assert page.evaluate("async () => (await (await fetch('/api/tasks')).json())[0].labels") == 55
-    assert 50 <= len(labels) <= 55  # what one person labelled twice counts once
+    assert 50 <= len(labels) <= 55  # A comparison that one person labelled twice counts once.
     assert all(len(row["chosen"]) < len(row["rejected"]) for row in labels)
     log = (studio.folder / "dpo-short/metrics.jsonl").read_text().splitlines()
     assert json.loads(log[-1])["rewards/accuracies"] > 0.9
-    # the next round: the new model beside the old one
+    # The next round compares the new model with the old one.
     page.click("text=Add comparisons")
     page.fill("[name=file]", "pairs.jsonl")
     page.fill("[name=models]", "dpo-short, reference")
@@ -86,23 +87,23 @@ def test_from_labels_in_the_browser_to_a_model_that_prefers_the_same(browser: An
     page.fill("[name=max_new_tokens]", "8")
     page.click("text=/^Add$/")
     for _ in range(600):
-        if (found := page.evaluate("async () => (await (await fetch('/api/tasks')).json())[0]"))["items"] > len(ROWS):
+        if (task := page.evaluate("async () => (await (await fetch('/api/tasks')).json())[0]"))["items"] > len(ROWS):
             break
         time.sleep(0.1)
-    assert found["problem"] is None and found["items"] > len(ROWS)
+    assert task["problem"] is None and task["items"] > len(ROWS)
 
 
 @pytest.mark.slow
-def test_the_better_answer_in_a_chat_is_one_key_away(browser: Any, studio: Studio, runs: Runs) -> None:
+def test_one_key_selects_the_better_response_in_a_chat(browser: Any, studio: Studio, runs: Runs) -> None:
     shutil.copytree(runs.policy, studio.folder / "policy")
-    page = opened(browser, studio, "ann")
+    page = open_page(browser, studio, "ann")
     page.goto(f"{studio.address.partition('?')[0]}#/chat")
     for field, value in {"model": "reference", "other": "policy", "reward": "rule:length", "temperature": "1"}.items():
         page.fill(f"[name={field}]", value)
     page.fill("[aria-label=Message]", "Do you like tea?")
     page.keyboard.press("Enter")
     page.wait_for_selector("text=This one is better", timeout=60_000)
-    assert "reward" not in page.locator(".answers").inner_text()  # it would sway who compares
+    assert "reward" not in page.locator(".answers").inner_text()  # It would bias the labeller.
     page.keyboard.press("2")
     page.wait_for_selector(".answer:nth-child(2).chosen")
     assert page.locator(".answer .small").first.inner_text().startswith("reference · ")
@@ -113,8 +114,8 @@ def test_the_better_answer_in_a_chat_is_one_key_away(browser: Any, studio: Studi
     assert [(task["name"], task["labels"]) for task in tasks] == [("chat", 1)]
 
 
-def test_text_stays_text_and_a_phone_needs_no_scrolling_sideways(browser: Any, studio: Studio) -> None:
-    page = opened(browser, studio, "ann", viewport={"width": 390, "height": 800})
+def test_html_is_escaped_and_pages_fit_a_phone_screen(browser: Any, studio: Studio) -> None:
+    page = open_page(browser, studio, "ann", viewport={"width": 390, "height": 800})
     (studio.folder.parent / "one.jsonl").write_text(
         json.dumps(
             {"prompt": "<script>alert(1)</script>", "chosen": "<img src=x onerror=alert(1)>", "rejected": "w" * 200}
@@ -128,7 +129,7 @@ def test_text_stays_text_and_a_phone_needs_no_scrolling_sideways(browser: Any, s
     page.wait_for_selector(".answer")
     assert page.locator(".question .prose").inner_text() == "<script>alert(1)</script>"
     assert "<img src=x onerror=alert(1)>" in page.locator(".answer .prose").all_inner_texts()
-    for place in ("runs", "runs/reference", "chat", "label", "label/odd"):
-        page.goto(f"{home}#/{place}")
+    for route in ("runs", "runs/reference", "chat", "label", "label/odd"):
+        page.goto(f"{home}#/{route}")
         page.wait_for_selector("h1")
-        assert page.evaluate("() => document.documentElement.scrollWidth") <= 390, place
+        assert page.evaluate("() => document.documentElement.scrollWidth") <= 390, route

@@ -15,7 +15,7 @@ ONLINE = f"{COMMON} policy/ratio objective/scores objective/scores_margin eval/s
 PAIRWISE = f"{COMMON} eval/loss rewards/accuracies rewards/margins rewards/chosen rewards/rejected"
 
 
-def curves(names):
+def make_curves(names):
     return {name: [(1, 1.0), (2, 2.0)] for name in names.split()}
 
 
@@ -30,14 +30,14 @@ def curves(names):
     ],
 )
 def test_the_main_charts_suit_the_algorithm_and_every_metric_is_drawn_once(names, titles):
-    charts = plan_charts([curves(names)])
+    charts = plan_charts([make_curves(names)])
     assert [chart["title"] for chart in charts["main"]] == titles
-    drawn = [name for chart in charts["main"] + charts["other"] for name in chart["metrics"]]
-    assert sorted(drawn) == sorted(set(names.split()) - {"objective/scores_margin"})
+    plotted = [name for chart in charts["main"] + charts["other"] for name in chart["metrics"]]
+    assert sorted(plotted) == sorted(set(names.split()) - {"objective/scores_margin"})
 
 
 def test_overlaid_runs_start_with_the_charts_that_they_share():
-    charts = plan_charts([curves(ONLINE), curves(PAIRWISE)])
+    charts = plan_charts([make_curves(ONLINE), make_curves(PAIRWISE)])
     assert [chart["title"] for chart in charts["main"]] == ["Loss", "Gradient norm", "Learning rate", "Reward"]
 
 

@@ -1,4 +1,4 @@
-"""Labels: what is shown, what is kept, and what comes of it."""
+"""Tests of presenting comparisons, storing labels and exporting them."""
 
 from __future__ import annotations
 
@@ -23,57 +23,57 @@ from fairlead.studio.sampling import disagreement
 from fairlead.types import Demonstration, Preference
 
 
-def pairs(number: int) -> list[tuple[Any, list[dict[str, Any]]]]:
+def make_pairs(number: int) -> list[tuple[Any, list[dict[str, Any]]]]:
     return [(f"{n}?", [{"text": f"no {n}", "model": "a"}, {"text": f"yes, {n}", "model": "b"}]) for n in range(number)]
 
 
 @pytest.fixture
 def labels(tmp_path: Path) -> Labels:
-    made = Labels(tmp_path / "runs/labels/labels.sqlite")
-    made.begin("task", "Be fair.")
-    made.add("task", pairs(6))
-    return made
+    store = Labels(tmp_path / "runs/labels/labels.sqlite")
+    store.begin("task", "Be fair.")
+    store.add("task", make_pairs(6))
+    return store
 
 
-def label_all(labels: Labels, person: str, wanted: str, seed: int = 0) -> int:
-    """Chooses the answer that begins with a word, until nothing is left."""
-    draw, number = random.Random(seed), 0
-    while (item := labels.next("task", person, draw)) is not None:
-        place = next(i for i, answer in enumerate(item.answers) if answer["text"].startswith(wanted))
-        labels.vote(item.id, person, place, item.order, seconds=2.0)
+def label_all(labels: Labels, person: str, prefix: str, seed: int = 0) -> int:
+    """Label every remaining comparison by choosing the response that starts with ``prefix``."""
+    rng, number = random.Random(seed), 0
+    while (item := labels.next("task", person, rng)) is not None:
+        position = next(i for i, answer in enumerate(item.answers) if answer["text"].startswith(prefix))
+        labels.vote(item.id, person, position, item.order, seconds=2.0)
         number += 1
     return number
 
 
-def test_everything_is_shown_once_to_each_in_random_order_and_sides(labels: Labels) -> None:
-    draw, sides, order = random.Random(1), set[tuple[int, ...]](), list[int]()
-    while (item := labels.next("task", "ann", draw)) is not None:
+def test_each_labeller_sees_every_comparison_once_in_random_order_and_position(labels: Labels) -> None:
+    rng, sides, order = random.Random(1), set[tuple[int, ...]](), list[int]()
+    while (item := labels.next("task", "ann", rng)) is not None:
         sides.add(tuple(item.order))
         order.append(item.id)
         labels.vote(item.id, "ann", "tie", item.order)
     assert sorted(order) == [1, 2, 3, 4, 5, 6] != order and sides == {(0, 1), (1, 0)}
-    assert labels.next("task", "bob", draw) is not None
+    assert labels.next("task", "bob", rng) is not None
 
 
-def test_what_is_chosen_is_the_answer_and_not_its_side(labels: Labels, tmp_path: Path) -> None:
+def test_a_label_records_the_response_and_not_its_position(labels: Labels, tmp_path: Path) -> None:
     assert label_all(labels, "ann", "yes") == 6
     assert export(labels, "task", tmp_path) == {"task.jsonl": 6, "task-demonstrations.jsonl": 0}
-    found, _ = load_records(str(tmp_path / "task.jsonl"), Preference)
-    assert {(each.chosen[:3], each.rejected[:2]) for each in found} == {("yes", "no")}
+    records, _ = load_records(str(tmp_path / "task.jsonl"), Preference)
+    assert {(record.chosen[:3], record.rejected[:2]) for record in records} == {("yes", "no")}
     row = json.loads((tmp_path / "task.jsonl").read_text().splitlines()[0])
     assert (row["chosen_model"], row["annotator"]) == ("b", "ann") and row["labelled"].startswith("20")
 
 
-def test_the_last_label_can_be_taken_back_and_a_better_answer_is_a_demonstration(
+def test_the_last_label_can_be_undone_and_an_edited_response_becomes_a_demonstration(
     labels: Labels, tmp_path: Path
 ) -> None:
-    draw = random.Random(0)
-    item = labels.next("task", "ann", draw)
+    rng = random.Random(0)
+    item = labels.next("task", "ann", rng)
     assert item is not None
     labels.vote(item.id, "ann", "bad", item.order, edited="Perhaps.", reason="both wrong")
     assert export(labels, "task", tmp_path) == {"task.jsonl": 0, "task-demonstrations.jsonl": 1}
-    found, _ = load_records(str(tmp_path / "task-demonstrations.jsonl"), Demonstration)
-    assert found[0].response == "Perhaps."
+    records, _ = load_records(str(tmp_path / "task-demonstrations.jsonl"), Demonstration)
+    assert records[0].response == "Perhaps."
     assert labels.undo("task", "ann") == item.id and labels.undo("task", "ann") is None
     assert labels.tasks()[0] == {
         "name": "task",
@@ -85,12 +85,12 @@ def test_the_last_label_can_be_taken_back_and_a_better_answer_is_a_demonstration
     }
 
 
-def test_labels_are_a_source_of_rows_that_can_be_asked_for_as_they_were(
+def test_labels_are_a_data_source_that_can_be_read_at_an_earlier_revision(
     labels: Labels, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
 
-    def chosen(source: str) -> list[str]:
+    def read_chosen(source: str) -> list[str]:
         return [row.data["chosen"] for row in read_source(source)]
 
     with pytest.raises(DataError, match="task has no comparisons yet"):
@@ -99,76 +99,79 @@ def test_labels_are_a_source_of_rows_that_can_be_asked_for_as_they_were(
         labels.vote(item, "ann", 0, [0, 1])
     labels.undo("task", "ann")
     labels.vote(3, "ann", 1, [0, 1])
-    assert chosen("studio:task") == chosen(f"studio:{tmp_path}/runs/task@5") == ["no 0", "no 1", "yes, 2"]
-    assert chosen("studio:task@3") == ["no 0", "no 1", "no 2"]  # before it was taken back
-    assert chosen("studio:task@4") == ["no 0", "no 1"]
+    assert read_chosen("studio:task") == read_chosen(f"studio:{tmp_path}/runs/task@5") == ["no 0", "no 1", "yes, 2"]
+    assert read_chosen("studio:task@3") == ["no 0", "no 1", "no 2"]  # This revision precedes the undo.
+    assert read_chosen("studio:task@4") == ["no 0", "no 1"]
     labels.vote(4, "ann", "bad", [0, 1], edited="Maybe.")
-    found, _ = load_records("studio:task", Demonstration)
-    assert [each.response for each in found] == ["Maybe."]
-    for source, why in (
+    records, _ = load_records("studio:task", Demonstration)
+    assert [record.response for record in records] == ["Maybe."]
+    for source, message in (
         ("studio:other", "has no task 'other'"),
         ("studio:elsewhere/task", "there are no labels in elsewhere"),
         ("studio:task@x", "is not a valid labelling task"),
     ):
-        with pytest.raises(DataError, match=why):
+        with pytest.raises(DataError, match=message):
             read_source(source)
 
 
-def test_what_rewards_disagree_on_comes_first(labels: Labels) -> None:
+def test_comparisons_on_which_rewards_disagree_come_first(labels: Labels) -> None:
     labels.put_first("task", {2: 0.1, 5: 0.6, 3: 0.2})
-    order, draw = list[int](), random.Random(0)
-    while (item := labels.next("task", "ann", draw)) is not None:
+    order, rng = list[int](), random.Random(0)
+    while (item := labels.next("task", "ann", rng)) is not None:
         order.append(item.id)
         labels.vote(item.id, "ann", 0, item.order)
     assert order[:3] == [5, 3, 2] and sorted(order) == [1, 2, 3, 4, 5, 6]
-    apart, alike = disagreement([[9.0, -9.0], [-9.0, 9.0]]), disagreement([[9.0, -9.0], [8.0, -9.0]])
-    assert apart == pytest.approx(0.6931, abs=1e-3) and alike == pytest.approx(0, abs=1e-3)
-    assert disagreement([[1.0, 1.0], [1.0, 1.0]]) == pytest.approx(0)  # both unsure, and agreed on it
+    opposed, agreeing = disagreement([[9.0, -9.0], [-9.0, 9.0]]), disagreement([[9.0, -9.0], [8.0, -9.0]])
+    assert opposed == pytest.approx(0.6931, abs=1e-3) and agreeing == pytest.approx(0, abs=1e-3)
+    assert disagreement([[1.0, 1.0], [1.0, 1.0]]) == pytest.approx(0)  # Both are equally uncertain.
     assert disagreement([[0.0, 0.0]]) == pytest.approx(0.6931, abs=1e-3)
     assert disagreement([[2.0, 0.0]]) < 0.4
 
 
-def test_some_are_shown_twice_to_see_whether_the_choice_is_the_same(
-    labels: Labels, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_some_comparisons_are_repeated_to_measure_consistency(labels: Labels, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "REPEAT_PROBABILITY", 0.5)
     monkeypatch.setattr(module, "MIN_REPEAT_DISTANCE", 2)
     label_all(labels, "ann", "yes")
-    own = measure_quality(labels, "task")["people"]["ann"]
-    assert own["repeats"] > 0 and own["same_again"] == 1.0 and own["longest"] == 1.0 and own["seconds"] == 2.0
-    assert own["hourly"] == 1800
+    quality = measure_quality(labels, "task")["people"]["ann"]
+    assert (
+        quality["repeats"] > 0
+        and quality["same_again"] == 1.0
+        and quality["longest"] == 1.0
+        and quality["seconds"] == 2.0
+    )
+    assert quality["hourly"] == 1800
 
 
-def test_agreement_of_two_people(labels: Labels) -> None:
+def test_agreement_between_labellers_matches_a_hand_computation(labels: Labels) -> None:
     label_all(labels, "ann", "yes")
     label_all(labels, "bob", "yes", seed=1)
     label_all(labels, "cyd", "no", seed=2)
-    found = measure_quality(labels, "task")["alpha"]
-    # Of each item two say the one and one the other: 1 - (n - 1) sum of apart / expected, n = 18.
-    assert found["mean"] == pytest.approx(1 - 17 * 6 * (9 - 5) / 2 / (18**2 - 12**2 - 6**2)) and found["n"] == 6
+    alpha = measure_quality(labels, "task")["alpha"]
+    # Every item has a 2:1 vote. Alpha is 1 - (n - 1) * observed / expected disagreement, with n = 18.
+    assert alpha["mean"] == pytest.approx(1 - 17 * 6 * (9 - 5) / 2 / (18**2 - 12**2 - 6**2)) and alpha["n"] == 6
 
 
-def test_alpha_is_that_of_krippendorffs_example() -> None:
-    """Krippendorff 2011, section C: four observers, nominal data with missing values; 0.743."""
-    said = ["1 1 1", "2 2 3 2", "3 3 3 3", "3 3 3 3", "2 2 2 2", "1 2 3 4", "4 4 4 4", "1 1 2 1", "2 2 2 2", "5 5 5",
+def test_alpha_matches_krippendorffs_example() -> None:
+    """Krippendorff (2011, section C) reports 0.743 for four observers and nominal data with missing values."""
+    ratings = ["1 1 1", "2 2 3 2", "3 3 3 3", "3 3 3 3", "2 2 2 2", "1 2 3 4", "4 4 4 4", "1 1 2 1", "2 2 2 2", "5 5 5",
             "1 1", "3"]  # fmt: skip
-    assert krippendorff_alpha([unit.split() for unit in said]) == pytest.approx(0.743, abs=5e-4)
+    assert krippendorff_alpha([unit.split() for unit in ratings]) == pytest.approx(0.743, abs=5e-4)
     assert krippendorff_alpha([["1", "1"], ["1", "1"]]) is None
 
 
-def test_the_same_file_twice_adds_nothing(labels: Labels) -> None:
-    turned = [(prompt, answers[::-1]) for prompt, answers in pairs(7)]
-    assert labels.add("task", turned) == (1, 6)
+def test_duplicate_comparisons_are_not_added(labels: Labels) -> None:
+    swapped = [(prompt, answers[::-1]) for prompt, answers in make_pairs(7)]
+    assert labels.add("task", swapped) == (1, 6)
     assert labels.add("task", [("?", [{"text": "same"}, {"text": "same"}])]) == (0, 1)
 
 
-def test_what_cannot_have_been_chosen_is_refused(labels: Labels) -> None:
-    for choice, order, why in (
+def test_invalid_votes_and_task_names_are_rejected(labels: Labels) -> None:
+    for choice, order, message in (
         (2, [0, 1], "invalid choice 2"),
         ("good", [0, 1], "invalid choice"),
         (0, [0, 0], "not a permutation"),
     ):
-        with pytest.raises(ConfigError, match=why):
+        with pytest.raises(ConfigError, match=message):
             labels.vote(1, "ann", choice, order)
     with pytest.raises(ConfigError, match="there is no comparison with the ID 99"):
         labels.vote(99, "ann", 0, [0, 1])
@@ -177,7 +180,7 @@ def test_what_cannot_have_been_chosen_is_refused(labels: Labels) -> None:
             labels.begin(name)
 
 
-def test_files_as_things_to_compare(tmp_path: Path) -> None:
+def test_preference_and_response_files_are_read_as_comparisons(tmp_path: Path) -> None:
     def write(name: str, rows: list[dict[str, Any]]) -> str:
         (tmp_path / name).write_text("".join(json.dumps(row) + "\n" for row in rows))
         return str(tmp_path / name)
@@ -187,7 +190,7 @@ def test_files_as_things_to_compare(tmp_path: Path) -> None:
     one = write("one.jsonl", [{"prompt": "Why?", "response": "So."}])
     two = write("two.jsonl", [{"prompt": "Why?", "response": "Because."}])
     ((prompt, answers),) = read_items(f"{one}, {two}")
-    assert prompt == "Why?" and [each["model"] for each in answers] == [one, two]
+    assert prompt == "Why?" and [answer["model"] for answer in answers] == [one, two]
     with pytest.raises(DataError, match=r"one response per prompt.*\nhint: run `fairlead generate"):
         list(read_items(one))
 

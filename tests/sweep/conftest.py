@@ -1,4 +1,4 @@
-"""A recipe and a space in files, and processes that only pretend to train."""
+"""Fixtures for sweep tests: recipe and search space files, and a stub that replaces training."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ Files = Callable[..., tuple[str, Path]]
 
 
 @pytest.fixture
-def files(tmp_path: Path) -> Files:
-    """Writes a recipe of a tiny SFT run and a space; of both what is given is changed."""
+def write_files(tmp_path: Path) -> Files:
+    """Return a function that writes a tiny SFT recipe and a search space, applying overrides to both."""
 
     def make(recipe: Mapping[str, Any] | None = None, **space: Any) -> tuple[str, Path]:
         data = write(tmp_path / "rows.jsonl", ROWS["sft"])
-        given = settings("sft", tmp_path, **{"model.scratch": SCRATCH, "data.path": str(data), **(recipe or {})})
-        given = {key: value for key, value in given.items() if key not in ("run.name", "optim.learning_rate")}
-        (tmp_path / "sft.yaml").write_text(yaml.safe_dump(nest({"algorithm": "sft", **given}), sort_keys=False))
+        overrides = settings("sft", tmp_path, **{"model.scratch": SCRATCH, "data.path": str(data), **(recipe or {})})
+        overrides = {key: value for key, value in overrides.items() if key not in ("run.name", "optim.learning_rate")}
+        (tmp_path / "sft.yaml").write_text(yaml.safe_dump(nest({"algorithm": "sft", **overrides}), sort_keys=False))
         (tmp_path / "space.yaml").write_text(yaml.safe_dump({**SPACE, **space}, sort_keys=False))
         return str(tmp_path / "sft.yaml"), tmp_path / "space.yaml"
 
@@ -43,15 +43,15 @@ def files(tmp_path: Path) -> Files:
 
 @pytest.fixture
 def stub(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
-    """Has trials trained by stub.py, which does what it is told."""
+    """Run trials with stub.py, and return a function that configures its behaviour."""
 
-    def command(plan: Plan, of: RunDirectory, parameters: Mapping[str, Any]) -> list[str]:
-        return [sys.executable, str(Path(__file__).with_name("stub.py")), str(of.path), json.dumps(parameters)]
+    def build_command(plan: Plan, directory: RunDirectory, parameters: Mapping[str, Any]) -> list[str]:
+        return [sys.executable, str(Path(__file__).with_name("stub.py")), str(directory.path), json.dumps(parameters)]
 
-    def tell(**told: Any) -> None:
-        monkeypatch.setenv("STUB", json.dumps(told))
+    def configure(**behaviour: Any) -> None:
+        monkeypatch.setenv("STUB", json.dumps(behaviour))
 
-    monkeypatch.setattr(trial, "build_trial_command", command)
+    monkeypatch.setattr(trial, "build_trial_command", build_command)
     monkeypatch.setattr(run, "POLL_SECONDS", 0.01)
     monkeypatch.delenv("STUB", raising=False)
-    return tell
+    return configure

@@ -1,4 +1,4 @@
-"""What a person sees of a sweep: the plan, the table, the page."""
+"""Tests of the output of a sweep: the plan, the table and the HTML report."""
 
 from __future__ import annotations
 
@@ -22,23 +22,23 @@ Run = Callable[..., str]
 
 @pytest.fixture
 def run(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Run:
-    """`fairlead sweep` in this process: its stdout."""
+    """Return a function that runs `fairlead sweep` in this process and returns its stdout."""
     monkeypatch.setattr(sys, "path", [*sys.path])
 
     def call(*arguments: object) -> str:
         monkeypatch.setattr(sys, "argv", ["fairlead", "sweep", *map(str, arguments)])
         capsys.readouterr()
-        with pytest.raises(SystemExit) as end:
+        with pytest.raises(SystemExit) as exit_info:
             main()
         printed = capsys.readouterr()
-        assert end.value.code == 0, printed.err
+        assert exit_info.value.code == 0, printed.err
         return printed.out
 
     return call
 
 
-def test_a_dry_run_prints_the_plan_and_leaves_nothing(files: Files, tmp_path: Path, run: Run) -> None:
-    recipe, space = files()
+def test_a_dry_run_prints_the_plan_and_writes_nothing(write_files: Files, tmp_path: Path, run: Run) -> None:
+    recipe, space = write_files()
     assert run(recipe, space, "--dry-run").splitlines() == [
         f"{tmp_path}/sft-sweep: 4 trials of {recipe}",
         "  metric: eval/loss",
@@ -52,15 +52,15 @@ def test_a_dry_run_prints_the_plan_and_leaves_nothing(files: Files, tmp_path: Pa
     ]
     plan = json.loads(run(recipe, space, "--dry-run", "--json", "--out", tmp_path / "here"))
     assert (plan["folder"], plan["planned"], plan["max_failures"]) == (str(tmp_path / "here"), 4, 5)
-    assert sorted(each.name for each in tmp_path.iterdir()) == ["rows.jsonl", "sft.yaml", "space.yaml"]
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["rows.jsonl", "sft.yaml", "space.yaml"]
 
 
-def test_the_table_has_a_row_a_trial_and_names_the_best(files: Files, run: Run, stub: Stub) -> None:
-    recipe, space = files()
+def test_the_table_has_one_row_per_trial_and_marks_the_best(write_files: Files, run: Run, stub: Stub) -> None:
+    recipe, space = write_files()
     stub(fail=[1])
-    given = (recipe, space, "optim.weight_decay=0.1", "--jobs", "2")
-    table = run(*given)
-    result = json.loads(run(*given, "--json"))
+    arguments = (recipe, space, "optim.weight_decay=0.1", "--jobs", "2")
+    table = run(*arguments)
+    result = json.loads(run(*arguments, "--json"))
     best = result["best"]
     rows = [[cell.strip() for cell in line.strip("│").split("│")] for line in table.splitlines() if line[0] == "│"]
     assert [row[0] for row in rows] == ["0", "1", "2", "3"]
@@ -71,11 +71,11 @@ def test_the_table_has_a_row_a_trial_and_names_the_best(files: Files, run: Run, 
     assert table.rstrip().endswith(f"{best['run']}: optim.learning_rate={rate} optim.schedule={schedule}")
 
 
-def test_the_page_shows_every_trial_the_best_and_a_chart_of_each_key(files: Files, stub: Stub) -> None:
+def test_the_report_shows_every_trial_the_best_one_and_a_chart_per_parameter(write_files: Files, stub: Stub) -> None:
     stub(fail=[1], alarm=[2])
-    result = sweep(*files(), say=lambda _: None)
+    result = sweep(*write_files(), say=lambda _: None)
     page = Page(Path(result["folder"]) / "report.html")
-    assert page.html.count("<tr>") == 4 + 1 + 4  # of the table, its head, and of what is said of the best
+    assert page.html.count("<tr>") == 4 + 1 + 4  # Trial rows, the header and the details of the best trial.
     assert [page.text.count(text) for text in ("alarm: length", "<b>step 3</b>: no")] == [1, 1]
     assert page.html.count('<b title="the best">') == 1
     assert page.tags.count("svg") == 3
@@ -87,33 +87,36 @@ def test_the_page_shows_every_trial_the_best_and_a_chart_of_each_key(files: File
     assert "3 of 4 finished 1 of 4 failed" in page.text
 
 
-def hostile(value: Any) -> Any:
-    """Every text of a result, keys of the space included, becomes markup."""
+def inject_markup(value: Any) -> Any:
+    """Wrap the strings of a result, including the search space keys, in script tags."""
     if isinstance(value, dict):
         known = {"parameters", "space"}
-        return {name: keys(each) if name in known else hostile(each) for name, each in value.items()}
+        return {
+            name: inject_markup_in_keys(item) if name in known else inject_markup(item) for name, item in value.items()
+        }
     if isinstance(value, list):
-        return [hostile(each) for each in value]
+        return [inject_markup(item) for item in value]
     return f"<script>{value}</script>" if isinstance(value, str) and value not in ("finished", "min") else value
 
 
-def keys(value: dict[str, Any]) -> dict[str, Any]:
+def inject_markup_in_keys(value: dict[str, Any]) -> dict[str, Any]:
     return {
-        f"<script>{name}</script>": each if isinstance(each, dict) else hostile(each) for name, each in value.items()
+        f"<script>{name}</script>": item if isinstance(item, dict) else inject_markup(item)
+        for name, item in value.items()
     }
 
 
-def test_no_text_is_read_as_markup(files: Files, tmp_path: Path, stub: Stub) -> None:
+def test_all_text_in_the_report_is_escaped(write_files: Files, tmp_path: Path, stub: Stub) -> None:
     stub(fail=[1], alarm=[2])
-    result = sweep(*files(space={"optim.learning_rate": {"choice": [1e-3, 1e-2]}}), say=lambda _: None)
-    page = Page(write_page(tmp_path, hostile(result)))
+    result = sweep(*write_files(space={"optim.learning_rate": {"choice": [1e-3, 1e-2]}}), say=lambda _: None)
+    page = Page(write_page(tmp_path, inject_markup(result)))
     assert "script" not in page.tags
     texts = ("eval/loss", "optim.learning_rate", "alarm: length", "trials/000", "tpe", result["recipe"])
     assert [text for text in texts if f"<script>{text}</script>" not in page.text] == []
 
 
-def test_a_sweep_without_a_finished_trial_has_a_page_too(files: Files, run: Run, stub: Stub) -> None:
+def test_a_sweep_without_a_finished_trial_still_has_a_report(write_files: Files, run: Run, stub: Stub) -> None:
     stub(fail=[0, 1])
-    recipe, space = files(trials=2)
+    recipe, space = write_files(trials=2)
     assert run(recipe, space).rstrip().endswith("sft-sweep: no trial has finished")
     assert "No trial has finished." in Page(space.parent / "sft-sweep" / "report.html").text

@@ -1,4 +1,4 @@
-"""The file that says what is searched, and the recipe it must fit, before anything runs."""
+"""Tests of validating a search space, alone and against its recipe, before any trial runs."""
 
 from __future__ import annotations
 
@@ -16,30 +16,30 @@ from fairlead.sweep import make_plan
 from fairlead.sweep.space import Parameter, Space, read_space
 
 
-def of(**given: Any) -> Parameter:
-    return Parameter.model_validate(given)
+def make_parameter(**fields: Any) -> Parameter:
+    return Parameter.model_validate(fields)
 
 
 @pytest.mark.parametrize(
     ("parameter", "values", "samples"),
     [
-        (of(choice=["adamw", "lion", None]), ("adamw", "lion", None), ("adamw", "lion", None)),
-        (of(int=[2, 5]), range(2, 6), (2, 5)),
-        (of(int=[2, 8], step=4), range(2, 9, 4), (2, 6)),
-        (of(int=[1, 64], log=True), range(1, 65), (1, 64)),
-        (of(uniform=[0.1, 0.45], step=0.1), [0.1, 0.2, 0.3, 0.4], (0.1, 0.4)),
-        (of(uniform=[0, 1]), None, (0.0, 1.0, pytest.approx(0.618034))),
-        (of(loguniform=[1, 2]), None, (1.0, 2.0, pytest.approx(1.618034))),
+        (make_parameter(choice=["adamw", "lion", None]), ("adamw", "lion", None), ("adamw", "lion", None)),
+        (make_parameter(int=[2, 5]), range(2, 6), (2, 5)),
+        (make_parameter(int=[2, 8], step=4), range(2, 9, 4), (2, 6)),
+        (make_parameter(int=[1, 64], log=True), range(1, 65), (1, 64)),
+        (make_parameter(uniform=[0.1, 0.45], step=0.1), [0.1, 0.2, 0.3, 0.4], (0.1, 0.4)),
+        (make_parameter(uniform=[0, 1]), None, (0.0, 1.0, pytest.approx(0.618034))),
+        (make_parameter(loguniform=[1, 2]), None, (1.0, 2.0, pytest.approx(1.618034))),
     ],
 )
-def test_the_values_of_a_parameter_and_those_a_recipe_is_tried_with(
+def test_a_parameter_lists_its_values_and_its_validation_samples(
     parameter: Parameter, values: Any, samples: tuple[Any, ...]
 ) -> None:
     assert parameter.values == values
     assert tuple(parameter.samples) == samples
 
 
-def test_a_grid_holds_every_combination_once_the_last_key_first() -> None:
+def test_a_grid_contains_every_combination_once_and_varies_the_last_key_fastest() -> None:
     space = {"a": {"choice": ["x", "y"]}, "b": {"int": [1, 3]}}
     grid = Space.model_validate({"metric": "loss", "direction": "minimize", "sampler": "grid", "space": space})
     assert grid.num_trials == 6
@@ -86,13 +86,13 @@ def test_a_grid_holds_every_combination_once_the_last_key_first() -> None:
         ),
     ],
 )
-def test_what_is_wrong_in_a_space_is_named_with_its_line(files: Files, change: dict[str, Any], message: str) -> None:
-    _, space = files(**change)
+def test_an_invalid_space_is_reported_with_its_line(write_files: Files, change: dict[str, Any], message: str) -> None:
+    _, space = write_files(**change)
     with pytest.raises(ConfigError, match=message):
         read_space(space)
 
 
-def test_a_space_that_is_missing_or_no_mapping_is_refused(tmp_path: Path) -> None:
+def test_a_space_that_is_missing_or_not_a_mapping_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="cannot be read"):
         read_space(tmp_path / "space.yaml")
     (tmp_path / "space.yaml").write_text("- 1\n")
@@ -118,17 +118,17 @@ def test_a_space_that_is_missing_or_no_mapping_is_refused(tmp_path: Path) -> Non
         ({"seed.x": {"int": [1, 2]}}, r"seed.x=1: seed.*valid integer|'seed' is a value"),
     ],
 )
-def test_a_key_or_value_that_the_recipe_does_not_take_costs_nothing(
-    files: Files, tmp_path: Path, space: dict[str, Any], message: str
+def test_a_key_or_value_that_the_recipe_rejects_fails_before_anything_is_written(
+    write_files: Files, tmp_path: Path, space: dict[str, Any], message: str
 ) -> None:
-    recipe, path = files(space=space)
+    recipe, path = write_files(space=space)
     with pytest.raises(ConfigError, match=message):
         make_plan(recipe, path, ["train.steps=2"])
-    assert sorted(each.name for each in tmp_path.iterdir()) == ["rows.jsonl", "sft.yaml", "space.yaml"]
+    assert sorted(item.name for item in tmp_path.iterdir()) == ["rows.jsonl", "sft.yaml", "space.yaml"]
 
 
-def test_a_fitting_space_has_a_folder_beside_the_recipes_runs(files: Files, tmp_path: Path) -> None:
-    recipe, space = files()
+def test_the_sweep_folder_is_next_to_the_runs_of_the_recipe(write_files: Files, tmp_path: Path) -> None:
+    recipe, space = write_files()
     plan = make_plan(recipe, space)
     assert plan.folder == tmp_path / "sft-sweep"
     assert make_plan(recipe, space, ["run.name=mine"]).folder == tmp_path / "mine-sweep"
@@ -145,23 +145,23 @@ def test_a_fitting_space_has_a_folder_beside_the_recipes_runs(files: Files, tmp_
         ({"model.scratch": None}, ConfigError, "model.path is required"),
     ],
 )
-def test_a_recipe_without_its_files_is_refused(
-    files: Files, change: dict[str, Any], error: type[FairleadError], message: str
+def test_a_recipe_with_missing_inputs_is_rejected(
+    write_files: Files, change: dict[str, Any], error: type[FairleadError], message: str
 ) -> None:
     with pytest.raises(error, match=message):
-        make_plan(*files(recipe=change))
+        make_plan(*write_files(recipe=change))
 
 
-def test_files_that_are_searched_must_be_there_too(files: Files, tmp_path: Path) -> None:
+def test_files_in_the_search_space_must_exist(write_files: Files, tmp_path: Path) -> None:
     paths = [str(tmp_path / "rows.jsonl"), str(tmp_path / "other.jsonl")]
     with pytest.raises(DataError, match=re.escape(paths[1])):
-        make_plan(*files(recipe={"data.path": None}, space={"data.path": {"choice": paths}}))
+        make_plan(*write_files(recipe={"data.path": None}, space={"data.path": {"choice": paths}}))
 
 
 GUIDE = (Path(__file__).parents[2] / "docs" / "guides" / "sweeps.md").read_text("utf-8")
 
 
-def test_the_space_of_the_guide_fits_the_recipe_it_is_shown_with(tmp_path: Path) -> None:
+def test_the_space_in_the_guide_is_valid_for_its_recipe(tmp_path: Path) -> None:
     (space := tmp_path / "space.yaml").write_text(re.findall(r"```yaml\n(.*?)```", GUIDE, re.DOTALL)[0])
     (data := tmp_path / "pairs.jsonl").touch()
     plan = make_plan("dpo", space, [f"model.path={tmp_path}", f"data.path={data}", "data.eval_fraction=0.1"])
@@ -173,20 +173,20 @@ def test_the_guide_lists_every_setting_of_a_space() -> None:
     assert [name for row in rows for name in re.findall(r"`(\w+)`", row)] == list(Space.model_fields)
 
 
-def test_a_pipeline_is_refused_with_what_to_do(files: Files, tmp_path: Path) -> None:
-    _, space = files()
+def test_a_pipeline_is_rejected_with_a_hint(write_files: Files, tmp_path: Path) -> None:
+    _, space = write_files()
     (tmp_path / "chain.yaml").write_text("stages: {sft: {train: sft}}\n")
-    for given in ("hh-tiny", str(tmp_path / "chain.yaml")):
+    for source in ("hh-tiny", str(tmp_path / "chain.yaml")):
         with pytest.raises(
             ConfigError, match=r"is a pipeline, but a sweep needs a single recipe\nhint: run the pipeline"
         ):
-            make_plan(given, space)
+            make_plan(source, space)
 
 
 def test_a_searched_value_that_needs_a_missing_extra_is_reported_before_the_first_trial(
-    files: Files, monkeypatch: pytest.MonkeyPatch
+    write_files: Files, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(sys.modules, "bitsandbytes", None)
-    recipe, space = files(space={"optim.name": {"choice": ["adamw", "adamw-8bit"]}})
+    recipe, space = write_files(space={"optim.name": {"choice": ["adamw", "adamw-8bit"]}})
     with pytest.raises(ConfigError, match=r"optim\.name=adamw-8bit needs bitsandbytes"):
         make_plan(recipe, space)

@@ -1,4 +1,4 @@
-"""A sweep of real runs, killed in the middle of one and then gone on with by two processes at once."""
+"""Test of a sweep of real runs that is killed during a trial and then resumed by two processes at once."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from fairlead.sweep import sweep
 from fairlead.sweep.plan import acquire_lock
 
 
-def started(recipe: str, space: Path) -> subprocess.Popen[str]:
+def start_sweep(recipe: str, space: Path) -> subprocess.Popen[str]:
     command = [sys.executable, "-m", "fairlead", "sweep", recipe, str(space), "--json"]
     return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
 
@@ -34,34 +34,36 @@ def wait_until(reached: Callable[[], bool], process: subprocess.Popen[str], time
 
 
 @pytest.mark.slow
-def test_a_killed_sweep_is_gone_on_with_by_two_processes_each_trial_trained_once(files: Files, tmp_path: Path) -> None:
+def test_two_processes_resume_a_killed_sweep_and_train_each_trial_once(write_files: Files, tmp_path: Path) -> None:
     rates = [1e-3, 3e-3, 1e30]
     space = {"optim.learning_rate": {"choice": rates}}
     changes = {"train.steps": 60, "train.save_every": 2, "train.num_samples": 0}
-    recipe, space = files(recipe=changes, sampler="grid", trials=None, space=space)
+    recipe, space = write_files(recipe=changes, sampler="grid", trials=None, space=space)
     folder = tmp_path / "sft-sweep"
     runs = [folder / "trials" / f"00{number}" for number in range(3)]
 
-    killed = started(recipe, space)
+    killed = start_sweep(recipe, space)
     wait_until(lambda: (runs[1] / "checkpoints" / "step-000004").is_dir(), killed)
     killed.kill()
     os.kill(int((runs[1] / ".lock").read_text().split()[0]), signal.SIGKILL)
     killed.communicate()
-    whole = left_behind(runs[0])
-    assert {"summary.json", "model/model.safetensors"} <= whole.keys() and not (runs[1] / "summary.json").exists()
+    first_run_files = left_behind(runs[0])
+    assert {"summary.json", "model/model.safetensors"} <= first_run_files.keys() and not (
+        runs[1] / "summary.json"
+    ).exists()
 
-    other = started(recipe, space)
+    other = start_sweep(recipe, space)
     claim = folder / "trials" / ".001.lock"
-    wait_until(lambda: (held := acquire_lock(claim)) is None or held.close() is not None, other)
-    said: list[str] = []
-    result = sweep(recipe, space, say=said.append)
+    wait_until(lambda: (lock := acquire_lock(claim)) is None or lock.close() is not None, other)
+    messages: list[str] = []
+    result = sweep(recipe, space, say=messages.append)
     out, err = other.communicate(timeout=60)
     assert other.returncode == 0, err
     assert json.loads(out)["trials"] == result["trials"]
     assert [line.split(":")[0] for line in err.splitlines() if ": optim" in line] == ["trial 1"]
-    assert [line.split(":")[0] for line in said if ": optim" in line] == ["trial 2"]
+    assert [line.split(":")[0] for line in messages if ": optim" in line] == ["trial 2"]
 
-    assert differing(left_behind(runs[0]), whole) == []
+    assert differing(left_behind(runs[0]), first_run_files) == []
     assert [row["state"] for row in result["trials"]] == ["finished", "finished", "failed"]
     assert [row["parameters"]["optim.learning_rate"] for row in result["trials"]] == rates
     assert "the gradient norm is" in result["trials"][2]["message"]
@@ -69,7 +71,7 @@ def test_a_killed_sweep_is_gone_on_with_by_two_processes_each_trial_trained_once
     assert [log.count("finished after 60 steps") for log in logs] == [1, 1, 0]
     assert "continuing" not in logs[0] and f"continuing {runs[1]} after step" in logs[1]
     rows = [[json.loads(line) for line in (run / "metrics.jsonl").read_text().splitlines()] for run in runs[:2]]
-    assert [[row["step"] for row in each] for each in rows] == [[*range(61)]] * 2
+    assert [[row["step"] for row in run_rows] for run_rows in rows] == [[*range(61)]] * 2
     for row, logged in zip(result["trials"], rows, strict=False):
         assert row["value"] == logged[-1]["eval/loss"]
     assert result["best"]["value"] == min(row["value"] for row in result["trials"][:2])

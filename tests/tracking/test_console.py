@@ -1,3 +1,5 @@
+"""Tests of the progress line and the sample table on the console."""
+
 import io
 import re
 
@@ -15,48 +17,48 @@ class Terminal(io.StringIO):
         return True
 
 
-def at(step, seconds, tokens=0, num_steps=100, **metrics):
+def make_progress(step, seconds, tokens=0, num_steps=100, **metrics):
     names = {name.replace("__", "/"): value for name, value in metrics.items()}
     return Progress(step=step, num_steps=num_steps, metrics=names, tokens=tokens, seconds=seconds)
 
 
-def test_the_line_tells_steps_rates_times_and_the_headline_metrics():
+def test_the_line_shows_steps_rates_times_and_headline_metrics():
     stream = io.StringIO()
     console: Observer = Console("dpo", HEADLINE, stream=stream)
-    console.after_step(at(20, 40.0, tokens=50_000, loss=0.69314, rewards__margins=-1e-5, other=1))
+    console.after_step(make_progress(20, 40.0, tokens=50_000, loss=0.69314, rewards__margins=-1e-5, other=1))
     assert stream.getvalue() == (
         "dpo  20/100  0.5 steps/s  1,250 tokens/s  0:00:40 elapsed  0:02:40 left  loss 0.6931  rewards/margins -1e-05\n"
     )
 
 
-def test_a_metric_reported_now_and_then_stays_in_the_line():
+def test_an_occasionally_reported_metric_stays_in_the_line():
     stream = io.StringIO()
     console = Console("sft", HEADLINE, stream=stream, interval_seconds=0)
-    console.after_step(at(1, 1.0, loss=2.0, eval__loss=3.0))
-    console.after_step(at(2, 2.0, loss=1.0))
+    console.after_step(make_progress(1, 1.0, loss=2.0, eval__loss=3.0))
+    console.after_step(make_progress(2, 2.0, loss=1.0))
     assert stream.getvalue().splitlines()[-1].endswith("left  loss 1  eval/loss 3")
 
 
 def test_the_first_evaluation_does_not_count_towards_the_remaining_time():
     stream = io.StringIO()
     console = Console("ppo", (), stream=stream, interval_seconds=0)
-    console.after_step(at(0, 180.0))
-    console.after_step(at(10, 200.0, tokens=100))
+    console.after_step(make_progress(0, 180.0))
+    console.after_step(make_progress(10, 200.0, tokens=100))
     assert stream.getvalue().splitlines()[-1] == "ppo  10/100  0.5 steps/s  5 tokens/s  0:03:20 elapsed  0:03:00 left"
 
 
-def test_the_rates_are_those_of_the_last_fifty_steps():
+def test_rates_are_computed_over_the_last_fifty_steps():
     stream = io.StringIO()
     console = Console("sft", (), stream=stream)
-    for step in range(1, 101):  # 10 s a step, then 1 s a step
+    for step in range(1, 101):  # Steps take 10 s at first, then 1 s.
         seconds = 10.0 * min(step, 50) + max(step - 50, 0)
-        console.after_step(at(step, seconds, tokens=7 * step, num_steps=160))
+        console.after_step(make_progress(step, seconds, tokens=7 * step, num_steps=160))
     console.close()
     expected = "sft  100/160  1 steps/s  7 tokens/s  0:09:10 elapsed  0:01:00 left"
     assert stream.getvalue().splitlines()[-1] == expected
 
 
-def test_outside_a_terminal_a_plain_line_comes_every_interval_and_at_the_end(monkeypatch):
+def test_outside_a_terminal_a_plain_line_is_printed_at_each_interval_and_at_the_end(monkeypatch):
     now = 1000.0
     monkeypatch.setattr("time.monotonic", lambda: now)
     monkeypatch.setenv("FORCE_COLOR", "1")
@@ -64,7 +66,7 @@ def test_outside_a_terminal_a_plain_line_comes_every_interval_and_at_the_end(mon
     console = Console("sft", HEADLINE, stream=stream, interval_seconds=30)
     for step in range(1, 11):
         now += 10
-        console.after_step(at(step, 10.0 * step, loss=1.0))
+        console.after_step(make_progress(step, 10.0 * step, loss=1.0))
     console.close()
     assert re.findall(r"(\d+)/100", stream.getvalue()) == ["1", "4", "7", "10"]
     assert not re.search(r"[\x00-\x09\x0b-\x1f\x7f]", stream.getvalue())
@@ -73,14 +75,14 @@ def test_outside_a_terminal_a_plain_line_comes_every_interval_and_at_the_end(mon
 def test_the_last_line_is_not_printed_twice():
     stream = io.StringIO()
     console = Console("sft", (), stream=stream)
-    console.after_step(at(1, 1.0, num_steps=1))
+    console.after_step(make_progress(1, 1.0, num_steps=1))
     console.close()
     assert stream.getvalue().count("\n") == 1
 
 
 def test_messages_go_to_stderr_and_never_to_stdout(capsys):
     console = Console("sft", ())
-    console.after_step(at(1, 1.0))
+    console.after_step(make_progress(1, 1.0))
     console.close()
     captured = capsys.readouterr()
     assert captured.out == "" and captured.err.startswith("sft  1/100")
@@ -89,7 +91,7 @@ def test_messages_go_to_stderr_and_never_to_stdout(capsys):
 @pytest.mark.parametrize("stream", [io.StringIO(), Terminal()])
 def test_quiet_prints_nothing(stream):
     console = Console("sft", (), quiet=True, stream=stream)
-    console.after_step(at(1, 1.0))
+    console.after_step(make_progress(1, 1.0))
     console.close()
     assert stream.getvalue() == ""
 
@@ -105,9 +107,9 @@ def test_in_a_terminal_a_live_line_is_redrawn_and_the_last_one_stays(monkeypatch
     monkeypatch.setenv("COLUMNS", "200")
     stream = Terminal()
     console = Console("ppo", HEADLINE, stream=stream)
-    console.after_step(at(1, 1.0, loss=2.0))
+    console.after_step(make_progress(1, 1.0, loss=2.0))
     print("data")
-    console.after_step(at(2, 2.0, loss=1.0))
+    console.after_step(make_progress(2, 2.0, loss=1.0))
     console.close()
     assert "\x1b[?25l" in stream.getvalue() and "\x1b[?25h" in stream.getvalue()  # cursor
     assert stream.getvalue().endswith("ppo  2/100  1 steps/s  0 tokens/s  0:00:02 elapsed  0:01:38 left  loss 1\n")
@@ -118,16 +120,16 @@ def test_a_dumb_terminal_gets_plain_lines(monkeypatch):
     monkeypatch.setenv("TERM", "dumb")
     stream = Terminal()
     console = Console("ppo", (), stream=stream)
-    console.after_step(at(1, 1.0))
+    console.after_step(make_progress(1, 1.0))
     console.close()
     assert "\x1b" not in stream.getvalue() and stream.getvalue().startswith("ppo  1/100")
 
 
-def test_samples_are_shown_as_a_table_with_long_texts_cut():
+def test_samples_are_shown_as_a_table_with_long_texts_truncated():
     stream = io.StringIO()
     rows = [{"step": 40, "prompt": "why? [b]", "response": "x" * 500, "finished": False}] * 6
     print_samples(rows, stream=stream)
-    shown = re.sub(r"[\s│┃]", "", stream.getvalue())
-    assert "samplesatstep40" in shown
-    assert shown.count("[b]") == 4  # markup is text
-    assert (shown.count("x"), shown.count("...")) == (4 * 160, 4)
+    output = re.sub(r"[\s│┃]", "", stream.getvalue())
+    assert "samplesatstep40" in output
+    assert output.count("[b]") == 4  # Markup is printed literally.
+    assert (output.count("x"), output.count("...")) == (4 * 160, 4)

@@ -1,4 +1,4 @@
-"""Phases that take long are shown with what is done of how much; short ones are not."""
+"""Tests that long phases display their progress and short phases print nothing."""
 
 import io
 import re
@@ -22,7 +22,7 @@ def wait_for(stream: io.StringIO, text: str) -> str:
     raise AssertionError(f"{text!r} did not appear in {stream.getvalue()!r}")
 
 
-def test_a_phase_says_what_is_done_of_how_much_and_how_long_it_will_take(monkeypatch):
+def test_a_phase_shows_its_progress_and_remaining_time(monkeypatch):
     now = 100.0
     monkeypatch.setattr("time.monotonic", lambda: now)
     stream = io.StringIO()
@@ -33,7 +33,7 @@ def test_a_phase_says_what_is_done_of_how_much_and_how_long_it_will_take(monkeyp
         assert wait_for(stream, "\n") == "tokenizing  1,000/4,000 records  0:00:20 elapsed  0:01:00 left\n"
 
 
-def test_a_phase_of_unknown_size_says_how_long_it_has_been_at_work():
+def test_a_phase_of_unknown_size_shows_its_elapsed_time():
     stream = io.StringIO()
     with ProgressLines(stream=stream, interval_seconds=0.02)("hashing"):
         assert wait_for(stream, "\n").startswith("hashing  0:00:00 elapsed\n")
@@ -46,7 +46,7 @@ def test_a_short_phase_prints_nothing_and_leaves_no_thread():
     assert (stream.getvalue(), threading.active_count()) == ("", threads)
 
 
-def test_quiet_shows_nothing_and_starts_nothing():
+def test_quiet_prints_nothing_and_starts_no_thread():
     stream, threads = Terminal(), threading.active_count()
     with ProgressLines(stream=stream, quiet=True, interval_seconds=0)("hashing", 3) as advance:
         advance(1)
@@ -54,7 +54,7 @@ def test_quiet_shows_nothing_and_starts_nothing():
     assert stream.getvalue() == ""
 
 
-def test_plain_lines_come_less_often_in_a_long_run(monkeypatch):
+def test_plain_lines_are_printed_less_often_in_a_long_run(monkeypatch):
     now = 0.0
     monkeypatch.setattr("time.monotonic", lambda: now)
     stream = io.StringIO()
@@ -91,7 +91,7 @@ def test_when_piped_phases_and_steps_share_one_line_every_thirty_seconds(monkeyp
     assert third.startswith("run  2/9")
 
 
-def test_in_a_terminal_phases_stand_below_the_line_of_the_steps(monkeypatch):
+def test_in_a_terminal_phases_appear_below_the_step_line(monkeypatch):
     monkeypatch.setenv("TERM", "xterm-256color")
     monkeypatch.setenv("COLUMNS", "200")
     stream = Terminal()
@@ -100,23 +100,23 @@ def test_in_a_terminal_phases_stand_below_the_line_of_the_steps(monkeypatch):
     console.after_step(Progress(step=1, num_steps=2, metrics={}, tokens=0, seconds=1.0))
     with progress("sampling", 8, "responses") as advance:
         advance(2)
-        shown = wait_for(stream, "2/8 responses")
+        output = wait_for(stream, "2/8 responses")
     console.close()
-    assert re.search(r"run  1/2.*\n.*  sampling", shown)
+    assert re.search(r"run  1/2.*\n.*  sampling", output)
     assert stream.getvalue().endswith("left\n")
 
 
-def test_groups_are_counted_once_they_are_done():
+def test_groups_are_counted_after_they_are_processed():
     seen: list[float] = []
 
-    class Shown:
+    class RecordingPhase:
         def __enter__(self):
             return seen.append
 
         def __exit__(self, *_):
             seen.append(-1)
 
-    for group in track_progress([[1, 2], [3]], Shown()):
+    for group in track_progress([[1, 2], [3]], RecordingPhase()):
         seen.append(100 + len(group))
     assert seen == [102, 2, 101, 1, -1]
     with no_progress("anything", 3) as advance:

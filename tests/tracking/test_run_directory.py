@@ -1,3 +1,5 @@
+"""Tests of the run directory: creation, atomic writes, JSONL files, locking and hashes."""
+
 import errno
 import hashlib
 import json
@@ -23,7 +25,7 @@ def run_python(code: str, *arguments: object) -> subprocess.Popen[str]:
     return subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True, env=environment)
 
 
-def test_create_writes_the_recipe_and_returns_a_run_of_the_same_recipe_untouched(tmp_path):
+def test_create_writes_the_recipe_and_leaves_a_run_with_the_same_recipe_unchanged(tmp_path):
     run = RunDirectory.create(tmp_path / "runs" / "a", "seed: 0\n")
     run.append("metrics.jsonl", [{"step": 1}])
     assert run.recipe.read_text() == "seed: 0\n"
@@ -31,12 +33,12 @@ def test_create_writes_the_recipe_and_returns_a_run_of_the_same_recipe_untouched
     assert run.read_jsonl("metrics.jsonl") == [{"step": 1}]
 
 
-def test_create_takes_an_empty_folder_and_one_with_hidden_files_only(tmp_path):
+def test_create_accepts_a_folder_with_only_hidden_files(tmp_path):
     (tmp_path / ".DS_Store").touch()
     assert RunDirectory.create(tmp_path, "seed: 0\n").recipe.exists()
 
 
-def test_create_refuses_a_run_of_another_recipe_and_says_what_can_be_done(tmp_path):
+def test_create_rejects_a_run_with_a_different_recipe_and_gives_a_hint(tmp_path):
     RunDirectory.create(tmp_path / "a", "seed: 0\n")
     with pytest.raises(RunError, match=r"a run with a different recipe: recipe\.yaml") as caught:
         RunDirectory.create(tmp_path / "a", "seed: 1\n")
@@ -44,7 +46,7 @@ def test_create_refuses_a_run_of_another_recipe_and_says_what_can_be_done(tmp_pa
     assert hint in str(caught.value)
 
 
-def test_create_refuses_a_folder_of_other_files_without_offering_to_resume(tmp_path):
+def test_create_rejects_a_folder_of_other_files_without_offering_to_resume(tmp_path):
     for name in "abcde":
         (tmp_path / name).touch()
     with pytest.raises(RunError, match=r"files that do not belong to a run: a, b, c, d \.\.\.") as caught:
@@ -53,13 +55,13 @@ def test_create_refuses_a_folder_of_other_files_without_offering_to_resume(tmp_p
 
 
 @pytest.mark.parametrize("below", [".", "run"])
-def test_create_where_a_file_stands_is_a_run_error(tmp_path, below):
+def test_create_raises_if_the_path_or_its_parent_is_a_file(tmp_path, below):
     (tmp_path / "file").touch()
     with pytest.raises(RunError, match=r"cannot create .*\nhint: .*a file"):
         RunDirectory.create(tmp_path / "file" / below, "seed: 0\n")
 
 
-def test_open_returns_an_existing_run_and_names_the_neighbours_of_a_missing_one(tmp_path):
+def test_open_returns_an_existing_run_and_suggests_siblings_of_a_missing_one(tmp_path):
     run = RunDirectory.create(tmp_path / "first", "seed: 0\n")
     assert RunDirectory.open(tmp_path / "first") == run
     with pytest.raises(RunError, match=r"is not a run") as caught:
@@ -67,7 +69,7 @@ def test_open_returns_an_existing_run_and_names_the_neighbours_of_a_missing_one(
     assert caught.value.hint == f"runs in the same folder: {tmp_path / 'first'}"
 
 
-def test_json_is_written_whole_in_utf8_with_null_for_what_is_not_finite(tmp_path):
+def test_json_is_written_as_utf8_with_null_for_non_finite_values(tmp_path):
     run = RunDirectory(tmp_path)
     value = {"a": float("nan"), "b": [float("inf"), 1.5, ("é", float("-inf"))], "c": {"d": 2}}
     run.write_json("evaluation/metrics.json", value)
@@ -105,24 +107,24 @@ def test_reading_a_missing_file_gives_no_rows(tmp_path):
     assert RunDirectory(tmp_path).read_jsonl("alarms.jsonl") == []
 
 
-@pytest.mark.parametrize("torn", [b'{"step": 3, "lo', b'{"step": 3, "text": "\xc3', b"\0\0\0"])
-def test_a_torn_last_line_is_dropped(tmp_path, torn):
+@pytest.mark.parametrize("incomplete", [b'{"step": 3, "lo', b'{"step": 3, "text": "\xc3', b"\0\0\0"])
+def test_an_incomplete_last_line_is_dropped(tmp_path, incomplete):
     run = RunDirectory(tmp_path)
-    whole = b'{"step": 1}\n{"step": 2}\n'
-    run.metrics.write_bytes(whole + torn)
+    complete = b'{"step": 1}\n{"step": 2}\n'
+    run.metrics.write_bytes(complete + incomplete)
     assert run.read_jsonl("metrics.jsonl") == [{"step": 1}, {"step": 2}]
     run.truncate_after(9)
-    assert run.metrics.read_bytes() == whole
+    assert run.metrics.read_bytes() == complete
 
 
-def test_a_broken_line_before_the_last_is_an_error_that_names_it(tmp_path):
+def test_a_corrupt_line_before_the_last_is_reported_with_its_number(tmp_path):
     run = RunDirectory(tmp_path)
     run.metrics.write_bytes(b'{"step": 1}\n{"step": 2, \n{"step": 3}\n')
     with pytest.raises(RunError, match=r"metrics\.jsonl, line 2 is not JSON"):
         run.read_jsonl("metrics.jsonl")
 
 
-def test_truncate_cuts_the_lines_after_the_step_and_leaves_the_others_byte_for_byte(tmp_path):
+def test_truncate_removes_later_lines_and_keeps_the_others_byte_for_byte(tmp_path):
     run = RunDirectory(tmp_path)
     first = b'{"step": 1,"loss":0.10}\n{ "step": 2, "loss": 1e-1 }\n'
     run.metrics.write_bytes(first + b'{"step": 3}\n')
@@ -135,7 +137,7 @@ def test_truncate_cuts_the_lines_after_the_step_and_leaves_the_others_byte_for_b
     assert run.alarms.stat() == untouched
 
 
-def test_an_append_that_does_not_fit_on_the_disk_leaves_no_half_line(tmp_path):
+def test_an_append_that_does_not_fit_on_the_disk_leaves_no_partial_line(tmp_path):
     run = RunDirectory(tmp_path)
     run.append("metrics.jsonl", [{"step": 1}])
     before = run.metrics.read_bytes()
@@ -150,7 +152,7 @@ def test_an_append_that_does_not_fit_on_the_disk_leaves_no_half_line(tmp_path):
 
 
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="the system has no /dev/full")
-def test_a_full_disk_is_named_with_what_to_do(tmp_path):
+def test_a_full_disk_is_reported_with_a_hint(tmp_path):
     run = RunDirectory(tmp_path)
     run.metrics.symlink_to("/dev/full")
     with pytest.raises(RunError, match="No space left on device\nhint: the disk is full"):
@@ -177,7 +179,7 @@ def test_a_second_process_cannot_take_the_lock_until_the_first_is_dead(tmp_path)
         pass
 
 
-def test_where_the_file_system_has_no_locks_a_warning_takes_their_place(tmp_path, monkeypatch, capsys):
+def test_a_file_system_without_locks_prints_a_warning(tmp_path, monkeypatch, capsys):
     def refuse(file: object, operation: int) -> None:
         raise OSError(errno.ENOSYS, "Function not implemented")
 
@@ -186,12 +188,12 @@ def test_where_the_file_system_has_no_locks_a_warning_takes_their_place(tmp_path
         assert "this file system has no locks" in capsys.readouterr().err
 
 
-def test_the_lock_leaves_the_errors_of_the_run_alone(tmp_path):
+def test_the_lock_propagates_exceptions_unchanged(tmp_path):
     with pytest.raises(FileNotFoundError), RunDirectory(tmp_path).lock():
         raise FileNotFoundError("data.jsonl")
 
 
-def test_file_and_tree_hashes_are_those_of_a_hand_computation(tmp_path):
+def test_file_and_tree_hashes_match_a_hand_computation(tmp_path):
     (tmp_path / "b").mkdir()
     (tmp_path / "b" / "x").write_bytes(b"abc")
     (tmp_path / "a").write_bytes(b"")
@@ -204,7 +206,7 @@ def test_file_and_tree_hashes_are_those_of_a_hand_computation(tmp_path):
     assert tree_sha256(tmp_path) != expected
 
 
-def test_the_hash_of_a_missing_folder_is_an_error_and_not_that_of_an_empty_one(tmp_path):
+def test_hashing_a_missing_folder_raises(tmp_path):
     with pytest.raises(NotADirectoryError):
         tree_sha256(tmp_path / "none")
 
@@ -215,7 +217,7 @@ def test_reading_run_directories_needs_neither_torch_nor_rich():
 
 
 @pytest.mark.parametrize("content", ["{", "", "[1]"])
-def test_a_damaged_json_file_is_named(tmp_path: Path, content: str) -> None:
+def test_a_damaged_json_file_is_reported_by_name(tmp_path: Path, content: str) -> None:
     run = RunDirectory.create(tmp_path / "run", "seed: 0\n")
     (run.path / "manifest.json").write_text(content)
 
@@ -223,12 +225,16 @@ def test_a_damaged_json_file_is_named(tmp_path: Path, content: str) -> None:
         run.read_json("manifest.json")
 
 
-def test_what_killed_processes_were_writing_is_removed_and_nothing_else(tmp_path):
+def test_clear_leftovers_removes_only_partially_written_files(tmp_path):
     run = RunDirectory.create(tmp_path / "run", "seed: 0\n")
     kept = ["recipe.yaml", ".stage.json", "checkpoints/step-000001/manifest.json", "rounds/000/round.json"]
-    torn = [".summary.json.1234.tmp", ".writing-model/config.json", "checkpoints/.writing-step-000002/state.json"]
-    torn += ["rounds/001/.writing-chunk-000.json", "rounds/001/.round.json.1234.tmp"]
-    for name in (*kept, *torn):
+    partial_files = [
+        ".summary.json.1234.tmp",
+        ".writing-model/config.json",
+        "checkpoints/.writing-step-000002/state.json",
+    ]
+    partial_files += ["rounds/001/.writing-chunk-000.json", "rounds/001/.round.json.1234.tmp"]
+    for name in (*kept, *partial_files):
         (run.path / name).parent.mkdir(parents=True, exist_ok=True)
         (run.path / name).touch()
     run.clear_leftovers()

@@ -1,3 +1,5 @@
+"""Tests of the TensorBoard, Weights & Biases, Trackio, MLflow and SwanLab sinks."""
+
 import json
 import os
 import struct
@@ -42,9 +44,8 @@ def write(kind, lines):
 
 
 def run_isolated(tmp_path: Path, code: str, **environment: str):
-    """Runs ``code`` in a process without network or home; returns what it printed as JSON.
-
-    A process of its own, because both trackers read the environment once, when imported.
+    """Run ``code`` in a subprocess without a network or home directory, and return its output parsed as JSON. A
+    subprocess is needed because wandb and trackio read the environment once, at import.
     """
     private = {
         "HOME": tmp_path / "home",
@@ -72,7 +73,7 @@ def run_isolated(tmp_path: Path, code: str, **environment: str):
 
 
 def read_wandb(path: Path):
-    """A .wandb file's records: LevelDB's log format (blocks of 32 KiB) after 7 bytes of header."""
+    """Yield the records of a .wandb file, which is a 7-byte header followed by a LevelDB log of 32 KiB blocks."""
     from wandb.proto.wandb_internal_pb2 import Record  # pyright: ignore[reportAttributeAccessIssue]
 
     data, position, record = path.read_bytes(), 7, b""
@@ -85,18 +86,18 @@ def read_wandb(path: Path):
         _, length, kind = struct.unpack_from("<IHB", data, position)
         record += data[position + 7 : position + 7 + length]
         position += 7 + length
-        if kind in (1, 4):  # full, or last piece
+        if kind in (1, 4):  # A full record, or the last fragment of one.
             yield Record.FromString(record)
             record = b""
 
 
-def wandb_history(records):
+def read_wandb_history(records):
     for record in records:
         if record.WhichOneof("record_type") == "history":
             yield {item.key or "/".join(item.nested_key): json.loads(item.value_json) for item in record.history.item}
 
 
-def tensorboard_scalars(run: RunDirectory):
+def read_tensorboard_scalars(run: RunDirectory):
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
     events = EventAccumulator(str(run.path / "tensorboard")).Reload()
@@ -108,21 +109,21 @@ def open_tensorboard(run: RunDirectory):
     return open_sink("tensorboard", run, project="tests", name="first", settings=SETTINGS)
 
 
-def test_tensorboard_holds_the_values_and_the_settings(tmp_path):
+def test_tensorboard_stores_the_values_and_the_settings(tmp_path):
     run = RunDirectory(tmp_path)
     sink = open_tensorboard(run)
     for step, metrics in LINES.items():
         sink.log(metrics, step)
-    scalars, events = tensorboard_scalars(run)  # before it is closed: each line is flushed
+    scalars, events = read_tensorboard_scalars(run)  # Each line is flushed, so it is readable before closing.
     sink.close()
     assert scalars == {"loss": [(10, 2.5), (20, 1.125)], "eval/loss": [(10, 2.25)]}
     (text,) = events.Tensors("settings/text_summary")
-    shown = text.tensor_proto.string_val[0].decode()
-    assert json.loads(shown.removeprefix("```json\n").removesuffix("\n```")) == SETTINGS
+    markdown = text.tensor_proto.string_val[0].decode()
+    assert json.loads(markdown.removeprefix("```json\n").removesuffix("\n```")) == SETTINGS
 
 
 @pytest.mark.parametrize("kept", [[], [{"step": 10}]])
-def test_tensorboard_forgets_what_was_logged_after_the_checkpoint_of_a_resumed_run(tmp_path, kept):
+def test_tensorboard_discards_values_logged_after_the_checkpoint_on_resume(tmp_path, kept):
     run = RunDirectory(tmp_path)
     first = open_tensorboard(run)
     for step in (10, 20, 30):
@@ -132,12 +133,12 @@ def test_tensorboard_forgets_what_was_logged_after_the_checkpoint_of_a_resumed_r
     second = open_tensorboard(run)
     second.log({"loss": -20.0}, 20)
     second.close()
-    scalars, _ = tensorboard_scalars(run)
+    scalars, _ = read_tensorboard_scalars(run)
     assert scalars["loss"] == [(row["step"], 10.0) for row in kept] + [(20, -20.0)]
 
 
 def test_wandb_writes_an_offline_run_and_a_resumed_run_keeps_its_id(tmp_path):
-    asked = run_isolated(
+    contacted_hosts = run_isolated(
         tmp_path,
         f"""
         write("wandb", {LINES!r})
@@ -146,24 +147,24 @@ def test_wandb_writes_an_offline_run_and_a_resumed_run_keeps_its_id(tmp_path):
         print(json.dumps(asked))
         """,
     )
-    assert asked == []
+    assert contacted_hosts == []
     first, second = sorted((tmp_path / "run" / "wandb").glob("offline-run-*/*.wandb"))
     assert first.name == second.name
     records = list(read_wandb(first))
     history = [
         {key: value for key, value in row.items() if not key.startswith("_") or key == "_step"}
-        for row in wandb_history(records)
+        for row in read_wandb_history(records)
     ]
     assert history == [{"_step": step, **metrics} for step, metrics in LINES.items()]
     (started,) = [r.run for r in records if r.WhichOneof("record_type") == "run"]
     assert (started.project, started.display_name) == ("tests", "first")
     config = {item.key: json.loads(item.value_json) for item in started.config.update}
     assert {key: config[key] for key in SETTINGS} == SETTINGS
-    (resumed,) = wandb_history(read_wandb(second))
+    (resumed,) = read_wandb_history(read_wandb(second))
     assert (resumed["_step"], resumed["loss"]) == (30, 0.5)
 
 
-def test_wandb_online_without_a_key_is_an_error_and_no_question(tmp_path):
+def test_wandb_online_without_a_key_raises_instead_of_prompting(tmp_path):
     message = run_isolated(
         tmp_path,
         """
@@ -177,8 +178,8 @@ def test_wandb_online_without_a_key_is_an_error_and_no_question(tmp_path):
     assert "no API key is set\nhint: run `wandb login`" in message
 
 
-def test_trackio_holds_the_values_locally_and_a_resumed_run_goes_on_there(tmp_path):
-    asked, config, rows = run_isolated(
+def test_trackio_stores_values_locally_and_a_resumed_run_appends_to_them(tmp_path):
+    contacted_hosts, config, rows = run_isolated(
         tmp_path,
         f"""
         import trackio
@@ -192,7 +193,7 @@ def test_trackio_holds_the_values_locally_and_a_resumed_run_goes_on_there(tmp_pa
         print(json.dumps([asked, stored.config, rows]))
         """,
     )
-    assert asked == []
+    assert contacted_hosts == []
     assert {key: config[key] for key in SETTINGS} == SETTINGS
     assert [{k: v for k, v in row.items() if k != "timestamp"} for row in rows] == [
         {"step": step, **metrics} for step, metrics in {**LINES, 30: {"loss": 0.5}}.items()
@@ -207,7 +208,7 @@ def test_trackio_holds_the_values_locally_and_a_resumed_run_goes_on_there(tmp_pa
         ("neptune", "choose from mlflow, swanlab, tensorboard, trackio, wandb"),
     ],
 )
-def test_an_unknown_tracker_is_an_error_with_the_nearest_name(tmp_path, kind, hint):
+def test_an_unknown_tracker_is_reported_with_the_closest_name(tmp_path, kind, hint):
     with pytest.raises(ConfigError, match=f"unknown tracker '{kind}'") as caught:
         open_sink(kind, RunDirectory(tmp_path), project="tests", name="first", settings={})
     assert caught.value.hint == hint
@@ -217,7 +218,7 @@ def test_an_unknown_tracker_is_an_error_with_the_nearest_name(tmp_path, kind, hi
     ("kind", "module"),
     [("tensorboard", "torch.utils.tensorboard"), ("trackio", "trackio"), ("wandb", "wandb")],
 )
-def test_a_missing_package_is_an_error_that_names_the_extra(tmp_path, monkeypatch, kind, module):
+def test_a_missing_package_is_reported_with_an_install_hint(tmp_path, monkeypatch, kind, module):
     monkeypatch.setitem(sys.modules, module, None)
     with pytest.raises(ConfigError, match="is not installed") as caught:
         open_sink(kind, RunDirectory(tmp_path), project="tests", name="first", settings={})
@@ -230,24 +231,24 @@ def test_a_tracker_that_cannot_start_stops_the_run(tmp_path):
         open_tensorboard(RunDirectory(tmp_path))
 
 
-def test_mlflow_and_swanlab_go_on_in_the_run_they_had(tmp_path, monkeypatch):
-    """Stand-ins for both packages note what they are asked."""
+def test_mlflow_and_swanlab_resume_their_existing_run(tmp_path, monkeypatch):
+    """Both packages are replaced by mocks that record their calls."""
     calls: list[tuple[str, dict]] = []
 
-    class Asked:
+    class RecordingModule:
         info = SimpleNamespace(run_id="r1")
 
         def __getattr__(self, name):
-            return lambda *given, **named: calls.append((name, named | dict(enumerate(given)))) or self
+            return lambda *args, **kwargs: calls.append((name, kwargs | dict(enumerate(args)))) or self
 
     (tmp_path / "run").mkdir()
     for kind, start in (("mlflow", "start_run"), ("swanlab", "init")):
-        monkeypatch.setitem(sys.modules, kind, Asked())
+        monkeypatch.setitem(sys.modules, kind, RecordingModule())
         for _ in range(2):
             sink = open_sink(kind, RunDirectory(tmp_path / "run"), project="p", name="n", settings=SETTINGS)
             sink.log({"loss": 1.5}, 10)
             sink.close()
-        starts = [named for name, named in calls if name == start]
+        starts = [kwargs for name, kwargs in calls if name == start]
         assert starts == [{"run_name": "n"}, {"run_id": "r1"}] if kind == "mlflow" else starts[0] == starts[1]
     assert ("log_params", {0: {"algorithm": "sft", "train.learning_rate": "0.001", "train.seed": "3"}}) in calls
-    assert [named["step"] for name, named in calls if name in ("log_metrics", "log")] == [10] * 4
+    assert [kwargs["step"] for name, kwargs in calls if name in ("log_metrics", "log")] == [10] * 4
