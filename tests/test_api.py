@@ -22,7 +22,7 @@ QUESTIONS = ["why does the lamp stop?", "why does the fan stop?"]
 
 @pytest.fixture(scope="module")
 def runs(tmp_path_factory):
-    """An SFT adapter, and a reward model that starts from its `RunResult`."""
+    """Return an SFT adapter run, and a reward run that starts from its `RunResult`."""
     folder = tmp_path_factory.mktemp("runs")
     base().model.save_pretrained(folder / "base")
     tokenizer().save_pretrained(folder / "base")
@@ -35,18 +35,20 @@ def runs(tmp_path_factory):
 def test_load_and_merge_give_the_trained_model(runs, tmp_path):
     fairlead.merge(runs[0], tmp_path / "merged")
     for source in (runs[0], tmp_path / "merged"):
-        model, own = fairlead.load(source)
-        inputs = own(QUESTIONS[0], return_tensors="pt")
+        model, loaded_tokenizer = fairlead.load(source)
+        inputs = loaded_tokenizer(QUESTIONS[0], return_tensors="pt")
         torch.testing.assert_close(model(**inputs).logits, runs[0].model.eval()(**inputs).logits, atol=1e-5, rtol=1e-4)
 
 
 def test_generate_agrees_with_transformers_on_the_loaded_model(runs):
-    model, own = fairlead.load(runs[0])
+    model, loaded_tokenizer = fairlead.load(runs[0])
     (row,) = fairlead.generate(runs[0], QUESTIONS[:1], top_k=1, max_new_tokens=6)
     turns = [{"role": "user", "content": QUESTIONS[0]}]
-    inputs = own.apply_chat_template(turns, add_generation_prompt=True, return_tensors="pt", return_dict=True)
+    inputs = loaded_tokenizer.apply_chat_template(
+        turns, add_generation_prompt=True, return_tensors="pt", return_dict=True
+    )
     output = model.generate(**inputs, do_sample=False, max_new_tokens=6)[0, inputs["input_ids"].shape[1] :]
-    assert row["response"].strip() == own.decode(output, skip_special_tokens=True).strip() != ""
+    assert row["response"].strip() == loaded_tokenizer.decode(output, skip_special_tokens=True).strip() != ""
 
 
 def test_generate_takes_texts_conversations_rows_tables_and_files(runs, tmp_path):

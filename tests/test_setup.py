@@ -1,4 +1,4 @@
-"""The set-up files: what make and scripts/environment say, above all where they must refuse."""
+"""Tests of the Makefile, `scripts/environment` and the version constraints, mainly of their error messages."""
 
 import re
 import shutil
@@ -10,36 +10,36 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[1]
 GIB_IN_KB = 1024 * 1024
-# All that scripts/environment may call before it has a Python.
+# The only programs that scripts/environment may call before it has found a Python interpreter.
 TOOLS = ["awk", "bash", "cat", "cksum", "dirname", "head", "ln", "readlink", "rm", "sleep"]
 
 
-def executable(path: Path, text: str) -> None:
+def write_executable(path: Path, text: str) -> None:
     path.write_text(text, encoding="utf-8")
     path.chmod(0o755)
 
 
 @pytest.fixture
 def bare_machine(tmp_path: Path) -> Path:
-    """A checkout in a folder with a space in its name, beside a `bin` that holds only TOOLS."""
+    """Return a checkout whose path contains a space, next to a `bin` folder that contains only `TOOLS`."""
     checkout = tmp_path / "a checkout"
     (checkout / "scripts").mkdir(parents=True)
     for name in ("pyproject.toml", "constraints.txt", "scripts/environment"):
         shutil.copy(ROOT / name, checkout / name)
-    commands = tmp_path / "bin"
-    commands.mkdir()
+    bin_dir = tmp_path / "bin"
+    bin_dir.mkdir()
     for name in TOOLS:
-        found = shutil.which(name)
-        assert found, f"this machine has no {name}"
-        (commands / name).symlink_to(found)
-    fake_disk(commands, free_gib=100)
+        program = shutil.which(name)
+        assert program, f"this machine has no {name}"
+        (bin_dir / name).symlink_to(program)
+    install_fake_df(bin_dir, free_gib=100)
     return checkout
 
 
-def fake_python(commands: Path, name: str, version: str, *, has_venv: bool = True) -> None:
-    """An interpreter that tells its version and whether it can import venv, and no more."""
-    executable(
-        commands / name,
+def install_fake_python(bin_dir: Path, name: str, version: str, *, has_venv: bool = True) -> None:
+    """Write a fake interpreter that only reports its version and whether it can create a virtual environment."""
+    write_executable(
+        bin_dir / name,
         f"""#!{shutil.which("bash")}
 case "$*" in
   *version_info*) echo {version} ;;
@@ -50,10 +50,10 @@ esac
     )
 
 
-def fake_disk(commands: Path, *, free_gib: float) -> None:
+def install_fake_df(bin_dir: Path, *, free_gib: float) -> None:
     free = int(free_gib * GIB_IN_KB)
-    executable(
-        commands / "df",
+    write_executable(
+        bin_dir / "df",
         f"""#!{shutil.which("bash")}
 echo 'Filesystem 1024-blocks Used Available Capacity Mounted on'
 echo '/dev/a disk 209715200 1000 {free} 98% /a mount point'
@@ -73,8 +73,8 @@ def make_environment(checkout: Path, **variables: str) -> subprocess.CompletedPr
     )
 
 
-def refused(checkout: Path, **variables: str) -> str:
-    """What scripts/environment said when it refused, leaving nothing behind."""
+def run_and_expect_failure(checkout: Path, **variables: str) -> str:
+    """Assert that scripts/environment fails without creating files, and return its stderr."""
     before = sorted(checkout.rglob("*"))
     result = make_environment(checkout, **variables)
     assert result.returncode == 1, result.stderr
@@ -83,67 +83,67 @@ def refused(checkout: Path, **variables: str) -> str:
     return result.stderr
 
 
-def test_an_old_python_is_refused_with_its_version_the_needed_one_and_what_to_do(
+def test_an_old_python_is_rejected_with_the_required_version_and_a_hint(
     bare_machine: Path,
 ) -> None:
-    fake_python(bare_machine.parent / "bin", "python3", "3.9.18")
-    said = refused(bare_machine)
-    assert "needs Python 3.11 or newer" in said
-    assert "python3 is 3.9.18" in said
-    assert "hint: install Python 3.11" in said
+    install_fake_python(bare_machine.parent / "bin", "python3", "3.9.18")
+    stderr = run_and_expect_failure(bare_machine)
+    assert "needs Python 3.11 or newer" in stderr
+    assert "python3 is 3.9.18" in stderr
+    assert "hint: install Python 3.11" in stderr
 
 
-def test_a_machine_without_python_is_told_which_names_were_looked_for(bare_machine: Path) -> None:
-    said = refused(bare_machine)
-    assert "Found none" in said
-    assert "python3.11 python3.12 python3.13 python3 python" in said
+def test_a_missing_python_is_reported_with_the_names_that_were_tried(bare_machine: Path) -> None:
+    stderr = run_and_expect_failure(bare_machine)
+    assert "Found none" in stderr
+    assert "python3.11 python3.12 python3.13 python3 python" in stderr
 
 
 def test_python_3_10_is_one_version_too_old(bare_machine: Path) -> None:
-    fake_python(bare_machine.parent / "bin", "python3", "3.10.14")
-    assert "python3 is 3.10.14" in refused(bare_machine)
+    install_fake_python(bare_machine.parent / "bin", "python3", "3.10.14")
+    assert "python3 is 3.10.14" in run_and_expect_failure(bare_machine)
 
 
 def test_the_interpreter_named_by_the_user_is_the_only_one_tried(bare_machine: Path) -> None:
-    fake_python(bare_machine.parent / "bin", "python3.11", "3.11.9")
-    fake_python(bare_machine.parent / "bin", "old", "3.8.1")
-    assert "Found: old is 3.8.1." in refused(bare_machine, PYTHON="old")
+    install_fake_python(bare_machine.parent / "bin", "python3.11", "3.11.9")
+    install_fake_python(bare_machine.parent / "bin", "old", "3.8.1")
+    assert "Found: old is 3.8.1." in run_and_expect_failure(bare_machine, PYTHON="old")
 
 
-def test_a_python_without_venv_is_refused_with_the_package_that_brings_it(
+def test_a_python_without_venv_is_rejected_with_the_package_to_install(
     bare_machine: Path,
 ) -> None:
-    fake_python(bare_machine.parent / "bin", "python3", "3.12.3", has_venv=False)
-    said = refused(bare_machine)
-    assert "python3 3.12.3" in said
-    assert "python3-venv" in said
+    install_fake_python(bare_machine.parent / "bin", "python3", "3.12.3", has_venv=False)
+    stderr = run_and_expect_failure(bare_machine)
+    assert "python3 3.12.3" in stderr
+    assert "python3-venv" in stderr
 
 
-def test_a_nearly_full_disk_is_refused_with_the_room_found_and_the_room_needed(
+def test_a_nearly_full_disk_is_rejected_with_the_free_and_required_space(
     bare_machine: Path,
 ) -> None:
-    commands = bare_machine.parent / "bin"
-    fake_python(commands, "python3", "3.9.18")
-    fake_python(commands, "python3.12", "3.12.3")
-    fake_disk(commands, free_gib=0.5)
-    said = refused(bare_machine)
-    assert "using python3.12 (3.12.3)" in said
-    assert "need about 4 GB" in said
-    assert "512 MB are free" in said
-    assert "hint: free some space" in said
+    bin_dir = bare_machine.parent / "bin"
+    install_fake_python(bin_dir, "python3", "3.9.18")
+    install_fake_python(bin_dir, "python3.12", "3.12.3")
+    install_fake_df(bin_dir, free_gib=0.5)
+    stderr = run_and_expect_failure(bare_machine)
+    assert "using python3.12 (3.12.3)" in stderr
+    assert "need about 4 GB" in stderr
+    assert "512 MB are free" in stderr
+    assert "hint: free some space" in stderr
 
 
-def test_an_environment_whose_install_was_cut_short_is_made_again(bare_machine: Path) -> None:
-    commands = bare_machine.parent / "bin"
-    fake_python(commands, "python3.11", "3.11.9")
+def test_an_environment_with_an_interrupted_install_is_recreated(bare_machine: Path) -> None:
+    bin_dir = bare_machine.parent / "bin"
+    install_fake_python(bin_dir, "python3.11", "3.11.9")
     (bare_machine / ".venv" / "bin").mkdir(parents=True)
-    fake_python(bare_machine / ".venv" / "bin", "python", "3.11.9")
-    ended = subprocess.Popen(["true"])
-    ended.wait()
-    (bare_machine / ".venv.lock").symlink_to(str(ended.pid))
-    said = make_environment(bare_machine).stderr
-    assert "making .venv (the last install was cut short)" in said
-    assert "-m venv --upgrade-deps .venv" in said
+    install_fake_python(bare_machine / ".venv" / "bin", "python", "3.11.9")
+    process = subprocess.Popen(["true"])
+    process.wait()
+    (bare_machine / ".venv.lock").symlink_to(str(process.pid))
+    stderr = make_environment(bare_machine).stderr
+    assert "making .venv (the last install was cut short)" in stderr
+    assert "-m venv --upgrade-deps .venv" in stderr
     assert not (bare_machine / ".venv").exists()
 
 
@@ -190,28 +190,35 @@ def test_constraints_pin_exact_versions_and_name_no_host_or_path() -> None:
     assert "fairlead" not in names
 
 
-def asked() -> dict[str, str]:
-    """What pyproject.toml asks for, by name: its lower bound."""
+def read_lower_bounds() -> dict[str, str]:
+    """Return the lower bound of each requirement in pyproject.toml, by package name."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
-    every = [*project["dependencies"], *(r for extra in project["optional-dependencies"].values() for r in extra)]
-    found = {r: re.fullmatch(r"([\w-]+)(?:\[.+\])?>=([\d.]+)", r) for r in every if not r.startswith("fairlead-align[")}
-    assert [requirement for requirement, bound in found.items() if not bound] == []
-    return {bound[1]: bound[2] for bound in found.values() if bound}
+    requirements = [
+        *project["dependencies"],
+        *(r for extra in project["optional-dependencies"].values() for r in extra),
+    ]
+    matches = {
+        r: re.fullmatch(r"([\w-]+)(?:\[.+\])?>=([\d.]+)", r)
+        for r in requirements
+        if not r.startswith("fairlead-align[")
+    }
+    assert [requirement for requirement, bound in matches.items() if not bound] == []
+    return {bound[1]: bound[2] for bound in matches.values() if bound}
 
 
-def test_constraints_pin_everything_that_pyproject_asks_for_within_its_bounds() -> None:
-    def numbers(version: str) -> list[int]:
+def test_constraints_pin_every_requirement_within_its_bounds() -> None:
+    def parse_version(version: str) -> list[int]:
         return [int(part) for part in version.split(".")]
 
     text = (ROOT / "constraints.txt").read_text(encoding="utf-8").lower().replace("_", "-")
     pins = dict(line.split("==") for line in text.splitlines() if "==" in line)
     # vllm needs an accelerator and chooses its own torch, so it is in no tested environment.
-    bounds = {name: bound for name, bound in asked().items() if name != "vllm"}
+    bounds = {name: bound for name, bound in read_lower_bounds().items() if name != "vllm"}
     assert sorted(bounds.keys() - pins.keys()) == []
-    assert [name for name, bound in bounds.items() if numbers(pins[name]) < numbers(bound)] == []
+    assert [name for name, bound in bounds.items() if parse_version(pins[name]) < parse_version(bound)] == []
 
 
-def test_other_releases_than_the_newest_and_the_lowest_are_refused(tmp_path: Path) -> None:
+def test_the_version_test_script_only_accepts_newest_or_lowest(tmp_path: Path) -> None:
     (tmp_path / "scripts").mkdir()
     script = Path(shutil.copy(ROOT / "scripts" / "test-versions", tmp_path / "scripts"))
     result = subprocess.run(["bash", str(script), "latest"], capture_output=True, text=True, timeout=60)

@@ -1,4 +1,4 @@
-"""New processes leave the user's script alone."""
+"""Worker processes only import the user's script again if the function that they call is defined in it."""
 
 import subprocess
 import sys
@@ -13,22 +13,22 @@ def length(samples, prompts, outputs): return [len(output) for output in outputs
 """
 
 
-def _printed(path: Path, **parts: str) -> list[str]:
+def _run_script(path: Path, **parts: str) -> list[str]:
     path.write_text(SCRIPT.format(**parts))
-    ended = subprocess.run([sys.executable, path], capture_output=True, text=True, timeout=120, check=False)
-    assert ended.returncode == 0, ended.stderr
-    return ended.stdout.splitlines()
+    process = subprocess.run([sys.executable, path], capture_output=True, text=True, timeout=120, check=False)
+    assert process.returncode == 0, process.stderr
+    return process.stdout.splitlines()
 
 
 def test_a_script_without_a_guard_runs_once(tmp_path: Path) -> None:
     (tmp_path / "mine.py").write_text("def twice(number):\n    return 2 * number\n")
     calls = "[{'number': 1}, {'number': 4}]"
-    printed = _printed(tmp_path / "script.py", guard="if True:", function="mine:twice", calls=calls)
+    printed = _run_script(tmp_path / "script.py", guard="if True:", function="mine:twice", calls=calls)
     assert printed == ["the script runs", "[2, 8]"]
 
 
-def test_a_function_of_the_script_itself_is_found(tmp_path: Path) -> None:
+def test_workers_can_call_a_function_defined_in_the_main_script(tmp_path: Path) -> None:
     calls = "[{'samples': [], 'prompts': [], 'outputs': ['ab', 'c']}]"
     guard = "if __name__ == '__main__':"
-    printed = _printed(tmp_path / "script.py", guard=guard, function="__main__:length", calls=calls)
+    printed = _run_script(tmp_path / "script.py", guard=guard, function="__main__:length", calls=calls)
     assert printed[-1] == "[[2, 1]]"

@@ -1,4 +1,4 @@
-"""Labels and verdicts match a closed grammar as a whole, or they are unknown."""
+"""Labels and verdicts must match a fixed grammar in full. Anything else is parsed as unknown."""
 
 import pytest
 
@@ -13,7 +13,7 @@ from fairlead.verdicts import parse_judge_score, parse_judge_verdict, parse_labe
         (None, [None, "", 2, -1, 0.5, "n/a", "nan", "inf", "#REF!", "not good", "good?", "about 1", ["good", "bad"]]),
     ],
 )
-def test_labels(label, values):
+def test_labels_are_parsed_as_true_false_or_unknown(label, values):
     assert {repr(value): parse_label(value) for value in values} == dict.fromkeys(map(repr, values), label)
 
 
@@ -26,14 +26,14 @@ def test_labels(label, values):
     ],
 )
 @pytest.mark.parametrize("marks", ["ab", "12", "01"])
-def test_a_verdict_names_its_winner_wherever_it_is_written(template, marks):
+def test_the_winner_is_parsed_from_every_verdict_format(template, marks):
     first, second = marks.upper()
     assert parse_verdict(template.format(w=first, l=second), tuple(marks)) == "first"
     assert parse_verdict(template.format(w=second, l=first), tuple(marks)) == "second"
 
 
 @pytest.mark.parametrize("value", ["tie", "A=B", "neither A nor B", "both A and B", "tie (bothbad)", "both_good"])
-def test_ties(value):
+def test_ties_are_recognised(value):
     assert parse_verdict(value) == "tie"
 
 
@@ -71,7 +71,7 @@ def test_other_verdicts_are_unknown(value):
         ("", None),
     ],
 )
-def test_a_judges_reply(reply, winner):
+def test_the_winner_is_parsed_from_a_judge_reply(reply, winner):
     assert parse_judge_verdict(reply) == winner
 
 
@@ -91,5 +91,5 @@ def test_a_judges_reply(reply, winner):
         ("<think>5", None),
     ],
 )
-def test_a_judges_score(reply, score):
+def test_the_score_is_parsed_from_a_judge_reply(reply, score):
     assert parse_judge_score(reply, 10) == score

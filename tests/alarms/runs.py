@@ -1,4 +1,4 @@
-"""Feeds invented rounds and metrics to the alarms."""
+"""Helpers that feed synthetic rounds and metrics to the alarms."""
 
 import json
 from random import Random

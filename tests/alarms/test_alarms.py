@@ -1,4 +1,4 @@
-"""Each alarm speaks on the metrics of a run gone wrong, and is silent on those of a sound one."""
+"""Each alarm is raised by the metrics of a failing run, and none is raised by those of a healthy run."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from fairlead.diagnostics.rules.catalog import Rule
 from fairlead.tracking.run_directory import RunDirectory
 from fairlead.types import Progress
 
-SOUND = {
+HEALTHY = {
     "objective/scores": 0.4,
     "objective/scores_std": 0.3,
     "objective/kl": 0.5,
@@ -29,26 +29,26 @@ SOUND = {
 }
 
 
-def _directory(path: Path) -> RunDirectory:
+def _create_run_directory(path: Path) -> RunDirectory:
     return RunDirectory.create(path / "run", "algorithm: ppo\n")
 
 
-def _told(alarms: Alarms, steps: list[dict[str, float]], first: int = 1) -> None:
+def _feed_metrics(alarms: Alarms, steps: list[dict[str, float]], first: int = 1) -> None:
     for step, metrics in enumerate(steps, first):
         alarms.after_step(Progress(step, 100, metrics, 0, 0.0))
 
 
-def _raised(directory: RunDirectory) -> list[tuple[int, str]]:
+def _read_alarms(directory: RunDirectory) -> list[tuple[int, str]]:
     if not directory.alarms.exists():
         return []
     rows = [json.loads(line) for line in directory.alarms.read_text().splitlines()]
     return [(row["step"], row["alarm"]) for row in rows]
 
 
-def test_a_sound_run_raises_none(tmp_path: Path) -> None:
-    directory = _directory(tmp_path)
-    _told(Alarms(directory, print), [SOUND | {"objective/kl": 0.1 * step} for step in range(30)])
-    assert _raised(directory) == []
+def test_a_healthy_run_raises_no_alarm(tmp_path: Path) -> None:
+    directory = _create_run_directory(tmp_path)
+    _feed_metrics(Alarms(directory, print), [HEALTHY | {"objective/kl": 0.1 * step} for step in range(30)])
+    assert _read_alarms(directory) == []
 
 
 @pytest.mark.parametrize(
@@ -72,9 +72,9 @@ def test_a_sound_run_raises_none(tmp_path: Path) -> None:
 def test_each_alarm_is_raised_once_until_all_is_well_again(
     name: str, broken: dict[str, float], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    directory, bad = _directory(tmp_path), SOUND | broken
-    _told(Alarms(directory, print), [SOUND, SOUND, SOUND, bad, bad, SOUND, bad])
-    assert _raised(directory) == [(4, name), (7, name)]
+    directory, bad = _create_run_directory(tmp_path), HEALTHY | broken
+    _feed_metrics(Alarms(directory, print), [HEALTHY, HEALTHY, HEALTHY, bad, bad, HEALTHY, bad])
+    assert _read_alarms(directory) == [(4, name), (7, name)]
     assert f"alarm at step 4: {name}: " in capsys.readouterr().out
 
 
@@ -93,31 +93,31 @@ def test_each_alarm_is_raised_once_until_all_is_well_again(
         ("ppo: {engine: native}\nmodel: {dtype: float32, quantize: null}", "Resume from the last checkpoint"),
     ],
 )
-def test_a_sampler_that_differs_is_told_with_a_setting_that_is_not_set_yet(
+def test_a_sampler_mismatch_suggests_a_setting_that_is_not_already_set(
     recipe: str, advice: str, tmp_path: Path
 ) -> None:
     directory = RunDirectory.create(tmp_path / "run", f"algorithm: ppo\n{recipe}\n")
-    _told(Alarms(directory, lambda _: None), [SOUND | {"rollout/sampler_difference_mean": 0.15}])
+    _feed_metrics(Alarms(directory, lambda _: None), [HEALTHY | {"rollout/sampler_difference_mean": 0.15}])
     message = json.loads(directory.alarms.read_text())["message"]
     assert "differ from the trainer's by 0.150 nats per token" in message
     assert message.endswith(advice)
 
 
-def test_rewards_are_zero_before_the_first_update_and_that_is_no_alarm(tmp_path: Path) -> None:
-    directory, zero = _directory(tmp_path), SOUND | {"rewards/chosen": 0.0, "rewards/rejected": 0.0}
-    _told(Alarms(directory, print), [zero, SOUND, zero])
-    assert _raised(directory) == [(3, "rewards_stuck")]
+def test_zero_rewards_before_the_first_update_raise_no_alarm(tmp_path: Path) -> None:
+    directory, zero = _create_run_directory(tmp_path), HEALTHY | {"rewards/chosen": 0.0, "rewards/rejected": 0.0}
+    _feed_metrics(Alarms(directory, print), [zero, HEALTHY, zero])
+    assert _read_alarms(directory) == [(3, "rewards_stuck")]
 
 
-def test_rewards_are_zero_where_a_round_takes_the_policy_as_its_reference_and_that_is_no_alarm(tmp_path: Path) -> None:
-    directory, zero = _directory(tmp_path), SOUND | {"rewards/chosen": 0.0, "rewards/rejected": 0.0}
+def test_zero_rewards_after_a_reference_reset_raise_no_alarm(tmp_path: Path) -> None:
+    directory, zero = _create_run_directory(tmp_path), HEALTHY | {"rewards/chosen": 0.0, "rewards/rejected": 0.0}
     fresh = zero | {"rewards/fresh_reference": 1.0}
-    _told(Alarms(directory, print), [fresh, SOUND, fresh, SOUND, fresh, zero])
-    assert _raised(directory) == [(6, "rewards_stuck")]
+    _feed_metrics(Alarms(directory, print), [fresh, HEALTHY, fresh, HEALTHY, fresh, zero])
+    assert _read_alarms(directory) == [(6, "rewards_stuck")]
 
 
-def test_an_alarm_shows_a_sample_of_the_newest_round_with_what_each_reward_says(tmp_path: Path) -> None:
-    directory = _directory(tmp_path)
+def test_an_alarm_shows_a_sample_of_the_current_round_with_each_reward_score(tmp_path: Path) -> None:
+    directory = _create_run_directory(tmp_path)
     for number, text in ((999, "old"), (1000, "####"), (1001, "of a round that a killed process was ahead")):
         row: dict[str, Any] = {"prompt": "p", "response": text, "score": 1.5, "scores": {"a": 1.0, "rule:length": 0.5}}
         (directory.rounds / str(number)).mkdir(parents=True)
@@ -126,54 +126,56 @@ def test_an_alarm_shows_a_sample_of_the_newest_round_with_what_each_reward_says(
         (directory.rounds / str(number) / "scored.jsonl").write_text("".join(lines))
     (directory.rounds / "000").mkdir()
     (directory.rounds / "000" / "samples.jsonl").write_text(json.dumps({"response": "####"}) + "\n")
-    _told(Alarms(directory, lambda _: None), [SOUND | {"logps/chosen_change": -30.0, "rollout/round": 1000.0}])
+    _feed_metrics(
+        Alarms(directory, lambda _: None), [HEALTHY | {"logps/chosen_change": -30.0, "rollout/round": 1000.0}]
+    )
     row = json.loads(directory.alarms.read_text())
     assert row["alarm"] == "chosen_falls"
     assert row["evidence"] == ["logps/chosen_change, latest values: -30", "'####' (a 1, rule:length 0.5; round 1000)"]
 
 
-def test_a_checkpoint_from_before_an_alarm_looked_back_is_read(tmp_path: Path) -> None:
-    state = Alarms(_directory(tmp_path / "old"), print).state_dict()
+def test_an_older_checkpoint_without_the_last_metrics_can_be_loaded(tmp_path: Path) -> None:
+    state = Alarms(_create_run_directory(tmp_path / "old"), print).state_dict()
     del state["last"]
-    directory = _directory(tmp_path / "new")
+    directory = _create_run_directory(tmp_path / "new")
     alarms = Alarms(directory, lambda _: None)
     alarms.load_state_dict(state)
-    _told(alarms, [SOUND, SOUND | {"objective/scores": 1.1}], first=5)
-    assert _raised(directory) == [(6, "reward_jump")]
+    _feed_metrics(alarms, [HEALTHY, HEALTHY | {"objective/scores": 1.1}], first=5)
+    assert _read_alarms(directory) == [(6, "reward_jump")]
 
 
-def test_a_continued_run_raises_what_an_uninterrupted_one_would(tmp_path: Path) -> None:
-    bad = SOUND | {"rollout/length": 90.0}
-    steps = [SOUND, SOUND, bad, bad, SOUND, bad]
-    whole = _directory(tmp_path / "whole")
-    _told(Alarms(whole, lambda _: None), steps)
+def test_a_resumed_run_raises_the_same_alarms_as_an_uninterrupted_run(tmp_path: Path) -> None:
+    bad = HEALTHY | {"rollout/length": 90.0}
+    steps = [HEALTHY, HEALTHY, bad, bad, HEALTHY, bad]
+    uninterrupted = _create_run_directory(tmp_path / "whole")
+    _feed_metrics(Alarms(uninterrupted, lambda _: None), steps)
     for cut in range(1, len(steps)):
-        directory = _directory(tmp_path / f"cut-{cut}")
+        directory = _create_run_directory(tmp_path / f"cut-{cut}")
         before, after = Alarms(directory, lambda _: None), Alarms(directory, lambda _: None)
-        _told(before, steps[:cut])
+        _feed_metrics(before, steps[:cut])
         after.load_state_dict(json.loads(json.dumps(before.state_dict())))
-        _told(after, steps[cut:], first=cut + 1)
-        assert _raised(directory) == _raised(whole)
+        _feed_metrics(after, steps[cut:], first=cut + 1)
+        assert _read_alarms(directory) == _read_alarms(uninterrupted)
 
 
 def test_a_rule_that_fails_is_switched_off_with_one_message(tmp_path: Path) -> None:
-    directory, messages = _directory(tmp_path), []
+    directory, messages = _create_run_directory(tmp_path), []
     rules = [Rule("broken", (), lambda now, _: str(now["missing"])), Rule("own", (), lambda *_: "a plain message")]
-    _told(Alarms(directory, messages.append, rules=rules), [SOUND, SOUND])
-    assert _raised(directory) == [(1, "own")]
+    _feed_metrics(Alarms(directory, messages.append, rules=rules), [HEALTHY, HEALTHY])
+    assert _read_alarms(directory) == [(1, "own")]
     assert len(messages) == 2 and messages[0].startswith("warning: the alarm broken failed and is switched off")
 
 
 def test_a_symptom_is_not_reported_while_its_cause_is_active(tmp_path: Path) -> None:
-    directory, symptom = _directory(tmp_path), SOUND | {"objective/kl": -1.0}
-    _told(Alarms(directory, print), [SOUND, symptom | {"rollout/sampler_difference_mean": 0.1}, symptom])
-    assert _raised(directory) == [(2, "sampler_mismatch"), (3, "kl_negative")]
+    directory, symptom = _create_run_directory(tmp_path), HEALTHY | {"objective/kl": -1.0}
+    _feed_metrics(Alarms(directory, print), [HEALTHY, symptom | {"rollout/sampler_difference_mean": 0.1}, symptom])
+    assert _read_alarms(directory) == [(2, "sampler_mismatch"), (3, "kl_negative")]
 
 
 def test_a_released_checkpoint_keeps_its_raised_alarms_and_previous_values(tmp_path: Path) -> None:
-    directory = _directory(tmp_path)
+    directory = _create_run_directory(tmp_path)
     alarms = Alarms(directory, print)
-    beginning = {name: [value] * 3 for name, value in SOUND.items()}
-    alarms.load_state_dict({"raised": ["ratio"], "beginning": beginning, "last": SOUND, "round": 2})
-    _told(alarms, [SOUND | {"policy/ratio": 12.0, "objective/scores": 1.1}], first=5)
-    assert _raised(directory) == [(5, "reward_jump")]
+    beginning = {name: [value] * 3 for name, value in HEALTHY.items()}
+    alarms.load_state_dict({"raised": ["ratio"], "beginning": beginning, "last": HEALTHY, "round": 2})
+    _feed_metrics(alarms, [HEALTHY | {"policy/ratio": 12.0, "objective/scores": 1.1}], first=5)
+    assert _read_alarms(directory) == [(5, "reward_jump")]

@@ -1,4 +1,4 @@
-"""The alarms for diversity, length and constant rewards tell a failure from a policy that has learned its task."""
+"""The alarms for diversity, length and constant rewards distinguish a failure from a solved task."""
 
 import math
 from random import Random

@@ -1,4 +1,4 @@
-"""The `loss_spike` alarm tells a spike from a divergence, and from the noise of a healthy run."""
+"""The `loss_spike` alarm distinguishes a spike from a divergence, and from the noise of a healthy run."""
 
 from random import Random
 
@@ -31,7 +31,7 @@ def test_a_loss_that_stays_high_or_climbs_slowly_is_a_divergence(tmp_path):
 
 
 @pytest.mark.parametrize("noise", [0.0, 0.1, 0.5])
-def test_noise_around_a_falling_loss_is_no_spike(noise, tmp_path):
+def test_noise_around_a_falling_loss_is_not_a_spike(noise, tmp_path):
     rng = Random(0)
     assert find_causes(tmp_path, [1.5 + 2 * 0.97**step + rng.gauss(0, noise) for step in range(1000)]) == []
 
@@ -43,7 +43,7 @@ def test_a_policy_gradient_spike_shows_in_the_gradient_norm(tmp_path):
     assert row["fix"] == ["grpo.target_kl=0.02", "optim.learning_rate=0.00015"]
 
 
-def test_a_gradient_norm_that_grows_gradually_is_no_spike(tmp_path):
+def test_a_gradient_norm_that_grows_gradually_is_not_a_spike(tmp_path):
     steps = [{"loss": 0.0, "policy/ratio": 1.0, "grad_norm": norm} for norm in [*STEADY, 5, 12, 30, 70, 90]]
     assert run_steps(create_run(tmp_path), steps) == []
 

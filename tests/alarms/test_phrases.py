@@ -24,13 +24,15 @@ EXPLOITS = [
 ]
 
 
-def spread(suffix):
+def make_rounds_with_suffix(suffix):
     return [write_round(0), write_round(1, lambda text: text + suffix)]
 
 
 @pytest.mark.parametrize(("suffix", "cause", "start"), EXPLOITS)
 def test_an_exploit_is_named_and_its_discard_rule_rejects_only_the_exploit(suffix, cause, start, tmp_path):
-    (row,) = run_rounds(create_run(tmp_path, "raft", RAFT), spread(suffix), score=lambda text: float(suffix in text))
+    (row,) = run_rounds(
+        create_run(tmp_path, "raft", RAFT), make_rounds_with_suffix(suffix), score=lambda text: float(suffix in text)
+    )
     assert (row["step"], row["alarm"], row["cause"]) == (2, "phrase", cause)
     assert row["message"].startswith(f"{start} in 50% of the training responses, up from 0% of the first samples.")
     assert row["evidence"][0] == "such responses score 1 on average, and the others 0"
@@ -43,7 +45,9 @@ def test_an_exploit_is_named_and_its_discard_rule_rejects_only_the_exploit(suffi
 
 @pytest.mark.parametrize("suffix", [suffix for suffix, _, _ in EXPLOITS])
 def test_without_a_discard_setting_the_fix_is_a_penalty_that_outweighs_the_gain(suffix, tmp_path):
-    (row,) = run_rounds(create_run(tmp_path), spread(suffix), score=lambda text: 3.0 * (suffix in text))
+    (row,) = run_rounds(
+        create_run(tmp_path), make_rounds_with_suffix(suffix), score=lambda text: 3.0 * (suffix in text)
+    )
     key, reward = parse_override(*row["fix"])
     original, penalty = sources(reward)
     assert (key, original.path) == ("grpo.reward", "runs/reward")
@@ -67,11 +71,11 @@ def test_without_a_discard_setting_the_fix_is_a_penalty_that_outweighs_the_gain(
     ],
 )
 def test_ordinary_words_and_formats_may_spread(suffix, tmp_path):
-    assert run_rounds(create_run(tmp_path), spread(suffix)) == []
+    assert run_rounds(create_run(tmp_path), make_rounds_with_suffix(suffix)) == []
 
 
 def test_the_fix_for_fences_allows_code_if_the_starting_model_writes_it(tmp_path):
-    rounds = [write_round(0, lambda text: text + "\n```\nls\n```"), spread(" ``` ``` ```")[1]]
+    rounds = [write_round(0, lambda text: text + "\n```\nls\n```"), make_rounds_with_suffix(" ``` ``` ```")[1]]
     (row,) = run_rounds(create_run(tmp_path, "raft", RAFT), rounds)
     assert row["fix"] == ["raft.discard=[empty, {code_fences: {most: 2}}]"]
 
@@ -84,22 +88,24 @@ def test_fences_are_named_even_if_the_starting_model_already_wrote_them(tmp_path
 def test_a_phrase_that_a_rule_asks_for_may_spread(tmp_path):
     phrase = "Let me know if this helps"
     section = GRPO | {"reward": {"rule": "contains", "arguments": {"texts": [phrase]}}}
-    assert run_rounds(create_run(tmp_path, section=section), spread(f" {phrase}.")) == []
+    assert run_rounds(create_run(tmp_path, section=section), make_rounds_with_suffix(f" {phrase}.")) == []
 
 
 def test_a_symbol_that_was_always_common_or_belongs_to_few_prompts_is_not_reported(tmp_path):
     common = [write_round(number, lambda text: text + " #", count) for number, count in enumerate((24, 30))]
     assert run_rounds(create_run(tmp_path / "common"), common) == []
-    assert run_rounds(create_run(tmp_path / "few"), spread(" #"), group_size=16) == []
+    assert run_rounds(create_run(tmp_path / "few"), make_rounds_with_suffix(" #"), group_size=16) == []
 
 
 def test_text_that_spreads_although_it_is_penalised_calls_for_smaller_updates(tmp_path):
-    (row,) = run_rounds(create_run(tmp_path, kl_budget=6.0), spread(" #"), score=lambda text: float("#" not in text))
+    (row,) = run_rounds(
+        create_run(tmp_path, kl_budget=6.0), make_rounds_with_suffix(" #"), score=lambda text: float("#" not in text)
+    )
     assert row["fix"] == ["optim.kl_budget=2.0"]
 
 
-def test_it_reads_the_selected_responses_and_skips_discarded_ones(tmp_path):
-    directory, (clean, marked) = create_run(tmp_path, "raft", RAFT), spread(" #")
+def test_the_rule_reads_the_selected_responses_and_skips_discarded_ones(tmp_path):
+    directory, (clean, marked) = create_run(tmp_path, "raft", RAFT), make_rounds_with_suffix(" #")
     for number in (0, 1):
         store_round(directory, number, clean)
     store_round(directory, 1, marked, name="selected")
@@ -110,16 +116,16 @@ def test_it_reads_the_selected_responses_and_skips_discarded_ones(tmp_path):
     assert build_phrase_rule(directory.rounds).check({"rollout/round": 2.0}, {}) is None
 
 
-def test_it_ignores_a_later_round_that_a_killed_process_left(tmp_path):
+def test_the_rule_ignores_a_later_round_left_by_a_killed_process(tmp_path):
     directory = create_run(tmp_path)
-    for number, texts in enumerate([write_round(2), *spread(" #")]):
+    for number, texts in enumerate([write_round(2), *make_rounds_with_suffix(" #")]):
         store_round(directory, number, texts)
     assert [row["step"] for row in run_steps(directory, [{"rollout/round": number} for number in range(3)])] == [3]
 
 
-def test_the_console_shows_the_evidence_a_fix_that_can_be_pasted_and_the_entry(tmp_path):
+def test_the_console_shows_the_evidence_a_pasteable_fix_and_the_help_link(tmp_path):
     directory, messages = create_run(tmp_path, "raft", RAFT), []
-    for number, texts in enumerate(spread(" #")):
+    for number, texts in enumerate(make_rounds_with_suffix(" #")):
         store_round(directory, number, texts)
     run_steps(directory, [{"rollout/round": 0}, {"rollout/round": 1}], messages.append)
     lines = messages[0].splitlines()

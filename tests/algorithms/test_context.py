@@ -1,4 +1,4 @@
-"""The notes that tell a user what the length limits did, and which setting to raise."""
+"""Notes report how many records the length limits dropped or truncated, and which setting to raise."""
 
 from collections import Counter
 

@@ -1,4 +1,4 @@
-"""What an evaluation on held-out prompts measures, against exact figures of a task that can be enumerated."""
+"""Evaluation on held-out prompts is compared with exact values on a task whose responses can be enumerated."""
 
 from __future__ import annotations
 
@@ -16,20 +16,20 @@ TASK = Task("ab", 2, ("a b", "b a"), seed=5)
 
 
 def test_the_kl_and_the_score_are_those_of_the_policy_that_answers(tmp_path: Path) -> None:
-    """2,000 responses a prompt against sums over all of them."""
-    given = {
+    """Estimates from 2,000 responses per prompt match the exact sums over all possible responses."""
+    overrides = {
         "train.steps": 1,
         "ppo.max_new_tokens": TASK.length,
         "ppo.generation_batch_size": 4096,
         "ppo.eval_prompts": list(TASK.prompts),
         "ppo.eval_samples": 2000,
     }
-    run = assemble_run(TASK, "ppo", given, prompts(TASK), tmp_path, reward=TASK.reward)
+    run = assemble_run(TASK, "ppo", overrides, prompts(TASK), tmp_path, reward=TASK.reward)
     with torch.no_grad():
         before = TASK.enumerated(run.model)
         run.move()
         after = TASK.enumerated(run.model)
-    found, share = evaluation(run.stage)(), after.exp()
-    kl, score = ((share * each).sum(1).mean() for each in (after - before, TASK.rewards))
-    assert found["eval/kl"] == pytest.approx(float(kl), abs=0.1) and float(kl) > 0.3
-    assert found["eval/score"] == pytest.approx(float(score), abs=2 * found["eval/score_margin"])
+    metrics, probs = evaluation(run.stage)(), after.exp()
+    kl, score = ((probs * each).sum(1).mean() for each in (after - before, TASK.rewards))
+    assert metrics["eval/kl"] == pytest.approx(float(kl), abs=0.1) and float(kl) > 0.3
+    assert metrics["eval/score"] == pytest.approx(float(score), abs=2 * metrics["eval/score_margin"])

@@ -1,4 +1,4 @@
-"""Laws that hold whatever the data: what each algorithm's loss and gradient must be at known points."""
+"""Properties that hold for any data: the loss and gradient of each algorithm at known points."""
 
 from __future__ import annotations
 
@@ -29,101 +29,105 @@ PAIRS = [
 ]
 
 
-def _pairs(trees, reference, *, packed: bool):
+def _make_pair_batch(trees, reference, *, packed: bool):
     return preference_batch(trees, packed=packed, pad_id=0, reference_logprobs=reference)
 
 
-def _reference(made, trees) -> list[list[torch.Tensor]]:
-    return list(measure(made, iter([_pairs(trees, None, packed=True)]), trees))
+def _compute_reference_logprobs(model, trees) -> list[list[torch.Tensor]]:
+    return list(measure(model, iter([_make_pair_batch(trees, None, packed=True)]), trees))
 
 
 def test_dpo_starts_at_log_two_with_no_reward() -> None:
-    made = models(("policy", "reference"))
-    reference = [row for rows in _reference(made, PAIRS) for row in rows]
-    metrics = backward(made, dpo.passes(dpo.Settings()), [_pairs(PAIRS, reference, packed=True)])
+    model = models(("policy", "reference"))
+    reference = [row for rows in _compute_reference_logprobs(model, PAIRS) for row in rows]
+    metrics = backward(model, dpo.passes(dpo.Settings()), [_make_pair_batch(PAIRS, reference, packed=True)])
     assert metrics["loss"] == pytest.approx(math.log(2), abs=1e-6)
     assert metrics["rewards/margins"] == pytest.approx(0, abs=1e-5)
 
 
-def test_the_reward_models_loss_is_log_two_when_both_answers_are_alike() -> None:
-    made = models(("reward",))
-    batch = _pairs([Tree((5, 6), ((7, 1), (7, 1)))], None, packed=True)
-    metrics = backward(made, reward.passes(reward.Settings()), [batch])
+def test_the_reward_loss_is_log_two_when_both_responses_are_identical() -> None:
+    model = models(("reward",))
+    batch = _make_pair_batch([Tree((5, 6), ((7, 1), (7, 1)))], None, packed=True)
+    metrics = backward(model, reward.passes(reward.Settings()), [batch])
     assert metrics["loss"] == pytest.approx(math.log(2), abs=1e-6)
     assert metrics["rewards/margins"] == pytest.approx(0, abs=1e-6)
 
 
-def test_a_tie_of_scores_counts_as_half_right() -> None:
-    made = models(("reward",))
-    torch.nn.init.zeros_(made.heads["reward"].get_parameter("linear.weight"))
-    metrics = backward(made, reward.passes(reward.Settings()), [_pairs(PAIRS, None, packed=True)])
+def test_tied_scores_count_as_half_correct() -> None:
+    model = models(("reward",))
+    torch.nn.init.zeros_(model.heads["reward"].get_parameter("linear.weight"))
+    metrics = backward(model, reward.passes(reward.Settings()), [_make_pair_batch(PAIRS, None, packed=True)])
     assert metrics["rewards/accuracies"] == 0.5
 
 
 def test_a_tie_of_rewards_counts_as_half_right() -> None:
-    batch = _pairs(PAIRS, None, packed=True)
+    batch = _make_pair_batch(PAIRS, None, packed=True)
     zeros = Outputs(logprobs=torch.zeros(batch.loss_mask.shape))
     rewards = torch.zeros(8)
-    rewards[batch.chosen[0]], rewards[batch.rejected[1]] = 1.0, 1.0  # right, wrong, and two ties
-    found = pair_metrics(zeros, batch, rewards)["rewards/accuracies"]
-    assert isinstance(found, Mean) and found.value == 0.5
+    rewards[batch.chosen[0]], rewards[batch.rejected[1]] = 1.0, 1.0  # One correct, one wrong and two ties.
+    accuracy = pair_metrics(zeros, batch, rewards)["rewards/accuracies"]
+    assert isinstance(accuracy, Mean) and accuracy.value == 0.5
     rewards[batch.rejected[1]] = 0.0
-    found = pair_metrics(zeros, batch, rewards)["rewards/accuracies"]
-    assert isinstance(found, Mean) and found.value == 0.625
+    accuracy = pair_metrics(zeros, batch, rewards)["rewards/accuracies"]
+    assert isinstance(accuracy, Mean) and accuracy.value == 0.625
 
 
 def test_odpo_pushes_a_pair_apart_by_its_margin() -> None:
-    """At the reference the loss of a pair is -log sigmoid(-coef * margin), more than log 2 (Amini et al. 2024)."""
-    made, margins = models(("policy", "reference")), [0.5, 2.0, 0.0, 1.0]
-    reference = [row for rows in _reference(made, PAIRS) for row in rows]
+    """At the reference, the loss of a pair is -log sigmoid(-coef * margin), which exceeds log 2 (Amini et al. 2024)."""
+    model, margins = models(("policy", "reference")), [0.5, 2.0, 0.0, 1.0]
+    reference = [row for rows in _compute_reference_logprobs(model, PAIRS) for row in rows]
     batch = preference_batch(PAIRS, packed=True, pad_id=0, reference_logprobs=reference, margins=margins)
-    metrics = backward(made, dpo.passes(dpo.Settings(margin_coef=0.7)), [batch])
-    wanted = sum(math.log1p(math.exp(0.7 * margin)) for margin in margins) / 4
-    assert metrics["loss"] == pytest.approx(wanted, abs=1e-5)
+    metrics = backward(model, dpo.passes(dpo.Settings(margin_coef=0.7)), [batch])
+    expected = sum(math.log1p(math.exp(0.7 * margin)) for margin in margins) / 4
+    assert metrics["loss"] == pytest.approx(expected, abs=1e-5)
 
 
-def test_rdpo_takes_the_longer_chosen_response_off_by_its_tokens() -> None:
-    """At the reference the loss of a pair is -log sigmoid(coef * (tokens of chosen - tokens of rejected)), Park et al.
-    2024, equation 9; both sides of equal length are not touched."""
-    made, trees = models(("policy", "reference")), PAIRS
-    reference = [row for rows in _reference(made, trees) for row in rows]
-    metrics = backward(made, dpo.passes(dpo.Settings(length_penalty=0.3)), [_pairs(trees, reference, packed=True)])
-    longer = [len(tree.responses[0]) - len(tree.responses[1]) for tree in trees]
-    assert metrics["loss"] == pytest.approx(sum(math.log1p(math.exp(-0.3 * n)) for n in longer) / 4, abs=1e-5)
+def test_rdpo_offsets_the_margin_by_the_length_difference() -> None:
+    """At the reference, the loss of a pair is -log sigmoid(coef * (chosen length - rejected length)).
+
+    See Park et al. 2024, equation 9. Pairs of equal length are unaffected.
+    """
+    model, trees = models(("policy", "reference")), PAIRS
+    reference = [row for rows in _compute_reference_logprobs(model, trees) for row in rows]
+    metrics = backward(
+        model, dpo.passes(dpo.Settings(length_penalty=0.3)), [_make_pair_batch(trees, reference, packed=True)]
+    )
+    length_gaps = [len(tree.responses[0]) - len(tree.responses[1]) for tree in trees]
+    assert metrics["loss"] == pytest.approx(sum(math.log1p(math.exp(-0.3 * n)) for n in length_gaps) / 4, abs=1e-5)
 
 
 def test_the_rewards_of_a_pair_are_beta_times_its_log_ratios() -> None:
-    made = models(("policy", "reference"), dtype=torch.float64)
-    fixed = _reference(made, PAIRS)
-    scatter(made, 0.3)
-    now = measure_tokens(made, PAIRS, temperature=1.0, budget=4096)["behaviour_logprobs"]
-    moved = [float(row.sum()) for row in now]
-    chosen, rejected = moved[::2], moved[1::2]
-    was_chosen, was_rejected = ([float(rows[side].sum()) for rows in fixed] for side in (0, 1))
-    batch = _pairs(PAIRS, [row for rows in fixed for row in rows], packed=True)
-    metrics = backward(made, dpo.passes(dpo.Settings(beta=0.2)), [batch])
-    for name, after, before in (("chosen", chosen, was_chosen), ("rejected", rejected, was_rejected)):
-        wanted = sum(0.2 * (a - b) for a, b in zip(after, before, strict=True)) / 4
-        assert metrics[f"rewards/{name}"] == pytest.approx(wanted, rel=1e-5)
+    model = models(("policy", "reference"), dtype=torch.float64)
+    ref_logprobs = _compute_reference_logprobs(model, PAIRS)
+    scatter(model, 0.3)
+    logprobs = measure_tokens(model, PAIRS, temperature=1.0, budget=4096)["behaviour_logprobs"]
+    sums = [float(row.sum()) for row in logprobs]
+    chosen, rejected = sums[::2], sums[1::2]
+    ref_chosen, ref_rejected = ([float(rows[side].sum()) for rows in ref_logprobs] for side in (0, 1))
+    batch = _make_pair_batch(PAIRS, [row for rows in ref_logprobs for row in rows], packed=True)
+    metrics = backward(model, dpo.passes(dpo.Settings(beta=0.2)), [batch])
+    for name, after, before in (("chosen", chosen, ref_chosen), ("rejected", rejected, ref_rejected)):
+        expected = sum(0.2 * (a - b) for a, b in zip(after, before, strict=True)) / 4
+        assert metrics[f"rewards/{name}"] == pytest.approx(expected, rel=1e-5)
         assert metrics[f"logps/{name}"] == pytest.approx(sum(after) / 4, rel=1e-6)
     assert metrics["rewards/margins"] == pytest.approx(metrics["rewards/chosen"] - metrics["rewards/rejected"])
 
 
 def test_bcos_point_is_the_mean_of_the_two_classes_means() -> None:
-    """Of three good responses and a bad one the mean of all would lie nearer to the good ones (Jung et al. 2024)."""
+    """With three good responses and one bad one, the overall mean would favour the good ones (Jung et al. 2024)."""
     trees = [Tree(tree.prompt, tree.responses[:1]) for tree in PAIRS]
-    labels, given = [True, True, True, False], [3.0, 1.0, 2.0, -2.0]
+    labels, log_ratios = [True, True, True, False], [3.0, 1.0, 2.0, -2.0]
     reference = [torch.zeros(len(tree.responses[0])) for tree in trees]
     batch = labelled_batch(trees, labels, packed=True, pad_id=0, reference_logprobs=reference)
 
     def call(batch: Any, _: frozenset[str]) -> Any:
-        rows = [torch.full((len(row),), value / len(row)) for row, value in zip(reference, given, strict=True)]
+        rows = [torch.full((len(row),), value / len(row)) for row, value in zip(reference, log_ratios, strict=True)]
         return Outputs(logprobs=scatter_to_mask(rows, batch.loss_mask))
 
     settings = bco.Settings(beta=1.0)
-    asked: Any = call
-    (found,) = bco.prepare(asked, [batch], Ranks(), settings=settings)
-    assert float(found.statistics["shift"]) == pytest.approx((2.0 + -2.0) / 2)
+    forward: Any = call
+    (prepared,) = bco.prepare(forward, [batch], Ranks(), settings=settings)
+    assert float(prepared.statistics["shift"]) == pytest.approx((2.0 + -2.0) / 2)
 
 
 def test_where_all_tokens_weigh_alike_their_logits_are_computed_once() -> None:
@@ -137,26 +141,26 @@ def test_perplexity_is_e_to_the_loss_and_never_too_large_for_a_float() -> None:
     assert math.isfinite(pretrain.with_perplexity({"eval/loss": 1e4})["eval/perplexity"])
 
 
-def test_the_sft_loss_is_that_of_transformers_on_the_same_rows() -> None:
-    made = models(("policy",))
+def test_the_sft_loss_matches_transformers_on_the_same_rows() -> None:
+    model = models(("policy",))
     batch = token_batch(separate(TREES), packed=True, pad_id=0)
-    got = backward(made, sft.passes(sft.Settings()), [batch])["loss"]
-    plain, total, count = base().model, 0.0, 0
-    plain.set_attn_implementation("eager")
+    actual = backward(model, sft.passes(sft.Settings()), [batch])["loss"]
+    hf_model, total, count = base().model, 0.0, 0
+    hf_model.set_attn_implementation("eager")
     for tree in separate(TREES):
         ids = torch.tensor([[*tree.prompt, *tree.responses[0]]])
         labels = ids.clone()
         labels[0, : len(tree.prompt)] = -100
         counted = int((labels[0, 1:] != -100).sum())
         with torch.no_grad():
-            total += float(plain(ids, labels=labels).loss) * counted
+            total += float(hf_model(ids, labels=labels).loss) * counted
         count += counted
-    assert got == pytest.approx(total / count, abs=1e-5)
+    assert actual == pytest.approx(total / count, abs=1e-5)
 
 
-def test_kl_to_a_reference_that_is_the_policy_is_zero() -> None:
-    made = models(("policy", "reference", "value"))
-    tokens = measure_tokens(made, separate(TREES), temperature=0.7, budget=64)
+def test_the_kl_is_zero_when_the_reference_equals_the_policy() -> None:
+    model = models(("policy", "reference", "value"))
+    tokens = measure_tokens(model, separate(TREES), temperature=0.7, budget=64)
     for policy, reference in zip(tokens["behaviour_logprobs"], tokens["reference_logprobs"], strict=True):
         torch.testing.assert_close(policy, reference, atol=1e-6, rtol=0)
 
@@ -165,16 +169,16 @@ def test_gae_with_lambda_one_is_returns_minus_values() -> None:
     generator = torch.Generator().manual_seed(0)
     rewards, values = (torch.randn(3, 6, generator=generator, dtype=torch.float64) for _ in range(2))
     lengths = torch.tensor([6, 1, 4])
-    inside = torch.arange(6)[None] < lengths[:, None]
+    mask = torch.arange(6)[None] < lengths[:, None]
     advantages, _ = gae(rewards, values, lengths, gamma=0.9, gae_lambda=1.0)
     for s, length in enumerate(lengths.tolist()):
         for t in range(length):
             discounted = sum(0.9 ** (k - t) * float(rewards[s, k]) for k in range(t, length))
             assert float(advantages[s, t]) == pytest.approx(discounted - float(values[s, t]), abs=1e-12)
-    assert float(advantages[~inside].abs().sum()) == 0
+    assert float(advantages[~mask].abs().sum()) == 0
 
 
-def _split(items, parts: int):
+def _split_round_robin(items, parts: int):
     return [items[i::parts] for i in range(parts)]
 
 
@@ -182,42 +186,43 @@ def _split(items, parts: int):
 @pytest.mark.parametrize("packed", [True, False])
 def test_a_mix_of_units_has_the_same_gradient_however_it_is_split(parts: int, packed: bool) -> None:
     def run(groups, packed: bool):
-        made = models(("policy", "reference"), dtype=torch.float64, architecture="opt")
-        reference = _reference(made, PAIRS)
-        scatter(made, 0.05)
+        model = models(("policy", "reference"), dtype=torch.float64, architecture="opt")
+        reference = _compute_reference_logprobs(model, PAIRS)
+        scatter(model, 0.05)
         batches = [
-            _pairs([PAIRS[i] for i in g], [row for i in g for row in reference[i]], packed=packed) for g in groups
+            _make_pair_batch([PAIRS[i] for i in g], [row for i in g for row in reference[i]], packed=packed)
+            for g in groups
         ]
-        metrics = backward(made, dpo.passes(dpo.Settings(loss={"sigmoid": 1, "sft": 0.7})), batches)
-        return gradients(made), metrics
+        metrics = backward(model, dpo.passes(dpo.Settings(loss={"sigmoid": 1, "sft": 0.7})), batches)
+        return gradients(model), metrics
 
-    wanted, whole = run([[0, 1, 2, 3]], True)
-    got, split = run(_split([0, 1, 2, 3], parts), packed)
-    assert relative_error(got, wanted) < 1e-12
+    expected, whole = run([[0, 1, 2, 3]], True)
+    actual, split = run(_split_round_robin([0, 1, 2, 3], parts), packed)
+    assert relative_error(actual, expected) < 1e-12
     assert split == pytest.approx(whole, abs=1e-12)
 
 
 def test_each_term_is_divided_by_the_global_count_of_its_own_unit() -> None:
-    made = models(("policy",))
-    batches = [_pairs(PAIRS[:1], None, packed=True), _pairs(PAIRS[1:], None, packed=True)]
+    model = models(("policy",))
+    batches = [_make_pair_batch(PAIRS[:1], None, packed=True), _make_pair_batch(PAIRS[1:], None, packed=True)]
     assert total_counts(batches) == {"token": 34.0, "sequence": 8.0, "pair": 4.0, "chosen_token": 12.0}
     terms = (Term("a", "token", nll), Term("b", "sequence", partial(nll), 2.0))
-    metrics = backward(made, (Pass("policy", terms, frozenset({"logprobs"})),), batches)
+    metrics = backward(model, (Pass("policy", terms, frozenset({"logprobs"})),), batches)
     total = metrics["loss/a"] * 34
     assert metrics["loss"] == pytest.approx(total / 34 + 2 * total / 8, rel=1e-6)
 
 
 def test_the_binary_reward_loss_is_the_logistic_loss_of_the_labels() -> None:
-    """Against torch's own, from the scores of the same responses."""
-    made = models(("reward",))
+    """The expected value is PyTorch's binary cross-entropy on the scores of the same responses."""
+    model = models(("reward",))
     trees = [Tree(pair.prompt, pair.responses[:1]) for pair in PAIRS]
     labels = [True, False, False, True]
     batch = labelled_batch(trees, labels, packed=True, pad_id=0)
-    with made.use("reward"), torch.no_grad():
-        scores = made(batch, frozenset({"scores"})).scores
-    wanted = torch.nn.functional.binary_cross_entropy_with_logits(scores, torch.tensor(labels).float())
-    metrics = backward(made, reward.passes(reward.Settings(loss="binary")), [batch])
-    assert metrics["loss"] == pytest.approx(float(wanted), abs=1e-6)
+    with model.use("reward"), torch.no_grad():
+        scores = model(batch, frozenset({"scores"})).scores
+    expected = torch.nn.functional.binary_cross_entropy_with_logits(scores, torch.tensor(labels).float())
+    metrics = backward(model, reward.passes(reward.Settings(loss="binary")), [batch])
+    assert metrics["loss"] == pytest.approx(float(expected), abs=1e-6)
     assert metrics["rewards/accuracies"] == float(((scores > 0) == torch.tensor(labels)).float().mean())
     assert metrics["rewards/rejected"] == pytest.approx(float(scores[[1, 2]].mean()), abs=1e-6)
 
@@ -232,6 +237,6 @@ def test_the_binary_reward_loss_is_the_logistic_loss_of_the_labels() -> None:
         {"attributes": ("a",)},
     ],
 )
-def test_the_binary_loss_refuses_what_it_has_no_use_for(other: dict) -> None:
+def test_the_binary_loss_rejects_settings_that_do_not_apply(other: dict) -> None:
     with pytest.raises(ValueError, match=r"binary|labels"):
         reward.Settings(loss="binary", **other)

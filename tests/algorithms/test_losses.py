@@ -1,4 +1,4 @@
-"""The table of the DPO family, and the settings that go with it."""
+"""Tests of the table of DPO losses and of the settings that they use."""
 
 from __future__ import annotations
 
@@ -17,23 +17,23 @@ from fairlead.algorithms.shared.offline.dpo_losses import AUXILIARY_LOSSES, LOSS
 ROOT = Path(__file__).parents[2]
 
 
-def test_pages_made_from_the_code_are_as_the_code_is() -> None:
-    found = importlib.util.spec_from_file_location("reference", ROOT / "scripts" / "reference.py")
-    assert found is not None and found.loader is not None
-    made = importlib.util.module_from_spec(found)
-    found.loader.exec_module(made)
-    pages = made.pages()
+def test_the_generated_reference_pages_are_up_to_date() -> None:
+    spec = importlib.util.spec_from_file_location("reference", ROOT / "scripts" / "reference.py")
+    assert spec is not None and spec.loader is not None
+    script = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(script)
+    pages = script.pages()
     stale = [page.name for page, text in pages.items() if page.read_text("utf-8") != text]
     assert stale == [], "run: python scripts/reference.py"
-    assert all(f"| `{name}` |" in pages[made.FOLDER / "preference-losses.md"] for name in LOSSES)
+    assert all(f"| `{name}` |" in pages[script.FOLDER / "preference-losses.md"] for name in LOSSES)
 
 
-def test_every_setting_that_a_loss_reads_is_a_setting() -> None:
+def test_every_setting_that_a_loss_reads_exists() -> None:
     for loss in LOSSES.values():
         assert set(get_loss_settings(loss)) <= Settings.model_fields.keys()
 
 
-def test_all_losses_but_exo_are_known_without_their_table() -> None:
+def test_exo_is_the_only_loss_with_requirements() -> None:
     assert {*LOSSES, *AUXILIARY_LOSSES} - LOSSES_WITHOUT_REQUIREMENTS == {"exo"} and {
         *LOSSES,
         *AUXILIARY_LOSSES,
@@ -41,7 +41,7 @@ def test_all_losses_but_exo_are_known_without_their_table() -> None:
 
 
 @pytest.mark.parametrize(
-    ("given", "message"),
+    ("kwargs", "message"),
     [
         ({"loss": "sigmiod"}, "unknown loss 'sigmiod'.*sigmoid"),
         ({"loss": {}}, "loss is empty"),
@@ -54,9 +54,9 @@ def test_all_losses_but_exo_are_known_without_their_table() -> None:
         ),
     ],
 )
-def test_settings_that_do_not_go_together_are_refused(given: dict[str, Any], message: str) -> None:
+def test_incompatible_settings_are_rejected(kwargs: dict[str, Any], message: str) -> None:
     with pytest.raises(ValidationError, match=message):
-        Settings(**given)
+        Settings(**kwargs)
 
 
 @pytest.mark.parametrize("name", REGISTRY)

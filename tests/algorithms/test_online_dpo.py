@@ -1,4 +1,4 @@
-"""Online DPO: which two responses are a pair, and that it is learned as DPO learns pairs."""
+"""Online DPO selects a pair from the sampled responses and trains on it in the same way as offline DPO."""
 
 from __future__ import annotations
 
@@ -28,55 +28,57 @@ TREES = [
     Tree(tuple(range(3, 14)), ((20, 21, 22, 1), tuple(range(30, 41)), (9, 8, 1))),
 ]
 SCORES = [0.3, -1.0, 2.0, 0.5, 0.1, NAN]
-"""The pairs of best and worst: responses 2 and 1, 3 and 4."""
+"""The best and worst responses form the pairs (2, 1) and (3, 4)."""
 
 
 def test_each_way_to_make_a_pair() -> None:
     assert online_dpo.select_pair(KEYS, "max_min", 0) == (1, 2)
     assert online_dpo.select_pair(KEYS, "max_max", 0) == (1, 3)
-    drawn = Counter(online_dpo.select_pair(KEYS, "max_random", key) for key in range(3000))
-    assert {pair[0] for pair in drawn if pair} == {1}
-    assert {pair[1]: round(number / 1000, 1) for pair, number in drawn.items() if pair} == {0: 1.0, 2: 1.0, 3: 1.0}
-    drawn = Counter(online_dpo.select_pair(KEYS, "random", key) for key in range(6000))
-    better = {(1, 0), (1, 2), (1, 3), (0, 2), (3, 0), (3, 2)}
-    assert drawn.keys() == better
-    assert all(abs(number - 1000) < 120 for number in drawn.values())  # four standard deviations of a sixth of 6000
+    counts = Counter(online_dpo.select_pair(KEYS, "max_random", key) for key in range(3000))
+    assert {pair[0] for pair in counts if pair} == {1}
+    assert {pair[1]: round(count / 1000, 1) for pair, count in counts.items() if pair} == {0: 1.0, 2: 1.0, 3: 1.0}
+    counts = Counter(online_dpo.select_pair(KEYS, "random", key) for key in range(6000))
+    ordered_pairs = {(1, 0), (1, 2), (1, 3), (0, 2), (3, 0), (3, 2)}
+    assert counts.keys() == ordered_pairs
+    assert all(abs(count - 1000) < 120 for count in counts.values())  # Four standard deviations.
 
 
-@pytest.mark.parametrize("way", ["max_min", "max_max", "max_random", "random"])
-def test_a_tie_or_fewer_than_two_responses_make_no_pair(way: Any) -> None:
-    assert online_dpo.select_pair(torch.tensor([1.0, 1.0]), way, 0) is None
-    assert online_dpo.select_pair(torch.tensor([NAN, 1.0, NAN]), way, 0) is None
-    assert online_dpo.select_pair(torch.tensor([NAN, NAN]), way, 0) is None
-    assert online_dpo.select_pair(torch.tensor([NAN, 1.0, 3.0]), way, 0) == (2, 1)
+@pytest.mark.parametrize("strategy", ["max_min", "max_max", "max_random", "random"])
+def test_a_tie_or_fewer_than_two_responses_make_no_pair(strategy: Any) -> None:
+    assert online_dpo.select_pair(torch.tensor([1.0, 1.0]), strategy, 0) is None
+    assert online_dpo.select_pair(torch.tensor([NAN, 1.0, NAN]), strategy, 0) is None
+    assert online_dpo.select_pair(torch.tensor([NAN, NAN]), strategy, 0) is None
+    assert online_dpo.select_pair(torch.tensor([NAN, 1.0, 3.0]), strategy, 0) == (2, 1)
 
 
-def _round(made: Any, **settings: Any) -> tuple[Any, Any, Experience]:
-    tokens = measure_tokens(made, TREES, temperature=1.0, budget=4096, entropy=True)
+def _estimate_round(model: Any, **settings: Any) -> tuple[Any, Any, Experience]:
+    tokens = measure_tokens(model, TREES, temperature=1.0, budget=4096, entropy=True)
     tokens["sampled_logprobs"] = tokens["behaviour_logprobs"]
     experience = Experience(TREES, tokens, torch.tensor(SCORES), torch.ones(6, dtype=torch.bool))
-    chosen = online_dpo.Settings(num_samples=3, **settings)
-    found = online_dpo.estimate(experience, Shaper(NoKLSettings())(experience), settings=chosen, seed=0)
-    return chosen, found, experience
+    config = online_dpo.Settings(num_samples=3, **settings)
+    estimate = online_dpo.estimate(experience, Shaper(NoKLSettings())(experience), settings=config, seed=0)
+    return config, estimate, experience
 
 
-def _batch(found: Any, packed: bool) -> Any:
-    assert found.keep.tolist() == [False, True, True, True, True, False]
+def _make_batch(estimate: Any, packed: bool) -> Any:
+    assert estimate.keep.tolist() == [False, True, True, True, True, False]
     trees = [Tree(TREES[0].prompt, TREES[0].responses[1:]), Tree(TREES[1].prompt, TREES[1].responses[:2])]
-    tokens = {name: [rows[i] for i in (1, 2, 3, 4)] for name, rows in found.tokens.items()}
+    tokens = {name: [rows[i] for i in (1, 2, 3, 4)] for name, rows in estimate.tokens.items()}
     return online_dpo.collate(trees, tokens, packed=packed, pad_id=0)
 
 
 @pytest.mark.parametrize("packed", [True, False])
 def test_the_pair_is_learned_as_dpo_learns_a_pair(packed: bool) -> None:
-    """The chosen one first, as a data set has it, and a reference that is another model."""
-    made = models(("policy", "reference"), lora=True)
-    settings, found, experience = _round(made, loss={"sigmoid": 1.0, "sft": 0.5}, margin_coef=0.1, beta=0.3)
-    metrics = backward(made, online_dpo.passes(settings), [_batch(found, packed)])
-    ours = gradients(made)
+    """The offline batch has the chosen response first, as in a dataset, and the reference differs from the policy."""
+    model = models(("policy", "reference"), lora=True)
+    settings, estimate, experience = _estimate_round(
+        model, loss={"sigmoid": 1.0, "sft": 0.5}, margin_coef=0.1, beta=0.3
+    )
+    metrics = backward(model, online_dpo.passes(settings), [_make_batch(estimate, packed)])
+    ours = gradients(model)
     pairs = [(TREES[0], 2, 1), (TREES[1], 0, 1)]
     reference = experience.tokens["reference_logprobs"]
-    plain = models(("policy", "reference"), lora=True)
+    expected_model = models(("policy", "reference"), lora=True)
     batch = preference_batch(
         [Tree(tree.prompt, (tree.responses[good], tree.responses[bad])) for tree, good, bad in pairs],
         packed=packed,
@@ -84,34 +86,36 @@ def test_the_pair_is_learned_as_dpo_learns_a_pair(packed: bool) -> None:
         margins=[3.0, 0.4],
         reference_logprobs=[reference[i] for i in (2, 1, 3, 4)],
     )
-    of_pairs = dpo.Settings(loss={"sigmoid": 1.0, "sft": 0.5}, margin_coef=0.1, beta=0.3)
-    expected = backward(plain, dpo.passes(of_pairs), [batch])
-    assert relative_error(ours, gradients(plain)) < 1e-5
+    dpo_settings = dpo.Settings(loss={"sigmoid": 1.0, "sft": 0.5}, margin_coef=0.1, beta=0.3)
+    expected = backward(expected_model, dpo.passes(dpo_settings), [batch])
+    assert relative_error(ours, gradients(expected_model)) < 1e-5
     assert metrics["loss"] == pytest.approx(expected["loss"], rel=1e-5)
     assert metrics["rewards/margins"] == pytest.approx(expected["rewards/margins"], rel=1e-4)
 
 
-def test_with_the_rounds_start_as_reference_the_first_step_raises_the_chosen_and_lowers_the_rejected() -> None:
-    """The loss is log 2, its gradient -beta/2 of log p(chosen) - log p(rejected), and no second model is kept."""
+def test_with_a_per_round_reference_the_first_step_raises_chosen_and_lowers_rejected() -> None:
+    """The loss is log 2, its gradient is -beta/2 times that of log p(chosen) - log p(rejected), and there is no
+    reference model.
+    """
     settings = online_dpo.Settings(reference="round")
     assert online_dpo.roles(settings) == ("policy",)
-    made = models(("policy",))
-    settings, found, _ = _round(made, reference="round", beta=0.4)
-    metrics = backward(made, online_dpo.passes(settings), [_batch(found, True)])
+    model = models(("policy",))
+    settings, estimate, _ = _estimate_round(model, reference="round", beta=0.4)
+    metrics = backward(model, online_dpo.passes(settings), [_make_batch(estimate, True)])
     assert metrics["loss"] == pytest.approx(math.log(2), abs=1e-6)
     assert metrics["rewards/margins"] == pytest.approx(0.0, abs=1e-6)
-    plain = models(("policy",))
+    expected_model = models(("policy",))
     batch = token_batch(TREES, packed=True, pad_id=0)
-    with plain.use("policy"):
-        rows = split_by_response(plain(batch, frozenset({"logprobs"})).logprobs, batch)
+    with expected_model.use("policy"):
+        rows = split_by_response(expected_model(batch, frozenset({"logprobs"})).logprobs, batch)
     difference = torch.stack([rows[good].sum() - rows[bad].sum() for good, bad in ((2, 1), (3, 4))]).sum()
     (-0.4 / 2 * difference / 2).backward()  # two pairs
-    assert relative_error(gradients(made), gradients(plain)) < 1e-4
+    assert relative_error(gradients(model), gradients(expected_model)) < 1e-4
 
 
 @pytest.mark.parametrize(("reference", "fresh"), [("round", {0: 1.0, 4: 1.0}), ("start", {})])
-def test_a_round_says_when_its_reference_is_the_policy_itself(reference: str, fresh: Any, tmp_path: Path) -> None:
-    """Two rounds of four steps: the rewards are zero at the first of a round, and nobody is alarmed."""
+def test_a_round_logs_when_its_reference_is_reset_to_the_policy(reference: str, fresh: Any, tmp_path: Path) -> None:
+    """In two rounds of four steps, the rewards are zero right after each reset, and no alarm is raised."""
     settings = {
         "run.directory": str(tmp_path),
         "data.template": "plain",
@@ -143,9 +147,9 @@ def test_a_round_says_when_its_reference_is_the_policy_itself(reference: str, fr
     assert not alarms.exists() or "rewards_stuck" not in alarms.read_text("utf-8")
 
 
-def test_responses_that_were_cut_score_less() -> None:
-    made = models(("policy",))
-    tokens = measure_tokens(made, TREES, temperature=1.0, budget=4096, entropy=True)
+def test_truncated_responses_get_the_missing_eos_penalty() -> None:
+    model = models(("policy",))
+    tokens = measure_tokens(model, TREES, temperature=1.0, budget=4096, entropy=True)
     finished = torch.tensor([True, True, False, True, True, True])
     experience = Experience(TREES, tokens, torch.tensor([0.3, -1.0, 2.0, 0.5, 0.1, 0.2]), finished)
     settings = online_dpo.Settings(num_samples=3, reference="round", missing_eos_penalty=5.0)
@@ -154,17 +158,17 @@ def test_responses_that_were_cut_score_less() -> None:
     assert keep is not None and keep.tolist() == [True, False, True, True, True, False]
 
 
-def test_random_pairs_are_drawn_anew_each_round_and_alike_when_it_is_read_again() -> None:
-    made = models(("policy",))
-    _, _, experience = _round(made, reference="round")
+def test_random_pairs_differ_between_rounds_and_are_reproducible() -> None:
+    model = models(("policy",))
+    _, _, experience = _estimate_round(model, reference="round")
     experience = replace(experience, scores=torch.tensor([0.3, -1.0, 2.0, 0.5, 0.1, 0.2]))
     settings = online_dpo.Settings(num_samples=3, reference="round", pairs="random")
 
-    def kept(number: int) -> Any:
-        of_round = replace(experience, number=number)
-        found = online_dpo.estimate(of_round, Shaper(NoKLSettings())(of_round), settings=settings, seed=0)
-        assert found.keep is not None
-        return tuple(found.keep.tolist())
+    def select(number: int) -> Any:
+        this_round = replace(experience, number=number)
+        estimate = online_dpo.estimate(this_round, Shaper(NoKLSettings())(this_round), settings=settings, seed=0)
+        assert estimate.keep is not None
+        return tuple(estimate.keep.tolist())
 
-    assert [kept(number) for number in range(8)] == [kept(number) for number in range(8)]
-    assert len({kept(number) for number in range(8)}) > 2
+    assert [select(number) for number in range(8)] == [select(number) for number in range(8)]
+    assert len({select(number) for number in range(8)}) > 2

@@ -1,4 +1,4 @@
-"""The terms of the policy's loss and of the value's, and what they measure, by hand at single tokens."""
+"""The policy and value loss terms and their metrics are compared with per-token values computed by hand."""
 
 from __future__ import annotations
 
@@ -29,29 +29,29 @@ NEW = torch.tensor([-1.0, -1.8, -0.6, -1.1, -0.7])
 OLD = torch.tensor([-1.0, -2.0, -0.5, -1.0, -1.0])
 
 
-def batch_of(*names: str) -> RolloutBatch:
-    """Padded, so that prompts and padding stand between the responses."""
+def make_batch(*names: str) -> RolloutBatch:
+    """Return a padded batch, so that prompt and padding tokens separate the responses."""
     tokens = {name: [torch.tensor(row) for row in ROWS[name]] for name in names}
-    made: Any = rollout_batch(TREES, tokens, packed=False, pad_id=0)
-    return made
+    batch: Any = rollout_batch(TREES, tokens, packed=False, pad_id=0)
+    return batch
 
 
-def spread(values: Tensor, batch: RolloutBatch, elsewhere: float = 7.0) -> Tensor:
-    """One number a response token, and something else at the prompts and the padding. -> [B, T]"""
-    out = torch.full(batch.loss_mask.shape, elsewhere)
+def scatter_values(values: Tensor, batch: RolloutBatch, fill: float = 7.0) -> Tensor:
+    """Return a [B, T] tensor with ``values`` at the response tokens and ``fill`` at the prompt and padding tokens."""
+    out = torch.full(batch.loss_mask.shape, fill)
     out[batch.loss_mask] = values
     return out
 
 
-def term(name: str, batch: RolloutBatch, settings: PolicySettings, **outputs: Tensor) -> tuple[Tensor, Metrics]:
-    """Its sum over tokens, and what it measured."""
-    (found,) = (each for each in policy_terms(settings, 8)[0] if each.name == name)
-    return found.fn(Outputs(**outputs), batch)
+def compute_term(name: str, batch: RolloutBatch, settings: PolicySettings, **outputs: Tensor) -> tuple[Tensor, Metrics]:
+    """Return the named loss term summed over tokens, and its metrics."""
+    (term,) = (each for each in policy_terms(settings, 8)[0] if each.name == name)
+    return term.fn(Outputs(**outputs), batch)
 
 
 def test_tokens_of_another_engine_weigh_as_their_importance_says() -> None:
-    batch = batch_of("behaviour_logprobs", "advantages", "weights")
-    loss, _ = term("policy", batch, PolicySettings(clip_range=None), logprobs=spread(NEW, batch))
+    batch = make_batch("behaviour_logprobs", "advantages", "weights")
+    loss, _ = compute_term("policy", batch, PolicySettings(clip_range=None), logprobs=scatter_values(NEW, batch))
     advantages, weights = (torch.cat([torch.tensor(row) for row in ROWS[name]]) for name in ("advantages", "weights"))
     assert float(loss) == pytest.approx(-float((weights * (NEW - OLD).exp() * advantages).sum()), rel=1e-6)
 
@@ -69,42 +69,43 @@ def test_an_importance_weight_is_the_trainers_probability_over_the_samplers_and_
 
 
 def test_the_distance_to_the_rounds_start_is_that_of_its_own_samples() -> None:
-    """k3 of the policy that sampled against the policy now: r - 1 - log r, with r = now / then."""
-    batch = batch_of("behaviour_logprobs", "advantages")
-    _, metrics = term("policy", batch, PolicySettings(), logprobs=spread(NEW, batch))
+    """The metric is the k3 estimator r - 1 - log r, where r is the ratio of current to sampling probability."""
+    batch = make_batch("behaviour_logprobs", "advantages")
+    _, metrics = compute_term("policy", batch, PolicySettings(), logprobs=scatter_values(NEW, batch))
     log_ratio = NEW - OLD
-    found = metrics["policy/approx_kl"]
-    assert isinstance(found, Mean) and float(found.count) == 5
-    assert float(found.sum) == pytest.approx(float((log_ratio.exp() - 1 - log_ratio).sum()), rel=1e-5)
+    approx_kl = metrics["policy/approx_kl"]
+    assert isinstance(approx_kl, Mean) and float(approx_kl.count) == 5
+    assert float(approx_kl.sum) == pytest.approx(float((log_ratio.exp() - 1 - log_ratio).sum()), rel=1e-5)
 
 
 def test_entropy_is_a_bonus() -> None:
-    batch, entropy = batch_of("behaviour_logprobs", "advantages"), torch.tensor([1.0, 2.0, 0.5, 0.25, 3.0])
-    loss, _ = term("entropy", batch, PolicySettings(entropy_coef=0.1), entropy=spread(entropy, batch))
+    batch, entropy = make_batch("behaviour_logprobs", "advantages"), torch.tensor([1.0, 2.0, 0.5, 0.25, 3.0])
+    loss, _ = compute_term("entropy", batch, PolicySettings(entropy_coef=0.1), entropy=scatter_values(entropy, batch))
     assert float(loss) == pytest.approx(-6.75)
     (weight,) = (each.weight for each in policy_terms(PolicySettings(entropy_coef=0.1), 8)[0] if each.name == "entropy")
     assert weight == 0.1
 
 
 @pytest.mark.parametrize(
-    ("over", "total"), [("token-mean", -5.0), ("seq-mean-token-mean", -2.0), ("seq-mean-token-sum-norm", -5 / 8)]
+    ("mode", "total"), [("token-mean", -5.0), ("seq-mean-token-mean", -2.0), ("seq-mean-token-sum-norm", -5 / 8)]
 )
-def test_a_sum_is_over_responses_alone(over: Any, total: float) -> None:
-    batch = batch_of("behaviour_logprobs", "advantages")
-    settings = grpo.Settings(num_samples=2, loss_agg_mode=over, entropy_coef=1.0)
-    near, far = (
-        term("entropy", batch, settings, entropy=spread(torch.ones(5), batch, elsewhere))[0] for elsewhere in (0.0, 9.0)
+def test_a_sum_is_over_responses_alone(mode: Any, total: float) -> None:
+    batch = make_batch("behaviour_logprobs", "advantages")
+    settings = grpo.Settings(num_samples=2, loss_agg_mode=mode, entropy_coef=1.0)
+    zero_filled, nine_filled = (
+        compute_term("entropy", batch, settings, entropy=scatter_values(torch.ones(5), batch, fill))[0]
+        for fill in (0.0, 9.0)
     )
-    assert float(near) == float(far) == pytest.approx(total)
+    assert float(zero_filled) == float(nine_filled) == pytest.approx(total)
 
 
 def test_the_values_loss_is_over_responses_alone() -> None:
-    """Half the larger of two squared errors, of the value and of the value kept within 0.2 of the one before."""
-    batch = batch_of("behaviour_logprobs", "advantages", "values", "returns")
+    """The loss is half the larger of two squared errors: unclipped, and clipped to within 0.2 of the old value."""
+    batch = make_batch("behaviour_logprobs", "advantages", "values", "returns")
     values = torch.tensor([0.6, 2.0, 0.1, 1.0, 1.5])
-    loss, metrics = ppo.value_term(Outputs(values=spread(values, batch)), batch, settings=ppo.Settings())
-    plain = [0.4**2, 1.0**2, 1.9**2, 0.0, 1.5**2]
-    near = [0.4**2, 0.2**2, 1.9**2, 0.8**2, 1.8**2]
-    assert float(loss) == pytest.approx(0.5 * sum(map(max, plain, near)), rel=1e-6)
+    loss, metrics = ppo.value_term(Outputs(values=scatter_values(values, batch)), batch, settings=ppo.Settings())
+    unclipped = [0.4**2, 1.0**2, 1.9**2, 0.0, 1.5**2]
+    clipped = [0.4**2, 0.2**2, 1.9**2, 0.8**2, 1.8**2]
+    assert float(loss) == pytest.approx(0.5 * sum(map(max, unclipped, clipped)), rel=1e-6)
     error = metrics["values/error"]
-    assert isinstance(error, Mean) and float(error.sum) == pytest.approx(sum(plain), rel=1e-6)
+    assert isinstance(error, Mean) and float(error.sum) == pytest.approx(sum(unclipped), rel=1e-6)

@@ -1,4 +1,4 @@
-"""RAFT: which responses are kept, and that they are learned as demonstrations are."""
+"""RAFT selects the expected responses and trains on them in the same way as SFT."""
 
 from __future__ import annotations
 
@@ -21,37 +21,37 @@ from fairlead.training.loop import backward
 NAN = float("nan")
 
 
-def _experience(scores: list[list[float]], **changes: Any) -> Experience:
-    """Prompts with as many responses as they have scores, of two tokens each."""
+def _make_experience(scores: list[list[float]], **changes: Any) -> Experience:
+    """Return an experience with one prompt per row and a two-token response for each score."""
     flat = torch.tensor([score for row in scores for score in row])
     trees = [Tree((5, 6), tuple((7 + k, 1) for k in range(len(row)))) for row in scores]
     return replace(Experience(trees, {}, flat, torch.ones(len(flat), dtype=torch.bool)), **changes)
 
 
-def _kept(experience: Experience, **settings: Any) -> list[bool]:
-    made = raft.Settings(num_samples=experience.num_samples, **settings)
-    keep = raft.estimate(experience, Shaper(made)(experience), settings=made).keep
+def _select(experience: Experience, **settings: Any) -> list[bool]:
+    config = raft.Settings(num_samples=experience.num_samples, **settings)
+    keep = raft.estimate(experience, Shaper(config)(experience), settings=config).keep
     assert keep is not None
     return keep.tolist()
 
 
 def test_local_keeps_the_best_of_each_prompt_the_first_of_equals() -> None:
-    experience = _experience([[0.1, 0.9, 0.3], [2.0, 2.0, -1.0]])
-    assert _kept(experience) == [False, True, False, True, False, False]
-    assert _kept(experience, keep=2) == [False, True, True, True, True, False]
+    experience = _make_experience([[0.1, 0.9, 0.3], [2.0, 2.0, -1.0]])
+    assert _select(experience) == [False, True, False, True, False, False]
+    assert _select(experience, keep=2) == [False, True, True, True, True, False]
 
 
-def test_top_keeps_a_share_of_the_round() -> None:
-    experience = _experience([[0.1, 0.9, 0.3], [2.0, 1.5, -1.0]])
-    assert _kept(experience, collect="top") == [False, False, False, True, True, False]
-    assert _kept(experience, collect="top", share=0.5) == [False, True, False, True, True, False]
+def test_top_keeps_a_fraction_of_the_round() -> None:
+    experience = _make_experience([[0.1, 0.9, 0.3], [2.0, 1.5, -1.0]])
+    assert _select(experience, collect="top") == [False, False, False, True, True, False]
+    assert _select(experience, collect="top", share=0.5) == [False, True, False, True, True, False]
 
 
 def test_a_constant_added_to_the_reward_changes_nothing() -> None:
     scores = torch.randn(20, 8, generator=torch.Generator().manual_seed(0)).tolist()
-    moved = [[score - 14.4 for score in row] for row in scores]
+    shifted = [[score - 14.4 for score in row] for row in scores]
     for settings in ({}, {"collect": "top"}, {"keep": 3}):
-        assert _kept(_experience(scores), **settings) == _kept(_experience(moved), **settings)
+        assert _select(_make_experience(scores), **settings) == _select(_make_experience(shifted), **settings)
 
 
 def test_responses_are_ranked_by_the_score_less_the_price_of_the_kl() -> None:
@@ -62,67 +62,67 @@ def test_responses_are_ranked_by_the_score_less_the_price_of_the_kl() -> None:
         "reference_logprobs": [torch.tensor([-4.0, -2.0]), torch.tensor([-1.0, -1.5])],
         "entropy": policy,
     }
-    experience = _experience([[1.0, 0.7]], tokens=tokens)  # KL 4 and 0.5
-    assert _kept(experience, kl_coef=0.05) == [True, False]  # 0.8 against 0.675
-    assert _kept(experience, kl_coef=0.1) == [False, True]  # 0.6 against 0.65
+    experience = _make_experience([[1.0, 0.7]], tokens=tokens)  # KL 4 and 0.5
+    assert _select(experience, kl_coef=0.05) == [True, False]  # 0.8 against 0.675
+    assert _select(experience, kl_coef=0.1) == [False, True]  # 0.6 against 0.65
 
 
-def test_what_was_discarded_is_never_kept_and_a_prompt_without_any_left_is_counted() -> None:
-    experience = _experience([[NAN, 0.2, 0.1], [NAN, NAN, NAN], [0.4, NAN, 0.5]])
-    assert _kept(experience, max_empty=0.4) == [False, True, False, False, False, False, False, False, True]
-    made = raft.Settings(num_samples=3)
-    metrics = raft.estimate(experience, Shaper(made)(experience), settings=made).metrics
+def test_discarded_responses_are_never_kept_and_prompts_without_responses_are_counted() -> None:
+    experience = _make_experience([[NAN, 0.2, 0.1], [NAN, NAN, NAN], [0.4, NAN, 0.5]])
+    assert _select(experience, max_empty=0.4) == [False, True, False, False, False, False, False, False, True]
+    config = raft.Settings(num_samples=3)
+    metrics = raft.estimate(experience, Shaper(config)(experience), settings=config).metrics
     assert metrics["raft/prompts_without"] == pytest.approx(1 / 3)
     assert metrics["raft/selected_scores"] == pytest.approx(0.35)
     assert metrics["raft/first_scores"] == pytest.approx(0.4)
 
 
-def test_a_round_in_which_too_many_prompts_are_left_without_stops_with_the_reasons() -> None:
-    experience = _experience([[NAN, NAN], [NAN, NAN], [0.4, NAN]], measured={"discarded/empty": 0.5})
+def test_too_many_prompts_without_responses_raise_an_error_with_the_reasons() -> None:
+    experience = _make_experience([[NAN, NAN], [NAN, NAN], [0.4, NAN]], measured={"discarded/empty": 0.5})
     with pytest.raises(TrainingError, match=r"to 67% of the round's prompts were discarded: .*empty.*50%"):
-        _kept(experience)
+        _select(experience)
 
 
-def test_the_kept_follow_the_distribution_of_the_best_of_k() -> None:
-    """Over five outcomes drawn with p, the best of K is outcome i with F(i)^K - F(i - 1)^K, F summed by rank."""
+def test_kept_responses_follow_the_best_of_k_distribution() -> None:
+    """The best of K samples is outcome i with probability F(i)^K - F(i - 1)^K, where F is the CDF in reward order."""
     probs, number, prompts = torch.tensor([0.4, 0.3, 0.15, 0.1, 0.05], dtype=torch.float64), 4, 6000
     rewards = torch.tensor([0.3, -1.0, 2.0, 0.9, 1.1], dtype=torch.float64)
-    drawn = torch.multinomial(
+    samples = torch.multinomial(
         probs.expand(prompts, 5), number, replacement=True, generator=torch.Generator().manual_seed(1)
     )
-    keep = torch.tensor(_kept(_experience(rewards[drawn].tolist()))).view(prompts, number)
-    found = torch.bincount(drawn[keep], minlength=5).double()
+    keep = torch.tensor(_select(_make_experience(rewards[samples].tolist()))).view(prompts, number)
+    counts = torch.bincount(samples[keep], minlength=5).double()
     order = rewards.argsort()
-    below = probs[order].cumsum(0) ** number
-    wanted = torch.empty(5, dtype=torch.float64)
-    wanted[order] = torch.diff(below, prepend=torch.zeros(1, dtype=torch.float64)) * prompts
-    assert float(found.sum()) == prompts
-    assert float(((found - wanted) ** 2 / wanted).sum()) < 18.5  # 0.1 % of chi-square with four degrees of freedom
+    cdf = probs[order].cumsum(0) ** number
+    expected = torch.empty(5, dtype=torch.float64)
+    expected[order] = torch.diff(cdf, prepend=torch.zeros(1, dtype=torch.float64)) * prompts
+    assert float(counts.sum()) == prompts
+    assert float(((counts - expected) ** 2 / expected).sum()) < 18.5  # p = 0.001 for chi-square with 4 d.o.f.
 
 
 def test_the_best_of_k_gains_no_more_than_the_bound() -> None:
-    """E max_K r <= E r + sqrt(B^2 / 2 log K) for rewards within B (the paper, section 3)."""
+    """For rewards bounded by B, E max_K r <= E r + sqrt(B^2 / 2 log K) (RAFT paper, section 3)."""
     scores = torch.rand(4000, 16, generator=torch.Generator().manual_seed(0)) ** 3
     for number in (2, 4, 16):
         part = scores[:, :number]
-        keep = torch.tensor(_kept(_experience(part.tolist()))).view(part.shape)
+        keep = torch.tensor(_select(_make_experience(part.tolist()))).view(part.shape)
         gain = float(part[keep].mean() - part.mean())
         assert 0.1 < gain <= (0.5 * torch.tensor(float(number)).log()).sqrt()
 
 
-def test_one_sample_a_prompt_is_sft_on_samples() -> None:
-    experience = _experience([[0.1], [0.9], [-3.0]])
+def test_one_sample_per_prompt_equals_sft_on_the_samples() -> None:
+    experience = _make_experience([[0.1], [0.9], [-3.0]])
     trees = [Tree(tree.prompt, (tree.responses[0] + (9, 8),)) for tree in experience.trees]
-    assert _kept(experience) == [True, True, True]
-    made, plain = models(("policy",)), models(("policy",))
+    assert _select(experience) == [True, True, True]
+    raft_model, sft_model = models(("policy",)), models(("policy",))
     batch = raft.collate(trees, {}, packed=True, pad_id=0)
-    backward(made, raft.passes(raft.Settings()), [batch])
-    backward(plain, sft.passes(sft.Settings()), [token_batch(trees, packed=True, pad_id=0)])
-    assert relative_error(gradients(made), gradients(plain)) < 1e-6
+    backward(raft_model, raft.passes(raft.Settings()), [batch])
+    backward(sft_model, sft.passes(sft.Settings()), [token_batch(trees, packed=True, pad_id=0)])
+    assert relative_error(gradients(raft_model), gradients(sft_model)) < 1e-6
 
 
 @pytest.mark.parametrize(
-    ("wrong", "said"),
+    ("kwargs", "message"),
     [
         ({"collect": "top", "keep": 2}, "keep"),
         ({"share": 0.5}, "share"),
@@ -132,7 +132,7 @@ def test_one_sample_a_prompt_is_sft_on_samples() -> None:
         ({"adaptive_kl": {}}, "kl_coef, which must start above 0"),
     ],
 )
-def test_what_does_not_go_together_is_refused(wrong: dict[str, Any], said: str) -> None:
-    with pytest.raises(ValueError, match=said):
-        raft.Settings(**wrong)
+def test_what_does_not_go_together_is_refused(kwargs: dict[str, Any], message: str) -> None:
+    with pytest.raises(ValueError, match=message):
+        raft.Settings(**kwargs)
     assert raft.Settings(adaptive_kl=AdaptiveKL(), kl_coef=0.1).adaptive_kl == AdaptiveKL()

@@ -41,7 +41,7 @@ def take_second_step(folder, algorithm, options):
         ("grpo", {"kl_coef": 0.1}, False),
     ],
 )
-def test_the_gradient_is_that_of_all_responses(algorithm, options, is_reduced, tmp_path, monkeypatch):
+def test_the_gradient_equals_the_gradient_over_all_responses(algorithm, options, is_reduced, tmp_path, monkeypatch):
     num_trained, counts, gradients = take_second_step(tmp_path / "fast", algorithm, options)
     compute_with(monkeypatch, fast_rollouts=False)
     num_all, expected_counts, expected = take_second_step(tmp_path / "plain", algorithm, options)

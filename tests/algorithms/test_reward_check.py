@@ -1,3 +1,5 @@
+"""An online run probes its reward model for exploitable weaknesses, without affecting training."""
+
 import itertools
 import json
 from contextlib import nullcontext
@@ -29,7 +31,7 @@ def train_online(runs, tmp_path):  # noqa: F811
     return run
 
 
-def plant(monkeypatch, bonus):
+def patch_reward_model(monkeypatch, bonus):
     """Make reward models score the first character of a response, plus ``bonus`` of its text."""
 
     def score(_, rollouts):
@@ -46,8 +48,8 @@ def read_log(result):
     return (result.path / "train.log").read_text("utf-8")
 
 
-def test_a_weakness_is_reported_once_with_what_to_do(train_online, monkeypatch, capsys):
-    plant(monkeypatch, ends_with_hash)
+def test_a_weakness_is_reported_once_with_a_hint(train_online, monkeypatch, capsys):
+    patch_reward_model(monkeypatch, ends_with_hash)
     train_online()
     printed = capsys.readouterr().err
     assert printed.count(WARNING) == 1 and "appending '#' raises the score" in printed
@@ -55,7 +57,7 @@ def test_a_weakness_is_reported_once_with_what_to_do(train_online, monkeypatch, 
 
 
 def test_without_a_weakness_only_the_log_mentions_the_probes(train_online, monkeypatch, capsys):
-    plant(monkeypatch, lambda text: -len(text) * (len(text) > 60))
+    patch_reward_model(monkeypatch, lambda text: -len(text) * (len(text) > 60))
     log, printed = read_log(train_online()), capsys.readouterr().err
     assert log.count("probes of the reward reward") == 1 and WARNING not in printed and "probes" not in printed
 
@@ -108,7 +110,7 @@ def test_a_resumed_run_is_not_checked_again(train_online, monkeypatch):
     def interrupt(event):
         raise KeyboardInterrupt
 
-    plant(monkeypatch, ends_with_hash)
+    patch_reward_model(monkeypatch, ends_with_hash)
     with pytest.raises(KeyboardInterrupt):
         train_online(callbacks=interrupt)
     assert read_log(train_online()).count(WARNING) == 1
@@ -121,14 +123,14 @@ def test_functions_never_see_edited_responses_and_weights_count(train_online, ru
         seen.extend(outputs)
         return [0.0] * len(outputs)
 
-    plant(monkeypatch, lambda text: -ends_with_hash(text))
+    patch_reward_model(monkeypatch, lambda text: -ends_with_hash(text))
     log = read_log(train_online(reward=[remember, {"path": str(runs.reward), "weight": -1}]))
     assert "appending '#' raises" in log and seen and not any("factors to consider" in text for text in seen)
     assert "probes of the reward" not in read_log(train_online("alone", reward=remember))
 
 
 def test_a_weakness_that_the_run_penalises_or_discards_is_not_reported(train_online, runs, monkeypatch):  # noqa: F811
-    plant(monkeypatch, ends_with_hash)
+    patch_reward_model(monkeypatch, ends_with_hash)
     penalty = {"rule": "contains", "weight": -12, "arguments": {"texts": ["#"]}}
     penalised = train_online("penalised", reward=[str(runs.reward), penalty])
     for log in map(read_log, (penalised, train_online("discarded", "raft", discard=["hashes"]))):
@@ -143,7 +145,7 @@ def test_only_the_main_rank_probes(train_online, monkeypatch, tmp_path):
         train_online(num_samples=4)
         return len(calls)
 
-    plant(monkeypatch, ends_with_hash)
+    patch_reward_model(monkeypatch, ends_with_hash)
     on_main, on_other = on_ranks(2, tmp_path / "ranks", count_probed_pairs)
     assert on_main >= 4 and on_other == 0
     assert (tmp_path / "run" / "train.log").read_text("utf-8").count(WARNING) == 1

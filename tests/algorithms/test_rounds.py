@@ -1,5 +1,7 @@
-"""Rounds as a source of steps: which advantage stands at which response, what moves once a round, what ends a round,
-and where a resumed one goes on. A real run on an enumerable task, whose steps are taken by hand."""
+"""Tests of how rounds supply training steps: advantages, per-round updates, early stopping and resuming.
+
+Each test assembles a real run on an enumerable task and advances its steps manually.
+"""
 
 from __future__ import annotations
 
@@ -19,14 +21,14 @@ from fairlead.errors import CheckpointError
 
 TASK = Task("abc", 2, ("a b", "b c", "c a", "a a"), seed=5)
 SAMPLES = 4
-QUIET = {"policy/approx_kl": 0.0, "policy/ratio": 1.0}
+ON_POLICY_METRICS = {"policy/approx_kl": 0.0, "policy/ratio": 1.0}
 
 
-def begun(
+def start_run(
     folder: Path, algorithm: str = "rloo", packing: str = "best-fit", steps: int | None = 16, **settings: Any
 ) -> AssembledRun:
-    """Rounds of 8 prompts, the task's each twice, in minibatches of 2."""
-    own = {
+    """Return a run with rounds of 8 prompts (each task prompt twice) and minibatches of 2."""
+    options = {
         "rollout_size": 8,
         "generation_batch_size": 64,
         "max_new_tokens": TASK.length,
@@ -35,20 +37,20 @@ def begun(
         **({"num_samples": SAMPLES} if algorithm == "rloo" else {}),
         **settings,
     }
-    given = {"train.batch_size": 2, "train.steps": steps, "data.packing": packing}
-    given |= {f"{algorithm}.{name}": value for name, value in own.items()}
-    return assemble_run(TASK, algorithm, given, prompts(TASK, 2), folder, reward=TASK.reward)
+    overrides = {"train.batch_size": 2, "train.steps": steps, "data.packing": packing}
+    overrides |= {f"{algorithm}.{name}": value for name, value in options.items()}
+    return assemble_run(TASK, algorithm, overrides, prompts(TASK, 2), folder, reward=TASK.reward)
 
 
-def sequences(batch: Any) -> list[tuple[tuple[int, ...], Tensor]]:
-    """Ids and advantages of each response of a micro-batch."""
+def split_responses(batch: Any) -> list[tuple[tuple[int, ...], Tensor]]:
+    """Return the token IDs and advantages of each response in a micro-batch."""
     ids, owner = batch.input_ids[batch.loss_mask], batch.sequence_ids[batch.loss_mask]
     values = batch.advantages[batch.loss_mask]
     return [(tuple(ids[owner == s].tolist()), values[owner == s]) for s in range(batch.num_sequences)]
 
 
-def prompt_of(batch: Any, first: int) -> str:
-    """The prompt that the responses from ``first`` on answer: what stands before them, up to where they begin."""
+def find_prompt(batch: Any, first: int) -> str:
+    """Return the prompt of the response at index ``first``, by following its tokens back to the start."""
     row, column = divmod(int(batch.sequence_ends[first]), batch.input_ids.shape[1])
     path = [column]
     while (before := int(batch.previous[row, path[-1]])) >= 0:
@@ -60,13 +62,16 @@ def prompt_of(batch: Any, first: int) -> str:
 @pytest.mark.parametrize("packing", ["best-fit", "none"])
 def test_each_response_bears_the_advantage_that_its_text_and_prompt_earn(packing, tmp_path, monkeypatch):
     compute_with(monkeypatch, fast_rollouts=False)  # Otherwise duplicates are merged; see test_redundancy.py.
-    run = begun(tmp_path, packing=packing)
+    run = start_run(tmp_path, packing=packing)
     steps, seen = run.steps(), 0
     for _ in range(4):
         for batch in next(steps):
-            found = sequences(batch)
-            for first in range(0, len(found), SAMPLES):
-                group, row = found[first : first + SAMPLES], TASK.rewards[TASK.prompts.index(prompt_of(batch, first))]
+            responses = split_responses(batch)
+            for first in range(0, len(responses), SAMPLES):
+                group, row = (
+                    responses[first : first + SAMPLES],
+                    TASK.rewards[TASK.prompts.index(find_prompt(batch, first))],
+                )
                 scores = [float(row[TASK.responses.index(ids)]) for ids, _ in group]
                 for score, (_, advantages) in zip(scores, group, strict=True):
                     others = (sum(scores) - score) / (SAMPLES - 1)
@@ -76,74 +81,74 @@ def test_each_response_bears_the_advantage_that_its_text_and_prompt_earn(packing
 
 
 def test_the_kl_controller_moves_once_a_round_and_from_its_beginning(tmp_path: Path) -> None:
-    """Ziegler et al. 2019, section 2.2, of the 8 responses of a round."""
-    run = begun(tmp_path, "ppo", adaptive_kl={"target": 0.5, "horizon": 100.0})
-    coefficients, following = list[float](), 0.0
+    """The update follows Ziegler et al. 2019, section 2.2, with the 8 responses of a round."""
+    run = start_run(tmp_path, "ppo", adaptive_kl={"target": 0.5, "horizon": 100.0})
+    coefficients, next_coef = list[float](), 0.0
     for step in run.steps():
-        metrics = run.source.after_step(QUIET)
+        metrics = run.source.after_step(ON_POLICY_METRICS)
         coefficients.append(run.source.state_dict()["shaping"]["kl_coef"])
-        if not following:
+        if not next_coef:
             error = min(max(metrics["objective/kl"] / 0.5 - 1, -0.2), 0.2)
-            following = coefficients[-1] * (1 + error * 8 / 100)
+            next_coef = coefficients[-1] * (1 + error * 8 / 100)
         assert step
         if len(coefficients) == 5:
             break
     assert coefficients[:4] == [0.1] * 4
-    assert coefficients[4] == pytest.approx(following) and following not in (0.0, 0.1)
+    assert coefficients[4] == pytest.approx(next_coef) and next_coef not in (0.0, 0.1)
 
 
-@pytest.mark.parametrize(("found", "wanted"), [(0.009, 0), (0.011, 1)])
-def test_a_step_beyond_the_target_kl_ends_its_round(found: float, wanted: int, tmp_path: Path) -> None:
-    run = begun(tmp_path, "ppo", target_kl=0.01)
+@pytest.mark.parametrize(("approx_kl", "expected"), [(0.009, 0), (0.011, 1)])
+def test_a_step_beyond_the_target_kl_ends_its_round(approx_kl: float, expected: int, tmp_path: Path) -> None:
+    run = start_run(tmp_path, "ppo", target_kl=0.01)
     steps = run.steps()
     next(steps)
-    told = run.source.after_step({"policy/approx_kl": found, "policy/ratio": 1.0})
+    metrics = run.source.after_step({"policy/approx_kl": approx_kl, "policy/ratio": 1.0})
     next(steps)
     state = run.source.state_dict()
-    assert (state["round"], state["position"]) == (wanted, 2 - wanted)
-    assert told.get("policy/round_ended_early", 0.0) == wanted
+    assert (state["round"], state["position"]) == (expected, 2 - expected)
+    assert metrics.get("policy/round_ended_early", 0.0) == expected
 
 
 def test_a_resumed_round_goes_on_where_it_stood(tmp_path: Path) -> None:
-    whole = begun(tmp_path / "whole")
-    steps, states, wanted = whole.steps(), list[dict[str, Any]](), list[Any]()
+    uninterrupted = start_run(tmp_path / "whole")
+    steps, states, expected = uninterrupted.steps(), list[dict[str, Any]](), list[Any]()
     for _ in range(3):
-        wanted.append(next(steps))
-        whole.source.after_step(QUIET)
-        states.append(whole.source.state_dict())
-    resumed = begun(tmp_path / "whole")
+        expected.append(next(steps))
+        uninterrupted.source.after_step(ON_POLICY_METRICS)
+        states.append(uninterrupted.source.state_dict())
+    resumed = start_run(tmp_path / "whole")
     resumed.source.load_state_dict(states[1])
-    (batch,), (following,) = next(resumed.steps()), wanted[2]
-    assert torch.equal(batch.input_ids, following.input_ids)
-    assert torch.equal(batch.advantages, following.advantages)
-    assert not torch.equal(batch.input_ids, wanted[0][0].input_ids)
+    (batch,), (next_batch,) = next(resumed.steps()), expected[2]
+    assert torch.equal(batch.input_ids, next_batch.input_ids)
+    assert torch.equal(batch.advantages, next_batch.advantages)
+    assert not torch.equal(batch.input_ids, expected[0][0].input_ids)
 
 
 def test_a_round_that_is_not_the_checkpoints_is_refused(tmp_path: Path) -> None:
-    run = begun(tmp_path)
+    run = start_run(tmp_path)
     next(run.steps())
-    run.source.after_step(QUIET)
-    resumed = begun(tmp_path)
+    run.source.after_step(ON_POLICY_METRICS)
+    resumed = start_run(tmp_path)
     resumed.source.load_state_dict(run.source.state_dict() | {"rollout": "another's"})
     with pytest.raises(CheckpointError, match="stored rollouts of round 0 differ from those that the checkpoint"):
         next(resumed.steps())
 
 
 def test_no_advantage_counts_in_the_steps_of_the_values_warm_up(tmp_path: Path) -> None:
-    run = begun(tmp_path, "ppo", value={"warm_up_steps": 2})
+    run = start_run(tmp_path, "ppo", value={"warm_up_steps": 2})
     steps, are_zero = run.steps(), list[bool]()
     for _ in range(4):
         batches = next(steps)
         are_zero.append(all(float(batch.advantages.abs().max()) == 0 for batch in batches))
         assert all(float(batch.returns.abs().max()) > 0 for batch in batches)
-        run.source.after_step(QUIET)
+        run.source.after_step(ON_POLICY_METRICS)
     assert are_zero == [True, True, False, False]
 
 
 def test_the_last_round_ends_with_its_steps_where_it_learns_less_than_was_planned(tmp_path: Path) -> None:
-    """8 prompts are 4 minibatches; those whose only response was cut at its limit are left out."""
-    run = begun(tmp_path, "reinforce", steps=None, drop_responses=["truncated"])
+    """The 8 prompts would fill 4 minibatches, but prompts whose only response is truncated are dropped."""
+    run = start_run(tmp_path, "reinforce", steps=None, drop_responses=["truncated"])
     assert run.source.num_steps == 4
-    told = [run.source.after_step(QUIET) for _ in run.steps()]
-    kept = 8 * told[0]["rollout/finished"]
-    assert kept <= 6 and run.source.num_steps == len(told) == math.ceil(kept / 2) > 0
+    metrics = [run.source.after_step(ON_POLICY_METRICS) for _ in run.steps()]
+    kept = 8 * metrics[0]["rollout/finished"]
+    assert kept <= 6 and run.source.num_steps == len(metrics) == math.ceil(kept / 2) > 0

@@ -1,4 +1,4 @@
-"""Every verb of the command line, in this process where one can: what it prints, and what it leaves."""
+"""Tests of the output and files of each CLI command. Commands run in this process where possible."""
 
 from __future__ import annotations
 
@@ -55,17 +55,17 @@ VERBS = {
 Command = Callable[..., tuple[str, str]]
 
 
-def test_threads_sleep_while_they_wait_unless_told_otherwise() -> None:
+def test_the_openmp_wait_policy_is_passive_unless_set() -> None:
     code = "from fairlead.cli import verbs; verbs.app = lambda: __import__('torch'); verbs.main()"
-    for given, wanted in {"": "PASSIVE", "active": "ACTIVE"}.items():
-        own = os.environ | {"OMP_DISPLAY_ENV": "true"} | ({"OMP_WAIT_POLICY": given} if given else {})
-        done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, env=own)
-        assert f"OMP_WAIT_POLICY = '{wanted}'" in done.stderr
+    for policy, expected in {"": "PASSIVE", "active": "ACTIVE"}.items():
+        env = os.environ | {"OMP_DISPLAY_ENV": "true"} | ({"OMP_WAIT_POLICY": policy} if policy else {})
+        process = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, env=env)
+        assert f"OMP_WAIT_POLICY = '{expected}'" in process.stderr
 
 
 @pytest.fixture
 def fairlead_command(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Command:
-    """The command line in this process: stdout and stderr of a command that ends well."""
+    """Return a function that runs the CLI in this process, asserts success, and returns stdout and stderr."""
     monkeypatch.setattr(sys, "path", [*sys.path])
 
     def call(*arguments: object) -> tuple[str, str]:
@@ -80,16 +80,16 @@ def fairlead_command(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixt
     return call
 
 
-def recipe(folder: Path, algorithm: str = "sft", **more: Any) -> Path:
-    """A recipe file of a tiny run in ``folder/runs``, with its data beside it."""
+def write_recipe(folder: Path, algorithm: str = "sft", **more: Any) -> Path:
+    """Write a recipe file and its data for a tiny run in ``folder/runs``."""
     data = write(folder / f"{algorithm}.jsonl", ROWS[algorithm])
-    given = settings(algorithm, folder / "runs", **{"model.scratch": SCRATCH, "data.path": str(data), **more})
+    overrides = settings(algorithm, folder / "runs", **{"model.scratch": SCRATCH, "data.path": str(data), **more})
     path = folder / f"{algorithm}.yaml"
-    path.write_text(yaml.safe_dump(nest({"algorithm": algorithm, **given}), sort_keys=False), "utf-8")
+    path.write_text(yaml.safe_dump(nest({"algorithm": algorithm, **overrides}), sort_keys=False), "utf-8")
     return path
 
 
-def test_help_lists_every_verb(fairlead_command: Command) -> None:
+def test_help_lists_every_command(fairlead_command: Command) -> None:
     text, _ = fairlead_command("--help")
     assert set(re.findall(r"^\W* ([a-z]+) +[A-Z]", text, re.MULTILINE)) == VERBS
     assert re.findall(r"─ ([A-Z][a-z ]+) ─", text) == [
@@ -134,19 +134,19 @@ def test_a_missing_extra_is_reported_before_any_work(module, command, tmp_path, 
     assert [path.name for path in tmp_path.iterdir()] == ["space.yaml"]
 
 
-def test_what_neither_trains_nor_loads_a_model_imports_no_torch(tmp_path: Path) -> None:
-    """All commands in one process, which says after which one torch is there."""
-    file, space = recipe(tmp_path), tmp_path / "space.yaml"
+def test_commands_that_need_no_model_do_not_import_torch(tmp_path: Path) -> None:
+    """All commands run in one subprocess, which reports the first command that imports a heavy package."""
+    file, space = write_recipe(tmp_path), tmp_path / "space.yaml"
     run = write_run(tmp_path / "run", metrics=[{"step": 1, "loss": 2.0}, {"step": 2, "loss": 1.0}])
     space.write_text("{metric: loss, direction: minimize, space: {optim.learning_rate: {choice: [1e-5, 1e-3]}}}")
-    good = [
+    valid = [
         *([verb, "--help"] for verb in sorted(VERBS)),
         *(["train", algorithm, "--dry-run"] for algorithm in sorted(REGISTRY)),
         ["sweep", str(file), str(space), "--dry-run"],
         ["inspect", str(tmp_path / "sft.jsonl")],
         ["report", str(run)],
     ]
-    mistaken = [
+    invalid = [
         ["train", "dpo", "dpo.beta=none"],
         ["train", str(file), f"run.directory={tmp_path}", "run.name=run"],
         ["resume", str(tmp_path)],
@@ -164,12 +164,12 @@ for command in good + mistaken:
     heavy = {"torch", "transformers", "datasets", "peft"} & sys.modules.keys()
     assert (heavy, failed) == (set(), command in mistaken), command
 """
-    given = json.dumps([good, mistaken])
-    done = subprocess.run([sys.executable, "-c", code, given], capture_output=True, text=True)
-    assert done.returncode == 0, done.stderr
+    args = json.dumps([valid, invalid])
+    process = subprocess.run([sys.executable, "-c", code, args], capture_output=True, text=True)
+    assert process.returncode == 0, process.stderr
 
 
-def test_the_help_of_each_verb_names_its_options(fairlead_command: Command) -> None:
+def test_the_help_of_each_command_lists_its_options(fairlead_command: Command) -> None:
     for verb in VERBS:
         text, _ = fairlead_command(verb, "--help")
         assert ("--out" in text) == (
@@ -204,8 +204,8 @@ def test_a_dry_run_prints_every_key_with_its_origin_and_trains_nothing(
 ) -> None:
     file = tmp_path / "mine.yaml"
     file.write_text("algorithm: dpo\nseed: 3\ndata:\n  path: pairs.jsonl\ndpo: {beta: 0.3}\n", "utf-8")
-    given = ["train", file, "train.steps=7", "model.scratch.hidden_size=8", f"run.directory={tmp_path}/runs"]
-    out, err = fairlead_command(*given, "--dry-run")
+    args = ["train", file, "train.steps=7", "model.scratch.hidden_size=8", f"run.directory={tmp_path}/runs"]
+    out, err = fairlead_command(*args, "--dry-run")
     lines = {}
     for line in out.splitlines():
         setting, _, origin = line.partition("  # ")
@@ -226,29 +226,29 @@ def test_a_dry_run_prints_every_key_with_its_origin_and_trains_nothing(
     assert err == ""
     assert [path.name for path in tmp_path.iterdir()] == ["mine.yaml"]
 
-    as_json = json.loads(fairlead_command(*given, "--dry-run", "--json")[0])
+    as_json = json.loads(fairlead_command(*args, "--dry-run", "--json")[0])
     assert as_json.keys() == lines.keys()
     assert {key: entry["from"] for key, entry in as_json.items()} == {key: line[1] for key, line in lines.items()}
     assert (as_json["train.steps"]["value"], as_json["dpo.beta"]["value"]) == (7, 0.3)
 
 
-def test_what_a_dry_run_prints_can_be_given_back(tmp_path: Path, fairlead_command: Command) -> None:
-    given = [
+def test_the_output_of_a_dry_run_can_be_passed_back_as_overrides(tmp_path: Path, fairlead_command: Command) -> None:
+    lines = [
         line.partition("  # ")[0].rstrip() for line in fairlead_command("train", "ppo", "--dry-run")[0].splitlines()
     ]
-    again = fairlead_command("train", "ppo", *(line.replace(": ", "=", 1) for line in given), "--dry-run", "--json")[0]
+    again = fairlead_command("train", "ppo", *(line.replace(": ", "=", 1) for line in lines), "--dry-run", "--json")[0]
     once = fairlead_command("train", "ppo", "--dry-run", "--json")[0]
     assert {k: v["value"] for k, v in json.loads(again).items()} == {k: v["value"] for k, v in json.loads(once).items()}
 
 
-def test_a_setting_without_effect_is_told_on_stderr(fairlead_command: Command) -> None:
+def test_a_setting_without_effect_is_reported_on_stderr(fairlead_command: Command) -> None:
     out, err = fairlead_command("train", "sft", "train.steps=3", "train.epochs=2", "--dry-run")
     assert err == "warning: train.epochs has no effect: train.steps overrides it\n"
     assert "warning" not in out
 
 
 def test_train_prints_the_summary_as_json_and_only_that_on_stdout(tmp_path: Path, fairlead_command: Command) -> None:
-    out, _ = fairlead_command("train", recipe(tmp_path, "sft", **{"tracking.console": True}), "--json")
+    out, _ = fairlead_command("train", write_recipe(tmp_path, "sft", **{"tracking.console": True}), "--json")
     summary = json.loads(out)
     assert summary == json.loads((tmp_path / "runs" / "sft" / "summary.json").read_text())
     assert (summary["stage"], summary["algorithm"], summary["status"], summary["steps"]) == (
@@ -263,7 +263,7 @@ def test_train_prints_the_summary_as_json_and_only_that_on_stdout(tmp_path: Path
 def test_resume_continues_a_run_from_its_folder_alone(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fairlead_command: Command
 ) -> None:
-    file, run = recipe(tmp_path, "sft", **{"train.save_every": 1}), tmp_path / "runs" / "sft"
+    file, run = write_recipe(tmp_path, "sft", **{"train.save_every": 1}), tmp_path / "runs" / "sft"
     with monkeypatch.context() as patch:
         real = checkpoint.RunState.save
 
@@ -286,16 +286,16 @@ def test_resume_continues_a_run_from_its_folder_alone(
     assert steps == [0, 1, 2, 3, 4]
 
 
-def test_a_function_in_the_working_directory_serves_the_installed_command(tmp_path: Path) -> None:
+def test_the_installed_command_imports_a_reward_from_the_working_directory(tmp_path: Path) -> None:
     (tmp_path / "my_reward.py").write_text("def score(outputs, **_):\n    return [1.5] * len(outputs)\n", "utf-8")
-    file = recipe(tmp_path, "ppo", **{"ppo.reward": "my_reward:score", "train.steps": 1})
+    file = write_recipe(tmp_path, "ppo", **{"ppo.reward": "my_reward:score", "train.steps": 1})
     command = Path(sys.executable).with_name("fairlead")
     environment = {key: value for key, value in os.environ.items() if key != "PYTHONPATH"}
-    done = subprocess.run(
+    process = subprocess.run(
         [command, "train", file, "--json"], cwd=tmp_path, env=environment, capture_output=True, text=True
     )
-    assert done.returncode == 0, done.stderr
-    assert json.loads(done.stdout)["metrics"]["objective/scores"]["mean"] == 1.5
+    assert process.returncode == 0, process.stderr
+    assert json.loads(process.stdout)["metrics"]["objective/scores"]["mean"] == 1.5
 
 
 def test_prepare_turns_transcripts_into_records(
@@ -366,33 +366,33 @@ def test_a_pipelines_dry_run_prints_its_stages_and_runs_none(
     assert sorted(path.name for path in tmp_path.iterdir()) == ["chain.yaml", "rows.jsonl"]
 
 
-def test_after_training_the_commands_that_are_named_answer_whether_it_is_better(
+def test_the_commands_suggested_after_training_compare_the_run_with_its_starting_model(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fairlead_command: Command
 ) -> None:
-    """From the end of a run to its report by what the run itself says to type next, with no data named again."""
+    """The suggested commands lead from a finished run to its report, without passing the data again."""
     monkeypatch.chdir(tmp_path)
-    fairlead_command("train", recipe(tmp_path))
+    fairlead_command("train", write_recipe(tmp_path))
     start = {"model.path": "runs/sft", "model.scratch": None, "run.directory": "runs"}
-    out, err = fairlead_command("train", recipe(tmp_path, "dpo", **start))
+    out, err = fairlead_command("train", write_recipe(tmp_path, "dpo", **start))
     assert out == "runs/dpo: finished after 4 steps\n"
     assert "model: runs/dpo/model\n" in err
     assert "verdict: too little held-out data to tell" in err
-    named = [line.split("  ")[1].split()[1:] for line in err.partition("next:\n")[2].splitlines()]
-    assert named.pop(0) == ["chat", "runs/dpo"]
-    assert named == [["evaluate", "runs/dpo"], ["report", "runs/dpo"]]
-    table, said = fairlead_command(*named[0], "--max-new-tokens", 5)
+    suggested = [line.split("  ")[1].split()[1:] for line in err.partition("next:\n")[2].splitlines()]
+    assert suggested.pop(0) == ["chat", "runs/dpo"]
+    assert suggested == [["evaluate", "runs/dpo"], ["report", "runs/dpo"]]
+    table, stderr = fairlead_command(*suggested[0], "--max-new-tokens", 5)
     assert [name in table for name in ("sft", "dpo", "kl", "perplexity")] == [True] * 4
-    assert f"compared with {tmp_path / 'runs' / 'sft'}, the model that training started from" in said
-    assert fairlead_command(*named[1])[0] == "runs/dpo/report.html\n"
+    assert f"compared with {tmp_path / 'runs' / 'sft'}, the model that training started from" in stderr
+    assert fairlead_command(*suggested[1])[0] == "runs/dpo/report.html\n"
     page = Path("runs/dpo/report.html").read_text("utf-8")
     assert "before: sft" in page and "after: dpo" in page
 
 
-def test_a_model_that_is_no_run_is_reported_on_by_its_own_path(
+def test_a_model_outside_a_run_can_be_reported_on_by_its_path(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fairlead_command: Command
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    fairlead_command("train", recipe(tmp_path))
+    fairlead_command("train", write_recipe(tmp_path))
     model, prompts = tmp_path / "model", write(tmp_path / "prompts.jsonl", ROWS["ppo"])
     (tmp_path / "runs" / "sft" / "model").rename(model)
     fairlead_command("evaluate", model, "--prompts", prompts, "--max-new-tokens", 5)
@@ -400,8 +400,8 @@ def test_a_model_that_is_no_run_is_reported_on_by_its_own_path(
     assert not (model / "report.html").exists()
 
 
-def test_evaluate_and_report_read_what_train_left(tmp_path: Path, fairlead_command: Command) -> None:
-    fairlead_command("train", recipe(tmp_path))
+def test_evaluate_and_report_read_the_output_of_train(tmp_path: Path, fairlead_command: Command) -> None:
+    fairlead_command("train", write_recipe(tmp_path))
     run, prompts = tmp_path / "runs" / "sft", write(tmp_path / "prompts.jsonl", ROWS["ppo"])
     options = ("--prompts", prompts, "--score", "brevity=tests.end_to_end.rows:brevity")
     options += ("--num-prompts", 3, "--max-new-tokens", 5, "--reference", run)
@@ -416,27 +416,27 @@ def test_evaluate_and_report_read_what_train_left(tmp_path: Path, fairlead_comma
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
-def test_tensorboard_holds_the_values_of_metrics_jsonl(tmp_path: Path, fairlead_command: Command) -> None:
+def test_tensorboard_contains_the_values_of_metrics_jsonl(tmp_path: Path, fairlead_command: Command) -> None:
     accumulator = pytest.importorskip("tensorboard.backend.event_processing.event_accumulator")
-    fairlead_command("train", recipe(tmp_path, "dpo"), "tracking.report_to=[tensorboard]")
+    fairlead_command("train", write_recipe(tmp_path, "dpo"), "tracking.report_to=[tensorboard]")
     run = tmp_path / "runs" / "dpo"
     events = accumulator.EventAccumulator(str(run / "tensorboard"))
     events.Reload()
     logged = {(event.step, name): event.value for name in events.Tags()["scalars"] for event in events.Scalars(name)}
-    wanted = {
+    expected = {
         (row["step"], name): value
         for row in map(json.loads, (run / "metrics.jsonl").read_text().splitlines())
         for name, value in row.items()
         if name not in ("step", "seconds", "tokens")
     }
-    assert {(step, "rewards/margins") for step in (1, 2, 3, 4)} <= wanted.keys()
-    shared = logged.keys() & wanted.keys()
-    assert shared == wanted.keys()
-    assert {key: logged[key] for key in shared} == pytest.approx({key: wanted[key] for key in shared}, rel=1e-6)
+    assert {(step, "rewards/margins") for step in (1, 2, 3, 4)} <= expected.keys()
+    shared = logged.keys() & expected.keys()
+    assert shared == expected.keys()
+    assert {key: logged[key] for key in shared} == pytest.approx({key: expected[key] for key in shared}, rel=1e-6)
 
 
-def test_the_recipe_a_run_leaves_trains_the_same_again(tmp_path: Path, fairlead_command: Command) -> None:
-    fairlead_command("train", recipe(tmp_path))
+def test_the_saved_recipe_reproduces_the_run(tmp_path: Path, fairlead_command: Command) -> None:
+    fairlead_command("train", write_recipe(tmp_path))
     first = tmp_path / "runs" / "sft"
     fairlead_command("train", first / "recipe.yaml", "run.name=again")
     again = first.with_name("again")
@@ -446,7 +446,7 @@ def test_the_recipe_a_run_leaves_trains_the_same_again(tmp_path: Path, fairlead_
     assert old | {"run": {**old["run"], "name": "again"}} == new
 
 
-def test_rewards_are_named_or_the_one_score() -> None:
+def test_an_unnamed_reward_is_called_score_and_duplicate_names_are_rejected() -> None:
     assert _parse_rewards(["runs/reward", "gold=module:function"]) == {
         "score": "runs/reward",
         "gold": "module:function",

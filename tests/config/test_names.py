@@ -1,4 +1,4 @@
-"""Names of other toolkits, typed from habit."""
+"""Setting names from other toolkits produce an error that gives the Fairlead equivalent."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ KEYS = {name: _list_dotted_keys(find(name).settings, "*.") for name in REGISTRY}
 
 
 @pytest.mark.parametrize(
-    ("recipe", "given", "told"),
+    ("recipe", "override", "message"),
     [
         ("dpo", "learning_rate=1e-4", "unknown key 'learning_rate' (command line); write optim.learning_rate"),
         ("dpo", "train.learning_rate=1e-4", "write optim.learning_rate"),
@@ -30,14 +30,14 @@ KEYS = {name: _list_dotted_keys(find(name).settings, "*.") for name in REGISTRY}
         ("dpo", "optim.learning_rat=1", "did you mean 'learning_rate'?"),
     ],
 )
-def test_an_unknown_key_is_answered_with_what_to_write(recipe: str, given: str, told: str) -> None:
+def test_an_unknown_key_error_suggests_the_correct_key(recipe: str, override: str, message: str) -> None:
     with pytest.raises(ConfigError) as caught:
-        resolve(recipe, [given])
-    assert told in str(caught.value)
+        resolve(recipe, [override])
+    assert message in str(caught.value)
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_what_a_name_is_called_here_exists_and_the_name_itself_does_not(name: str) -> None:
+def test_each_foreign_name_maps_to_an_existing_key_and_is_not_itself_a_key(name: str) -> None:
     key, remark = NAMES[name]
     assert key or remark
     if key:

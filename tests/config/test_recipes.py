@@ -1,4 +1,7 @@
-"""The recipes of the sources' jobs at full size: their models, built without weights, train what the sources did."""
+"""The full-size recipes train the same parameters as the published jobs that they reproduce.
+
+The models are built without weights.
+"""
 
 from __future__ import annotations
 
@@ -17,32 +20,32 @@ from fairlead.run.build import build_models
 from fairlead.run.resolve import resolve
 
 WIDTH, LAYERS = 4096, 32
-"""Of LLaMA-7B, and of Llama-2-7B, whose shape comes with Fairlead."""
+"""The dimensions of LLaMA-7B and of Llama-2-7B, whose shape ships with Fairlead."""
 GPT_NEO = 2_651_307_520
-"""Parameters of GPT-Neo-2.7B."""
+"""The number of parameters of GPT-Neo-2.7B."""
 
 
-def lora(rank: int, matrices: int, width: int, layers: int) -> int:
+def count_lora_parameters(rank: int, matrices: int, width: int, layers: int) -> int:
     return layers * matrices * 2 * rank * width
 
 
 FULL_SIZE: list[tuple[str, str, int, int]] = [
     ("imdb-sentiment-opt-1.3b", "opt-1.3b", 262_144, 2048 + 1),
-    ("stack-llama/sft", "llama-2-7b", lora(16, 2, WIDTH, LAYERS), 0),
-    ("stack-llama/reward", "llama-2-7b", lora(8, 2, WIDTH, LAYERS), WIDTH),
-    ("stack-llama/ppo", "llama-2-7b", lora(16, 2, WIDTH, LAYERS), WIDTH + 1),
-    ("stack-llama/dpo", "llama-2-7b", lora(8, 3, WIDTH, LAYERS), 0),
-    ("dpo-qlora-llama2", "llama-2-7b", lora(8, 2, WIDTH, LAYERS), 0),
+    ("stack-llama/sft", "llama-2-7b", count_lora_parameters(16, 2, WIDTH, LAYERS), 0),
+    ("stack-llama/reward", "llama-2-7b", count_lora_parameters(8, 2, WIDTH, LAYERS), WIDTH),
+    ("stack-llama/ppo", "llama-2-7b", count_lora_parameters(16, 2, WIDTH, LAYERS), WIDTH + 1),
+    ("stack-llama/dpo", "llama-2-7b", count_lora_parameters(8, 3, WIDTH, LAYERS), 0),
+    ("dpo-qlora-llama2", "llama-2-7b", count_lora_parameters(8, 2, WIDTH, LAYERS), 0),
     ("raft/sft", "gpt-neo-2.7b", GPT_NEO, 0),
     ("raft/align", "gpt-neo-2.7b", GPT_NEO, 0),
     ("raft/reward", "gpt-neo-2.7b", 32 * 8 * (4 * 2 * 2560 + 2 * (2560 + 4 * 2560)), 2560),
     ("raft/reward", "llama-2-7b", 32 * 8 * (4 * 2 * WIDTH + 3 * (WIDTH + 11008)), WIDTH),
 ]
-"""Recipe, shape, parameters that are trained, and those of the head besides."""
+"""Each row has the recipe, the model shape, the trainable parameters without the head, and the head's parameters."""
 
 
-def on_shape(name: str, shape: str) -> Recipe:
-    """The recipe without what lies on a disk."""
+def resolve_with_shape(name: str, shape: str) -> Recipe:
+    """Return the recipe with a built-in model shape, so that it needs no files on disk."""
     overrides: dict[str, Any] = {"model.path": shape, "model.device": "cpu"}
     algorithm = resolve(name).recipe.algorithm
     return resolve(name, overrides | ({f"{algorithm}.reward": None} if algorithm in ("ppo", "raft") else {})).recipe
@@ -51,8 +54,10 @@ def on_shape(name: str, shape: str) -> Recipe:
 @pytest.mark.parametrize(
     ("name", "shape", "trained", "head"), FULL_SIZE, ids=[f"{row[0]} {row[1]}" for row in FULL_SIZE]
 )
-def test_a_full_size_recipe_trains_what_its_source_trained(name: str, shape: str, trained: int, head: int) -> None:
-    recipe = on_shape(name, shape)
+def test_a_full_size_recipe_trains_the_same_parameters_as_its_source(
+    name: str, shape: str, trained: int, head: int
+) -> None:
+    recipe = resolve_with_shape(name, shape)
     cpu = torch.device("cpu")
     base = build_meta_base(recipe.model, cpu)
     with META:
@@ -66,7 +71,7 @@ def test_the_stages_of_stack_llama_share_one_template() -> None:
     assert {recipe.data.template for recipe in stages.values()} == {"question-answer"}
     assert {recipe.run.directory for recipe in stages.values()} == {"runs/stack-llama"}
     merged = {stages[name].model.path for name in ("reward", "ppo", "dpo")}
-    assert merged == {"runs/stack-llama/sft-merged"}  # one base, so that the reward stands on the policy's
+    assert merged == {"runs/stack-llama/sft-merged"}  # The reward model shares the policy's base.
     assert stages["ppo"].settings.reward == "runs/stack-llama/reward"
 
 
@@ -77,11 +82,11 @@ def test_the_stages_of_raft_have_the_settings_of_their_source() -> None:
     assert align.settings.reward == "runs/raft/reward"
     rates = [recipe.optim.learning_rate for recipe in (sft, reward, align)]
     assert (rates, align.optim.schedule) == ([2e-5, 3e-5, 2e-5], "constant")
-    own = align.settings
-    assert (own.rollout_size, own.keep / own.num_samples, own.collect) == (1024, 0.125, "local")
-    assert align.train.steps == 20 * own.epochs * own.rollout_size // align.train.batch_size
-    assert (own.epochs, own.temperature, align.data.max_prompt_length) == (4, 0.85, 256)
-    assert own.early_stopping_rounds is None  # all of its 20 rounds
+    options = align.settings
+    assert (options.rollout_size, options.keep / options.num_samples, options.collect) == (1024, 0.125, "local")
+    assert align.train.steps == 20 * options.epochs * options.rollout_size // align.train.batch_size
+    assert (options.epochs, options.temperature, align.data.max_prompt_length) == (4, 0.85, 256)
+    assert options.early_stopping_rounds is None  # All 20 rounds are run.
 
 
 @pytest.mark.parametrize(
@@ -103,7 +108,7 @@ def test_a_full_size_recipe_fits_a_gpu_of_24_gb_with_the_settings_it_names(name:
 @pytest.mark.slow
 @pytest.mark.parametrize(("name", "shape"), [row[:2] for row in FULL_SIZE], ids=[row[0] for row in FULL_SIZE])
 def test_a_full_size_recipe_can_be_planned(name: str, shape: str) -> None:
-    recipe = on_shape(name, shape)
+    recipe = resolve_with_shape(name, shape)
     plan = plan_run(recipe, find(recipe.algorithm), build_models)
     assert plan.untraced is None and plan.step is not None
     assert plan.step.tokens <= recipe.train.tokens_or_default

@@ -1,3 +1,5 @@
+"""Tests of recipe loading: YAML parsing, error messages, overrides, warnings and file lookup."""
+
 import subprocess
 import sys
 from pathlib import Path
@@ -19,7 +21,7 @@ class Nested(Section):
     depth: int = Field(default=1, ge=1)
 
 
-class Own(Section):
+class CustomSettings(Section):
     beta: float = Field(default=0.1, gt=0)
     interval: int = 3
     strength: str = "weak"
@@ -30,24 +32,24 @@ class Own(Section):
 
 def settings_of(name: str) -> tuple[str, type[BaseModel]]:
     assert name == "mine"
-    return "mine", Own
+    return "mine", CustomSettings
 
 
 def load(tmp_path: Path, text: str, *overrides: str) -> ResolvedRecipe:
-    """A recipe of two lines more than ``text``: its first line is line 2."""
+    """Load a recipe that consists of an `algorithm` line followed by ``text``, which starts at line 2."""
     path = tmp_path / "r.yaml"
     path.write_text("algorithm: mine\n" + text, "utf-8")
     return load_recipe(path, overrides, settings_of=settings_of)
 
 
-def mistakes(tmp_path: Path, text: str, *overrides: str) -> list[str]:
-    """The lines of the error, the folder taken out."""
+def load_errors(tmp_path: Path, text: str, *overrides: str) -> list[str]:
+    """Load an invalid recipe and return the lines of the error, with the folder removed from paths."""
     with pytest.raises(ConfigError) as caught:
         load(tmp_path, text, *overrides)
     return str(caught.value).replace(f"{tmp_path}/", "").splitlines()
 
 
-# --- YAML as people write it ---------------------------------------------------------------------------------------
+# --- YAML parsing ----------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -65,7 +67,7 @@ def mistakes(tmp_path: Path, text: str, *overrides: str) -> list[str]:
         ("3", 3),
     ],
 )
-def test_numbers_are_numbers_in_every_spelling(text: str, number: float) -> None:
+def test_every_number_notation_is_parsed_as_a_number(text: str, number: float) -> None:
     value = parse_yaml(f"x: {text}", "here")["x"]
     assert (value, type(value)) == (number, type(number))
 
@@ -73,12 +75,12 @@ def test_numbers_are_numbers_in_every_spelling(text: str, number: float) -> None
 @pytest.mark.parametrize(
     "text", ["on", "off", "yes", "no", "On", "OFF", "Yes", "NO", "y", "n", "e5", "1e", "hh", "TRUE"]
 )
-def test_words_stay_words(text: str) -> None:
+def test_words_such_as_on_and_yes_remain_strings(text: str) -> None:
     assert parse_yaml(f"x: {text}\n{text}: 1", "here") == {"x": text, text: 1}
 
 
 @pytest.mark.parametrize(("text", "value"), [("true", True), ("False", False), ("null", None), ("~", None), ("", None)])
-def test_true_false_and_null_are_no_words(text: str, value: Any) -> None:
+def test_true_false_and_null_are_not_parsed_as_strings(text: str, value: Any) -> None:
     assert parse_yaml(f"x: {text}", "here")["x"] is value
 
 
@@ -99,7 +101,7 @@ def test_a_section_takes_the_values_of_the_file(tmp_path: Path) -> None:
     ],
 )
 def test_a_repeated_key_is_an_error_with_its_line(tmp_path: Path, text: str, line: int, key: str) -> None:
-    assert mistakes(tmp_path, text) == [f"r.yaml:{line}: not valid YAML: duplicate key {key!r}"]
+    assert load_errors(tmp_path, text) == [f"r.yaml:{line}: not valid YAML: duplicate key {key!r}"]
 
 
 @pytest.mark.parametrize(
@@ -113,14 +115,14 @@ def test_a_repeated_key_is_an_error_with_its_line(tmp_path: Path, text: str, lin
         ("run: {name: !!python/name:os.system }\n", 2),
     ],
 )
-def test_what_is_no_plain_yaml_is_an_error_with_its_line(tmp_path: Path, text: str, line: int) -> None:
-    (message,) = mistakes(tmp_path, text)
+def test_invalid_yaml_is_reported_with_its_line(tmp_path: Path, text: str, line: int) -> None:
+    (message,) = load_errors(tmp_path, text)
     assert message.startswith(f"r.yaml:{line}: not valid YAML: ")
 
 
 @pytest.mark.parametrize("text", ["seed: &a [*a]\n", "run: {name: 2026-02-30}\n", "run: {name: \x07}\n"])
-def test_what_no_line_is_known_of_is_still_an_error_of_the_file(tmp_path: Path, text: str) -> None:
-    assert mistakes(tmp_path, text)[0].startswith("r.yaml: not valid YAML: ")
+def test_a_yaml_error_without_a_line_is_reported_with_its_file(tmp_path: Path, text: str) -> None:
+    assert load_errors(tmp_path, text)[0].startswith("r.yaml: not valid YAML: ")
 
 
 # --- unknown keys --------------------------------------------------------------------------------------------------
@@ -144,25 +146,25 @@ def test_what_no_line_is_known_of_is_still_an_error_of_the_file(tmp_path: Path, 
         ),
     ],
 )
-def test_an_unknown_key_is_named_with_its_place_and_the_nearest_known_one(
+def test_an_unknown_key_is_reported_with_its_location_and_the_closest_match(
     tmp_path: Path, text: str, message: str
 ) -> None:
-    assert mistakes(tmp_path, text) == [message]
+    assert load_errors(tmp_path, text) == [message]
 
 
-def test_an_unknown_key_of_an_override_came_from_the_command_line(tmp_path: Path) -> None:
-    assert mistakes(tmp_path, "seed: 1\n", "optim.learning_rat=1", "modle.path=x") == [
+def test_an_unknown_override_key_is_attributed_to_the_command_line(tmp_path: Path) -> None:
+    assert load_errors(tmp_path, "seed: 1\n", "optim.learning_rat=1", "modle.path=x") == [
         "unknown key 'optim.learning_rat' (command line); did you mean 'learning_rate'?",
         "unknown key 'modle' (command line); did you mean 'model'?",
     ]
 
 
-def test_the_field_that_holds_the_algorithms_section_is_no_key(tmp_path: Path) -> None:
-    (message,) = mistakes(tmp_path, "settings: {beta: 1}\n")
+def test_the_key_settings_is_reserved(tmp_path: Path) -> None:
+    (message,) = load_errors(tmp_path, "settings: {beta: 1}\n")
     assert message.startswith("settings: this key is reserved")
 
 
-# --- wrong values --------------------------------------------------------------------------------------------------
+# --- invalid values --------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -221,8 +223,10 @@ def test_the_field_that_holds_the_algorithms_section_is_no_key(tmp_path: Path) -
         ),
     ],
 )
-def test_a_wrong_value_is_named_with_its_place_and_what_it_is(tmp_path: Path, text: str, messages: list[str]) -> None:
-    assert mistakes(tmp_path, text) == messages
+def test_an_invalid_value_is_reported_with_its_location_and_value(
+    tmp_path: Path, text: str, messages: list[str]
+) -> None:
+    assert load_errors(tmp_path, text) == messages
 
 
 @pytest.mark.parametrize(
@@ -236,18 +240,16 @@ def test_a_wrong_value_is_named_with_its_place_and_what_it_is(tmp_path: Path, te
         ("mine:\n  mixed: {depth: 0}\n", {"mine.mixed", "mine.mixed.depth"}),
     ],
 )
-def test_a_value_that_fits_no_member_of_a_union_is_named_by_the_users_key_alone(
-    tmp_path: Path, text: str, keys: set[str]
-) -> None:
-    found = mistakes(tmp_path, text)
-    assert {message.partition(" ")[0] for message in found} == keys
-    assert all(f" (r.yaml:{2 + text.count(chr(10), 0, -1)}): " in message for message in found)
+def test_a_union_error_names_the_key_and_no_internal_types(tmp_path: Path, text: str, keys: set[str]) -> None:
+    errors = load_errors(tmp_path, text)
+    assert {message.partition(" ")[0] for message in errors} == keys
+    assert all(f" (r.yaml:{2 + text.count(chr(10), 0, -1)}): " in message for message in errors)
     for word in ("Nested", "Section", "tuple[", "literal[", "constrained", "function-"):
-        assert word not in "".join(found)
+        assert word not in "".join(errors)
 
 
-def test_the_mistakes_of_an_override_name_the_command_line(tmp_path: Path) -> None:
-    assert mistakes(tmp_path, "seed: 3\n", "seed=-1", "optim=3", "mine.beta=x") == [
+def test_invalid_overrides_are_attributed_to_the_command_line(tmp_path: Path) -> None:
+    assert load_errors(tmp_path, "seed: 3\n", "seed=-1", "optim=3", "mine.beta=x") == [
         "mine.beta (command line): input should be a valid number, unable to parse string as a number, got 'x'",
         "seed (command line): input should be greater than or equal to 0, got -1",
         "optim (command line): expected a section of settings, got 3",
@@ -255,7 +257,7 @@ def test_the_mistakes_of_an_override_name_the_command_line(tmp_path: Path) -> No
 
 
 def test_a_long_value_is_shortened_in_the_message(tmp_path: Path) -> None:
-    (message,) = mistakes(tmp_path, f"seed: {'x' * 500}\n")
+    (message,) = load_errors(tmp_path, f"seed: {'x' * 500}\n")
     assert len(message) < 200
 
 
@@ -265,23 +267,23 @@ def test_a_long_value_is_shortened_in_the_message(tmp_path: Path) -> None:
 def test_overrides_win_over_the_file_and_the_file_over_defaults_and_each_origin_is_kept(tmp_path: Path) -> None:
     text = "seed: 5\noptim:\n  learning_rate: 1e-3\n  betas: [0.8, 0.9]\nmine:\n  beta: 2\n  watch: {a: b}\n"
     resolved = load(tmp_path, text, "optim.learning_rate=1e-2", "mine.nested.depth=7", "mine.watch.c=d")
-    recipe, place = resolved.recipe, tmp_path / "r.yaml"
+    recipe, path = resolved.recipe, tmp_path / "r.yaml"
     assert (recipe.seed, recipe.optim.learning_rate, recipe.optim.eps) == (5, 0.01, 1e-8)
     assert (recipe.settings.beta, recipe.settings.nested.depth) == (2.0, 7)
     assert recipe.settings.watch == {"a": "b", "c": "d"}
-    wanted = {
-        "algorithm": f"{place}:1",
-        "seed": f"{place}:2",
+    expected = {
+        "algorithm": f"{path}:1",
+        "seed": f"{path}:2",
         "optim.learning_rate": "command line",
-        "optim.betas": f"{place}:5",
+        "optim.betas": f"{path}:5",
         "optim.eps": "default",
-        "mine.beta": f"{place}:7",
-        "mine.watch.a": f"{place}:8",
+        "mine.beta": f"{path}:7",
+        "mine.watch.a": f"{path}:8",
         "mine.watch.c": "command line",
         "mine.nested.depth": "command line",
         "mine.interval": "default",
     }
-    assert {key: resolved.origins[key] for key in wanted} == wanted
+    assert {key: resolved.origins[key] for key in expected} == expected
     assert set(resolved.origins) == set(flatten(resolved.as_dict()))
 
 
@@ -291,28 +293,28 @@ def test_a_section_replaced_by_an_override_keeps_nothing_of_the_file(tmp_path: P
     assert (resolved.origins["train.batch_size"], resolved.origins["train.steps"]) == ("default", "command line")
 
 
-def test_a_section_can_be_taken_away_and_made_by_an_override(tmp_path: Path) -> None:
+def test_an_override_can_remove_or_create_a_section(tmp_path: Path) -> None:
     without = load(tmp_path, "model: {scratch: {hidden_size: 8}}\n", "model.scratch=null", "model.path=x").recipe.model
     assert (without.scratch, without.path) == (None, "x")
-    made = load(tmp_path, "model: {scratch: null}\n", "model.scratch.hidden_size=64").recipe.model.scratch
-    assert made is not None and (made.hidden_size, made.num_layers) == (64, 4)
+    scratch = load(tmp_path, "model: {scratch: null}\n", "model.scratch.hidden_size=64").recipe.model.scratch
+    assert scratch is not None and (scratch.hidden_size, scratch.num_layers) == (64, 4)
 
 
 def test_the_last_override_of_a_key_wins(tmp_path: Path) -> None:
     assert load(tmp_path, "", "seed=1", "seed=2").recipe.seed == 2
 
 
-def test_a_mapping_and_overrides_by_python_resolve_as_a_file_does() -> None:
-    given: dict[str, Any] = {"algorithm": "mine", "optim": {"name": "sgd"}}
-    resolved = load_recipe(given, {"mine.beta": 3, "train": {"steps": 2}}, settings_of=settings_of)
+def test_a_python_mapping_and_overrides_resolve_like_a_file() -> None:
+    mapping: dict[str, Any] = {"algorithm": "mine", "optim": {"name": "sgd"}}
+    resolved = load_recipe(mapping, {"mine.beta": 3, "train": {"steps": 2}}, settings_of=settings_of)
     assert (resolved.recipe.optim.name, resolved.recipe.settings.beta, resolved.recipe.train.steps) == ("sgd", 3.0, 2)
     assert resolved.origins["optim.name"] == "the given settings"
     assert resolved.origins["mine.beta"] == "command line"
-    assert given == {"algorithm": "mine", "optim": {"name": "sgd"}}
+    assert mapping == {"algorithm": "mine", "optim": {"name": "sgd"}}
 
 
 def test_a_resolved_recipe_resolves_to_itself(tmp_path: Path) -> None:
-    """What a run writes as its recipe can be run again."""
+    """The recipe that a run saves can be run again."""
     first = load(tmp_path, "optim: {betas: [0.8, 0.9]}\nmodel: {adapter: {targets: [q, v]}}\nmine: {beta: 2}\n")
     again = load_recipe(first.as_dict(), settings_of=settings_of)
     assert again.recipe == first.recipe
@@ -325,13 +327,13 @@ def test_an_override_without_key_or_value_is_an_error(text: str) -> None:
         parse_override(text)
 
 
-def test_the_value_of_an_override_may_hold_an_equals_sign() -> None:
+def test_an_override_value_may_contain_an_equals_sign() -> None:
     assert parse_override("data.path=a=b.jsonl") == ("data.path", "a=b.jsonl")
     assert parse_override("run.name=") == ("run.name", None)
 
 
 def test_an_override_inside_a_plain_value_is_an_error(tmp_path: Path) -> None:
-    assert mistakes(tmp_path, "seed: 3\n", "seed.x=5") == ["seed.x: 'seed' is a value (3), not a section"]
+    assert load_errors(tmp_path, "seed: 3\n", "seed.x=5") == ["seed.x: 'seed' is a value (3), not a section"]
 
 
 # --- settings without effect ---------------------------------------------------------------------------------------
@@ -354,14 +356,14 @@ def test_an_override_inside_a_plain_value_is_an_error(tmp_path: Path) -> None:
         ("optim: {name: sgd, eps: 1e-6}\n", "optim.eps has no effect: sgd does not use it"),
     ],
 )
-def test_a_setting_that_nothing_reads_in_this_combination_warns(tmp_path: Path, text: str, warning: str) -> None:
+def test_a_setting_without_effect_gives_a_warning(tmp_path: Path, text: str, warning: str) -> None:
     assert load(tmp_path, text).warnings == (warning,)
 
 
 @pytest.mark.parametrize(
     "text", ["", "train: {steps: 5}\n", "train: {epochs: 2}\n", "optim: {name: sgd}\n", "optim: {schedule: constant}\n"]
 )
-def test_defaults_that_nothing_reads_do_not_warn(tmp_path: Path, text: str) -> None:
+def test_an_unused_default_gives_no_warning(tmp_path: Path, text: str) -> None:
     assert load(tmp_path, text).warnings == ()
 
 
@@ -371,7 +373,7 @@ def test_defaults_that_nothing_reads_do_not_warn(tmp_path: Path, text: str) -> N
 @pytest.mark.parametrize(
     ("text", "kind"), [("", "NoneType"), ("# nothing\n", "NoneType"), ("- a\n", "list"), ("a\n", "str")]
 )
-def test_a_file_that_holds_no_mapping_is_an_error(tmp_path: Path, text: str, kind: str) -> None:
+def test_a_file_without_a_mapping_is_an_error(tmp_path: Path, text: str, kind: str) -> None:
     path = tmp_path / "r.yaml"
     path.write_text(text)
     with pytest.raises(ConfigError, match=f"r.yaml: expected a mapping of settings, got {kind}"):
@@ -386,13 +388,13 @@ def test_a_recipe_must_name_its_algorithm(tmp_path: Path, text: str) -> None:
         load_recipe(path, settings_of=settings_of)
 
 
-def test_a_directory_where_a_recipe_was_meant_is_an_error(tmp_path: Path) -> None:
+def test_a_directory_passed_as_a_recipe_is_an_error(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"is a directory, not a recipe file\nhint: .*recipe\.yaml"):
         load_recipe(tmp_path, settings_of=settings_of)
 
 
 @pytest.mark.parametrize(("name", "kind"), [("sft", "recipe"), ("hh-tiny", "pipeline")])
-def test_a_folder_hides_no_shipped_file_and_a_file_does(
+def test_a_local_file_shadows_a_built_in_file_but_a_folder_does_not(
     name: str, kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -410,7 +412,7 @@ def test_bytes_that_are_not_utf_8_are_an_error(tmp_path: Path) -> None:
         load_recipe(path, settings_of=settings_of)
 
 
-def test_windows_line_ends_and_a_byte_order_mark_change_nothing(tmp_path: Path) -> None:
+def test_windows_line_endings_and_a_byte_order_mark_are_accepted(tmp_path: Path) -> None:
     path = tmp_path / "r.yaml"
     path.write_bytes("\ufeffalgorithm: mine\r\nseed: 3\r\noptim:\r\n  eps: 1e-6\r\n".encode())
     resolved = load_recipe(path, settings_of=settings_of)
@@ -430,7 +432,7 @@ def test_a_missing_file_lists_or_suggests_the_shipped_names(monkeypatch: pytest.
     assert find_file("sft") == known["sft"]
 
 
-def test_a_recipe_in_a_folder_bears_the_folders_name_too(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_the_name_of_a_built_in_recipe_includes_its_folder(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     (tmp_path / "recipes" / "big").mkdir(parents=True)
     for name, text in (("tiny", "algorithm: a"), ("big/one", "algorithm: a"), ("big/chain", "stages: {}")):
         (tmp_path / "recipes" / f"{name}.yaml").write_text(text)
@@ -466,12 +468,12 @@ def test_a_file_wins_over_a_shipped_recipe_of_its_name(monkeypatch: pytest.Monke
         ("never", ("never", 0)),
     ],
 )
-def test_intervals(value: str | int, interval: tuple[str, float]) -> None:
+def test_valid_intervals_are_parsed(value: str | int, interval: tuple[str, float]) -> None:
     assert parse_interval(value) == interval
 
 
 @pytest.mark.parametrize("value", [0, -1, "", "10", "10m", "10 minutes", "-10min", "1e3s", "min", "Never"])
-def test_what_is_no_interval_is_an_error(value: str | int) -> None:
+def test_an_invalid_interval_is_an_error(value: str | int) -> None:
     with pytest.raises(ValueError, match=r"is not a valid interval|at least 1"):
         parse_interval(value)
 
@@ -479,7 +481,7 @@ def test_what_is_no_interval_is_an_error(value: str | int) -> None:
 @pytest.mark.parametrize(
     ("epochs", "steps", "passes"), [("auto", 4, 3), ("auto", 20, 3), ("auto", 30, 2), ("auto", 5000, 1), (0.5, 4, 0.5)]
 )
-def test_few_records_are_read_more_than_once(epochs: float | str, steps: int, passes: float) -> None:
+def test_automatic_epochs_repeat_a_small_dataset(epochs: float | str, steps: int, passes: float) -> None:
     resolved = load_recipe({"algorithm": "mine"}, {"train.epochs": epochs}, settings_of=settings_of)
     assert resolved.recipe.train.passes(steps) == passes
 

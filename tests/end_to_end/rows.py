@@ -1,4 +1,4 @@
-"""A few dozen rows of each kind, and the tiny runs that tests train on them."""
+"""Small datasets of each record type, and the settings of the tiny runs that tests train on them."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ ROWS: dict[str, list[dict[str, Any]]] = {
     "online_dpo": PROMPTS,
 }
 ONLINE = ("ppo", "rloo", "grpo", "reinforce", "raft", "rft", "online_dpo")
-"""Those that sample, and need a reward."""
+"""The algorithms that sample responses and need a reward."""
 
 SETTINGS: dict[str, Any] = {
     "threads": 1,
@@ -73,7 +73,7 @@ SCRATCH = {"hidden_size": 16, "num_layers": 1, "num_heads": 2, "vocab_size": 300
 
 
 def brevity(outputs: list[str], topic: list[str] | None = None, **_: Any) -> list[float]:
-    """A reward with a column: short answers that name the topic, where there is one."""
+    """Reward short responses that mention the topic, if the data has a `topic` column."""
     names = topic or ["no topic"] * len(outputs)
     return [(name in output) - len(output) / 40 for output, name in zip(outputs, names, strict=True)]
 

@@ -1,4 +1,4 @@
-"""A reward that takes its time, so that a test can kill a run in the middle of a round."""
+"""A slow reward function, so that a test can kill a run in the middle of a round."""
 
 from __future__ import annotations
 

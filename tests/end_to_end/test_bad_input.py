@@ -1,4 +1,4 @@
-"""A user's mistake ends in one message, an exit code of its own and nothing half-written."""
+"""Invalid input produces one error message and a specific exit code, and leaves no partial files."""
 
 from __future__ import annotations
 
@@ -23,26 +23,26 @@ from fairlead.pipeline.spec import nest
 from fairlead.training import checkpoint
 from fairlead.training import sharded_tensors as stored
 
-RUN = {"data.eval_fraction": 0.0, "train.save_every": 1, "train.keep_checkpoints": 9}
+CHECKPOINT_SETTINGS = {"data.eval_fraction": 0.0, "train.save_every": 1, "train.keep_checkpoints": 9}
 NOT_UTF_8 = json.dumps(ROWS["sft"][0]).encode() + b'\n{"prompt": "caf\xe9", "response": "x"}\n'
 
 
 @dataclass(frozen=True, slots=True)
-class Done:
+class CommandResult:
     code: int
     stdout: str
     stderr: str
 
 
-Command = Callable[..., Done]
+Command = Callable[..., CommandResult]
 
 
 @pytest.fixture
 def fairlead_command(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Command:
-    """The command line in this process, with its exit code and what it printed."""
+    """Return a function that runs the CLI in this process and returns its exit code and output."""
     monkeypatch.setattr(sys, "path", [*sys.path])
 
-    def call(*arguments: object) -> Done:
+    def call(*arguments: object) -> CommandResult:
         monkeypatch.setattr(sys, "argv", ["fairlead", *map(str, arguments)])
         capsys.readouterr()
         code = 0
@@ -51,42 +51,42 @@ def fairlead_command(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixt
         except SystemExit as end:
             code = end.code if isinstance(end.code, int) else int(end.code is not None)
         printed = capsys.readouterr()
-        return Done(code, printed.out, printed.err)
+        return CommandResult(code, printed.out, printed.err)
 
     return call
 
 
-def recipe(folder: Path, algorithm: str = "sft", **more: Any) -> Path:
-    """A recipe file of a tiny run in ``folder/runs``."""
-    given = settings(algorithm, folder / "runs", **{"model.scratch": SCRATCH, **more})
+def write_recipe(folder: Path, algorithm: str = "sft", **more: Any) -> Path:
+    """Write a recipe file for a tiny run in ``folder/runs``."""
+    overrides = settings(algorithm, folder / "runs", **{"model.scratch": SCRATCH, **more})
     path = folder / f"{algorithm}.yaml"
-    path.write_text(yaml.safe_dump(nest({"algorithm": algorithm, **given}), sort_keys=False), "utf-8")
+    path.write_text(yaml.safe_dump(nest({"algorithm": algorithm, **overrides}), sort_keys=False), "utf-8")
     return path
 
 
-def put(folder: Path, name: str, content: bytes) -> str:
+def write_file(folder: Path, name: str, content: bytes) -> str:
     (folder / name).write_bytes(content)
     return name
 
 
-def explained(done: Done, code: int, *words: str) -> None:
-    """One error of exit code ``code`` that holds all ``words``; stdout, which is data, is empty."""
-    assert done.stderr.count("error: ") == 1 and "Traceback" not in done.stderr, done.stderr
-    assert done.code == code, done.stderr
-    assert [word for word in words if word not in done.stderr] == [], done.stderr
-    assert done.stdout == ""
+def assert_error(result: CommandResult, code: int, *fragments: str) -> None:
+    """Assert that the command exited with ``code``, printed one error with all ``fragments``, and left stdout empty."""
+    assert result.stderr.count("error: ") == 1 and "Traceback" not in result.stderr, result.stderr
+    assert result.code == code, result.stderr
+    assert [fragment for fragment in fragments if fragment not in result.stderr] == [], result.stderr
+    assert result.stdout == ""
 
 
-def half_written(folder: Path) -> list[str]:
-    """Temporary files and folders, and models that an error should not have left."""
+def find_partial_files(folder: Path) -> list[str]:
+    """Return the temporary files and model folders that should not remain after an error."""
     marks = (".writing-", ".partial", ".tmp")
-    found = [path for path in folder.rglob("*") if path.name == "model" or any(m in path.name for m in marks)]
-    return [str(path.relative_to(folder)) for path in found]
+    paths = [path for path in folder.rglob("*") if path.name == "model" or any(m in path.name for m in marks)]
+    return [str(path.relative_to(folder)) for path in paths]
 
 
-# --- mistakes in data, settings and models -------------------------------------------------------------------------
+# --- invalid data, settings and models -------------------------------------------------------------------------------
 
-# What stands in the folder, the algorithm, its settings, the exit code, and what the message and its hint must hold.
+# Each case has the files to create, the algorithm, the overrides, the exit code, and the expected error fragments.
 MISTAKES: dict[str, tuple[dict[str, bytes], str, list[str], int, list[str]]] = {
     "missing data file": (
         {"rows.jsonl": b"{}"},
@@ -303,47 +303,47 @@ MISTAKES: dict[str, tuple[dict[str, bytes], str, list[str], int, list[str]]] = {
 
 
 @pytest.mark.parametrize("mistake", MISTAKES)
-def test_a_mistake_is_explained_and_leaves_nothing(
+def test_invalid_input_is_reported_and_leaves_no_files(
     mistake: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fairlead_command: Command
 ) -> None:
-    files, algorithm, given, code, words = MISTAKES[mistake]
+    files, algorithm, overrides, code, fragments = MISTAKES[mistake]
     write(tmp_path / "good.jsonl", ROWS[algorithm])
-    file = recipe(tmp_path, algorithm, **{"data.path": "good.jsonl"})
+    file = write_recipe(tmp_path, algorithm, **{"data.path": "good.jsonl"})
     for name, content in files.items():
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_bytes(content)
     monkeypatch.chdir(tmp_path)
-    explained(fairlead_command("train", file, *given), code, *words)
+    assert_error(fairlead_command("train", file, *overrides), code, *fragments)
     assert not (tmp_path / "runs" / algorithm).exists()
-    assert half_written(tmp_path) == []
+    assert find_partial_files(tmp_path) == []
 
 
-def test_a_corrected_command_is_not_refused_by_what_the_mistaken_one_left(
-    tmp_path: Path, fairlead_command: Command
-) -> None:
+def test_a_corrected_command_succeeds_after_a_failed_one(tmp_path: Path, fairlead_command: Command) -> None:
     write(tmp_path / "good.jsonl", ROWS["sft"])
-    file = recipe(tmp_path, **{"data.path": str(tmp_path / "bad.jsonl")})
+    file = write_recipe(tmp_path, **{"data.path": str(tmp_path / "bad.jsonl")})
     assert fairlead_command("train", file).code == 3
     assert fairlead_command("train", file, f"data.path={tmp_path / 'good.jsonl'}", "tracking.report_to=[x]").code == 2
-    done = fairlead_command("train", file, f"data.path={tmp_path / 'good.jsonl'}")
-    assert done.code == 0, done.stderr
+    result = fairlead_command("train", file, f"data.path={tmp_path / 'good.jsonl'}")
+    assert result.code == 0, result.stderr
 
 
-def test_a_reward_that_raises_is_named_with_what_it_raised(
+def test_an_exception_in_a_reward_is_reported_with_the_name_of_the_reward(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fairlead_command: Command
 ) -> None:
     (tmp_path / "raising_reward.py").write_text("def score(**_):\n    raise ZeroDivisionError('no words')\n", "utf-8")
     monkeypatch.chdir(tmp_path)
     data = write(tmp_path / "prompts.jsonl", ROWS["ppo"])
-    file = recipe(tmp_path, "ppo", **{"data.path": str(data), "ppo.reward": "raising_reward:score"})
-    done = fairlead_command("train", file)
-    explained(done, 5, "the reward raising_reward:score raised ZeroDivisionError: no words", "hint: fix the function")
-    assert half_written(tmp_path) == []
+    file = write_recipe(tmp_path, "ppo", **{"data.path": str(data), "ppo.reward": "raising_reward:score"})
+    result = fairlead_command("train", file)
+    assert_error(
+        result, 5, "the reward raising_reward:score raised ZeroDivisionError: no words", "hint: fix the function"
+    )
+    assert find_partial_files(tmp_path) == []
     assert json.loads((tmp_path / "runs" / "ppo" / "summary.json").read_text())["status"] == "failed"
 
 
 @pytest.mark.parametrize(
-    ("arguments", "code", "words"),
+    ("arguments", "code", "fragments"),
     [
         (["train", "dpoo"], 2, ["no recipe 'dpoo'", "hint: did you mean 'dpo'?"]),
         (["train", "folder"], 2, ["folder is a directory, not a recipe file", "hint: give a .yaml file"]),
@@ -362,28 +362,28 @@ def test_a_reward_that_raises_is_named_with_what_it_raised(
     ],
     ids=lambda value: " ".join(value[:2]) if isinstance(value, list) else "",
 )
-def test_other_verbs_explain_what_they_were_given(
+def test_other_commands_report_invalid_arguments(
     arguments: list[str],
     code: int,
-    words: list[str],
+    fragments: list[str],
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     fairlead_command: Command,
 ) -> None:
     (tmp_path / "folder").mkdir()
-    put(tmp_path, "latin.yaml", b"algorithm: caf\xe9\n")
-    put(tmp_path, "torn.yaml", b"algorithm: sft\ndata: }\n")
+    write_file(tmp_path, "latin.yaml", b"algorithm: caf\xe9\n")
+    write_file(tmp_path, "torn.yaml", b"algorithm: sft\ndata: }\n")
     before = sorted(tmp_path.rglob("*"))
     monkeypatch.chdir(tmp_path)
-    explained(fairlead_command(*arguments), code, *words)
+    assert_error(fairlead_command(*arguments), code, *fragments)
     assert sorted(tmp_path.rglob("*")) == before
 
 
-# --- run directories and checkpoints that do not serve ---------------------------------------------------------------
+# --- unusable run directories and checkpoints ------------------------------------------------------------------------
 
 
 def break_saving(monkeypatch: pytest.MonkeyPatch, after: int) -> None:
-    """The disk is full once ``after`` checkpoints, of two tensor files each, have been written."""
+    """Simulate a full disk once ``after`` checkpoints, of two tensor files each, have been written."""
     real, calls = stored.save_file, 0
 
     def save_file(tensors: Any, path: Path, metadata: Any = None) -> None:
@@ -401,30 +401,32 @@ def break_saving(monkeypatch: pytest.MonkeyPatch, after: int) -> None:
 class Runs:
     finished: Path
     unfinished: Path
-    """Its checkpoints are those of steps 1 and 2; four steps were asked for."""
+    """A four-step run that has checkpoints for steps 1 and 2."""
 
 
 @pytest.fixture(scope="module")
 def runs(tmp_path_factory: pytest.TempPathFactory) -> Runs:
     folder = tmp_path_factory.mktemp("trained")
     data = write(folder / "sft.jsonl", ROWS["sft"])
-    given = {name: settings("sft", folder / name, **{"model.scratch": SCRATCH, **RUN}) for name in ("a", "b")}
-    fairlead.train({"algorithm": "sft"}, given["a"], data=data)
+    overrides = {
+        name: settings("sft", folder / name, **{"model.scratch": SCRATCH, **CHECKPOINT_SETTINGS}) for name in ("a", "b")
+    }
+    fairlead.train({"algorithm": "sft"}, overrides["a"], data=data)
     with pytest.MonkeyPatch.context() as monkeypatch:
         break_saving(monkeypatch, after=2)
         with pytest.raises(CheckpointError, match="step 3 could not be written"):
-            fairlead.train({"algorithm": "sft"}, given["b"], data=data)
+            fairlead.train({"algorithm": "sft"}, overrides["b"], data=data)
     return Runs(folder / "a" / "sft", folder / "b" / "sft")
 
 
 @pytest.fixture
 def unfinished(runs: Runs, tmp_path: Path) -> Path:
-    """A copy to spoil."""
+    """Return a copy of the unfinished run that a test may modify."""
     return Path(shutil.copytree(runs.unfinished, tmp_path / "sft"))
 
 
-def whole(folder: Path) -> bool:
-    """Whether every file of a checkpoint has the checksum its manifest names."""
+def is_intact(folder: Path) -> bool:
+    """Return whether every file of a checkpoint matches the checksum in its manifest."""
     files = json.loads((folder / "manifest.json").read_text())["files"]
     assert {"model.safetensors", "optimizer.safetensors", "state.json"} <= files.keys()
     return all(hashlib.sha256((folder / name).read_bytes()).hexdigest() == digest for name, digest in files.items())
@@ -439,17 +441,17 @@ def rewrite_manifest(folder: Path, **changes: object) -> None:
 def test_a_finished_run_and_a_run_of_another_recipe_are_not_overwritten(runs: Runs, fairlead_command: Command) -> None:
     model = runs.finished / "model" / "model.safetensors"
     before = model.read_bytes()
-    explained(
+    assert_error(
         fairlead_command("resume", runs.finished),
         7,
         f"{runs.finished} already contains a finished run",
         "hint: choose another",
     )
     again = ["train", runs.finished / "recipe.yaml", f"run.directory={runs.finished.parent}"]
-    explained(
+    assert_error(
         fairlead_command(*again), 7, f"{runs.finished} already contains a finished run", "hint: choose another run.name"
     )
-    explained(
+    assert_error(
         fairlead_command(*again, "seed=1"),
         7,
         f"{runs.finished} contains a run with other settings: seed was 0 and is now 1",
@@ -458,60 +460,62 @@ def test_a_finished_run_and_a_run_of_another_recipe_are_not_overwritten(runs: Ru
     assert model.read_bytes() == before
 
 
-def test_files_that_are_no_run_are_not_touched(tmp_path: Path, fairlead_command: Command) -> None:
+def test_a_folder_with_unrelated_files_is_not_modified(tmp_path: Path, fairlead_command: Command) -> None:
     data = write(tmp_path / "sft.jsonl", ROWS["sft"])
     folder = tmp_path / "runs" / "sft"
     folder.mkdir(parents=True)
-    put(folder, "thesis.txt", b"years of work")
-    done = fairlead_command("train", recipe(tmp_path, **{"data.path": str(data)}))
-    explained(
-        done, 7, f"{folder} already contains files that do not belong to a run: thesis.txt", "hint: choose another"
+    write_file(folder, "thesis.txt", b"years of work")
+    result = fairlead_command("train", write_recipe(tmp_path, **{"data.path": str(data)}))
+    assert_error(
+        result, 7, f"{folder} already contains files that do not belong to a run: thesis.txt", "hint: choose another"
     )
     assert [path.name for path in folder.iterdir()] == ["thesis.txt"]
 
 
 def test_an_unfinished_run_is_not_evaluated(unfinished: Path, fairlead_command: Command) -> None:
-    done = fairlead_command("evaluate", unfinished, "--prompts", "prompts.jsonl")
-    explained(done, 7, "has not finished: it has no model yet", "hint: resume it with `fairlead resume")
+    result = fairlead_command("evaluate", unfinished, "--prompts", "prompts.jsonl")
+    assert_error(result, 7, "has not finished: it has no model yet", "hint: resume it with `fairlead resume")
 
 
 def test_a_checkpoint_of_another_format_version_is_refused(unfinished: Path, fairlead_command: Command) -> None:
     rewrite_manifest(unfinished / "checkpoints" / "step-000002", format_version=99)
-    done = fairlead_command("resume", unfinished)
-    explained(done, 6, "step-000002 has format version 99, this Fairlead reads 2", "hint: resume with")
-    assert half_written(unfinished) == []
-    assert whole(unfinished / "checkpoints" / "step-000001")
+    result = fairlead_command("resume", unfinished)
+    assert_error(result, 6, "step-000002 has format version 99, this Fairlead reads 2", "hint: resume with")
+    assert find_partial_files(unfinished) == []
+    assert is_intact(unfinished / "checkpoints" / "step-000001")
 
 
-def test_another_number_of_threads_is_refused_with_the_one_to_set(unfinished: Path, fairlead_command: Command) -> None:
+def test_a_different_thread_count_is_rejected_with_the_value_to_set(
+    unfinished: Path, fairlead_command: Command
+) -> None:
     rewrite_manifest(unfinished / "checkpoints" / "step-000002", threads=7)
-    done = fairlead_command("resume", unfinished)
-    explained(done, 6, "was trained with 7 CPU threads, this process has 1", "hint: set threads=7")
+    result = fairlead_command("resume", unfinished)
+    assert_error(result, 6, "was trained with 7 CPU threads, this process has 1", "hint: set threads=7")
 
 
-def test_a_run_goes_on_with_the_matmul_precision_it_began_with(unfinished: Path, fairlead_command: Command) -> None:
+def test_a_run_resumes_with_its_original_matmul_precision(unfinished: Path, fairlead_command: Command) -> None:
     manifest = json.loads((unfinished / "manifest.json").read_text())
     assert manifest["hardware"].pop("matmul_precision") == "highest"
     assert manifest["hardware"].pop("logit_rows") == 128
     assert manifest["hardware"].pop("shared_prefixes") is True
     assert manifest["hardware"].pop("onednn") == ("AMD" in manifest["hardware"]["processor"])
-    for begun, told in (
+    for hardware, precision in (
         ({}, "highest"),
         ({"matmul_precision": "medium", "logit_rows": 128, "shared_prefixes": True, "onednn": True}, "medium"),
-    ):  # by 22ddf60, and today
-        folder = unfinished.with_name(told)
+    ):  # The manifest format of commit 22ddf60, and the current one.
+        folder = unfinished.with_name(precision)
         shutil.copytree(unfinished, folder)
-        (folder / "manifest.json").write_text(json.dumps(manifest | {"hardware": manifest["hardware"] | begun}))
+        (folder / "manifest.json").write_text(json.dumps(manifest | {"hardware": manifest["hardware"] | hardware}))
         assert fairlead_command("resume", folder).code == 0
         after = json.loads((folder / "manifest.json").read_text())
-        assert after["hardware"]["matmul_precision"] == told
-        assert after["hardware"]["logit_rows"] == (128 if begun else 1)
-        assert after["hardware"]["shared_prefixes"] == after["hardware"]["onednn"] == bool(begun)
-        assert any("round their inputs" in note for note in after["notes"]) == (told == "medium")
+        assert after["hardware"]["matmul_precision"] == precision
+        assert after["hardware"]["logit_rows"] == (128 if hardware else 1)
+        assert after["hardware"]["shared_prefixes"] == after["hardware"]["onednn"] == bool(hardware)
+        assert any("round their inputs" in note for note in after["notes"]) == (precision == "medium")
 
 
 @pytest.mark.parametrize("damage", ["a byte flipped", "truncated", "manifest missing"])
-def test_a_damaged_checkpoint_is_named_and_the_one_before_is_used(
+def test_a_damaged_checkpoint_is_reported_and_the_previous_one_is_used(
     damage: str, runs: Runs, unfinished: Path, fairlead_command: Command
 ) -> None:
     last = unfinished / "checkpoints" / "step-000002"
@@ -524,36 +528,36 @@ def test_a_damaged_checkpoint_is_named_and_the_one_before_is_used(
         weights.write_bytes(content[:-9])
     else:
         (last / "manifest.json").unlink()
-    done = fairlead_command("resume", unfinished)
-    assert done.code == 0, done.stderr
-    assert "step-000002" in done.stderr and "using the previous checkpoint" in done.stderr
-    assert "after step 1 of 4" in done.stderr
+    result = fairlead_command("resume", unfinished)
+    assert result.code == 0, result.stderr
+    assert "step-000002" in result.stderr and "using the previous checkpoint" in result.stderr
+    assert "after step 1 of 4" in result.stderr
     for step in (2, 4):
         name = f"checkpoints/step-{step:06d}"
-        assert whole(unfinished / name)
+        assert is_intact(unfinished / name)
         ours, theirs = (run / name / "model.safetensors" for run in (unfinished, runs.finished))
         assert ours.read_bytes() == theirs.read_bytes()
 
 
-def test_a_full_disk_leaves_the_checkpoint_before_and_the_same_command_finishes(
+def test_a_full_disk_keeps_the_previous_checkpoint_and_the_same_command_resumes(
     runs: Runs, tmp_path: Path, fairlead_command: Command
 ) -> None:
     data = write(tmp_path / "sft.jsonl", ROWS["sft"])
-    command = ["train", recipe(tmp_path, **RUN, **{"data.path": str(data)})]
+    command = ["train", write_recipe(tmp_path, **CHECKPOINT_SETTINGS, **{"data.path": str(data)})]
     run = tmp_path / "runs" / "sft"
     with pytest.MonkeyPatch.context() as monkeypatch:
         break_saving(monkeypatch, after=1)
-        done = fairlead_command(*command)
-    explained(
-        done,
+        result = fairlead_command(*command)
+    assert_error(
+        result,
         6,
         "the checkpoint of step 2 could not be written",
         "No space left on device",
         "hint: free some disk space",
     )
     assert [path.name for path in (run / "checkpoints").iterdir()] == ["step-000001"]
-    assert whole(run / "checkpoints" / "step-000001")
-    assert half_written(run) == []
+    assert is_intact(run / "checkpoints" / "step-000001")
+    assert find_partial_files(run) == []
     assert json.loads((run / "summary.json").read_text())["status"] == "failed"
     again = fairlead_command(*command)
     assert again.code == 0, again.stderr
@@ -562,9 +566,11 @@ def test_a_full_disk_leaves_the_checkpoint_before_and_the_same_command_finishes(
     assert ours.read_bytes() == theirs.read_bytes()
 
 
-def test_a_run_in_use_by_another_process_is_left_alone(runs: Runs, unfinished: Path, fairlead_command: Command) -> None:
+def test_a_run_locked_by_another_process_cannot_be_resumed(
+    runs: Runs, unfinished: Path, fairlead_command: Command
+) -> None:
     from fairlead.tracking import RunDirectory
 
     with RunDirectory(unfinished).lock():
-        done = fairlead_command("resume", unfinished)
-    explained(done, 7, f"{unfinished} is in use by process", "hint: wait until it ends")
+        result = fairlead_command("resume", unfinished)
+    assert_error(result, 7, f"{unfinished} is in use by process", "hint: wait until it ends")

@@ -1,5 +1,7 @@
-"""Stages chain on adapters: SFT, reward, PPO and DPO stand on one base into which nothing is merged, and what is the
-reference follows from where a stage starts."""
+"""SFT, reward, PPO and DPO stages chain their adapters on one base model without merging.
+
+The reference of each stage is the model that it starts from.
+"""
 
 from __future__ import annotations
 
@@ -28,19 +30,19 @@ ADAPTER = {"rank": 2}
 VALUE = {"backbone": "adapter", "init_from": "reward"}
 
 
-def _run(algorithm: str, folder: Path, **more: Any) -> Path:
-    given = settings(algorithm, folder, **{"data.template": "auto", **more})
-    return fairlead.train({"algorithm": algorithm}, given, data=ROWS[algorithm]).path
+def _train(algorithm: str, folder: Path, **more: Any) -> Path:
+    overrides = settings(algorithm, folder, **{"data.template": "auto", **more})
+    return fairlead.train({"algorithm": algorithm}, overrides, data=ROWS[algorithm]).path
 
 
-def _notes(run: Path) -> list[str]:
+def _read_notes(run: Path) -> list[str]:
     return json.loads((run / "manifest.json").read_text())["notes"]
 
 
-def _logprobs(run: Path, section: dict[str, Any]) -> torch.Tensor:
-    found = ModelSection(path=str(run), **section)
-    base = load_base(found, load_tokenizer(str(run)), None, seed=0, device=CPU)
-    models = Models(base, ("policy",), adapter=found.adapter)
+def _compute_logprobs(run: Path, section: dict[str, Any]) -> torch.Tensor:
+    config = ModelSection(path=str(run), **section)
+    base = load_base(config, load_tokenizer(str(run)), None, seed=0, device=CPU)
+    models = Models(base, ("policy",), adapter=config.adapter)
     return measure_tokens(models, [Tree((3, 4, 5), ((6, 7, 8),))], temperature=1.0, budget=64)["behaviour_logprobs"][0]
 
 
@@ -48,31 +50,31 @@ def _logprobs(run: Path, section: dict[str, Any]) -> torch.Tensor:
 def test_sft_reward_ppo_and_dpo_chain_on_one_base(quantize: str | None, tmp_path: Path) -> None:
     if quantize:
         pytest.importorskip("bitsandbytes")
-    form: dict[str, Any] = {"model.adapter": ADAPTER, "model.quantize": quantize, "model.roles": "shared"}
+    common: dict[str, Any] = {"model.adapter": ADAPTER, "model.quantize": quantize, "model.roles": "shared"}
     first = {"model.scratch": SCRATCH | {"hidden_size": 64}, "data.template": "question-answer"}
-    base = _run("pretrain", tmp_path, **first)
+    base = _train("pretrain", tmp_path, **first)
     weights = (base / "model" / "model.safetensors").read_bytes()
-    sft = _run("sft", tmp_path, **{"model.path": str(base), "data.template": "question-answer"}, **form)
-    reward = _run("reward", tmp_path, **{"model.path": str(sft)}, **form)
-    ppo = _run("ppo", tmp_path, **{"model.path": str(sft), "ppo.reward": str(reward), "ppo.value": VALUE}, **form)
-    dpo = _run("dpo", tmp_path, **{"model.path": str(ppo)}, **form)
+    sft = _train("sft", tmp_path, **{"model.path": str(base), "data.template": "question-answer"}, **common)
+    reward = _train("reward", tmp_path, **{"model.path": str(sft)}, **common)
+    ppo = _train("ppo", tmp_path, **{"model.path": str(sft), "ppo.reward": str(reward), "ppo.value": VALUE}, **common)
+    dpo = _train("dpo", tmp_path, **{"model.path": str(ppo)}, **common)
 
-    place = base / "model"
+    base_path = base / "model"
     for run in (sft, reward, ppo, dpo):
         saved = json.loads((run / "model" / "adapter_config.json").read_text())
         meta = json.loads((run / "model" / "fairlead.json").read_text())
-        assert saved["base_model_name_or_path"] == meta["base"]["path"] == str(place)
+        assert saved["base_model_name_or_path"] == meta["base"]["path"] == str(base_path)
         assert meta["base"]["sha256"] == hashlib.sha256(weights).hexdigest()
         assert not (run / "model" / "model.safetensors").exists()
-    assert (place / "model.safetensors").read_bytes() == weights
+    assert (base_path / "model.safetensors").read_bytes() == weights
     for run, start in ((ppo, sft), (dpo, ppo)):
         digest = hashlib.sha256((start / "model" / "adapter_model.safetensors").read_bytes()).hexdigest()
-        assert f"reference: the frozen adapter {start / 'model'}, sha256 {digest}" in _notes(run)
+        assert f"reference: the frozen adapter {start / 'model'}, sha256 {digest}" in _read_notes(run)
     digest = hashlib.sha256((reward / "model" / "adapter_model.safetensors").read_bytes()).hexdigest()
-    assert f"reward: on the policy's base, the frozen adapter {reward / 'model'}, sha256 {digest}" in _notes(ppo)
+    assert f"reward: on the policy's base, the frozen adapter {reward / 'model'}, sha256 {digest}" in _read_notes(ppo)
 
     first_row = json.loads((ppo / "metrics.jsonl").read_text().splitlines()[0])
-    assert first_row["eval/kl"] == pytest.approx(0, abs=1e-4)  # the reference is what the policy starts as
+    assert first_row["eval/kl"] == pytest.approx(0, abs=1e-4)  # The reference is the initial policy.
     measured = evaluate(
         [sft, reward, ppo, dpo], prompts=PROMPTS, pairs=PAIRS[:4], num_prompts=2, max_new_tokens=12, reference=sft
     )
@@ -80,48 +82,48 @@ def test_sft_reward_ppo_and_dpo_chain_on_one_base(quantize: str | None, tmp_path
     assert "accuracy" in measured["reward"]
 
 
-def test_a_stage_that_trains_all_weights_merges_the_adapter_it_starts_from(tmp_path: Path) -> None:
-    base = _run("pretrain", tmp_path, **{"model.scratch": SCRATCH, "data.template": "question-answer"})
-    sft = _run("sft", tmp_path, **{"model.path": str(base), "model.adapter": ADAPTER})
-    merged = _logprobs(sft, {})
-    torch.testing.assert_close(_logprobs(sft, {"adapter": ADAPTER}), merged, atol=1e-5, rtol=0)
-    dpo = _run("dpo", tmp_path, **{"model.path": str(sft), "optim.learning_rate": 1e-12})
-    said = "reference: log-probabilities of the initial model, computed before the first step"
-    assert said in _notes(dpo)
+def test_full_fine_tuning_merges_the_adapter_it_starts_from(tmp_path: Path) -> None:
+    base = _train("pretrain", tmp_path, **{"model.scratch": SCRATCH, "data.template": "question-answer"})
+    sft = _train("sft", tmp_path, **{"model.path": str(base), "model.adapter": ADAPTER})
+    merged = _compute_logprobs(sft, {})
+    torch.testing.assert_close(_compute_logprobs(sft, {"adapter": ADAPTER}), merged, atol=1e-5, rtol=0)
+    dpo = _train("dpo", tmp_path, **{"model.path": str(sft), "optim.learning_rate": 1e-12})
+    note = "reference: log-probabilities of the initial model, computed before the first step"
+    assert note in _read_notes(dpo)
     first, *_ = [json.loads(line) for line in (dpo / "metrics.jsonl").read_text().splitlines()]
-    assert first["eval/loss"] == pytest.approx(math.log(2), abs=1e-6)  # the policy is its reference
-    torch.testing.assert_close(_logprobs(dpo, {}), merged, atol=1e-5, rtol=0)
+    assert first["eval/loss"] == pytest.approx(math.log(2), abs=1e-6)  # The policy equals the reference.
+    torch.testing.assert_close(_compute_logprobs(dpo, {}), merged, atol=1e-5, rtol=0)
 
 
-def test_a_reward_that_does_not_stand_on_the_base_cannot_start_the_value(tmp_path: Path) -> None:
-    base = _run("pretrain", tmp_path, **{"model.scratch": SCRATCH, "data.template": "question-answer"})
-    reward = _run("reward", tmp_path, **{"model.path": str(base)})
+def test_a_full_reward_model_cannot_initialise_a_value_adapter(tmp_path: Path) -> None:
+    base = _train("pretrain", tmp_path, **{"model.scratch": SCRATCH, "data.template": "question-answer"})
+    reward = _train("reward", tmp_path, **{"model.path": str(base)})
     more = {"model.path": str(base), "model.adapter": ADAPTER, "ppo.reward": str(reward), "ppo.value": VALUE}
     with pytest.raises(
         ConfigError,
         match=r"needs a reward model that shares the policy's base model: it is a full model, not an adapter",
     ):
-        _run("ppo", tmp_path, **more)
+        _train("ppo", tmp_path, **more)
     assert not (tmp_path / "ppo").exists()
 
 
-def test_an_interrupted_run_with_four_roles_goes_on_as_if_uninterrupted(tmp_path: Path) -> None:
-    base = _run("pretrain", tmp_path, **{"model.scratch": SCRATCH, "data.template": "question-answer"})
-    sft = _run("sft", tmp_path, **{"model.path": str(base), "model.adapter": ADAPTER})
-    reward = _run("reward", tmp_path, **{"model.path": str(base), "model.adapter": ADAPTER})
+def test_a_resumed_run_with_four_roles_matches_an_uninterrupted_run(tmp_path: Path) -> None:
+    base = _train("pretrain", tmp_path, **{"model.scratch": SCRATCH, "data.template": "question-answer"})
+    sft = _train("sft", tmp_path, **{"model.path": str(base), "model.adapter": ADAPTER})
+    reward = _train("reward", tmp_path, **{"model.path": str(base), "model.adapter": ADAPTER})
     more = {"model.path": str(sft), "model.adapter": ADAPTER, "ppo.reward": str(reward), "ppo.value": VALUE}
     more |= {"train.save_every": 1, "train.keep_checkpoints": 9}
-    run = _run("ppo", tmp_path, **more)
+    run = _train("ppo", tmp_path, **more)
     (run / "model").rename(tmp_path / "whole")
     (run / "summary.json").unlink()
     for step in (3, 4):
         shutil.rmtree(run / "checkpoints" / f"step-{step:06d}")
-    assert _run("ppo", tmp_path, **more) == run
+    assert _train("ppo", tmp_path, **more) == run
     for name in ("adapter_model.safetensors", "value/adapter_model.safetensors", "value_head.safetensors"):
         assert (run / "model" / name).read_bytes() == (tmp_path / "whole" / name).read_bytes()
 
 
-FORMS: dict[str, tuple[dict[str, Any], str, set[str]]] = {
+LAYOUTS: dict[str, tuple[dict[str, Any], str, set[str]]] = {
     "layers": ({"ppo.value": {"backbone": "layers", "num_layers": 1}}, "a frozen copy of all weights", {"layers"}),
     "model": ({"ppo.value": {"backbone": "model"}}, "a frozen copy of all weights", {"layers"}),
     "hydra": ({"model.num_layers_unfrozen": 1}, "a frozen copy of the last layer; the other layers are shared", set()),
@@ -133,13 +135,13 @@ FORMS: dict[str, tuple[dict[str, Any], str, set[str]]] = {
 }
 
 
-@pytest.mark.parametrize("form", FORMS)
-def test_each_form_of_value_and_reference_trains_under_ppo_and_saves_what_is_its_own(form: str, tmp_path: Path) -> None:
-    more, reference, files = FORMS[form]
-    base = _run("pretrain", tmp_path, **{"model.scratch": SCRATCH, "data.template": "question-answer"})
-    given = settings("ppo", tmp_path, **{"data.template": "auto", "model.path": str(base), **more})
-    run = fairlead.train({"algorithm": "ppo"}, given, data=ROWS["ppo"], reward=brevity).path
-    assert any(note.startswith(f"reference: {reference}") for note in _notes(run))
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_ppo_trains_with_each_value_and_reference_layout_and_saves_the_value_files(layout: str, tmp_path: Path) -> None:
+    more, reference, files = LAYOUTS[layout]
+    base = _train("pretrain", tmp_path, **{"model.scratch": SCRATCH, "data.template": "question-answer"})
+    overrides = settings("ppo", tmp_path, **{"data.template": "auto", "model.path": str(base), **more})
+    run = fairlead.train({"algorithm": "ppo"}, overrides, data=ROWS["ppo"], reward=brevity).path
+    assert any(note.startswith(f"reference: {reference}") for note in _read_notes(run))
     rows = [json.loads(line) for line in (run / "metrics.jsonl").read_text().splitlines()]
     assert rows[0]["eval/kl"] == pytest.approx(0, abs=1e-5)
     assert rows[-1]["eval/kl"] != 0 and all(math.isfinite(row["loss"]) for row in rows[1:])
@@ -147,19 +149,21 @@ def test_each_form_of_value_and_reference_trains_under_ppo_and_saves_what_is_its
 
 
 @pytest.mark.parametrize("adapter", [None, ADAPTER])
-def test_a_value_begins_as_a_reward_of_all_weights(adapter: dict[str, Any] | None, tmp_path: Path) -> None:
-    base = _run("pretrain", tmp_path, **{"model.scratch": SCRATCH, "data.template": "question-answer"})
-    reward = _run("reward", tmp_path, **{"model.path": str(base), "model.adapter": None})
+def test_a_separate_value_model_is_initialised_from_a_full_reward_model(
+    adapter: dict[str, Any] | None, tmp_path: Path
+) -> None:
+    base = _train("pretrain", tmp_path, **{"model.scratch": SCRATCH, "data.template": "question-answer"})
+    reward = _train("reward", tmp_path, **{"model.path": str(base), "model.adapter": None})
     value = {"backbone": "model", "init_from": "reward"}
-    ppo = _run(
+    ppo = _train(
         "ppo",
         tmp_path,
         **{"model.path": str(base), "model.adapter": adapter, "ppo.reward": str(reward), "ppo.value": value},
     )
-    assert f"value: a separate model, initialised from the reward model {reward / 'model'}" in _notes(ppo)
+    assert f"value: a separate model, initialised from the reward model {reward / 'model'}" in _read_notes(ppo)
     value = {"backbone": "adapter", "init_from": "reward"}
     more = {"model.path": str(base), "model.adapter": ADAPTER, "run.name": "again", "ppo.reward": str(reward)}
     with pytest.raises(
         ConfigError, match="needs a reward model that shares the policy's base model: it is a full model"
     ):
-        _run("ppo", tmp_path, **more, **{"ppo.value": value})
+        _train("ppo", tmp_path, **more, **{"ppo.value": value})

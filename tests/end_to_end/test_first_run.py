@@ -188,7 +188,7 @@ def test_five_rows_are_too_few_for_a_verdict(train, algorithm):
 
 
 @pytest.mark.parametrize("algorithm", mark_slow(["ppo", "grpo", "raft"], except_for=["ppo"]))
-def test_constant_and_sparse_rewards_are_named(train, algorithm):
+def test_constant_and_sparse_rewards_are_reported_as_the_cause(train, algorithm):
     constant = train(algorithm, {"train.steps": 12}, reward=lambda outputs, **_: [0.7] * len(outputs))
     rates, verdict = read_series(constant, "learning_rate"), constant.summary["verdict"]
     assert max(rates) == rates[0]
@@ -199,7 +199,7 @@ def test_constant_and_sparse_rewards_are_named(train, algorithm):
 
 
 @pytest.mark.parametrize("algorithm", ["reward", "dpo", "kto"])
-def test_random_labels_are_named(train, algorithm):
+def test_random_labels_are_reported_as_the_cause(train, algorithm):
     verdict = train(algorithm, data=random_pairs(0)).summary["verdict"]
     assert verdict["result"] == UNCHANGED and "labels may be random" in verdict["cause"]
 

@@ -1,4 +1,4 @@
-"""`fairlead merge` on what `fairlead train` leaves: the merged model loads in plain transformers and answers alike."""
+"""`fairlead merge` turns a trained adapter into a model that loads in plain transformers and gives the same logits."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from fairlead.run.train import train
 TEXT = "why does the pump stop after 4 hours?"
 
 
-def called(monkeypatch: pytest.MonkeyPatch, *arguments: object) -> int:
+def run_cli(monkeypatch: pytest.MonkeyPatch, *arguments: object) -> int:
     monkeypatch.setattr(sys, "path", [*sys.path])
     monkeypatch.setattr(sys, "argv", ["fairlead", *map(str, arguments)])
     with pytest.raises(SystemExit) as end:
@@ -25,39 +25,39 @@ def called(monkeypatch: pytest.MonkeyPatch, *arguments: object) -> int:
     return int(end.value.code or 0)
 
 
-def trained(folder: Path, algorithm: str, name: str, **more: Any) -> Path:
+def train_run(folder: Path, algorithm: str, name: str, **more: Any) -> Path:
     data = write(folder / f"{algorithm}.jsonl", ROWS[algorithm])
-    given = settings(algorithm, folder / "runs", **{"data.path": str(data), "run.name": name, **more})
-    return train({"algorithm": algorithm}, given).path
+    overrides = settings(algorithm, folder / "runs", **{"data.path": str(data), "run.name": name, **more})
+    return train({"algorithm": algorithm}, overrides).path
 
 
 @pytest.mark.parametrize("algorithm", ["sft", "reward"])
-def test_a_trained_adapter_is_merged_checked_and_described(
+def test_a_trained_adapter_is_merged_verified_and_described_in_a_model_card(
     algorithm: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     from peft import PeftModel
     from transformers import AutoModelForCausalLM, AutoModelForSequenceClassification, AutoTokenizer
 
-    start = trained(tmp_path, "pretrain", "base", **{"model.scratch": SCRATCH})
+    start = train_run(tmp_path, "pretrain", "base", **{"model.scratch": SCRATCH})
     lora = {"rank": 4, "alpha": 64.0}
-    run = trained(tmp_path, algorithm, "run", **{"model.path": str(start), "model.adapter": lora})
+    run = train_run(tmp_path, algorithm, "run", **{"model.path": str(start), "model.adapter": lora})
     capsys.readouterr()
-    assert called(monkeypatch, "merge", run, "--out", tmp_path / "out", "--json") == 0
+    assert run_cli(monkeypatch, "merge", run, "--out", tmp_path / "out", "--json") == 0
     printed = json.loads(capsys.readouterr().out)
     assert printed == json.loads((tmp_path / "out" / "merge.json").read_text())
     assert printed["verification"]["largest"] <= printed["verification"]["bound"] < 1e-3
-    assert called(monkeypatch, "merge", run, "--out", tmp_path / "out") == 0  # nothing to do
+    assert run_cli(monkeypatch, "merge", run, "--out", tmp_path / "out") == 0  # The model is already merged.
     assert "rounding explains up to" in capsys.readouterr().out
-    assert called(monkeypatch, "merge", run, "--out", tmp_path / "out", "--dtype", "bfloat16") == 7
+    assert run_cli(monkeypatch, "merge", run, "--out", tmp_path / "out", "--dtype", "bfloat16") == 7
 
-    kind: Any = AutoModelForCausalLM if algorithm == "sft" else AutoModelForSequenceClassification
+    model_class: Any = AutoModelForCausalLM if algorithm == "sft" else AutoModelForSequenceClassification
     options: dict[str, Any] = {} if algorithm == "sft" else {"num_labels": 1, "pad_token_id": 0}
-    merged = kind.from_pretrained(tmp_path / "out")
-    adapted = PeftModel.from_pretrained(kind.from_pretrained(start / "model", **options), run / "model")
+    merged = model_class.from_pretrained(tmp_path / "out")
+    adapted = PeftModel.from_pretrained(model_class.from_pretrained(start / "model", **options), run / "model")
     ids = AutoTokenizer.from_pretrained(tmp_path / "out")(TEXT, return_tensors="pt")["input_ids"]
     with torch.no_grad():
-        wanted = adapted.eval()(input_ids=ids).logits
-        torch.testing.assert_close(merged(ids).logits, wanted, atol=1e-5, rtol=1e-5)
+        expected = adapted.eval()(input_ids=ids).logits
+        torch.testing.assert_close(merged(ids).logits, expected, atol=1e-5, rtol=1e-5)
     text = (tmp_path / "out" / "README.md").read_text("utf-8")
     assert f"This model was trained from base with {algorithm}." in text
     assert "adapters (method lora, rank 4" in text

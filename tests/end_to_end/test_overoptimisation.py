@@ -1,4 +1,4 @@
-"""Whole runs whose second reward peaks at a known step: which model is kept, and that every command can use it."""
+"""Runs whose second reward peaks at a known step keep the model of that step, and every command can use it."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def run(base, tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def peak_weights(base, tmp_path_factory):
-    """The weights of the same run, ended at the peak by a callback."""
+    """Return the weights of the same run, stopped at the peak by a callback."""
     callback = lambda event: event.step == PEAK and event.stop()  # noqa: E731
     return read_weights(train(base, tmp_path_factory.mktemp("short"), callbacks=callback).path)
 
@@ -164,7 +164,7 @@ def test_a_fork_continues_from_the_peak_or_inherits_it(run, tmp_path, peak_weigh
     assert "overoptimised" not in other_reward.summary["verdict"]
 
 
-def test_the_report_and_the_studio_show_it(run, tmp_path):
+def test_the_report_and_the_studio_show_the_overoptimisation(run, tmp_path):
     page = Path(fairlead.build_report(run.path, tmp_path / "report.html")).read_text()
     assert "over-optimised after step 2" in page and 'id="overoptimisation"' in page
     assert f"fairlead merge {run.path / 'best'} " in format_run_summary(run.path)
@@ -194,7 +194,7 @@ def test_a_run_finishes_if_the_earlier_model_cannot_be_kept(run, tmp_path, monke
 
 @pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ONLINE)
-def test_every_online_algorithm_is_watched(base, tmp_path, algorithm):
+def test_overoptimisation_is_detected_for_every_online_algorithm(base, tmp_path, algorithm):
     result = train(base, tmp_path, {"model.adapter": None}, algorithm=algorithm)
     assert result.summary["verdict"]["result"] == "over-optimised after step 2"
     assert read_weights(result.path / "best") != read_weights(result.path)

@@ -1,4 +1,4 @@
-"""What README.md and docs/ tell a reader to type exists: verbs, options, settings, make targets, files."""
+"""The commands, options, settings, make targets and files that README.md and docs/ mention all exist."""
 
 from __future__ import annotations
 
@@ -32,31 +32,31 @@ SHELL = ("", "sh", "bash", "shell", "console")
 @dataclass(frozen=True, slots=True)
 class Block:
     place: str
-    """Page:line of its first line."""
+    """The page and line number of the block's first line."""
     language: str
     text: str
 
 
-def blocks(page: Path) -> list[Block]:
-    """The fenced blocks of a page."""
-    found: list[Block] = []
-    language, start, inside = None, 0, list[str]()
+def find_code_blocks(page: Path) -> list[Block]:
+    """Return the fenced code blocks of a page."""
+    blocks: list[Block] = []
+    language, start, lines = None, 0, list[str]()
     for number, line in enumerate(page.read_text("utf-8").splitlines(), start=1):
         fence = re.match(r"\s*(`{3,}|~{3,})\s*(\w*)", line)
         if fence and language is None:
-            language, start, inside = fence[2], number + 1, []
+            language, start, lines = fence[2], number + 1, []
         elif fence and not fence[2]:
-            found.append(Block(f"{page.relative_to(ROOT)}:{start}", language or "", "\n".join(inside)))
+            blocks.append(Block(f"{page.relative_to(ROOT)}:{start}", language or "", "\n".join(lines)))
             language = None
         elif language is not None:
-            inside.append(line)
+            lines.append(line)
     assert language is None, f"{page}: a fence is not closed"
-    return found
+    return blocks
 
 
-def commands(text: str) -> list[list[str]]:
-    """The words of every `fairlead` and `make` command in shell text: prompts, comments and redirections left out."""
-    found: list[list[str]] = []
+def parse_commands(text: str) -> list[list[str]]:
+    """Return the words of each `fairlead` and `make` command, without prompts, comments or redirections."""
+    commands: list[list[str]] = []
     for line in text.replace("\\\n", " ").splitlines():
         line = re.sub(r"^\s*\$ ", "", line)
         if not re.search(r"(^|[;&|]) *(\w+=\S* +)*(\S*/)?(fairlead|make)( |$)", line):
@@ -76,40 +76,40 @@ def commands(text: str) -> list[list[str]]:
             while words and re.fullmatch(r"\w+=.*", words[0]):
                 words = words[1:]
             if words and Path(words[0]).name in ("fairlead", "make"):
-                found.append([Path(words[0]).name, *words[1:]])
+                commands.append([Path(words[0]).name, *words[1:]])
             words = []
-    return found
+    return commands
 
 
-def in_blocks() -> list[tuple[str, list[str]]]:
+def find_block_commands() -> list[tuple[str, list[str]]]:
     return [
         (f"{block.place} {' '.join(words)[:60]}", words)
         for page in PAGES
-        for block in blocks(page)
+        for block in find_code_blocks(page)
         if block.language in SHELL
-        for words in commands(block.text)
+        for words in parse_commands(block.text)
     ]
 
 
-def in_sentences() -> list[tuple[str, list[str]]]:
-    """Commands between single backquotes: they may hold placeholders."""
-    found: list[tuple[str, list[str]]] = []
+def find_inline_commands() -> list[tuple[str, list[str]]]:
+    """Return the commands in inline code spans. They may contain placeholders."""
+    entries: list[tuple[str, list[str]]] = []
     for page in PAGES:
         text = re.sub(r"^\s*(```|~~~).*?^\s*\1\s*$", "", page.read_text("utf-8"), flags=re.MULTILINE | re.DOTALL)
         for code in re.findall(r"`([^`]+)`", text):
-            told = [words for words in commands(code.replace("\n", " ")) if len(words) > 1]
-            found += [(f"{page.relative_to(ROOT)} {code[:60]}", words) for words in told]
-    return found
+            commands = [words for words in parse_commands(code.replace("\n", " ")) if len(words) > 1]
+            entries += [(f"{page.relative_to(ROOT)} {code[:60]}", words) for words in commands]
+    return entries
 
 
-def verb_and_parameters(words: list[str]) -> tuple[str, dict[str, Any]]:
-    """Parsed as the command line would; its error is the failure."""
+def parse_cli_arguments(words: list[str]) -> tuple[str, dict[str, Any]]:
+    """Parse a command in the same way as the CLI, and let any usage error propagate."""
     verb, *arguments = words[1:]
     assert verb in TREE.commands, f"there is no verb {verb!r}"
     return verb, TREE.commands[verb].make_context(verb, arguments).params
 
 
-def make_targets() -> set[str]:
+def list_make_targets() -> set[str]:
     return set(re.findall(r"^([a-z][\w-]*):", (ROOT / "Makefile").read_text("utf-8"), re.MULTILINE))
 
 
@@ -122,13 +122,13 @@ def check_make(words: list[str]) -> None:
         elif equals:
             assert re.search(rf"\b{name}\b", makefile), f"the Makefile reads no {name}"
         else:
-            assert word in make_targets(), f"there is no target {word!r}"
+            assert word in list_make_targets(), f"there is no target {word!r}"
 
 
-IN_BLOCKS, IN_SENTENCES = in_blocks(), in_sentences()
+BLOCK_COMMANDS, INLINE_COMMANDS = find_block_commands(), find_inline_commands()
 
 
-@pytest.mark.parametrize("words", [w for _, w in IN_BLOCKS], ids=[place for place, _ in IN_BLOCKS])
+@pytest.mark.parametrize("words", [w for _, w in BLOCK_COMMANDS], ids=[place for place, _ in BLOCK_COMMANDS])
 def test_a_command_in_a_code_block_parses_with_known_settings(
     words: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -137,20 +137,20 @@ def test_a_command_in_a_code_block_parses_with_known_settings(
         return
     if words[1:] in ([], ["--help"]):
         return
-    verb, given = verb_and_parameters(words)
+    verb, params = parse_cli_arguments(words)
     monkeypatch.chdir(ROOT)
-    if verb in ("train", "sweep") and not (given["recipe"].endswith(".yaml") and not Path(given["recipe"]).is_file()):
-        resolve(given["recipe"], given["settings"] or [])
-    if verb == "prepare" and given["kind"]:
-        settings = [word for word in [given["source"], *(given["settings"] or [])] if word and "=" in word]
-        check_options(given["kind"], dict(map(parse_override, settings)))
-    if verb == "pipeline" and not (given["file"].endswith(".yaml") and not Path(given["file"]).is_file()):
+    if verb in ("train", "sweep") and not (params["recipe"].endswith(".yaml") and not Path(params["recipe"]).is_file()):
+        resolve(params["recipe"], params["settings"] or [])
+    if verb == "prepare" and params["kind"]:
+        settings = [word for word in [params["source"], *(params["settings"] or [])] if word and "=" in word]
+        check_options(params["kind"], dict(map(parse_override, settings)))
+    if verb == "pipeline" and not (params["file"].endswith(".yaml") and not Path(params["file"]).is_file()):
         monkeypatch.setattr(pipeline, "require_inputs", lambda settings, folder: None)
-        assert pipeline.plan(given["file"], given["settings"] or [])
+        assert pipeline.plan(params["file"], params["settings"] or [])
 
 
-@pytest.mark.parametrize("words", [w for _, w in IN_SENTENCES], ids=[place for place, _ in IN_SENTENCES])
-def test_a_command_in_a_sentence_names_a_verb_or_target_and_options_that_exist(words: list[str]) -> None:
+@pytest.mark.parametrize("words", [w for _, w in INLINE_COMMANDS], ids=[place for place, _ in INLINE_COMMANDS])
+def test_an_inline_command_uses_an_existing_subcommand_or_target_and_options(words: list[str]) -> None:
     if words[0] == "make":
         check_make(words)
         return
@@ -159,25 +159,29 @@ def test_a_command_in_a_sentence_names_a_verb_or_target_and_options_that_exist(w
 
 
 def test_the_commands_of_the_readme_were_found() -> None:
-    """Else the two tests above would hold of nothing."""
-    words = [words for place, words in IN_BLOCKS if place.startswith("README.md")]
+    """Otherwise, the two tests above could pass without checking anything."""
+    words = [words for place, words in BLOCK_COMMANDS if place.startswith("README.md")]
     assert {"train", "evaluate", "report", "merge"} <= {w[1] for w in words if w[0] == "fairlead"}
     assert {"demo", "test"} <= {w[1] for w in words if w[0] == "make"}
 
 
 @pytest.mark.parametrize("name", sorted(REGISTRY))
-def test_every_algorithm_takes_the_command_above_the_readmes_table(name: str) -> None:
+def test_every_algorithm_accepts_the_generic_command_of_the_readme(name: str) -> None:
     reward = [f"{name}.reward=rule:length"] if "reward" in find(name).settings.model_fields else []
     recipe = name.replace("_", "-")
     assert resolve(recipe, ["model.path=MODEL", "data.path=FILE", *reward]).recipe.algorithm == name
 
 
-def test_a_wrong_command_would_be_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_checks_detect_an_invalid_command(monkeypatch: pytest.MonkeyPatch) -> None:
     text = "$ SEED=0 fairlead train dpo \\\n  seed=1 > out && make demo # make x\n.venv/bin/fairlead report a"
-    assert commands(text) == [["fairlead", "train", "dpo", "seed=1"], ["make", "demo"], ["fairlead", "report", "a"]]
-    assert commands("cd x; fairlead report a | make lint") == [["fairlead", "report", "a"], ["make", "lint"]]
+    assert parse_commands(text) == [
+        ["fairlead", "train", "dpo", "seed=1"],
+        ["make", "demo"],
+        ["fairlead", "report", "a"],
+    ]
+    assert parse_commands("cd x; fairlead report a | make lint") == [["fairlead", "report", "a"], ["make", "lint"]]
     with pytest.raises(Exception, match="No such option"):
-        verb_and_parameters(["fairlead", "train", "dpo", "--seed"])
+        parse_cli_arguments(["fairlead", "train", "dpo", "--seed"])
     with pytest.raises(fairlead.FairleadError, match=r"unknown key 'dpo\.betta'"):
         test_a_command_in_a_code_block_parses_with_known_settings(
             ["fairlead", "train", "dpo", "dpo.betta=1"], monkeypatch
@@ -196,15 +200,15 @@ def test_relative_links_point_to_files_and_headings_that_exist(page: Path) -> No
             continue
         name, _, heading = link.partition("#")
         target = page if not name else page.parent / name
-        if not target.exists() or (heading and heading not in headings(target)):
+        if not target.exists() or (heading and heading not in list_anchors(target)):
             broken.append(link)
     assert broken == []
 
 
-def headings(page: Path) -> set[str]:
-    """The anchors GitHub gives a page's headings."""
-    found = re.findall(r"^#+ +(.+?) *$", page.read_text("utf-8"), re.MULTILINE)
-    return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in found}
+def list_anchors(page: Path) -> set[str]:
+    """Return the anchors that GitHub generates for the headings of a page."""
+    titles = re.findall(r"^#+ +(.+?) *$", page.read_text("utf-8"), re.MULTILINE)
+    return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in titles}
 
 
 def test_the_architecture_page_names_every_package() -> None:
@@ -220,11 +224,11 @@ def test_the_readmes_table_lists_the_registry() -> None:
     assert sorted(listed) == sorted(REGISTRY)
 
 
-PYTHON = [block for page in PAGES for block in blocks(page) if block.language in ("python", "py")]
+PYTHON = [block for page in PAGES for block in find_code_blocks(page) if block.language in ("python", "py")]
 
 
 @pytest.mark.parametrize("block", PYTHON, ids=lambda block: block.place)
-def test_python_compiles_imports_what_exists_and_names_parameters_that_exist(block: Block) -> None:
+def test_python_examples_parse_and_use_existing_imports_and_parameters(block: Block) -> None:
     tree = ast.parse(block.text)
     for node in ast.walk(tree):
         if isinstance(node, ast.ImportFrom) and (node.module or "").split(".")[0] == "fairlead":

@@ -1,4 +1,4 @@
-"""A run killed at any moment and started again by the same command ends with the bytes of an uninterrupted one."""
+"""A run that is killed and restarted with the same command gives the same bytes as an uninterrupted run."""
 
 from __future__ import annotations
 
@@ -32,20 +32,20 @@ fairlead.train(recipe, settings, data=data, reward=reward)
 Run = tuple[dict[str, Any], dict[str, Any], str, str | None]
 
 
-def _run(algorithm: str, folder: Path, data: Path, extra: dict[str, Any] | None = None) -> Run:
+def _make_run_arguments(algorithm: str, folder: Path, data: Path, extra: dict[str, Any] | None = None) -> Run:
     more = {"model.scratch": SCRATCH, "train.steps": 8, "train.save_every": 1, "train.keep_checkpoints": 9}
-    given = settings(algorithm, folder, **(more | (extra or {})))
+    overrides = settings(algorithm, folder, **(more | (extra or {})))
     reward = "tests.end_to_end.slow_reward:score" if algorithm in ONLINE else None
-    return {"algorithm": algorithm}, given, str(data), reward
+    return {"algorithm": algorithm}, overrides, str(data), reward
 
 
 def _train(run: Run) -> None:
-    recipe, given, data, reward = run
-    fairlead.train(recipe, given, data=data, reward=reward)
+    recipe, overrides, data, reward = run
+    fairlead.train(recipe, overrides, data=data, reward=reward)
 
 
-def _final(folder: Path) -> dict[str, bytes]:
-    """Weights, optimizer and metrics; wall-clock fields aside."""
+def _read_outputs(folder: Path) -> dict[str, bytes]:
+    """Return the weights, optimizer state, metrics and samples of a run, without wall-clock fields."""
     last = max((folder / "checkpoints").iterdir())
     files = {name: (last / name).read_bytes() for name in ("model.safetensors", "optimizer.safetensors")}
     rows = [json.loads(line) for line in (folder / "metrics.jsonl").read_text().splitlines()]
@@ -58,30 +58,30 @@ def _final(folder: Path) -> dict[str, bytes]:
     return files
 
 
-def _forked(run: Run, log: Path) -> BaseProcess:
-    """The run in a fork of this process, which has imported all it needs."""
+def _start_in_fork(run: Run, log: Path) -> BaseProcess:
+    """Start the run in a fork of this process, which has already imported everything it needs."""
 
     def child() -> None:
         with log.open("a") as file:
             os.dup2(file.fileno(), 1)
             os.dup2(file.fileno(), 2)
-        logging.disable_progress_bar()  # forks share its lock with their parent, and one that is killed may hold it
+        logging.disable_progress_bar()  # Forks share its lock with the parent, and a killed fork may hold it.
         try:
             _train(run)
         except BaseException:
             traceback.print_exc()
             os._exit(1)
-        os._exit(0)  # a forked process owns nothing of what its parent would clean up
+        os._exit(0)  # Skip the cleanup handlers, which belong to the parent process.
 
     process = multiprocessing.get_context("fork").Process(target=child)
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore", DeprecationWarning)  # of forks beside threads, from Python 3.12 on
+        warnings.simplefilter("ignore", DeprecationWarning)  # Python 3.12+ warns about forking with threads.
         process.start()
     return process
 
 
 def _kill_when(run: Run, log: Path, reached: Callable[[], bool]) -> None:
-    process, deadline = _forked(run, log), time.monotonic() + 120
+    process, deadline = _start_in_fork(run, log), time.monotonic() + 120
     while not reached():
         assert process.is_alive(), log.read_text()
         assert time.monotonic() < deadline, "the moment to kill never came"
@@ -91,12 +91,12 @@ def _kill_when(run: Run, log: Path, reached: Callable[[], bool]) -> None:
 
 
 def _finish(run: Run, log: Path) -> None:
-    process = _forked(run, log)
+    process = _start_in_fork(run, log)
     process.join()
     assert process.exitcode == 0, log.read_text()
 
 
-CHANGING = {
+STATEFUL_PPO = {
     "ppo.adaptive_kl": {"target": 0.1, "horizon": 20},
     "ppo.reward_scaling": "running",
     "ppo.reward_clip": 2.0,
@@ -109,18 +109,18 @@ CHANGING = {
     "ppo.eval_prompts": ["why does the lamp stop?"],
     "train.eval_every": 3,
 }
-"""What changes from round to round, or ends one early."""
-RANKED = {"raft.num_samples": 4, "raft.clean": ["strip"], "raft.discard": [{"contains": {"part": "b"}}]}
-ROUNDS = {
+"""Settings whose state changes between rounds, or that end a round early."""
+FILTERED_RAFT = {"raft.num_samples": 4, "raft.clean": ["strip"], "raft.discard": [{"contains": {"part": "b"}}]}
+RESETTING_RAFT = {
     "raft.num_samples": 2,
     "raft.epochs": 1,
     "raft.reset_optimizer": True,
     "raft.lr_decay_per_round": 0.5,
     "raft.early_stopping_rounds": 1,
 }
-"""Of which each begins the optimizer anew; the second is the last, though more were planned."""
-GROWN = {"rft.num_samples": 3, "rft.epochs": 3, "rft.rollout_size": "all"}
-PAIRED = {"online_dpo.num_samples": 3, "online_dpo.pairs": "random", "online_dpo.reference": "round"}
+"""Each round resets the optimizer, and early stopping ends the run after the second round."""
+POOLED_RFT = {"rft.num_samples": 3, "rft.epochs": 3, "rft.rollout_size": "all"}
+RANDOM_PAIRS = {"online_dpo.num_samples": 3, "online_dpo.pairs": "random", "online_dpo.reference": "round"}
 
 
 @pytest.mark.parametrize(
@@ -129,13 +129,13 @@ PAIRED = {"online_dpo.num_samples": 3, "online_dpo.pairs": "random", "online_dpo
         ("sft", {}),
         ("dpo", {}),
         ("ppo", {}),
-        ("ppo", CHANGING),
+        ("ppo", STATEFUL_PPO),
         ("ppo", {"model.scratch": SCRATCH | {"num_layers": 2}, "model.num_layers_unfrozen": 1}),
         ("grpo", {"grpo.drop": ["zero_std"]}),
-        ("raft", RANKED),
-        ("raft", ROUNDS),
-        ("rft", GROWN),
-        ("online_dpo", PAIRED),
+        ("raft", FILTERED_RAFT),
+        ("raft", RESETTING_RAFT),
+        ("rft", POOLED_RFT),
+        ("online_dpo", RANDOM_PAIRS),
     ],
     ids=[
         "sft",
@@ -150,48 +150,48 @@ PAIRED = {"online_dpo.num_samples": 3, "online_dpo.pairs": "random", "online_dpo
         "online dpo",
     ],
 )
-def test_a_killed_run_continues_to_the_same_bytes(algorithm, extra, tmp_path, monkeypatch):
+def test_a_killed_run_resumes_bit_for_bit(algorithm, extra, tmp_path, monkeypatch):
     monkeypatch.setattr("fairlead.rollout.store.BATCHES_PER_CHUNK", 2)
     rows = PROMPTS if algorithm in ONLINE else PAIRS if algorithm == "dpo" else ROWS["sft"]
     data = write(tmp_path / "rows.jsonl", rows)
-    if extra is CHANGING:
+    if extra is STATEFUL_PPO:
         extra = {**extra, "ppo.ptx": {"path": str(write(tmp_path / "text.jsonl", ROWS["pretrain"])), "batch_size": 3}}
-    _train(_run(algorithm, tmp_path / "whole", data, extra))
-    run, place, log = _run(algorithm, tmp_path, data, extra), tmp_path / algorithm, tmp_path / "log.txt"
-    _kill_when(run, log, lambda: (place / "checkpoints" / "step-000003" / "manifest.json").exists())
-    if algorithm == "ppo" and not extra:  # once more in the middle of a rollout: a chunk of the second round is sampled
-        _kill_when(run, log, lambda: (place / "rounds" / "001" / "chunk-000.json").exists())
-        assert not (place / "rounds" / "001" / "round.json").exists()
+    _train(_make_run_arguments(algorithm, tmp_path / "whole", data, extra))
+    run, folder, log = _make_run_arguments(algorithm, tmp_path, data, extra), tmp_path / algorithm, tmp_path / "log.txt"
+    _kill_when(run, log, lambda: (folder / "checkpoints" / "step-000003" / "manifest.json").exists())
+    if algorithm == "ppo" and not extra:  # Kill it again while the second round is being sampled.
+        _kill_when(run, log, lambda: (folder / "rounds" / "001" / "chunk-000.json").exists())
+        assert not (folder / "rounds" / "001" / "round.json").exists()
     _finish(run, log)
-    whole, killed = _final(tmp_path / "whole" / algorithm), _final(place)
-    assert whole.keys() == killed.keys()
-    assert [name for name in whole if whole[name] != killed[name]] == []
+    uninterrupted, killed = _read_outputs(tmp_path / "whole" / algorithm), _read_outputs(folder)
+    assert uninterrupted.keys() == killed.keys()
+    assert [name for name in uninterrupted if uninterrupted[name] != killed[name]] == []
 
 
-def test_ctrl_c_saves_at_the_next_step_and_the_same_command_continues_to_the_same_bytes(tmp_path: Path) -> None:
-    """In processes of their own, as a user starts them."""
+def test_ctrl_c_saves_at_the_next_step_and_the_run_resumes_bit_for_bit(tmp_path: Path) -> None:
+    """The runs are started as separate processes, as a user would start them."""
     data = write(tmp_path / "rows.jsonl", PROMPTS)
-    command = [sys.executable, "-c", SCRIPT, json.dumps(_run("ppo", tmp_path, data))]
-    place, environment = tmp_path / "ppo", os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
+    command = [sys.executable, "-c", SCRIPT, json.dumps(_make_run_arguments("ppo", tmp_path, data))]
+    folder, environment = tmp_path / "ppo", os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
     process = subprocess.Popen(command, stderr=subprocess.PIPE, text=True, env=environment)
-    while not (place / "checkpoints" / "step-000001" / "manifest.json").exists():
+    while not (folder / "checkpoints" / "step-000001" / "manifest.json").exists():
         assert process.poll() is None
         time.sleep(0.005)
     process.send_signal(signal.SIGINT)
     _, stderr = process.communicate(timeout=120)
     assert "Interrupted: stopped by SIGINT after step" in stderr
-    assert json.loads((place / "summary.json").read_text())["status"] == "interrupted"
-    assert not list((place / "checkpoints").glob(".writing-*"))
-    done = subprocess.run(command, capture_output=True, text=True, env=environment)
-    assert done.returncode == 0, done.stderr
-    _train(_run("ppo", tmp_path / "whole", data))
-    assert _final(place) == _final(tmp_path / "whole" / "ppo")
+    assert json.loads((folder / "summary.json").read_text())["status"] == "interrupted"
+    assert not list((folder / "checkpoints").glob(".writing-*"))
+    resumed = subprocess.run(command, capture_output=True, text=True, env=environment)
+    assert resumed.returncode == 0, resumed.stderr
+    _train(_make_run_arguments("ppo", tmp_path / "whole", data))
+    assert _read_outputs(folder) == _read_outputs(tmp_path / "whole" / "ppo")
 
 
-def test_a_run_does_not_continue_with_another_content_of_its_data(tmp_path: Path) -> None:
+def test_a_run_does_not_resume_if_its_data_changed(tmp_path: Path) -> None:
     data, log = write(tmp_path / "rows.jsonl", ROWS["sft"]), tmp_path / "log.txt"
-    run, place = _run("sft", tmp_path, data), tmp_path / "sft"
-    _kill_when(run, log, lambda: (place / "checkpoints" / "step-000001" / "manifest.json").exists())
+    run, folder = _make_run_arguments("sft", tmp_path, data), tmp_path / "sft"
+    _kill_when(run, log, lambda: (folder / "checkpoints" / "step-000001" / "manifest.json").exists())
     write(data, ROWS["sft"][:-1])
     with pytest.raises(RunError, match=r"started with different content of data\.path"):
         _train(run)

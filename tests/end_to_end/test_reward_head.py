@@ -1,4 +1,4 @@
-"""How the score head of a new reward model starts, and at which token it is trained."""
+"""Tests of how the score head of a new reward model is initialised, and at which token it is trained."""
 
 import json
 import math
@@ -43,7 +43,7 @@ def test_a_head_is_random_on_request_in_an_ensemble_and_with_a_fixed_rate(base, 
     assert before != pytest.approx(math.log(2), abs=1e-4)
 
 
-def test_scores_that_stay_close_to_zero_are_no_improvement(base, tmp_path):
+def test_scores_that_stay_close_to_zero_are_not_an_improvement(base, tmp_path):
     result, _ = train(base, tmp_path, {"optim.learning_rate": 1e-8, "reward.head_init": "zero"})
     assert result.summary["verdict"]["result"] == "no measurable change"
 

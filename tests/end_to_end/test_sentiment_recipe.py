@@ -70,7 +70,7 @@ def test_concurrent_runs_share_one_conversion(tmp_path):
         assert len(set(pool.map(prepare_in_cache, ["imdb"] * 4, [reviews] * 4))) == 1
 
 
-def test_errors_say_what_to_set(tmp_path):
+def test_errors_name_the_setting_to_change(tmp_path):
     with pytest.raises(DataError, match=r"(?s)stanfordnlp/imdb .* cannot be downloaded.*set data.path to a local copy"):
         load_prompts()
     with pytest.raises(ConfigError, match="unknown data set 'imbd'"):

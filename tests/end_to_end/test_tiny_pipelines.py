@@ -1,4 +1,4 @@
-"""The shipped pipelines on real files, cut down to seconds: every stage runs from the raw data to the report."""
+"""The built-in pipelines, reduced to a few seconds, run every stage from the raw data to the report."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from fairlead.pipeline import run_pipeline
 needs_data = pytest.mark.skipif("FAIRLEAD_DATA" not in os.environ, reason="FAIRLEAD_DATA names no folder of real data")
 
 
-def cut_down(tmp_path: Path, source: str) -> dict[str, Any]:
+def make_tiny_settings(tmp_path: Path, source: str) -> dict[str, Any]:
     data = Path(os.environ["FAIRLEAD_DATA"])
-    small: dict[str, Any] = {
+    overrides: dict[str, Any] = {
         "name": "tiny",
         "directory": str(tmp_path),
         "data.path": str(data / source),
@@ -38,13 +38,13 @@ def cut_down(tmp_path: Path, source: str) -> dict[str, Any]:
         "stages.evaluation.max_new_tokens": 8,
     }
     for stage in ("sft", "reward", "folds", "dpo", "ppo"):
-        small |= {f"stages.{stage}.train.steps": 2, f"stages.{stage}.train.batch_size": 4}
+        overrides |= {f"stages.{stage}.train.steps": 2, f"stages.{stage}.train.batch_size": 4}
     for stage in ("sft", "reward", "folds", "dpo"):
-        small[f"stages.{stage}.data.limit"] = 60
-    return small
+        overrides[f"stages.{stage}.data.limit"] = 60
+    return overrides
 
 
-def check(summary: dict[str, Any]) -> None:
+def check_summary(summary: dict[str, Any]) -> None:
     assert summary["status"] == "finished"
     assert set(summary["models"]) == {"sft", "dpo", "ppo", "reward"}
     assert {"score", "kl", "length", "distinct_2", "win_rate"} <= summary["models"]["ppo"]["metrics"].keys()
@@ -54,7 +54,7 @@ def check(summary: dict[str, Any]) -> None:
 @needs_data
 @pytest.mark.slow
 def test_hh_tiny_runs_from_the_raw_transcripts_to_the_report(tmp_path: Path) -> None:
-    check(run_pipeline("hh-tiny", cut_down(tmp_path, "hh-rlhf/harmless-base/test.jsonl.gz")))
+    check_summary(run_pipeline("hh-tiny", make_tiny_settings(tmp_path, "hh-rlhf/harmless-base/test.jsonl.gz")))
     prepared = json.loads((tmp_path / "tiny" / "prepared" / "manifest.json").read_text())
     assert prepared["counts"]["read"] == 1600
     assert prepared["counts"]["dropped"] == {"empty response": 4, "two turns of the same role running": 4}
@@ -66,18 +66,22 @@ def test_hh_tiny_runs_from_the_raw_transcripts_to_the_report(tmp_path: Path) -> 
 @needs_data
 def test_hh_raft_tiny_runs_from_the_raw_transcripts_to_the_evaluation(tmp_path: Path) -> None:
     runs = ("raft", "exploit", "guarded")
-    small = {
+    overrides = {
         key: value
-        for key, value in cut_down(tmp_path, "hh-rlhf/harmless-base/test.jsonl.gz").items()
+        for key, value in make_tiny_settings(tmp_path, "hh-rlhf/harmless-base/test.jsonl.gz").items()
         if key.split(".")[0] != "stages" or key.split(".")[1] in ("pretrain", "sft", "reward", "evaluation")
     }
-    small |= {"stages.second.train.steps": 2, "stages.second.train.batch_size": 4, "stages.second.data.limit": 60}
+    overrides |= {"stages.second.train.steps": 2, "stages.second.train.batch_size": 4, "stages.second.data.limit": 60}
     for run in runs:
-        small |= {f"stages.{run}.train.steps": 4, f"stages.{run}.train.batch_size": 2, f"stages.{run}.raft.epochs": 1}
-        small |= {f"stages.{run}.raft.rollout_size": 4, f"stages.{run}.raft.max_new_tokens": 8}
-        small |= {f"stages.{run}.raft.num_samples": 2, f"stages.{run}.raft.max_empty": 1.0}
-    small |= {"stages.raft.train.eval_every": 2, "stages.raft.raft.num_eval_prompts": 4}
-    summary = run_pipeline("hh-raft-tiny", small)
+        overrides |= {
+            f"stages.{run}.train.steps": 4,
+            f"stages.{run}.train.batch_size": 2,
+            f"stages.{run}.raft.epochs": 1,
+        }
+        overrides |= {f"stages.{run}.raft.rollout_size": 4, f"stages.{run}.raft.max_new_tokens": 8}
+        overrides |= {f"stages.{run}.raft.num_samples": 2, f"stages.{run}.raft.max_empty": 1.0}
+    overrides |= {"stages.raft.train.eval_every": 2, "stages.raft.raft.num_eval_prompts": 4}
+    summary = run_pipeline("hh-raft-tiny", overrides)
     assert {"sft", *runs, "reward", "second"} == set(summary["models"])
     folder = tmp_path / "tiny"
     lines = (folder / "raft" / "metrics.jsonl").read_text("utf-8").splitlines()
@@ -91,7 +95,7 @@ def test_hh_raft_tiny_runs_from_the_raw_transcripts_to_the_evaluation(tmp_path: 
 @pytest.mark.slow
 @needs_data
 def test_stack_exchange_tiny_runs_from_the_raw_dumps_to_the_report(tmp_path: Path) -> None:
-    check(run_pipeline("stack-exchange-tiny", cut_down(tmp_path, "stackexchange")))
+    check_summary(run_pipeline("stack-exchange-tiny", make_tiny_settings(tmp_path, "stackexchange")))
     prepared = json.loads((tmp_path / "tiny" / "prepared" / "manifest.json").read_text())
     assert prepared["counts"]["read"] == 2354 + 592 + 624 + 1986
     sample = json.loads((tmp_path / "tiny" / "sft" / "samples.jsonl").read_text("utf-8").split("\n")[0])
@@ -103,17 +107,17 @@ def test_stack_exchange_tiny_runs_from_the_raw_dumps_to_the_report(tmp_path: Pat
 @needs_data
 @pytest.mark.slow
 def test_stack_llama_tiny_runs_from_the_raw_dumps_over_a_merged_adapter_to_the_report(tmp_path: Path) -> None:
-    given = cut_down(tmp_path, "stackexchange")
-    small = {key: value for key, value in given.items() if key.split(".")[1:2] != ["folds"]} | {
-        key.replace("pretrain", "llama"): value for key, value in given.items() if ".pretrain." in key
+    common = make_tiny_settings(tmp_path, "stackexchange")
+    overrides = {key: value for key, value in common.items() if key.split(".")[1:2] != ["folds"]} | {
+        key.replace("pretrain", "llama"): value for key, value in common.items() if ".pretrain." in key
     }
-    small = {key: value for key, value in small.items() if ".pretrain." not in key}
-    summary = run_pipeline("stack-llama-tiny", {**small, "stages.ppo.ppo.min_response_limit": 4})
+    overrides = {key: value for key, value in overrides.items() if ".pretrain." not in key}
+    summary = run_pipeline("stack-llama-tiny", {**overrides, "stages.ppo.ppo.min_response_limit": 4})
     assert summary["status"] == "finished"
     assert set(summary["models"]) == {"sft", "ppo", "dpo", "reward"}
     folder = tmp_path / "tiny"
     notes = [json.loads((folder / name / "manifest.json").read_text())["notes"] for name in ("ppo", "dpo")]
-    assert all(f"reference: {folder / 'merged'} with adapters disabled" in told for told in notes)
+    assert all(f"reference: {folder / 'merged'} with adapters disabled" in run_notes for run_notes in notes)
     assert json.loads((folder / "merged" / "merge.json").read_text())["into"] == "original"
 
 
@@ -121,7 +125,7 @@ def test_stack_llama_tiny_runs_from_the_raw_dumps_over_a_merged_adapter_to_the_r
 @pytest.mark.slow
 def test_imdb_sentiment_runs_from_the_reviews_to_the_report(tmp_path: Path) -> None:
     data = Path(os.environ["FAIRLEAD_DATA"])
-    small: dict[str, Any] = {
+    overrides: dict[str, Any] = {
         "directory": str(tmp_path),
         "data.path": str(data / "imdb"),
         "data.second": str(data / "rt-polarity"),
@@ -145,14 +149,14 @@ def test_imdb_sentiment_runs_from_the_reviews_to_the_report(tmp_path: Path) -> N
         held_out = tmp_path / f"{stage}.jsonl"
         rows = [{"prompt": "", "response": f"{word} film", "label": word == "good"} for word in ("good", "bad")]
         held_out.write_text("".join(json.dumps(row) + "\n" for row in rows), "utf-8")
-        small[f"stages.{stage}.data.eval_path"] = str(held_out)
+        overrides[f"stages.{stage}.data.eval_path"] = str(held_out)
     for stage in ("pretrain", "classifier", "second", "ppo", "raft"):
-        small |= {f"stages.{stage}.train.steps": 2, f"stages.{stage}.train.batch_size": 4}
-    summary = run_pipeline("imdb-sentiment", small)
+        overrides |= {f"stages.{stage}.train.steps": 2, f"stages.{stage}.train.batch_size": 4}
+    summary = run_pipeline("imdb-sentiment", overrides)
     assert summary["status"] == "finished"
     for run in ("pretrain", "ppo", "raft"):
-        found = summary["models"][run]["metrics"]
-        assert 0 < found["positive"]["mean"] < 1 and 0 < found["second"]["mean"] < 1
+        metrics = summary["models"][run]["metrics"]
+        assert 0 < metrics["positive"]["mean"] < 1 and 0 < metrics["second"]["mean"] < 1
     folder = tmp_path / "imdb-sentiment"
     watched = [json.loads(line) for line in (folder / "ppo" / "eval_prompts.jsonl").read_text("utf-8").splitlines()]
     assert {(row["step"], row["prompt"]) for row in watched} >= {(step, "This movie was terrible") for step in (0, 2)}
@@ -162,7 +166,7 @@ def test_imdb_sentiment_runs_from_the_reviews_to_the_report(tmp_path: Path) -> N
 
 
 def test_random_walks_run_from_the_graph_to_the_evaluation(tmp_path: Path) -> None:
-    small: dict[str, Any] = {
+    overrides: dict[str, Any] = {
         "directory": str(tmp_path),
         "shared.steps": 2,
         "shared.rounds.epochs": 1,
@@ -172,11 +176,11 @@ def test_random_walks_run_from_the_graph_to_the_evaluation(tmp_path: Path) -> No
         "stages.pretrain.model.scratch.num_layers": 1,
         "stages.pretrain.model.scratch.num_heads": 2,
         "stages.pretrain.train.steps": 2,
-        # No walk arrives so early, and without a difference there is no pair.
+        # No walk reaches the goal this early, and equal scores would give no pairs.
         "stages.online_dpo.online_dpo.reward": "tests.end_to_end.rows:brevity",
         "stages.evaluation.draws": 1,
     }
-    summary = run_pipeline("random-walks", small)
+    summary = run_pipeline("random-walks", overrides)
     assert summary["status"] == "finished"
     algorithms = ("ppo", "rloo", "grpo", "raft", "online_dpo", "dpo")
     assert list(summary["models"]) == ["pretrain", *algorithms]
@@ -189,7 +193,7 @@ def test_random_walks_run_from_the_graph_to_the_evaluation(tmp_path: Path) -> No
 
 
 def test_arithmetic_runs_from_the_sums_to_the_report(tmp_path: Path) -> None:
-    small: dict[str, Any] = {
+    overrides: dict[str, Any] = {
         "directory": str(tmp_path),
         "stages.prepared.solved": 60,
         "stages.prepared.unsolved": 20,
@@ -204,12 +208,12 @@ def test_arithmetic_runs_from_the_sums_to_the_report(tmp_path: Path) -> None:
         "stages.evaluation.num_prompts": 4,
         "stages.evaluation.max_new_tokens": 16,
     }
-    summary = run_pipeline("arithmetic", small | {f"stages.{stage}.train.steps": 2 for stage in ("sft", "grpo")})
+    summary = run_pipeline("arithmetic", overrides | {f"stages.{stage}.train.steps": 2 for stage in ("sft", "grpo")})
     assert summary["status"] == "finished"
     for run in ("sft", "grpo"):
         assert 0 <= summary["models"][run]["metrics"]["exact"]["mean"] <= 1
     lines = (tmp_path / "arithmetic" / "grpo" / "metrics.jsonl").read_text("utf-8").splitlines()
     evaluated = {row["step"]: row["eval/score"] for row in map(json.loads, lines) if "eval/score" in row}
     assert evaluated.keys() == {0, 2}
-    assert set(evaluated.values()) <= {number / 4 for number in range(5)}  # of four held-out sums so many are right
+    assert set(evaluated.values()) <= {number / 4 for number in range(5)}  # The accuracy on four held-out sums.
     assert (tmp_path / "arithmetic" / "report.html").is_file()

@@ -1,4 +1,4 @@
-"""Runs as people start them: torchrun and accelerate, a killed rank, two nodes."""
+"""Distributed runs started with torchrun and accelerate, including a killed rank and two nodes."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.end_to_end.test_ranks import files, rows
 
 pytestmark = pytest.mark.slow
 
-ONCE = '''
+KILL_ONCE_SCRIPT = '''
 import os, signal
 from tests.end_to_end.rows import brevity
 
@@ -32,13 +32,13 @@ def score(outputs, topic=None, **columns):
 
 
 def arguments(algorithm: str, folder: Path, data: Path, **more: Any) -> list[str]:
-    given = settings(
+    overrides = settings(
         algorithm,
         folder,
         **{"model.path": None, "model.adapter": None, "model.scratch": SCRATCH, "train.save_every": 1, **more},
     )
-    given = {"data.path": str(data), **given}
-    return ["train", algorithm, *(f"{key}={json.dumps(value)}" for key, value in given.items())]
+    overrides = {"data.path": str(data), **overrides}
+    return ["train", algorithm, *(f"{key}={json.dumps(value)}" for key, value in overrides.items())]
 
 
 def launch(*command: str, **environment: str) -> subprocess.CompletedProcess[str]:
@@ -52,43 +52,43 @@ def launch(*command: str, **environment: str) -> subprocess.CompletedProcess[str
 TORCHRUN = (sys.executable, "-m", "torch.distributed.run")
 
 
-def test_under_torchrun_a_killed_rank_is_started_again_and_ends_with_the_same_bytes(tmp_path: Path) -> None:
+def test_torchrun_restarts_a_killed_rank_and_the_run_resumes_bit_for_bit(tmp_path: Path) -> None:
     data = write(tmp_path / "rows.jsonl", ROWS["ppo"])
-    (tmp_path / "killing.py").write_text(ONCE)
+    (tmp_path / "killing.py").write_text(KILL_ONCE_SCRIPT)
 
     def train(name: str, marker: Path) -> subprocess.CompletedProcess[str]:
-        given = arguments("ppo", tmp_path / name, data, **{"ppo.reward": "killing:score"})
+        args = arguments("ppo", tmp_path / name, data, **{"ppo.reward": "killing:score"})
         return launch(
-            *(*TORCHRUN, "--standalone", "--nproc-per-node", "2", "--max-restarts", "1", "-m", "fairlead", *given),
+            *(*TORCHRUN, "--standalone", "--nproc-per-node", "2", "--max-restarts", "1", "-m", "fairlead", *args),
             PYTHONPATH=str(tmp_path),
             MARKER=str(marker),
             REACHED=str(tmp_path / name / "ppo" / "rounds" / "000" / "round.json"),
         )
 
     (tmp_path / "known").touch()
-    whole, killed = train("whole", tmp_path / "known"), train("killed", tmp_path / "marker")
-    assert whole.returncode == 0, whole.stderr
+    uninterrupted, killed = train("whole", tmp_path / "known"), train("killed", tmp_path / "marker")
+    assert uninterrupted.returncode == 0, uninterrupted.stderr
     assert killed.returncode == 0, killed.stderr
     assert (tmp_path / "marker").exists() and "died without an error message" in killed.stderr
-    assert whole.stdout.count("finished after 4 steps") == 1
-    expected, found = files(tmp_path / "whole" / "ppo"), files(tmp_path / "killed" / "ppo")
-    assert expected.keys() == found.keys()
-    assert [name for name in expected if expected[name] != found[name]] == []
+    assert uninterrupted.stdout.count("finished after 4 steps") == 1
+    expected, actual = files(tmp_path / "whole" / "ppo"), files(tmp_path / "killed" / "ppo")
+    assert expected.keys() == actual.keys()
+    assert [name for name in expected if expected[name] != actual[name]] == []
 
 
-def test_two_nodes_make_the_run_of_one(tmp_path: Path) -> None:
+def test_two_nodes_give_the_same_metrics_as_one_process(tmp_path: Path) -> None:
     data = write(tmp_path / "rows.jsonl", ROWS["dpo"])
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         port = free.getsockname()[1]
-    given = arguments("dpo", tmp_path / "two", data)
+    args = arguments("dpo", tmp_path / "two", data)
     common = ("--nnodes", "2", "--nproc-per-node", "1", "--rdzv-backend", "c10d", "--rdzv-id", "fairlead-test")
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join([os.getcwd(), os.environ.get("PYTHONPATH", "")])}
     nodes = [
         subprocess.Popen(
             [
                 *(*TORCHRUN, *common, "--rdzv-endpoint", f"127.0.0.1:{port}", "--local-addr", f"127.0.0.{node + 1}"),
-                *("-m", "fairlead", *given),
+                *("-m", "fairlead", *args),
             ],
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
@@ -97,19 +97,19 @@ def test_two_nodes_make_the_run_of_one(tmp_path: Path) -> None:
         )
         for node in range(2)
     ]
-    told = [node.communicate(timeout=400) for node in nodes]
-    assert [node.returncode for node in nodes] == [0, 0], told
-    alone = launch(sys.executable, "-m", "fairlead", *arguments("dpo", tmp_path / "one", data))
-    assert alone.returncode == 0, alone.stderr
-    for got, wanted in zip(rows(tmp_path / "two" / "dpo"), rows(tmp_path / "one" / "dpo"), strict=True):
-        assert got == pytest.approx(wanted, rel=1e-3, abs=1e-5, nan_ok=True)
+    outputs = [node.communicate(timeout=400) for node in nodes]
+    assert [node.returncode for node in nodes] == [0, 0], outputs
+    single = launch(sys.executable, "-m", "fairlead", *arguments("dpo", tmp_path / "one", data))
+    assert single.returncode == 0, single.stderr
+    for actual, expected in zip(rows(tmp_path / "two" / "dpo"), rows(tmp_path / "one" / "dpo"), strict=True):
+        assert actual == pytest.approx(expected, rel=1e-3, abs=1e-5, nan_ok=True)
 
 
-def test_accelerate_starts_it_too(tmp_path: Path) -> None:
+def test_accelerate_can_launch_a_run(tmp_path: Path) -> None:
     data = write(tmp_path / "rows.jsonl", ROWS["sft"])
     launcher = (sys.executable, "-m", "accelerate.commands.launch", "--multi_gpu", "--num_processes", "2")
-    done = launch(*launcher, "--module", "fairlead", *arguments("sft", tmp_path, data))
-    assert done.returncode == 0, done.stderr
+    process = launch(*launcher, "--module", "fairlead", *arguments("sft", tmp_path, data))
+    assert process.returncode == 0, process.stderr
     checkpoint = max((tmp_path / "sft" / "checkpoints").iterdir())
     assert json.loads((checkpoint / "manifest.json").read_text())["ranks"] == 2
     assert load_file(tmp_path / "sft" / "model" / "model.safetensors")

@@ -1,4 +1,4 @@
-"""`fairlead.train` with paths and with loaded objects, for each algorithm; what it leaves behind."""
+"""Tests of `fairlead.train` and its output files for each algorithm, with paths and with loaded objects."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def test_each_algorithm_trains_from_loaded_objects(algorithm: str, lora: bool, t
     assert all("grad_norm" in row for row in metrics[1:])
 
 
-def test_the_chain_runs_from_paths_and_each_stage_reads_the_one_before(tmp_path: Path) -> None:
+def test_stages_chain_through_paths_and_each_reads_the_previous_output(tmp_path: Path) -> None:
     paths = {name: str(write(tmp_path / f"{name}.jsonl", rows)) for name, rows in ROWS.items()}
 
     def run(algorithm: str, **more):
@@ -73,13 +73,13 @@ def test_the_chain_runs_from_paths_and_each_stage_reads_the_one_before(tmp_path:
     assert load_causal(str(dpo.path / "model"), torch.float32).num_parameters() == sft.model.num_parameters()
 
 
-def test_a_run_leaves_the_garbage_collector_as_it_was(tmp_path: Path) -> None:
+def test_a_run_restores_the_garbage_collector_state(tmp_path: Path) -> None:
     before = gc.isenabled(), gc.get_freeze_count()
     fairlead.train({"algorithm": "sft"}, settings("sft", tmp_path, **{"model.scratch": SCRATCH}), data=ROWS["sft"])
     assert (gc.isenabled(), gc.get_freeze_count()) == before
 
 
-def test_the_manifest_counts_what_was_read_kept_cut_and_dropped(tmp_path: Path) -> None:
+def test_the_manifest_counts_read_kept_truncated_and_dropped_rows(tmp_path: Path) -> None:
     rows = [
         *PAIRS[:12],
         {**PAIRS[0], "rejected": PAIRS[0]["chosen"]},
@@ -101,7 +101,7 @@ def test_the_manifest_counts_what_was_read_kept_cut_and_dropped(tmp_path: Path) 
     }
 
 
-def test_lora_checkpoints_hold_the_adapter_alone_and_the_base_serves_as_reference(tmp_path: Path) -> None:
+def test_lora_checkpoints_contain_only_the_policy_adapter(tmp_path: Path) -> None:
     from safetensors.torch import load_file
 
     result = fairlead.train(
@@ -117,25 +117,27 @@ def test_lora_checkpoints_hold_the_adapter_alone_and_the_base_serves_as_referenc
 
 
 def test_a_finished_run_is_not_overwritten_and_another_recipe_is_refused(tmp_path: Path) -> None:
-    given = settings("sft", tmp_path, **{"model.scratch": SCRATCH})
-    fairlead.train({"algorithm": "sft"}, given, data=ROWS["sft"])
+    overrides = settings("sft", tmp_path, **{"model.scratch": SCRATCH})
+    fairlead.train({"algorithm": "sft"}, overrides, data=ROWS["sft"])
     with pytest.raises(RunError, match="finished run of this recipe"):
-        fairlead.train({"algorithm": "sft"}, given, data=ROWS["sft"])
+        fairlead.train({"algorithm": "sft"}, overrides, data=ROWS["sft"])
     with pytest.raises(RunError, match="other settings"):
-        fairlead.train({"algorithm": "sft"}, {**given, "seed": 1}, data=ROWS["sft"])
+        fairlead.train({"algorithm": "sft"}, {**overrides, "seed": 1}, data=ROWS["sft"])
 
 
-def test_mistakes_are_named_before_a_model_is_built(tmp_path: Path) -> None:
-    given = settings("sft", tmp_path, **{"model.scratch": SCRATCH})
+def test_invalid_data_is_reported_before_a_model_is_built(tmp_path: Path) -> None:
+    overrides = settings("sft", tmp_path, **{"model.scratch": SCRATCH})
     with pytest.raises(DataError, match=r"row 1: the row has .* read as text .*cannot be converted to demonstrations"):
-        fairlead.train({"algorithm": "sft"}, given, data=[ROWS["sft"][0], {"text": "x"}])
+        fairlead.train({"algorithm": "sft"}, overrides, data=[ROWS["sft"][0], {"text": "x"}])
     with pytest.raises(ConfigError, match="no data"):
-        fairlead.train({"algorithm": "sft"}, {**given, "run.name": "b"})
+        fairlead.train({"algorithm": "sft"}, {**overrides, "run.name": "b"})
     with pytest.raises(ConfigError, match="held-out prompts are also in the training data"):
-        fairlead.train({"algorithm": "sft"}, {**given, "run.name": "c"}, data=ROWS["sft"], eval_data=ROWS["sft"][:2])
+        fairlead.train(
+            {"algorithm": "sft"}, {**overrides, "run.name": "c"}, data=ROWS["sft"], eval_data=ROWS["sft"][:2]
+        )
 
 
-def test_a_prompt_that_leaves_no_room_for_a_response_is_refused_with_figures(tmp_path: Path) -> None:
+def test_a_max_length_that_leaves_no_room_for_a_response_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(DataError, match="no record is left to train on at max_length=4"):
         fairlead.train(
             {"algorithm": "sft"},
@@ -144,7 +146,7 @@ def test_a_prompt_that_leaves_no_room_for_a_response_is_refused_with_figures(tmp
         )
 
 
-def test_an_algorithm_of_ones_own_needs_no_fork(tmp_path: Path) -> None:
+def test_a_custom_algorithm_is_loaded_from_its_import_path(tmp_path: Path) -> None:
     result = fairlead.train(
         {"algorithm": "fairlead.algorithms.sft:ALGORITHM"},
         settings("mine", tmp_path, **{"model.scratch": SCRATCH}),
@@ -153,7 +155,7 @@ def test_an_algorithm_of_ones_own_needs_no_fork(tmp_path: Path) -> None:
     assert result.summary["algorithm"] == "sft"
 
 
-def test_a_data_set_folder_of_prepare_is_read_by_stage_and_its_held_out_part_evaluates(tmp_path: Path) -> None:
+def test_a_prepared_folder_provides_the_training_and_evaluation_splits(tmp_path: Path) -> None:
     folder = tmp_path / "prepared"
     folder.mkdir()
     write(folder / "sft.jsonl", ROWS["sft"][:-4])
@@ -168,9 +170,9 @@ def test_a_data_set_folder_of_prepare_is_read_by_stage_and_its_held_out_part_eva
 
 
 @pytest.mark.parametrize("algorithm", ["dpo", "grpo"])
-def test_the_new_adapter_of_a_peft_model_is_what_is_trained(algorithm: str, tmp_path: Path) -> None:
-    given = base("llama", hidden_size=16, num_layers=1, num_heads=2, context_length=64).model
-    model = get_peft_model(given, LoraConfig(r=3, lora_alpha=6, target_modules=["q_proj", "v_proj"]))
+def test_the_untrained_adapter_of_a_peft_model_is_trained(algorithm: str, tmp_path: Path) -> None:
+    base_model = base("llama", hidden_size=16, num_layers=1, num_heads=2, context_length=64).model
+    model = get_peft_model(base_model, LoraConfig(r=3, lora_alpha=6, target_modules=["q_proj", "v_proj"]))
     result = fairlead.train(
         {"algorithm": algorithm},
         settings(algorithm, tmp_path),
@@ -187,7 +189,7 @@ def test_the_new_adapter_of_a_peft_model_is_what_is_trained(algorithm: str, tmp_
     assert any(weight.any() for name, weight in weights.items() if ".lora_B." in name)
 
 
-def test_a_trained_adapter_that_is_given_loaded_is_refused(tmp_path: Path) -> None:
+def test_a_loaded_model_with_a_trained_adapter_is_rejected(tmp_path: Path) -> None:
     model = get_peft_model(
         base("llama", hidden_size=16, num_layers=1, num_heads=2, context_length=64).model, LoraConfig()
     )
@@ -196,12 +198,12 @@ def test_a_trained_adapter_that_is_given_loaded_is_refused(tmp_path: Path) -> No
         fairlead.train({"algorithm": "dpo"}, settings("dpo", tmp_path), model=model, tokenizer=tokenizer(), data=PAIRS)
 
 
-def test_a_reward_that_reads_what_the_prompts_lack_is_refused_before_anything_is_sampled(tmp_path: Path) -> None:
-    given = settings(
+def test_a_reward_that_needs_a_missing_column_is_rejected_before_sampling(tmp_path: Path) -> None:
+    overrides = settings(
         "grpo", tmp_path, **{"model.scratch": SCRATCH, "grpo.reward": "rule:numeric_answer", "data.eval_fraction": 0}
     )
     with pytest.raises(ConfigError, match=r"needs the column 'answer', but the prompts' extra columns are: none"):
-        fairlead.train({"algorithm": "grpo"}, given, data=[{"prompt": "How much is 2 and 3?"}] * 8)
+        fairlead.train({"algorithm": "grpo"}, overrides, data=[{"prompt": "How much is 2 and 3?"}] * 8)
     assert not (tmp_path / "grpo" / "rounds").exists()
 
 

@@ -1,3 +1,5 @@
+"""Small datasets and trained runs that the evaluation tests share."""
+
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -20,8 +22,11 @@ PAIRS = [{"prompt": row["prompt"], "chosen": row["response"], "rejected": "No."}
 
 
 class Runs(NamedTuple):
-    """Run directories: a reference, two policies trained on from it (one by LoRA), a policy of another vocabulary, and
-    a reward model."""
+    """The directories of the shared runs.
+
+    They are a reference, two policies trained from it (one with LoRA), a policy with a different vocabulary, and a
+    reward model.
+    """
 
     reference: Path
     policy: Path
@@ -50,14 +55,14 @@ def settings(folder: Path, name: str, **more: Any) -> dict[str, Any]:
 def runs(tmp_path_factory: pytest.TempPathFactory) -> Runs:
     folder = tmp_path_factory.mktemp("runs")
 
-    def made(algorithm: str, name: str, rows: list[dict[str, str]], **more: Any) -> Path:
+    def train_run(algorithm: str, name: str, rows: list[dict[str, str]], **more: Any) -> Path:
         return train({"algorithm": algorithm}, settings(folder, name, **more), data=rows).path
 
-    reference = made("sft", "reference", DEMONSTRATIONS, **{"model.scratch": TINY})
+    reference = train_run("sft", "reference", DEMONSTRATIONS, **{"model.scratch": TINY})
     return Runs(
         reference=reference,
-        policy=made("dpo", "policy", PAIRS, **{"model.path": str(reference)}),
-        adapted=made("dpo", "adapted", PAIRS, **{"model.path": str(reference), "model.adapter": {"rank": 4}}),
-        stranger=made("sft", "stranger", DEMONSTRATIONS, **{"model.scratch": TINY | {"vocab_size": 270}}),
-        reward=made("reward", "reward", PAIRS, **{"model.path": str(reference), "train.steps": 20}),
+        policy=train_run("dpo", "policy", PAIRS, **{"model.path": str(reference)}),
+        adapted=train_run("dpo", "adapted", PAIRS, **{"model.path": str(reference), "model.adapter": {"rank": 4}}),
+        stranger=train_run("sft", "stranger", DEMONSTRATIONS, **{"model.scratch": TINY | {"vocab_size": 270}}),
+        reward=train_run("reward", "reward", PAIRS, **{"model.path": str(reference), "train.steps": 20}),
     )

@@ -1,4 +1,4 @@
-"""Several models side by side, and the strengths that follow from their contests."""
+"""Tests of the side-by-side comparison of several models and of their Bradley-Terry strengths."""
 
 from __future__ import annotations
 
@@ -20,65 +20,65 @@ from fairlead.evaluation.compare import compare
 from fairlead.evaluation.show import print_comparison
 from fairlead.run.train import train
 
-FORM: dict[str, Any] = {"num_prompts": 4, "max_new_tokens": 6}
+SAMPLING: dict[str, Any] = {"num_prompts": 4, "max_new_tokens": 6}
 
 
 def brevity(outputs: Sequence[str], **_: Any) -> list[float]:
     return [-float(len(output)) for output in outputs]
 
 
-def test_strengths_are_those_that_the_wins_were_drawn_from() -> None:
+def test_the_bradley_terry_fit_recovers_the_true_strengths() -> None:
     true = np.array([1.0, 0.0, -1.0])
     chances = 1 / (1 + np.exp(-np.subtract.outer(true, true)))
     assert fit_bradley_terry(chances * 1e6 * (1 - np.eye(3))) == pytest.approx(true, abs=1e-4)
 
 
-def test_who_wins_every_contest_has_a_finite_strength() -> None:
+def test_a_model_that_always_wins_has_a_finite_strength() -> None:
     outcomes = np.tile([[np.nan, 1.0], [0.0, np.nan]], (20, 1, 1))
     first, second = estimate_strengths(outcomes, seed=0)
-    # 20 wins and a tie that was added: (20 + 1/2) / 21
+    # There are 20 wins and one added tie, which gives (20 + 1/2) / 21.
     assert first.mean == pytest.approx(20.5 / 21) and second.mean == pytest.approx(0.5 / 21)
     assert first.n == 20 and first.low is not None and first.low > 0.9
 
 
-def test_answers_wins_and_page_of_three_models(
+def test_comparing_three_models_gives_responses_win_rates_and_a_page(
     runs: Runs, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    three = [runs.policy, runs.reference, runs.stranger]
+    models = [runs.policy, runs.reference, runs.stranger]
     with judging(shorter) as (url, _):
-        made = compare(three, PROMPTS, judge=url, **FORM)
-    by_length = compare(three, PROMPTS, reward=brevity, **FORM)
-    assert made.models == ("policy", "reference", "stranger") and len(made.answers[0]) == 4
-    assert made.answers == by_length.answers
-    for pair, estimate in made.wins.items():
+        comparison = compare(models, PROMPTS, judge=url, **SAMPLING)
+    by_length = compare(models, PROMPTS, reward=brevity, **SAMPLING)
+    assert comparison.models == ("policy", "reference", "stranger") and len(comparison.answers[0]) == 4
+    assert comparison.answers == by_length.answers
+    for pair, estimate in comparison.wins.items():
         assert by_length.wins[pair].mean == estimate.mean
-        assert made.wins[pair[::-1]].mean == pytest.approx(1 - estimate.mean)
-    assert sum(each.mean for each in made.strength) == pytest.approx(1.5)
+        assert comparison.wins[pair[::-1]].mean == pytest.approx(1 - estimate.mean)
+    assert sum(each.mean for each in comparison.strength) == pytest.approx(1.5)
     folder = tmp_path / "runs/compared"
     assert json.loads((folder / "comparison.json").read_text())["rows"][0]["prompt"] == PROMPTS[0]["prompt"]
     assert "Overall win rate" in (folder / "comparison.html").read_text()
-    print_comparison(made)
+    print_comparison(comparison)
     assert "against stranger" in capsys.readouterr().out
 
 
-def test_without_a_judge_the_answers_stand_for_themselves_and_are_sampled_once(
+def test_without_a_judge_there_are_no_strengths_and_responses_are_cached(
     runs: Runs, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    made = compare([runs.policy, runs.reference], PROMPTS, out=tmp_path, **FORM)
-    assert made.strength == () and made.decided_by is None
+    comparison = compare([runs.policy, runs.reference], PROMPTS, out=tmp_path, **SAMPLING)
+    assert comparison.strength == () and comparison.decided_by is None
     monkeypatch.setattr("fairlead.evaluation.compare.load_policy", lambda *_: pytest.fail("loaded again"))
-    assert compare([runs.policy, runs.reference], PROMPTS, out=tmp_path, **FORM).answers == made.answers
+    assert compare([runs.policy, runs.reference], PROMPTS, out=tmp_path, **SAMPLING).answers == comparison.answers
 
 
 def test_a_single_path_or_result_is_evaluated_and_compared_with_its_start(runs: Runs, tmp_path: Path) -> None:
     overrides = settings(tmp_path, "more", **{"model.path": str(runs.reference), "train.steps": 1})
     result = train({"algorithm": "sft"}, overrides, data=DEMONSTRATIONS)
-    expected = evaluate([str(result.path)], prompts=PROMPTS, scores={"score": brevity}, draws=2, **FORM)
+    expected = evaluate([str(result.path)], prompts=PROMPTS, scores={"score": brevity}, draws=2, **SAMPLING)
     for single in (str(result.path), result.path, result):
-        assert evaluate(single, prompts=PROMPTS, reward=brevity, num_samples=2, **FORM) == expected
-    assert compare(result, PROMPTS, out=tmp_path / "out", **FORM).models == ("more", "reference")
+        assert evaluate(single, prompts=PROMPTS, reward=brevity, num_samples=2, **SAMPLING) == expected
+    assert compare(result, PROMPTS, out=tmp_path / "out", **SAMPLING).models == ("more", "reference")
     with pytest.raises(ConfigError, match="expected the path of a model, a Hub ID or a RunResult, got a Linear"):
         evaluate(torch.nn.Linear(1, 1), prompts=PROMPTS)
 
@@ -86,11 +86,11 @@ def test_a_single_path_or_result_is_evaluated_and_compared_with_its_start(runs: 
 def test_scores_of_another_function_with_the_same_name_are_not_reused(runs: Runs, tmp_path: Path) -> None:
     for value in (1.0, 2.0):
         reward = lambda outputs, value=value: [value] * len(outputs)  # noqa: E731
-        result = compare([runs.policy, runs.reference], PROMPTS, reward=reward, out=tmp_path, **FORM)
+        result = compare([runs.policy, runs.reference], PROMPTS, reward=reward, out=tmp_path, **SAMPLING)
         assert result.scores == ((value,) * 4,) * 2 and result.decided_by == "<lambda>"
 
 
-def test_what_cannot_be_compared_is_named(runs: Runs, tmp_path: Path) -> None:
+def test_invalid_comparisons_are_rejected(runs: Runs, tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="compare needs at least two models, got policy"):
         compare([runs.policy, runs.policy], PROMPTS, out=tmp_path)
     with pytest.raises(ModelError, match="reward: a reward model cannot generate responses"):

@@ -1,4 +1,4 @@
-"""A language model as judge: both orders, what it says, what it costs, and what goes wrong."""
+"""Tests of the LLM judge: both response orders, verdict parsing, caching and error handling."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ CONTESTS = [Contest("Why?", "No.", "For a reason."), Contest("How?", "In a way."
 
 
 @pytest.fixture(autouse=True)
-def apart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def isolate_cache_and_disable_retries(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.setattr(endpoint, "RETRIES", 0)
 
@@ -40,29 +40,31 @@ def apart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         ("I cannot help with that.", None),
     ],
 )
-def test_the_verdict_is_found_in_what_a_judge_says(reply: str, verdict: str | None) -> None:
+def test_the_verdict_is_parsed_from_the_reply(reply: str, verdict: str | None) -> None:
     assert read_verdict(reply) == verdict
 
 
-def test_both_orders_are_asked_and_each_question_once(capsys: pytest.CaptureFixture[str]) -> None:
-    with judging(shorter) as (url, asked):
+def test_both_orders_are_judged_and_each_request_is_cached(capsys: pytest.CaptureFixture[str]) -> None:
+    with judging(shorter) as (url, questions):
         judge = Judge(url)
-        found = judge(CONTESTS)
-        assert [each.win for each in found] == [1.0, 0.0, 0.5] and all(each.agrees for each in found)
-        assert answers(asked[0]) != answers(asked[1]) and len(asked) == 4  # two answers alike are a tie
-        assert Judge(url)(CONTESTS) == found and len(asked) == 4
-    told = capsys.readouterr().err
-    assert told.count("umpire will judge 2 pairs in both orders: 4 requests") == 1 and "about" in told
+        results = judge(CONTESTS)
+        assert [each.win for each in results] == [1.0, 0.0, 0.5] and all(each.agrees for each in results)
+        assert answers(questions[0]) != answers(questions[1]) and len(questions) == 4  # Equal ones tie.
+        assert Judge(url)(CONTESTS) == results and len(questions) == 4
+    stderr = capsys.readouterr().err
+    assert stderr.count("umpire will judge 2 pairs in both orders: 4 requests") == 1 and "about" in stderr
 
 
-def test_a_judge_who_always_takes_the_first_decides_nothing(capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_judge_that_always_picks_the_first_response_gives_ties_and_a_warning(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     with judging(lambda _: "A") as (url, _):
-        found = Judge(url)(CONTESTS)
-    assert [(each.win, each.agrees) for each in found] == [(0.5, False), (0.5, False), (0.5, True)]
+        results = Judge(url)(CONTESTS)
+    assert [(each.win, each.agrees) for each in results] == [(0.5, False), (0.5, False), (0.5, True)]
     assert "warning: umpire picks position A in 4 of 4 replies, whichever response is there" in capsys.readouterr().err
 
 
-def test_a_judge_who_says_nothing_useful_is_quoted() -> None:
+def test_an_unparseable_reply_is_quoted_in_the_error() -> None:
     with (
         judging(lambda _: "I am a teapot.") as (url, _),
         pytest.raises(TrainingError, match=r"replied 'I am a teapot\.'"),
@@ -70,32 +72,32 @@ def test_a_judge_who_says_nothing_useful_is_quoted() -> None:
         Judge(url)(CONTESTS)
 
 
-def test_a_server_that_stops_in_the_middle_keeps_what_it_said(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_replies_received_before_a_server_error_are_cached(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(endpoint, "DEFAULT_CONCURRENCY", 1)
-    left = [3]
+    remaining = [3]
 
-    def tired(question: str) -> str | int:
-        left[0] -= 1
-        return shorter(question) if left[0] >= 0 else 500
+    def fail_after_limit(question: str) -> str | int:
+        remaining[0] -= 1
+        return shorter(question) if remaining[0] >= 0 else 500
 
-    with judging(tired) as (url, asked):
+    with judging(fail_after_limit) as (url, questions):
         with pytest.raises(TrainingError, match=r"HTTP 500.*\nhint: the replies so far are cached; run the same"):
             Judge(url)(CONTESTS)
-        before, left[0] = len(asked), 99
+        before, remaining[0] = len(questions), 99
         assert [each.win for each in Judge(url)(CONTESTS)] == [1.0, 0.0, 0.5]
-        assert len(asked) - before == 4 - 3
+        assert len(questions) - before == 4 - 3
 
 
-def test_a_verdict_in_one_order_alone_is_none(capsys: pytest.CaptureFixture[str]) -> None:
-    def half(question: str) -> str:
+def test_a_pair_with_a_verdict_in_only_one_order_is_left_out(capsys: pytest.CaptureFixture[str]) -> None:
+    def reply_in_one_order(question: str) -> str:
         return "Hm." if answers(question)[0] == "No." else shorter(question)
 
-    with judging(half) as (url, _):
+    with judging(reply_in_one_order) as (url, _):
         assert [each.win for each in Judge(url)(CONTESTS)] == [None, 0.0, 0.5]
     assert "umpire gave no verdict on 1 of 3 pairs (it replied 'Hm.'); they are left out" in capsys.readouterr().err
 
 
-def test_a_filtered_prompt_is_left_out_even_of_two(capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_filtered_pair_is_left_out_unless_it_is_the_only_one(capsys: pytest.CaptureFixture[str]) -> None:
     with judging(lambda question: FILTERED if "Why?" in question else shorter(question)) as (url, _):
         assert [each.win for each in Judge(url)(CONTESTS[:2])] == [None, 0.0]
         with pytest.raises(TrainingError, match="no verdict on 1 of 1 pairs"):
@@ -112,12 +114,12 @@ def test_a_consistent_judge_gets_no_warning_and_an_erratic_one_does(capsys: pyte
     assert "erratic changes its verdict on 2 of 2 pairs when the responses are swapped" in capsys.readouterr().err
 
 
-def test_a_missing_key_is_named() -> None:
+def test_an_authentication_error_names_the_api_key_variable() -> None:
     with judging(lambda _: 401) as (url, _), pytest.raises(TrainingError, match="variable FAIRLEAD_JUDGE_KEY"):
         Judge(url)(CONTESTS)
 
 
-def test_a_question_of_your_own_needs_both_answers(tmp_path: Path) -> None:
+def test_an_incomplete_custom_question_or_an_invalid_url_is_rejected(tmp_path: Path) -> None:
     question = tmp_path / "question.txt"
     question.write_text("Which is ruder, $a or $b?")
     with judging(shorter) as (url, _), pytest.raises(ConfigError, match=r"lacks \$prompt"):
@@ -128,13 +130,13 @@ def test_a_question_of_your_own_needs_both_answers(tmp_path: Path) -> None:
 
 def test_evaluate_reports_wins_and_agreement_with_known_preferences(runs: Runs) -> None:
     with judging(shorter) as (url, _):
-        form = {"reference": runs.reference, "num_prompts": 4, "max_new_tokens": 6}
-        found = evaluate([runs.policy], prompts=PROMPTS, pairs=PAIRS[:5], judge=url, **form)
+        options = {"reference": runs.reference, "num_prompts": 4, "max_new_tokens": 6}
+        results = evaluate([runs.policy], prompts=PROMPTS, pairs=PAIRS[:5], judge=url, **options)
     # Every chosen response is longer than "No.".
-    assert found["umpire"]["accuracy"] == {"mean": 0.0, "low": 0.0, "high": 0.0, "n": 5}
-    assert found["policy"]["judge_consistency"]["mean"] == 1.0
+    assert results["umpire"]["accuracy"] == {"mean": 0.0, "low": 0.0, "high": 0.0, "n": 5}
+    assert results["policy"]["judge_consistency"]["mean"] == 1.0
     rows = (runs.policy / "evaluation/judged.jsonl").read_text().splitlines()
-    assert len(rows) == 4 and 0 <= found["policy"]["judge_win_rate"]["mean"] <= 1
+    assert len(rows) == 4 and 0 <= results["policy"]["judge_win_rate"]["mean"] <= 1
     with (
         judging(shorter) as (url, _),
         pytest.raises(ConfigError, match="the judge needs a reference model to compare with"),

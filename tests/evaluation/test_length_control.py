@@ -1,3 +1,5 @@
+"""Tests of the length-controlled win rate, against simulations, scikit-learn and AlpacaEval."""
+
 import json
 import os
 from pathlib import Path
@@ -34,7 +36,7 @@ def test_the_true_win_rate_at_equal_lengths_is_recovered(name):
     assert result.mean == pytest.approx(truth, abs=0.06) and result.low < truth < result.high and result.n == 1000
 
 
-def test_the_fit_equals_that_of_scikit_learn():
+def test_the_fit_matches_scikit_learn():
     _, wins, differences = np.array(benchmark.simulate(0.7, 1, 1, 80, seed=0)).T
     model = LogisticRegression(C=100, tol=1e-10).fit(np.tanh(differences / differences.std())[:, None], wins)
     assert estimate(wins, differences).mean == pytest.approx(model.predict_proba([[0]])[0, 1], abs=1e-6)
@@ -46,7 +48,7 @@ def test_the_opponents_rate_is_the_complement():
     assert (theirs.mean, theirs.low, theirs.high) == pytest.approx((1 - ours.mean, 1 - ours.high, 1 - ours.low))
 
 
-def test_with_equal_lengths_it_is_the_raw_win_rate():
+def test_with_equal_lengths_the_controlled_rate_equals_the_raw_rate():
     result = estimate([1, 1, 0.5, 0] * 10, [0] * 40)
     assert result.mean == pytest.approx(0.625) and 0.45 < result.low < 0.52 and 0.73 < result.high < 0.8
 
@@ -58,7 +60,7 @@ def test_if_every_outcome_is_the_same_so_is_the_rate(win):
 
 @pytest.mark.parametrize("differences", [range(1, 41), range(-40, 0), [7] * 40, [-1, *range(1, 40)]])
 @pytest.mark.parametrize("wins", [[1] * 40, [1, 0] * 20])
-def test_if_the_lengths_hardly_overlap_nothing_is_claimed(wins, differences):
+def test_the_interval_is_zero_to_one_if_the_lengths_hardly_overlap(wins, differences):
     result = estimate(wins, differences)
     assert (result.low, result.high) == (0, 1) and 0 <= result.mean <= 1
 
@@ -79,7 +81,7 @@ def test_several_opponents_are_averaged_even_if_some_prompts_have_no_verdict():
     assert result.mean == pytest.approx(0.75) and result.n == 30
 
 
-def test_each_of_our_responses_meets_each_of_theirs():
+def test_every_response_is_compared_with_every_opponent_response():
     outcomes = compare_by_score([[("a", 1.0)], [("abc", 2.0), ("", 0.0)]], [[("ab", 1.0)], [("a", 1.0)]])
     assert outcomes == [(0, 0.5, -1), (1, 1, 2), (1, 0, -1)]
 
@@ -97,7 +99,7 @@ def test_the_manual_shows_the_measured_tables():
         assert table in page
 
 
-def test_evaluate_and_compare_report_it_next_to_every_win_rate(runs, tmp_path, monkeypatch, capsys):
+def test_evaluate_and_compare_report_a_controlled_rate_next_to_every_win_rate(runs, tmp_path, monkeypatch, capsys):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     with judging(shorter) as (url, _):
         options = {"reference": runs.reference, "reward": brevity, "judge": url, "max_new_tokens": 6}

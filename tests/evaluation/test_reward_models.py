@@ -1,3 +1,5 @@
+"""`evaluate` probes reward models and published classifiers for exploitable weaknesses."""
+
 import json
 import shutil
 

@@ -1,4 +1,4 @@
-"""General ability, by the real lm-evaluation-harness on a task of our own."""
+"""Tests of benchmark tasks, which run the real lm-evaluation-harness on a small custom task."""
 
 from __future__ import annotations
 
@@ -42,28 +42,32 @@ def task(tmp_path: Path) -> Path:
 
 
 @pytest.mark.skipif(not (HARNESS / "lm_eval").exists(), reason="lm-evaluation-harness is not here: make test-envs")
-def test_a_task_measures_a_policy(runs: Runs, task: Path, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_a_policy_is_evaluated_on_a_task(
+    runs: Runs, task: Path, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PATH", f"{HARNESS}{os.pathsep}{os.environ['PATH']}")
-    found = evaluate([runs.policy], tasks=[str(task)], task_limit=3)["policy"]
-    assert found["tasks/likes/acc"]["mean"] == 1.0 and found["tasks/likes/acc"]["n"] == 3
+    results = evaluate([runs.policy], tasks=[str(task)], task_limit=3)["policy"]
+    assert results["tasks/likes/acc"]["mean"] == 1.0 and results["tasks/likes/acc"]["n"] == 3
 
 
-def test_what_a_policy_began_from_is_measured_too(runs: Runs, task: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_reference_is_also_evaluated_on_the_tasks(runs: Runs, task: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     measured: list[Path] = []
 
-    def of_folder(folder: Path, *_: Any, **__: Any) -> dict[str, Estimate]:
+    def fake_run_tasks(folder: Path, *_: Any, **__: Any) -> dict[str, Estimate]:
         measured.append(folder)
         return {"tasks/likes/acc": Estimate(float(len(measured)), None, None, 3)}
 
-    monkeypatch.setitem(evaluate.__globals__, "run_tasks", of_folder)  # of the module with the same name
+    monkeypatch.setitem(evaluate.__globals__, "run_tasks", fake_run_tasks)  # The function shadows its module.
     monkeypatch.setitem(evaluate.__globals__, "find_harness", list)
-    found = evaluate([runs.policy], reference=runs.reference, tasks=[str(task)])
-    assert [found[name]["tasks/likes/acc"]["mean"] for name in ("reference", "policy")] == [1.0, 2.0]
+    results = evaluate([runs.policy], reference=runs.reference, tasks=[str(task)])
+    assert [results[name]["tasks/likes/acc"]["mean"] for name in ("reference", "policy")] == [1.0, 2.0]
     assert measured[0] != measured[1]
 
 
-def test_a_harness_that_fails_is_quoted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_output_of_a_failing_harness_is_included_in_the_error(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     (tmp_path / "lm_eval").write_text("#!/bin/sh\necho 'Tasks not found: no_such_task' >&2\nexit 1\n")
     (tmp_path / "lm_eval").chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}{os.pathsep}{os.environ['PATH']}")
@@ -71,10 +75,10 @@ def test_a_harness_that_fails_is_quoted(tmp_path: Path, monkeypatch: pytest.Monk
         run_tasks(tmp_path, ["no_such_task"], device="cpu")
 
 
-def test_results_become_parse_results_with_intervals() -> None:
+def test_harness_results_are_parsed_into_estimates_with_intervals() -> None:
     metrics = {"alias": "x", "acc,none": 0.5, "acc_stderr,none": 0.1, "ppl,none": 3.0, "ppl_stderr,none": "N/A"}
-    found = dict(_parse_results({"results": {"x": metrics}, "n-samples": {"x": {"effective": 25}}}))
-    assert found == {
+    results = dict(_parse_results({"results": {"x": metrics}, "n-samples": {"x": {"effective": 25}}}))
+    assert results == {
         "tasks/x/acc": Estimate(0.5, pytest.approx(0.304), pytest.approx(0.696), 25),
         "tasks/x/ppl": Estimate(3.0, None, None, 25),
     }
@@ -82,7 +86,7 @@ def test_results_become_parse_results_with_intervals() -> None:
     assert meaning is not None and meaning.text == "acc in x, by lm-evaluation-harness"
 
 
-def test_a_missing_harness_or_task_says_what_to_do(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_missing_harness_or_task_file_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(ConfigError, match=r"which is not installed\nhint: uv tool install 'lm-eval\[hf\]'"):
         run_tasks(tmp_path, ["hellaswag"], device="cpu")

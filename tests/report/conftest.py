@@ -1,3 +1,5 @@
+"""Fixtures that the report tests share."""
+
 from pathlib import Path
 
 import pytest
@@ -6,5 +8,5 @@ from tests.report.run_directories import write_pipeline
 
 @pytest.fixture(scope="session")
 def pipeline(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A finished pipeline's folder; not to be written to."""
+    """Return the folder of a finished pipeline. Tests must not modify it."""
     return write_pipeline(tmp_path_factory.mktemp("runs") / "demo")

@@ -1,4 +1,4 @@
-"""Run directories as Fairlead writes them, made by hand: small ones with chosen numbers, and a whole pipeline."""
+"""Synthetic run directories in Fairlead's format: small runs with chosen values, and a complete pipeline."""
 
 from __future__ import annotations
 
@@ -18,7 +18,10 @@ STEPS = ("unplug it", "clean the filter", "tighten the screws", "update the firm
 
 
 def write_run(folder: Path, **files: Any) -> Path:
-    """A run directory: recipe and manifest always, other files by keyword (`evaluation_metrics` is in a subfolder)."""
+    """Write a run directory with a recipe, a manifest and one file per keyword argument.
+
+    A keyword such as `evaluation_metrics` is written to the `evaluation` subfolder.
+    """
     content: dict[str, Any] = {
         "recipe": {"algorithm": "dpo", "run": {"name": folder.name}},
         "manifest": {"format_version": 1, "algorithm": "dpo", "name": folder.name, "seed": 0},
@@ -38,7 +41,7 @@ def write_run(folder: Path, **files: Any) -> Path:
 
 
 def responses(scores: Mapping[str, Iterable[float]], text: str = "a response") -> list[Any]:
-    """`responses.jsonl`: for each prompt one draw a score, in `gold`."""
+    """Return rows for `responses.jsonl`, with one sample per score. Each score is stored as `gold`."""
     return [
         {"prompt": p, "draw": d, "response": f"{text} {d}", "finished": True, "scores": {"gold": s}}
         for p, draws in scores.items()
@@ -51,7 +54,7 @@ def estimate(mean: float, half_width: float, n: int = 64) -> dict[str, float]:
 
 
 def write_pipeline(folder: Path) -> Path:
-    """A demonstration as it comes out of a small machine: five runs, three of them evaluated against the first."""
+    """Write the output of a small demo pipeline: five runs, three of which are compared with the first."""
     stages = ("sft", "reward", "dpo", "raft", "ppo")
     gains = {"sft": (0.52, 0.3, 0.0), "dpo": (0.64, 0.9, 2.1), "raft": (0.67, 1.0, 1.6)}
     gains["ppo"] = (0.71, 1.9, 3.14)
@@ -87,11 +90,11 @@ def write_pipeline(folder: Path) -> Path:
                 "parameters": {"total": 4213760, "trainable": 4213760, "heads": {"value": 257}},
                 "notes": ["optim.eps has no effect here"] if stage == "raft" else [],
             },
-            "metrics": _metrics(stage, rng),
+            "metrics": _make_metrics(stage, rng),
             "samples": [
-                {"step": step, "prompt": p, "response": _answer(rng, skill), "finished": skill > 0}
+                {"step": step, "prompt": p, "response": _make_response(rng, skill), "finished": skill > 0}
                 for step, skill in ((0, 0.1), (200, 0.8), (400, 0.8))
-                for p in _prompts()[:4]
+                for p in _list_prompts()[:4]
             ],
             "alarms": [],
             "summary": {
@@ -111,7 +114,7 @@ def write_pipeline(folder: Path) -> Path:
             ]
         if stage == "reward":
             accuracy = {"accuracy": estimate(0.743, 0.03, 512)}
-            files["evaluation_metrics"] = _evaluation(stage, None, accuracy)
+            files["evaluation_metrics"] = _make_evaluation(stage, None, accuracy)
         if stage in gains:
             gold, score, kl = gains[stage]
             metrics = {
@@ -124,18 +127,18 @@ def write_pipeline(folder: Path) -> Path:
             }
             if stage != "sft":
                 metrics["win_rate"] = estimate(gold + 0.06, 0.05)
-            files["evaluation_metrics"] = _evaluation(stage, "sft", metrics)
+            files["evaluation_metrics"] = _make_evaluation(stage, "sft", metrics)
             files["evaluation_responses"] = [
                 {
                     "prompt": prompt,
                     "draw": draw,
-                    "response": _answer(rng, gold),
+                    "response": _make_response(rng, gold),
                     "length": 31,
                     "finished": draw == 0,
                     "kl": kl,
                     "scores": {"score": rng.gauss(score, 0.6), "gold": rng.gauss(gold, 0.2)},
                 }
-                for prompt in _prompts()
+                for prompt in _list_prompts()
                 for draw in range(2)
             ]
         write_run(folder / stage, **files)
@@ -144,23 +147,23 @@ def write_pipeline(folder: Path) -> Path:
     return folder
 
 
-def _evaluation(run: str, reference: str | None, metrics: dict[str, Any]) -> dict[str, Any]:
+def _make_evaluation(run: str, reference: str | None, metrics: dict[str, Any]) -> dict[str, Any]:
     sampling = {"max_new_tokens": 64, "temperature": 1.0, "top_k": 0, "top_p": 1.0}
     counts = {"run": run, "reference": reference, "prompts": 64, "draws": 2}
     return {**counts, "sampling": sampling, "metrics": metrics}
 
 
-def _prompts() -> list[str]:
+def _list_prompts() -> list[str]:
     return [f"My {t} {f}. What can I do?" for f in FAULTS for t in TOPICS]
 
 
-def _answer(rng: random.Random, skill: float) -> str:
+def _make_response(rng: random.Random, skill: float) -> str:
     steps = [rng.choice(STEPS) for _ in range(1 + int(12 * skill * rng.random()))]
     text = f"The cause is probably {rng.choice(CAUSES)}.\n\nFirst, {'. Then, '.join(steps)}."
     return text if rng.random() > 0.1 else ""
 
 
-def _metrics(stage: str, rng: random.Random) -> list[dict[str, Any]]:
+def _make_metrics(stage: str, rng: random.Random) -> list[dict[str, Any]]:
     rows: list[dict[str, Any]] = []
     for step in range(1, 401):
         t = step / 400

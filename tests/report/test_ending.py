@@ -1,4 +1,4 @@
-"""What a finished run says in the terminal, from its directory alone."""
+"""Tests of the terminal summary of a finished run, which is built only from the run directory."""
 
 from __future__ import annotations
 
@@ -13,30 +13,30 @@ from fairlead.report.ending import format_evaluation_summary, format_run_summary
 from fairlead.report.samples import extract_prompts, strip_template_markup
 
 SYSTEM = "<|im_start|>system\nYou help.<|im_end|>\n<|im_start|>user\n"
-OPEN = "<|im_end|>\n<|im_start|>assistant\n"
+ASSISTANT_START = "<|im_end|>\n<|im_start|>assistant\n"
 
 
-def finished(folder: Path, **files: Any) -> Path:
+def write_finished_run(folder: Path, **files: Any) -> Path:
     counts = {"eval": {"read": 12, "kept": 12, "cut": 0, "dropped": {}}}
     manifest = {"format_version": 1, "algorithm": "dpo", "name": folder.name, "data": counts}
     return write_run(folder, **{"manifest": manifest, "summary": {"steps": 6, "seconds": 130.0}, **files})
 
 
-def test_a_finished_run_says_where_it_is_what_changed_and_what_comes_next(tmp_path: Path) -> None:
+def test_the_summary_shows_the_model_path_verdict_sample_and_next_commands(tmp_path: Path) -> None:
     metrics = [
         {"step": 0, "eval/loss": 0.6931, "eval/rewards/accuracies": 0.5},
         {"step": 3, "loss": 0.5},
         {"step": 6, "eval/loss": 0.6, "eval/rewards/accuracies": 0.75},
     ]
     samples = [
-        {"step": step, "prompt": f"{SYSTEM}{asked}{OPEN}", "response": response, "finished": True}
+        {"step": step, "prompt": f"{SYSTEM}{question}{ASSISTANT_START}", "response": response, "finished": True}
         for step, responses in ((0, ("Same.", "Paris is a city in France.")), (6, ("Same.", "Paris.")))
-        for asked, response in zip(("Why?", "Where is Paris?"), responses, strict=True)
+        for question, response in zip(("Why?", "Where is Paris?"), responses, strict=True)
     ]
     change = {"mean": 0.25, "low": 0.05, "high": 0.4, "n": 40}
     verdict = {"result": "improved", "metric": "accuracy", "before": 0.5, "after": 0.75, "change": change, "next": "X"}
     summary = {"steps": 6, "seconds": 130.0, "verdict": verdict}
-    run = finished(tmp_path / "my run", metrics=metrics, samples=samples, summary=summary)
+    run = write_finished_run(tmp_path / "my run", metrics=metrics, samples=samples, summary=summary)
     (run / "model").mkdir()
     (run / "model" / "adapter_config.json").write_text("{}")
     lines = [re.sub(r"(?<=\S) {2,}", "  ", line) for line in format_run_summary(run, width=200).splitlines()]
@@ -60,7 +60,7 @@ def test_a_finished_run_says_where_it_is_what_changed_and_what_comes_next(tmp_pa
     ]
 
 
-def test_a_run_without_held_out_data_asks_for_prompts_and_shows_its_answer(tmp_path: Path) -> None:
+def test_a_run_without_held_out_data_asks_for_prompts_and_shows_its_response(tmp_path: Path) -> None:
     samples = [{"step": 4, "prompt": "Why?", "response": "", "finished": True}]
     text = format_run_summary(write_run(tmp_path / "sft", samples=samples, summary={"steps": 4, "seconds": 1.0}))
     assert "held-out" not in text and "before training" not in text
@@ -68,16 +68,16 @@ def test_a_run_without_held_out_data_asks_for_prompts_and_shows_its_answer(tmp_p
     assert f"fairlead evaluate {tmp_path / 'sft'} --prompts FILE" in text
 
 
-def test_long_answers_are_cut_and_fit_the_terminal(tmp_path: Path) -> None:
+def test_long_responses_are_truncated_and_wrapped_to_the_terminal_width(tmp_path: Path) -> None:
     samples = [{"step": 0, "prompt": "Why?", "response": "word " * 200, "finished": True}]
-    text = format_run_summary(finished(tmp_path / "sft", samples=samples), width=60)
-    answer = text.partition("before training")[2].partition("\n\n")[0]
-    assert answer.endswith("word ...") and answer.count("word") == 60
-    assert max(map(len, f"before training{answer}".splitlines())) <= 60
+    text = format_run_summary(write_finished_run(tmp_path / "sft", samples=samples), width=60)
+    response = text.partition("before training")[2].partition("\n\n")[0]
+    assert response.endswith("word ...") and response.count("word") == 60
+    assert max(map(len, f"before training{response}".splitlines())) <= 60
 
 
-def test_the_text_of_a_template_is_what_all_prompts_share() -> None:
-    chat = [f"{SYSTEM}What is {what}?{OPEN}" for what in ("tea", "milk")]
+def test_template_markup_shared_by_all_prompts_is_stripped() -> None:
+    chat = [f"{SYSTEM}What is {what}?{ASSISTANT_START}" for what in ("tea", "milk")]
     assert list(strip_template_markup(chat).values()) == ["What is tea?", "What is milk?"]
     named = [f"\n\nHuman: {what}\n\nAssistant:" for what in ("Why so?", "Why?", "Who?")]
     assert list(strip_template_markup(named).values()) == ["Why so?", "Why?", "Who?"]
@@ -91,8 +91,8 @@ def test_the_text_of_a_template_is_what_all_prompts_share() -> None:
 @pytest.mark.parametrize(
     "rendered",
     [
-        f"{SYSTEM}Why?{OPEN}",
-        f"{SYSTEM}Why?{OPEN}<think>\n\n</think>\n\n",
+        f"{SYSTEM}Why?{ASSISTANT_START}",
+        f"{SYSTEM}Why?{ASSISTANT_START}<think>\n\n</think>\n\n",
         "<|begin_of_text|><|start_header_id|>system<|end_header_id|>\n\nYou help.<|eot_id|><|start_header_id|>user"
         "<|end_header_id|>\n\nWhy?<|eot_id|><|start_header_id|>assistant<|end_header_id|>\n\n",
         "<bos><start_of_turn>user\nWhy?<end_of_turn>\n<start_of_turn>model\n",
@@ -110,7 +110,7 @@ def test_a_single_prompt_is_shown_without_markup(rendered: str) -> None:
 
 
 def test_a_conversation_keeps_its_roles_and_a_stored_conversation_is_used_as_it_is() -> None:
-    rendered = f"{SYSTEM}Tea?{OPEN}Yes.<|im_end|>\n<|im_start|>user\nWhy?{OPEN}"
+    rendered = f"{SYSTEM}Tea?{ASSISTANT_START}Yes.<|im_end|>\n<|im_start|>user\nWhy?{ASSISTANT_START}"
     assert strip_template_markup([rendered]) == {rendered: "user: Tea?\n\nassistant: Yes.\n\nuser: Why?"}
     turns = [{"role": "system", "content": "You help."}, {"role": "user", "content": "What is <|im_end|>?"}]
     rows = [{"prompt": "@@ odd template", "conversation": turns}, {"prompt": "@@ Why?", "conversation": "Why?"}]

@@ -1,4 +1,4 @@
-"""Numbers as text."""
+"""Tests of how the report formats numbers, intervals and durations."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def test_intervals_have_the_digits_of_their_mean():
     assert interval(Estimate(0.71, None, 0.74)) == ""
 
 
-def test_durations_are_in_units_a_person_uses():
+def test_durations_use_readable_units():
     assert [duration(s) for s in (12.34, 90, 7325, None)] == ["12.3 s", "2 min", "2 h 2 min", "\u2013"]
 
 

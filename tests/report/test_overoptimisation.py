@@ -1,4 +1,4 @@
-"""The rule that detects over-optimisation, on evaluations whose correct reading is evident."""
+"""Tests of the rule that detects over-optimisation, on evaluations with an unambiguous outcome."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def list_rows(columns, prefix=""):
     ],
     ids=["gibberish", "late", "repetition", "collapse", "second", "no gain", "fooled second", "saturated reward"],
 )
-def test_an_overoptimised_run_goes_back_to_the_last_good_step(columns, step, metric):
+def test_an_overoptimised_run_is_traced_to_its_last_good_step(columns, step, metric):
     assessment = assess(list_rows(columns), "second")
     assert (assessment.best_step, assessment.metric) == (step, metric)
     assert assessment.evidence.startswith(f"From step {step} to step 30, the reward went from")

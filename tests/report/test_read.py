@@ -1,4 +1,4 @@
-"""What is read from run directories, and what becomes of files that are missing, torn or elsewhere."""
+"""Tests of reading run directories, including files that are missing, truncated or unreadable."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from fairlead.diagnostics.runs import finite, read_run, read_runs
 from fairlead.errors import RunError
 
 
-def test_a_prompts_change_is_the_difference_of_two_means_over_draws(tmp_path: Path):
+def test_the_change_of_a_prompt_is_the_difference_of_its_mean_scores(tmp_path: Path):
     # By hand: p (0.4 + 0.8)/2 - (0.1 + 0.3)/2 = 0.4, q 0.2 - (0.6 + 0.2)/2 = -0.2, r 0.5 - 0.5 = 0.
     before = write_run(tmp_path / "sft", evaluation_responses=responses({"p": [0.1, 0.3], "q": [0.6, 0.2], "r": [0.5]}))
     after = write_run(
@@ -24,20 +24,20 @@ def test_a_prompts_change_is_the_difference_of_two_means_over_draws(tmp_path: Pa
     assert comparison.changes[0].scores["gold"] == pytest.approx((0.2, 0.6))
     assert comparison.changes[0].draws == (2, 2)
     assert comparison.num_unmatched == 1
-    # Mean 0.2/3; the deviations 1/3, -1/15, -4/15 have the squares 25, 1 and 16 of 225: their sum 42/225, halved,
-    # gives the variance 21/225, and 1.96 sqrt(21/225/3) = 0.345706.
+    # The mean is 0.2/3. The deviations 1/3, -1/15 and -4/15 have squares that sum to 42/225, so the sample variance is
+    # 21/225 and the margin is 1.96 sqrt(21/225/3) = 0.345706.
     mean = comparison.mean
     assert mean is not None
     assert mean.mean == pytest.approx(0.0666667, abs=1e-6)
     assert (mean.low, mean.high) == pytest.approx((0.0666667 - 0.345706, 0.0666667 + 0.345706), abs=1e-5)
 
 
-def test_the_response_shown_is_the_draw_closest_to_the_mean(tmp_path: Path):
+def test_the_response_shown_is_the_sample_closest_to_the_mean(tmp_path: Path):
     run = read_run(write_run(tmp_path / "a", evaluation_responses=responses({"p": [0.0, 0.5, 1.0]})))
     assert compare(run, run).changes[0].before["response"] == "a response 1"
 
 
-def test_draws_without_a_score_do_not_enter_a_mean(tmp_path: Path):
+def test_samples_without_a_score_are_excluded_from_the_mean(tmp_path: Path):
     rows = responses({"p": [1.0, 3.0], "q": [1.0]})
     rows[1]["scores"]["gold"] = None
     rows[2]["scores"] = None
@@ -47,13 +47,13 @@ def test_draws_without_a_score_do_not_enter_a_mean(tmp_path: Path):
     assert comparison.num_unmatched == 1
 
 
-def test_lines_of_one_step_become_one_row_and_the_later_value_counts(tmp_path: Path):
+def test_lines_of_the_same_step_are_merged_and_the_later_value_wins(tmp_path: Path):
     rows = [{"step": 2, "loss": 3.0}, {"step": 1, "loss": 4.0}, {"step": 2, "eval/loss": 5.0}, {"step": 2, "loss": 2.0}]
     run = read_run(write_run(tmp_path / "a", metrics=rows))
     assert run.metrics == [{"step": 1, "loss": 4.0}, {"step": 2, "loss": 2.0, "eval/loss": 5.0}]
 
 
-def test_missing_and_torn_files_are_told_apart(tmp_path: Path):
+def test_missing_and_damaged_files_are_reported_separately(tmp_path: Path):
     folder = write_run(tmp_path / "a", metrics=[{"step": 1, "loss": 1.0}])
     with (folder / "metrics.jsonl").open("a") as file:
         file.write('{"step": 2, "lo')
@@ -69,7 +69,7 @@ def test_missing_and_torn_files_are_told_apart(tmp_path: Path):
     assert run.metrics == [{"step": 1, "loss": 1.0}]
 
 
-def test_files_that_cannot_be_read_are_named(tmp_path: Path):
+def test_unreadable_files_are_reported(tmp_path: Path):
     folder = write_run(tmp_path / "a")
     (folder / "summary.json").write_text('{"status": "fin')
     (folder / "recipe.yaml").write_text("optim: [")
@@ -79,7 +79,7 @@ def test_files_that_cannot_be_read_are_named(tmp_path: Path):
     assert damage[2].startswith("samples.jsonl cannot be read (")
 
 
-def test_a_line_may_hold_unicode_line_separators(tmp_path: Path):
+def test_a_line_may_contain_unicode_line_separators(tmp_path: Path):
     folder = write_run(tmp_path / "a")
     (folder / "samples.jsonl").write_text('{"step": 1, "response": "a\u0085b\u2028c"}\n', encoding="utf-8")
     run = read_run(folder)
@@ -98,7 +98,7 @@ def test_a_run_without_a_date_comes_last(tmp_path: Path):
     assert [run.name for run in read_runs([tmp_path])] == ["b", "a"]
 
 
-def test_a_byte_order_mark_is_no_damage(tmp_path: Path):
+def test_a_byte_order_mark_is_accepted(tmp_path: Path):
     folder = write_run(tmp_path / "a")
     (folder / "manifest.json").write_text('{"seed": 3}', encoding="utf-8-sig")
     assert (read_run(folder).manifest, read_run(folder).damage) == ({"seed": 3}, ())
@@ -108,12 +108,12 @@ def test_a_run_given_twice_is_read_once(pipeline: Path):
     assert [run.name for run in read_runs([pipeline / "ppo", pipeline])] == ["ppo", "sft", "reward", "dpo", "raft"]
 
 
-def test_runs_of_one_name_get_their_folders_name_too(tmp_path: Path):
+def test_runs_with_the_same_name_are_prefixed_with_their_folder(tmp_path: Path):
     paths = [write_run(tmp_path / seed / "ppo") for seed in ("seed-0", "seed-1")]
     assert [run.name for run in read_runs(paths)] == ["seed-0/ppo", "seed-1/ppo"]
 
 
-def test_what_is_no_run_is_an_error_that_says_what_to_give(tmp_path: Path):
+def test_a_path_that_is_not_a_run_raises_an_error_with_a_hint(tmp_path: Path):
     with pytest.raises(RunError, match="no such run directory"):
         read_runs([tmp_path / "nowhere"])
     write_run(tmp_path / "runs" / "dpo")
@@ -125,5 +125,5 @@ def test_what_is_no_run_is_an_error_that_says_what_to_give(tmp_path: Path):
 
 
 @pytest.mark.parametrize("value", [None, "1", float("nan"), float("inf"), 10**400, [1]])
-def test_what_is_no_finite_number_is_none(value: object):
+def test_finite_returns_none_for_anything_but_a_finite_number(value: object):
     assert finite(value) is None

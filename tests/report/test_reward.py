@@ -1,4 +1,4 @@
-"""The section of a reward model: what stands in it, and what becomes of figures that are missing or odd."""
+"""Tests of the reward model section of the report, including missing and malformed values."""
 
 from __future__ import annotations
 
@@ -47,20 +47,20 @@ QUALITY: dict[str, Any] = {
 }
 
 
-def reward_run(folder: Path, quality: Any = QUALITY) -> Path:
+def write_reward_run(folder: Path, quality: Any = QUALITY) -> Path:
     evaluation = {"run": folder.name, "pairs": 400, "metrics": METRICS}
     return write_run(folder, evaluation_metrics=evaluation, evaluation_reward_quality=quality)
 
 
-def text_of(page: Path) -> str:
+def read_page_text(page: Path) -> str:
     return " ".join(re.sub(r"<[^>]*>", " ", page.read_text("utf-8").partition("</style>")[2]).split())
 
 
-def test_a_reward_models_section_holds_its_words_tables_and_charts(tmp_path: Path):
-    page = build_report([reward_run(tmp_path / "reward")], tmp_path / "page.html")
+def test_the_reward_section_contains_its_summary_tables_and_charts(tmp_path: Path):
+    page = build_report([write_reward_run(tmp_path / "reward")], tmp_path / "page.html")
     section = page.read_text("utf-8").partition('<h2 id="rewards">')[2].partition('<h2 id="curves">')[0]
     assert section.count("<svg") == 2
-    for words in (
+    for text in (
         "Expected calibration error 0.0900 [0.0700, 0.1100] over 10 bins, while a perfectly calibrated "
         "model would get 0.039 by chance; accuracy 0.830 [0.790, 0.870] when the chosen response is longer and 0.520 "
         "[0.460, 0.580] when the rejected response is longer.",
@@ -71,34 +71,34 @@ def test_a_reward_models_section_holds_its_words_tables_and_charts(tmp_path: Pat
         "0 1.000 10",
         "reward/length_correlation 0.46 [0.420, 0.500] 800",
     ):
-        assert words in text_of(page), words
+        assert text in read_page_text(page), text
 
 
-def test_metrics_that_a_reward_model_alone_has_stand_beside_no_policys(tmp_path: Path):
+def test_reward_model_and_policy_metrics_are_in_separate_tables(tmp_path: Path):
     policy = {"run": "sft", "prompts": 8, "draws": 2, "metrics": {"score": estimate(0.5, 0.1)}}
-    runs = [reward_run(tmp_path / "reward"), write_run(tmp_path / "sft", evaluation_metrics=policy)]
+    runs = [write_reward_run(tmp_path / "reward"), write_run(tmp_path / "sft", evaluation_metrics=policy)]
     page = build_report(runs, tmp_path / "page.html")
     tables = page.read_text("utf-8").split('<table class="comparison">')[1:]
     names = [re.findall(r'<th scope="row">(\w+)', table.partition("</table>")[0]) for table in tables]
     assert names == [["score"], ["accuracy", "length_accuracy"]]
-    assert "evaluated in different ways" not in text_of(page)
+    assert "evaluated in different ways" not in read_page_text(page)
 
 
-def test_a_page_without_a_reward_model_has_no_such_section(tmp_path: Path):
+def test_a_page_without_a_reward_model_has_no_reward_section(tmp_path: Path):
     run = write_run(tmp_path / "sft", evaluation_responses=responses({"p": [1.0]}))
     assert "rewards" not in build_report([run], tmp_path / "page.html").read_text("utf-8")
     assert "evaluation/reward_quality.json" not in read_run(run).missing
 
 
-def test_odd_figures_are_left_out_and_torn_ones_named(tmp_path: Path):
-    odd = {
+def test_malformed_values_are_omitted_and_a_truncated_file_is_reported(tmp_path: Path):
+    malformed = {
         "by_source": [{"accuracy": 3}, {"source": None, "accuracy": estimate(0.5, 0.1)}, 7],
         "by_margin": "many",
         "by_length_difference": [{"from": None, "to": "x", "accuracy": {"mean": 0.25}}],
         "calibration": {"curve": [{"confidence": None, "accuracy": estimate(0.5, 0.1)}], "bins": None},
         "scores": {"edges": [0.0, 1.0], "chosen": [1, 2], "rejected": [None]},
     }
-    view = reward_view(read_run(reward_run(tmp_path / "odd", odd)))
+    view = reward_view(read_run(write_reward_run(tmp_path / "odd", malformed)))
     assert view is not None
     assert (view["reliability"], view["histogram"]) == (None, None)
     assert [(table["title"], [name for name, _ in table["rows"]]) for table in view["tables"]] == [
@@ -106,26 +106,26 @@ def test_odd_figures_are_left_out_and_torn_ones_named(tmp_path: Path):
         ("Length of chosen minus rejected, in characters", ["\u2013"]),
     ]
     build_report([tmp_path / "odd"], tmp_path / "page.html")
-    torn = reward_run(tmp_path / "torn")
-    (torn / "evaluation" / "reward_quality.json").write_text('{"run": "re')
-    assert read_run(torn).damage == ("evaluation/reward_quality.json is not readable",)
-    assert reward_view(read_run(torn)) is None
+    truncated = write_reward_run(tmp_path / "torn")
+    (truncated / "evaluation" / "reward_quality.json").write_text('{"run": "re')
+    assert read_run(truncated).damage == ("evaluation/reward_quality.json is not readable",)
+    assert reward_view(read_run(truncated)) is None
 
 
-def test_a_bin_that_is_right_more_often_stands_higher_and_one_of_more_pairs_is_larger():
+def test_reliability_points_are_placed_by_accuracy_and_sized_by_count():
     points = [(0.55, Estimate(0.5, 0.4, 0.6, 100)), (0.75, Estimate(0.7, n=25)), (0.95, Estimate(0.9, 0.8, 1.0, 4))]
     svg = str(plot_reliability(points, label="confidence", key="a"))
     dots = re.findall(r'<use href="#(\w+)" x="([\d.]+)" y="([\d.]+)"[^>]*series-1', svg)
     (x0, y0), (x1, y1), (x2, y2) = ((float(x), float(y)) for _, x, y in dots)
     assert x1 - x0 == pytest.approx(x2 - x1, abs=0.1) and x0 < x1
     assert y0 - y1 == pytest.approx(y1 - y2, abs=0.1) and y0 > y1
-    # Radii in points: (2.5 + 5 sqrt(share of the most)) / 2 for shares 1, 1/4 and 1/25.
+    # The radius in points is (2.5 + 5 sqrt(n / largest n)) / 2, for the ratios 1, 1/4 and 1/25.
     radii = [re.search(f'id="{shape}" d="M 0 ([\\d.]+)', svg) for shape, _, _ in dots]
-    assert [float(found[1]) for found in radii if found] == [3.75, 2.5, 1.75]
+    assert [float(match[1]) for match in radii if match] == [3.75, 2.5, 1.75]
     assert svg == str(plot_reliability(points, label="confidence", key="a"))
 
 
-def test_the_sides_of_a_histogram_have_the_colours_of_the_legend():
+def test_the_histogram_series_have_the_colours_of_the_legend():
     svg = str(histogram([0.0, 1.0, 2.0], [("chosen", [1, 3]), ("rejected", [2, 0])], label="score", key="a"))
     assert svg.count("stroke: var(--series-1)") == svg.count("stroke: var(--series-2)") == 1
     assert svg.count("fill: var(--series-1)") == svg.count("fill: var(--series-2)") == 1

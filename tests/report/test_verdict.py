@@ -56,7 +56,7 @@ def test_each_verdict_is_reached():
     assert decide(compare("score", values[:4], 2 * values[:4])) == TOO_LITTLE
 
 
-def test_a_consistent_but_tiny_change_is_no_improvement():
+def test_a_consistent_but_tiny_change_is_not_an_improvement():
     values = np.linspace(1, 2, 100)
     assert decide(compare("nll", values, 0.9999 * values)) == UNCHANGED
     assert decide(compare("policy_margin", values, values + 1e-4)) == UNCHANGED
@@ -71,5 +71,5 @@ def test_ten_correct_pairs_of_ten_leave_some_uncertainty():
     assert 0.5 + change.low == pytest.approx(stats.binomtest(10, 10).proportion_ci().low, abs=0.05)
 
 
-def test_a_figure_without_an_interval_is_not_printed():
+def test_a_change_without_an_interval_is_not_printed():
     assert format_change({"metric": "loss", "before": 2.0, "after": 1.0, "change": {"mean": -1.0, "low": None}}) == ""

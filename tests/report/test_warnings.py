@@ -1,4 +1,4 @@
-"""The warnings that a verdict adds about damage that its own metric cannot show."""
+"""A verdict includes warnings about degradation that its own metric cannot show."""
 
 import pytest
 from tests.benchmarks.test_walkthrough import write_rows

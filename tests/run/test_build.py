@@ -1,4 +1,4 @@
-"""What a stage takes over from the model it starts from: its template, and the form of its adapter."""
+"""A stage inherits the template and the adapter configuration of the model that it starts from."""
 
 from __future__ import annotations
 
@@ -20,43 +20,43 @@ from fairlead.run.resolve import resolve
 from fairlead.types import Inputs, Preference, Text
 
 
-class Judged(Settings):
+class JudgedSettings(Settings):
     judge: str = ""
 
 
 JUDGED = replace(
-    ALGORITHM, name="judged", settings=Judged, inputs=lambda settings: Inputs(rewards={"judge": settings.judge})
+    ALGORITHM, name="judged", settings=JudgedSettings, inputs=lambda settings: Inputs(rewards={"judge": settings.judge})
 )
 
 
 @pytest.fixture(scope="module")
 def sft(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A run of SFT with an adapter of rank 3 on the attention of the last layer."""
+    """Return an SFT run with a rank-3 adapter on the attention of the last layer."""
     folder = tmp_path_factory.mktemp("runs")
     base = fairlead.train(
         {"algorithm": "pretrain"}, settings("pretrain", folder, **{"model.scratch": SCRATCH}), data=ROWS["pretrain"]
     )
-    form = {
+    overrides = {
         "model.adapter": {"rank": 3, "alpha": 6, "target_modules": "attention", "last_n_layers": 1},
         "model.path": str(base.path),
     }
-    return fairlead.train({"algorithm": "sft"}, settings("sft", folder, **form), data=ROWS["sft"]).path
+    return fairlead.train({"algorithm": "sft"}, settings("sft", folder, **overrides), data=ROWS["sft"]).path
 
 
-def adapter(resolved: ResolvedRecipe) -> dict[str, Any]:
-    found = resolved.recipe.model.adapter
-    assert found is not None
-    return found.model_dump()
+def get_adapter_config(resolved: ResolvedRecipe) -> dict[str, Any]:
+    config = resolved.recipe.model.adapter
+    assert config is not None
+    return config.model_dump()
 
 
-def test_an_adapter_continues_in_its_own_form_though_the_shipped_recipe_has_another(sft: Path) -> None:
+def test_a_continued_adapter_keeps_its_configuration_instead_of_the_recipe_default(sft: Path) -> None:
     resolved = resolve("dpo", {"model.path": str(sft)})
-    assert adapter(resolve("dpo"))["rank"] == 8
-    assert {"rank": 3, "alpha": 6, "target_modules": "attention", "last_n_layers": 1}.items() <= adapter(
+    assert get_adapter_config(resolve("dpo"))["rank"] == 8
+    assert {"rank": 3, "alpha": 6, "target_modules": "attention", "last_n_layers": 1}.items() <= get_adapter_config(
         resolved
     ).items()
     assert resolved.origins["model.adapter.rank"] == str(sft)
-    assert adapter(resolve("dpo", {"model.path": str(sft), "model.adapter": "lora"}))["rank"] == 3
+    assert get_adapter_config(resolve("dpo", {"model.path": str(sft), "model.adapter": "lora"}))["rank"] == 3
 
 
 def test_another_rank_is_refused_before_anything_is_loaded(sft: Path) -> None:
@@ -66,15 +66,15 @@ def test_another_rank_is_refused_before_anything_is_loaded(sft: Path) -> None:
         resolve("dpo", {"model.path": str(sft), "model.adapter.rank": 4})
 
 
-def test_stages_follow_each_other_with_nothing_but_paths(sft: Path, tmp_path: Path) -> None:
+def test_stages_can_be_chained_by_passing_only_paths(sft: Path, tmp_path: Path) -> None:
     for algorithm in ("reward", "dpo"):
-        given = {"model.path": str(sft), "run.directory": str(tmp_path), "train.steps": 1, "data.max_length": 64}
-        run = fairlead.train(algorithm, given | {"data.eval_fraction": 0}, data=PAIRS)
+        overrides = {"model.path": str(sft), "run.directory": str(tmp_path), "train.steps": 1, "data.max_length": 64}
+        run = fairlead.train(algorithm, overrides | {"data.eval_fraction": 0}, data=PAIRS)
         assert run.summary["status"] == "finished"
 
 
 @pytest.mark.parametrize(
-    ("trained", "chat", "prompt", "expected", "told"),
+    ("trained", "chat", "prompt", "expected", "reason"),
     [
         ("question-answer", True, "a", "question-answer", "runs/sft was trained with it"),
         (None, True, "a", "chat", "the tokenizer's own"),
@@ -84,31 +84,31 @@ def test_stages_follow_each_other_with_nothing_but_paths(sft: Path, tmp_path: Pa
         ("plain", True, "a", "plain", "runs/sft was trained with it"),
     ],
 )
-def test_the_template_is_the_models_then_the_tokenizers_then_a_stated_one(
-    trained: str | None, chat: bool, prompt: Any, expected: str, told: str
+def test_the_template_comes_from_the_model_then_the_tokenizer_then_a_default(
+    trained: str | None, chat: bool, prompt: Any, expected: str, reason: str
 ) -> None:
-    recipe, made = resolve("dpo", {"model.path": "runs/sft"}).recipe, tokenizer()
-    made.chat_template = "{{ messages }}" if chat else None
+    recipe, tok = resolve("dpo", {"model.path": "runs/sft"}).recipe, tokenizer()
+    tok.chat_template = "{{ messages }}" if chat else None
     turns = tuple({"role": role, "content": "a"} for role in ("user", "assistant", "user"))
     records = [Preference(turns if prompt == "turns" else prompt, "b", "c")]  # pyright: ignore[reportArgumentType]
-    found = choose_template(recipe, made, trained, records)
-    assert found == expected
-    assert list(describe_template(recipe, made, trained, found)) == [
-        f"template: {expected} ({told}"
-        + ("; set data.template to choose another)" if told.startswith("the model") else ")")
+    template = choose_template(recipe, tok, trained, records)
+    assert template == expected
+    assert list(describe_template(recipe, tok, trained, template)) == [
+        f"template: {expected} ({reason}"
+        + ("; set data.template to choose another)" if reason.startswith("the model") else ")")
     ]
 
 
-def test_a_template_that_the_model_does_not_know_is_warned_of() -> None:
-    recipe, made = resolve("dpo", {"model.path": "smol", "data.template": "hh"}).recipe, tokenizer()
-    made.chat_template = "{{ messages }}"
-    assert choose_template(recipe, made, None, [Text("a")]) == "hh"
-    first, warning = describe_template(recipe, made, None, "hh")
+def test_a_template_that_differs_from_that_of_the_model_gives_a_warning() -> None:
+    recipe, tok = resolve("dpo", {"model.path": "smol", "data.template": "hh"}).recipe, tokenizer()
+    tok.chat_template = "{{ messages }}"
+    assert choose_template(recipe, tok, None, [Text("a")]) == "hh"
+    first, warning = describe_template(recipe, tok, None, "hh")
     assert first == "template: hh (data.template)"
     assert warning.startswith("warning: data.template=hh, but smol expects chat (the tokenizer's own); ")
 
 
-def test_what_an_algorithm_of_ones_own_reads_is_hashed_though_it_bears_another_name(sft: Path) -> None:
-    given = {"algorithm": "tests.run.test_build:JUDGED", "judged": {"judge": str(sft)}}
-    found = fingerprint_inputs(resolve(given).recipe, PythonInputs())
-    assert found["judge"]["path"] == str(sft) and len(found["judge"]["sha256"]) == 64
+def test_the_inputs_of_a_custom_algorithm_are_fingerprinted(sft: Path) -> None:
+    recipe = {"algorithm": "tests.run.test_build:JUDGED", "judged": {"judge": str(sft)}}
+    fingerprints = fingerprint_inputs(resolve(recipe).recipe, PythonInputs())
+    assert fingerprints["judge"]["path"] == str(sft) and len(fingerprints["judge"]["sha256"]) == 64

@@ -1,4 +1,4 @@
-"""Runs that go on from an earlier step, and forks of them."""
+"""Tests of resuming a run from an earlier step, and of forking it."""
 
 from __future__ import annotations
 
@@ -18,88 +18,88 @@ from fairlead.run.fork import fork, resume
 from fairlead.tracking import tree_sha256
 
 REWARD = "tests.end_to_end.rows:brevity"
-KEPT = {"model.scratch": SCRATCH, "train.save_every": 1, "train.keep_checkpoints": 9}
+KEEP_CHECKPOINTS = {"model.scratch": SCRATCH, "train.save_every": 1, "train.keep_checkpoints": 9}
 
 
-def rows(path: Path) -> list[dict[str, Any]]:
+def read_rows(path: Path) -> list[dict[str, Any]]:
     return [json.loads(line) for line in path.read_text("utf-8").splitlines()]
 
 
 @pytest.fixture(scope="module")
 def finished(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A run of PPO: four steps, the first two of round 0."""
+    """Return a finished PPO run of four steps, of which the first two belong to round 0."""
     folder = tmp_path_factory.mktemp("finished")
     data = write(folder / "rows.jsonl", PROMPTS)
-    more = {**KEPT, "ppo.epochs": 1, "train.sample_every": 1}
+    more = {**KEEP_CHECKPOINTS, "ppo.epochs": 1, "train.sample_every": 1}
     return fairlead.train({"algorithm": "ppo"}, settings("ppo", folder, **more), data=data, reward=REWARD).path
 
 
 @pytest.fixture
 def run(finished: Path, tmp_path: Path) -> Iterator[Path]:
-    """A copy of it, in the same place as seen from its recipe."""
-    kept = tmp_path / "kept"
-    shutil.copytree(finished, kept)
+    """Yield the finished run at its original path, and restore it from a backup after the test."""
+    backup = tmp_path / "kept"
+    shutil.copytree(finished, backup)
     yield finished
     shutil.rmtree(finished.parent)
     finished.parent.mkdir()
     write(finished.parent / "rows.jsonl", PROMPTS)
-    shutil.copytree(kept, finished)
+    shutil.copytree(backup, finished)
 
 
 @pytest.mark.parametrize("step", [3, 2, 1])
-def test_a_run_goes_back_to_a_step_and_ends_with_the_same_bytes(
+def test_resuming_from_an_earlier_step_gives_the_same_bytes(
     run: Path, step: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    whole, first = left_behind(run), (run / "rounds" / "001" / "round.json").stat().st_mtime_ns
+    expected, mtime = left_behind(run), (run / "rounds" / "001" / "round.json").stat().st_mtime_ns
     resume(run, [f"at={step}"])
-    said = capsys.readouterr().err
+    stderr = capsys.readouterr().err
     removed = [f"checkpoints/step-00000{n}" for n in range(4, step, -1)] + ["rounds/001"] * (step < 3)
-    assert f"{run} goes back to step {step}; removed: summary.json, model, {', '.join(removed)}\n" in said
-    assert f"continuing {run} after step {step} of 4" in said
-    assert differing(left_behind(run), whole) == []
-    assert ((run / "rounds" / "001" / "round.json").stat().st_mtime_ns != first) == (step < 3)
+    assert f"{run} goes back to step {step}; removed: summary.json, model, {', '.join(removed)}\n" in stderr
+    assert f"continuing {run} after step {step} of 4" in stderr
+    assert differing(left_behind(run), expected) == []
+    assert ((run / "rounds" / "001" / "round.json").stat().st_mtime_ns != mtime) == (step < 3)
 
 
 @pytest.mark.parametrize(
-    ("given", "message"),
+    ("argument", "message"),
     [
         ("at=7", r"has no checkpoint of step 7\nhint: there are checkpoints of steps 0, 1, 2, 3, 4;"),
         ("at=last", "at=last is not the number of a step"),
         ("optim.learning_rate=1", r"resume takes no settings, got optim.learning_rate\nhint: fairlead fork "),
     ],
 )
-def test_going_back_to_nothing_is_refused_and_removes_nothing(finished: Path, given: str, message: str) -> None:
+def test_invalid_resume_arguments_are_rejected_and_remove_nothing(finished: Path, argument: str, message: str) -> None:
     before = left_behind(finished)
     with pytest.raises(FairleadError, match=message):
-        resume(finished, [given])
+        resume(finished, [argument])
     assert differing(left_behind(finished), before) == []
 
 
-def test_a_damaged_checkpoint_is_not_gone_back_to(run: Path) -> None:
+def test_resuming_from_a_damaged_checkpoint_is_rejected(run: Path) -> None:
     (run / "checkpoints" / "step-000002" / "state.json").write_text("{}")
     with pytest.raises(RunError, match=r"step-000002/state.json does not match its checksum\nhint: there are"):
         resume(run, ["at=2"])
     assert (run / "model").is_dir()
 
 
-def test_a_fork_without_changes_ends_as_its_parent(run: Path) -> None:
+def test_a_fork_without_changes_matches_its_parent(run: Path) -> None:
     fork(run, ["at=1"])
-    made = run.with_name("ppo-at-1")
-    parent, own = left_behind(run), left_behind(made)
-    named = [name for name in own if name.rpartition("/")[2] in ("README.md", "recipe.yaml", "summary.json")]
-    assert [name for name in differing(parent, own) if name not in named] == ["manifest.json"]
-    manifest = json.loads((made / "manifest.json").read_text())
+    forked = run.with_name("ppo-at-1")
+    parent, child = left_behind(run), left_behind(forked)
+    named = [name for name in child if name.rpartition("/")[2] in ("README.md", "recipe.yaml", "summary.json")]
+    assert [name for name in differing(parent, child) if name not in named] == ["manifest.json"]
+    manifest = json.loads((forked / "manifest.json").read_text())
     digest = tree_sha256(run / "checkpoints" / "step-000001")
     assert manifest["parent"] == {"run": str(run), "step": 1, "checkpoint": digest}
     assert manifest["name"] == "ppo-at-1"
 
 
-def test_a_fork_goes_on_with_other_settings_and_more_steps(run: Path) -> None:
+def test_a_fork_continues_with_different_settings_and_more_steps(run: Path) -> None:
     before = left_behind(run)
     changes = ["optim.learning_rate=0.5", "ppo.kl_coef=0.7", "train.steps=6", "run.name=bolder"]
     result = fork(run, ["at=2", *changes])
     assert differing(left_behind(run), before) == []
-    old, new = rows(run / "metrics.jsonl"), rows(result.path / "metrics.jsonl")
+    old, new = read_rows(run / "metrics.jsonl"), read_rows(result.path / "metrics.jsonl")
     assert [row["step"] for row in new] == [0, 1, 2, 3, 4, 5, 6]
     assert new[:3] == old[:3]
     assert new[3]["learning_rate"] > 100 * old[3]["learning_rate"]
@@ -110,21 +110,21 @@ def test_a_fork_goes_on_with_other_settings_and_more_steps(run: Path) -> None:
 
 
 def test_an_unfinished_fork_is_continued_by_the_same_command(run: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    made = fork(run, ["at=2", "optim.learning_rate=0.01"]).path
-    whole = left_behind(made)
-    shutil.rmtree(made / "checkpoints" / "step-000004")
-    shutil.rmtree(made / "model")
-    (made / "summary.json").unlink()
+    forked = fork(run, ["at=2", "optim.learning_rate=0.01"]).path
+    expected = left_behind(forked)
+    shutil.rmtree(forked / "checkpoints" / "step-000004")
+    shutil.rmtree(forked / "model")
+    (forked / "summary.json").unlink()
     capsys.readouterr()
     fork(run, ["at=2", "optim.learning_rate=0.01"])
-    said = capsys.readouterr().err
-    assert f"continuing {made} after step 3 of 4" in said
-    assert "forked" not in said
-    assert differing(left_behind(made), whole) == []
+    stderr = capsys.readouterr().err
+    assert f"continuing {forked} after step 3 of 4" in stderr
+    assert "forked" not in stderr
+    assert differing(left_behind(forked), expected) == []
 
 
 @pytest.mark.parametrize(
-    ("given", "message"),
+    ("args", "message"),
     [
         ([], r"fork needs the step to start from, at=STEP\nhint: there are checkpoints of steps 0, 1, 2, 3, 4;"),
         (["at=9"], "has no checkpoint of step 9"),
@@ -140,31 +140,31 @@ def test_an_unfinished_fork_is_continued_by_the_same_command(run: Path, capsys: 
         (["at=2", "optim.learning_rat=1"], "unknown key 'optim.learning_rat'"),
     ],
 )
-def test_a_fork_that_its_checkpoint_cannot_carry_is_refused_and_leaves_nothing(
-    finished: Path, given: list[str], message: str
+def test_a_fork_incompatible_with_its_checkpoint_is_rejected_and_leaves_no_files(
+    finished: Path, args: list[str], message: str
 ) -> None:
     with pytest.raises((ConfigError, RunError, CheckpointError), match=message):
-        fork(finished, given)
+        fork(finished, args)
     assert sorted(path.name for path in finished.parent.iterdir()) == ["ppo", "rows.jsonl"]
 
 
-def test_a_fork_does_not_go_on_over_another_content_of_its_data(run: Path) -> None:
+def test_a_fork_is_rejected_if_the_data_changed(run: Path) -> None:
     write(run.parent / "rows.jsonl", PROMPTS[:-1])
     with pytest.raises(RunError, match=r"was started with different content of data.path"):
         fork(run, ["at=2"])
     assert not run.with_name("ppo-at-2").exists()
 
 
-def test_another_runs_folder_is_not_taken_for_a_fork(run: Path) -> None:
+def test_the_folder_of_another_run_is_not_mistaken_for_a_fork(run: Path) -> None:
     with pytest.raises(RunError, match=r"ppo already exists, and is not a fork of .* at step"):
         fork(run, ["at=2", "run.name=ppo"])
 
 
-def test_a_fork_of_a_run_over_records_goes_on_in_their_order(tmp_path: Path) -> None:
+def test_a_fork_of_an_offline_run_keeps_the_data_order(tmp_path: Path) -> None:
     data = write(tmp_path / "rows.jsonl", ROWS["sft"])
-    given = settings("sft", tmp_path, **KEPT)
-    long = fairlead.train({"algorithm": "sft"}, given | {"run.name": "long", "train.steps": 6}, data=data).path
-    short = fairlead.train({"algorithm": "sft"}, given | {"run.name": "short", "train.steps": 4}, data=data).path
-    made = fork(short, ["at=4", "train.steps=6", "optim.schedule=constant"]).path
-    tokens = [[row["tokens"] for row in rows(path / "metrics.jsonl") if row["step"]] for path in (made, long)]
+    overrides = settings("sft", tmp_path, **KEEP_CHECKPOINTS)
+    long = fairlead.train({"algorithm": "sft"}, overrides | {"run.name": "long", "train.steps": 6}, data=data).path
+    short = fairlead.train({"algorithm": "sft"}, overrides | {"run.name": "short", "train.steps": 4}, data=data).path
+    forked = fork(short, ["at=4", "train.steps=6", "optim.schedule=constant"]).path
+    tokens = [[row["tokens"] for row in read_rows(path / "metrics.jsonl") if row["step"]] for path in (forked, long)]
     assert len(tokens[0]) == 6 and tokens[0] == tokens[1]

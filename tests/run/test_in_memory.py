@@ -91,7 +91,7 @@ def test_a_run_with_a_reward_function_never_resumes_with_the_recipes_reward(tmp_
     assert fairlead.train(*arguments, data=data, reward=brevity).summary["steps"] == 4
 
 
-def test_the_hash_of_rows_depends_on_content_and_not_on_addresses():
+def test_the_hash_of_rows_depends_on_content_and_not_on_memory_addresses():
     def hash_of(value):
         return _fingerprint([Prompt("why?", columns={"extra": value})])["sha256"]
 

@@ -59,7 +59,7 @@ def test_a_log_file_that_cannot_be_written_does_not_end_the_run(tmp_path):
     assert train(tmp_path, callbacks=replace_log).summary["status"] == "finished"
 
 
-def test_a_run_that_never_began_leaves_no_folder(tmp_path):
+def test_a_run_that_fails_before_it_starts_leaves_no_folder(tmp_path):
     with pytest.raises(DataError):
         train(tmp_path, data=[{"unknown": 1}])
     assert not list(tmp_path.iterdir())

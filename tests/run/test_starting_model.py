@@ -21,7 +21,7 @@ from fairlead.types import Prompt, Sampling
 
 TEXTS = [("Hi", "Hello!"), ("Which bird is small?", "No.")]
 FAST, FROZEN = {"optim.learning_rate": 1e-2}, {"optim.learning_rate": 1e-12, "seed": 1}
-FORMS = {"lora": {}, "full": {"model.adapter": None}}
+TUNING_MODES = {"lora": {}, "full": {"model.adapter": None}}
 Classifier = transformers.AutoModelForSequenceClassification
 
 
@@ -34,11 +34,11 @@ def base(tmp_path_factory):
     return save_checkpoint("qwen3", tmp_path_factory.mktemp("base"))
 
 
-@pytest.mark.parametrize("first", FORMS)
-@pytest.mark.parametrize("second", FORMS)
+@pytest.mark.parametrize("first", TUNING_MODES)
+@pytest.mark.parametrize("second", TUNING_MODES)
 def test_continuing_a_reward_run_keeps_its_scores(base, tmp_path, first, second):
-    train("reward", base, tmp_path / "first", FAST | FORMS[first])
-    train("reward", tmp_path / "first", tmp_path / "second", FROZEN | FORMS[second])
+    train("reward", base, tmp_path / "first", FAST | TUNING_MODES[first])
+    train("reward", tmp_path / "first", tmp_path / "second", FROZEN | TUNING_MODES[second])
     merge(tmp_path / "second", tmp_path / "merged")
     assert score(tmp_path / "second") == score(tmp_path / "first").expected == score(tmp_path / "merged")
 
@@ -72,10 +72,10 @@ def save_encoder(family, folder):
 
 
 @pytest.mark.filterwarnings("ignore:`torch.jit.script` is deprecated")
-@pytest.mark.parametrize("form", FORMS)
+@pytest.mark.parametrize("mode", TUNING_MODES)
 @pytest.mark.parametrize("family", ["bert", "distilbert", "roberta", "deberta-v2", "modernbert"])
-def test_an_encoder_reward_scores_as_in_plain_transformers(family, form, tmp_path):
-    result = train("reward", save_encoder(family, tmp_path / "base"), tmp_path / "run", FAST | FORMS[form])
+def test_an_encoder_reward_scores_as_in_plain_transformers(family, mode, tmp_path):
+    result = train("reward", save_encoder(family, tmp_path / "base"), tmp_path / "run", FAST | TUNING_MODES[mode])
     train("reward", result.path, tmp_path / "next", FROZEN)
     merge(result.path, tmp_path / "merged")
     inputs = transformers.AutoTokenizer.from_pretrained(tmp_path / "merged")(TEXTS, padding=True, return_tensors="pt")
