@@ -11,20 +11,20 @@ from pathlib import Path
 import pytest
 
 import fairlead
-from fairlead._compat.recipes import drop_added_defaults
-from fairlead._compat.retired import resolve_for_all_releases
+from fairlead._compat.recipes import drop_added_defaults, resolve_as_releases
 from fairlead.chat import chat
 from fairlead.data.records import load_records
 from fairlead.errors import ModelError, RunError, Terminated
 from fairlead.models.loading.load import find_base
 from fairlead.models.merge import merge
 from fairlead.pipeline import run_pipeline
+from fairlead.rollout.store import RolloutStore
 from fairlead.run.fork import resume
 from fairlead.run.resolve import resolve
 from fairlead.sweep import sweep
-from fairlead.types import Preference
-from tests.released.go_on import losses, stopped_after
-from tests.released.test_released import COMMANDS, DATA
+from fairlead.types import Preference, Prompt, Rollout
+from tests.released.resume import read_losses, stop_after_step
+from tests.released.test_22ddf60 import COMMANDS, DATA
 
 HERE = Path(__file__).parent
 LOSSES = json.loads((HERE / "64bf5cb.json").read_text("utf-8"))
@@ -40,7 +40,7 @@ def project(tmp_path, monkeypatch):
 
 
 def assert_released_losses(name):
-    logged = losses(Path(f"runs/{name}-stopped"))
+    logged = read_losses(Path(f"runs/{name}-stopped"))
     assert {step: logged[int(step)] for step in LOSSES[name]} == pytest.approx(LOSSES[name], rel=1e-4)
 
 
@@ -48,27 +48,42 @@ def assert_released_losses(name):
 def test_the_released_values_of_every_shipped_recipe_are_known(name):
     """They are compared as JSON text, because pipelines hash that."""
     reading, released = (
-        drop_added_defaults(each) for each in (resolve_for_all_releases(resolve(name))[1], RECIPES[name])
+        drop_added_defaults(each) for each in (resolve_as_releases(resolve(name))["64bf5cb"], RECIPES[name])
     )
     assert json.dumps(reading, sort_keys=True) == json.dumps(released, sort_keys=True)
 
 
+@pytest.mark.sample("dpo", "raft")
 @pytest.mark.parametrize("name", LOSSES)
 def test_resume_gives_the_losses_of_the_release(project, name):
-    with stopped_after(10), suppress(Terminated):
+    with stop_after_step(10), suppress(Terminated):
         resume(Path(f"runs/{name}-stopped"))
     assert_released_losses(name)
 
 
+@pytest.mark.sample("ppo")
 @pytest.mark.parametrize("name", COMMANDS)
 def test_the_original_command_gives_the_losses_of_the_release(project, name):
     settings = {**COMMANDS[name], "run.name": f"{name}-stopped", "tracking.console": False}
     settings |= {"train.save_every": 5, "train.steps": 400, "train.batch_size": 8}
     with pytest.raises(RunError, match="other settings"):
         fairlead.train(name, settings | {"optim.learning_rate": "auto"})
-    with stopped_after(10), suppress(Terminated):
+    with stop_after_step(10), suppress(Terminated):
         fairlead.train(name, settings)
     assert_released_losses(name)
+
+
+def test_the_chunks_of_a_half_sampled_round_are_not_mistaken_for_those_of_this_version(project):
+    """The release saved fewer prompts per chunk."""
+    rounds = Path("runs/ppo-stopped/rounds")
+    next_round = len(list(rounds.glob("*/*.safetensors")))
+    RolloutStore(rounds).chunk(
+        next_round, 0, [Prompt("?")], lambda: [Rollout(Prompt("?"), (3,), (4,), (0.0,), True, "")]
+    )
+    with stop_after_step(10), suppress(Terminated):
+        resume(rounds.parent)
+    assert_released_losses("ppo")
+    assert len(list(rounds.glob("*/*.safetensors"))) > next_round
 
 
 def test_an_old_run_ends_without_an_invented_comparison(project):
@@ -116,6 +131,7 @@ def test_a_base_is_found_from_a_windows_path_but_only_with_the_recorded_weights(
         find_base(adapter)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("by_command", [False, True])
 def test_a_run_with_absolute_paths_resumes_after_its_project_is_renamed(project, monkeypatch, by_command):
     def train(home, name):
@@ -124,10 +140,10 @@ def test_a_run_with_absolute_paths_resumes_after_its_project_is_renamed(project,
         paths = {"model": home / "runs/sft", "data": home / "prompts.jsonl", "reward": home / "runs/reward"}
         return fairlead.train("ppo", settings, **paths)
 
-    expected = losses(train(project, "whole").path)
-    with stopped_after(1), pytest.raises(Terminated):
+    expected = read_losses(train(project, "whole").path)
+    with stop_after_step(1), pytest.raises(Terminated):
         train(project, "stopped")
     monkeypatch.chdir(project.parent)
     renamed = project.rename(project.with_name("renamed"))
     result = train(renamed, "stopped") if by_command else resume(renamed / "runs/stopped")
-    assert losses(result.path) == expected
+    assert read_losses(result.path) == expected

@@ -1,4 +1,4 @@
-"""Programs written against a release find what they import: modules, functions with their arguments, classes."""
+"""Checks that the modules, classes, functions and arguments of earlier releases are still available."""
 
 import ast
 import importlib
@@ -13,52 +13,59 @@ import fairlead
 from fairlead._compat.imports import find_current_module
 from fairlead._compat.names import ALIASES, RELOCATED
 
-NAMES = json.loads((Path(__file__).parent / "names.json").read_text("utf-8"))
-"""Module -> function or class -> arguments of a function; those of the command line are tried as commands."""
+NAMES = json.loads((Path(__file__).parent / "22ddf60-names.json").read_text("utf-8"))
+"""Maps each module to its functions and classes, and each function to its arguments.
 
+The command-line modules are tested by running their commands instead.
+"""
 
+RENAMED = {module: dict(pair.split("=") for pair in pairs.split()) for module, pairs in ALIASES.items()}
 CHANGED = {
     "fairlead.assemble.renderer_for": "template",
     "fairlead.evaluation.show.print_evaluation": "runs",
-    "fairlead.diagnostics.runs": "Change Comparison compare mean_score score_names",
     "fairlead.report.views": "columns",
     "fairlead.report.words.headline": "reference",
     "fairlead.rollout.draws.shaped": "eos",
 }
-"""Names and arguments that went with what they did: inside of a page, or one end token where there are several."""
+"""Names and arguments that were removed together with their functionality.
+
+They were internals of a report page, or assumed a single end-of-sequence token where there can be several.
+"""
 
 
-def without(module: str, name: str, arguments: list[str]) -> list[str]:
-    """Arguments that a function of today does not take."""
-    taken = inspect.signature(getattr(importlib.import_module(module), name)).parameters
-    if any(each.kind is each.VAR_KEYWORD for each in taken.values()):
+def find_missing_arguments(module: str, name: str, arguments: list[str]) -> list[str]:
+    """Return the arguments that the current version of a function does not accept."""
+    parameters = inspect.signature(getattr(importlib.import_module(module), name)).parameters
+    if any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values()):
         return []
-    return [f"{module}.{name}({each}=)" for each in arguments if each not in (*taken, CHANGED.get(f"{module}.{name}"))]
+    return [
+        f"{module}.{name}({arg}=)" for arg in arguments if arg not in (*parameters, CHANGED.get(f"{module}.{name}"))
+    ]
 
 
-def test_every_public_name_is_there() -> None:
+def test_every_public_name_of_22ddf60_exists() -> None:
     missing: list[str] = []
     for module, names in NAMES.items():
         try:
-            found = importlib.import_module(module)
+            imported_module = importlib.import_module(module)
         except ImportError as error:
             missing.append(f"{module}: {error}")
             continue
         for name, arguments in names.items():
-            if not hasattr(found, name):
+            if not hasattr(imported_module, name):
                 missing += [] if name in CHANGED.get(module, "").split() else [f"{module}.{name}"]
-            elif arguments and inspect.isfunction(getattr(found, name)):
-                missing += without(module, name, arguments)
+            elif arguments and inspect.isfunction(getattr(imported_module, name)):
+                missing += find_missing_arguments(module, name, arguments)
     assert missing == []
 
 
-def test_an_old_name_is_the_module_itself() -> None:
+def test_an_old_module_name_imports_the_same_module_as_the_new_name() -> None:
     old, new = (importlib.import_module(f"fairlead.{name}") for name in ("runner", "run.train"))
     assert old is new and new.__spec__ is not None and new.__spec__.name == "fairlead.run.train"
 
 
 def find_missing(module, name, arguments):
-    """Return what today's module lacks of a function, class, method or field."""
+    """Return the function, class, method or field if the current module lacks it, or else its missing arguments."""
     owner, _, member = name.rpartition(".")
     try:
         parent = attrgetter(owner)(module) if owner else module
@@ -88,15 +95,17 @@ def test_every_name_and_argument_of_a_release_exists(release):
     assert not missing, "\n".join(missing)
 
 
-def test_every_former_name_is_the_object_that_it_stands_for():
-    for name, aliases in ALIASES.items():
+def test_every_former_name_refers_to_the_same_object_as_its_current_name():
+    for name, aliases in RENAMED.items():
         module = importlib.import_module(f"fairlead.{name}")
         assert [old for old, new in aliases.items() if getattr(module, old) is not getattr(module, new)] == [], name
-    for name, homes in RELOCATED.items():
+    for name, destinations in RELOCATED.items():
         module = importlib.import_module(f"fairlead.{name}")
-        for home, names in homes.items():
-            definitions = vars(importlib.import_module(f"fairlead.{home}"))
-            assert [each for each in names.split() if getattr(module, each) is not definitions[each]] == [], name
+        for destination, names in destinations.items():
+            definitions = vars(importlib.import_module(f"fairlead.{destination}"))
+            assert [symbol for symbol in names.split() if getattr(module, symbol) is not definitions[symbol]] == [], (
+                name
+            )
 
 
 def test_former_names_work_as_attributes_of_a_package_and_in_a_star_import():
@@ -110,15 +119,15 @@ def test_former_names_work_as_attributes_of_a_package_and_in_a_star_import():
 
 
 def test_fairlead_itself_uses_no_former_name():
-    wrong = []
+    violations = []
     for path in Path(fairlead.__file__).parent.rglob("*.py"):
         for node in ast.walk(ast.parse(path.read_text("utf-8"))):
             if isinstance(node, ast.ImportFrom) and (node.module or "").startswith("fairlead."):
                 key = node.module.removeprefix("fairlead.")
-                former = {*ALIASES.get(key, ()), *" ".join(RELOCATED.get(key, {}).values()).split()}
-                wrong += [
+                former = {*RENAMED.get(key, ()), *" ".join(RELOCATED.get(key, {}).values()).split()}
+                violations += [
                     f"{path.name}: {node.module}.{alias.name}"
                     for alias in node.names
                     if alias.name in former or find_current_module(f"{node.module}.{alias.name}")
                 ]
-    assert wrong == []
+    assert violations == []

@@ -1,4 +1,4 @@
-"""Every setting of 22ddf60 is accepted under the name and with the values that it had there, and means the same."""
+"""Checks that every setting of 22ddf60 is accepted with its original name and values, and keeps its meaning."""
 
 import json
 from pathlib import Path
@@ -8,6 +8,7 @@ import pytest
 from pydantic import Field
 
 from fairlead._compat.recipes import drop_added_defaults, normalise_settings
+from fairlead._compat.releases import ADDED
 from fairlead._compat.retired import as_released
 from fairlead._compat.settings import RENAMED
 from fairlead.algorithms.grpo import Settings
@@ -17,11 +18,11 @@ from fairlead.errors import ConfigError
 from fairlead.run.resolve import resolve
 from fairlead.sweep.space import Space
 
-RECIPES: dict[str, dict[str, Any]] = json.loads((Path(__file__).parent / "settings.json").read_text("utf-8"))
-"""Shipped recipe -> its settings as that release resolved them, with a model M and data D where it took them."""
+RECIPES: dict[str, dict[str, Any]] = json.loads((Path(__file__).parent / "22ddf60-settings.json").read_text("utf-8"))
+"""The settings of each built-in recipe as that release resolved them, with model M and data D where required."""
 
 
-def given(name: str) -> dict[str, Any]:
+def get_path_overrides(name: str) -> dict[str, Any]:
     recipe = RECIPES[name]
     return (
         {}
@@ -31,9 +32,9 @@ def given(name: str) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("name", RECIPES)
-def test_a_shipped_recipe_is_read_as_that_release_read_it(name: str) -> None:
-    """To the letter: unfinished pipelines compare hashes of it."""
-    assert flatten(drop_added_defaults(as_released(resolve(name, given(name))))) == flatten(RECIPES[name])
+def test_a_built_in_recipe_resolves_to_the_same_settings_as_in_the_release(name: str) -> None:
+    """The match must be exact, because unfinished pipelines compare hashes of the settings."""
+    assert flatten(drop_added_defaults(as_released(resolve(name, get_path_overrides(name))))) == flatten(RECIPES[name])
 
 
 @pytest.mark.parametrize("name", RECIPES)
@@ -42,15 +43,19 @@ def test_old_names_are_accepted_in_a_file_and_on_the_command_line(name: str) -> 
     assert normalise_settings(from_file.as_dict()) == normalise_settings(RECIPES[name])
     sections = {name: section for name, section in RECIPES[name].items() if isinstance(section, dict)}
     settings = {f"{name}.{key}": value for name, section in sections.items() for key, value in section.items()}
+    # The release did not have these two settings, so the command would get the values of the current recipe.
+    settings |= {
+        key: ADDED[key] for key in ("reward.head_init", "online_dpo.reward_scaling") if key.split(".")[0] in sections
+    }
     assert resolve(name, settings).as_dict() == from_file.as_dict()
 
 
-def test_the_recipes_have_every_renamed_setting_but_those_of_other_files() -> None:
+def test_the_recipes_cover_every_renamed_setting_except_those_of_other_files() -> None:
     known = {part for recipe in RECIPES.values() for key in flatten(recipe) for part in key.split(".")}
     assert set(RENAMED) - known == {"goal", "read", "double", "mixed"} - known
 
 
-def test_a_program_may_use_old_names() -> None:
+def test_the_python_api_accepts_old_names() -> None:
     settings = Settings(rollout_rows=8, kl_in="reward", kl_estimator="k1", drop=["alike"])  # pyright: ignore
     assert (settings.generation_batch_size, settings.use_kl_loss, settings.drop_responses) == (8, False, ("zero_std",))
     assert (settings.rollout_rows, settings.kl_in, settings.drop) == (8, "reward", ["alike"])
@@ -61,20 +66,24 @@ def test_a_program_may_use_old_names() -> None:
     assert (space.direction, space.aggregate, space.goal) == ("maximize", "best", "max")
 
 
-def test_a_default_of_ones_own_may_stand_under_an_old_name() -> None:
-    class Own(Settings):
+def test_a_subclass_can_override_a_default_under_its_old_name() -> None:
+    class CustomSettings(Settings):
         rollout_rows: int = Field(default=7, ge=1)
         optimizer: str = "fresh"
 
-    class Next(Own):
+    class DerivedSettings(CustomSettings):
         rollout_rows: int = 11
 
-    assert (Own().generation_batch_size, Own().reset_optimizer, Own().rollout_rows) == (7, True, 7)
-    assert (Next().generation_batch_size, Next().optimizer) == (11, "fresh")
-    assert Next(rollout_rows=3).generation_batch_size == 3
+    assert (
+        CustomSettings().generation_batch_size,
+        CustomSettings().reset_optimizer,
+        CustomSettings().rollout_rows,
+    ) == (7, True, 7)
+    assert (DerivedSettings().generation_batch_size, DerivedSettings().optimizer) == (11, "fresh")
+    assert DerivedSettings(rollout_rows=3).generation_batch_size == 3
 
 
-def test_an_old_name_beside_its_new_one_is_an_error_but_a_command_wins_over_a_file(tmp_path: Path) -> None:
+def test_old_and_new_names_conflict_within_a_file_but_a_command_overrides_the_file(tmp_path: Path) -> None:
     file = tmp_path / "ppo.yaml"
     file.write_text("algorithm: ppo\nppo:\n  rollout_rows: 8\n", "utf-8")
     assert resolve(file, {"ppo.generation_batch_size": 16}).recipe.settings.generation_batch_size == 16
@@ -84,7 +93,7 @@ def test_an_old_name_beside_its_new_one_is_an_error_but_a_command_wins_over_a_fi
         resolve(file)
 
 
-def test_a_command_with_an_old_name_is_told_the_new_one() -> None:
+def test_an_old_name_on_the_command_line_gives_a_warning_with_the_new_name() -> None:
     assert resolve("ppo", ["ppo.rollout_rows=8"]).warnings == (
         "ppo.rollout_rows has been renamed to ppo.generation_batch_size",
     )

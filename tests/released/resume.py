@@ -1,6 +1,8 @@
-"""Continues a run until a step, where it is stopped as by SIGTERM; releases are compared by the losses it logs.
+"""Resumes a run and stops it after a given step, as SIGTERM would. The logged losses are used to compare releases.
 
-python -m tests.released.go_on RUN STEP      in the folder of the runs; prints {step: loss}
+python -m tests.released.resume RUN STEP
+
+Run this command in the folder that contains the runs. It prints {step: loss}.
 """
 
 from __future__ import annotations
@@ -17,8 +19,8 @@ from fairlead.run.fork import resume
 from fairlead.training.checkpoint import Checkpointer
 
 
-def stopped_after(step: int) -> Any:
-    """A patch with which every run ends after ``step``, all saved."""
+def stop_after_step(step: int) -> Any:
+    """Return a patch that makes every run save a checkpoint and stop after ``step``."""
     after_step = Checkpointer.after_step
 
     def stop(self: Checkpointer, progress: Any) -> None:
@@ -29,13 +31,13 @@ def stopped_after(step: int) -> Any:
     return mock.patch.object(Checkpointer, "after_step", stop)
 
 
-def losses(run: Path) -> dict[int, float]:
+def read_losses(run: Path) -> dict[int, float]:
     rows = map(json.loads, (run / "metrics.jsonl").read_text("utf-8").splitlines())
     return {row["step"]: row["loss"] for row in rows if "loss" in row}
 
 
 if __name__ == "__main__":
     run, step = Path(sys.argv[1]), int(sys.argv[2])
-    with stopped_after(step), suppress(Terminated):
+    with stop_after_step(step), suppress(Terminated):
         resume(run)
-    print(json.dumps(losses(run)))
+    print(json.dumps(read_losses(run)))
