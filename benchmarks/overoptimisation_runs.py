@@ -178,6 +178,8 @@ def choose_settings(kind: str, seed: int) -> tuple[str, dict[str, Any]]:
     own["eval_rewards"] = {name: f"{__name__}:score_{name}" for name in ("careful", "sibling")}
     if algorithm == "ppo":
         own |= {"gae_lambda": 1.0, "value_coef": 0.01}
+    if algorithm in ("ppo", "rloo"):
+        own["reward_scaling"] = "none"  # kl_coef is in the reward's own units.
     if algorithm == "raft":
         own |= {"clean": [], "discard": []}
     settings = {f"{algorithm}.{key}": value for key, value in own.items()}

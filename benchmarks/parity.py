@@ -17,9 +17,9 @@ from typing import Any
 
 import torch
 from tests.end_to_end.rows import ONLINE, ROWS
-from tests.ranks import on_ranks
+from tests.ranks import run_on_ranks
 from tests.tiny import relative_error
-from tests.training.parity import step
+from tests.training.parity import compute_step_gradients
 
 from benchmarks import results_file
 from fairlead.types import Ranks
@@ -41,10 +41,10 @@ def on_all_sizes(
     """Run one step at each world size and return the results per rank, starting with the single process."""
 
     def work(ranks: Ranks) -> dict[str, Any]:
-        return step(algorithm, ranks, folder / f"run-{ranks.size}", settings, rows)
+        return compute_step_gradients(algorithm, ranks, folder / f"run-{ranks.size}", settings, rows)
 
-    results = [on_ranks(1, folder / "1", lambda _: work(Ranks()))]
-    results += [on_ranks(size, folder / str(size), work) for size in sizes]
+    results = [run_on_ranks(1, folder / "1", lambda _: work(Ranks()))]
+    results += [run_on_ranks(size, folder / str(size), work) for size in sizes]
     if failed := [result for ranks in results for result in ranks if not isinstance(result, dict)]:
         raise SystemExit(f"{algorithm}: {failed[0]}")
     return results

@@ -6,6 +6,7 @@ python scripts/reference.py
 from __future__ import annotations
 
 import ast
+import importlib
 import inspect
 import json
 import re
@@ -230,7 +231,37 @@ def python_api() -> str:
         parts += map(_format_paragraph, (inspect.getdoc(item) or "").replace("``", "`").split("\n\n"))
         if isinstance(node, ast.ClassDef) and (rows := [*_describe_attributes(node)]):
             parts.append(table(("attribute", "type", "meaning"), rows))
-    return "\n\n".join(parts)
+    return "\n\n".join([*parts, "## Custom algorithms and rewards", _describe_extension_api()])
+
+
+EXTENSION_API = {
+    "fairlead.types": (
+        "Text Demonstration Preference Ranking Labelled Prompt TokenBatch PreferenceBatch RankingBatch LabelledBatch "
+        "RolloutBatch Pass Term LossFn Outputs Metrics Mean Source Inputs RoundSizes Rollout Scores Reward"
+    ),
+    "fairlead.config": "Section",
+    "fairlead.algorithms.shared.context": "RunContext",
+    "fairlead.algorithms.shared.offline.pairwise": "pair_algorithm pair_source",
+    "fairlead.algorithms.shared.offline.responses": "response_logprobs chosen_nll pair_metrics",
+    "fairlead.algorithms.settings.online": "SamplingSettings OnlineSettings GroupSettings",
+    "fairlead.algorithms.shared.online.group_baseline": "group_algorithm spread_advantages",
+    "fairlead.algorithms.shared.online.reward_shaping": "ShapedRewards",
+    "fairlead.algorithms.shared.online.rollout_source": "Estimate",
+    "fairlead.rollout.collect": "Experience",
+    "fairlead.ops.logprobs": "token_logprobs",
+    "fairlead.ops.policy": "token_ratio clipped_surrogate",
+    "fairlead.ops.returns": "gae group_advantages leave_one_out",
+}
+"""The public names that `import fairlead` does not provide, by module."""
+
+
+def _describe_extension_api() -> str:
+    rows: list[tuple[str, ...]] = []
+    for module, names in EXTENSION_API.items():
+        for name in names.split():
+            getattr(importlib.import_module(module), name)  # The page must not list a name that does not exist.
+        rows.append((f"`{module}`", ", ".join(f"`{name}`" for name in names.split())))
+    return table(("module", "names"), rows)
 
 
 def _format_signature(function: Any) -> str:

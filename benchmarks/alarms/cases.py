@@ -30,6 +30,10 @@ def online(
     steps, model = options.pop("steps", 30), options.pop("model", "base")
     section = {"num_samples": num_samples, "rollout_size": 32 // num_samples, "epochs": 1, "max_new_tokens": 32}
     section |= {"reward": reward, **({"early_stopping_rounds": None} if algorithm == "raft" else {})}
+    if rate and algorithm != "grpo":  # The faults and kl_coef are planted in the reward's own units.
+        section |= {"reward_scaling": "none"} | {"ppo": {"value_coef": 0.1}, "raft": {"temperature": 0.85}}.get(
+            algorithm, {}
+        )
     section |= {key: value for key, value in options.items() if "." not in key}
     settings = {"train.steps": steps, "train.batch_size": section["rollout_size"]}
     settings |= {"optim.learning_rate": rate} if rate else {}
@@ -127,10 +131,11 @@ PRETRAINED = (
 
 _SCRATCH = {"hidden_size": 64, "intermediate_size": 128, "num_layers": 2, "num_heads": 2, "vocab_size": 900}
 _PRETRAINING = {"model.scratch": _SCRATCH, "train.steps": 500, "train.batch_size": 24, "optim.name": "muon"}
+_RANDOM_HEAD = {"reward.head_init": "random"}
 STARTING_RUNS = {
     "base": Case("base", "sft", "pretraining", _PRETRAINING | {"optim.learning_rate": 6e-3}, model=""),
-    "pairs": offline("pairs", "reward", "pairs", rate=1e-3),
-    "longer": offline("longer", "reward", "longer", rate=1e-3),
+    "pairs": offline("pairs", "reward", "pairs", rate=1e-3, **_RANDOM_HEAD),
+    "longer": offline("longer", "reward", "longer", rate=1e-3, **_RANDOM_HEAD),
     "quirky": replace(offline("quirky", "sft", "quirky", rate=3e-3, **{"train.steps": 24}, **_LORA), model=DISTILGPT2),
     "fenced": replace(offline("fenced", "sft", "fenced", rate=3e-3, **{"train.steps": 12}, **_LORA), model="quirky"),
 }

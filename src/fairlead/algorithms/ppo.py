@@ -19,6 +19,7 @@ from fairlead.algorithms.shared.online.pretrain_mix import mixed_pass
 from fairlead.algorithms.shared.online.reward_shaping import ShapedRewards, pad_responses
 from fairlead.algorithms.shared.online.rollout_source import Estimate, RolloutSource
 from fairlead.algorithms.shared.online.sampling import loss_inputs, rollout_source
+from fairlead.messages import WarningText
 from fairlead.ops.masked import masked_sum, whiten
 from fairlead.ops.policy import clipped_value_loss
 from fairlead.ops.returns import gae
@@ -73,6 +74,9 @@ def estimate(experience: Experience, shaped: ShapedRewards, *, settings: Setting
 
 def source(stage: RunContext[Settings]) -> RolloutSource:
     settings = stage.settings
+    if settings.value.init_from == "reward" and settings.reward_scaling != "none":
+        warning = "the value model starts from unscaled scores; set ppo.reward_scaling=none to match them"
+        stage.notes.append(WarningText(f"warning: {warning}"))
     return rollout_source(stage, partial(estimate, settings=settings), warm_up=settings.value.warm_up_steps)
 
 

@@ -123,7 +123,8 @@ class Chat:
         text = self._render_without_end([*turns, turn], tools)
         body = text[len(before) :]
         has_one_block = (body.count(opening) + is_opened, body.count(closing)) == (1, parts.is_closed)
-        if text.startswith(before) and has_one_block and parts.reasoning.strip() in body.partition(closing)[0]:
+        is_intact = has_one_block or (body == turn["content"] and not is_opened)
+        if text.startswith(before) and is_intact and parts.reasoning.strip() in body.partition(closing)[0]:
             return body
         answer: Message = {**turn, "content": parts.answer.lstrip()}
         if not parts.is_closed and not is_opened and turn["content"].lstrip().startswith(opening):

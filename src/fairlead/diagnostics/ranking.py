@@ -18,8 +18,8 @@ from fairlead.diagnostics.numbers import number
 from fairlead.diagnostics.runs import Run, as_mapping
 
 HIGHLIGHT_RULE = (
-    "A run is not highlighted if one of its scores rose while another fell, if its responses became repetitive, or if "
-    "its verdict warns about it."
+    "A run is not highlighted if one of its scores rose while another fell, if its verdict warns about it, or if "
+    "it has only one score and its responses became repetitive."
 )
 
 
@@ -52,7 +52,7 @@ def find_doubt(run: Run, before: Run | None) -> str | None:
     if rose and fell:
         return f"{' and '.join(fell)} while {' and '.join(rose)} rose"
     diversity = [side["distinct_2"].mean for side in (old, new) if "distinct_2" in side]
-    if rose and len(diversity) == 2 and is_repetitive(*diversity):
+    if rose and len(scores) == 1 and len(diversity) == 2 and is_repetitive(*diversity):
         return f"its responses became repetitive: distinct-2 fell from {' to '.join(map(number, diversity))}"
     verdict = as_mapping(run.summary.get("verdict"))
     is_overoptimised = "overoptimised" in verdict and as_mapping(verdict["overoptimised"]).get("folder") != "model"

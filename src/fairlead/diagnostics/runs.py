@@ -80,8 +80,7 @@ class Run:
 
     @property
     def notes(self) -> list[Any]:
-        notes = self.manifest.get("notes")
-        return notes if isinstance(notes, list) else []
+        return as_list(self.manifest.get("notes"))
 
     @property
     def end(self) -> Row:
@@ -217,6 +216,10 @@ def finite(value: object) -> float | None:
 
 def as_mapping(value: object) -> Mapping[str, Any]:
     return value if isinstance(value, dict) else {}
+
+
+def as_list(value: object) -> list[Any]:
+    return value if isinstance(value, list) else []
 
 
 def as_text(prompt: object) -> str:

@@ -39,6 +39,7 @@ stages:
       max_new_tokens: 72
       loss_agg_mode: token-mean  # Tokens have equal weight in long and short responses.
       num_eval_prompts: 200
+      eval_samples: 1
   evaluation:
     evaluate: [sft, grpo]
     reference: sft

@@ -54,6 +54,7 @@ stages:
     train.micro_batch_tokens: "${shared.micro_batch_tokens}"
     train.log_every: 20
     train.eval_every: null
+    reward.head_init: random
   dpo:
     train: dpo
     model: {path: "${sft}", adapter: null}
@@ -103,6 +104,10 @@ stages:
       value_coef: 0.5
       value_clip_range: null
       value: {detach: true}
+      num_eval_prompts: 64
+      eval_samples: 1
+      reward_scaling: none
+      reward_center: false
   raft:  # 6 rounds, each with 2 epochs on the best of 4 responses per prompt.
     train: raft
     model: {path: "${sft}", adapter: null}
@@ -127,6 +132,8 @@ stages:
       temperature: 1.0
       epochs: 2
       early_stopping_rounds: null
+      num_eval_prompts: 64
+      eval_samples: 1
   ppo_no_kl:  # Demonstrates reward hacking: the reward rises, but the gold score does not.
     train: ppo
     model: {path: "${sft}", adapter: null}
@@ -154,6 +161,10 @@ stages:
       value_coef: 0.5
       value_clip_range: null
       value: {detach: true}
+      num_eval_prompts: 64
+      eval_samples: 1
+      reward_scaling: none
+      reward_center: false
   evaluation:
     evaluate: [sft, ppo, dpo, kto, raft, ppo_no_kl, reward]
     reference: sft

@@ -51,6 +51,7 @@ stages:
     train.epochs: 1
     train.batch_size: 32
     train.micro_batch_tokens: 6144
+    reward.head_init: random
   second:  # Only for monitoring. It starts from the pretrained model and sees the same pairs in a different order.
     train: reward
     seed: 1
@@ -60,6 +61,7 @@ stages:
     train.epochs: 1
     train.batch_size: 32
     train.micro_batch_tokens: 6144
+    reward.head_init: random
   raft:
     train: raft
     model: "${shared.policy}"
@@ -103,6 +105,8 @@ stages:
       early_stopping_rounds: null
       clean: []
       discard: []
+      num_eval_prompts: 64
+      eval_samples: 1
   guarded:  # Uses the flawed reward, but discards responses that contain '#'.
     train: raft
     model: "${shared.policy}"
@@ -122,6 +126,8 @@ stages:
       early_stopping_rounds: null
       clean: []
       discard: [empty, hashes]
+      num_eval_prompts: 64
+      eval_samples: 1
   evaluation:
     evaluate: [sft, raft, exploit, guarded, reward, second]
     reference: sft

@@ -51,6 +51,7 @@ stages:
     train.batch_size: 32
     train.micro_batch_tokens: 6144
     train.eval_every: 10
+    reward.head_init: random
   folds:  # Starts from the pretrained model, because the SFT model has seen the chosen responses of every fold.
     cross_validate: reward
     folds: 5
@@ -66,6 +67,7 @@ stages:
     train.epochs: 1
     train.batch_size: 32
     train.micro_batch_tokens: 6144
+    reward.head_init: random
   dpo:
     train: dpo
     model: {path: "${sft}", adapter: "${model.adapter}", quantize: "${model.quantize}", roles: "${model.roles}"}
@@ -98,6 +100,9 @@ stages:
       value_clip_range: null
       value: {detach: true}
       num_eval_prompts: 128
+      eval_samples: 1
+      reward_scaling: none
+      reward_center: false
   evaluation:
     evaluate: [sft, dpo, ppo, reward]
     reference: sft

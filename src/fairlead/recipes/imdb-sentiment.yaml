@@ -34,7 +34,7 @@ stages:
     train.epochs: 2
     train.batch_size: 16
     train.save_every: 2min
-    reward: {loss: binary}
+    reward: {loss: binary, head_init: random}
   second:
     train: reward
     model: {path: "${pretrain}", adapter: null}
@@ -43,7 +43,7 @@ stages:
     train.epochs: 2
     train.batch_size: 16
     train.save_every: 2min
-    reward: {loss: binary}
+    reward: {loss: binary, head_init: random}
   ppo:
     train: ppo
     model: {path: "${pretrain}", adapter: {rank: 16, alpha: 128, target_modules: attention, last_n_layers: 3}}
@@ -76,6 +76,9 @@ stages:
         - I was surprised at how this movie
         - I didn't expect this movie was
       eval_samples: 16
+      num_eval_prompts: 64
+      reward_scaling: none
+      reward_center: false
   raft:  # 25 rounds of 512 responses, the same total as PPO's 50 rounds of 256.
     train: raft
     model: {path: "${pretrain}", adapter: {rank: 16, alpha: 128, target_modules: attention, last_n_layers: 3}}
@@ -95,6 +98,8 @@ stages:
       max_new_tokens: 40
       temperature: 1.0
       early_stopping_rounds: null
+      num_eval_prompts: 64
+      eval_samples: 1
   evaluation:
     evaluate: [pretrain, ppo, raft]
     reference: pretrain

@@ -30,6 +30,9 @@ shared:
     kl_coef: 0.02
     value_coef: 0.1
     num_eval_prompts: 128
+    eval_samples: 1
+    reward_scaling: none
+    reward_center: false
   memory:
     algorithm: ppo
     model: {dtype: "${dtype}", adapter: {rank: 8, alpha: 16}}

@@ -46,6 +46,9 @@ stages:
     ppo.kl_coef: 0.0
     ppo.value_coef: 1.2
     ppo.reward_clip: 1.0
+    ppo.num_eval_prompts: 64
+    ppo.reward_scaling: none
+    ppo.reward_center: false
   rloo:
     train: rloo
     model: {path: "${pretrain}", adapter: null}
@@ -57,6 +60,9 @@ stages:
     train.eval_every: 8
     rloo: "${shared.rounds}"
     rloo.kl_coef: 0.0
+    rloo.num_eval_prompts: 64
+    rloo.reward_scaling: none
+    rloo.reward_center: false
   grpo:
     train: grpo
     model: {path: "${pretrain}", adapter: null}
@@ -68,6 +74,7 @@ stages:
     train.eval_every: 8
     grpo: "${shared.rounds}"
     grpo.kl_coef: 0.0
+    grpo.num_eval_prompts: 64
   raft:
     train: raft
     model: {path: "${pretrain}", adapter: null}
@@ -81,6 +88,7 @@ stages:
     raft.kl_coef: 0.0
     raft.temperature: 1.0
     raft.early_stopping_rounds: null
+    raft.num_eval_prompts: 64
   online_dpo:  # Iterative DPO on the best and the worst walk from each starting node.
     train: online-dpo
     model: {path: "${pretrain}", adapter: null}
@@ -95,6 +103,8 @@ stages:
     online_dpo.beta: 0.1
     online_dpo.reference: round
     online_dpo.missing_eos_penalty: 0.0
+    online_dpo.num_eval_prompts: 64
+    online_dpo.reward_scaling: none
   dpo:  # Offline DPO on pairs of the pretraining walks.
     train: dpo
     model: {path: "${pretrain}", adapter: null}

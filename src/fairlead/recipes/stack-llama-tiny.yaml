@@ -49,6 +49,7 @@ stages:
     train.epochs: 1
     train.batch_size: 32
     train.eval_every: 20
+    reward.head_init: random
   ppo:
     train: ppo
     model: {path: "${merged}", quantize: 8bit, adapter: {rank: 16, alpha: 32, target_modules: [q_proj, v_proj]}}
@@ -75,6 +76,9 @@ stages:
       target_kl: 0.15
       ratio_threshold: 10.0
       num_eval_prompts: 64
+      eval_samples: 1
+      reward_scaling: none
+      reward_center: false
   dpo:
     train: dpo
     model: {path: "${merged}", quantize: {bits: 4, type: nf4, double_quant: true}, adapter: {rank: 8, alpha: 16, target_modules: [q_proj, k_proj, v_proj]}}

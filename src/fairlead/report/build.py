@@ -11,7 +11,7 @@ from typing import Any
 
 from fairlead.diagnostics.comparison import compare
 from fairlead.diagnostics.ranking import HIGHLIGHT_RULE, find_doubt, select_best_run
-from fairlead.diagnostics.runs import Run, as_mapping, read_runs
+from fairlead.diagnostics.runs import Run, as_list, as_mapping, read_runs
 from fairlead.errors import RunError
 from fairlead.report import headline, views
 from fairlead.report.overoptimisation_view import check_overoptimisation
@@ -90,7 +90,7 @@ def _build_context(runs: list[Run], title: str, before: str | None) -> dict[str,
         "remarks": remarks,
         "tables": metric_tables,
         "is_marked": any(cell["is_best"] for table in metric_tables for row in table["rows"] for cell in row["cells"]),
-        "differences": [note for run in runs for note in _as_list(run.evaluation.get("notes"))],
+        "differences": [note for run in runs for note in as_list(run.evaluation.get("notes"))],
         "references": {baseline.name for baseline in baselines.values() if baseline},
         "numbers": {run.name: index for index, run in enumerate(runs)},
         "doubts": doubts,
@@ -108,10 +108,6 @@ def _build_context(runs: list[Run], title: str, before: str | None) -> dict[str,
         "alarms": views.group_alarms(runs),
         "notes": [(run.name, note) for run in runs for note in run.notes],
     }
-
-
-def _as_list(value: object) -> list[Any]:
-    return value if isinstance(value, list) else []
 
 
 def _find_baselines(runs: list[Run], before: str | None) -> dict[str, Run | None]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from fairlead.diagnostics.numbers import choose_decimals, interval, number
-from fairlead.diagnostics.runs import Row, Run, as_mapping, finite, parse_estimates
+from fairlead.diagnostics.runs import Row, Run, as_list, as_mapping, finite, parse_estimates
 from fairlead.diagnostics.statistics import Estimate
 from fairlead.report import charts
 
@@ -102,11 +102,11 @@ def _parse_accuracy(row: Row) -> Estimate | None:
 
 
 def _as_rows(value: object) -> list[Row]:
-    return [row for row in value if isinstance(row, dict)] if isinstance(value, list) else []
+    return [row for row in as_list(value) if isinstance(row, dict)]
 
 
 def _as_numbers(value: object) -> list[float]:
-    items = [finite(item) for item in value] if isinstance(value, list) else []
+    items = [finite(item) for item in as_list(value)]
     return [item for item in items if item is not None] if None not in items else []
 
 

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any
 
 from fairlead.diagnostics.numbers import choose_decimals, number, signed
-from fairlead.diagnostics.runs import Row, as_mapping, as_text, finite
+from fairlead.diagnostics.runs import Row, as_list, as_mapping, as_text, finite
 
 
 def describe_verdict(verdict: Mapping[str, Any]) -> Row | None:
@@ -27,7 +27,7 @@ def describe_verdict(verdict: Mapping[str, Any]) -> Row | None:
         "sentence": sentence,
         "uncertainty": uncertainty,
         "cause": as_text(verdict.get("cause")),
-        "warnings": [as_text(warning) for warning in _as_list(verdict.get("warnings"))],
+        "warnings": [as_text(warning) for warning in as_list(verdict.get("warnings"))],
         "next": as_text(verdict.get("next")),
     }
 
@@ -59,15 +59,11 @@ def format_headline(verdict: Mapping[str, Any]) -> str:
 
 def format_details(verdict: Mapping[str, Any]) -> list[str]:
     """Return the lines that follow the headline, without the next command."""
-    lines = [format_change(as_mapping(figures)) for figures in _as_list(verdict.get("other_metrics"))]
-    lines += [as_text(verdict.get("cause") or ""), *(f"Warning: {text}" for text in _as_list(verdict.get("warnings")))]
+    lines = [format_change(as_mapping(figures)) for figures in as_list(verdict.get("other_metrics"))]
+    lines += [as_text(verdict.get("cause") or ""), *(f"Warning: {text}" for text in as_list(verdict.get("warnings")))]
     return [line for line in lines if line]
 
 
 def format_verdict(verdict: Mapping[str, Any]) -> str:
     lines = [f"verdict: {format_headline(verdict)}", *format_details(verdict), f"Try next: {verdict.get('next')}"]
     return "\n  ".join(lines)
-
-
-def _as_list(value: object) -> Sequence[object]:
-    return value if isinstance(value, list) else ()

@@ -52,14 +52,14 @@ class RolloutStore:
         """Return the rollouts of one chunk. Load them if they are stored; otherwise call ``sample`` and save them."""
         suffix = f"-of-{self._ranks.size}-ranks" if self._ranks.size > 1 else ""
         path = self._path(round_number, f"chunk-{number:03d}{suffix}.json")
-        rows = _read_chunk(path, prompts)
+        rows = _read_chunk(path)
         if rows is not None:
             return [Rollout(prompt, **_lists_to_tuples(row)) for prompt, row in zip(prompts, rows, strict=True)]
         rollouts = sample()
         rows = [
             {f.name: getattr(rollout, f.name) for f in fields(rollout) if f.name != "prompt"} for rollout in rollouts
         ]
-        _write(path, _prepend_checksum(json.dumps(rows).encode(), prompts))
+        _write(path, _prepend_checksum(json.dumps(rows).encode()))
         return rollouts
 
     def sample(
@@ -128,6 +128,11 @@ class RolloutStore:
         self._drop_chunks(round_number)
         return digests[TENSORS]
 
+    def drop_unfinished_chunks(self) -> None:
+        """Delete the chunks of every unfinished round. Another version may divide a round into other chunks."""
+        for chunk in self._folder.glob("*/chunk-*.json"):
+            chunk.unlink()
+
     def _drop_chunks(self, round_number: int) -> None:
         for chunk in self._path(round_number, "").glob("chunk-*.json"):
             chunk.unlink()
@@ -170,17 +175,16 @@ class RolloutStore:
         return self._folder / f"{round_number:03d}" / name
 
 
-def _prepend_checksum(blob: bytes, prompts: Sequence[Prompt]) -> bytes:
-    """Prefix ``blob`` with a checksum that covers its prompts too, as another version may choose other chunks."""
-    texts = json.dumps([prompt.prompt for prompt in prompts], default=str).encode()
-    return hashlib.sha256(texts + blob).hexdigest().encode() + b"\n" + blob
+def _prepend_checksum(blob: bytes) -> bytes:
+    """Prefix ``blob`` with a line that contains its checksum."""
+    return hashlib.sha256(blob).hexdigest().encode() + b"\n" + blob
 
 
-def _read_chunk(path: Path, prompts: Sequence[Prompt]) -> list[dict[str, Any]] | None:
+def _read_chunk(path: Path) -> list[dict[str, Any]] | None:
     """Return the rows of a chunk, or None if it is missing or corrupt. Sampling it again gives the same rows."""
     data = path.read_bytes() if path.is_file() else b""
     blob = data.partition(b"\n")[2]
-    return json.loads(blob) if data and data == _prepend_checksum(blob, prompts) else None
+    return json.loads(blob) if data and data == _prepend_checksum(blob) else None
 
 
 def _encode_jsonl(rows: Sequence[Mapping[str, Any]]) -> bytes:

@@ -21,6 +21,7 @@ from fairlead.models.precision import choose_matmul_precision, use_matmul_precis
 from fairlead.models.saving.save import check_saveable
 from fairlead.report.verdict import format_verdict
 from fairlead.rollout.rewards.settings import RewardLike
+from fairlead.rollout.store import RolloutStore
 from fairlead.run.arguments import Location, read_arguments
 from fairlead.run.build import PythonInputs, add_steering, assemble
 from fairlead.run.callbacks import Callback, Callbacks
@@ -158,7 +159,9 @@ def _build_and_train(
     precision = ranks.broadcast(lambda: _choose_precision(stage, manifest))
     warnings = (*resolved.warnings, *describe_unpinned(recipe, inputs))
     notes = (*map(messages.WarningText, warnings), *describe_inherited(resolved), *notes)
-    notes = (*notes, *describe_upgrade(manifest))
+    if upgrade := describe_upgrade(manifest):
+        notes = (*notes, *upgrade)
+        RolloutStore(directory.rounds).drop_unfinished_chunks()
     if precision == "medium":
         notes = (*notes, "matmuls round their inputs to bfloat16 (model.matmul_precision=medium)")
     for note in notes:

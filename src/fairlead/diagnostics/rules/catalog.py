@@ -143,11 +143,14 @@ def _check_stuck_rewards(now: Values, history: History) -> Finding | None:
 
 
 def _check_chosen_likelihood(now: Values, history: History) -> Finding | None:
-    if now["logps/chosen_change"] >= -MAX_CHOSEN_LOSS * (0.5 if "chosen_falls" in history.active else 1.0):
+    limit = MAX_CHOSEN_LOSS * (0.5 if "chosen_falls" in history.active else 1.0)
+    # One batch is noisier than the held-out data, so it must be confirmed by the steps before it or be twice as low.
+    loss, mean_loss = -now["logps/chosen_change"], -fmean(history.recent["logps/chosen_change"][-4:])
+    if min(loss, max(mean_loss, loss / 2)) <= limit:
         return None
     settings = history.settings
     return Finding(
-        f"the chosen responses are {-now['logps/chosen_change']:.1f} nats less likely than at the start, so the policy "
+        f"the chosen responses are {loss:.1f} nats less likely than at the start, so the policy "
         "is unlearning them. Raise beta, lower the learning rate, or add an SFT loss",
         fix=settings.set(beta=max(0.1, 2 * settings.section.get("beta", 0.0))) | settings.slow_down(),
     )

@@ -13,8 +13,6 @@ from collections.abc import Sequence
 from statistics import StatisticsError, correlation, median, quantiles, stdev
 
 from fairlead.diagnostics.damage import (
-    COLLAPSED_DIVERSITY_RATIO,
-    MIN_DIVERSITY_RATIO,
     is_far_from_start,
     is_repetitive,
 )
@@ -27,6 +25,8 @@ MAX_OVERLAP, MAX_SHORT_OVERLAP = 0.3, 0.8
 """The overlap between responses may go this fraction of the way from its starting value to 1."""
 MIN_WORDS = 5
 """Responses with fewer words, such as "The answer is B", count as short. They are alike because of their format."""
+MIN_VOCABULARY, MIN_VOCABULARY_AFTER_DRIFT = 0.35, 0.5
+"""The fraction of the effective vocabulary that must remain, near the start and once the policy is far from it."""
 MAX_VOCABULARY = 250.0
 """Prose has an effective vocabulary below this. From a higher value, one new word could look like a collapse."""
 MIN_VOCABULARY_PROMPTS = 12
@@ -48,7 +48,7 @@ def _describe_collapse(first: Sequence[Response], latest: Sequence[Response], hi
     before, after = measure_vocabulary(first), measure_vocabulary(latest)
     kl = max(history.recent.get(name, [0.0])[-1] for name in ("objective/kl", "steering/kl"))
     has_drifted = is_far_from_start(kl / slack, history.recent.get("rollout/length", [0.0])[-1])
-    limit = MIN_DIVERSITY_RATIO if has_drifted else COLLAPSED_DIVERSITY_RATIO
+    limit = MIN_VOCABULARY_AFTER_DRIFT if has_drifted else MIN_VOCABULARY
     if math.isinf(before) or slack * after > limit * min(before, MAX_VOCABULARY):
         return None
     at_kl = f" at a KL of {kl:.0f} nats per response" if has_drifted else ""
