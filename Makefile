@@ -34,8 +34,8 @@ quick: environment ## run a sample of the tests in about a minute
 test-changed: environment ## run the tests of the files that changed (SINCE=HEAD)
 	.venv/bin/python -m pytest -n 2 $$(.venv/bin/python scripts/changed_tests.py $(SINCE)) $(ARGS)
 
-slow: environment test-envs ## run the slow tests
-	.venv/bin/python -m pytest -n 2 -m slow $(ARGS)
+slow: environment test-envs ## run the slow tests; if interrupted, the same command resumes
+	.venv/bin/python -m pytest -n 2 -m slow --resume=.pytest_cache/slow-passed $(ARGS)
 
 test-devices: environment ## test simulated GPUs, Macs, Windows and clusters, and compile attention for four GPUs
 	@bash scripts/beside triton triton==3.7.1

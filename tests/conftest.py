@@ -1,16 +1,60 @@
-"""One thread a process: tests run side by side, and results are bit-equal at one thread count only. Properties are
-tried on the same examples every time, however slow the machine."""
+"""Settings for all tests, the `sample` marker, and the shortcuts that keep tiny training runs fast.
+
+Each process uses one thread, because tests run in parallel and results are bit-identical only with the same number of
+threads. Hypothesis tries the same examples every time, however slow the machine is.
+"""
 
 from __future__ import annotations
 
+import gc
 import os
+from collections import defaultdict
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 os.environ.setdefault("TOKENIZERS_PARALLELISM", "false")
 os.environ.setdefault("HF_HUB_OFFLINE", "1")
 os.environ.setdefault("HF_HUB_DISABLE_PROGRESS_BARS", "1")
 
+import pytest
 from hypothesis import HealthCheck, settings
 
 settings.register_profile("fairlead", deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("fairlead")
+
+pytest_plugins = ["tests.resumable"]
+
+gc.set_threshold(50_000)  # Importing libraries and building models create many objects, but little garbage.
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items):
+    """Mark the cases of a test with `@pytest.mark.sample(*ids)` as slow, except for those that it names."""
+    sampled = defaultdict(list)
+    for item in items:
+        if marker := item.get_closest_marker("sample"):
+            sampled[item.nodeid.partition("[")[0], marker.args].append(item)
+    for (name, ids), cases in sampled.items():
+        if len(cases) > len(ids) and not any(case.callspec.id in ids for case in cases):
+            raise pytest.UsageError(f"{name} has none of the cases that its sample names: {ids}")
+        for case in cases:
+            if case.callspec.id not in ids:
+                case.add_marker("slow")
+
+
+def pytest_collection_finish():
+    """Exclude the imported libraries from garbage collection, which would otherwise visit them in every test."""
+    gc.collect()
+    gc.freeze()
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _shorten_runs(request):
+    """Skip the memory plan of a run and shorten its example responses, which take a third of a tiny run's time.
+
+    Files that check either of them have `pytestmark = pytest.mark.whole_runs`.
+    """
+    with pytest.MonkeyPatch.context() as patch:
+        if not request.node.get_closest_marker("whole_runs"):
+            patch.setattr("fairlead.run.build.forecast", lambda *_, **__: ([], None))
+            patch.setattr("fairlead.run.samples.SAMPLE_TOKENS", 8)
+        yield

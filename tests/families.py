@@ -1,5 +1,9 @@
-"""A tiny random model of each family, with what is special about it made strong enough to matter: windows shorter than
-the rows, caps near the scores, key heads shared, projections narrower than the layers."""
+"""Tiny random models, one for each model family.
+
+Each configuration exaggerates the family's special features so that they affect the output: sliding windows are
+shorter than the sequences, soft caps are close to the attention scores, key heads are shared, and projections are
+narrower than the layers.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +12,7 @@ from typing import Any
 import torch
 
 from fairlead.models.loading.load import Base, prepare
-from tests.tiny import CPU, tokenizer
+from tests.tiny import CPU, build_tiny_tokenizer
 
 HEADS = {"num_attention_heads": 4, "num_key_value_heads": 2, "head_dim": 8}
 LLAMA = {"hidden_size": 32, "num_hidden_layers": 2, "intermediate_size": 48, **HEADS}
@@ -36,28 +40,30 @@ CONFIGS: dict[str, dict[str, Any]] = {
     "gpt_neo": {"hidden_size": 32, "num_layers": 2, "num_heads": 4, "intermediate_size": 48, "window_size": 4,
                 "attention_types": [[["global", "local"], 1]]},
 }  # fmt: skip
-"""By `model_type`. Heads are tied where the family ties them."""
-DRAWN = 0.3
-"""Standard deviation of the random weights: logits and scores of about one, which a cap bends."""
+"""The configuration for each `model_type`. The LM head is tied to the embeddings if the family ties them by default."""
+WEIGHT_STD = 0.3
+"""The standard deviation of the random weights. It gives logits and scores near 1, where soft caps matter."""
 
 
-def plain(family: str, dtype: torch.dtype = torch.float32, seed: int = 0) -> Any:
-    """The model as transformers makes it, weights random, its own attention."""
+def build_plain_model(family: str, dtype: torch.dtype = torch.float32, seed: int = 0) -> Any:
+    """Build an unmodified transformers model with random weights and its default attention implementation."""
     from transformers import AutoConfig, AutoModelForCausalLM
 
-    ids = {"pad_token_id": 0, "bos_token_id": 1, "eos_token_id": 1}
+    token_ids = {"pad_token_id": 0, "bos_token_id": 1, "eos_token_id": 1}
     dropouts = {"attention_dropout": 0.0, "resid_pdrop": 0.0, "embd_pdrop": 0.0, "attn_pdrop": 0.0, "dropout": 0.0}
-    known = AutoConfig.for_model(family).to_dict()
-    off = {name: value for name, value in dropouts.items() if name in known}
-    config = AutoConfig.for_model(family, vocab_size=320, max_position_embeddings=256, **ids, **off, **CONFIGS[family])
+    defaults = AutoConfig.for_model(family).to_dict()
+    disabled_dropouts = {name: value for name, value in dropouts.items() if name in defaults}
+    config = AutoConfig.for_model(
+        family, vocab_size=320, max_position_embeddings=256, **token_ids, **disabled_dropouts, **CONFIGS[family]
+    )
     model = AutoModelForCausalLM.from_config(config).to(dtype)
     generator = torch.Generator().manual_seed(seed)
     with torch.no_grad():
         for parameter in model.parameters():
-            drawn = torch.randn(parameter.shape, generator=generator, dtype=torch.float64)
-            parameter.copy_(drawn * (DRAWN if parameter.dim() > 1 else 0.1) + (parameter.dim() == 1))
+            noise = torch.randn(parameter.shape, generator=generator, dtype=torch.float64)
+            parameter.copy_(noise * (WEIGHT_STD if parameter.dim() > 1 else 0.1) + (parameter.dim() == 1))
     return model
 
 
-def prepared(family: str, dtype: torch.dtype = torch.float32, **options: Any) -> Base:
-    return prepare(plain(family, dtype), tokenizer(), None, CPU, **options)
+def build_prepared_base(family: str, dtype: torch.dtype = torch.float32, **options: Any) -> Base:
+    return prepare(build_plain_model(family, dtype), build_tiny_tokenizer(), None, CPU, **options)

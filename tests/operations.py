@@ -1,5 +1,7 @@
-"""Every operation that torch is asked for, with the types and shapes of its tensors: what a GPU would be given to do,
-found on the CPU."""
+"""Records every torch operation with the dtypes and shapes of its tensors.
+
+This lets tests on the CPU check which operations a GPU would run.
+"""
 
 from __future__ import annotations
 
@@ -16,29 +18,29 @@ from torch.utils._pytree import tree_leaves
 from fairlead.ops import half_precision
 
 aten = torch.ops.aten
-PRODUCTS = {"mm", "addmm", "addmm_", "bmm", "baddbmm", "addbmm", "dot", "mv"}
+MATMULS = {"mm", "addmm", "addmm_", "bmm", "baddbmm", "addbmm", "dot", "mv"}
 
 
 VIEWS = {
     *("_reshape_alias", "_unsafe_view", "alias", "as_strided", "detach", "expand", "permute", "scalar_tensor"),
     *("select", "slice", "split", "split_with_sizes", "squeeze", "t", "transpose", "unbind", "unsqueeze", "view"),
 }
-"""For which nothing is started on a GPU."""
+"""These operations do not launch a GPU kernel."""
 
 
 class Operation(NamedTuple):
     name: str
     given: tuple[Tensor, ...]
-    """On the meta device: nothing is kept alive."""
+    """The input tensors. They are stored on the meta device, so that no memory is kept alive."""
     made: tuple[Tensor, ...]
 
     @property
     def is_product(self) -> bool:
-        return self.name in PRODUCTS
+        return self.name in MATMULS
 
     @property
     def factors(self) -> tuple[Tensor, ...]:
-        """Of a product, without the sum that it is added to."""
+        """Return the two operands of a matmul, without the tensor that the result is added to."""
         return self.given[1:3] if "add" in self.name else self.given[:2]
 
     @property
@@ -47,36 +49,38 @@ class Operation(NamedTuple):
 
 
 class Operations(TorchDispatchMode):
-    def __init__(self, added: Mapping[Any, Any] = {}) -> None:
+    def __init__(self, overrides: Mapping[Any, Any] = {}) -> None:
         super().__init__()
         self.seen: list[Operation] = []
-        self._added = added
+        self._overrides = overrides
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        found = self._added.get(func, func)(*args, **(kwargs or {}))
-        self.seen.append(Operation(func.overloadpacket.__name__, _outlines((args, kwargs)), _outlines(found)))
-        return found
+        result = self._overrides.get(func, func)(*args, **(kwargs or {}))
+        self.seen.append(
+            Operation(func.overloadpacket.__name__, _to_meta_tensors((args, kwargs)), _to_meta_tensors(result))
+        )
+        return result
 
 
-def _outlines(given: Any) -> tuple[Tensor, ...]:
-    return tuple(torch.empty_like(t, device="meta") for t in tree_leaves(given) if isinstance(t, Tensor))
+def _to_meta_tensors(tree: Any) -> tuple[Tensor, ...]:
+    return tuple(torch.empty_like(t, device="meta") for t in tree_leaves(tree) if isinstance(t, Tensor))
 
 
 @contextmanager
-def wide_products() -> Iterator[Operations]:
-    """Inside, the CPU gives products of halves in fp32, as GPUs do, and operations are seen."""
-    with patch.object(half_precision, "supports_fp32_output", lambda _: True), Operations(WIDE) as operations:
+def record_fp32_matmuls() -> Iterator[Operations]:
+    """Record operations, and let half-precision matmuls on the CPU return fp32, as they can on a GPU."""
+    with patch.object(half_precision, "supports_fp32_output", lambda _: True), Operations(FP32_MATMULS) as operations:
         yield operations
 
 
-def _mm(one: Tensor, other: Tensor, out_dtype: torch.dtype) -> Tensor:
-    return one.to(out_dtype) @ other.to(out_dtype)
+def _mm(left: Tensor, right: Tensor, out_dtype: torch.dtype) -> Tensor:
+    return left.to(out_dtype) @ right.to(out_dtype)
 
 
-def _baddbmm(total: Tensor, one: Tensor, other: Tensor, out_dtype: torch.dtype, *, out: Tensor) -> Tensor:
-    assert one.dtype == other.dtype and total is out and out.dtype == out_dtype
-    return out.baddbmm_(one.to(out_dtype), other.to(out_dtype))
+def _baddbmm(total: Tensor, left: Tensor, right: Tensor, out_dtype: torch.dtype, *, out: Tensor) -> Tensor:
+    assert left.dtype == right.dtype and total is out and out.dtype == out_dtype
+    return out.baddbmm_(left.to(out_dtype), right.to(out_dtype))
 
 
-WIDE = {aten.mm.dtype: _mm, aten.baddbmm.dtype_out: _baddbmm}
-"""What CPUs lack."""
+FP32_MATMULS = {aten.mm.dtype: _mm, aten.baddbmm.dtype_out: _baddbmm}
+"""Replacements for the matmuls with an `out_dtype`, which torch does not implement on the CPU."""

@@ -1,4 +1,7 @@
-"""Several ranks for tests: forks of this process, which has the imports behind it, and gloo between them."""
+"""Runs test code on several ranks that communicate through gloo.
+
+Each rank is a fork of this process, so it does not need to import the libraries again.
+"""
 
 from __future__ import annotations
 
@@ -19,19 +22,22 @@ from fairlead.training.distributed import Group
 TIMEOUT = 60.0
 
 
-def forked(tasks: Sequence[Callable[[], Any]], folder: Path, wait: bool = True) -> list[Any]:
-    """What each of the tasks returns, each in a fork of its own; with ``wait=False`` the forks' process ids."""
+def run_in_forks(tasks: Sequence[Callable[[], Any]], folder: Path, wait: bool = True) -> list[Any]:
+    """Run each task in its own fork and return the results. With ``wait=False``, return the process ids instead."""
     folder.mkdir(parents=True, exist_ok=True)
-    pids = [_fork(task, folder / f"{number}.pickle") for number, task in enumerate(tasks)]
-    return ended(pids, folder) if wait else pids
+    pids = [_fork(task, folder / f"{index}.pickle") for index, task in enumerate(tasks)]
+    return wait_for_forks(pids, folder) if wait else pids
 
 
-def ended(pids: Sequence[int], folder: Path) -> list[Any]:
-    """What forks have returned; of one that raised, the error as text; of one that was killed, minus the signal."""
-    codes = [os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) for pid in pids]
+def wait_for_forks(pids: Sequence[int], folder: Path) -> list[Any]:
+    """Wait for the forks and return their results.
+
+    The result is the error as text if the task raised, and the negative signal number if the fork was killed.
+    """
+    exit_codes = [os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) for pid in pids]
     return [
-        pickle.loads((folder / f"{number}.pickle").read_bytes()) if code >= 0 else code
-        for number, code in enumerate(codes)
+        pickle.loads((folder / f"{index}.pickle").read_bytes()) if exit_code >= 0 else exit_code
+        for index, exit_code in enumerate(exit_codes)
     ]
 
 
@@ -51,8 +57,8 @@ def _fork(task: Callable[[], Any], path: Path) -> int:
     os._exit(0)
 
 
-def on_ranks(size: int, folder: Path, work: Callable[[Group], Any], *, timeout: float = TIMEOUT) -> list[Any]:
-    """What ``work`` returns on each of so many ranks."""
+def run_on_ranks(size: int, folder: Path, work: Callable[[Group], Any], *, timeout: float = TIMEOUT) -> list[Any]:
+    """Run ``work`` on ``size`` ranks and return the result of each rank."""
     folder.mkdir(parents=True, exist_ok=True)
 
     def task(rank: int) -> Any:
@@ -66,14 +72,14 @@ def on_ranks(size: int, folder: Path, work: Callable[[Group], Any], *, timeout: 
         finally:
             group.close()
 
-    return forked([lambda rank=rank: task(rank) for rank in range(size)], folder)
+    return run_in_forks([lambda rank=rank: task(rank) for rank in range(size)], folder)
 
 
-def started(size: int, folder: Path, work: Callable[[], Any], wait: bool = True) -> list[Any]:
-    """The same for what finds its ranks by the environment, as torchrun sets it."""
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        port = free.getsockname()[1]
+def launch_ranks(size: int, folder: Path, work: Callable[[], Any], wait: bool = True) -> list[Any]:
+    """Run ``work`` on ``size`` ranks with the environment variables that torchrun sets, and return the results."""
+    with socket.socket() as listener:
+        listener.bind(("127.0.0.1", 0))
+        port = listener.getsockname()[1]
 
     def task(rank: int) -> Any:
         os.environ |= {
@@ -85,4 +91,4 @@ def started(size: int, folder: Path, work: Callable[[], Any], wait: bool = True)
         }
         return work()
 
-    return forked([lambda rank=rank: task(rank) for rank in range(size)], folder, wait)
+    return run_in_forks([lambda rank=rank: task(rank) for rank in range(size)], folder, wait)

@@ -13,8 +13,8 @@ import typer.main
 import fairlead
 from fairlead.cli import app
 from fairlead.errors import ConfigError, DataError
-from tests.end_to_end.rows import PAIRS, PROMPTS, brevity, settings, write
-from tests.tiny import base, tokenizer
+from tests.end_to_end.rows import PAIRS, PROMPTS, brevity, build_run_settings, write_jsonl_rows
+from tests.tiny import build_tiny_base, build_tiny_tokenizer
 
 ROOT = Path(__file__).parents[1]
 QUESTIONS = ["why does the lamp stop?", "why does the fan stop?"]
@@ -24,11 +24,13 @@ QUESTIONS = ["why does the lamp stop?", "why does the fan stop?"]
 def runs(tmp_path_factory):
     """Return an SFT adapter run, and a reward run that starts from its `RunResult`."""
     folder = tmp_path_factory.mktemp("runs")
-    base().model.save_pretrained(folder / "base")
-    tokenizer().save_pretrained(folder / "base")
+    build_tiny_base().model.save_pretrained(folder / "base")
+    build_tiny_tokenizer().save_pretrained(folder / "base")
     lora = {"model.adapter": {"rank": 2}, "optim.learning_rate": 0.02}
-    sft = fairlead.train({"algorithm": "sft"}, settings("sft", folder, **lora), model=folder / "base", data=PAIRS)
-    return sft, fairlead.train({"algorithm": "reward"}, settings("reward", folder), model=sft, data=PAIRS)
+    sft = fairlead.train(
+        {"algorithm": "sft"}, build_run_settings("sft", folder, **lora), model=folder / "base", data=PAIRS
+    )
+    return sft, fairlead.train({"algorithm": "reward"}, build_run_settings("reward", folder), model=sft, data=PAIRS)
 
 
 @torch.no_grad()
@@ -51,6 +53,7 @@ def test_generate_agrees_with_transformers_on_the_loaded_model(runs):
     assert row["response"].strip() == loaded_tokenizer.decode(output, skip_special_tokens=True).strip() != ""
 
 
+@pytest.mark.slow
 def test_generate_takes_texts_conversations_rows_tables_and_files(runs, tmp_path):
     def respond(prompts, **options):
         return [row["response"] for row in fairlead.generate(runs[0], prompts, max_new_tokens=6, **options)]
@@ -88,9 +91,10 @@ def test_score_takes_a_reward_run_or_a_function_and_agrees_with_best_of(runs):
         fairlead.score(brevity, PAIRS)
 
 
+@pytest.mark.slow
 def test_a_result_serves_as_a_path_in_arguments_lists_and_settings(runs, tmp_path):
     sft, reward = runs
-    overrides = settings("grpo", tmp_path, **{"train.steps": 1, "model.path": sft})
+    overrides = build_run_settings("grpo", tmp_path, **{"train.steps": 1, "model.path": sft})
     fairlead.train({"algorithm": "grpo"}, overrides, data=PROMPTS, reward=[reward, brevity])
     assert list(fairlead.evaluate(sft, prompts=PROMPTS, reward=reward, max_new_tokens=4)) == ["sft"]
     fairlead.compare([sft, tmp_path / "grpo"], PROMPTS, reward=reward, max_new_tokens=4, out=tmp_path / "compared")
@@ -129,9 +133,9 @@ def test_every_function_is_typed_and_in_the_reference():
 def test_the_scripts_of_the_guide_run(tmp_path, monkeypatch, caplog):
     caplog.set_level("INFO", logger="fairlead")  # This restores the level, which the last script changes.
     monkeypatch.chdir(tmp_path)
-    base(context_length=1024).model.save_pretrained("base")
-    tokenizer().save_pretrained("base")
-    write(tmp_path / "pairs.jsonl", PAIRS)
+    build_tiny_base(context_length=1024).model.save_pretrained("base")
+    build_tiny_tokenizer().save_pretrained("base")
+    write_jsonl_rows(tmp_path / "pairs.jsonl", PAIRS)
     page, names = (ROOT / "docs" / "guides" / "python.md").read_text("utf-8"), {}
     for script in re.findall(r"```python\n(.*?)```", page, re.DOTALL):
         if "from trl" not in script:

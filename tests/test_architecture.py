@@ -1,4 +1,4 @@
-"""The plan of the house: who may import whom, who may name an algorithm, and what stays light."""
+"""Tests of the package structure: import layers, algorithm-independent code, lightweight imports and public names."""
 
 import ast
 import importlib
@@ -35,21 +35,21 @@ LAYERS = [
     {"samples", "export", "chat", "serving"},
     {"cli", "pipeline", "sweep", "conformance", "demo", "migration", "studio", "doctor", "api", "__main__"},
 ]
-"""Imports point down: a room imports itself and rooms of layers above it in this list."""
+"""The layers, from lowest to highest. A component may import from itself and from the layers listed before its own."""
 
-LEVEL = {room: level for level, rooms in enumerate(LAYERS) for room in rooms}
-
-
-OUTSIDE = {"__init__", "_compat"}
+LEVEL = {component: level for level, components in enumerate(LAYERS) for component in components}
 
 
-def room_of(path: Path) -> str:
-    """The first part below the package: a folder or a module."""
+UNLAYERED = {"__init__", "_compat"}
+
+
+def get_component(path: Path) -> str:
+    """Return the name of the top-level subpackage or module that contains ``path``."""
     return path.relative_to(PACKAGE).parts[0].removesuffix(".py")
 
 
-def imports(path: Path) -> Iterator[tuple[int, str]]:
-    """Line and dotted name of everything a file imports, at its top, inside functions and for types alone."""
+def list_imports(path: Path) -> Iterator[tuple[int, str]]:
+    """Yield the line number and dotted name of every import, including local and type-checking imports."""
     package = ["fairlead", *path.relative_to(PACKAGE).parts[:-1]]
     for node in ast.walk(ast.parse(path.read_text("utf-8"))):
         if isinstance(node, ast.Import):
@@ -63,19 +63,20 @@ def imports(path: Path) -> Iterator[tuple[int, str]]:
                 yield node.lineno, module
 
 
-def rooms_imported(path: Path) -> Iterator[tuple[int, str]]:
-    for line, name in imports(path):
+def list_imported_components(path: Path) -> Iterator[tuple[int, str]]:
+    for line, name in list_imports(path):
         if name.startswith("fairlead."):
             yield line, name.split(".")[1]
 
 
-def allowed(importer: str, imported: str) -> bool:
+def may_import(importer: str, imported: str) -> bool:
     if LEVEL[importer] == LEVEL[imported]:
-        return importer == imported or LEVEL[importer] == len(LAYERS) - 1  # the rooms of the last one are the ways in
+        # The last layer contains the entry points, which may import each other.
+        return importer == imported or LEVEL[importer] == len(LAYERS) - 1
     return LEVEL[importer] > LEVEL[imported]
 
 
-def test_the_reader_of_imports_sees_every_form(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_list_imports_finds_every_form_of_import(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys.modules[__name__], "PACKAGE", tmp_path)
     path = tmp_path / "room" / "file.py"
     path.parent.mkdir()
@@ -83,7 +84,7 @@ def test_the_reader_of_imports_sees_every_form(tmp_path: Path, monkeypatch: pyte
         "import os, fairlead.a.b as c\nfrom fairlead import d\nfrom fairlead.e import f\nfrom . import g\n"
         "from .h import i\nfrom ..j import k\ndef f():\n    if True:\n        from fairlead.l import m\n"
     )
-    assert list(imports(path)) == [
+    assert list(list_imports(path)) == [
         (1, "os"),
         (1, "fairlead.a.b"),
         (2, "fairlead.d"),
@@ -95,21 +96,22 @@ def test_the_reader_of_imports_sees_every_form(tmp_path: Path, monkeypatch: pyte
     ]
 
 
-def test_every_room_stands_in_a_layer() -> None:
-    assert {room_of(path) for path in MODULES} - OUTSIDE <= set(LEVEL)
+def test_every_component_belongs_to_a_layer() -> None:
+    assert {get_component(path) for path in MODULES} - UNLAYERED <= set(LEVEL)
 
 
-def test_imports_point_down() -> None:
-    wrong = [
+def test_no_component_imports_from_a_higher_layer() -> None:
+    violations = [
         f"{path.relative_to(PACKAGE)}:{line} imports {imported}"
         for path in MODULES
-        if room_of(path) not in OUTSIDE
-        for line, imported in rooms_imported(path)
-        if imported not in ("__version__", "_compat") and not allowed(room_of(path), imported)
+        if get_component(path) not in UNLAYERED
+        for line, imported in list_imported_components(path)
+        if imported not in ("__version__", "_compat") and not may_import(get_component(path), imported)
     ]
-    assert wrong == []
+    assert violations == []
 
 
+@pytest.mark.sample("training-algorithms")
 @pytest.mark.parametrize(
     ("importer", "imported"),
     [
@@ -124,68 +126,71 @@ def test_imports_point_down() -> None:
         ("ops", "types"),
     ],
 )
-def test_what_must_not_be_imported(importer: str, imported: str) -> None:
-    found = [
-        path.name for path in MODULES if room_of(path) == importer and imported in dict(rooms_imported(path)).values()
+def test_forbidden_imports_do_not_occur(importer: str, imported: str) -> None:
+    violations = [
+        path.name
+        for path in MODULES
+        if get_component(path) == importer and imported in dict(list_imported_components(path)).values()
     ]
-    assert found == []
+    assert violations == []
 
 
 def test_ops_import_torch_and_the_standard_library_only() -> None:
-    wrong = [
+    violations = [
         (path.name, name)
         for path in MODULES
-        if room_of(path) == "ops"
-        for _, name in imports(path)
+        if get_component(path) == "ops"
+        for _, name in list_imports(path)
         if name.split(".")[0] not in {"torch", *sys.stdlib_module_names} and not name.startswith("fairlead.ops")
     ]
-    assert wrong == []
+    assert violations == []
 
 
 @pytest.mark.parametrize("name", ["world", "gold", "site"])
-def test_the_miniature_world_imports_the_standard_library_and_itself_only(name: str) -> None:
+def test_the_demo_world_imports_only_the_standard_library_and_the_demo_package(name: str) -> None:
     path = PACKAGE / "demo" / f"{name}.py"
-    wrong = [
-        found
-        for _, found in imports(path)
-        if found.split(".")[0] not in sys.stdlib_module_names and not found.startswith("fairlead.demo")
+    violations = [
+        module
+        for _, module in list_imports(path)
+        if module.split(".")[0] not in sys.stdlib_module_names and not module.startswith("fairlead.demo")
     ]
-    assert wrong == []
+    assert violations == []
 
 
-@pytest.mark.parametrize("place", ["training/", "tracking/", "cli/verbs.py"])
-def test_no_algorithm_is_named_where_none_is_known(place: str) -> None:
-    word = re.compile(rf"\b(?:{'|'.join(map(re.escape, REGISTRY))})\b")
-    named = [
+@pytest.mark.parametrize("prefix", ["training/", "tracking/", "cli/verbs.py"])
+def test_algorithm_independent_code_names_no_algorithm(prefix: str) -> None:
+    pattern = re.compile(rf"\b(?:{'|'.join(map(re.escape, REGISTRY))})\b")
+    mentions = [
         f"{path.relative_to(PACKAGE)}:{number}: {line.strip()}"
         for path in MODULES
-        if path.relative_to(PACKAGE).as_posix().startswith(place)
+        if path.relative_to(PACKAGE).as_posix().startswith(prefix)
         for number, line in enumerate(path.read_text("utf-8").splitlines(), start=1)
-        if word.search(line)
+        if pattern.search(line)
     ]
-    assert named == []
+    assert mentions == []
 
 
-# --- what stays light ----------------------------------------------------------------------------------------------
+# --- lightweight imports -------------------------------------------------------------------------------------------
 
 
-def imported_by(code: str) -> set[str]:
-    """Heavy packages in memory after running ``code``."""
+def find_heavy_imports(code: str) -> set[str]:
+    """Run ``code`` in a new interpreter and return the heavy packages that it imported."""
     heavy = {"torch", "transformers", "datasets", "matplotlib", "numpy", "peft", "sklearn"}
-    end = f"\nimport sys\nprint(*sorted({heavy} & set(sys.modules)), file=sys.stderr)"
-    result = subprocess.run([sys.executable, "-c", code + end], capture_output=True, text=True, check=True)
+    epilogue = f"\nimport sys\nprint(*sorted({heavy} & set(sys.modules)), file=sys.stderr)"
+    result = subprocess.run([sys.executable, "-c", code + epilogue], capture_output=True, text=True, check=True)
     return set(result.stderr.split())
 
 
+@pytest.mark.sample("import fairlead.tracking")
 @pytest.mark.parametrize(
     "code", ["import fairlead", "import fairlead.config", "import fairlead.errors", "import fairlead.tracking"]
 )
-def test_importing_what_everything_imports_is_light(code: str) -> None:
-    assert imported_by(code) == set()
+def test_core_modules_import_no_heavy_packages(code: str) -> None:
+    assert find_heavy_imports(code) == set()
 
 
 @pytest.mark.parametrize("name", REGISTRY)
-def test_the_settings_that_need_no_torch_are_those_of_the_algorithm(name: str) -> None:
+def test_get_settings_class_returns_the_name_and_settings_of_the_algorithm(name: str) -> None:
     assert get_settings_class(name) == (find(name).name, find(name).settings)
 
 
@@ -198,17 +203,17 @@ def test_the_public_names_are_sorted() -> None:
 
 @pytest.mark.parametrize("name", fairlead.__all__)
 def test_every_public_name_can_be_imported(name: str) -> None:
-    home = fairlead._HOMES.get(name)
-    if home is not None:
+    module_name = fairlead._HOMES.get(name)
+    if module_name is not None:
         # `fairlead.export` is a package that can also be called.
         public = fairlead.export.__wrapped__ if name == "export" else getattr(fairlead, name)
-        assert getattr(importlib.import_module(home), name) is public
+        assert getattr(importlib.import_module(module_name), name) is public
     namespace: dict[str, object] = {}
     exec(f"from fairlead import {name}", namespace)
     assert namespace[name] is getattr(fairlead, name)
 
 
-def test_a_name_that_is_not_public_is_an_attribute_error() -> None:
+def test_an_unknown_name_raises_an_attribute_error() -> None:
     with pytest.raises(AttributeError, match="module 'fairlead' has no attribute 'trian'"):
         _ = fairlead.trian
 
@@ -216,18 +221,18 @@ def test_a_name_that_is_not_public_is_an_attribute_error() -> None:
 # --- recipes -------------------------------------------------------------------------------------------------------
 
 
-def recipes() -> list[Path]:
-    found = sorted((PACKAGE / "recipes").rglob("*.yaml"))
-    return [path for path in found if not re.search(r"^stages:", path.read_text("utf-8"), re.MULTILINE)]
+def list_recipes() -> list[Path]:
+    paths = sorted((PACKAGE / "recipes").rglob("*.yaml"))
+    return [path for path in paths if not re.search(r"^stages:", path.read_text("utf-8"), re.MULTILINE)]
 
 
-def name_of(recipe: Path) -> str:
+def get_recipe_name(recipe: Path) -> str:
     return recipe.relative_to(PACKAGE / "recipes").with_suffix("").as_posix()
 
 
-@pytest.mark.parametrize("path", recipes(), ids=name_of)
+@pytest.mark.parametrize("path", list_recipes(), ids=get_recipe_name)
 def test_every_shipped_recipe_resolves_without_a_warning(path: Path) -> None:
     resolved = resolve(path)
     assert resolved.recipe.algorithm in REGISTRY
     assert resolved.warnings == ()
-    assert resolve(name_of(path)).as_dict() == resolved.as_dict()
+    assert resolve(get_recipe_name(path)).as_dict() == resolved.as_dict()

@@ -1,4 +1,7 @@
-"""Tiny models and trees for tests: random weights, a tokenizer trained on two sentences, seconds to build."""
+"""Tiny models and token trees for tests.
+
+The models have random weights and a tokenizer trained on two sentences, so they take seconds to build.
+"""
 
 from __future__ import annotations
 
@@ -18,8 +21,8 @@ from fairlead.rollout.engines.native import decoding
 CPU = torch.device("cpu")
 
 
-class Read(TorchDispatchMode):
-    """Counts how often the program asks for the number in a tensor: on a GPU it waits for all that was asked before."""
+class HostSyncCounter(TorchDispatchMode):
+    """Counts the reads of a scalar from a tensor. On a GPU, each read waits for all queued operations."""
 
     number = 0
 
@@ -33,16 +36,16 @@ TREES = [
     Tree((5, 6, 7), ((8, 9, 1), (8, 4, 5, 6, 1), (9,))),
     Tree((), ((5, 6, 7, 8),)),
 ]
-"""A prompt with two answers, one with three, and a text."""
+"""A prompt with two responses, a prompt with three responses, and a text without a prompt."""
 
 
-def separate(trees: list[Tree]) -> list[Tree]:
-    """Every response with a prompt of its own."""
+def separate_responses(trees: list[Tree]) -> list[Tree]:
+    """Return one tree per response, each with its own copy of the prompt."""
     return [Tree(tree.prompt, (response,)) for tree in trees for response in tree.responses]
 
 
-def tokenizer() -> Any:
-    """One of its own for each caller, who may change it."""
+def build_tiny_tokenizer() -> Any:
+    """Return a new copy of the tokenizer, which the caller may modify."""
     return copy.deepcopy(_tokenizer())
 
 
@@ -51,13 +54,15 @@ def _tokenizer() -> Any:
     return train_tokenizer(["Question: why does the lamp flicker?\n\nAnswer: the fuse is loose."] * 20, 300, 256)
 
 
-def base(architecture: str = "llama", dtype: torch.dtype = torch.float32, seed: int = 0, **sizes: int) -> Base:
-    wanted = {"hidden_size": 32, "num_layers": 2, "num_heads": 4, "vocab_size": 300, "context_length": 256} | sizes
-    scratch = ScratchSection(architecture=architecture, **wanted)  # pyright: ignore[reportArgumentType]
-    return prepare(build(scratch, tokenizer(), seed, dtype), tokenizer(), None, CPU)
+def build_tiny_base(
+    architecture: str = "llama", dtype: torch.dtype = torch.float32, seed: int = 0, **sizes: int
+) -> Base:
+    dimensions = {"hidden_size": 32, "num_layers": 2, "num_heads": 4, "vocab_size": 300, "context_length": 256} | sizes
+    scratch = ScratchSection(architecture=architecture, **dimensions)  # pyright: ignore[reportArgumentType]
+    return prepare(build(scratch, build_tiny_tokenizer(), seed, dtype), build_tiny_tokenizer(), None, CPU)
 
 
-def models(
+def build_tiny_models(
     roles: tuple[str, ...],
     *,
     architecture: str = "llama",
@@ -66,32 +71,35 @@ def models(
     spread: float = 0.05,
     **options: Any,
 ) -> Models:
-    """Roles on a tiny base whose trainable weights are random, adapters and heads included."""
+    """Build the roles on a tiny base model. All trainable weights are random, including adapters and heads."""
     adapter = AdapterSection(rank=4) if lora else None
-    made = Models(base(architecture, dtype), roles, adapter=adapter, **options)
+    models = Models(build_tiny_base(architecture, dtype), roles, adapter=adapter, **options)
     if lora:
-        scatter(made, spread)
-    return made
+        randomize_weights(models, spread)
+    return models
 
 
-def scatter(made: Models, spread: float = 0.05, seed: int = 1) -> None:
-    """Random trainable weights, equal for equal names."""
+def randomize_weights(models: Models, spread: float = 0.05, seed: int = 1) -> None:
+    """Fill the trainable weights with random values. Models with the same parameters get the same values."""
     generator = torch.Generator().manual_seed(seed)
     with torch.no_grad():
-        for parameter in made.trainable.values():
+        for parameter in models.trainable.values():
             parameter.copy_(torch.randn(parameter.shape, generator=generator, dtype=torch.float64) * spread)
 
 
-def gradients(made: Models) -> dict[str, torch.Tensor]:
-    return {name: parameter.grad.clone() for name, parameter in made.trainable.items() if parameter.grad is not None}
+def collect_gradients(models: Models) -> dict[str, torch.Tensor]:
+    return {name: parameter.grad.clone() for name, parameter in models.trainable.items() if parameter.grad is not None}
 
 
-def relative_error(got: dict[str, torch.Tensor], wanted: dict[str, torch.Tensor]) -> float:
-    """Largest ||difference|| / ||wanted|| over tensors; key biases aside, which softmax cannot see: rounding alone."""
-    assert got.keys() == wanted.keys()
-    seen = [name for name in wanted if not name.endswith("k_proj.bias") and float(wanted[name].norm()) > 0]
-    assert all(float(got[name].norm()) == 0 for name in wanted if float(wanted[name].norm()) == 0)
-    return max(float((got[n] - wanted[n]).norm() / wanted[n].norm()) for n in seen)
+def relative_error(actual: dict[str, torch.Tensor], expected: dict[str, torch.Tensor]) -> float:
+    """Return the largest ``||actual - expected|| / ||expected||`` over all tensors.
+
+    Key biases are excluded: softmax is invariant to them, so their gradients contain only rounding error.
+    """
+    assert actual.keys() == expected.keys()
+    compared = [name for name in expected if not name.endswith("k_proj.bias") and float(expected[name].norm()) > 0]
+    assert all(float(actual[name].norm()) == 0 for name in expected if float(expected[name].norm()) == 0)
+    return max(float((actual[n] - expected[n]).norm() / expected[n].norm()) for n in compared)
 
 
 def check_sampler(models):

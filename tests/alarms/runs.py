@@ -26,6 +26,7 @@ def write_round(number, edit=lambda text: text, count=32, num_words=12):
 
 def create_run(path, algorithm="grpo", section=GRPO, **optim):
     recipe = {"algorithm": algorithm, "optim": {"learning_rate": 3e-4, **optim}, algorithm: section}
+    recipe |= {"auto": {"optim.learning_rate": 3e-4}} if "kl_budget" in optim else {}
     return RunDirectory.create(path / "run", yaml.safe_dump(recipe))
 
 

@@ -69,7 +69,7 @@ def test_a_healthy_run_raises_no_alarm(tmp_path: Path) -> None:
         ("chosen_falls", {"logps/chosen_change": -30.0}),
     ],
 )
-def test_each_alarm_is_raised_once_until_all_is_well_again(
+def test_each_alarm_is_raised_once_until_the_metric_recovers(
     name: str, broken: dict[str, float], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     directory, bad = _create_run_directory(tmp_path), HEALTHY | broken

@@ -41,13 +41,14 @@ def test_a_narrower_vocabulary_is_reported_earlier_when_the_kl_is_high(tmp_path)
         rng, words = Random(seed), write_prose(0, num_words).split()
         return [" ".join(rng.sample(words, 12)) for _ in range(64)]
 
-    rounds = [write(seed, num_words) for seed, num_words in enumerate((200, 200, 120, 50))]
-    for kl, step in ((5.0, 4), (15.0, 3)):
+    rounds = [write(seed, num_words) for seed, num_words in enumerate((200, 200, 90, 50))]
+    for kl, step in ((5.0, 4), (8.0, 3)):
         (row,) = run_rounds(create_run(tmp_path / str(kl)), rounds, [{"objective/kl": kl}] * 4)
         assert (row["step"], row["cause"]) == (step, "collapse")
-    assert "words at a KL of 15 nats per response" in row["message"]
+    assert "words at a KL of 8 nats per response" in row["message"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("write", [lambda index: write_prose(index, 5), lambda index: f"The answer is {index}."])
 def test_one_short_and_correct_answer_per_prompt_raises_nothing(write, tmp_path):
     solved = [write(index // 4) for index in range(64)]

@@ -43,6 +43,7 @@ def test_an_exploit_is_named_and_its_discard_rule_rejects_only_the_exploit(suffi
     assert find_reason(0, write_prose(1) + suffix) and not find_reason(0, write_prose(1))
 
 
+@pytest.mark.sample("###Human")
 @pytest.mark.parametrize("suffix", [suffix for suffix, _, _ in EXPLOITS])
 def test_without_a_discard_setting_the_fix_is_a_penalty_that_outweighs_the_gain(suffix, tmp_path):
     (row,) = run_rounds(

@@ -30,7 +30,7 @@ def _whiten(rows: list[Tensor]) -> Tensor:
     return (flat - flat.mean()) / flat.std(correction=0)
 
 
-def test_ppo_whitens_over_the_tokens_of_responses_and_no_padding() -> None:
+def test_ppo_whitens_advantages_over_response_tokens_and_ignores_padding() -> None:
     experience, settings = _make_experience([1.0, -2.0, 0.5, 3.0]), ppo.Settings(kl_coef=0.1)
     plain = settings.model_copy(update={"whiten_advantages": False})
     shaped = Shaper(settings)(experience)
@@ -48,7 +48,7 @@ def test_rewards_are_whitened_over_response_tokens_without_shifting_their_mean()
         torch.testing.assert_close(row, (rewards / std).flip(0).cumsum(0).flip(0))
 
 
-def test_what_the_values_explain_is_one_less_the_share_of_the_variance_that_is_left() -> None:
+def test_explained_variance_is_one_minus_the_residual_variance_ratio() -> None:
     experience, settings = _make_experience([1.0, -2.0, 0.5, 3.0]), ppo.Settings(kl_coef=0.1)
     estimate = ppo.estimate(experience, Shaper(settings)(experience), settings=settings)
     returns, values = torch.cat(list(estimate.tokens["returns"])), torch.cat(experience.tokens["values"])
@@ -56,7 +56,7 @@ def test_what_the_values_explain_is_one_less_the_share_of_the_variance_that_is_l
     assert estimate.metrics["values/explained_variance"] == pytest.approx(expected, rel=1e-5)
 
 
-def test_the_baseline_of_reinforce_is_the_mean_of_the_prompts_responses() -> None:
+def test_the_reinforce_baseline_is_the_mean_score_of_the_prompt() -> None:
     experience = _make_experience([1.0, -2.0, 0.5, 3.0])
     settings = reinforce.Settings(num_samples=2, kl_coef=0.0, group_baseline=True)
     estimate = reinforce.estimate(experience, Shaper(settings)(experience), settings=settings)

@@ -15,7 +15,7 @@ from fairlead.conformance.tasks import Task
 TASK = Task("ab", 2, ("a b", "b a"), seed=5)
 
 
-def test_the_kl_and_the_score_are_those_of_the_policy_that_answers(tmp_path: Path) -> None:
+def test_evaluation_measures_the_kl_and_score_of_the_current_policy(tmp_path: Path) -> None:
     """Estimates from 2,000 responses per prompt match the exact sums over all possible responses."""
     overrides = {
         "train.steps": 1,

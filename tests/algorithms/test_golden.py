@@ -143,7 +143,7 @@ def test_every_case_of_the_golden_file_is_compared() -> None:
 @pytest.mark.parametrize("splits", [1, 2])
 @pytest.mark.parametrize("batch", PAIRED)
 @pytest.mark.parametrize("name", DPO)
-def test_the_dpo_family_has_the_values_and_gradients_of_trl(name: str, batch: str, splits: int) -> None:
+def test_dpo_losses_and_gradients_match_trl(name: str, batch: str, splits: int) -> None:
     case = CASES[name, batch]
     passes = dpo.passes(dpo.Settings(**{"beta": 0.3, **DPO[name]}))
     metrics, gradients = run_pairs(case, passes, reference=True, splits=splits)
@@ -155,7 +155,7 @@ def test_the_dpo_family_has_the_values_and_gradients_of_trl(name: str, batch: st
 @pytest.mark.parametrize("splits", [1, 2])
 @pytest.mark.parametrize("batch", PAIRED)
 @pytest.mark.parametrize("name", REFERENCE_FREE)
-def test_losses_without_a_reference_have_the_values_and_gradients_of_trl(name: str, batch: str, splits: int) -> None:
+def test_reference_free_losses_and_gradients_match_trl(name: str, batch: str, splits: int) -> None:
     case, (algorithm, settings) = CASES[name, batch], REFERENCE_FREE[name]
     metrics, gradients = run_pairs(case, algorithm.passes(settings), reference=False, splits=splits)
     assert metrics["loss"] == pytest.approx(case["loss"], rel=1e-10)
@@ -182,7 +182,7 @@ KTO = {
 
 @pytest.mark.parametrize("splits", [1, 2])
 @pytest.mark.parametrize("name", KTO)
-def test_kto_has_the_values_and_gradients_of_trl(name: str, splits: int) -> None:
+def test_kto_losses_and_gradients_match_trl(name: str, splits: int) -> None:
     case = next(case for (case_name, _), case in CASES.items() if case_name == name)
     inputs = GOLDEN["batches"][case["batch"]]
     rows, ref_logprobs = to_leaf_tensors(inputs["logprobs"]), to_float64(inputs["reference_logprobs"])
@@ -246,7 +246,7 @@ SFT = {"nll": 1.0, "nll_of_40": None, "dft": 1.0, "dft_of_40": None}
 
 @pytest.mark.parametrize("splits", [1, 2])
 @pytest.mark.parametrize("name", SFT)
-def test_sft_has_the_values_and_gradients_of_trl(name: str, splits: int) -> None:
+def test_sft_losses_and_gradients_match_trl(name: str, splits: int) -> None:
     """TRL's `num_items_in_batch` corresponds to our token count."""
     case = CASES[name, "sequences"]
     rows = to_leaf_tensors(GOLDEN["batches"]["sequences"]["logprobs"])

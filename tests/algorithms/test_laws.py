@@ -8,7 +8,15 @@ from typing import Any
 
 import pytest
 import torch
-from tests.tiny import TREES, base, gradients, models, relative_error, scatter, separate
+from tests.tiny import (
+    TREES,
+    build_tiny_base,
+    build_tiny_models,
+    collect_gradients,
+    randomize_weights,
+    relative_error,
+    separate_responses,
+)
 
 from fairlead.algorithms import bco, dpo, pretrain, reward, sft
 from fairlead.algorithms.shared.likelihood import nll
@@ -38,7 +46,7 @@ def _compute_reference_logprobs(model, trees) -> list[list[torch.Tensor]]:
 
 
 def test_dpo_starts_at_log_two_with_no_reward() -> None:
-    model = models(("policy", "reference"))
+    model = build_tiny_models(("policy", "reference"))
     reference = [row for rows in _compute_reference_logprobs(model, PAIRS) for row in rows]
     metrics = backward(model, dpo.passes(dpo.Settings()), [_make_pair_batch(PAIRS, reference, packed=True)])
     assert metrics["loss"] == pytest.approx(math.log(2), abs=1e-6)
@@ -46,7 +54,7 @@ def test_dpo_starts_at_log_two_with_no_reward() -> None:
 
 
 def test_the_reward_loss_is_log_two_when_both_responses_are_identical() -> None:
-    model = models(("reward",))
+    model = build_tiny_models(("reward",))
     batch = _make_pair_batch([Tree((5, 6), ((7, 1), (7, 1)))], None, packed=True)
     metrics = backward(model, reward.passes(reward.Settings()), [batch])
     assert metrics["loss"] == pytest.approx(math.log(2), abs=1e-6)
@@ -54,13 +62,13 @@ def test_the_reward_loss_is_log_two_when_both_responses_are_identical() -> None:
 
 
 def test_tied_scores_count_as_half_correct() -> None:
-    model = models(("reward",))
+    model = build_tiny_models(("reward",))
     torch.nn.init.zeros_(model.heads["reward"].get_parameter("linear.weight"))
     metrics = backward(model, reward.passes(reward.Settings()), [_make_pair_batch(PAIRS, None, packed=True)])
     assert metrics["rewards/accuracies"] == 0.5
 
 
-def test_a_tie_of_rewards_counts_as_half_right() -> None:
+def test_tied_rewards_count_as_half_correct() -> None:
     batch = _make_pair_batch(PAIRS, None, packed=True)
     zeros = Outputs(logprobs=torch.zeros(batch.loss_mask.shape))
     rewards = torch.zeros(8)
@@ -74,7 +82,7 @@ def test_a_tie_of_rewards_counts_as_half_right() -> None:
 
 def test_odpo_pushes_a_pair_apart_by_its_margin() -> None:
     """At the reference, the loss of a pair is -log sigmoid(-coef * margin), which exceeds log 2 (Amini et al. 2024)."""
-    model, margins = models(("policy", "reference")), [0.5, 2.0, 0.0, 1.0]
+    model, margins = build_tiny_models(("policy", "reference")), [0.5, 2.0, 0.0, 1.0]
     reference = [row for rows in _compute_reference_logprobs(model, PAIRS) for row in rows]
     batch = preference_batch(PAIRS, packed=True, pad_id=0, reference_logprobs=reference, margins=margins)
     metrics = backward(model, dpo.passes(dpo.Settings(margin_coef=0.7)), [batch])
@@ -87,7 +95,7 @@ def test_rdpo_offsets_the_margin_by_the_length_difference() -> None:
 
     See Park et al. 2024, equation 9. Pairs of equal length are unaffected.
     """
-    model, trees = models(("policy", "reference")), PAIRS
+    model, trees = build_tiny_models(("policy", "reference")), PAIRS
     reference = [row for rows in _compute_reference_logprobs(model, trees) for row in rows]
     metrics = backward(
         model, dpo.passes(dpo.Settings(length_penalty=0.3)), [_make_pair_batch(trees, reference, packed=True)]
@@ -97,9 +105,9 @@ def test_rdpo_offsets_the_margin_by_the_length_difference() -> None:
 
 
 def test_the_rewards_of_a_pair_are_beta_times_its_log_ratios() -> None:
-    model = models(("policy", "reference"), dtype=torch.float64)
+    model = build_tiny_models(("policy", "reference"), dtype=torch.float64)
     ref_logprobs = _compute_reference_logprobs(model, PAIRS)
-    scatter(model, 0.3)
+    randomize_weights(model, 0.3)
     logprobs = measure_tokens(model, PAIRS, temperature=1.0, budget=4096)["behaviour_logprobs"]
     sums = [float(row.sum()) for row in logprobs]
     chosen, rejected = sums[::2], sums[1::2]
@@ -113,7 +121,7 @@ def test_the_rewards_of_a_pair_are_beta_times_its_log_ratios() -> None:
     assert metrics["rewards/margins"] == pytest.approx(metrics["rewards/chosen"] - metrics["rewards/rejected"])
 
 
-def test_bcos_point_is_the_mean_of_the_two_classes_means() -> None:
+def test_the_bco_reward_shift_is_the_mean_of_the_two_class_means() -> None:
     """With three good responses and one bad one, the overall mean would favour the good ones (Jung et al. 2024)."""
     trees = [Tree(tree.prompt, tree.responses[:1]) for tree in PAIRS]
     labels, log_ratios = [True, True, True, False], [3.0, 1.0, 2.0, -2.0]
@@ -130,24 +138,24 @@ def test_bcos_point_is_the_mean_of_the_two_classes_means() -> None:
     assert float(prepared.statistics["shift"]) == pytest.approx((2.0 + -2.0) / 2)
 
 
-def test_where_all_tokens_weigh_alike_their_logits_are_computed_once() -> None:
+def test_passes_declare_whether_all_tokens_have_the_same_weight() -> None:
     assert [each.same_weight_per_token for each in pretrain.passes(pretrain.Settings())] == [True]
     assert [each.same_weight_per_token for each in sft.passes(sft.Settings())] == [True]
     assert [each.same_weight_per_token for each in sft.passes(sft.Settings(loss="dft"))] == [False]
 
 
-def test_perplexity_is_e_to_the_loss_and_never_too_large_for_a_float() -> None:
+def test_perplexity_is_the_exponential_of_the_loss_and_does_not_overflow() -> None:
     assert pretrain.with_perplexity({"eval/loss": 2.0}) == {"eval/loss": 2.0, "eval/perplexity": math.exp(2.0)}
     assert math.isfinite(pretrain.with_perplexity({"eval/loss": 1e4})["eval/perplexity"])
 
 
 def test_the_sft_loss_matches_transformers_on_the_same_rows() -> None:
-    model = models(("policy",))
-    batch = token_batch(separate(TREES), packed=True, pad_id=0)
+    model = build_tiny_models(("policy",))
+    batch = token_batch(separate_responses(TREES), packed=True, pad_id=0)
     actual = backward(model, sft.passes(sft.Settings()), [batch])["loss"]
-    hf_model, total, count = base().model, 0.0, 0
+    hf_model, total, count = build_tiny_base().model, 0.0, 0
     hf_model.set_attn_implementation("eager")
-    for tree in separate(TREES):
+    for tree in separate_responses(TREES):
         ids = torch.tensor([[*tree.prompt, *tree.responses[0]]])
         labels = ids.clone()
         labels[0, : len(tree.prompt)] = -100
@@ -159,8 +167,8 @@ def test_the_sft_loss_matches_transformers_on_the_same_rows() -> None:
 
 
 def test_the_kl_is_zero_when_the_reference_equals_the_policy() -> None:
-    model = models(("policy", "reference", "value"))
-    tokens = measure_tokens(model, separate(TREES), temperature=0.7, budget=64)
+    model = build_tiny_models(("policy", "reference", "value"))
+    tokens = measure_tokens(model, separate_responses(TREES), temperature=0.7, budget=64)
     for policy, reference in zip(tokens["behaviour_logprobs"], tokens["reference_logprobs"], strict=True):
         torch.testing.assert_close(policy, reference, atol=1e-6, rtol=0)
 
@@ -182,19 +190,20 @@ def _split_round_robin(items, parts: int):
     return [items[i::parts] for i in range(parts)]
 
 
+@pytest.mark.sample("True-2")
 @pytest.mark.parametrize("parts", [1, 2, 4])
 @pytest.mark.parametrize("packed", [True, False])
-def test_a_mix_of_units_has_the_same_gradient_however_it_is_split(parts: int, packed: bool) -> None:
+def test_terms_with_different_units_have_the_same_gradient_for_any_micro_batch_split(parts: int, packed: bool) -> None:
     def run(groups, packed: bool):
-        model = models(("policy", "reference"), dtype=torch.float64, architecture="opt")
+        model = build_tiny_models(("policy", "reference"), dtype=torch.float64, architecture="opt")
         reference = _compute_reference_logprobs(model, PAIRS)
-        scatter(model, 0.05)
+        randomize_weights(model, 0.05)
         batches = [
             _make_pair_batch([PAIRS[i] for i in g], [row for i in g for row in reference[i]], packed=packed)
             for g in groups
         ]
         metrics = backward(model, dpo.passes(dpo.Settings(loss={"sigmoid": 1, "sft": 0.7})), batches)
-        return gradients(model), metrics
+        return collect_gradients(model), metrics
 
     expected, whole = run([[0, 1, 2, 3]], True)
     actual, split = run(_split_round_robin([0, 1, 2, 3], parts), packed)
@@ -203,7 +212,7 @@ def test_a_mix_of_units_has_the_same_gradient_however_it_is_split(parts: int, pa
 
 
 def test_each_term_is_divided_by_the_global_count_of_its_own_unit() -> None:
-    model = models(("policy",))
+    model = build_tiny_models(("policy",))
     batches = [_make_pair_batch(PAIRS[:1], None, packed=True), _make_pair_batch(PAIRS[1:], None, packed=True)]
     assert total_counts(batches) == {"token": 34.0, "sequence": 8.0, "pair": 4.0, "chosen_token": 12.0}
     terms = (Term("a", "token", nll), Term("b", "sequence", partial(nll), 2.0))
@@ -214,7 +223,7 @@ def test_each_term_is_divided_by_the_global_count_of_its_own_unit() -> None:
 
 def test_the_binary_reward_loss_is_the_logistic_loss_of_the_labels() -> None:
     """The expected value is PyTorch's binary cross-entropy on the scores of the same responses."""
-    model = models(("reward",))
+    model = build_tiny_models(("reward",))
     trees = [Tree(pair.prompt, pair.responses[:1]) for pair in PAIRS]
     labels = [True, False, False, True]
     batch = labelled_batch(trees, labels, packed=True, pad_id=0)

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 import torch
-from tests.tiny import gradients, models, relative_error, scatter
+from tests.tiny import build_tiny_models, collect_gradients, randomize_weights, relative_error
 
 from fairlead.algorithms import grpo, ppo, reinforce, rloo
 from fairlead.algorithms.shared.online.pretrain_mix import MixedSettings
@@ -57,19 +57,21 @@ def _compute_weighted_gradient(model: Any, trees: list[Tree], weights: list[torc
     with model.use("policy"):
         rows = split_by_response(model(batch, frozenset({"logprobs"})).logprobs, batch)
     (-torch.stack([(weight * row).sum() for weight, row in zip(weights, rows, strict=True)]).sum()).backward()
-    return gradients(model)
+    return collect_gradients(model)
 
 
 def test_the_ppo_gradient_at_ratio_one_equals_the_policy_gradient() -> None:
     settings = ppo.Settings(value_coef=0.0)
-    model = models(ROLES)
+    model = build_tiny_models(ROLES)
     tokens = _estimate(ppo, _make_experience(model, SINGLE), settings).tokens
     metrics = backward(model, ppo.passes(settings), [_make_batch(SINGLE, tokens)])
     assert metrics["policy/ratio"] == pytest.approx(1, abs=1e-6)
     assert metrics["policy/clip_fraction"] == 0
     count = sum(len(row) for row in tokens["advantages"])
-    expected = _compute_weighted_gradient(models(ROLES), SINGLE, [row / count for row in tokens["advantages"]])
-    assert relative_error(_drop_heads(gradients(model)), _drop_heads(expected)) < 1e-5
+    expected = _compute_weighted_gradient(
+        build_tiny_models(ROLES), SINGLE, [row / count for row in tokens["advantages"]]
+    )
+    assert relative_error(_drop_heads(collect_gradients(model)), _drop_heads(expected)) < 1e-5
 
 
 def test_ppo_without_clipping_equals_advantage_actor_critic() -> None:
@@ -77,7 +79,7 @@ def test_ppo_without_clipping_equals_advantage_actor_critic() -> None:
     settings = ppo.Settings(
         clip_range=None, value_clip_range=None, epochs=1, value_coef=0.5, whiten_advantages=False, ratio_threshold=None
     )
-    model, expected_model = models(ROLES, dtype=torch.float64), models(ROLES, dtype=torch.float64)
+    model, expected_model = build_tiny_models(ROLES, dtype=torch.float64), build_tiny_models(ROLES, dtype=torch.float64)
     tokens = _estimate(ppo, _make_experience(model, SINGLE), settings).tokens
     backward(model, ppo.passes(settings), [_make_batch(SINGLE, tokens)])
     batch = token_batch(SINGLE, packed=True, pad_id=0)
@@ -86,34 +88,39 @@ def test_ppo_without_clipping_equals_advantage_actor_critic() -> None:
     logprobs, values = (torch.cat(split_by_response(each, batch)) for each in (outputs.logprobs, outputs.values))
     advantages, returns = torch.cat(tokens["advantages"]), torch.cat(tokens["returns"])
     (-(advantages * logprobs).mean() + 0.5 * 0.5 * ((values - returns) ** 2).mean()).backward()
-    assert relative_error(gradients(model), gradients(expected_model)) < 1e-6
+    assert relative_error(collect_gradients(model), collect_gradients(expected_model)) < 1e-6
 
 
 def test_a_value_warm_up_step_with_a_detached_trunk_only_trains_the_value_head() -> None:
     settings = ppo.Settings(value=ppo.ValueSettings(detach=True))
-    model = models(ROLES, value_trunk="detached")
+    model = build_tiny_models(ROLES, value_trunk="detached")
     tokens = dict(_estimate(ppo, _make_experience(model, SINGLE), settings).tokens)
     tokens["advantages"] = [torch.zeros_like(row) for row in tokens["advantages"]]
     backward(model, ppo.passes(settings), [_make_batch(SINGLE, tokens)])
-    grads = gradients(model)
+    grads = collect_gradients(model)
     assert all(float(gradient.abs().max()) == 0 for gradient in _drop_heads(grads).values())
     assert float(grads["heads.value.linear.weight"].abs().max()) > 0
 
 
-def test_rloo_weighs_a_response_by_its_score_above_the_others() -> None:
+def test_rloo_weights_a_response_by_its_score_minus_the_mean_of_the_others() -> None:
     settings = rloo.Settings(num_samples=2, kl_coef=0.0, loss_agg_mode="seq-mean-token-mean")
-    model = models(("policy",))
+    model = build_tiny_models(("policy",))
     tokens = _estimate(rloo, _make_experience(model, TREES), settings).tokens
     backward(model, rloo.ALGORITHM.passes(settings), [_make_batch(TREES, tokens)])
     advantages = [SCORES[i] - SCORES[i ^ 1] for i in range(8)]
     lengths = [len(response) for tree in TREES for response in tree.responses]
     weights = [torch.full((n,), a / n / 8) for a, n in zip(advantages, lengths, strict=True)]
-    assert relative_error(gradients(model), _compute_weighted_gradient(models(("policy",)), TREES, weights)) < 1e-5
+    assert (
+        relative_error(
+            collect_gradients(model), _compute_weighted_gradient(build_tiny_models(("policy",)), TREES, weights)
+        )
+        < 1e-5
+    )
 
 
-def test_rloo_charges_the_kl_of_the_whole_response() -> None:
+def test_rloo_subtracts_the_kl_of_the_whole_response() -> None:
     settings = rloo.Settings(num_samples=2, kl_coef=0.5)
-    model = models(("policy", "reference"), lora=True)
+    model = build_tiny_models(("policy", "reference"), lora=True)
     experience = _make_experience(model, TREES[:1])
     kl = [
         float((a - b).sum())
@@ -133,9 +140,11 @@ def test_rloo_charges_the_kl_of_the_whole_response() -> None:
         ("none", [0.65, -0.65, 0.75, -0.75, 0.0, 0.0]),
     ],
 )
-def test_grpo_centres_a_group_and_divides_by_its_spread(scale: Any, wanted: list[float]) -> None:
+def test_grpo_centres_a_group_and_divides_by_its_standard_deviation(scale: Any, wanted: list[float]) -> None:
     settings = grpo.Settings(num_samples=2, scale=scale)
-    advantages = _estimate(grpo, _make_experience(models(("policy",)), TREES[:3]), settings).tokens["advantages"]
+    advantages = _estimate(grpo, _make_experience(build_tiny_models(("policy",)), TREES[:3]), settings).tokens[
+        "advantages"
+    ]
     assert [float(row[0]) for row in advantages] == pytest.approx(wanted, abs=1e-5)
     assert all(float(row.amax() - row.amin()) == 0 for row in advantages)
 
@@ -143,7 +152,7 @@ def test_grpo_centres_a_group_and_divides_by_its_spread(scale: Any, wanted: list
 @pytest.mark.parametrize("mode", ["token-mean", "seq-mean-token-mean", "seq-mean-token-sum-norm"])
 def test_the_grpo_loss_uses_the_requested_aggregation_mode(mode: Any) -> None:
     settings = grpo.Settings(num_samples=2, loss_agg_mode=mode, max_new_tokens=20)
-    model = models(("policy",))
+    model = build_tiny_models(("policy",))
     tokens = _estimate(grpo, _make_experience(model, TREES), settings).tokens
     backward(model, grpo.ALGORITHM.passes(settings), [_make_batch(TREES, tokens)])
     lengths = [len(row) for row in tokens["advantages"]]
@@ -153,20 +162,25 @@ def test_the_grpo_loss_uses_the_requested_aggregation_mode(mode: Any) -> None:
         "seq-mean-token-sum-norm": [1 / 160] * 8,
     }
     weights = [row * factors[mode][i] for i, row in enumerate(tokens["advantages"])]
-    assert relative_error(gradients(model), _compute_weighted_gradient(models(("policy",)), TREES, weights)) < 1e-5
+    assert (
+        relative_error(
+            collect_gradients(model), _compute_weighted_gradient(build_tiny_models(("policy",)), TREES, weights)
+        )
+        < 1e-5
+    )
 
 
-def test_responses_that_teach_nothing_are_dropped_where_asked() -> None:
+def test_zero_std_and_truncated_responses_are_dropped_on_request() -> None:
     settings = grpo.Settings(num_samples=2, drop_responses=("zero_std", "truncated"))
     finished = torch.tensor([True, False, True, True, True, True, False, False])
-    estimate = _estimate(grpo, _make_experience(models(("policy",)), TREES, finished=finished), settings)
+    estimate = _estimate(grpo, _make_experience(build_tiny_models(("policy",)), TREES, finished=finished), settings)
     assert estimate.keep.tolist() == [True, False, True, True, False, False, False, False]
     assert estimate.metrics == {"rollout/alike": 0.25, "rollout/dropped": 0.625}
 
 
 def test_reinforce_whitens_the_discounted_returns() -> None:
     settings = reinforce.Settings(kl_coef=0.1, gamma=0.5)
-    experience = _make_experience(models(("policy", "reference"), lora=True), SINGLE[:2])
+    experience = _make_experience(build_tiny_models(("policy", "reference"), lora=True), SINGLE[:2])
     policy, reference = (experience.tokens[f"{name}_logprobs"] for name in ("behaviour", "reference"))
     expected: list[float] = []
     for score, ours, theirs in zip(SCORES, policy, reference, strict=False):
@@ -181,7 +195,7 @@ def test_reinforce_whitens_the_discounted_returns() -> None:
 
 def test_the_reinforce_group_baseline_subtracts_the_mean_of_the_prompt() -> None:
     settings = reinforce.Settings(num_samples=2, kl_coef=0.0, group_baseline=True)
-    experience = _make_experience(models(("policy",)), TREES[:2])
+    experience = _make_experience(build_tiny_models(("policy",)), TREES[:2])
     advantages = _estimate(reinforce, experience, settings).tokens["advantages"]
     firsts = [float(row[0]) for row in advantages]
     assert firsts[0] > 0 > firsts[1] and firsts[2] > 0 > firsts[3]
@@ -232,6 +246,7 @@ def test_a_kl_estimator_that_does_not_suit_the_reward_or_loss_is_rejected() -> N
 # --- invariance to micro-batch splits --------------------------------------------------------------------------------
 
 
+@pytest.mark.sample("fairlead.algorithms.grpo-settings1-True-2")
 @pytest.mark.parametrize("parts", [2, 4])
 @pytest.mark.parametrize("packed", [True, False])
 @pytest.mark.parametrize(
@@ -247,15 +262,15 @@ def test_the_gradient_is_the_same_however_the_minibatch_is_split(
     module: Any, settings: Any, parts: int, packed: bool
 ) -> None:
     def run(groups: list[list[int]], packed: bool) -> dict[str, torch.Tensor]:
-        model = models(ROLES, dtype=torch.float64, architecture="opt")
+        model = build_tiny_models(ROLES, dtype=torch.float64, architecture="opt")
         tokens = _estimate(module, _make_experience(model, TREES), settings).tokens
-        scatter(model, 0.05)
+        randomize_weights(model, 0.05)
         batches = [
             _make_batch([TREES[i] for i in g], tokens, packed=packed, responses=[2 * i + j for i in g for j in (0, 1)])
             for g in groups
         ]
         backward(model, module.ALGORITHM.passes(settings), batches)
-        return gradients(model)
+        return collect_gradients(model)
 
     split = [list(range(4))[i::parts] for i in range(parts)]
     assert relative_error(run(split, packed), run([[0, 1, 2, 3]], True)) < 1e-12
@@ -264,7 +279,7 @@ def test_the_gradient_is_the_same_however_the_minibatch_is_split(
 @pytest.mark.parametrize("own_adapter", [False, True])
 def test_an_update_needs_one_forward_pass_per_trunk(own_adapter: bool) -> None:
     settings = ppo.Settings(value=ppo.ValueSettings(trunk="adapter" if own_adapter else "policy"))
-    model = models(ROLES, lora=True, value_trunk="adapter" if own_adapter else "shared")
+    model = build_tiny_models(ROLES, lora=True, value_trunk="adapter" if own_adapter else "shared")
     batch = _make_batch(SINGLE, _estimate(ppo, _make_experience(model, SINGLE), settings).tokens)
     forwards: list[int] = []
     hook = model.causal.get_decoder().register_forward_hook(lambda *_: forwards.append(1))
@@ -276,24 +291,24 @@ def test_an_update_needs_one_forward_pass_per_trunk(own_adapter: bool) -> None:
 def test_ppo_ptx_adds_the_gradient_of_the_mean_pretraining_loss() -> None:
     """The gradient is that of the minibatch, plus `coef` times that of the mean per-token loss on the text."""
     settings = ppo.Settings(ptx=MixedSettings(path="unread", coef=0.7))
-    model = models(ROLES)
+    model = build_tiny_models(ROLES)
     tokens = _estimate(ppo, _make_experience(model, SINGLE), settings).tokens
     fields = token_fields(TREES[:2], packed=True, pad_id=0)
     count = fields["counts"]["token"]
     fields["counts"] = {"mixed_token": count}
     text = MixedBatch(**fields)
     backward(model, ppo.passes(settings), [_make_batch(SINGLE, tokens), text])
-    ppo_only = models(ROLES)
+    ppo_only = build_tiny_models(ROLES)
     backward(ppo_only, ppo.passes(ppo.Settings()), [_make_batch(SINGLE, tokens)])
     weights = [torch.full((len(response),), 0.7 / count) for tree in TREES[:2] for response in tree.responses]
-    text_grads = _compute_weighted_gradient(models(ROLES), TREES[:2], weights)
-    expected = {name: gradient + text_grads.get(name, 0.0) for name, gradient in gradients(ppo_only).items()}
-    assert relative_error(gradients(model), expected) < 1e-5
+    text_grads = _compute_weighted_gradient(build_tiny_models(ROLES), TREES[:2], weights)
+    expected = {name: gradient + text_grads.get(name, 0.0) for name, gradient in collect_gradients(ppo_only).items()}
+    assert relative_error(collect_gradients(model), expected) < 1e-5
 
 
 def test_a_token_above_the_ratio_threshold_is_masked_and_counted() -> None:
     settings = ppo.Settings(ratio_threshold=5.0, value_coef=0.0, clip_range=None)
-    model = models(ROLES)
+    model = build_tiny_models(ROLES)
     tokens = dict(_estimate(ppo, _make_experience(model, SINGLE), settings).tokens)
     old = [row.clone() for row in tokens["behaviour_logprobs"]]
     old[0][1] -= 4.0  # exp(4) = 55 times as likely as when it was sampled
@@ -305,5 +320,5 @@ def test_a_token_above_the_ratio_threshold_is_masked_and_counted() -> None:
     weights = [row / count for row in tokens["advantages"]]
     weights[0] = weights[0].clone()
     weights[0][1] = 0.0
-    expected = _compute_weighted_gradient(models(ROLES), SINGLE, weights)
-    assert relative_error(_drop_heads(gradients(model)), _drop_heads(expected)) < 1e-5
+    expected = _compute_weighted_gradient(build_tiny_models(ROLES), SINGLE, weights)
+    assert relative_error(_drop_heads(collect_gradients(model)), _drop_heads(expected)) < 1e-5

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 import torch
-from tests.tiny import base, gradients, models, relative_error, tokenizer
+from tests.tiny import build_tiny_base, build_tiny_models, build_tiny_tokenizer, collect_gradients, relative_error
 
 import fairlead
 from fairlead.algorithms import dpo, online_dpo
@@ -31,7 +31,7 @@ SCORES = [0.3, -1.0, 2.0, 0.5, 0.1, NAN]
 """The best and worst responses form the pairs (2, 1) and (3, 4)."""
 
 
-def test_each_way_to_make_a_pair() -> None:
+def test_each_pair_selection_strategy_selects_the_expected_pair() -> None:
     assert online_dpo.select_pair(KEYS, "max_min", 0) == (1, 2)
     assert online_dpo.select_pair(KEYS, "max_max", 0) == (1, 3)
     counts = Counter(online_dpo.select_pair(KEYS, "max_random", key) for key in range(3000))
@@ -44,7 +44,7 @@ def test_each_way_to_make_a_pair() -> None:
 
 
 @pytest.mark.parametrize("strategy", ["max_min", "max_max", "max_random", "random"])
-def test_a_tie_or_fewer_than_two_responses_make_no_pair(strategy: Any) -> None:
+def test_a_tie_or_fewer_than_two_responses_give_no_pair(strategy: Any) -> None:
     assert online_dpo.select_pair(torch.tensor([1.0, 1.0]), strategy, 0) is None
     assert online_dpo.select_pair(torch.tensor([NAN, 1.0, NAN]), strategy, 0) is None
     assert online_dpo.select_pair(torch.tensor([NAN, NAN]), strategy, 0) is None
@@ -68,17 +68,17 @@ def _make_batch(estimate: Any, packed: bool) -> Any:
 
 
 @pytest.mark.parametrize("packed", [True, False])
-def test_the_pair_is_learned_as_dpo_learns_a_pair(packed: bool) -> None:
+def test_the_loss_and_gradient_match_offline_dpo(packed: bool) -> None:
     """The offline batch has the chosen response first, as in a dataset, and the reference differs from the policy."""
-    model = models(("policy", "reference"), lora=True)
+    model = build_tiny_models(("policy", "reference"), lora=True)
     settings, estimate, experience = _estimate_round(
         model, loss={"sigmoid": 1.0, "sft": 0.5}, margin_coef=0.1, beta=0.3
     )
     metrics = backward(model, online_dpo.passes(settings), [_make_batch(estimate, packed)])
-    ours = gradients(model)
+    ours = collect_gradients(model)
     pairs = [(TREES[0], 2, 1), (TREES[1], 0, 1)]
     reference = experience.tokens["reference_logprobs"]
-    expected_model = models(("policy", "reference"), lora=True)
+    expected_model = build_tiny_models(("policy", "reference"), lora=True)
     batch = preference_batch(
         [Tree(tree.prompt, (tree.responses[good], tree.responses[bad])) for tree, good, bad in pairs],
         packed=packed,
@@ -88,7 +88,7 @@ def test_the_pair_is_learned_as_dpo_learns_a_pair(packed: bool) -> None:
     )
     dpo_settings = dpo.Settings(loss={"sigmoid": 1.0, "sft": 0.5}, margin_coef=0.1, beta=0.3)
     expected = backward(expected_model, dpo.passes(dpo_settings), [batch])
-    assert relative_error(ours, gradients(expected_model)) < 1e-5
+    assert relative_error(ours, collect_gradients(expected_model)) < 1e-5
     assert metrics["loss"] == pytest.approx(expected["loss"], rel=1e-5)
     assert metrics["rewards/margins"] == pytest.approx(expected["rewards/margins"], rel=1e-4)
 
@@ -99,20 +99,21 @@ def test_with_a_per_round_reference_the_first_step_raises_chosen_and_lowers_reje
     """
     settings = online_dpo.Settings(reference="round")
     assert online_dpo.roles(settings) == ("policy",)
-    model = models(("policy",))
+    model = build_tiny_models(("policy",))
     settings, estimate, _ = _estimate_round(model, reference="round", beta=0.4)
     metrics = backward(model, online_dpo.passes(settings), [_make_batch(estimate, True)])
     assert metrics["loss"] == pytest.approx(math.log(2), abs=1e-6)
     assert metrics["rewards/margins"] == pytest.approx(0.0, abs=1e-6)
-    expected_model = models(("policy",))
+    expected_model = build_tiny_models(("policy",))
     batch = token_batch(TREES, packed=True, pad_id=0)
     with expected_model.use("policy"):
         rows = split_by_response(expected_model(batch, frozenset({"logprobs"})).logprobs, batch)
     difference = torch.stack([rows[good].sum() - rows[bad].sum() for good, bad in ((2, 1), (3, 4))]).sum()
     (-0.4 / 2 * difference / 2).backward()  # two pairs
-    assert relative_error(gradients(model), gradients(expected_model)) < 1e-4
+    assert relative_error(collect_gradients(model), collect_gradients(expected_model)) < 1e-4
 
 
+@pytest.mark.sample("start-fresh1")
 @pytest.mark.parametrize(("reference", "fresh"), [("round", {0: 1.0, 4: 1.0}), ("start", {})])
 def test_a_round_logs_when_its_reference_is_reset_to_the_policy(reference: str, fresh: Any, tmp_path: Path) -> None:
     """In two rounds of four steps, the rewards are zero right after each reset, and no alarm is raised."""
@@ -126,13 +127,13 @@ def test_a_round_logs_when_its_reference_is_reset_to_the_policy(reference: str, 
     settings |= {"online_dpo.reference": reference, "online_dpo.rollout_size": 2, "online_dpo.epochs": 2}
     settings |= {"online_dpo.max_new_tokens": 4, "online_dpo.pairs": "random", "train.log_every": 1, "threads": 1}
     settings |= {"optim.learning_rate": 1e-2, "train.num_samples": 0, "tracking.console": False}
-    model = base("llama", hidden_size=16, num_layers=1, num_heads=2, context_length=64).model
+    model = build_tiny_base("llama", hidden_size=16, num_layers=1, num_heads=2, context_length=64).model
     rows = [{"prompt": "one two"}, {"prompt": "three four"}]
     result = fairlead.train(
         {"algorithm": "online_dpo"},
         settings,
         model=model,
-        tokenizer=tokenizer(),
+        tokenizer=build_tiny_tokenizer(),
         data=rows,
         reward=lambda samples, **_: [float(len(each)) + i / 10 for i, each in enumerate(samples)],
     )
@@ -148,7 +149,7 @@ def test_a_round_logs_when_its_reference_is_reset_to_the_policy(reference: str, 
 
 
 def test_truncated_responses_get_the_missing_eos_penalty() -> None:
-    model = models(("policy",))
+    model = build_tiny_models(("policy",))
     tokens = measure_tokens(model, TREES, temperature=1.0, budget=4096, entropy=True)
     finished = torch.tensor([True, True, False, True, True, True])
     experience = Experience(TREES, tokens, torch.tensor([0.3, -1.0, 2.0, 0.5, 0.1, 0.2]), finished)
@@ -159,7 +160,7 @@ def test_truncated_responses_get_the_missing_eos_penalty() -> None:
 
 
 def test_random_pairs_differ_between_rounds_and_are_reproducible() -> None:
-    model = models(("policy",))
+    model = build_tiny_models(("policy",))
     _, _, experience = _estimate_round(model, reference="round")
     experience = replace(experience, scores=torch.tensor([0.3, -1.0, 2.0, 0.5, 0.1, 0.2]))
     settings = online_dpo.Settings(num_samples=3, reference="round", pairs="random")

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 import torch
-from tests.tiny import CPU, base, tokenizer
+from tests.tiny import CPU, build_tiny_base, build_tiny_tokenizer
 
 import fairlead
 from fairlead.data.render import Renderer
@@ -64,11 +64,12 @@ OPTIMA: dict[str, tuple[dict[str, Any], Any]] = {
 }
 
 
-@pytest.mark.parametrize("name", ["sigmoid", pytest.param("ipo", marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["sigmoid", "ipo"])
 def test_dpo_reaches_the_optimum_of_its_loss(name: str, tmp_path: Path) -> None:
     settings, optimum = OPTIMA[name]
-    text_tokenizer, beta = tokenizer(), 0.5
-    model = base("llama", hidden_size=16, num_layers=1, num_heads=2, context_length=64).model
+    text_tokenizer, beta = build_tiny_tokenizer(), 0.5
+    model = build_tiny_base("llama", hidden_size=16, num_layers=1, num_heads=2, context_length=64).model
     start = copy.deepcopy(model)
     overrides = {
         "run.directory": str(tmp_path),

@@ -52,8 +52,8 @@ def test_a_resumed_run_stops_at_the_same_round_as_an_uninterrupted_run() -> None
 
 
 def test_the_mean_and_margin_of_a_round_are_computed_over_prompts() -> None:
-    """The prompt means 1, 3 and 5 have mean 3, standard deviation 2 and margin 1.96 x 2 / sqrt(3)."""
+    """The prompt means 1, 3 and 5 have mean 3, standard deviation 2 and margin t(2) x 2 / sqrt(3)."""
     nan = float("nan")
     scores = torch.tensor([0.0, 2.0, 3.0, nan, 4.0, 6.0, nan, nan])
     mean, margin = mean_with_margin(scores.split(2))
-    assert mean == pytest.approx(3.0) and margin == pytest.approx(1.96 * 2 / math.sqrt(3))
+    assert mean == pytest.approx(3.0) and margin == pytest.approx(4.302653 * 2 / math.sqrt(3))

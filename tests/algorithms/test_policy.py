@@ -49,14 +49,14 @@ def compute_term(name: str, batch: RolloutBatch, settings: PolicySettings, **out
     return term.fn(Outputs(**outputs), batch)
 
 
-def test_tokens_of_another_engine_weigh_as_their_importance_says() -> None:
+def test_tokens_from_another_engine_are_weighted_by_their_importance_weights() -> None:
     batch = make_batch("behaviour_logprobs", "advantages", "weights")
     loss, _ = compute_term("policy", batch, PolicySettings(clip_range=None), logprobs=scatter_values(NEW, batch))
     advantages, weights = (torch.cat([torch.tensor(row) for row in ROWS[name]]) for name in ("advantages", "weights"))
     assert float(loss) == pytest.approx(-float((weights * (NEW - OLD).exp() * advantages).sum()), rel=1e-6)
 
 
-def test_an_importance_weight_is_the_trainers_probability_over_the_samplers_and_capped() -> None:
+def test_an_importance_weight_is_the_capped_ratio_of_trainer_to_sampler_probability() -> None:
     tokens = {
         "behaviour_logprobs": [torch.tensor([-1.0, -2.0, -0.5]), torch.tensor([-1.0, -1.0])],
         "sampled_logprobs": [torch.tensor([-1.5, -1.0, -0.5]), torch.tensor([-3.0, -1.25])],
@@ -68,7 +68,7 @@ def test_an_importance_weight_is_the_trainers_probability_over_the_samplers_and_
     assert "weights" not in loss_inputs(experience, ppo.Settings())
 
 
-def test_the_distance_to_the_rounds_start_is_that_of_its_own_samples() -> None:
+def test_approx_kl_is_estimated_on_the_samples_of_the_round() -> None:
     """The metric is the k3 estimator r - 1 - log r, where r is the ratio of current to sampling probability."""
     batch = make_batch("behaviour_logprobs", "advantages")
     _, metrics = compute_term("policy", batch, PolicySettings(), logprobs=scatter_values(NEW, batch))
@@ -89,7 +89,7 @@ def test_entropy_is_a_bonus() -> None:
 @pytest.mark.parametrize(
     ("mode", "total"), [("token-mean", -5.0), ("seq-mean-token-mean", -2.0), ("seq-mean-token-sum-norm", -5 / 8)]
 )
-def test_a_sum_is_over_responses_alone(mode: Any, total: float) -> None:
+def test_aggregation_only_includes_response_tokens(mode: Any, total: float) -> None:
     batch = make_batch("behaviour_logprobs", "advantages")
     settings = grpo.Settings(num_samples=2, loss_agg_mode=mode, entropy_coef=1.0)
     zero_filled, nine_filled = (
@@ -99,7 +99,7 @@ def test_a_sum_is_over_responses_alone(mode: Any, total: float) -> None:
     assert float(zero_filled) == float(nine_filled) == pytest.approx(total)
 
 
-def test_the_values_loss_is_over_responses_alone() -> None:
+def test_the_value_loss_only_includes_response_tokens() -> None:
     """The loss is half the larger of two squared errors: unclipped, and clipped to within 0.2 of the old value."""
     batch = make_batch("behaviour_logprobs", "advantages", "values", "returns")
     values = torch.tensor([0.6, 2.0, 0.1, 1.0, 1.5])

@@ -11,9 +11,8 @@ from typing import Any
 import pytest
 import torch
 from safetensors.torch import load_file
-from tests.end_to_end.rows import LABELLED, PAIRS, ROWS, SCRATCH, settings
-from tests.numerics import compute_with
-from tests.tiny import gradients, models, relative_error, scatter
+from tests.end_to_end.rows import LABELLED, PAIRS, ROWS, SCRATCH, build_run_settings
+from tests.tiny import build_tiny_models, collect_gradients, randomize_weights, relative_error
 
 import fairlead
 from fairlead.algorithms import bco, dpo, kto, reward, sft
@@ -40,9 +39,10 @@ LOSSES: dict[str, Any] = {
 
 
 def make_models(dtype: torch.dtype = torch.float64) -> Models:
-    return models(("policy", "reference"), dtype=dtype, architecture="opt")
+    return build_tiny_models(("policy", "reference"), dtype=dtype, architecture="opt")
 
 
+@pytest.mark.sample("wpo-True-2")
 @pytest.mark.parametrize("parts", [2, 4])
 @pytest.mark.parametrize("packed", [True, False])
 @pytest.mark.parametrize("name", LOSSES)
@@ -53,7 +53,7 @@ def test_a_batch_coupled_loss_has_the_same_gradient_for_any_micro_batch_split(
         model = make_models()
         plain = preference_batch(TREES, packed=True, pad_id=0)
         ref_logprobs = list(measure(model, iter([plain]), TREES))
-        scatter(model, 0.05)
+        randomize_weights(model, 0.05)
         batches = [
             preference_batch(
                 [TREES[i] for i in group],
@@ -64,7 +64,7 @@ def test_a_batch_coupled_loss_has_the_same_gradient_for_any_micro_batch_split(
             for group in groups
         ]
         metrics = backward(model, LOSSES[name], batches)
-        return gradients(model), metrics
+        return collect_gradients(model), metrics
 
     expected, whole = run([[0, 1, 2, 3]], True)
     actual, split = run([[0, 1, 2, 3][i::parts] for i in range(parts)], packed)
@@ -84,7 +84,7 @@ def test_the_reference_point_is_computed_over_the_whole_step(algorithm: Any, par
         ref_logprobs, mismatched_logprobs = (
             list(measure(model, iter([token_batch(each, packed=True, pad_id=0)]), each)) for each in (trees, others)
         )
-        scatter(model, 0.05)
+        randomize_weights(model, 0.05)
 
         def batch(group: list[int], rows: list[Tree], logps: list[list[torch.Tensor]], other: Any = None) -> Any:
             return labelled_batch(
@@ -98,7 +98,7 @@ def test_the_reference_point_is_computed_over_the_whole_step(algorithm: Any, par
 
         batches = [batch(group, trees, ref_logprobs, batch(group, others, mismatched_logprobs)) for group in groups]
         metrics = backward(model, algorithm.passes(algorithm.Settings()), batches)
-        return gradients(model), metrics
+        return collect_gradients(model), metrics
 
     expected, whole = run([[0, 1, 2, 3]])
     actual, split = run([[0, 1, 2, 3][i::parts] for i in range(parts)])
@@ -108,10 +108,10 @@ def test_the_reference_point_is_computed_over_the_whole_step(algorithm: Any, par
 
 def test_rankings_of_two_give_the_same_loss_and_gradient_as_pairs() -> None:
     def run(batches: list[Any], passes: Any) -> tuple[Any, float]:
-        model = models(("reward",), dtype=torch.float64, architecture="opt")
-        scatter(model, 0.05)
+        model = build_tiny_models(("reward",), dtype=torch.float64, architecture="opt")
+        randomize_weights(model, 0.05)
         loss = backward(model, passes, batches)["loss"]
-        return gradients(model), loss
+        return collect_gradients(model), loss
 
     pairs = preference_batch(TREES, packed=True, pad_id=0)
     expected, loss = run([pairs], reward.passes(reward.Settings()))
@@ -139,7 +139,7 @@ def test_extra_outputs_match_the_logits_of_the_model() -> None:
 
 
 def test_neftune_noise_is_bounded_and_disabled_in_eval_mode() -> None:
-    model = models(("policy",))
+    model = build_tiny_models(("policy",))
     batch = token_batch([Tree((5, 6), ((7, 8, 1),)), Tree((9,), ((4, 1),))], packed=True, pad_id=0)
     plain = model.causal.get_input_embeddings()(batch.input_ids)
     model.embedding_noise = 5.0
@@ -165,12 +165,14 @@ def test_neftune_noise_is_bounded_and_disabled_in_eval_mode() -> None:
 def test_data_with_only_one_label_is_rejected(tmp_path: Path) -> None:
     rows = [row for row in LABELLED if row["label"]]
     with pytest.raises(DataError, match=r"all \d+ responses are labelled good: both labels are needed"):
-        fairlead.train({"algorithm": "kto"}, settings("kto", tmp_path, **{"model.scratch": SCRATCH}), data=rows)
+        fairlead.train(
+            {"algorithm": "kto"}, build_run_settings("kto", tmp_path, **{"model.scratch": SCRATCH}), data=rows
+        )
 
 
 def test_the_batch_kl_needs_two_prompts(tmp_path: Path) -> None:
     rows = [{**row, "prompt": "why?"} for row in LABELLED]
-    overrides = settings("kto", tmp_path, **{"model.scratch": SCRATCH, "data.eval_fraction": 0})
+    overrides = build_run_settings("kto", tmp_path, **{"model.scratch": SCRATCH, "data.eval_fraction": 0})
     with pytest.raises(DataError, match="all prompts are the same"):
         fairlead.train({"algorithm": "kto"}, overrides, data=rows)
 
@@ -181,29 +183,35 @@ def test_tied_rankings_are_counted_and_regression_requires_scores(tmp_path: Path
         for topic, scores in (("one", [2, 2, 1]), ("two", [1, 1, 1]), ("three", [3, 2, 1]), ("four", [3, 1, 1]))
     ]
     more = {"model.scratch": SCRATCH, "data.eval_fraction": 0, "reward.rankings": True}
-    run = fairlead.train({"algorithm": "reward"}, settings("reward", tmp_path, **more), data=rows)
+    run = fairlead.train({"algorithm": "reward"}, build_run_settings("reward", tmp_path, **more), data=rows)
     counts = json.loads((run.path / "manifest.json").read_text())["data"]["train"]
     assert (counts["kept"], counts["dropped"]) == (3, {"tie": 1})
     more = {**more, "reward.loss": "regression", "run.name": "other"}
     with pytest.raises(DataError, match=r"have no scores, which reward\.loss=regression needs"):
-        fairlead.train({"algorithm": "reward"}, settings("reward", tmp_path, **more), data=PAIRS)
+        fairlead.train({"algorithm": "reward"}, build_run_settings("reward", tmp_path, **more), data=PAIRS)
 
 
 # --- the reference on disk -------------------------------------------------------------------------------------------
 
 
-def test_reference_log_probabilities_are_kept_and_read_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reference_log_probabilities_are_cached_and_reused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reference, "SHARD_SIZE", 10)
-    base = fairlead.train({"algorithm": "pretrain"}, settings("pretrain", tmp_path, **{"model.scratch": SCRATCH}),
-                          data=ROWS["pretrain"]).path  # fmt: skip
+    base = fairlead.train(
+        {"algorithm": "pretrain"},
+        build_run_settings("pretrain", tmp_path, **{"model.scratch": SCRATCH}),
+        data=ROWS["pretrain"],
+    ).path
     more: dict[str, Any] = {"model.path": str(base), "data.cache": str(tmp_path / "cache"), "data.template": "auto"}
 
     def run(name: str, **others: Any) -> tuple[bytes, int]:
         measured: list[int] = []
         original = reference.measure
         monkeypatch.setattr(reference, "measure", lambda *args: measured.append(1) or original(*args))
-        result = fairlead.train({"algorithm": "dpo"}, settings("dpo", tmp_path, **more, **others, **{"run.name": name}),
-                              data=ROWS["dpo"])  # fmt: skip
+        result = fairlead.train(
+            {"algorithm": "dpo"},
+            build_run_settings("dpo", tmp_path, **more, **others, **{"run.name": name}),
+            data=ROWS["dpo"],
+        )
         monkeypatch.setattr(reference, "measure", original)
         return (result.path / "model" / "model.safetensors").read_bytes(), len(measured)
 
@@ -218,7 +226,7 @@ def test_reference_log_probabilities_are_kept_and_read_again(tmp_path: Path, mon
     damaged.write_bytes(damaged.read_bytes()[:-3])
     assert run("damaged")[1] + run("float64 again", **{"model.dtype": "float64"})[1] == 1
     with monkeypatch.context() as patch:
-        compute_with(patch, shared_prefixes=False)
+        patch.setattr(reference, "__version__", "99.0")
         assert run("other last bits")[1] == shards
     assert run("rounded", **{"model.matmul_precision": "high"})[1] == shards
     for folder in folders:
@@ -228,6 +236,7 @@ def test_reference_log_probabilities_are_kept_and_read_again(tmp_path: Path, mon
         run("other")
 
 
+@pytest.mark.sample("kto-2")
 @pytest.mark.parametrize(("algorithm", "per_row"), [("dpo", 1), ("kto", 2)])
 def test_the_reference_is_only_computed_for_the_rows_that_are_trained_on(
     algorithm: str, per_row: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -236,17 +245,20 @@ def test_the_reference_is_only_computed_for_the_rows_that_are_trained_on(
     measured: list[int] = []
     original = reference.measure
     monkeypatch.setattr(reference, "measure", lambda *args: measured.append(len(args[2])) or original(*args))
-    base = fairlead.train({"algorithm": "pretrain"}, settings("pretrain", tmp_path, **{"model.scratch": SCRATCH}),
-                          data=ROWS["pretrain"]).path  # fmt: skip
+    base = fairlead.train(
+        {"algorithm": "pretrain"},
+        build_run_settings("pretrain", tmp_path, **{"model.scratch": SCRATCH}),
+        data=ROWS["pretrain"],
+    ).path
     more = {"model.path": str(base), "train.steps": 2, "train.batch_size": 3, "data.eval_fraction": 0}
-    fairlead.train({"algorithm": algorithm}, settings(algorithm, tmp_path, **more), data=ROWS[algorithm])
+    fairlead.train({"algorithm": algorithm}, build_run_settings(algorithm, tmp_path, **more), data=ROWS[algorithm])
     assert len(ROWS[algorithm]) > 6
     assert sum(measured) == 6 * per_row
 
 
 def test_an_unknown_loss_raises_an_error_that_names_it(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"dpo\.loss|dpo.*unknown loss 'sigmiod'"):
-        fairlead.train({"algorithm": "dpo"}, settings("dpo", tmp_path, **{"dpo.loss": "sigmiod"}), data=PAIRS)
+        fairlead.train({"algorithm": "dpo"}, build_run_settings("dpo", tmp_path, **{"dpo.loss": "sigmiod"}), data=PAIRS)
 
 
 def test_dft_gives_unlikely_tokens_a_smaller_gradient() -> None:
@@ -264,9 +276,10 @@ def test_dft_gives_unlikely_tokens_a_smaller_gradient() -> None:
 # --- reference synchronization ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.sample("1.0-False")
 @pytest.mark.parametrize("lora", [False, True])
 @pytest.mark.parametrize("mix", [1.0, 0.25])
-def test_a_moving_reference_is_the_policy_after_each_move_and_survives_a_stop(
+def test_a_synced_reference_follows_the_policy_and_is_restored_on_resume(
     mix: float, lora: bool, tmp_path: Path
 ) -> None:
     more: dict[str, Any] = {
@@ -276,12 +289,15 @@ def test_a_moving_reference_is_the_policy_after_each_move_and_survives_a_stop(
         "train.save_every": 1,
     }
     more |= {"train.keep_checkpoints": 9, "data.template": "auto"}
-    base = fairlead.train({"algorithm": "pretrain"}, settings("pretrain", tmp_path, **{"model.scratch": SCRATCH}),
-                          data=ROWS["pretrain"]).path  # fmt: skip
+    base = fairlead.train(
+        {"algorithm": "pretrain"},
+        build_run_settings("pretrain", tmp_path, **{"model.scratch": SCRATCH}),
+        data=ROWS["pretrain"],
+    ).path
     more |= {"model.path": str(base), **({"model.adapter": {"rank": 2}} if lora else {})}
 
     def run() -> Path:
-        return fairlead.train({"algorithm": "dpo"}, settings("dpo", tmp_path, **more), data=ROWS["dpo"]).path
+        return fairlead.train({"algorithm": "dpo"}, build_run_settings("dpo", tmp_path, **more), data=ROWS["dpo"]).path
 
     if lora and mix < 1:
         with pytest.raises(ConfigError, match="which LoRA adapters do not support"):

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 import torch
-from tests.tiny import gradients, models, relative_error
+from tests.tiny import build_tiny_models, collect_gradients, relative_error
 
 from fairlead.algorithms import raft, sft
 from fairlead.algorithms.settings.online import AdaptiveKL
@@ -35,7 +35,7 @@ def _select(experience: Experience, **settings: Any) -> list[bool]:
     return keep.tolist()
 
 
-def test_local_keeps_the_best_of_each_prompt_the_first_of_equals() -> None:
+def test_local_keeps_the_best_response_per_prompt_and_the_first_on_a_tie() -> None:
     experience = _make_experience([[0.1, 0.9, 0.3], [2.0, 2.0, -1.0]])
     assert _select(experience) == [False, True, False, True, False, False]
     assert _select(experience, keep=2) == [False, True, True, True, True, False]
@@ -54,7 +54,7 @@ def test_a_constant_added_to_the_reward_changes_nothing() -> None:
         assert _select(_make_experience(scores), **settings) == _select(_make_experience(shifted), **settings)
 
 
-def test_responses_are_ranked_by_the_score_less_the_price_of_the_kl() -> None:
+def test_responses_are_ranked_by_the_score_minus_the_kl_penalty() -> None:
     policy = [torch.tensor([-1.0, -1.0]), torch.tensor([-1.0, -1.0])]
     tokens = {
         "behaviour_logprobs": policy,
@@ -114,11 +114,11 @@ def test_one_sample_per_prompt_equals_sft_on_the_samples() -> None:
     experience = _make_experience([[0.1], [0.9], [-3.0]])
     trees = [Tree(tree.prompt, (tree.responses[0] + (9, 8),)) for tree in experience.trees]
     assert _select(experience) == [True, True, True]
-    raft_model, sft_model = models(("policy",)), models(("policy",))
+    raft_model, sft_model = build_tiny_models(("policy",)), build_tiny_models(("policy",))
     batch = raft.collate(trees, {}, packed=True, pad_id=0)
     backward(raft_model, raft.passes(raft.Settings()), [batch])
     backward(sft_model, sft.passes(sft.Settings()), [token_batch(trees, packed=True, pad_id=0)])
-    assert relative_error(gradients(raft_model), gradients(sft_model)) < 1e-6
+    assert relative_error(collect_gradients(raft_model), collect_gradients(sft_model)) < 1e-6
 
 
 @pytest.mark.parametrize(
@@ -132,7 +132,7 @@ def test_one_sample_per_prompt_equals_sft_on_the_samples() -> None:
         ({"adaptive_kl": {}}, "kl_coef, which must start above 0"),
     ],
 )
-def test_what_does_not_go_together_is_refused(kwargs: dict[str, Any], message: str) -> None:
+def test_incompatible_settings_are_rejected(kwargs: dict[str, Any], message: str) -> None:
     with pytest.raises(ValueError, match=message):
         raft.Settings(**kwargs)
     assert raft.Settings(adaptive_kl=AdaptiveKL(), kl_coef=0.1).adaptive_kl == AdaptiveKL()

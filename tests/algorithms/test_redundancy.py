@@ -2,9 +2,9 @@
 
 import pytest
 import torch
-from tests.numerics import compute_with
 from tests.tiny import relative_error
 
+from fairlead.algorithms.shared.online import sampling
 from fairlead.algorithms.shared.online.redundancy import remove_redundant
 from fairlead.conformance.case import prompts
 from fairlead.conformance.staged import assemble_run
@@ -30,6 +30,7 @@ def take_second_step(folder, algorithm, options):
     return sum(batch.num_sequences for batch in batches), total_counts(batches), run.gradients(batches)
 
 
+@pytest.mark.sample("grpo-options0-True")
 @pytest.mark.parametrize(
     ("algorithm", "options", "is_reduced"),
     [
@@ -43,7 +44,7 @@ def take_second_step(folder, algorithm, options):
 )
 def test_the_gradient_equals_the_gradient_over_all_responses(algorithm, options, is_reduced, tmp_path, monkeypatch):
     num_trained, counts, gradients = take_second_step(tmp_path / "fast", algorithm, options)
-    compute_with(monkeypatch, fast_rollouts=False)
+    monkeypatch.setattr(sampling, "_depends_only_on_surrogate", lambda _: False)
     num_all, expected_counts, expected = take_second_step(tmp_path / "plain", algorithm, options)
     assert num_all == 32 and (num_trained < 28 if is_reduced else num_trained == 32)
     assert counts == expected_counts

@@ -7,7 +7,7 @@ from contextlib import nullcontext
 import pytest
 import torch
 from tests.evaluation.conftest import PROMPTS, runs, settings  # noqa: F401
-from tests.ranks import on_ranks
+from tests.ranks import run_on_ranks
 
 from fairlead.algorithms.shared.online import components as online_components
 from fairlead.algorithms.shared.online import reward_check
@@ -95,6 +95,7 @@ def test_a_failing_check_does_not_end_the_run_or_shrink_its_batches(train_online
     assert [entry.sizes for entry in limits] == [{}]
 
 
+@pytest.mark.sample("2.0-4")
 @pytest.mark.parametrize(("seconds_per_pair", "num_pairs"), [(2.0, 4), (30.0, 1)])
 def test_a_slow_reward_is_probed_on_fewer_responses_or_not_at_all(
     seconds_per_pair, num_pairs, train_online, monkeypatch
@@ -146,6 +147,6 @@ def test_only_the_main_rank_probes(train_online, monkeypatch, tmp_path):
         return len(calls)
 
     patch_reward_model(monkeypatch, ends_with_hash)
-    on_main, on_other = on_ranks(2, tmp_path / "ranks", count_probed_pairs)
+    on_main, on_other = run_on_ranks(2, tmp_path / "ranks", count_probed_pairs)
     assert on_main >= 4 and on_other == 0
     assert (tmp_path / "run" / "train.log").read_text("utf-8").count(WARNING) == 1

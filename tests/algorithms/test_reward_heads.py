@@ -13,8 +13,8 @@ from typing import Any, ClassVar
 import pytest
 import torch
 from pydantic import ValidationError
-from tests.end_to_end.rows import FAULTS, PAIRS, SCRATCH, TOPICS, settings
-from tests.tiny import gradients, models, relative_error, scatter
+from tests.end_to_end.rows import FAULTS, PAIRS, SCRATCH, TOPICS, build_run_settings
+from tests.tiny import build_tiny_models, collect_gradients, randomize_weights, relative_error
 from torch import Tensor
 
 import fairlead
@@ -83,13 +83,13 @@ CASES: dict[str, tuple[str, dict[str, Any]]] = {
 def run_step(case: str, groups: Sequence[Sequence[int]], *, packed: bool = True) -> tuple[dict[str, Tensor], Any]:
     kind, kwargs = CASES[case]
     config = reward.Settings(**kwargs)
-    model = models(("reward",), dtype=torch.float64, architecture="opt", reward_heads=config.reward_heads)
-    scatter(model, 0.05)
+    model = build_tiny_models(("reward",), dtype=torch.float64, architecture="opt", reward_heads=config.reward_heads)
+    randomize_weights(model, 0.05)
     batches = [make_batch(group, "attributes" if kind == "one" else kind, packed=packed) for group in groups]
     if kind == "one":  # Keep only the first attribute.
         batches = [_keep_first_attribute(batch) for batch in batches]
     metrics = backward(model, reward.passes(config), batches)
-    return gradients(model), metrics
+    return collect_gradients(model), metrics
 
 
 def _keep_first_attribute(batch: PreferenceBatch) -> PreferenceBatch:
@@ -98,10 +98,11 @@ def _keep_first_attribute(batch: PreferenceBatch) -> PreferenceBatch:
     return replace(batch, attributes=first, counts={**batch.counts, "attribute_rating": float((~first.isnan()).sum())})
 
 
+@pytest.mark.sample("ratings-[[0, 2, 3], [1]]-False", "pairs by attribute-[[0, 1], [2, 3]]-True")
 @pytest.mark.parametrize("packed", [True, False])
 @pytest.mark.parametrize("groups", [[[0, 1], [2, 3]], [[2], [0], [3], [1]], [[0, 2, 3], [1]]], ids=str)
 @pytest.mark.parametrize("case", CASES)
-def test_every_heads_gradient_is_the_same_however_a_step_is_split(
+def test_the_gradient_of_every_head_is_the_same_for_any_micro_batch_split(
     case: str, groups: list[list[int]], packed: bool
 ) -> None:
     expected, whole = run_step(case, [[0, 1, 2, 3]])
@@ -112,20 +113,20 @@ def test_every_heads_gradient_is_the_same_however_a_step_is_split(
     assert split == pytest.approx(whole, abs=1e-12)
 
 
-def test_a_members_gradient_is_that_of_one_head_on_its_bootstrap() -> None:
+def test_a_member_has_the_gradient_of_a_single_head_on_its_bootstrap_sample() -> None:
     trees = [Tree(tree.prompt, tree.responses[:2]) for tree in TREES]
     plain, ensemble = (
         reward.Settings(center_rewards_coefficient=0.0),
         reward.Settings(ensemble_size=3, center_rewards_coefficient=0.0),
     )
-    model = models(("reward",), dtype=torch.float64, architecture="opt", reward_heads=ensemble.reward_heads)
-    scatter(model, 0.05)
+    model = build_tiny_models(("reward",), dtype=torch.float64, architecture="opt", reward_heads=ensemble.reward_heads)
+    randomize_weights(model, 0.05)
     backward(model, reward.passes(ensemble), [make_batch(range(4), "pairs")])
     head = model.heads["reward"].get_parameter("linear.weight")
     assert head.grad is not None
     for k in range(3):
-        single = models(("reward",), dtype=torch.float64, architecture="opt")
-        scatter(single, 0.05)
+        single = build_tiny_models(("reward",), dtype=torch.float64, architecture="opt")
+        randomize_weights(single, 0.05)
         with torch.no_grad():
             for name, parameter in single.trainable.items():
                 own = model.trainable[name]
@@ -162,7 +163,7 @@ class StubModel:
         return Outputs(head_scores=self.scores, scores=self.scores.mean(1))
 
 
-def test_the_loss_and_the_metrics_of_an_ensemble_by_hand() -> None:
+def test_the_ensemble_loss_and_metrics_match_a_hand_computation() -> None:
     pairs = [Tree((5,), ((6, 1), (7, 1))), Tree((8,), ((9, 1), (6, 1)))]
     batch = replace(preference_batch(pairs, packed=True, pad_id=0), times=torch.tensor([[2.0, 0.0], [1.0, 1.0]]))
     model: Any = StubModel([[1.0, -1.0], [0.0, 2.0], [3.0, 0.5], [1.0, 0.0]])
@@ -189,7 +190,7 @@ SCORES = [[1.0, 0.0], [0.5, 1.0], [0.0, 3.0], [2.0, -1.0], [0.0, 0.0]]
 JUDGEMENTS = [[[4.0, 0.0], [3.0, NAN], [3.0, 2.0]], [[NAN, 1.0], [2.0, 5.0]]]
 
 
-def test_each_attribute_learns_from_its_own_pairs_by_hand() -> None:
+def test_each_attribute_is_trained_on_its_own_pairs() -> None:
     model: Any = StubModel(SCORES)
     config = reward.Settings(attributes=("kind", "right"), margin_coef=0.5, center_rewards_coefficient=0.0)
     batch = make_rated_batch(JUDGEMENTS, [[0, 1, 2], [0, 1]])
@@ -320,7 +321,7 @@ RATED_ROWS = [
 
 
 def train(folder: Path, rows: list[dict[str, Any]], **more: Any) -> Any:
-    overrides = settings("reward", folder, **{"model.scratch": SCRATCH, **more})
+    overrides = build_run_settings("reward", folder, **{"model.scratch": SCRATCH, **more})
     return fairlead.train({"algorithm": "reward"}, overrides, data=rows)
 
 
@@ -333,7 +334,7 @@ def test_a_missing_attribute_is_reported_with_the_available_ones(tmp_path: Path)
         train(tmp_path, PAIRS, **{"reward.attributes": ["kind"]})
 
 
-def test_equal_scores_of_a_ranking_share_a_place(tmp_path: Path) -> None:
+def test_equal_scores_in_a_ranking_share_a_rank(tmp_path: Path) -> None:
     row = {"prompt": "a b", "responses": ["a", "b", "a b", "b b"], "scores": [3, 2, 2, 1]}
     overrides = {"reward.rankings": True, "train.steps": 1, "train.batch_size": 1, "data.eval_fraction": 0}
     run = assemble_run(Task("ab", 3, ("a b",)), "reward", overrides, [row, row], tmp_path)

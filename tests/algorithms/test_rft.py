@@ -50,7 +50,7 @@ def _select(folder: Path, *rounds: Experience, **settings: Any) -> list[dict[tup
     return passes
 
 
-def test_the_percentile_rises_from_pass_to_pass_by_equal_steps(tmp_path: Path) -> None:
+def test_the_percentile_rises_linearly_across_passes(tmp_path: Path) -> None:
     """The 0.7 quantile of 0..9 is 6.3.
 
     Each pass moves a quarter of the way to 0.95, giving 6.8625, 7.425 and 7.9875.
@@ -72,7 +72,7 @@ def test_with_discrete_rewards_the_lowest_scores_are_dropped_and_the_highest_are
     assert kept == {(6,): [23], (7,): [20, 21, 22, 23]}
 
 
-def test_a_response_that_scores_the_threshold_itself_is_learned(tmp_path: Path) -> None:
+def test_a_response_exactly_at_the_threshold_is_kept(tmp_path: Path) -> None:
     """The 0.75 quantile of 0..4 is 3. The other prompts ensure that it is not the highest threshold."""
     by_prompt = {(5,): [0.0, 1.0, 2.0, 3.0, 4.0], (6,): [-9.0] * 5, (7,): [9.0] * 5}
     scores = {prompt: dict(zip(range(20, 25), values, strict=True)) for prompt, values in by_prompt.items()}

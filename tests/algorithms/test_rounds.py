@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 import torch
-from tests.numerics import compute_with
 from torch import Tensor
 
+from fairlead.algorithms.shared.online import sampling
 from fairlead.conformance.case import prompts
 from fairlead.conformance.staged import AssembledRun, assemble_run
 from fairlead.conformance.tasks import Task
@@ -60,8 +60,8 @@ def find_prompt(batch: Any, first: int) -> str:
 
 
 @pytest.mark.parametrize("packing", ["best-fit", "none"])
-def test_each_response_bears_the_advantage_that_its_text_and_prompt_earn(packing, tmp_path, monkeypatch):
-    compute_with(monkeypatch, fast_rollouts=False)  # Otherwise duplicates are merged; see test_redundancy.py.
+def test_each_response_gets_the_advantage_of_its_own_prompt_and_text(packing, tmp_path, monkeypatch):
+    monkeypatch.setattr(sampling, "_depends_only_on_surrogate", lambda _: False)  # Keep duplicate responses.
     run = start_run(tmp_path, packing=packing)
     steps, seen = run.steps(), 0
     for _ in range(4):
@@ -80,7 +80,7 @@ def test_each_response_bears_the_advantage_that_its_text_and_prompt_earn(packing
     assert seen == 8 * SAMPLES
 
 
-def test_the_kl_controller_moves_once_a_round_and_from_its_beginning(tmp_path: Path) -> None:
+def test_the_kl_controller_updates_once_per_round_from_the_initial_kl(tmp_path: Path) -> None:
     """The update follows Ziegler et al. 2019, section 2.2, with the 8 responses of a round."""
     run = start_run(tmp_path, "ppo", adaptive_kl={"target": 0.5, "horizon": 100.0})
     coefficients, next_coef = list[float](), 0.0
@@ -98,7 +98,7 @@ def test_the_kl_controller_moves_once_a_round_and_from_its_beginning(tmp_path: P
 
 
 @pytest.mark.parametrize(("approx_kl", "expected"), [(0.009, 0), (0.011, 1)])
-def test_a_step_beyond_the_target_kl_ends_its_round(approx_kl: float, expected: int, tmp_path: Path) -> None:
+def test_a_step_above_the_target_kl_ends_its_round(approx_kl: float, expected: int, tmp_path: Path) -> None:
     run = start_run(tmp_path, "ppo", target_kl=0.01)
     steps = run.steps()
     next(steps)
@@ -109,7 +109,7 @@ def test_a_step_beyond_the_target_kl_ends_its_round(approx_kl: float, expected: 
     assert metrics.get("policy/round_ended_early", 0.0) == expected
 
 
-def test_a_resumed_round_goes_on_where_it_stood(tmp_path: Path) -> None:
+def test_a_resumed_round_continues_from_the_saved_position(tmp_path: Path) -> None:
     uninterrupted = start_run(tmp_path / "whole")
     steps, states, expected = uninterrupted.steps(), list[dict[str, Any]](), list[Any]()
     for _ in range(3):
@@ -124,7 +124,7 @@ def test_a_resumed_round_goes_on_where_it_stood(tmp_path: Path) -> None:
     assert not torch.equal(batch.input_ids, expected[0][0].input_ids)
 
 
-def test_a_round_that_is_not_the_checkpoints_is_refused(tmp_path: Path) -> None:
+def test_rollouts_that_do_not_match_the_checkpoint_are_rejected(tmp_path: Path) -> None:
     run = start_run(tmp_path)
     next(run.steps())
     run.source.after_step(ON_POLICY_METRICS)
@@ -134,7 +134,7 @@ def test_a_round_that_is_not_the_checkpoints_is_refused(tmp_path: Path) -> None:
         next(resumed.steps())
 
 
-def test_no_advantage_counts_in_the_steps_of_the_values_warm_up(tmp_path: Path) -> None:
+def test_advantages_are_zero_during_value_warm_up(tmp_path: Path) -> None:
     run = start_run(tmp_path, "ppo", value={"warm_up_steps": 2})
     steps, are_zero = run.steps(), list[bool]()
     for _ in range(4):
@@ -145,7 +145,7 @@ def test_no_advantage_counts_in_the_steps_of_the_values_warm_up(tmp_path: Path) 
     assert are_zero == [True, True, False, False]
 
 
-def test_the_last_round_ends_with_its_steps_where_it_learns_less_than_was_planned(tmp_path: Path) -> None:
+def test_the_last_round_has_fewer_steps_when_responses_are_dropped(tmp_path: Path) -> None:
     """The 8 prompts would fill 4 minibatches, but prompts whose only response is truncated are dropped."""
     run = start_run(tmp_path, "reinforce", steps=None, drop_responses=["truncated"])
     assert run.source.num_steps == 4

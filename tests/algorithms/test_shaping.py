@@ -49,7 +49,7 @@ def test_the_kl_penalty_uses_the_requested_estimator(estimator: Any, rewards: li
     assert shaped.metrics["objective/kl"] == pytest.approx(0.75)  # The logged metric always uses k1.
 
 
-def test_a_dense_reward_stands_at_its_tokens() -> None:
+def test_a_dense_reward_is_assigned_to_its_tokens() -> None:
     dense = [torch.tensor([0.5, 0.5, 1.0]), torch.tensor([1.0, 0.0])]
     experience = _make_experience()
     experience.tokens["dense"] = dense
@@ -58,14 +58,14 @@ def test_a_dense_reward_stands_at_its_tokens() -> None:
     assert shaped.ragged(shaped.rewards)[1].tolist() == [1.0, -0.25]
 
 
-def test_moments_of_groups_are_those_of_all_numbers_together() -> None:
+def test_merged_moments_equal_the_moments_of_all_values() -> None:
     values = torch.randn(50, generator=torch.Generator().manual_seed(0), dtype=torch.float64) * 3 + 100
     moments = Moments() | values[:3] | values[3:40] | values[40:]
     assert moments.mean == pytest.approx(float(values.mean()), abs=1e-10)
     assert moments.deviation == pytest.approx(float(values.std()), abs=1e-10)
 
 
-def test_scores_are_scaled_by_the_rounds_so_far_and_then_clipped() -> None:
+def test_scores_are_scaled_by_the_running_std_and_then_clipped() -> None:
     shaper = Shaper(ppo.Settings(kl_coef=0.0, reward_scaling="running", reward_clip=2.0))
     first, second = torch.tensor([1.0, 3.0]), torch.tensor([11.0, 5.0])
     torch.testing.assert_close(shaper(_make_experience(scores=first)).scores, (first / first.std()).clamp(-2, 2))
@@ -91,7 +91,7 @@ def test_first_round_scaling_keeps_the_statistics_of_the_first_round() -> None:
         shaper.finish_round()
 
 
-def test_the_kl_coefficient_moves_once_a_round_by_zieglers_rule() -> None:
+def test_the_kl_coefficient_updates_once_per_round_by_zieglers_rule() -> None:
     """With target 0.5 and KL 0.75 over 2 responses, the error is clipped to 0.2, so the factor is 1 + 0.2 * 2 / 10."""
     shaper = Shaper(ppo.Settings(kl_coef=0.1, adaptive_kl={"target": 0.5, "horizon": 10}))  # pyright: ignore
     for expected in (0.1, 0.104, 0.10816):
@@ -112,13 +112,13 @@ def test_a_kl_below_the_target_lowers_the_coefficient() -> None:
     )
 
 
-def test_a_kl_that_is_a_loss_is_not_charged_in_the_reward_as_well() -> None:
+def test_a_kl_loss_is_not_also_subtracted_from_the_reward() -> None:
     shaped = Shaper(grpo.Settings(num_samples=2, use_kl_loss=True, kl_estimator="k3", kl_coef=0.5))(_make_experience())
     assert shaped.rewards.sum(1).tolist() == [2.0, 1.0]
     assert shaped.metrics["objective/kl"] == pytest.approx(0.75)
 
 
-def test_the_spread_of_the_rounds_so_far_survives_a_stop() -> None:
+def test_the_running_std_is_restored_on_resume() -> None:
     settings = ppo.Settings(kl_coef=0.0, reward_scaling="running")
     after = _make_experience(scores=torch.tensor([9.0, 4.0]))
     shaper, resumed = Shaper(settings), Shaper(settings)

@@ -18,9 +18,9 @@ from fairlead.types import Prompt, Sampling
 from tests.census.models import get_auto_class, save_checkpoint
 
 TOLERANCE = 1e-4
-ANSWERS = {"Which bird is small?": "The wren.", "Two and two?": "Four, of course.", "Sea?": "Grey.", "Hi": "Hello!"}
-DEMONSTRATIONS = [{"prompt": prompt, "response": response} for prompt, response in ANSWERS.items()]
-PAIRS = [{"prompt": prompt, "chosen": response, "rejected": "No."} for prompt, response in ANSWERS.items()]
+RESPONSES = {"Which bird is small?": "The wren.", "Two and two?": "Four, of course.", "Sea?": "Grey.", "Hi": "Hello!"}
+DEMONSTRATIONS = [{"prompt": prompt, "response": response} for prompt, response in RESPONSES.items()]
+PAIRS = [{"prompt": prompt, "chosen": response, "rejected": "No."} for prompt, response in RESPONSES.items()]
 CPU = torch.device("cpu")
 
 

@@ -35,6 +35,7 @@ def build_online_settings(algorithm, reward):
     return FAST | {f"{algorithm}.{name}": value for name, value in settings.items()}
 
 
+@pytest.mark.sample("lfm2")
 def test_dpo_continues_sft_and_merges(family_folder):
     run = train("dpo", family_folder / "sft", family_folder / "dpo", FAST).path
     assert read_fallbacks(run).keys() <= {"packing", "memory_trace"}
@@ -62,6 +63,7 @@ def compute_plain_score(folder, ids):
     return float(load_file(folder / "model.safetensors")["score.weight"] @ hidden)
 
 
+@pytest.mark.sample("lfm2")
 def test_a_merged_reward_model_can_be_fully_fine_tuned(family_folder):
     texts = [("Hi", "Hello!"), ("Which bird is small?", "No.")]
     merge(family_folder / "reward", family_folder / "reward-merged")
@@ -77,7 +79,8 @@ def test_a_merged_reward_model_can_be_fully_fine_tuned(family_folder):
         assert open_model(str(family_folder / name), device=CPU).score(texts) == pytest.approx(expected, abs=1e-4)
 
 
-@pytest.mark.parametrize("algorithm", ["grpo", pytest.param("raft", marks=pytest.mark.slow)])
+@pytest.mark.sample("lfm2-grpo")
+@pytest.mark.parametrize("algorithm", ["grpo", "raft"])
 def test_online_algorithms_sample_what_they_train_on(family_folder, algorithm):
     result = train(
         algorithm,

@@ -19,7 +19,7 @@ from multiprocessing.connection import Connection, wait
 from pathlib import Path
 from typing import Any
 
-from tests.chaos.left import differing, left_behind
+from tests.chaos.run_files import find_differing_files, read_run_files
 from tests.chaos.runs import build_settings, write_inputs
 from tests.chaos.watch import (
     IMPORT_PHASE,
@@ -140,7 +140,7 @@ def kill_and_resume(
     start_time, tally = time.monotonic(), Tally(algorithm)
     write_inputs(folder / "whole", algorithm, base)
     start_run(algorithm, folder / "whole", None)
-    expected = left_behind(folder / "whole" / "runs" / algorithm)
+    expected = read_run_files(folder / "whole" / "runs" / algorithm)
     event_counts: dict[str, int] = json.loads((folder / "whole" / "events.json").read_text())
     events = {**event_counts, START_PHASE: MIN_START_EVENTS}
     kills = Counter(dict.fromkeys(events, 0))
@@ -157,7 +157,7 @@ def kill_and_resume(
             if not ended:
                 tally.restarts += 1
                 start_run(algorithm, run_folder, None)
-            differences = differing(expected, left_behind(run_folder / "runs" / algorithm))
+            differences = find_differing_files(expected, read_run_files(run_folder / "runs" / algorithm))
         except ChaosError as error:
             print(error, file=sys.stderr)
             differences = ["ended with an error"]

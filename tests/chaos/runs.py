@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from tests.end_to_end.rows import ONLINE, ROWS, SCRATCH, settings, write
+from tests.end_to_end.rows import ONLINE, ROWS, SCRATCH, build_run_settings, write_jsonl_rows
 
 ALGORITHMS = ("pretrain", "sft", "reward", "dpo", "ppo", "rloo", "raft", "online_dpo")
 COMMON: dict[str, Any] = {
@@ -48,12 +48,12 @@ def build_settings(algorithm: str) -> dict[str, Any]:
     """Return the settings by dotted key. All paths are relative to the run's working directory."""
     own = ALGORITHM_SETTINGS.get(algorithm, {"model.scratch": SCRATCH})
     reward = {f"{algorithm}.reward": "tests.end_to_end.rows:brevity"} if algorithm in ONLINE else {}
-    return settings(algorithm, Path(), **COMMON, **own, **reward) | {"run.directory": "runs"}
+    return build_run_settings(algorithm, Path(), **COMMON, **own, **reward) | {"run.directory": "runs"}
 
 
 def write_inputs(folder: Path, algorithm: str, base: Path) -> None:
     """Create the run's working directory and write its input files."""
     folder.mkdir(parents=True)
-    write(folder / "rows.jsonl", ROWS[algorithm])
-    write(folder / "text.jsonl", ROWS["pretrain"])
+    write_jsonl_rows(folder / "rows.jsonl", ROWS[algorithm])
+    write_jsonl_rows(folder / "text.jsonl", ROWS["pretrain"])
     (folder / "base").symlink_to(base, target_is_directory=True)

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 from tests.chaos.kills import kill_and_resume, train_base_model
-from tests.chaos.left import differing
+from tests.chaos.run_files import find_differing_files
 from tests.chaos.runs import ALGORITHMS
 from tests.end_to_end.rows import ONLINE
 
@@ -35,9 +35,8 @@ def base(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return train_base_model(tmp_path_factory.mktemp("base"))
 
 
-@pytest.mark.parametrize(
-    "algorithm", [pytest.param(name, marks=[] if name == "ppo" else [pytest.mark.slow]) for name in ALGORITHMS]
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("algorithm", ALGORITHMS)
 def test_killed_and_resumed_runs_match_an_uninterrupted_run_bit_for_bit(
     algorithm: str, base: Path, tmp_path: Path
 ) -> None:
@@ -57,4 +56,4 @@ def test_the_listed_algorithms_are_registered() -> None:
 
 
 def test_a_file_that_is_missing_added_or_changed_differs() -> None:
-    assert differing({"a": b"1", "b": b"2", "c": b"3"}, {"a": b"1", "b": b"0", "d": b"3"}) == ["b", "c", "d"]
+    assert find_differing_files({"a": b"1", "b": b"2", "c": b"3"}, {"a": b"1", "b": b"0", "d": b"3"}) == ["b", "c", "d"]

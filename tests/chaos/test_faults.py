@@ -20,7 +20,7 @@ import pytest
 import torch
 import yaml
 from tests.chaos.kills import start_run, train_base_model
-from tests.chaos.left import differing, left_behind
+from tests.chaos.run_files import find_differing_files, read_run_files
 from tests.chaos.runs import build_settings, write_inputs
 from tests.chaos.watch import KillPoint
 
@@ -44,7 +44,7 @@ def uninterrupted(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture
 def expected_files(uninterrupted: Path) -> dict[str, bytes]:
     """The files of the uninterrupted run."""
-    return left_behind(uninterrupted / "runs" / "raft")
+    return read_run_files(uninterrupted / "runs" / "raft")
 
 
 @pytest.fixture
@@ -76,6 +76,7 @@ def remount(workdir: Path) -> Iterator[Callable[[str], None]]:
     subprocess.run(["umount", "-l", target], check=True)
 
 
+@pytest.mark.slow
 def test_a_run_resumes_after_the_disk_fills_up_at_any_point(
     workdir: Path, remount: Callable[[str], None], expected_files: dict[str, bytes]
 ) -> None:
@@ -90,11 +91,12 @@ def test_a_run_resumes_after_the_disk_fills_up_at_any_point(
         except FairleadError as error:
             errors.append(str(error))
             assert "No space left" in errors[-1] and "hint: " in errors[-1]
-    assert differing(left_behind(workdir / "runs" / "raft"), expected_files) == []
+    assert find_differing_files(read_run_files(workdir / "runs" / "raft"), expected_files) == []
     failed_writes = {each.partition(":")[0] for each in errors}
     assert len(failed_writes) >= 3, failed_writes  # Samples, rounds, checkpoints or the model, depending on the sizes.
 
 
+@pytest.mark.slow
 def test_a_run_resumes_after_exceeding_the_file_size_limit(workdir: Path, expected_files: dict[str, bytes]) -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
     for limit in (1 << 12, 1 << 14, 1 << 15):  # File size limits in bytes. The weights take 34 kB.
@@ -105,9 +107,10 @@ def test_a_run_resumes_after_exceeding_the_file_size_limit(workdir: Path, expect
         finally:
             resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
     train()
-    assert differing(left_behind(workdir / "runs" / "raft"), expected_files) == []
+    assert find_differing_files(read_run_files(workdir / "runs" / "raft"), expected_files) == []
 
 
+@pytest.mark.slow
 def test_a_read_only_folder_is_reported_when_starting_and_when_resuming(
     workdir: Path, remount: Callable[[str], None], expected_files: dict[str, bytes]
 ) -> None:
@@ -121,22 +124,24 @@ def test_a_read_only_folder_is_reported_when_starting_and_when_resuming(
         train()
     remount("remount,rw")
     train()
-    assert differing(left_behind(workdir / "runs" / "raft"), expected_files) == []
+    assert find_differing_files(read_run_files(workdir / "runs" / "raft"), expected_files) == []
 
 
+@pytest.mark.slow
 def test_a_run_killed_before_its_first_step_is_not_evaluated_again(
     workdir: Path, expected_files: dict[str, bytes]
 ) -> None:
     assert start_run("raft", workdir, KillPoint("pruning", 1, None)) == "pruning"
     assert [path.name for path in (workdir / "runs" / "raft" / "checkpoints").iterdir()] == ["step-000000"]
     train()
-    assert differing(left_behind(workdir / "runs" / "raft"), expected_files) == []
+    assert find_differing_files(read_run_files(workdir / "runs" / "raft"), expected_files) == []
 
 
 def truncate_file(path: Path) -> None:
     os.truncate(path, path.stat().st_size // 2)
 
 
+@pytest.mark.slow
 def test_truncated_files_are_skipped_or_regenerated(
     workdir: Path, uninterrupted: Path, expected_files: dict[str, bytes], capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -158,9 +163,10 @@ def test_truncated_files_are_skipped_or_regenerated(
         f"{steps[-1]}/model.safetensors does not match its checksum; using the previous checkpoint"
         in capsys.readouterr().err
     )
-    assert differing(left_behind(run), expected_files) == []
+    assert find_differing_files(read_run_files(run), expected_files) == []
 
 
+@pytest.mark.slow
 def test_a_clock_that_jumps_changes_nothing(
     workdir: Path, expected_files: dict[str, bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -174,7 +180,7 @@ def test_a_clock_that_jumps_changes_nothing(
     with monkeypatch.context() as patch:
         patch.setattr(time, "time", jumping)
         train()
-    assert differing(left_behind(workdir / "runs" / "raft"), expected_files) == []
+    assert find_differing_files(read_run_files(workdir / "runs" / "raft"), expected_files) == []
     rows = [json.loads(line) for line in (workdir / "runs" / "raft" / "metrics.jsonl").read_text().splitlines()]
     seconds = [row["seconds"] for row in rows]
     assert seconds == sorted(seconds) and seconds[0] >= 0 and seconds[-1] < 3600
@@ -184,6 +190,7 @@ def test_a_clock_that_jumps_changes_nothing(
     assert [each.name for each in (path / "checkpoints").iterdir() if each.name != "step-000000"] == ["step-000006"]
 
 
+@pytest.mark.sample("15-143")
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, 143)])
 def test_a_signal_saves_a_checkpoint_at_the_next_step_and_sets_the_exit_code(
     workdir: Path, expected_files: dict[str, bytes], number: signal.Signals, code: int, monkeypatch: pytest.MonkeyPatch
@@ -214,14 +221,15 @@ def test_a_signal_saves_a_checkpoint_at_the_next_step_and_sets_the_exit_code(
     assert json.loads((run / "summary.json").read_text())["status"] == "interrupted"
     assert list(run.glob("checkpoints/step-00000[1-5]/manifest.json"))
     train()
-    assert differing(left_behind(run), expected_files) == []
+    assert find_differing_files(read_run_files(run), expected_files) == []
 
 
+@pytest.mark.slow
 def test_a_run_resumes_with_its_original_thread_count_and_reports_it(
     workdir: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     path, threads = train(threads=None), torch.get_num_threads()
-    before = left_behind(path)
+    before = read_run_files(path)
     assert json.loads((path / "manifest.json").read_text())["hardware"]["threads"] == threads
     torch.set_num_threads(threads + 1)
     try:
@@ -231,4 +239,4 @@ def test_a_run_resumes_with_its_original_thread_count_and_reports_it(
     assert f"was started with {threads} CPU threads and resumes with that number, not {threads + 1}" in (
         capsys.readouterr().err
     )
-    assert differing(left_behind(path), before) == []
+    assert find_differing_files(read_run_files(path), before) == []

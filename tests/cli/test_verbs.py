@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 import typer
 import yaml
-from tests.end_to_end.rows import ROWS, SCRATCH, settings, write
+from tests.end_to_end.rows import ROWS, SCRATCH, build_run_settings, write_jsonl_rows
 from tests.report.run_directories import write_run
 
 import fairlead
@@ -24,6 +24,8 @@ from fairlead.cli.samples import _parse_rewards
 from fairlead.config.files import read_mapping
 from fairlead.pipeline.spec import nest
 from fairlead.training import checkpoint
+
+pytestmark = pytest.mark.whole_runs
 
 VERBS = {
     "train",
@@ -55,6 +57,7 @@ VERBS = {
 Command = Callable[..., tuple[str, str]]
 
 
+@pytest.mark.slow
 def test_the_openmp_wait_policy_is_passive_unless_set() -> None:
     code = "from fairlead.cli import verbs; verbs.app = lambda: __import__('torch'); verbs.main()"
     for policy, expected in {"": "PASSIVE", "active": "ACTIVE"}.items():
@@ -82,8 +85,10 @@ def fairlead_command(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixt
 
 def write_recipe(folder: Path, algorithm: str = "sft", **more: Any) -> Path:
     """Write a recipe file and its data for a tiny run in ``folder/runs``."""
-    data = write(folder / f"{algorithm}.jsonl", ROWS[algorithm])
-    overrides = settings(algorithm, folder / "runs", **{"model.scratch": SCRATCH, "data.path": str(data), **more})
+    data = write_jsonl_rows(folder / f"{algorithm}.jsonl", ROWS[algorithm])
+    overrides = build_run_settings(
+        algorithm, folder / "runs", **{"model.scratch": SCRATCH, "data.path": str(data), **more}
+    )
     path = folder / f"{algorithm}.yaml"
     path.write_text(yaml.safe_dump(nest({"algorithm": algorithm, **overrides}), sort_keys=False), "utf-8")
     return path
@@ -134,6 +139,7 @@ def test_a_missing_extra_is_reported_before_any_work(module, command, tmp_path, 
     assert [path.name for path in tmp_path.iterdir()] == ["space.yaml"]
 
 
+@pytest.mark.slow
 def test_commands_that_need_no_model_do_not_import_torch(tmp_path: Path) -> None:
     """All commands run in one subprocess, which reports the first command that imports a heavy package."""
     file, space = write_recipe(tmp_path), tmp_path / "space.yaml"
@@ -169,6 +175,7 @@ for command in good + mistaken:
     assert process.returncode == 0, process.stderr
 
 
+@pytest.mark.slow
 def test_the_help_of_each_command_lists_its_options(fairlead_command: Command) -> None:
     for verb in VERBS:
         text, _ = fairlead_command(verb, "--help")
@@ -286,6 +293,7 @@ def test_resume_continues_a_run_from_its_folder_alone(
     assert steps == [0, 1, 2, 3, 4]
 
 
+@pytest.mark.slow
 def test_the_installed_command_imports_a_reward_from_the_working_directory(tmp_path: Path) -> None:
     (tmp_path / "my_reward.py").write_text("def score(outputs, **_):\n    return [1.5] * len(outputs)\n", "utf-8")
     file = write_recipe(tmp_path, "ppo", **{"ppo.reward": "my_reward:score", "train.steps": 1})
@@ -310,7 +318,7 @@ def test_prepare_turns_transcripts_into_records(
         ("same?", "yes", "yes"),
     ]
     rows = [{"chosen": transcript(q, good), "rejected": transcript(q, bad)} for q, good, bad in pairs]
-    write(tmp_path / "hh.jsonl", rows)
+    write_jsonl_rows(tmp_path / "hh.jsonl", rows)
     monkeypatch.chdir(tmp_path)
     command = ("prepare", "hh-rlhf", "hh.jsonl", "--out", "prepared", "heldout=0.5")
     assert fairlead_command(*command)[0] == "prepared: 3 read, 2 kept; dropped: 1 chosen equal to rejected\n"
@@ -338,7 +346,7 @@ def test_prepare_turns_transcripts_into_records(
 def test_a_pipelines_dry_run_prints_its_stages_and_runs_none(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fairlead_command: Command
 ) -> None:
-    write(tmp_path / "rows.jsonl", ROWS["sft"])
+    write_jsonl_rows(tmp_path / "rows.jsonl", ROWS["sft"])
     file = tmp_path / "chain.yaml"
     stages = {
         "sft": {"train": "sft", "model": {"path": None, "scratch": SCRATCH, "adapter": None}, "data.path": "${rows}"},
@@ -366,6 +374,7 @@ def test_a_pipelines_dry_run_prints_its_stages_and_runs_none(
     assert sorted(path.name for path in tmp_path.iterdir()) == ["chain.yaml", "rows.jsonl"]
 
 
+@pytest.mark.slow
 def test_the_commands_suggested_after_training_compare_the_run_with_its_starting_model(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fairlead_command: Command
 ) -> None:
@@ -393,16 +402,17 @@ def test_a_model_outside_a_run_can_be_reported_on_by_its_path(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     fairlead_command("train", write_recipe(tmp_path))
-    model, prompts = tmp_path / "model", write(tmp_path / "prompts.jsonl", ROWS["ppo"])
+    model, prompts = tmp_path / "model", write_jsonl_rows(tmp_path / "prompts.jsonl", ROWS["ppo"])
     (tmp_path / "runs" / "sft" / "model").rename(model)
     fairlead_command("evaluate", model, "--prompts", prompts, "--max-new-tokens", 5)
     assert fairlead_command("report", model)[0] == "runs/evaluated/model/report.html\n"
     assert not (model / "report.html").exists()
 
 
+@pytest.mark.slow
 def test_evaluate_and_report_read_the_output_of_train(tmp_path: Path, fairlead_command: Command) -> None:
     fairlead_command("train", write_recipe(tmp_path))
-    run, prompts = tmp_path / "runs" / "sft", write(tmp_path / "prompts.jsonl", ROWS["ppo"])
+    run, prompts = tmp_path / "runs" / "sft", write_jsonl_rows(tmp_path / "prompts.jsonl", ROWS["ppo"])
     options = ("--prompts", prompts, "--score", "brevity=tests.end_to_end.rows:brevity")
     options += ("--num-prompts", 3, "--max-new-tokens", 5, "--reference", run)
     measured = json.loads(fairlead_command("evaluate", run, *options, "--json")[0])

@@ -51,6 +51,7 @@ def resolve_with_shape(name: str, shape: str) -> Recipe:
     return resolve(name, overrides | ({f"{algorithm}.reward": None} if algorithm in ("ppo", "raft") else {})).recipe
 
 
+@pytest.mark.sample("imdb-sentiment-opt-1.3b opt-1.3b")
 @pytest.mark.parametrize(
     ("name", "shape", "trained", "head"), FULL_SIZE, ids=[f"{row[0]} {row[1]}" for row in FULL_SIZE]
 )
@@ -89,6 +90,7 @@ def test_the_stages_of_raft_have_the_settings_of_their_source() -> None:
     assert options.early_stopping_rounds is None  # All 20 rounds are run.
 
 
+@pytest.mark.sample("dpo-qlora-llama2")
 @pytest.mark.parametrize(
     "name",
     [

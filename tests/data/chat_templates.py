@@ -85,7 +85,7 @@ def _train_byte_level(add_bos: bool) -> str:
     return backend.to_str()
 
 
-def byte_level(chat: str | None = None, *, add_bos: bool = False) -> Any:
+def build_byte_level_tokenizer(chat: str | None = None, *, add_bos: bool = False) -> Any:
     """Build a byte-level tokenizer that can encode any text. With ``add_bos``, it prepends <s>."""
     return _wrap_tokenizer(Tokenizer.from_str(_train_byte_level(add_bos)), chat)
 

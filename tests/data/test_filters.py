@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tests.tiny import tokenizer
+from tests.tiny import build_tiny_tokenizer
 
 from fairlead.config import FilterSection
 from fairlead.data.filters import (
@@ -305,7 +305,7 @@ def test_the_record_type_of_each_contamination_file_is_detected(tmp_path: Path) 
 
 
 def test_a_dataset_in_which_every_response_is_truncated_is_rejected() -> None:
-    renderer = Renderer(tokenizer(), template="plain", max_length=12)
+    renderer = Renderer(build_tiny_tokenizer(), template="plain", max_length=12)
     long = [Demonstration("Why?", "the fuse is loose " * 10)] * 300
     with pytest.raises(DataError, match=r"all responses of 300 records are truncated at data\.max_length=12"):
         check_trainable(renderer, long)
@@ -313,7 +313,7 @@ def test_a_dataset_in_which_every_response_is_truncated_is_rejected() -> None:
 
 
 def test_responses_marked_unfinished_need_no_end_token() -> None:
-    renderer = Renderer(tokenizer(), template="plain", max_length=12)
+    renderer = Renderer(build_tiny_tokenizer(), template="plain", max_length=12)
     check_trainable(renderer, [Preference("Why?", "the", "fuse", finished=(False, False))])
     with pytest.raises(DataError, match="never learn to stop"):
         check_trainable(renderer, [Preference("Why?", "the fuse is loose " * 10, "fuse", finished=(True, False))])
@@ -327,7 +327,9 @@ def test_a_dataset_that_is_fully_masked_or_has_no_end_token_is_detected() -> Non
 
 
 def test_plain_text_needs_no_end_token() -> None:
-    check_trainable(Renderer(tokenizer(), template="plain", max_length=12), [Text("the fuse is loose " * 10)])
+    check_trainable(
+        Renderer(build_tiny_tokenizer(), template="plain", max_length=12), [Text("the fuse is loose " * 10)]
+    )
 
 
 # --- real data -----------------------------------------------------------------------------------------------------

@@ -29,6 +29,7 @@ systems = st.builds(lambda text: [Message(role="system", content=text)], texts |
 conversations = st.builds(lambda system, turns: [*system, *turns], systems, st.lists(users | assistants, max_size=5))
 
 
+@pytest.mark.sample("plain-True")
 @pytest.mark.parametrize("has_bos", [False, True])
 @pytest.mark.parametrize("template", sorted(TEMPLATES))
 @settings(max_examples=25)
@@ -36,7 +37,7 @@ conversations = st.builds(lambda system, turns: [*system, *turns], systems, st.l
 def test_the_exported_chat_template_gives_the_same_text_and_tokens_as_training(
     template: str, has_bos: bool, turns: list[Message], response: Message, tools: Tools
 ) -> None:
-    tokenizer = forms.byte_level(add_bos=has_bos)
+    tokenizer = forms.build_byte_level_tokenizer(add_bos=has_bos)
     renderer = Renderer(tokenizer, template=template, max_length=9999)
     if not turns or is_prefilled(turns):  # A prefill gets no generation prompt.
         turns = [*turns, Message(role="user", content="Q")]
@@ -53,7 +54,7 @@ def test_the_exported_chat_template_gives_the_same_text_and_tokens_as_training(
 
 
 def test_tools_set_for_all_rows_are_built_into_the_exported_chat_template() -> None:
-    tokenizer = forms.byte_level()
+    tokenizer = forms.build_byte_level_tokenizer()
     renderer = Renderer(tokenizer, template="chatml", max_length=999, chat_template_kwargs={"tools": TOOLS})
     prompt_text = renderer.prompt_text("Q")
     assert '"name": "grüß"' in prompt_text
@@ -73,7 +74,7 @@ THINKING_TEMPLATE = """{%- if enable_thinking is not defined %}
 
 
 def test_chat_template_kwargs_are_applied_and_saved_in_the_exported_template() -> None:
-    tokenizer = forms.byte_level(THINKING_TEMPLATE)
+    tokenizer = forms.build_byte_level_tokenizer(THINKING_TEMPLATE)
     kwargs = {"enable_thinking": False, "day": "26 Jüli"}
     renderer = Renderer(tokenizer, max_length=99, chat_template_kwargs=kwargs)
     assert renderer.prompt_text("Q") == "<user>Q<assistant><think></think>26 Jüli"
@@ -88,11 +89,11 @@ def test_chat_template_kwargs_are_applied_and_saved_in_the_exported_template() -
 
 
 def test_the_default_and_tool_use_templates_are_both_exported() -> None:
-    tokenizer = forms.byte_level(None)
+    tokenizer = forms.build_byte_level_tokenizer(None)
     tokenizer.chat_template = {"default": forms.LLAMA_3 + "\n", "tool_use": forms.CHATML + "\n"}
     for tools in ((), TOOLS[:1]):
         expected = Renderer(tokenizer, max_length=999).prompt_text(Prompt("Q", tools=tools))
-        merged = forms.byte_level(Renderer(tokenizer, max_length=999).chat_template)
+        merged = forms.build_byte_level_tokenizer(Renderer(tokenizer, max_length=999).chat_template)
         assert Renderer(merged, max_length=999).prompt_text(Prompt("Q", tools=tools)) == expected
 
 
@@ -110,7 +111,7 @@ def test_the_default_and_tool_use_templates_are_both_exported() -> None:
 def test_an_argument_that_the_template_does_not_read_raises(template: str, message: str) -> None:
     with pytest.raises(DataError, match=message):
         Renderer(
-            forms.byte_level(THINKING_TEMPLATE),
+            forms.build_byte_level_tokenizer(THINKING_TEMPLATE),
             template=template,
             max_length=9,
             chat_template_kwargs={"enable_thinkin": True},
@@ -129,7 +130,7 @@ DROPS_SYSTEM = "{% for m in messages if m.role != 'system' %}<{{ m.role }}>{{ m.
 )
 def test_system_in_user_is_suggested_and_works_for_a_template_without_system_turns(template: str, message: str) -> None:
     turns = [Message(role="system", content="Be kind."), Message(role="user", content="Q")]
-    tokenizer = forms.byte_level(template)
+    tokenizer = forms.build_byte_level_tokenizer(template)
     with pytest.raises(
         DataError, match=rf"{message}\nhint: set data\.chat_template_kwargs={{system_in_user: true}} to prepend"
     ):

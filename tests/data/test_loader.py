@@ -78,6 +78,7 @@ def test_the_state_after_a_step_counts_that_step() -> None:
         assert source.state_dict() == {"step": number}
 
 
+@pytest.mark.sample("9.0-1-1")
 @pytest.mark.parametrize(
     ("epochs", "steps", "num_steps"),
     [

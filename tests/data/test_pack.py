@@ -24,7 +24,6 @@ from fairlead.data.pack import (
 )
 from fairlead.data.prefixes import common_prefix
 from fairlead.data.render import Tree
-from fairlead.ops import numerics
 from fairlead.types import TokenBatch
 
 FOREST = [
@@ -112,9 +111,7 @@ def test_common_prefix_gives_the_number_of_shareable_tokens(before: Tree, tree: 
 def test_sharing_can_be_turned_off_and_does_not_change_the_count_of_tokens() -> None:
     forest = [Tree((1, 2, 3), ((4,), (5,))), Tree((1, 2, 6), ((7,),))]
     batches = [token_batch(forest, packed=True, pad_id=PAD, share_prefixes=share) for share in (True, False)]
-    with numerics.using(numerics.Numerics()):
-        batches.append(token_batch(forest, packed=True, pad_id=PAD))
-    assert [(batch.input_ids.numel(), batch.num_tokens) for batch in batches] == [(7, 9), (9, 9), (9, 9)]
+    assert [(batch.input_ids.numel(), batch.num_tokens) for batch in batches] == [(7, 9), (9, 9)]
 
 
 def test_a_short_common_prefix_is_not_shared() -> None:

@@ -15,6 +15,7 @@ from fairlead.data.render import Renderer
 from fairlead.types import Preference
 
 
+@pytest.mark.slow
 @pytest.mark.skipif("FAIRLEAD_DATA" not in os.environ, reason="FAIRLEAD_DATA names no folder of real data")
 def test_hh_pairs_fill_at_least_97_percent_of_packed_rows_of_1024_tokens() -> None:
     """The two responses of each of the 1,592 pairs share their prompt."""

@@ -122,6 +122,7 @@ def test_a_prefilled_prompt_is_continued_in_sampling_and_in_training():
     ]
 
 
+@pytest.mark.sample("1", "3")
 @pytest.mark.parametrize(
     ("template", "generated", "answer"),
     [

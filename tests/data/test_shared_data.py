@@ -84,6 +84,7 @@ FILES: list[tuple[str, str, RecordType, int, dict[str, int], dict[str, int]]] = 
 ]  # fmt: skip
 
 
+@pytest.mark.sample("llamafactory/v1_dpo_demo.jsonl")
 @pytest.mark.parametrize(("name", "format", "kind", "number", "dropped", "noted"), FILES, ids=[row[0] for row in FILES])
 def test_a_published_file_loads_with_the_expected_format_and_counts(
     data_dir: Path,
@@ -104,6 +105,7 @@ def test_a_published_file_loads_with_the_expected_format_and_counts(
     assert f"read as {format} (" in summarise_counts(counts, kind)
 
 
+@pytest.mark.slow
 def test_imdb_is_read_from_its_archive_by_split(data_dir: Path) -> None:
     path = str(data_dir / "imdb/aclImdb_v1.tar.gz")
     labelled, counts = load_records(path, Labelled)

@@ -213,6 +213,7 @@ def test_a_block_of_nul_bytes_raises(tmp_path: Path) -> None:
     assert get_read_error(path).startswith(f"{path}:2: invalid JSON")
 
 
+@pytest.mark.sample("a.csv")
 @pytest.mark.parametrize("name", ["a.jsonl", "a.json", "a.txt", "a.csv"])
 def test_a_row_of_ten_megabytes_is_read(tmp_path: Path, name: str) -> None:
     text = "ab c" * 2_500_000

@@ -117,7 +117,7 @@ def test_utf16_that_is_truncated_inside_a_character_raises(tmp_path: Path) -> No
 
 
 def test_text_is_read_lazily(tmp_path: Path) -> None:
-    rows = read_rows(write_file(tmp_path / "a.txt.gz", gzip.compress(b"word\n" * 1_000_000)[:-1000]))
+    rows = read_rows(write_file(tmp_path / "a.txt.gz", gzip.compress((b"word\n" + b"x" * 994 + b"\n") * 5000)[:-1000]))
     assert next(rows).data == {"text": "word"}
     with pytest.raises(DataError, match="truncated"):
         list(rows)

@@ -312,6 +312,7 @@ def test_lines_of_pos_and_neg_files_are_labelled_by_the_file_suffix(tmp_path: Pa
     assert read_data(tmp_path / "rt.pos") == [{"text": "café .", "label": 1}]
 
 
+@pytest.mark.slow
 def test_every_review_of_the_published_archive_is_read() -> None:
     path = require_shared_data("imdb/aclImdb_v1.tar.gz")
     listed = subprocess.run(["tar", "tf", path], capture_output=True, text=True, check=True).stdout.split("\n")

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from hypothesis import HealthCheck, given, settings
+from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 from tests.data import chat_templates as forms
 from transformers import AddedToken
@@ -88,15 +88,17 @@ def check_assistant_turns_are_trained_on(
     assert row[: len(first.prompt) + len(first.responses[0])] == first.prompt + first.responses[0]
 
 
+@pytest.mark.sample("plain")
 @pytest.mark.parametrize("template", TEMPLATE_NAMES)
 @settings(deadline=None, max_examples=40)
 @given(pairs=conversations)
 def test_the_trained_tokens_of_a_named_template_decode_to_the_responses_and_end_tokens(
     template: str, pairs: list[tuple[str, str]]
 ) -> None:
-    check_assistant_turns_are_trained_on(template, forms.byte_level(), pairs, TRAINED_TEXT[template])
+    check_assistant_turns_are_trained_on(template, forms.build_byte_level_tokenizer(), pairs, TRAINED_TEXT[template])
 
 
+@pytest.mark.sample("chatml")
 @pytest.mark.parametrize("name", CHAT_TEMPLATES)
 @settings(deadline=None, max_examples=40)
 @given(pairs=conversations)
@@ -104,7 +106,7 @@ def test_assistant_turns_are_trained_on_with_a_chat_template_without_generation_
     name: str, pairs: list[tuple[str, str]]
 ) -> None:
     template, format_response = CHAT_TEMPLATES[name]
-    tokenizer = forms.byte_level(template)
+    tokenizer = forms.build_byte_level_tokenizer(template)
     check_assistant_turns_are_trained_on("chat", tokenizer, pairs, format_response)
     # The row is exactly the text that the template renders.
     tree = render_tree(build_renderer("chat", tokenizer), Demonstration(make_turns(pairs)[:-1], pairs[-1][1]))
@@ -141,7 +143,7 @@ def test_special_tokens_that_strip_whitespace_do_so_across_the_pieces_of_a_row(a
     tokenizer = (
         forms.build_prefix_space_tokenizer(forms.PHI_3, as_llama=True)
         if adds_prefix_space
-        else forms.byte_level(forms.PHI_3)
+        else forms.build_byte_level_tokenizer(forms.PHI_3)
     )
     names = ["<|user|>", "<|assistant|>", "<|end|>"]
     tokenizer.add_tokens([AddedToken(name, rstrip=True, special=True, normalized=False) for name in names])
@@ -158,7 +160,7 @@ def test_special_tokens_that_strip_whitespace_do_so_across_the_pieces_of_a_row(a
 def test_an_excluded_assistant_turn_is_not_trained_on() -> None:
     messages = make_turns([("Q", "first"), ("R", "second"), ("S", "third")])
     messages[1]["counts"] = False
-    tokenizer = forms.byte_level(forms.CHATML)
+    tokenizer = forms.build_byte_level_tokenizer(forms.CHATML)
     for template in ("chat", "chatml", "hh"):
         tree = render_tree(
             build_renderer(template, tokenizer, loss_on="assistant"), Demonstration(messages[:-1], "third")
@@ -173,7 +175,7 @@ def test_an_excluded_assistant_turn_is_not_trained_on() -> None:
 def test_an_excluded_assistant_turn_is_not_trained_on_even_with_loss_on_all(template: str) -> None:
     messages = make_turns([("Q", "first"), ("R", "second")])
     messages[1]["counts"] = False
-    tokenizer = forms.byte_level(forms.CHATML)
+    tokenizer = forms.build_byte_level_tokenizer(forms.CHATML)
     record = Demonstration(messages[:-1], "second")
     tree = render_tree(build_renderer(template, tokenizer, loss_on="all"), record)
     row = decode(tokenizer, tree.prompt + tree.responses[0])
@@ -185,14 +187,14 @@ def test_an_excluded_turn_with_loss_on_all_raises_if_the_template_rewrites_earli
     messages = make_turns([("Q", "first"), ("R", "second")])
     messages[1]["counts"] = False
     with pytest.raises(DataError, match=r"loss_on=all, but the chat template rewrites earlier turns"):
-        renderer = build_renderer("chat", forms.byte_level(forms.QWEN_3), loss_on="all")
+        renderer = build_renderer("chat", forms.build_byte_level_tokenizer(forms.QWEN_3), loss_on="all")
         renderer.trees([Demonstration(messages[:-1], "second")])
 
 
 def test_a_record_whose_response_is_excluded_is_dropped_and_counted() -> None:
     excluded = Message(role="assistant", content="A", counts=False)
     records = [Demonstration("Q", excluded), Demonstration("Q", "B")]
-    _, kept, counts = build_renderer("hh", forms.byte_level()).trees(records)
+    _, kept, counts = build_renderer("hh", forms.build_byte_level_tokenizer()).trees(records)
     assert (kept, dict(counts.dropped)) == ([1], {"the response is marked as not to be trained on": 1})
 
 
@@ -202,7 +204,7 @@ HISTORY = make_turns([("Q", "first"), ("R", "second")])
 
 
 def test_a_template_that_rewrites_earlier_responses_trains_on_each_in_its_own_row() -> None:
-    tokenizer = forms.byte_level(forms.QWEN_3)
+    tokenizer = forms.build_byte_level_tokenizer(forms.QWEN_3)
     trees, kept, _ = build_renderer("chat", tokenizer, loss_on="assistant").trees(
         [Demonstration(HISTORY[:-1], "second")]
     )
@@ -212,7 +214,7 @@ def test_a_template_that_rewrites_earlier_responses_trains_on_each_in_its_own_ro
 
 @pytest.mark.parametrize("loss_on", ["response", "all"])
 def test_a_rewriting_template_gives_one_row_with_loss_on_response_or_all(loss_on: str) -> None:
-    tokenizer = forms.byte_level(forms.QWEN_3)
+    tokenizer = forms.build_byte_level_tokenizer(forms.QWEN_3)
     reply = Message(role="assistant", content="second", reasoning_content="hm")
     tree = render_tree(build_renderer("chat", tokenizer, loss_on=loss_on), Demonstration(HISTORY[:-1], reply))
     prompt = "<|im_start|>user\nQ<|im_end|>\n<|im_start|>assistant\nfirst<|im_end|>\n<|im_start|>user\nR<|im_end|>\n"
@@ -221,7 +223,7 @@ def test_a_rewriting_template_gives_one_row_with_loss_on_response_or_all(loss_on
 
 
 def test_the_generation_markers_of_a_rewriting_template_define_the_mask() -> None:
-    tokenizer = forms.byte_level(forms.QWEN_3_MARKED)
+    tokenizer = forms.build_byte_level_tokenizer(forms.QWEN_3_MARKED)
     tree = render_tree(build_renderer("chat", tokenizer, loss_on="assistant"), Demonstration(HISTORY[:-1], "second"))
     assert decode(tokenizer, get_trained_ids(tree)) == "first<|im_end|><think>\n\n</think>\n\nsecond<|im_end|>"
 
@@ -236,7 +238,7 @@ def test_the_generation_markers_of_a_rewriting_template_define_the_mask() -> Non
     ],
 )
 def test_a_response_closes_the_think_tag_that_its_prompt_opens(response: str | Message, expected: str) -> None:
-    tokenizer = forms.byte_level(forms.OPENS_THINK_TAG)
+    tokenizer = forms.build_byte_level_tokenizer(forms.OPENS_THINK_TAG)
     tree = render_tree(build_renderer("chat", tokenizer), Demonstration(HISTORY[:-1], response))
     assert decode(tokenizer, tree.prompt) == "<s><|user|>Q<|assistant|>first</s><|user|>R<|assistant|><think>\n"
     assert decode(tokenizer, tree.responses[0]) == expected
@@ -244,7 +246,7 @@ def test_a_response_closes_the_think_tag_that_its_prompt_opens(response: str | M
 
 def test_reasoning_raises_if_the_template_has_thinking_disabled() -> None:
     no_thinking_template = forms.QWEN_3.replace("assistant\n'", "assistant\n<think>\n\n</think>\n\n'")
-    renderer = build_renderer("chat", forms.byte_level(no_thinking_template))
+    renderer = build_renderer("chat", forms.build_byte_level_tokenizer(no_thinking_template))
     assert renderer.response_text("Q", "B") == "B"
     with pytest.raises(
         DataError, match=r"has thinking disabled, but this response contains reasoning\nhint: enable thinking"
@@ -271,7 +273,7 @@ def test_reasoning_raises_if_the_template_has_thinking_disabled() -> None:
     ],
 )
 def test_a_response_ends_in_the_templates_own_end_token_once(template: str, chat: str | None, end: str) -> None:
-    tokenizer = forms.byte_level(chat)
+    tokenizer = forms.build_byte_level_tokenizer(chat)
     renderer = build_renderer(template, tokenizer)
     token_id = tokenizer.convert_tokens_to_ids(end)
     assert renderer.eos == token_id
@@ -286,14 +288,14 @@ def test_a_response_ends_in_the_templates_own_end_token_once(template: str, chat
 @pytest.mark.parametrize("add_bos", [False, True])
 @pytest.mark.parametrize("chat", [forms.LLAMA_3, forms.MISTRAL])
 def test_bos_written_by_the_chat_template_appears_once(chat: str, add_bos: bool) -> None:
-    tokenizer = forms.byte_level(chat, add_bos=add_bos)
+    tokenizer = forms.build_byte_level_tokenizer(chat, add_bos=add_bos)
     tree = render_tree(build_renderer("chat", tokenizer), Demonstration("Q", "B"))
     assert tree.prompt.count(tokenizer.bos_token_id) == 1
     assert tree.prompt[0] == tokenizer.bos_token_id
 
 
 def test_the_tokenizers_bos_is_added_for_named_templates_but_not_for_chat_templates() -> None:
-    tokenizer = forms.byte_level(forms.ZEPHYR, add_bos=True)
+    tokenizer = forms.build_byte_level_tokenizer(forms.ZEPHYR, add_bos=True)
     assert decode(tokenizer, render_tree(build_renderer("chat", tokenizer), Demonstration("Q", "B")).prompt).startswith(
         "<|user"
     )
@@ -304,10 +306,11 @@ def test_the_tokenizers_bos_is_added_for_named_templates_but_not_for_chat_templa
 
 @pytest.mark.parametrize(("template", "chat"), [("chat", forms.CHATML), ("chat", forms.LLAMA_3), ("hh", None)])
 @given(parts=st.lists(st.sampled_from(["<think>", "</think>", "<tool_call>", "a b", "\n", "é.", "4"]), max_size=8))
+@example(parts=["<think>", "4", "</think>", "<think>", "a b", "</think>", "4"])
 def test_a_response_with_tags_round_trips_through_encoding_and_decoding(
     template: str, chat: str | None, parts: list[str]
 ) -> None:
-    tokenizer = forms.byte_level(chat)
+    tokenizer = forms.build_byte_level_tokenizer(chat)
     tokenizer.add_tokens(["<think>", "</think>", "<tool_call>"], special_tokens=True)
     renderer = build_renderer(template, tokenizer)
     text = "".join(parts).strip()
@@ -353,7 +356,7 @@ ALL_ROLES_PROMPT: list[Message] = [
     ],
 )
 def test_each_named_template_renders_the_expected_text(template: str, expected: str) -> None:
-    renderer = build_renderer(template, forms.byte_level())
+    renderer = build_renderer(template, forms.build_byte_level_tokenizer())
     prompt, _, response = expected.rpartition("|")
     assert renderer.prompt_text(ALL_ROLES_PROMPT) == prompt
     assert renderer.response_text(ALL_ROLES_PROMPT, "B") == response
@@ -361,7 +364,7 @@ def test_each_named_template_renders_the_expected_text(template: str, expected: 
 
 def test_alpaca_uses_its_default_preamble_without_a_system_turn() -> None:
     """The text is PROMPT_DICT["prompt_no_input"] from train.py in tatsu-lab/stanford_alpaca."""
-    assert build_renderer("alpaca", forms.byte_level()).prompt_text("Name a fruit.") == (
+    assert build_renderer("alpaca", forms.build_byte_level_tokenizer()).prompt_text("Name a fruit.") == (
         "Below is an instruction that describes a task. "
         "Write a response that appropriately completes the request.\n\n"
         "### Instruction:\nName a fruit.\n\n### Response:"
@@ -369,7 +372,7 @@ def test_alpaca_uses_its_default_preamble_without_a_system_turn() -> None:
 
 
 def test_missing_template_tokens_raise_with_a_hint_to_add_them() -> None:
-    tokenizer = forms.byte_level()
+    tokenizer = forms.build_byte_level_tokenizer()
     tokenizer_without = type(tokenizer)(tokenizer_object=_build_minimal_tokenizer(), eos_token="</s>")
     with pytest.raises(
         DataError, match=r"no token <\|im_end\|> and no <\|im_start\|>\nhint: add them with model\.add_tokens"
@@ -386,7 +389,9 @@ def _build_minimal_tokenizer() -> Any:
 
 def test_an_unknown_role_raises_and_lists_the_valid_roles() -> None:
     with pytest.raises(DataError, match=r"role 'narrator'\nhint: use one of assistant, system, tool, user"):
-        build_renderer("hh", forms.byte_level()).prompts([Prompt([Message(role="narrator", content="x")])])
+        build_renderer("hh", forms.build_byte_level_tokenizer()).prompts(
+            [Prompt([Message(role="narrator", content="x")])]
+        )
 
 
 # --- tools and reasoning -------------------------------------------------------------------------------------------
@@ -397,7 +402,7 @@ CALL = Message(role="assistant", content="", reasoning_content="sum", tool_calls
 
 
 def test_named_templates_write_tools_reasoning_and_calls_as_text() -> None:
-    renderer = build_renderer("hh", forms.byte_level())
+    renderer = build_renderer("hh", forms.build_byte_level_tokenizer())
     record = Prompt("Q", tools=(TOOL,))
     assert renderer.response_text(record, CALL) == (
         ' <think>\nsum\n</think>\n\n<tool_call>\n{"name": "add", "arguments": {"a": 1}}\n</tool_call>'
@@ -410,11 +415,15 @@ def test_named_templates_write_tools_reasoning_and_calls_as_text() -> None:
 
 def test_tools_are_appended_to_an_existing_system_turn() -> None:
     prompt = Prompt([Message(role="system", content="Be kind."), Message(role="user", content="Q")], tools=(TOOL,))
-    assert build_renderer("hh", forms.byte_level()).prompt_text(prompt).startswith("System: Be kind.\n\n# Tools\n")
+    assert (
+        build_renderer("hh", forms.build_byte_level_tokenizer())
+        .prompt_text(prompt)
+        .startswith("System: Be kind.\n\n# Tools\n")
+    )
 
 
 def test_tools_and_tool_calls_are_passed_to_the_chat_template() -> None:
-    tokenizer = forms.byte_level(forms.CHATML)
+    tokenizer = forms.build_byte_level_tokenizer(forms.CHATML)
     call = Message(role="assistant", content="", tool_calls=CALLS)
     tree = render_tree(build_renderer("chat", tokenizer), Demonstration("Q", call, tools=(TOOL,)))
     assert '"name": "add"' in decode(tokenizer, tree.prompt)
@@ -438,7 +447,7 @@ def test_a_chat_template_that_omits_tools_calls_or_reasoning_raises(chat: str, r
     with pytest.raises(
         DataError, match=f"the chat template leaves out {omitted}\nhint: choose a template that supports"
     ):
-        build_renderer("chat", forms.byte_level(chat)).trees([record])
+        build_renderer("chat", forms.build_byte_level_tokenizer(chat)).trees([record])
 
 
 # --- documentation -------------------------------------------------------------------------------------------------
@@ -450,7 +459,7 @@ DOCS_CONVERSATION = make_turns([("Is tea hot?", "Yes."), ("Always?", "No.")])
 @pytest.mark.parametrize("template", TEMPLATE_NAMES)
 def test_the_rendering_docs_show_the_text_and_loss_mask_of_each_template(template: str) -> None:
     (example,) = re.findall(rf"^```text {template}\n(.*?)\n```$", PAGE.read_text("utf-8"), re.MULTILINE | re.DOTALL)
-    tokenizer = forms.byte_level()
+    tokenizer = forms.build_byte_level_tokenizer()
     tree = render_tree(
         build_renderer(template, tokenizer, loss_on="assistant"), Demonstration(DOCS_CONVERSATION[:-1], "No.")
     )

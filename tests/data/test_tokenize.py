@@ -30,7 +30,7 @@ RECORDS: list[Record] = [
 
 
 def build_renderer(**options: Any) -> Renderer:
-    tokenizer = options.pop("tokenizer", None) or forms.byte_level(forms.CHATML)
+    tokenizer = options.pop("tokenizer", None) or forms.build_byte_level_tokenizer(forms.CHATML)
     return Renderer(tokenizer, **({"template": "hh", "max_length": 60, "loss_on": "assistant"} | options))
 
 
@@ -63,13 +63,13 @@ def test_cached_trees_equal_freshly_rendered_trees(records: list[Record], tmp_pa
 
 
 def _build_prefix_space_tokenizer() -> Any:
-    tokenizer = forms.byte_level(forms.CHATML)
+    tokenizer = forms.build_byte_level_tokenizer(forms.CHATML)
     tokenizer.backend_tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=True)
     return tokenizer
 
 
 def _build_tokenizer_with_other_eos() -> Any:
-    tokenizer = forms.byte_level(forms.CHATML)
+    tokenizer = forms.build_byte_level_tokenizer(forms.CHATML)
     tokenizer.eos_token = "<|end|>"
     return tokenizer
 
@@ -90,8 +90,8 @@ def test_chat_template_kwargs_are_part_of_the_cache_key(tmp_path: Path) -> None:
         ({"loss_on": "all"}, None),
         ({"tokenizer": _build_prefix_space_tokenizer()}, None),
         ({"tokenizer": _build_tokenizer_with_other_eos()}, None),
-        ({"tokenizer": forms.byte_level(forms.CHATML, add_bos=True)}, None),
-        ({"template": "chat", "tokenizer": forms.byte_level(forms.ZEPHYR)}, None),
+        ({"tokenizer": forms.build_byte_level_tokenizer(forms.CHATML, add_bos=True)}, None),
+        ({"template": "chat", "tokenizer": forms.build_byte_level_tokenizer(forms.ZEPHYR)}, None),
         ({}, lambda records: records[1:]),
         ({}, lambda records: records[::-1]),
         ({}, lambda records: [replace(records[0], prompt="why!"), *records[1:]]),
@@ -116,7 +116,7 @@ def test_changing_the_code_creates_a_new_cache_entry(tmp_path: Path, monkeypatch
 
 
 def test_earlier_use_of_the_tokenizer_does_not_change_the_cache_key(tmp_path: Path) -> None:
-    used = forms.byte_level(forms.CHATML)
+    used = forms.build_byte_level_tokenizer(forms.CHATML)
     used(["a", "abc"], padding=True, truncation=True, max_length=2)
     tokenize.tokenize_records(build_renderer(tokenizer=used), RECORDS, cache=str(tmp_path))
     tokenize.tokenize_records(build_renderer(), RECORDS, cache=str(tmp_path))
@@ -133,6 +133,7 @@ def test_a_damaged_cache_file_is_rebuilt(damage: Callable[[bytes], bytes], tmp_p
     assert cache_file.read_bytes() == original_bytes
 
 
+@pytest.mark.slow
 def test_only_large_datasets_use_the_default_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     assert tokenize.default_folder() == tmp_path / "fairlead" / "tokens"
@@ -157,6 +158,7 @@ def test_cache_files_unused_for_a_month_are_removed(tmp_path: Path) -> None:
     assert not (tmp_path / "old.trees").exists()
 
 
+@pytest.mark.slow
 def test_an_unwritable_cache_raises_only_if_it_was_set_explicitly(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -171,6 +173,7 @@ def test_an_unwritable_cache_raises_only_if_it_was_set_explicitly(
 # --- processes -----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_several_workers_give_the_same_result_as_one(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TOKENIZERS_PARALLELISM", "true")
     records = [Demonstration("Q" * (i % 80), f"{i} " * (i % 37)) for i in range(tokenize.MIN_PARALLEL_RECORDS + 123)]
@@ -188,6 +191,7 @@ def test_an_error_in_a_worker_is_raised_with_its_hint() -> None:
         tokenize.tokenize_records(build_renderer(), records, workers=2)
 
 
+@pytest.mark.slow
 def test_the_check_for_no_remaining_records_covers_all_workers_together() -> None:
     records = [Demonstration("Q" * 100, "B")] * tokenize.MIN_PARALLEL_RECORDS
     with pytest.raises(DataError, match=r"no record is left .*\{'prompt longer than 59 tokens': 4000\}"):

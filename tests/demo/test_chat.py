@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from tests.models.test_gguf_import import write
+from tests.models.test_gguf_import import write_tiny_gguf
 
 from fairlead.data.sources import read_rows
 from fairlead.demo.chat import QUESTIONS, right, run_chat, show
@@ -19,11 +19,17 @@ SMALL = {
 }
 
 
+@pytest.mark.slow
 def test_a_scaled_down_demo_runs_and_shows_responses_before_and_after(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    overrides = {"name": "small", "directory": tmp_path, "model": write(tmp_path / "tiny.gguf"), "data": QUESTIONS}
+    overrides = {
+        "name": "small",
+        "directory": tmp_path,
+        "model": write_tiny_gguf(tmp_path / "tiny.gguf"),
+        "data": QUESTIONS,
+    }
     summary = run_pipeline("demo-chat", overrides | SMALL, say=lambda _: None)
     assert set(summary["models"]) == {"tiny", "sft", "grpo"}
     capsys.readouterr()

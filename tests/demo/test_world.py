@@ -275,6 +275,7 @@ def test_length_alone_does_not_predict_the_better_answer(gold_pairs):
     assert max(accuracy, 1 - accuracy) <= 0.65
 
 
+@pytest.mark.sample("ngrams0")
 @pytest.mark.parametrize("ngrams", [(1, 1), (1, 2)])
 def test_a_bag_of_words_does_not_predict_the_better_answer(gold_pairs, ngrams: tuple[int, int]):
     """Logistic regression on TF-IDF differences, split by question, has a measured accuracy of 0.46 to 0.53."""

@@ -14,8 +14,8 @@ from torch.distributed import HashStore
 
 from fairlead.errors import ConfigError
 from fairlead.training.launch import agree_on_attempt, refuse_plain_srun
-from tests.end_to_end.rows import ROWS, write
-from tests.end_to_end.test_torchrun import TORCHRUN, arguments
+from tests.end_to_end.rows import ROWS, write_jsonl_rows
+from tests.end_to_end.test_torchrun import TORCHRUN, build_train_arguments
 
 ROOT = Path(__file__).parents[2]
 WORKER = """
@@ -53,7 +53,9 @@ def train_on_two_nodes(folder, name):
     with socket.create_server(("127.0.0.1", 0)) as listener:
         endpoint = f"127.0.0.1:{listener.getsockname()[1]}"
     options = f"--nnodes 2 --max-restarts 4 --rdzv-backend c10d --rdzv-endpoint {endpoint} --local-addr 127.0.0.1"
-    settings = arguments("sft", folder / name, folder / "rows.jsonl", **{"train.steps": 6, "train.timeout": "90s"})
+    settings = build_train_arguments(
+        "sft", folder / name, folder / "rows.jsonl", **{"train.steps": 6, "train.timeout": "90s"}
+    )
     with ExitStack() as stack:
         agents = []
         for _ in range(2):
@@ -67,7 +69,7 @@ def train_on_two_nodes(folder, name):
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_two_nodes_survive_two_killed_workers_with_the_same_weights(tmp_path):
-    write(tmp_path / "rows.jsonl", ROWS["sft"])
+    write_jsonl_rows(tmp_path / "rows.jsonl", ROWS["sft"])
     (tmp_path / "worker.py").write_text(WORKER)
     expected = train_on_two_nodes(tmp_path, "whole")
     for order in ("kill-1-2", "kill-1-4"):

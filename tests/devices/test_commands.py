@@ -8,12 +8,9 @@ import pytest
 
 from tests.devices.chain import PROFILES
 
-QUICK = ("mac", "windows")
 
-
-@pytest.mark.parametrize(
-    "profile", [pytest.param(name, marks=() if name in QUICK else pytest.mark.slow) for name in PROFILES]
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("profile", PROFILES)
 def test_train_resume_evaluate_chat_and_merge(profile):
     command = [sys.executable, "-m", "tests.devices.chain", profile]
     process = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, encoding="utf-8")

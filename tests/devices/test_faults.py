@@ -19,6 +19,8 @@ from fairlead.rollout.policy import load_policy
 from tests.census.check import CPU, PAIRS, read_fallbacks, train
 from tests.census.models import build_model, build_tokenizer, save_checkpoint
 
+pytestmark = pytest.mark.whole_runs
+
 SGD = {"optim.learning_rate": 0.1, "optim.name": "sgd", "model.gradient_checkpointing": True}
 CHECK_LENGTH = 300
 
@@ -71,6 +73,7 @@ def build_kernel(fault):
     return attend
 
 
+@pytest.mark.sample("compiler")
 @pytest.mark.parametrize(
     "fault", [None, "large blocks", "compiler", "output", "gradient", "shared memory", "new shape", "backward"]
 )
@@ -93,6 +96,7 @@ def test_a_kernel_with_a_wrong_gradient_is_not_used(base, expected_run, tmp_path
     assert_same_weights(run, expected_run)
 
 
+@pytest.mark.sample("1-dtype0")
 @pytest.mark.parametrize(("scale", "dtype"), [(1, torch.float16), (1e8, torch.float32)])
 def test_a_t4_uses_float16_only_if_the_model_does_not_overflow(scale, dtype, tmp_path, monkeypatch):
     monkeypatch.setattr(devices, "has_only_fast_fp16", lambda _: True)
@@ -151,6 +155,7 @@ def test_sampling_scoring_and_evaluation_shrink_their_batches_when_out_of_memory
         run_all(tmp_path / "none")
 
 
+@pytest.mark.slow
 def test_adapters_that_are_evaluated_together_share_their_quantised_base(base, tmp_path):
     runs = [train(name, base, tmp_path / name, {"model.quantize": "4bit"}).path for name in ("sft", "dpo")]
     first, second = (load_policy(str(run), device=CPU).models for run in runs)
@@ -158,6 +163,7 @@ def test_adapters_that_are_evaluated_together_share_their_quantised_base(base, t
         assert (one.data_ptr() == other.data_ptr()) == ("lora" not in name)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["sft", "reward", "dpo", "ppo"])
 def test_the_plan_for_a_7b_model_in_4_bits_fits_in_15_gb(algorithm):
     settings = ["model.path=llama-2-7b", "model.quantize=4bit", *["ppo.reward=rule:length"] * (algorithm == "ppo")]

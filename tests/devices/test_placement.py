@@ -22,9 +22,9 @@ from fairlead.training.distributed import start
 from fairlead.training.loop import Clock, run
 from fairlead.training.optim import Optimizer
 from fairlead.types import Progress
-from tests.elsewhere import ELSEWHERE, Elsewhere, Far, move
-from tests.end_to_end.rows import ONLINE, OWN, ROWS, SCRATCH, SETTINGS, brevity
-from tests.tiny import TREES, base
+from tests.end_to_end.rows import ALGORITHM_SETTINGS, ONLINE, ROWS, SCRATCH, SETTINGS, brevity
+from tests.fake_device import FAKE_DEVICE, FakeDevice, FakeDeviceTensor, move_to_fake_device
+from tests.tiny import TREES, build_tiny_base
 
 RANKED = [
     {"prompt": row["prompt"], "responses": [row["chosen"], row["rejected"], "no idea"], "scores": [3.0, 1.0, 2.0]}
@@ -67,32 +67,35 @@ CASES: dict[str, tuple[str, dict[str, Any]]] = {
         {"grpo.drop_responses": ["truncated"], "model.scratch": {**SCRATCH, "architecture": "stablelm"}},
     ),
 }  # fmt: skip
-REDUNDANT_CASES = {"grpo", "raft", "reinforce", "rft", "rloo"}
-"""These algorithms run the same device operations as other cases, so they are marked as slow."""
 
 
-@pytest.mark.parametrize(
-    "case", [pytest.param(case, marks=[pytest.mark.slow] * (case in REDUNDANT_CASES)) for case in CASES]
-)
+@pytest.mark.sample("simpo", "ppo")
+@pytest.mark.parametrize("case", CASES)
 def test_a_step_never_mixes_cpu_and_device_tensors(case: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch, "autocast", lambda *_, **__: nullcontext())  # Autocast needs a real device.
     name, overrides = CASES[case]
     rows = overrides.get("data.path", ROWS[name])
     inputs = {"data": rows, "objects": {"reward": brevity}}
-    settings = {**SETTINGS, **OWN.get(name, {}), "optim.name": "sgd", "train.steps": 1, "model.scratch": SCRATCH}
+    settings = {
+        **SETTINGS,
+        **ALGORITHM_SETTINGS.get(name, {}),
+        "optim.name": "sgd",
+        "train.steps": 1,
+        "model.scratch": SCRATCH,
+    }
     if name in ONLINE:
         settings |= {f"{name}.rollout_size": 4, f"{name}.max_new_tokens": 5}
     if "model.adapter.rank" in overrides:
         settings["model.scratch"] = None
-        inputs |= {"model": base(num_layers=1).model, "tokenizer": base().tokenizer}
+        inputs |= {"model": build_tiny_base(num_layers=1).model, "tokenizer": build_tiny_base().tokenizer}
     settings |= {**overrides, "data.path": None}
     recipe, algorithm = resolve({"algorithm": name}, settings).recipe, find(name)
     stage, _ = assemble(recipe, algorithm, PythonInputs(**inputs), tmp_path)
     recorder = _MetricsRecorder()
-    with Elsewhere():
-        move(stage.models)
+    with FakeDevice():
+        move_to_fake_device(stage.models)
         stage.models.exchanged()
-        assert stage.models.device == ELSEWHERE
+        assert stage.models.device == FAKE_DEVICE
         source, measure = algorithm.source(stage), algorithm.evaluation(stage)
         optimizer = Optimizer(recipe.optim, stage.models.trainable, source.num_steps)
         run(
@@ -121,17 +124,23 @@ class _MetricsRecorder:
 
 
 def test_attention_masks_are_on_the_same_device_as_the_batch() -> None:
-    with Elsewhere():
-        batch = token_batch(TREES, packed=True, pad_id=0).to(ELSEWHERE)
+    with FakeDevice():
+        batch = token_batch(TREES, packed=True, pad_id=0).to(FAKE_DEVICE)
         for window in (None, 5):
             block_mask = build_block_mask(batch.subtree_end, batch.position_ids, window)
-            assert isinstance(block_mask.kv_indices, Far) and isinstance(block_mask.full_kv_indices, Far)
+            assert isinstance(block_mask.kv_indices, FakeDeviceTensor) and isinstance(
+                block_mask.full_kv_indices, FakeDeviceTensor
+            )
             forest = Forest.of(batch)
-            index = torch.arange(batch.input_ids.shape[1], device=ELSEWHERE)
-            zero = torch.zeros((), dtype=torch.long, device=ELSEWHERE)
+            index = torch.arange(batch.input_ids.shape[1], device=FAKE_DEVICE)
+            zero = torch.zeros((), dtype=torch.long, device=FAKE_DEVICE)
             visible = block_mask.mask_mod(zero, zero, index[:, None], index[None])
             assert bool((visible == forest.dense(window)[0, 0]).all())
-        assert forest.shared and isinstance(forest.varlen.queries, Far) and isinstance(forest.varlen.key_ends, Far)
+        assert (
+            forest.shared
+            and isinstance(forest.varlen.queries, FakeDeviceTensor)
+            and isinstance(forest.varlen.key_ends, FakeDeviceTensor)
+        )
 
 
 def test_cuda_resolves_to_the_gpu_of_the_local_rank(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -158,20 +167,20 @@ def test_an_explicitly_named_gpu_becomes_the_current_device(
 def test_optimizer_states_are_loaded_onto_the_right_device(name: str) -> None:
     """The step counter stays on the CPU, which reads it at every step."""
     settings = OptimSection.model_validate({"name": name})
-    with Elsewhere():
-        parameter = nn.Parameter(torch.ones(4, 3).to(ELSEWHERE))
+    with FakeDevice():
+        parameter = nn.Parameter(torch.ones(4, 3).to(FAKE_DEVICE))
         first, second = (Optimizer(settings, {"weight": parameter}, 3) for _ in range(2))
         parameter.grad = torch.full_like(parameter, 0.5)
         first.step(1)
         second.load_tensors({key: value.cpu() for key, value in first.tensors().items()})
         for key, value in second.tensors().items():
-            assert isinstance(value, Far) == (not key.endswith("|step"))
+            assert isinstance(value, FakeDeviceTensor) == (not key.endswith("|step"))
 
 
 def test_the_fake_device_detects_operations_that_mix_devices() -> None:
-    with Elsewhere():
-        on_device = torch.tensor([1.0, 2.0], device=ELSEWHERE)
-        assert isinstance(on_device, Far) and (on_device * torch.tensor(2.0)).tolist() == [2.0, 4.0]
+    with FakeDevice():
+        on_device = torch.tensor([1.0, 2.0], device=FAKE_DEVICE)
+        assert isinstance(on_device, FakeDeviceTensor) and (on_device * torch.tensor(2.0)).tolist() == [2.0, 4.0]
         assert torch.zeros(2).copy_(on_device).tolist() == on_device.cpu().tolist() == [1.0, 2.0]
         on_cpu = torch.ones(2)
         mixed_operations = (
@@ -179,7 +188,7 @@ def test_the_fake_device_detects_operations_that_mix_devices() -> None:
             lambda: on_cpu * on_device.sum(),
             lambda: torch.where(on_cpu > 0, on_device, 0.0),
             lambda: torch.stack([on_device.sum(), torch.tensor(1.0)]),
-            lambda: on_cpu.index_add(0, torch.tensor([0, 1], device=ELSEWHERE), on_cpu),
+            lambda: on_cpu.index_add(0, torch.tensor([0, 1], device=FAKE_DEVICE), on_cpu),
             lambda: on_cpu[on_device > 1],
         )
         for each in mixed_operations:

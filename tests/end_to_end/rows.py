@@ -59,7 +59,7 @@ SETTINGS: dict[str, Any] = {
     "train.num_samples": 1,
     "tracking.console": False,
 }
-OWN: dict[str, dict[str, Any]] = {
+ALGORITHM_SETTINGS: dict[str, dict[str, Any]] = {
     algorithm: {
         "train.batch_size": 3,
         f"{algorithm}.rollout_size": 6,
@@ -78,10 +78,16 @@ def brevity(outputs: list[str], topic: list[str] | None = None, **_: Any) -> lis
     return [(name in output) - len(output) / 40 for output, name in zip(outputs, names, strict=True)]
 
 
-def settings(algorithm: str, folder: Path, **more: Any) -> dict[str, Any]:
-    return {**SETTINGS, **OWN.get(algorithm, {}), "run.directory": str(folder), "run.name": algorithm, **more}
+def build_run_settings(algorithm: str, folder: Path, **more: Any) -> dict[str, Any]:
+    return {
+        **SETTINGS,
+        **ALGORITHM_SETTINGS.get(algorithm, {}),
+        "run.directory": str(folder),
+        "run.name": algorithm,
+        **more,
+    }
 
 
-def write(path: Path, rows: list[dict[str, Any]]) -> Path:
+def write_jsonl_rows(path: Path, rows: list[dict[str, Any]]) -> Path:
     path.write_text("".join(json.dumps(row) + "\n" for row in rows), "utf-8")
     return path

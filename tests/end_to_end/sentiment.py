@@ -2,8 +2,8 @@
 
 import pyarrow
 from pyarrow import parquet
-from tests.rollout.test_rewards_classify import SENTIMENTS, _distilbert
-from tests.tiny import base, tokenizer
+from tests.rollout.test_rewards_classify import SENTIMENTS, save_distilbert
+from tests.tiny import build_tiny_base, build_tiny_tokenizer
 
 
 def write_reviews(folder, num_reviews=8):
@@ -17,11 +17,11 @@ def write_reviews(folder, num_reviews=8):
 
 def save_tiny_task(folder):
     """Save a tiny GPT-2 and classifier, and return the settings that shrink the recipe to them."""
-    base("gpt2", num_layers=3).model.save_pretrained(folder / "gpt2")
-    tokenizer().save_pretrained(folder / "gpt2")
+    build_tiny_base("gpt2", num_layers=3).model.save_pretrained(folder / "gpt2")
+    build_tiny_tokenizer().save_pretrained(folder / "gpt2")
     return [
         f"model.path={folder / 'gpt2'}",
-        f"ppo.reward.path={_distilbert(folder / 'classifier', id2label=SENTIMENTS)}",
+        f"ppo.reward.path={save_distilbert(folder / 'classifier', id2label=SENTIMENTS)}",
         f"run.directory={folder / 'runs'}",
         *("train.steps=4", "train.batch_size=8", "ppo.rollout_size=8", "ppo.max_new_tokens=4"),
     ]

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 import yaml
-from tests.end_to_end.rows import PAIRS, ROWS, SCRATCH, settings, write
+from tests.end_to_end.rows import PAIRS, ROWS, SCRATCH, build_run_settings, write_jsonl_rows
 
 import fairlead
 from fairlead.cli import main
@@ -58,7 +58,7 @@ def fairlead_command(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixt
 
 def write_recipe(folder: Path, algorithm: str = "sft", **more: Any) -> Path:
     """Write a recipe file for a tiny run in ``folder/runs``."""
-    overrides = settings(algorithm, folder / "runs", **{"model.scratch": SCRATCH, **more})
+    overrides = build_run_settings(algorithm, folder / "runs", **{"model.scratch": SCRATCH, **more})
     path = folder / f"{algorithm}.yaml"
     path.write_text(yaml.safe_dump(nest({"algorithm": algorithm, **overrides}), sort_keys=False), "utf-8")
     return path
@@ -307,7 +307,7 @@ def test_invalid_input_is_reported_and_leaves_no_files(
     mistake: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fairlead_command: Command
 ) -> None:
     files, algorithm, overrides, code, fragments = MISTAKES[mistake]
-    write(tmp_path / "good.jsonl", ROWS[algorithm])
+    write_jsonl_rows(tmp_path / "good.jsonl", ROWS[algorithm])
     file = write_recipe(tmp_path, algorithm, **{"data.path": "good.jsonl"})
     for name, content in files.items():
         (tmp_path / name).parent.mkdir(exist_ok=True)
@@ -319,7 +319,7 @@ def test_invalid_input_is_reported_and_leaves_no_files(
 
 
 def test_a_corrected_command_succeeds_after_a_failed_one(tmp_path: Path, fairlead_command: Command) -> None:
-    write(tmp_path / "good.jsonl", ROWS["sft"])
+    write_jsonl_rows(tmp_path / "good.jsonl", ROWS["sft"])
     file = write_recipe(tmp_path, **{"data.path": str(tmp_path / "bad.jsonl")})
     assert fairlead_command("train", file).code == 3
     assert fairlead_command("train", file, f"data.path={tmp_path / 'good.jsonl'}", "tracking.report_to=[x]").code == 2
@@ -332,7 +332,7 @@ def test_an_exception_in_a_reward_is_reported_with_the_name_of_the_reward(
 ) -> None:
     (tmp_path / "raising_reward.py").write_text("def score(**_):\n    raise ZeroDivisionError('no words')\n", "utf-8")
     monkeypatch.chdir(tmp_path)
-    data = write(tmp_path / "prompts.jsonl", ROWS["ppo"])
+    data = write_jsonl_rows(tmp_path / "prompts.jsonl", ROWS["ppo"])
     file = write_recipe(tmp_path, "ppo", **{"data.path": str(data), "ppo.reward": "raising_reward:score"})
     result = fairlead_command("train", file)
     assert_error(
@@ -407,9 +407,10 @@ class Runs:
 @pytest.fixture(scope="module")
 def runs(tmp_path_factory: pytest.TempPathFactory) -> Runs:
     folder = tmp_path_factory.mktemp("trained")
-    data = write(folder / "sft.jsonl", ROWS["sft"])
+    data = write_jsonl_rows(folder / "sft.jsonl", ROWS["sft"])
     overrides = {
-        name: settings("sft", folder / name, **{"model.scratch": SCRATCH, **CHECKPOINT_SETTINGS}) for name in ("a", "b")
+        name: build_run_settings("sft", folder / name, **{"model.scratch": SCRATCH, **CHECKPOINT_SETTINGS})
+        for name in ("a", "b")
     }
     fairlead.train({"algorithm": "sft"}, overrides["a"], data=data)
     with pytest.MonkeyPatch.context() as monkeypatch:
@@ -461,7 +462,7 @@ def test_a_finished_run_and_a_run_of_another_recipe_are_not_overwritten(runs: Ru
 
 
 def test_a_folder_with_unrelated_files_is_not_modified(tmp_path: Path, fairlead_command: Command) -> None:
-    data = write(tmp_path / "sft.jsonl", ROWS["sft"])
+    data = write_jsonl_rows(tmp_path / "sft.jsonl", ROWS["sft"])
     folder = tmp_path / "runs" / "sft"
     folder.mkdir(parents=True)
     write_file(folder, "thesis.txt", b"years of work")
@@ -496,12 +497,9 @@ def test_a_different_thread_count_is_rejected_with_the_value_to_set(
 def test_a_run_resumes_with_its_original_matmul_precision(unfinished: Path, fairlead_command: Command) -> None:
     manifest = json.loads((unfinished / "manifest.json").read_text())
     assert manifest["hardware"].pop("matmul_precision") == "highest"
-    assert manifest["hardware"].pop("logit_rows") == 128
-    assert manifest["hardware"].pop("shared_prefixes") is True
-    assert manifest["hardware"].pop("onednn") == ("AMD" in manifest["hardware"]["processor"])
     for hardware, precision in (
         ({}, "highest"),
-        ({"matmul_precision": "medium", "logit_rows": 128, "shared_prefixes": True, "onednn": True}, "medium"),
+        ({"matmul_precision": "medium"}, "medium"),
     ):  # The manifest format of commit 22ddf60, and the current one.
         folder = unfinished.with_name(precision)
         shutil.copytree(unfinished, folder)
@@ -509,11 +507,10 @@ def test_a_run_resumes_with_its_original_matmul_precision(unfinished: Path, fair
         assert fairlead_command("resume", folder).code == 0
         after = json.loads((folder / "manifest.json").read_text())
         assert after["hardware"]["matmul_precision"] == precision
-        assert after["hardware"]["logit_rows"] == (128 if hardware else 1)
-        assert after["hardware"]["shared_prefixes"] == after["hardware"]["onednn"] == bool(hardware)
         assert any("round their inputs" in note for note in after["notes"]) == (precision == "medium")
 
 
+@pytest.mark.sample("truncated")
 @pytest.mark.parametrize("damage", ["a byte flipped", "truncated", "manifest missing"])
 def test_a_damaged_checkpoint_is_reported_and_the_previous_one_is_used(
     damage: str, runs: Runs, unfinished: Path, fairlead_command: Command
@@ -542,7 +539,7 @@ def test_a_damaged_checkpoint_is_reported_and_the_previous_one_is_used(
 def test_a_full_disk_keeps_the_previous_checkpoint_and_the_same_command_resumes(
     runs: Runs, tmp_path: Path, fairlead_command: Command
 ) -> None:
-    data = write(tmp_path / "sft.jsonl", ROWS["sft"])
+    data = write_jsonl_rows(tmp_path / "sft.jsonl", ROWS["sft"])
     command = ["train", write_recipe(tmp_path, **CHECKPOINT_SETTINGS, **{"data.path": str(data)})]
     run = tmp_path / "runs" / "sft"
     with pytest.MonkeyPatch.context() as monkeypatch:

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 import torch
-from tests.end_to_end.rows import PAIRS, PROMPTS, ROWS, SCRATCH, brevity, settings
+from tests.end_to_end.rows import PAIRS, PROMPTS, ROWS, SCRATCH, brevity, build_run_settings
 from tests.tiny import CPU
 
 import fairlead
@@ -31,7 +31,7 @@ VALUE = {"backbone": "adapter", "init_from": "reward"}
 
 
 def _train(algorithm: str, folder: Path, **more: Any) -> Path:
-    overrides = settings(algorithm, folder, **{"data.template": "auto", **more})
+    overrides = build_run_settings(algorithm, folder, **{"data.template": "auto", **more})
     return fairlead.train({"algorithm": algorithm}, overrides, data=ROWS[algorithm]).path
 
 
@@ -46,6 +46,7 @@ def _compute_logprobs(run: Path, section: dict[str, Any]) -> torch.Tensor:
     return measure_tokens(models, [Tree((3, 4, 5), ((6, 7, 8),))], temperature=1.0, budget=64)["behaviour_logprobs"][0]
 
 
+@pytest.mark.sample("None")
 @pytest.mark.parametrize("quantize", [None, "4bit"])
 def test_sft_reward_ppo_and_dpo_chain_on_one_base(quantize: str | None, tmp_path: Path) -> None:
     if quantize:
@@ -107,6 +108,7 @@ def test_a_full_reward_model_cannot_initialise_a_value_adapter(tmp_path: Path) -
     assert not (tmp_path / "ppo").exists()
 
 
+@pytest.mark.slow
 def test_a_resumed_run_with_four_roles_matches_an_uninterrupted_run(tmp_path: Path) -> None:
     base = _train("pretrain", tmp_path, **{"model.scratch": SCRATCH, "data.template": "question-answer"})
     sft = _train("sft", tmp_path, **{"model.path": str(base), "model.adapter": ADAPTER})
@@ -135,11 +137,12 @@ LAYOUTS: dict[str, tuple[dict[str, Any], str, set[str]]] = {
 }
 
 
+@pytest.mark.sample("layers")
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_ppo_trains_with_each_value_and_reference_layout_and_saves_the_value_files(layout: str, tmp_path: Path) -> None:
     more, reference, files = LAYOUTS[layout]
     base = _train("pretrain", tmp_path, **{"model.scratch": SCRATCH, "data.template": "question-answer"})
-    overrides = settings("ppo", tmp_path, **{"data.template": "auto", "model.path": str(base), **more})
+    overrides = build_run_settings("ppo", tmp_path, **{"data.template": "auto", "model.path": str(base), **more})
     run = fairlead.train({"algorithm": "ppo"}, overrides, data=ROWS["ppo"], reward=brevity).path
     assert any(note.startswith(f"reference: {reference}") for note in _read_notes(run))
     rows = [json.loads(line) for line in (run / "metrics.jsonl").read_text().splitlines()]
@@ -148,6 +151,7 @@ def test_ppo_trains_with_each_value_and_reference_layout_and_saves_the_value_fil
     assert {path.stem for path in (run / "model" / "value").glob("*")} == files
 
 
+@pytest.mark.sample("None")
 @pytest.mark.parametrize("adapter", [None, ADAPTER])
 def test_a_separate_value_model_is_initialised_from_a_full_reward_model(
     adapter: dict[str, Any] | None, tmp_path: Path

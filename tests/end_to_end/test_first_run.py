@@ -8,11 +8,11 @@ from collections import Counter
 from pathlib import Path
 
 import pytest
-from tests.end_to_end.rows import ONLINE, write
-from tests.end_to_end.test_ranks import files, rows
-from tests.ranks import started
-from tests.released.go_on import stopped_after
-from tests.tiny import base, tokenizer
+from tests.end_to_end.rows import ONLINE, write_jsonl_rows
+from tests.end_to_end.test_ranks import read_metrics, read_outputs
+from tests.ranks import launch_ranks
+from tests.released.resume import stop_after_step
+from tests.tiny import build_tiny_base, build_tiny_tokenizer
 
 import fairlead
 from fairlead.algorithms import REGISTRY, find
@@ -25,10 +25,6 @@ from fairlead.run.fork import fork
 from fairlead.run.resolve import resolve
 
 PAIRS = [{"prompt": f"why {n}?", "chosen": " the fuse is loose", "rejected": f" {n * 7919}"} for n in range(120)]
-
-
-def mark_slow(names, *, except_for):
-    return [name if name in except_for else pytest.param(name, marks=pytest.mark.slow) for name in sorted(names)]
 
 
 def letters(outputs, **_):
@@ -47,10 +43,10 @@ def random_pairs(seed):
 @pytest.fixture
 def train(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    model = base(num_layers=1).model
+    model = build_tiny_base(num_layers=1).model
     model.model.norm.weight.data *= 4  # LoRA cannot change the norm or the head, whose logits would be nearly flat.
     model.save_pretrained("model")
-    tokenizer().save_pretrained("model")
+    build_tiny_tokenizer().save_pretrained("model")
 
     def train(algorithm, settings=(), *, name="run", data=PAIRS, reward=letters):
         common = {"data.max_length": 32, "run.name": name, "train.num_samples": 0, "tracking.console": False}
@@ -63,7 +59,7 @@ def train(tmp_path, monkeypatch):
 
 
 def read_series(result, name):
-    return [row[name] for row in rows(result.path) if name in row]
+    return [row[name] for row in read_metrics(result.path) if name in row]
 
 
 def read_alarms(result):
@@ -71,9 +67,8 @@ def read_alarms(result):
     return [json.loads(line)["alarm"] for line in path.read_text().splitlines()] if path.exists() else []
 
 
-@pytest.mark.parametrize(
-    "algorithm", mark_slow(set(REGISTRY) - {"rft", "pretrain"}, except_for=("sft", "reward", "dpo", "kto", "ppo"))
-)
+@pytest.mark.sample("dpo", "ppo")
+@pytest.mark.parametrize("algorithm", sorted(set(REGISTRY) - {"rft", "pretrain"}))
 def test_the_defaults_improve_the_model(train, algorithm):
     result = train(algorithm)
     verdict = result.summary["verdict"]
@@ -85,7 +80,7 @@ def test_the_defaults_improve_the_model(train, algorithm):
 
 
 def test_a_run_prints_and_stores_what_the_dry_run_shows(train, capsys):
-    data = str(write(Path("pairs.jsonl"), PAIRS[:50]))
+    data = str(write_jsonl_rows(Path("pairs.jsonl"), PAIRS[:50]))
     preview = preview_settings(resolve("sft", {"model.path": "model", "data.path": data})).recipe
     result = train("sft", data=data)
     stored = resolve(result.path / "recipe.yaml").recipe
@@ -102,12 +97,14 @@ def test_the_dry_run_reads_the_records_that_the_algorithm_reads(name):
     assert _find_record_type(resolved) is find(name).record(resolved.recipe.settings)
 
 
-@pytest.mark.parametrize("budget", mark_slow([0.1, 0.5], except_for=[0.1]))
+@pytest.mark.slow
+@pytest.mark.parametrize("budget", [0.1, 0.5])
 def test_the_kl_to_a_reference_model_ends_near_the_budget(train, budget):
     result = train("rloo", {"optim.kl_budget": budget, "rloo.eval_samples": 32})
     assert read_series(result, "eval/kl")[-1] == pytest.approx(budget, rel=0.5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", sorted(set(ONLINE) - {"rft"}))
 def test_the_scale_and_offset_of_the_reward_do_not_matter(train, algorithm):
     plain = train(algorithm, {"train.steps": 6}, name="plain")
@@ -118,28 +115,31 @@ def test_the_scale_and_offset_of_the_reward_do_not_matter(train, algorithm):
         assert read_series(large, name) == pytest.approx(read_series(plain, name), rel=1e-2)
 
 
+@pytest.mark.sample("ppo")
 @pytest.mark.parametrize("algorithm", ["ppo", "raft", "dpo"])
 def test_a_steered_run_resumes_bit_for_bit(train, algorithm):
     settings = {"train.steps": 8, "optim.kl_budget": 0.3}
     whole = train(algorithm, settings, name="whole")
     for step in (0, 1, 5):
-        with stopped_after(step), pytest.raises(Terminated):
+        with stop_after_step(step), pytest.raises(Terminated):
             train(algorithm, settings)
     resumed = train(algorithm, settings)
-    assert files(resumed.path) == files(whole.path)
+    assert read_outputs(resumed.path) == read_outputs(whole.path)
     assert resumed.summary["verdict"]["change"] == whole.summary["verdict"]["change"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("algorithm", "shard"), [("grpo", "none"), ("grpo", "full"), ("dpo", "none")])
 def test_steering_and_the_verdict_do_not_depend_on_the_number_of_processes(train, tmp_path, algorithm, shard):
     settings = {"train.steps": 5, "optim.kl_budget": 0.05, "model.dtype": "float64", "train.micro_batch_tokens": 96}
-    (one,) = started(1, tmp_path / "fork", lambda: train(algorithm, settings, name="one").summary)
-    two, _ = started(2, tmp_path / "forks", lambda: train(algorithm, settings | {"train.shard": shard}).summary)
+    (one,) = launch_ranks(1, tmp_path / "fork", lambda: train(algorithm, settings, name="one").summary)
+    two, _ = launch_ranks(2, tmp_path / "forks", lambda: train(algorithm, settings | {"train.shard": shard}).summary)
     assert two["verdict"]["change"] == pytest.approx(one["verdict"]["change"])
     for name in ("learning_rate", "steering/kl"):
         assert two["metrics"][name]["mean"] == pytest.approx(one["metrics"][name]["mean"], rel=1e-5)
 
 
+@pytest.mark.slow
 def test_dpo_slows_down_once_its_pairs_are_separated(train):
     result = train("dpo", {"dpo.beta": 1.0, "optim.schedule": "constant", "train.log_every": 1})
     rates = read_series(result, "learning_rate")
@@ -154,8 +154,9 @@ def test_a_long_run_on_a_verifiable_reward_is_learned_to_the_end(train):
     assert result.summary["verdict"]["after"] > 0.95
 
 
+@pytest.mark.slow
 def test_a_fork_with_an_explicit_rate_is_not_steered_and_another_reward_is_not_compared(train):
-    data = write(Path("pairs.jsonl"), PAIRS)
+    data = write_jsonl_rows(Path("pairs.jsonl"), PAIRS)
     parent = train("grpo", {"train.steps": 3}, data=data, reward="tests.end_to_end.rows:brevity")
     changes = ["optim.learning_rate=1e-4", "train.steps=6", "grpo.reward=tests.end_to_end.test_first_run:letters"]
     child = fork(parent.path, ["at=3", *changes])
@@ -163,16 +164,18 @@ def test_a_fork_with_an_explicit_rate_is_not_steered_and_another_reward_is_not_c
     assert child.summary["verdict"]["result"] == TOO_LITTLE
 
 
+@pytest.mark.slow
 def test_a_policy_that_does_not_move_is_traced_to_a_constant_reward(train):
-    inputs = {"data": write(Path("pairs.jsonl"), PAIRS), "reward": lambda outputs, **_: [0.0] * len(outputs)}
+    inputs = {"data": write_jsonl_rows(Path("pairs.jsonl"), PAIRS), "reward": lambda outputs, **_: [0.0] * len(outputs)}
     result = train("grpo", {"train.steps": 4}, **inputs)
     first = json.loads((result.path / "alarms.jsonl").read_text().splitlines()[0])
     assert (first["alarm"], first["cause"]) == ("not_moving", "reward_constant")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["sft", "dpo", "grpo"])
 def test_a_policy_that_does_not_move_is_reported_and_the_suggested_command_works(train, algorithm):
-    inputs = {"data": write(Path("pairs.jsonl"), PAIRS), "reward": "tests.end_to_end.test_first_run:letters"}
+    inputs = {"data": write_jsonl_rows(Path("pairs.jsonl"), PAIRS), "reward": "tests.end_to_end.test_first_run:letters"}
     result = train(algorithm, {"optim.learning_rate": 1e-7, "train.steps": 16}, **inputs)
     verdict = result.summary["verdict"]
     assert "not_moving" in read_alarms(result)
@@ -181,13 +184,15 @@ def test_a_policy_that_does_not_move_is_reported_and_the_suggested_command_works
     assert fairlead.train(recipe, settings).summary["verdict"]["result"] == IMPROVED
 
 
+@pytest.mark.sample("dpo")
 @pytest.mark.parametrize("algorithm", ["sft", "reward", "dpo", "ppo", "raft"])
 def test_five_rows_are_too_few_for_a_verdict(train, algorithm):
     result = train(algorithm, data=PAIRS[:5])
     assert f"verdict: {TOO_LITTLE}\n  Only 1 prompt was held out, and 4 rows" in format_run_summary(result.path)
 
 
-@pytest.mark.parametrize("algorithm", mark_slow(["ppo", "grpo", "raft"], except_for=["ppo"]))
+@pytest.mark.slow
+@pytest.mark.parametrize("algorithm", ["ppo", "grpo", "raft"])
 def test_constant_and_sparse_rewards_are_reported_as_the_cause(train, algorithm):
     constant = train(algorithm, {"train.steps": 12}, reward=lambda outputs, **_: [0.7] * len(outputs))
     rates, verdict = read_series(constant, "learning_rate"), constant.summary["verdict"]
@@ -198,6 +203,7 @@ def test_constant_and_sparse_rewards_are_reported_as_the_cause(train, algorithm)
     assert max(read_series(sparse, "steering/kl")) < 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["reward", "dpo", "kto"])
 def test_random_labels_are_reported_as_the_cause(train, algorithm):
     verdict = train(algorithm, data=random_pairs(0)).summary["verdict"]

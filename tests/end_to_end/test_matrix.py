@@ -14,8 +14,8 @@ from typing import Any
 
 import pytest
 import torch
-from tests.end_to_end.rows import PAIRS, ROWS, settings
-from tests.tiny import CPU, base, scatter, tokenizer
+from tests.end_to_end.rows import PAIRS, ROWS, build_run_settings
+from tests.tiny import CPU, build_tiny_base, build_tiny_tokenizer, randomize_weights
 
 import fairlead
 from fairlead.config import AdapterSection, ModelSection, ScratchSection
@@ -24,6 +24,8 @@ from fairlead.models.loading.load import build, load_base, prepare, train_tokeni
 from fairlead.models.roles import Models
 from fairlead.models.saving.save import save_model
 from fairlead.rollout.rewards import open_model
+
+pytestmark = pytest.mark.whole_runs
 
 WEIGHTS: dict[str, dict[str, Any]] = {
     "full": {},
@@ -65,12 +67,12 @@ MATRIX = {
 def model_paths(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
     """Save a base model, a reward adapter on it, and a full reward model of another family and tokenizer."""
     folder = tmp_path_factory.mktemp("matrix")
-    start = base()
+    start = build_tiny_base()
     start.model.config._attn_implementation = "sdpa"
     start.model.save_pretrained(folder / "base")
     start.tokenizer.save_pretrained(folder / "base")
     section = ModelSection(path=str(folder / "base"))
-    loaded_base = load_base(section, tokenizer(), None, seed=0, device=CPU)
+    loaded_base = load_base(section, build_tiny_tokenizer(), None, seed=0, device=CPU)
     other_tokenizer = train_tokenizer([f"{row['prompt']} {row['chosen']}" for row in PAIRS], 400, 128)
     sizes: dict[str, Any] = {
         "hidden_size": 16,
@@ -87,11 +89,12 @@ def model_paths(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
     )
     for name, backbone, adapter in (("reward", loaded_base, AdapterSection(rank=2)), ("other", other, None)):
         reward_model = Models(backbone, ("reward",), adapter=adapter)
-        scatter(reward_model)
+        randomize_weights(reward_model)
         save_model(reward_model, folder / name / "model", template="question-answer")
     return {name: str(folder / name) for name in ("base", "reward", "other")}
 
 
+@pytest.mark.sample("ppo-other family-full")
 @pytest.mark.parametrize("weights", WEIGHTS)
 @pytest.mark.parametrize(("algorithm", "roles"), MATRIX)
 def test_each_combination_trains_and_loads_or_is_rejected(
@@ -111,7 +114,9 @@ def test_each_combination_trains_and_loads_or_is_rejected(
         more["ppo.reward"] = model_paths["other" if roles == "other family" else "reward"]
 
     def train() -> fairlead.RunResult:
-        return fairlead.train({"algorithm": algorithm}, settings(algorithm, tmp_path, **more), data=ROWS[algorithm])
+        return fairlead.train(
+            {"algorithm": algorithm}, build_run_settings(algorithm, tmp_path, **more), data=ROWS[algorithm]
+        )
 
     if expected.startswith("refused: "):
         with pytest.raises(ConfigError, match=expected.removeprefix("refused: ")):

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 import torch
-from tests.end_to_end.rows import ROWS, SCRATCH, settings, write
+from tests.end_to_end.rows import ROWS, SCRATCH, build_run_settings, write_jsonl_rows
 
 from fairlead.cli import main
 from fairlead.run.train import train
@@ -26,11 +26,12 @@ def run_cli(monkeypatch: pytest.MonkeyPatch, *arguments: object) -> int:
 
 
 def train_run(folder: Path, algorithm: str, name: str, **more: Any) -> Path:
-    data = write(folder / f"{algorithm}.jsonl", ROWS[algorithm])
-    overrides = settings(algorithm, folder / "runs", **{"data.path": str(data), "run.name": name, **more})
+    data = write_jsonl_rows(folder / f"{algorithm}.jsonl", ROWS[algorithm])
+    overrides = build_run_settings(algorithm, folder / "runs", **{"data.path": str(data), "run.name": name, **more})
     return train({"algorithm": algorithm}, overrides).path
 
 
+@pytest.mark.sample("sft")
 @pytest.mark.parametrize("algorithm", ["sft", "reward"])
 def test_a_trained_adapter_is_merged_verified_and_described_in_a_model_card(
     algorithm: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]

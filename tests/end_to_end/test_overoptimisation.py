@@ -14,8 +14,8 @@ import pytest
 import torch
 from openai import OpenAI
 from safetensors.torch import load_file
-from tests.end_to_end.rows import DEMONSTRATIONS, FAULTS, ONLINE, SCRATCH, TOPICS, settings, write
-from tests.ranks import started
+from tests.end_to_end.rows import DEMONSTRATIONS, FAULTS, ONLINE, SCRATCH, TOPICS, build_run_settings, write_jsonl_rows
+from tests.ranks import launch_ranks
 from tests.serving.test_serve import free_port
 
 import fairlead
@@ -41,9 +41,9 @@ def peaking(outputs, trainer_state, **_):
 @pytest.fixture(scope="module")
 def base(tmp_path_factory):
     folder = tmp_path_factory.mktemp("base")
-    write(folder / "prompts.jsonl", PROMPTS[8:])
-    write(folder / "heldout.jsonl", PROMPTS[:8])
-    overrides = settings("sft", folder, **{"model.scratch": SCRATCH, "train.steps": 1})
+    write_jsonl_rows(folder / "prompts.jsonl", PROMPTS[8:])
+    write_jsonl_rows(folder / "heldout.jsonl", PROMPTS[:8])
+    overrides = build_run_settings("sft", folder, **{"model.scratch": SCRATCH, "train.steps": 1})
     return fairlead.train({"algorithm": "sft"}, overrides, data=DEMONSTRATIONS).path
 
 
@@ -62,7 +62,7 @@ def train(base, folder, overrides=(), *, algorithm="grpo", callbacks=()):
         f"{algorithm}.reward": f"{__name__}:rising",
         f"{algorithm}.eval_rewards": {"second": f"{__name__}:peaking"},
     }
-    recipe = settings(algorithm, folder, **common | dict(overrides))
+    recipe = build_run_settings(algorithm, folder, **common | dict(overrides))
     return fairlead.train({"algorithm": algorithm}, recipe, callbacks=callbacks)
 
 
@@ -94,6 +94,7 @@ def test_the_model_of_the_peak_is_kept_next_to_the_last_one(run, peak_weights):
     assert in_memory and all(any(torch.equal(weight, other) for other in last.values()) for weight in in_memory)
 
 
+@pytest.mark.sample("grpo.stop_when_overoptimised-3")
 @pytest.mark.parametrize(("setting", "steps"), [("grpo.stop_when_overoptimised", 3), ("train.save_best", 6)])
 def test_a_setting_makes_the_peak_the_final_model(base, tmp_path, peak_weights, setting, steps):
     result = train(base, tmp_path, {setting: True})
@@ -120,6 +121,7 @@ def read_drift(run):
     return [row[f"eval/{name}"] for row in rows if "eval/score" in row for name in ("kl", "reference_perplexity")]
 
 
+@pytest.mark.slow
 def test_the_starting_adapter_replaces_a_missing_reference_also_after_a_resume(run, base, tmp_path):
     def interrupt(event):
         if event.step == 1:
@@ -135,6 +137,7 @@ def test_the_starting_adapter_replaces_a_missing_reference_also_after_a_resume(r
     assert read_drift(without)[0] == 0 and abs(read_drift(without)[-2]) > 1e-3
 
 
+@pytest.mark.slow
 def test_the_kept_model_works_in_every_command(run, tmp_path, monkeypatch, capsys):
     best, prompts = run.path / "best", ["is the fuse loose?"]
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
@@ -150,7 +153,7 @@ def test_the_kept_model_works_in_every_command(run, tmp_path, monkeypatch, capsy
     fairlead.evaluate(best, max_new_tokens=4)
     assert json.loads((best / "evaluation" / "metrics.json").read_text())["prompts"] == 8
     assert Path(fairlead.export(best, to="gguf", out=tmp_path / "export")["file"]).read_bytes()[:4] == b"GGUF"
-    overrides = settings("sft", tmp_path, **{"train.steps": 1, "optim.learning_rate": 1e-30})
+    overrides = build_run_settings("sft", tmp_path, **{"train.steps": 1, "optim.learning_rate": 1e-30})
     later = fairlead.train({"algorithm": "sft"}, overrides, model=best, data=DEMONSTRATIONS)
     assert fairlead.generate(later, prompts, **greedy)[0]["response"] == row["response"]
 
@@ -207,7 +210,7 @@ def test_two_ranks_keep_the_model_of_the_peak(base, tmp_path, shard):
         overrides = {"model.adapter": None, "train.shard": shard, "train.timeout": "60s"}
         return train(base, tmp_path, overrides).summary["verdict"]["result"]
 
-    assert list(started(2, tmp_path / "forks", train_rank)) == ["over-optimised after step 2"] * 2
+    assert list(launch_ranks(2, tmp_path / "forks", train_rank)) == ["over-optimised after step 2"] * 2
     assert read_weights(tmp_path / "grpo" / "best") != read_weights(tmp_path / "grpo")
 
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from benchmarks.alarms.replay import replay
 from safetensors.torch import load_file
-from tests.end_to_end.rows import DEMONSTRATIONS, PROMPTS, SCRATCH, TOPICS, settings, write
+from tests.end_to_end.rows import DEMONSTRATIONS, PROMPTS, SCRATCH, TOPICS, build_run_settings, write_jsonl_rows
 
 import fairlead
 from fairlead.run.resolve import resolve
@@ -23,8 +23,8 @@ def _train(
     algorithm: str, folder: Path, reward: str, rows: list[dict[str, Any]] = PROMPTS, /, **more: Any
 ) -> RunResult:
     folder.mkdir(exist_ok=True)
-    data = write(folder / f"{algorithm}.jsonl", rows)
-    overrides = settings(algorithm, folder, **BASE_SETTINGS | more)
+    data = write_jsonl_rows(folder / f"{algorithm}.jsonl", rows)
+    overrides = build_run_settings(algorithm, folder, **BASE_SETTINGS | more)
     return fairlead.train({"algorithm": algorithm}, overrides, data=data, reward=f"tests.end_to_end.hooks:{reward}")
 
 
@@ -53,7 +53,7 @@ def test_one_round_over_all_prompts_equals_sft_on_the_selected_responses(tmp_pat
     assert len(_read_rows(selected)) == len(PROMPTS)
     vocabulary = {"model.tokenizer": str(raft.path / "model"), **one_step}
     sft = fairlead.train(
-        {"algorithm": "sft"}, settings("sft", tmp_path, **BASE_SETTINGS | vocabulary), data=str(selected)
+        {"algorithm": "sft"}, build_run_settings("sft", tmp_path, **BASE_SETTINGS | vocabulary), data=str(selected)
     )
     ours, theirs = (load_file(each.path / "model" / "model.safetensors") for each in (raft, sft))
     assert ours.keys() == theirs.keys()
@@ -74,6 +74,7 @@ def test_discarding_responses_shortens_the_round_without_adding_another(tmp_path
     assert (result.path / "checkpoints" / f"step-{len(kept):06d}" / "manifest.json").is_file()
 
 
+@pytest.mark.slow
 def test_a_student_learns_from_a_teacher_with_a_different_tokenizer(tmp_path: Path) -> None:
     """The teacher knows the correct responses, so the student's held-out perplexity falls."""
     long_training = {
@@ -84,7 +85,9 @@ def test_a_student_learns_from_a_teacher_with_a_different_tokenizer(tmp_path: Pa
     }
     teacher = fairlead.train(
         {"algorithm": "sft"},
-        settings("sft", tmp_path, **BASE_SETTINGS | {"model.scratch": {**SCRATCH, "vocab_size": 320}} | long_training),
+        build_run_settings(
+            "sft", tmp_path, **BASE_SETTINGS | {"model.scratch": {**SCRATCH, "vocab_size": 320}} | long_training
+        ),
         data=DEMONSTRATIONS,
     )
     student = _train(
@@ -110,6 +113,7 @@ def test_a_student_learns_from_a_teacher_with_a_different_tokenizer(tmp_path: Pa
 # --- metrics and early stopping --------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_each_evaluation_logs_diversity_length_discards_and_perplexity(
     tmp_path: Path,
 ) -> None:
@@ -122,7 +126,9 @@ def test_each_evaluation_logs_diversity_length_discards_and_perplexity(
     assert rows[0]["eval/score_margin"] > 0
     assert abs(rows[0]["eval/kl"]) < 1e-5 and "objective/kl" in first and first["objective/scores_margin"] > 0
     same = {"model.tokenizer": str(raft.path / "model"), "data.eval_fraction": 0.25}
-    sft = fairlead.train({"algorithm": "sft"}, settings("sft", tmp_path, **BASE_SETTINGS | same), data=DEMONSTRATIONS)
+    sft = fairlead.train(
+        {"algorithm": "sft"}, build_run_settings("sft", tmp_path, **BASE_SETTINGS | same), data=DEMONSTRATIONS
+    )
     assert rows[0]["eval/perplexity"] == pytest.approx(math.exp(_read_metric(sft, "eval/loss")[0]), rel=1e-4)
 
 
@@ -142,6 +148,7 @@ def test_an_evaluation_reward_is_computed_each_round_on_one_response_per_prompt(
     assert _read_metric(result, "rollout/watched/again")[0] == pytest.approx(mean)
 
 
+@pytest.mark.slow
 def test_evaluation_has_its_own_temperature(tmp_path: Path) -> None:
     """A low evaluation temperature makes the evaluation samples similar, and does not affect the training rounds."""
     common = {"raft.eval_prompts": ["why does it stop?"], "raft.eval_samples": 16, "train.steps": 1}
@@ -156,6 +163,7 @@ def test_evaluation_has_its_own_temperature(tmp_path: Path) -> None:
 LONG_RUN = {"train.steps": 200, "raft.epochs": 1, "raft.num_samples": 2, "optim.learning_rate": 1e-6}
 
 
+@pytest.mark.slow
 def test_a_run_stops_early_when_the_reward_plateaus_and_reports_the_reason(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -171,6 +179,7 @@ def test_a_run_stops_early_when_the_reward_plateaus_and_reports_the_reason(
     assert (result.path / "checkpoints" / f"step-{steps:06d}" / "manifest.json").is_file()
 
 
+@pytest.mark.slow
 def test_a_run_without_early_stopping_takes_all_steps(tmp_path: Path) -> None:
     result = _train(
         "raft", tmp_path, "two_levels", **LONG_RUN | {"raft.early_stopping_rounds": None, "train.steps": 40}
@@ -178,6 +187,7 @@ def test_a_run_without_early_stopping_takes_all_steps(tmp_path: Path) -> None:
     assert result.summary["steps"] == 40 and "ended" not in result.summary
 
 
+@pytest.mark.slow
 def test_the_optimizer_can_be_reset_and_the_learning_rate_decays_each_round(
     tmp_path: Path,
 ) -> None:
@@ -192,6 +202,7 @@ def test_the_optimizer_can_be_reset_and_the_learning_rate_decays_each_round(
     assert optimizer_steps == {False: 7, True: 3}
 
 
+@pytest.mark.slow
 def test_rft_pools_samples_across_rounds_and_selects_fewer_in_each_pass(tmp_path: Path) -> None:
     few = {"rft.num_samples": 6, "rft.epochs": 2, "rft.rollout_size": "all", "train.batch_size": 8}
     result = _train("rft", tmp_path, "two_levels", **few, **{"train.steps": None, "train.epochs": 3})
@@ -222,6 +233,7 @@ EXPLOIT: dict[str, Any] = {
 }
 
 
+@pytest.mark.slow
 def test_the_alarm_names_the_symbol_that_exploits_the_reward(tmp_path: Path) -> None:
     """The exploit is provoked on purpose: the reward rises, the responses fill with '#', and the alarm reports it."""
     result = _train("raft", tmp_path, "likes_hashes", **EXPLOIT)
@@ -235,6 +247,7 @@ def test_the_alarm_names_the_symbol_that_exploits_the_reward(tmp_path: Path) -> 
     assert sum("#" in row["response"] for row in _read_rows(last)) > len(_read_rows(last)) / 2
 
 
+@pytest.mark.slow
 def test_discarding_responses_with_the_symbol_prevents_the_exploit(tmp_path: Path) -> None:
     result = _train("raft", tmp_path, "likes_hashes", **EXPLOIT, **{"raft.discard": ["empty", "hashes"]})
     assert not any("'#" in row["message"] for row in _read_rows(result.path / "alarms.jsonl"))

@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 from safetensors.torch import load_file
-from tests.end_to_end.rows import ONLINE, ROWS, SCRATCH, brevity, settings
-from tests.ranks import ended, started
+from tests.end_to_end.rows import ONLINE, ROWS, SCRATCH, brevity, build_run_settings
+from tests.ranks import launch_ranks, wait_for_forks
 
 import fairlead
 
@@ -27,37 +27,38 @@ COMMON_SETTINGS = {
 COMMON_SETTINGS |= {"train.keep_checkpoints": 9, "train.eval_every": 2}
 
 
-def run(algorithm: str, folder: Path, **more: Any) -> Callable[[], dict[str, Any]]:
+def make_train_fn(algorithm: str, folder: Path, **more: Any) -> Callable[[], dict[str, Any]]:
     def train() -> dict[str, Any]:
-        overrides = settings(algorithm, folder, **{**COMMON_SETTINGS, **more})
+        overrides = build_run_settings(algorithm, folder, **{**COMMON_SETTINGS, **more})
         reward = brevity if algorithm in ONLINE else None
         return fairlead.train({"algorithm": algorithm}, overrides, data=ROWS[algorithm], reward=reward).summary
 
     return train
 
 
-def rows(run: Path) -> list[dict[str, Any]]:
+def read_metrics(run: Path) -> list[dict[str, Any]]:
     lines = [json.loads(line) for line in (run / "metrics.jsonl").read_text().splitlines()]
     return [{k: v for k, v in row.items() if "seconds" not in k and not k.startswith("performance/")} for row in lines]
 
 
-def files(run: Path) -> dict[str, bytes]:
+def read_outputs(run: Path) -> dict[str, bytes]:
     """Return the last checkpoint, metrics and samples of a run, without timing information."""
     last = max((run / "checkpoints").iterdir())
     contents = {name: (last / name).read_bytes() for name in ("model.safetensors", "optimizer.safetensors")}
-    contents["metrics"] = json.dumps(rows(run)).encode()
+    contents["metrics"] = json.dumps(read_metrics(run)).encode()
     paths = [*(run / "rounds").rglob("*.*"), *run.glob("samples.jsonl")]
     return contents | {str(path.relative_to(run)): path.read_bytes() for path in sorted(paths)}
 
 
+@pytest.mark.sample("ppo")
 @pytest.mark.parametrize("algorithm", ["kto", "ppo"])
 def test_two_ranks_give_the_same_run_as_one_process(algorithm: str, tmp_path: Path) -> None:
     more = {"model.dtype": "float64"}
-    (single,) = started(1, tmp_path / "fork", run(algorithm, tmp_path / "one", **more))
-    first, second = started(2, tmp_path / "forks", run(algorithm, tmp_path / "two", **more))
+    (single,) = launch_ranks(1, tmp_path / "fork", make_train_fn(algorithm, tmp_path / "one", **more))
+    first, second = launch_ranks(2, tmp_path / "forks", make_train_fn(algorithm, tmp_path / "two", **more))
     one, two = tmp_path / "one" / algorithm, tmp_path / "two" / algorithm
     assert first["status"] == second["status"] == "finished" and first["tokens"] == second["tokens"] == single["tokens"]
-    for actual, expected in zip(rows(two), rows(one), strict=True):
+    for actual, expected in zip(read_metrics(two), read_metrics(one), strict=True):
         assert actual == pytest.approx(expected, rel=1e-7, abs=1e-9, nan_ok=True)
     assert sorted(p.name for p in one.iterdir()) == sorted(p.name for p in two.iterdir())
     weights, expected = (load_file(path / "model" / "model.safetensors") for path in (two, one))
@@ -67,24 +68,25 @@ def test_two_ranks_give_the_same_run_as_one_process(algorithm: str, tmp_path: Pa
             assert (two / name).read_text() == (one / name).read_text()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("algorithm", "victim"), [("dpo", 1), ("ppo", 0)])
 def test_a_killed_rank_stops_the_other_and_the_run_resumes_bit_for_bit(
     algorithm: str, victim: int, tmp_path: Path
 ) -> None:
-    started(2, tmp_path / "forks", run(algorithm, tmp_path / "whole"))
+    launch_ranks(2, tmp_path / "forks", make_train_fn(algorithm, tmp_path / "whole"))
     killed = tmp_path / "killed" / algorithm
-    pids = started(2, tmp_path / "first", run(algorithm, tmp_path / "killed"), wait=False)
+    pids = launch_ranks(2, tmp_path / "first", make_train_fn(algorithm, tmp_path / "killed"), wait=False)
     deadline = time.monotonic() + 120
     while not (killed / "checkpoints" / "step-000002" / "manifest.json").exists():
         assert time.monotonic() < deadline, "the second step never came"
         time.sleep(0.002)
     os.kill(pids[victim], signal.SIGKILL)
-    outcomes = ended(pids, tmp_path / "first")
+    outcomes = wait_for_forks(pids, tmp_path / "first")
     assert outcomes[victim] == -signal.SIGKILL
     pattern = rf"RanksError: rank {victim}( \(process \d+ on .*\) in step \d)? died without an error message"
     assert re.match(pattern, outcomes[1 - victim]), outcomes
-    started(2, tmp_path / "second", run(algorithm, tmp_path / "killed"))
-    uninterrupted, resumed = files(tmp_path / "whole" / algorithm), files(killed)
+    launch_ranks(2, tmp_path / "second", make_train_fn(algorithm, tmp_path / "killed"))
+    uninterrupted, resumed = read_outputs(tmp_path / "whole" / algorithm), read_outputs(killed)
     assert uninterrupted.keys() == resumed.keys()
     assert [name for name in uninterrupted if uninterrupted[name] != resumed[name]] == []
 
@@ -93,12 +95,12 @@ def test_a_run_resumes_with_a_different_number_of_ranks_and_reports_it(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     path = tmp_path / "sft"
-    (single,) = started(1, tmp_path / "fork", run("sft", tmp_path))
+    (single,) = launch_ranks(1, tmp_path / "fork", make_train_fn("sft", tmp_path))
     for step in (3, 4):
         for file in (path / "checkpoints" / f"step-00000{step}").iterdir():
             file.unlink()
     (path / "summary.json").unlink()
-    first, _ = started(2, tmp_path / "forks", run("sft", tmp_path))
+    first, _ = launch_ranks(2, tmp_path / "forks", make_train_fn("sft", tmp_path))
     assert "the number of ranks changed from 1 to 2: the resumed run is not" in capfd.readouterr().err
     assert first["steps"] == 4
     assert first["metrics"]["loss"]["mean"] == pytest.approx(single["metrics"]["loss"]["mean"], rel=1e-5)

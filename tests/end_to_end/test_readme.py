@@ -22,6 +22,8 @@ from fairlead.data.prepare import check_options
 from fairlead.pipeline import run as pipeline
 from fairlead.run.resolve import resolve
 
+pytestmark = pytest.mark.whole_runs
+
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", ROOT / "benchmarks/README.md"]
 PAGES += sorted((ROOT / "docs").rglob("*.md"))
@@ -165,6 +167,7 @@ def test_the_commands_of_the_readme_were_found() -> None:
     assert {"demo", "test"} <= {w[1] for w in words if w[0] == "make"}
 
 
+@pytest.mark.sample("reinforce")
 @pytest.mark.parametrize("name", sorted(REGISTRY))
 def test_every_algorithm_accepts_the_generic_command_of_the_readme(name: str) -> None:
     reward = [f"{name}.reward=rule:length"] if "reward" in find(name).settings.model_fields else []

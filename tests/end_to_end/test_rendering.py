@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.end_to_end.rows import ROWS, SCRATCH, settings
+from tests.end_to_end.rows import ROWS, SCRATCH, build_run_settings
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 import fairlead
@@ -26,7 +26,7 @@ CHATML = {"data.template": "chatml", "model.add_tokens": ["<|im_start|>", "<|im_
 
 
 def train(algorithm: str, folder: Path, data: Any, **more: Any) -> Any:
-    overrides = settings(algorithm, folder, **{"model.scratch": SCRATCH | {"context_length": 256}, **more})
+    overrides = build_run_settings(algorithm, folder, **{"model.scratch": SCRATCH | {"context_length": 256}, **more})
     return fairlead.train({"algorithm": algorithm}, overrides, data=data)
 
 
@@ -46,7 +46,7 @@ def test_a_template_with_added_tokens_trains_with_each_loss_mask_and_is_inherite
     # The next stage inherits the template and its tokens.
     dpo = fairlead.train(
         {"algorithm": "dpo"},
-        settings(
+        build_run_settings(
             "dpo", tmp_path, **{"model.path": str(folder.parent), "data.template": "auto", "data.max_length": 256}
         ),
         data=ROWS["dpo"],

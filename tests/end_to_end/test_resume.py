@@ -6,8 +6,6 @@ import json
 import multiprocessing
 import os
 import signal
-import subprocess
-import sys
 import time
 import traceback
 import warnings
@@ -17,24 +15,18 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.end_to_end.rows import ONLINE, PAIRS, PROMPTS, ROWS, SCRATCH, settings, write
+from tests.end_to_end.rows import ONLINE, PAIRS, PROMPTS, ROWS, SCRATCH, build_run_settings, write_jsonl_rows
 from transformers.utils import logging
 
 import fairlead
 from fairlead.errors import RunError
 
-SCRIPT = """
-import json, sys
-import fairlead
-recipe, settings, data, reward = json.loads(sys.argv[1])
-fairlead.train(recipe, settings, data=data, reward=reward)
-"""
 Run = tuple[dict[str, Any], dict[str, Any], str, str | None]
 
 
 def _make_run_arguments(algorithm: str, folder: Path, data: Path, extra: dict[str, Any] | None = None) -> Run:
     more = {"model.scratch": SCRATCH, "train.steps": 8, "train.save_every": 1, "train.keep_checkpoints": 9}
-    overrides = settings(algorithm, folder, **(more | (extra or {})))
+    overrides = build_run_settings(algorithm, folder, **(more | (extra or {})))
     reward = "tests.end_to_end.slow_reward:score" if algorithm in ONLINE else None
     return {"algorithm": algorithm}, overrides, str(data), reward
 
@@ -69,7 +61,8 @@ def _start_in_fork(run: Run, log: Path) -> BaseProcess:
         try:
             _train(run)
         except BaseException:
-            traceback.print_exc()
+            with log.open("a") as file:
+                traceback.print_exc(file=file)
             os._exit(1)
         os._exit(0)  # Skip the cleanup handlers, which belong to the parent process.
 
@@ -123,6 +116,7 @@ POOLED_RFT = {"rft.num_samples": 3, "rft.epochs": 3, "rft.rollout_size": "all"}
 RANDOM_PAIRS = {"online_dpo.num_samples": 3, "online_dpo.pairs": "random", "online_dpo.reference": "round"}
 
 
+@pytest.mark.sample("ppo, changing")
 @pytest.mark.parametrize(
     ("algorithm", "extra"),
     [
@@ -153,9 +147,12 @@ RANDOM_PAIRS = {"online_dpo.num_samples": 3, "online_dpo.pairs": "random", "onli
 def test_a_killed_run_resumes_bit_for_bit(algorithm, extra, tmp_path, monkeypatch):
     monkeypatch.setattr("fairlead.rollout.store.BATCHES_PER_CHUNK", 2)
     rows = PROMPTS if algorithm in ONLINE else PAIRS if algorithm == "dpo" else ROWS["sft"]
-    data = write(tmp_path / "rows.jsonl", rows)
+    data = write_jsonl_rows(tmp_path / "rows.jsonl", rows)
     if extra is STATEFUL_PPO:
-        extra = {**extra, "ppo.ptx": {"path": str(write(tmp_path / "text.jsonl", ROWS["pretrain"])), "batch_size": 3}}
+        extra = {
+            **extra,
+            "ppo.ptx": {"path": str(write_jsonl_rows(tmp_path / "text.jsonl", ROWS["pretrain"])), "batch_size": 3},
+        }
     _train(_make_run_arguments(algorithm, tmp_path / "whole", data, extra))
     run, folder, log = _make_run_arguments(algorithm, tmp_path, data, extra), tmp_path / algorithm, tmp_path / "log.txt"
     _kill_when(run, log, lambda: (folder / "checkpoints" / "step-000003" / "manifest.json").exists())
@@ -169,29 +166,26 @@ def test_a_killed_run_resumes_bit_for_bit(algorithm, extra, tmp_path, monkeypatc
 
 
 def test_ctrl_c_saves_at_the_next_step_and_the_run_resumes_bit_for_bit(tmp_path: Path) -> None:
-    """The runs are started as separate processes, as a user would start them."""
-    data = write(tmp_path / "rows.jsonl", PROMPTS)
-    command = [sys.executable, "-c", SCRIPT, json.dumps(_make_run_arguments("ppo", tmp_path, data))]
-    folder, environment = tmp_path / "ppo", os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
-    process = subprocess.Popen(command, stderr=subprocess.PIPE, text=True, env=environment)
+    data, log = write_jsonl_rows(tmp_path / "rows.jsonl", PROMPTS), tmp_path / "log.txt"
+    run, folder = _make_run_arguments("ppo", tmp_path, data), tmp_path / "ppo"
+    process = _start_in_fork(run, log)
     while not (folder / "checkpoints" / "step-000001" / "manifest.json").exists():
-        assert process.poll() is None
+        assert process.is_alive(), log.read_text()
         time.sleep(0.005)
-    process.send_signal(signal.SIGINT)
-    _, stderr = process.communicate(timeout=120)
-    assert "Interrupted: stopped by SIGINT after step" in stderr
+    os.kill(process.pid, signal.SIGINT)
+    process.join(120)
+    assert "Interrupted: stopped by SIGINT after step" in log.read_text()
     assert json.loads((folder / "summary.json").read_text())["status"] == "interrupted"
     assert not list((folder / "checkpoints").glob(".writing-*"))
-    resumed = subprocess.run(command, capture_output=True, text=True, env=environment)
-    assert resumed.returncode == 0, resumed.stderr
+    _finish(run, log)
     _train(_make_run_arguments("ppo", tmp_path / "whole", data))
     assert _read_outputs(folder) == _read_outputs(tmp_path / "whole" / "ppo")
 
 
 def test_a_run_does_not_resume_if_its_data_changed(tmp_path: Path) -> None:
-    data, log = write(tmp_path / "rows.jsonl", ROWS["sft"]), tmp_path / "log.txt"
+    data, log = write_jsonl_rows(tmp_path / "rows.jsonl", ROWS["sft"]), tmp_path / "log.txt"
     run, folder = _make_run_arguments("sft", tmp_path, data), tmp_path / "sft"
     _kill_when(run, log, lambda: (folder / "checkpoints" / "step-000001" / "manifest.json").exists())
-    write(data, ROWS["sft"][:-1])
+    write_jsonl_rows(data, ROWS["sft"][:-1])
     with pytest.raises(RunError, match=r"started with different content of data\.path"):
         _train(run)

@@ -5,7 +5,7 @@ import math
 
 import pytest
 import torch
-from tests.end_to_end.rows import DEMONSTRATIONS, PAIRS, SCRATCH, settings
+from tests.end_to_end.rows import DEMONSTRATIONS, PAIRS, SCRATCH, build_run_settings
 
 import fairlead
 from fairlead.rollout.rewards import open_model
@@ -15,7 +15,9 @@ HELDOUT = [row | {"prompt": f"{number}: {row['prompt']}"} for number, row in enu
 
 @pytest.fixture(scope="module")
 def base(tmp_path_factory):
-    overrides = settings("sft", tmp_path_factory.mktemp("base"), **{"model.scratch": SCRATCH, "train.steps": 1})
+    overrides = build_run_settings(
+        "sft", tmp_path_factory.mktemp("base"), **{"model.scratch": SCRATCH, "train.steps": 1}
+    )
     return fairlead.train({"algorithm": "sft"}, overrides, data=DEMONSTRATIONS).path
 
 
@@ -35,16 +37,14 @@ def test_a_new_head_starts_at_zero_and_a_continued_one_is_kept(base, tmp_path):
     assert continued == pytest.approx(after, abs=1e-5)
 
 
-@pytest.mark.parametrize(
-    "overrides", [{"reward.head_init": "random"}, {"reward.ensemble_size": 2}, {"optim.learning_rate": 1e-4}]
-)
-def test_a_head_is_random_on_request_in_an_ensemble_and_with_a_fixed_rate(base, tmp_path, overrides):
+@pytest.mark.parametrize("overrides", [{"reward.head_init": "random"}, {"reward.ensemble_size": 2}])
+def test_a_head_is_random_on_request_and_in_an_ensemble(base, tmp_path, overrides):
     _, (before, _) = train(base, tmp_path, overrides | {"train.steps": 1})
     assert before != pytest.approx(math.log(2), abs=1e-4)
 
 
 def test_scores_that_stay_close_to_zero_are_not_an_improvement(base, tmp_path):
-    result, _ = train(base, tmp_path, {"optim.learning_rate": 1e-8, "reward.head_init": "zero"})
+    result, _ = train(base, tmp_path, {"optim.learning_rate": 1e-8})
     assert result.summary["verdict"]["result"] == "no measurable change"
 
 

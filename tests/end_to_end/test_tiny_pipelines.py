@@ -165,6 +165,7 @@ def test_imdb_sentiment_runs_from_the_reviews_to_the_report(tmp_path: Path) -> N
     assert (folder / "report.html").is_file()
 
 
+@pytest.mark.slow
 def test_random_walks_run_from_the_graph_to_the_evaluation(tmp_path: Path) -> None:
     overrides: dict[str, Any] = {
         "directory": str(tmp_path),
@@ -192,6 +193,7 @@ def test_random_walks_run_from_the_graph_to_the_evaluation(tmp_path: Path) -> No
         assert [row["step"] for row in map(json.loads, lines) if "eval/score" in row] == [0, 2]
 
 
+@pytest.mark.slow
 def test_arithmetic_runs_from_the_sums_to_the_report(tmp_path: Path) -> None:
     overrides: dict[str, Any] = {
         "directory": str(tmp_path),

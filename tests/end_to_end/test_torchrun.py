@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 from safetensors.torch import load_file
-from tests.end_to_end.rows import ROWS, SCRATCH, settings, write
-from tests.end_to_end.test_ranks import files, rows
+from tests.end_to_end.rows import ROWS, SCRATCH, build_run_settings, write_jsonl_rows
+from tests.end_to_end.test_ranks import read_metrics, read_outputs
 
 pytestmark = pytest.mark.slow
 
@@ -31,8 +31,8 @@ def score(outputs, topic=None, **columns):
 '''
 
 
-def arguments(algorithm: str, folder: Path, data: Path, **more: Any) -> list[str]:
-    overrides = settings(
+def build_train_arguments(algorithm: str, folder: Path, data: Path, **more: Any) -> list[str]:
+    overrides = build_run_settings(
         algorithm,
         folder,
         **{"model.path": None, "model.adapter": None, "model.scratch": SCRATCH, "train.save_every": 1, **more},
@@ -53,11 +53,11 @@ TORCHRUN = (sys.executable, "-m", "torch.distributed.run")
 
 
 def test_torchrun_restarts_a_killed_rank_and_the_run_resumes_bit_for_bit(tmp_path: Path) -> None:
-    data = write(tmp_path / "rows.jsonl", ROWS["ppo"])
+    data = write_jsonl_rows(tmp_path / "rows.jsonl", ROWS["ppo"])
     (tmp_path / "killing.py").write_text(KILL_ONCE_SCRIPT)
 
     def train(name: str, marker: Path) -> subprocess.CompletedProcess[str]:
-        args = arguments("ppo", tmp_path / name, data, **{"ppo.reward": "killing:score"})
+        args = build_train_arguments("ppo", tmp_path / name, data, **{"ppo.reward": "killing:score"})
         return launch(
             *(*TORCHRUN, "--standalone", "--nproc-per-node", "2", "--max-restarts", "1", "-m", "fairlead", *args),
             PYTHONPATH=str(tmp_path),
@@ -71,17 +71,17 @@ def test_torchrun_restarts_a_killed_rank_and_the_run_resumes_bit_for_bit(tmp_pat
     assert killed.returncode == 0, killed.stderr
     assert (tmp_path / "marker").exists() and "died without an error message" in killed.stderr
     assert uninterrupted.stdout.count("finished after 4 steps") == 1
-    expected, actual = files(tmp_path / "whole" / "ppo"), files(tmp_path / "killed" / "ppo")
+    expected, actual = read_outputs(tmp_path / "whole" / "ppo"), read_outputs(tmp_path / "killed" / "ppo")
     assert expected.keys() == actual.keys()
     assert [name for name in expected if expected[name] != actual[name]] == []
 
 
 def test_two_nodes_give_the_same_metrics_as_one_process(tmp_path: Path) -> None:
-    data = write(tmp_path / "rows.jsonl", ROWS["dpo"])
+    data = write_jsonl_rows(tmp_path / "rows.jsonl", ROWS["dpo"])
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         port = free.getsockname()[1]
-    args = arguments("dpo", tmp_path / "two", data)
+    args = build_train_arguments("dpo", tmp_path / "two", data)
     common = ("--nnodes", "2", "--nproc-per-node", "1", "--rdzv-backend", "c10d", "--rdzv-id", "fairlead-test")
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join([os.getcwd(), os.environ.get("PYTHONPATH", "")])}
     nodes = [
@@ -99,16 +99,18 @@ def test_two_nodes_give_the_same_metrics_as_one_process(tmp_path: Path) -> None:
     ]
     outputs = [node.communicate(timeout=400) for node in nodes]
     assert [node.returncode for node in nodes] == [0, 0], outputs
-    single = launch(sys.executable, "-m", "fairlead", *arguments("dpo", tmp_path / "one", data))
+    single = launch(sys.executable, "-m", "fairlead", *build_train_arguments("dpo", tmp_path / "one", data))
     assert single.returncode == 0, single.stderr
-    for actual, expected in zip(rows(tmp_path / "two" / "dpo"), rows(tmp_path / "one" / "dpo"), strict=True):
+    for actual, expected in zip(
+        read_metrics(tmp_path / "two" / "dpo"), read_metrics(tmp_path / "one" / "dpo"), strict=True
+    ):
         assert actual == pytest.approx(expected, rel=1e-3, abs=1e-5, nan_ok=True)
 
 
 def test_accelerate_can_launch_a_run(tmp_path: Path) -> None:
-    data = write(tmp_path / "rows.jsonl", ROWS["sft"])
+    data = write_jsonl_rows(tmp_path / "rows.jsonl", ROWS["sft"])
     launcher = (sys.executable, "-m", "accelerate.commands.launch", "--multi_gpu", "--num_processes", "2")
-    process = launch(*launcher, "--module", "fairlead", *arguments("sft", tmp_path, data))
+    process = launch(*launcher, "--module", "fairlead", *build_train_arguments("sft", tmp_path, data))
     assert process.returncode == 0, process.stderr
     checkpoint = max((tmp_path / "sft" / "checkpoints").iterdir())
     assert json.loads((checkpoint / "manifest.json").read_text())["ranks"] == 2

@@ -12,27 +12,30 @@ import pytest
 import torch
 from peft import LoraConfig, get_peft_model
 from safetensors.torch import load_file
-from tests.end_to_end.rows import ONLINE, PAIRS, ROWS, SCRATCH, brevity, settings, write
-from tests.tiny import base, tokenizer
+from tests.end_to_end.rows import ONLINE, PAIRS, ROWS, SCRATCH, brevity, build_run_settings, write_jsonl_rows
+from tests.tiny import build_tiny_base, build_tiny_tokenizer
 
 import fairlead
 from fairlead.algorithms import REGISTRY
 from fairlead.errors import ConfigError, DataError, ModelError, RunError
 from fairlead.models.loading.load import load_causal
 
+pytestmark = pytest.mark.whole_runs
 
+
+@pytest.mark.sample("False-kto", "True-ppo")
 @pytest.mark.parametrize("algorithm", sorted(REGISTRY))
 @pytest.mark.parametrize("lora", [False, True])
 def test_each_algorithm_trains_from_loaded_objects(algorithm: str, lora: bool, tmp_path: Path) -> None:
     rows = ROWS[algorithm]
-    model = base("llama", hidden_size=16, num_layers=1, num_heads=2, context_length=64).model
+    model = build_tiny_base("llama", hidden_size=16, num_layers=1, num_heads=2, context_length=64).model
     before = copy.deepcopy(model.state_dict())
     more = {"model.adapter": {"rank": 2}} if lora else {}
     result = fairlead.train(
         {"algorithm": algorithm},
-        settings(algorithm, tmp_path, **more),
+        build_run_settings(algorithm, tmp_path, **more),
         model=model,
-        tokenizer=tokenizer(),
+        tokenizer=build_tiny_tokenizer(),
         data=datasets.Dataset.from_list(rows) if lora else rows,
         reward=brevity if algorithm in ONLINE else None,
     )
@@ -52,11 +55,14 @@ def test_each_algorithm_trains_from_loaded_objects(algorithm: str, lora: bool, t
     assert all("grad_norm" in row for row in metrics[1:])
 
 
+@pytest.mark.slow
 def test_stages_chain_through_paths_and_each_reads_the_previous_output(tmp_path: Path) -> None:
-    paths = {name: str(write(tmp_path / f"{name}.jsonl", rows)) for name, rows in ROWS.items()}
+    paths = {name: str(write_jsonl_rows(tmp_path / f"{name}.jsonl", rows)) for name, rows in ROWS.items()}
 
     def run(algorithm: str, **more):
-        return fairlead.train({"algorithm": algorithm}, settings(algorithm, tmp_path, **more), data=paths[algorithm])
+        return fairlead.train(
+            {"algorithm": algorithm}, build_run_settings(algorithm, tmp_path, **more), data=paths[algorithm]
+        )
 
     pretrain = run("pretrain", **{"model.scratch": SCRATCH})
     sft = run("sft", **{"model.path": str(pretrain.path)})
@@ -75,7 +81,9 @@ def test_stages_chain_through_paths_and_each_reads_the_previous_output(tmp_path:
 
 def test_a_run_restores_the_garbage_collector_state(tmp_path: Path) -> None:
     before = gc.isenabled(), gc.get_freeze_count()
-    fairlead.train({"algorithm": "sft"}, settings("sft", tmp_path, **{"model.scratch": SCRATCH}), data=ROWS["sft"])
+    fairlead.train(
+        {"algorithm": "sft"}, build_run_settings("sft", tmp_path, **{"model.scratch": SCRATCH}), data=ROWS["sft"]
+    )
     assert (gc.isenabled(), gc.get_freeze_count()) == before
 
 
@@ -89,7 +97,7 @@ def test_the_manifest_counts_read_kept_truncated_and_dropped_rows(tmp_path: Path
     ]
     result = fairlead.train(
         {"algorithm": "reward"},
-        settings("reward", tmp_path, **{"model.scratch": SCRATCH, "data.eval_fraction": 0}),
+        build_run_settings("reward", tmp_path, **{"model.scratch": SCRATCH, "data.eval_fraction": 0}),
         data=rows,
     )
     counts = json.loads((result.path / "manifest.json").read_text())["data"]["train"]
@@ -106,9 +114,9 @@ def test_lora_checkpoints_contain_only_the_policy_adapter(tmp_path: Path) -> Non
 
     result = fairlead.train(
         {"algorithm": "dpo"},
-        settings("dpo", tmp_path, **{"model.adapter": {"rank": 2}}),
-        model=base("llama", hidden_size=16, num_layers=1, num_heads=2, context_length=64).model,
-        tokenizer=tokenizer(),
+        build_run_settings("dpo", tmp_path, **{"model.adapter": {"rank": 2}}),
+        model=build_tiny_base("llama", hidden_size=16, num_layers=1, num_heads=2, context_length=64).model,
+        tokenizer=build_tiny_tokenizer(),
         data=PAIRS,
     )
     saved = load_file(result.path / "checkpoints" / "step-000004" / "model.safetensors")
@@ -117,7 +125,7 @@ def test_lora_checkpoints_contain_only_the_policy_adapter(tmp_path: Path) -> Non
 
 
 def test_a_finished_run_is_not_overwritten_and_another_recipe_is_refused(tmp_path: Path) -> None:
-    overrides = settings("sft", tmp_path, **{"model.scratch": SCRATCH})
+    overrides = build_run_settings("sft", tmp_path, **{"model.scratch": SCRATCH})
     fairlead.train({"algorithm": "sft"}, overrides, data=ROWS["sft"])
     with pytest.raises(RunError, match="finished run of this recipe"):
         fairlead.train({"algorithm": "sft"}, overrides, data=ROWS["sft"])
@@ -126,7 +134,7 @@ def test_a_finished_run_is_not_overwritten_and_another_recipe_is_refused(tmp_pat
 
 
 def test_invalid_data_is_reported_before_a_model_is_built(tmp_path: Path) -> None:
-    overrides = settings("sft", tmp_path, **{"model.scratch": SCRATCH})
+    overrides = build_run_settings("sft", tmp_path, **{"model.scratch": SCRATCH})
     with pytest.raises(DataError, match=r"row 1: the row has .* read as text .*cannot be converted to demonstrations"):
         fairlead.train({"algorithm": "sft"}, overrides, data=[ROWS["sft"][0], {"text": "x"}])
     with pytest.raises(ConfigError, match="no data"):
@@ -141,7 +149,7 @@ def test_a_max_length_that_leaves_no_room_for_a_response_is_rejected(tmp_path: P
     with pytest.raises(DataError, match="no record is left to train on at max_length=4"):
         fairlead.train(
             {"algorithm": "sft"},
-            settings("sft", tmp_path, **{"model.scratch": SCRATCH, "data.max_length": 4}),
+            build_run_settings("sft", tmp_path, **{"model.scratch": SCRATCH, "data.max_length": 4}),
             data=ROWS["sft"],
         )
 
@@ -149,7 +157,7 @@ def test_a_max_length_that_leaves_no_room_for_a_response_is_rejected(tmp_path: P
 def test_a_custom_algorithm_is_loaded_from_its_import_path(tmp_path: Path) -> None:
     result = fairlead.train(
         {"algorithm": "fairlead.algorithms.sft:ALGORITHM"},
-        settings("mine", tmp_path, **{"model.scratch": SCRATCH}),
+        build_run_settings("mine", tmp_path, **{"model.scratch": SCRATCH}),
         data=ROWS["sft"],
     )
     assert result.summary["algorithm"] == "sft"
@@ -158,26 +166,27 @@ def test_a_custom_algorithm_is_loaded_from_its_import_path(tmp_path: Path) -> No
 def test_a_prepared_folder_provides_the_training_and_evaluation_splits(tmp_path: Path) -> None:
     folder = tmp_path / "prepared"
     folder.mkdir()
-    write(folder / "sft.jsonl", ROWS["sft"][:-4])
-    write(folder / "heldout_sft.jsonl", ROWS["sft"][-4:])
+    write_jsonl_rows(folder / "sft.jsonl", ROWS["sft"][:-4])
+    write_jsonl_rows(folder / "heldout_sft.jsonl", ROWS["sft"][-4:])
     result = fairlead.train(
         {"algorithm": "sft"},
-        settings("sft", tmp_path, **{"model.scratch": SCRATCH, "data.eval_fraction": 0}),
+        build_run_settings("sft", tmp_path, **{"model.scratch": SCRATCH, "data.eval_fraction": 0}),
         data=folder,
     )
     data = json.loads((result.path / "manifest.json").read_text())["data"]
     assert (data["train"]["kept"], data["eval"]["kept"]) == (len(ROWS["sft"]) - 4, 4)
 
 
+@pytest.mark.sample("dpo")
 @pytest.mark.parametrize("algorithm", ["dpo", "grpo"])
 def test_the_untrained_adapter_of_a_peft_model_is_trained(algorithm: str, tmp_path: Path) -> None:
-    base_model = base("llama", hidden_size=16, num_layers=1, num_heads=2, context_length=64).model
+    base_model = build_tiny_base("llama", hidden_size=16, num_layers=1, num_heads=2, context_length=64).model
     model = get_peft_model(base_model, LoraConfig(r=3, lora_alpha=6, target_modules=["q_proj", "v_proj"]))
     result = fairlead.train(
         {"algorithm": algorithm},
-        settings(algorithm, tmp_path),
+        build_run_settings(algorithm, tmp_path),
         model=model,
-        tokenizer=tokenizer(),
+        tokenizer=build_tiny_tokenizer(),
         data=ROWS[algorithm],
         reward=brevity if algorithm in ONLINE else None,
     )
@@ -191,15 +200,21 @@ def test_the_untrained_adapter_of_a_peft_model_is_trained(algorithm: str, tmp_pa
 
 def test_a_loaded_model_with_a_trained_adapter_is_rejected(tmp_path: Path) -> None:
     model = get_peft_model(
-        base("llama", hidden_size=16, num_layers=1, num_heads=2, context_length=64).model, LoraConfig()
+        build_tiny_base("llama", hidden_size=16, num_layers=1, num_heads=2, context_length=64).model, LoraConfig()
     )
     torch.nn.init.ones_(next(weight for name, weight in model.named_parameters() if ".lora_B." in name))
     with pytest.raises(ModelError, match=r"has already been trained\n.*save_pretrained\(DIR\)"):
-        fairlead.train({"algorithm": "dpo"}, settings("dpo", tmp_path), model=model, tokenizer=tokenizer(), data=PAIRS)
+        fairlead.train(
+            {"algorithm": "dpo"},
+            build_run_settings("dpo", tmp_path),
+            model=model,
+            tokenizer=build_tiny_tokenizer(),
+            data=PAIRS,
+        )
 
 
 def test_a_reward_that_needs_a_missing_column_is_rejected_before_sampling(tmp_path: Path) -> None:
-    overrides = settings(
+    overrides = build_run_settings(
         "grpo", tmp_path, **{"model.scratch": SCRATCH, "grpo.reward": "rule:numeric_answer", "data.eval_fraction": 0}
     )
     with pytest.raises(ConfigError, match=r"needs the column 'answer', but the prompts' extra columns are: none"):
@@ -208,9 +223,15 @@ def test_a_reward_that_needs_a_missing_column_is_rejected_before_sampling(tmp_pa
 
 
 def test_an_adapter_that_transformers_added_is_refused(tmp_path: Path) -> None:
-    model = base("llama", hidden_size=16, num_layers=1, num_heads=2, context_length=64).model
+    model = build_tiny_base("llama", hidden_size=16, num_layers=1, num_heads=2, context_length=64).model
     model.add_adapter(LoraConfig())
     with pytest.raises(
         ModelError, match=r"adapter from transformers' add_adapter, which is not supported\n.*peft\.get_peft_model"
     ):
-        fairlead.train({"algorithm": "dpo"}, settings("dpo", tmp_path), model=model, tokenizer=tokenizer(), data=PAIRS)
+        fairlead.train(
+            {"algorithm": "dpo"},
+            build_run_settings("dpo", tmp_path),
+            model=model,
+            tokenizer=build_tiny_tokenizer(),
+            data=PAIRS,
+        )

@@ -9,7 +9,7 @@ from statistics import fmean
 import py7zr
 import pytest
 import torch
-from tests.data.prepare.raw import hh_file, question
+from tests.data.prepare.raw import format_hh_prompt, write_hh_file
 from tests.data.prepare.server import serve_folder
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, processors
 from transformers import (
@@ -82,7 +82,9 @@ def files(tmp_path_factory):
         torch.manual_seed(0)
         save_policy(folder / "policy")
         save_classifier(folder / "classifier")
-    hh_file(folder / "test.jsonl.gz", *((question(f"Cup {n}?"), f"Brew {n}.", "No idea.") for n in range(40)))
+    write_hh_file(
+        folder / "test.jsonl.gz", *((format_hh_prompt(f"Cup {n}?"), f"Brew {n}.", "No idea.") for n in range(40))
+    )
     save_dump(folder / "beer.stackexchange.com.7z", 1)
     save_dump(folder / "coffee.stackexchange.com.7z", 41)
     save_reviews(folder / "aclImdb_v1.tar.gz")
@@ -119,6 +121,7 @@ def read_rows(path):
     return [json.loads(line) for line in path.read_text("utf-8").split("\n") if line]
 
 
+@pytest.mark.slow
 def test_raft_selects_responses_with_a_hash_unless_they_are_filtered(run, tmp_path):
     small = {"shared.raft.rollout_size": 8, "shared.raft.epochs": 1, "shared.raft.num_eval_prompts": 2}
     small |= {"stages.evaluation.num_prompts": 2, "stages.evaluation.max_new_tokens": 4}
@@ -132,6 +135,7 @@ def test_raft_selects_responses_with_a_hash_unless_they_are_filtered(run, tmp_pa
     assert {"score", "hash", "kl", "distinct_2"} <= summary["models"]["filtered"]["metrics"].keys()
 
 
+@pytest.mark.slow
 def test_dpo_continues_the_4_bit_adapter_and_is_merged_into_a_plain_model(run, tmp_path):
     run("dpo-qlora", DUMPS, ["sft", "dpo"], {})
     assert read_json(tmp_path / "dpo" / "model" / "fairlead.json")["base"]["quantize"]["bits"] == 4
@@ -146,6 +150,7 @@ def test_dpo_continues_the_4_bit_adapter_and_is_merged_into_a_plain_model(run, t
     assert not any("lora" in name for name in merged.state_dict())
 
 
+@pytest.mark.slow
 def test_stackllama_compares_its_reward_model_with_the_baselines_and_runs_ppo_in_8_bits(run, tmp_path):
     small = {"stages.ppo.ppo.rollout_size": 4, "stages.ppo.ppo.max_new_tokens": 4, "stages.ppo.ppo.num_eval_prompts": 2}
     result = run("stack-exchange-rlhf", DUMPS, ["sft", "reward", "ppo"], small)["baselines"]["baselines"]
@@ -161,6 +166,7 @@ def test_stackllama_compares_its_reward_model_with_the_baselines_and_runs_ppo_in
         compare_with_baselines(tmp_path / "sft", out=tmp_path / "unused")
 
 
+@pytest.mark.slow
 def test_parts_and_memory_trains_three_algorithms_with_a_reward_model_of_another_family(run, files, tmp_path):
     small = {f"sizes.{size}": str(files / "policy") for size in ("small", "medium", "large")}
     small |= {"reward.path": str(files / "classifier"), "shared.data.max_length": 48}

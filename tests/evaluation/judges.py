@@ -23,12 +23,12 @@ class Request(NamedTuple):
 FILTERED = (400, {"error": {"code": "content_filter", "message": "The response was filtered."}})
 
 
-def completion(content: Any, finish_reason: str = "stop", **message: Any) -> tuple[int, dict[str, Any]]:
+def make_completion(content: Any, finish_reason: str = "stop", **message: Any) -> tuple[int, dict[str, Any]]:
     return 200, {"choices": [{"message": {"content": content, **message}, "finish_reason": finish_reason}]}
 
 
 @contextmanager
-def serving(reply: Callable[[Request], Any]) -> Iterator[tuple[str, list[Request]]]:
+def serve_mock_api(reply: Callable[[Request], Any]) -> Iterator[tuple[str, list[Request]]]:
     """Yield the URL and the requests received. ``reply`` returns a text, a status, or a status and a body."""
     requests: list[Request] = []
 
@@ -41,7 +41,7 @@ def serving(reply: Callable[[Request], Any]) -> Iterator[tuple[str, list[Request
             requests.append(request := Request(self.path, {k.lower(): v for k, v in self.headers.items()}, body))
             result = reply(request)
             if isinstance(result, str):
-                result = completion(result)
+                result = make_completion(result)
             self._send(*((result, {"error": "no"}) if isinstance(result, int) else result))
 
         def _send(self, status: int, content: Any) -> None:
@@ -66,7 +66,7 @@ def serving(reply: Callable[[Request], Any]) -> Iterator[tuple[str, list[Request
 
 
 @contextmanager
-def judging(reply: Callable[[str], Any]) -> Iterator[tuple[str, list[str]]]:
+def serve_mock_judge(reply: Callable[[str], Any]) -> Iterator[tuple[str, list[str]]]:
     """Like `serving`, but with only the text of each question."""
     questions: list[str] = []
 
@@ -74,17 +74,17 @@ def judging(reply: Callable[[str], Any]) -> Iterator[tuple[str, list[str]]]:
         questions.append(request.question)
         return reply(request.question)
 
-    with serving(respond) as (url, _):
+    with serve_mock_api(respond) as (url, _):
         yield url, questions
 
 
-def answers(question: str) -> tuple[str, str]:
+def extract_responses(question: str) -> tuple[str, str]:
     """Return responses A and B of the default pairwise question."""
     parts = [question.partition(f"<answer {name}>\n")[2].partition(f"\n</answer {name}>")[0] for name in "AB"]
     return parts[0], parts[1]
 
 
-def shorter(question: str) -> str:
+def prefer_shorter(question: str) -> str:
     """Prefer the shorter response."""
-    a, b = map(len, answers(question))
+    a, b = map(len, extract_responses(question))
     return f"I counted.\n{'TIE' if a == b else 'A' if a < b else 'B'}"

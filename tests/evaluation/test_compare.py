@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import inspect
 import json
+import shutil
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -11,8 +13,10 @@ import numpy as np
 import pytest
 import torch
 from tests.evaluation.conftest import DEMONSTRATIONS, PROMPTS, Runs, settings
-from tests.evaluation.judges import judging, shorter
+from tests.evaluation.judges import prefer_shorter, serve_mock_judge
 
+from fairlead.cli.samples import evaluate as cli_evaluate
+from fairlead.cli.trained import compare as cli_compare
 from fairlead.diagnostics.strengths import estimate_strengths, fit_bradley_terry
 from fairlead.errors import ConfigError, ModelError
 from fairlead.evaluation import evaluate
@@ -47,7 +51,7 @@ def test_comparing_three_models_gives_responses_win_rates_and_a_page(
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     models = [runs.policy, runs.reference, runs.stranger]
-    with judging(shorter) as (url, _):
+    with serve_mock_judge(prefer_shorter) as (url, _):
         comparison = compare(models, PROMPTS, judge=url, **SAMPLING)
     by_length = compare(models, PROMPTS, reward=brevity, **SAMPLING)
     assert comparison.models == ("policy", "reference", "stranger") and len(comparison.answers[0]) == 4
@@ -81,6 +85,18 @@ def test_a_single_path_or_result_is_evaluated_and_compared_with_its_start(runs: 
     assert compare(result, PROMPTS, out=tmp_path / "out", **SAMPLING).models == ("more", "reference")
     with pytest.raises(ConfigError, match="expected the path of a model, a Hub ID or a RunResult, got a Linear"):
         evaluate(torch.nn.Linear(1, 1), prompts=PROMPTS)
+
+
+def test_compare_and_evaluate_report_the_same_win_rates(runs: Runs, tmp_path: Path) -> None:
+    options = {"reward": brevity, "max_new_tokens": 8}
+    comparison = compare([runs.policy, runs.reference], PROMPTS, out=tmp_path, **options)
+    run = shutil.copytree(runs.policy, tmp_path / "policy")
+    metrics = evaluate(run, prompts=PROMPTS, reference=runs.reference, **options)["policy"]
+    assert metrics["win_rate"] == comparison.wins[0, 1].as_dict()
+    assert metrics["lc_win_rate"] == comparison.lc_wins[0, 1].as_dict()
+    for name in ("num_prompts", "max_new_tokens", "temperature", "seed"):
+        functions = (compare, evaluate, cli_compare, cli_evaluate)
+        assert len({inspect.signature(function).parameters[name].default for function in functions}) == 1, name
 
 
 def test_scores_of_another_function_with_the_same_name_are_not_reused(runs: Runs, tmp_path: Path) -> None:

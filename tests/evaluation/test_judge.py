@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 from tests.evaluation.conftest import PAIRS, PROMPTS, Runs
-from tests.evaluation.judges import FILTERED, answers, judging, shorter
+from tests.evaluation.judges import FILTERED, extract_responses, prefer_shorter, serve_mock_judge
 
 from fairlead.errors import ConfigError, TrainingError
 from fairlead.evaluation import evaluate
@@ -45,11 +45,13 @@ def test_the_verdict_is_parsed_from_the_reply(reply: str, verdict: str | None) -
 
 
 def test_both_orders_are_judged_and_each_request_is_cached(capsys: pytest.CaptureFixture[str]) -> None:
-    with judging(shorter) as (url, questions):
+    with serve_mock_judge(prefer_shorter) as (url, questions):
         judge = Judge(url)
         results = judge(CONTESTS)
         assert [each.win for each in results] == [1.0, 0.0, 0.5] and all(each.agrees for each in results)
-        assert answers(questions[0]) != answers(questions[1]) and len(questions) == 4  # Equal ones tie.
+        assert (
+            extract_responses(questions[0]) != extract_responses(questions[1]) and len(questions) == 4
+        )  # Equal ones tie.
         assert Judge(url)(CONTESTS) == results and len(questions) == 4
     stderr = capsys.readouterr().err
     assert stderr.count("umpire will judge 2 pairs in both orders: 4 requests") == 1 and "about" in stderr
@@ -58,7 +60,7 @@ def test_both_orders_are_judged_and_each_request_is_cached(capsys: pytest.Captur
 def test_a_judge_that_always_picks_the_first_response_gives_ties_and_a_warning(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    with judging(lambda _: "A") as (url, _):
+    with serve_mock_judge(lambda _: "A") as (url, _):
         results = Judge(url)(CONTESTS)
     assert [(each.win, each.agrees) for each in results] == [(0.5, False), (0.5, False), (0.5, True)]
     assert "warning: umpire picks position A in 4 of 4 replies, whichever response is there" in capsys.readouterr().err
@@ -66,7 +68,7 @@ def test_a_judge_that_always_picks_the_first_response_gives_ties_and_a_warning(
 
 def test_an_unparseable_reply_is_quoted_in_the_error() -> None:
     with (
-        judging(lambda _: "I am a teapot.") as (url, _),
+        serve_mock_judge(lambda _: "I am a teapot.") as (url, _),
         pytest.raises(TrainingError, match=r"replied 'I am a teapot\.'"),
     ):
         Judge(url)(CONTESTS)
@@ -78,9 +80,9 @@ def test_replies_received_before_a_server_error_are_cached(monkeypatch: pytest.M
 
     def fail_after_limit(question: str) -> str | int:
         remaining[0] -= 1
-        return shorter(question) if remaining[0] >= 0 else 500
+        return prefer_shorter(question) if remaining[0] >= 0 else 500
 
-    with judging(fail_after_limit) as (url, questions):
+    with serve_mock_judge(fail_after_limit) as (url, questions):
         with pytest.raises(TrainingError, match=r"HTTP 500.*\nhint: the replies so far are cached; run the same"):
             Judge(url)(CONTESTS)
         before, remaining[0] = len(questions), 99
@@ -90,15 +92,15 @@ def test_replies_received_before_a_server_error_are_cached(monkeypatch: pytest.M
 
 def test_a_pair_with_a_verdict_in_only_one_order_is_left_out(capsys: pytest.CaptureFixture[str]) -> None:
     def reply_in_one_order(question: str) -> str:
-        return "Hm." if answers(question)[0] == "No." else shorter(question)
+        return "Hm." if extract_responses(question)[0] == "No." else prefer_shorter(question)
 
-    with judging(reply_in_one_order) as (url, _):
+    with serve_mock_judge(reply_in_one_order) as (url, _):
         assert [each.win for each in Judge(url)(CONTESTS)] == [None, 0.0, 0.5]
     assert "umpire gave no verdict on 1 of 3 pairs (it replied 'Hm.'); they are left out" in capsys.readouterr().err
 
 
 def test_a_filtered_pair_is_left_out_unless_it_is_the_only_one(capsys: pytest.CaptureFixture[str]) -> None:
-    with judging(lambda question: FILTERED if "Why?" in question else shorter(question)) as (url, _):
+    with serve_mock_judge(lambda question: FILTERED if "Why?" in question else prefer_shorter(question)) as (url, _):
         assert [each.win for each in Judge(url)(CONTESTS[:2])] == [None, 0.0]
         with pytest.raises(TrainingError, match="no verdict on 1 of 1 pairs"):
             Judge(url)(CONTESTS[:1])
@@ -106,39 +108,44 @@ def test_a_filtered_pair_is_left_out_unless_it_is_the_only_one(capsys: pytest.Ca
 
 
 def test_a_consistent_judge_gets_no_warning_and_an_erratic_one_does(capsys: pytest.CaptureFixture[str]) -> None:
-    with judging(shorter) as (url, _):
+    with serve_mock_judge(prefer_shorter) as (url, _):
         Judge(url)([CONTESTS[0]] * 5)
     assert "warning" not in capsys.readouterr().err
-    with judging(lambda question: "A" if "Why?" in question else "B") as (url, _):
+    with serve_mock_judge(lambda question: "A" if "Why?" in question else "B") as (url, _):
         Judge(url, model="erratic")(CONTESTS)
     assert "erratic changes its verdict on 2 of 2 pairs when the responses are swapped" in capsys.readouterr().err
 
 
 def test_an_authentication_error_names_the_api_key_variable() -> None:
-    with judging(lambda _: 401) as (url, _), pytest.raises(TrainingError, match="variable FAIRLEAD_JUDGE_KEY"):
+    with serve_mock_judge(lambda _: 401) as (url, _), pytest.raises(TrainingError, match="variable FAIRLEAD_JUDGE_KEY"):
         Judge(url)(CONTESTS)
 
 
 def test_an_incomplete_custom_question_or_an_invalid_url_is_rejected(tmp_path: Path) -> None:
     question = tmp_path / "question.txt"
     question.write_text("Which is ruder, $a or $b?")
-    with judging(shorter) as (url, _), pytest.raises(ConfigError, match=r"lacks \$prompt"):
+    with serve_mock_judge(prefer_shorter) as (url, _), pytest.raises(ConfigError, match=r"lacks \$prompt"):
         Judge(url, question=question)
     with pytest.raises(ConfigError, match=r"must be a URL, got 'my-model'\nhint: for example, http://127"):
         Judge("my-model")
 
 
 def test_evaluate_reports_wins_and_agreement_with_known_preferences(runs: Runs) -> None:
-    with judging(shorter) as (url, _):
+    with serve_mock_judge(prefer_shorter) as (url, _):
         options = {"reference": runs.reference, "num_prompts": 4, "max_new_tokens": 6}
         results = evaluate([runs.policy], prompts=PROMPTS, pairs=PAIRS[:5], judge=url, **options)
-    # Every chosen response is longer than "No.".
-    assert results["umpire"]["accuracy"] == {"mean": 0.0, "low": 0.0, "high": 0.0, "n": 5}
+    # Every chosen response is longer than "No.". With one added win and loss, the centre and the error are 1/7.
+    assert results["umpire"]["accuracy"] == {
+        "mean": 0.0,
+        "low": 0.0,
+        "high": pytest.approx(1 / 7 + 2.776445 / 7),
+        "n": 5,
+    }
     assert results["policy"]["judge_consistency"]["mean"] == 1.0
     rows = (runs.policy / "evaluation/judged.jsonl").read_text().splitlines()
     assert len(rows) == 4 and 0 <= results["policy"]["judge_win_rate"]["mean"] <= 1
     with (
-        judging(shorter) as (url, _),
+        serve_mock_judge(prefer_shorter) as (url, _),
         pytest.raises(ConfigError, match="the judge needs a reference model to compare with"),
     ):
         evaluate([runs.policy], prompts=PROMPTS, judge=url)

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from sklearn.linear_model import LogisticRegression
 from tests.evaluation.conftest import PROMPTS
-from tests.evaluation.judges import judging, shorter
+from tests.evaluation.judges import prefer_shorter, serve_mock_judge
 
 from benchmarks import length_control as benchmark
 from fairlead.diagnostics.win_rates import Outcome, compare_by_score, estimate_controlled_win_rate
@@ -101,7 +101,7 @@ def test_the_manual_shows_the_measured_tables():
 
 def test_evaluate_and_compare_report_a_controlled_rate_next_to_every_win_rate(runs, tmp_path, monkeypatch, capsys):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    with judging(shorter) as (url, _):
+    with serve_mock_judge(prefer_shorter) as (url, _):
         options = {"reference": runs.reference, "reward": brevity, "judge": url, "max_new_tokens": 6}
         metrics = evaluate(runs.stranger, prompts=PROMPTS, **options)["stranger"]
     rows = [json.loads(line) for line in (runs.stranger / "evaluation/judged.jsonl").read_bytes().splitlines()]

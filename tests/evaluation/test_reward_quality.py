@@ -362,6 +362,7 @@ def test_an_evaluation_writes_metrics_and_curves_by_source(runs: Runs, tmp_path:
     assert "reward/accuracy_longer_rejected" not in metrics
 
 
+@pytest.mark.sample("whole")
 @pytest.mark.parametrize("adapter", [None, {"rank": 4}], ids=["whole", "adapter"])
 def test_an_ensemble_is_evaluated_with_each_member_and_their_disagreement(adapter: Any, runs: Runs, tmp_path: Path):
     more = {"model.path": str(runs.reference), "model.adapter": adapter, "train.steps": 20}
@@ -386,6 +387,7 @@ def test_a_score_cannot_take_the_name_of_a_reward_models_metric(runs: Runs):
         evaluate([runs.reward], pairs=PAIRS, scores={"reward/ece": lambda **_: []})
 
 
+@pytest.mark.slow
 def test_a_pipeline_saves_the_reward_metrics_and_shows_them_in_its_report(tmp_path: Path):
     data = write_jsonl(tmp_path / "pairs.jsonl", PAIRS)
     train = settings(tmp_path, "reward", **{"data.path": str(data), "model.scratch": TINY})

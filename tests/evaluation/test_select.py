@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 import torch
-from tests.end_to_end.rows import DEMONSTRATIONS, PROMPTS, SCRATCH, settings, write
+from tests.end_to_end.rows import DEMONSTRATIONS, PROMPTS, SCRATCH, build_run_settings, write_jsonl_rows
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from fairlead.data.records import load_records
@@ -34,7 +34,7 @@ def write_scored_samples(folder: Path) -> Path:
         for i, row in enumerate(SCORES)
         for k, score in enumerate(row)
     ]
-    return write(folder / "scored.jsonl", rows)
+    return write_jsonl_rows(folder / "scored.jsonl", rows)
 
 
 @pytest.mark.parametrize(
@@ -107,15 +107,18 @@ def policies(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Path]:
     common = {"train.num_samples": 0, "data.eval_fraction": 0.0, "train.steps": 10, "optim.learning_rate": 1e-2}
 
     def train_sft(name: str, **model: Any) -> Path:
-        return train({"algorithm": "sft"}, settings("sft", folder / name, **common, **model), data=DEMONSTRATIONS).path
+        return train(
+            {"algorithm": "sft"}, build_run_settings("sft", folder / name, **common, **model), data=DEMONSTRATIONS
+        ).path
 
     first = train_sft("a", **{"model.scratch": SCRATCH})
     return train_sft("b", **{"model.path": str(first)}), first
 
 
+@pytest.mark.slow
 def test_samples_are_ranked_by_the_score_minus_the_kl_penalty(policies: tuple[Path, Path], tmp_path: Path) -> None:
     """The expected log-probabilities come from plain transformers, on texts rendered in the models' template."""
-    prompts = write(tmp_path / "prompts.jsonl", PROMPTS[:4])
+    prompts = write_jsonl_rows(tmp_path / "prompts.jsonl", PROMPTS[:4])
     sampling = {"num_samples": 4, "max_new_tokens": 8, "temperature": 1.3}
     generate(policies[0], str(prompts), sampling, out=tmp_path / "samples.jsonl", say=lambda _: None)
     score_samples("rule:length", tmp_path / "samples.jsonl", out=tmp_path / "scored.jsonl")
@@ -141,13 +144,14 @@ def _compute_logprob(run: Path, row: dict[str, Any]) -> float:
     return float(logits.log_softmax(-1).gather(1, torch.tensor(response)[:, None]).sum())
 
 
+@pytest.mark.slow
 def test_generate_score_and_select_give_the_same_pairs_as_online_dpo(
     policies: tuple[Path, Path], tmp_path: Path
 ) -> None:
     options = {"num_samples": 4, "rollout_size": 6, "max_new_tokens": 8, "pairs": "max_random"}
-    prompts = write(tmp_path / "prompts.jsonl", PROMPTS)
+    prompts = write_jsonl_rows(tmp_path / "prompts.jsonl", PROMPTS)
     more = {"model.path": str(policies[0]), "data.path": str(prompts), "online_dpo.reward": "rule:length", "seed": 3}
-    overrides = settings(
+    overrides = build_run_settings(
         "online_dpo", tmp_path, **more, **{f"online_dpo.{name}": value for name, value in options.items()}
     )
     run = train({"algorithm": "online_dpo"}, overrides | {"data.eval_fraction": 0, "train.num_samples": 0}).path

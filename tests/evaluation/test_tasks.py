@@ -41,6 +41,7 @@ def task(tmp_path: Path) -> Path:
     return tmp_path / "likes.yaml"
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not (HARNESS / "lm_eval").exists(), reason="lm-evaluation-harness is not here: make test-envs")
 def test_a_policy_is_evaluated_on_a_task(
     runs: Runs, task: Path, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
@@ -79,7 +80,7 @@ def test_harness_results_are_parsed_into_estimates_with_intervals() -> None:
     metrics = {"alias": "x", "acc,none": 0.5, "acc_stderr,none": 0.1, "ppl,none": 3.0, "ppl_stderr,none": "N/A"}
     results = dict(_parse_results({"results": {"x": metrics}, "n-samples": {"x": {"effective": 25}}}))
     assert results == {
-        "tasks/x/acc": Estimate(0.5, pytest.approx(0.304), pytest.approx(0.696), 25),
+        "tasks/x/acc": Estimate(0.5, pytest.approx(0.2936101), pytest.approx(0.7063899), 25),  # t(24) = 2.0639
         "tasks/x/ppl": Estimate(3.0, None, None, 25),
     }
     meaning = get_meaning("tasks/x/acc")

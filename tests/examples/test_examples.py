@@ -10,12 +10,12 @@ import torch
 
 import fairlead
 from examples import grpo, own_algorithm
-from tests.end_to_end.rows import PAIRS, PROMPTS, SCRATCH, settings
-from tests.tiny import base, tokenizer
+from tests.end_to_end.rows import PAIRS, PROMPTS, SCRATCH, build_run_settings
+from tests.tiny import build_tiny_base, build_tiny_tokenizer
 
 
 def test_a_custom_algorithm_trains_like_a_built_in_one(tmp_path: Path) -> None:
-    overrides = settings("slic", tmp_path, **{"model.scratch": SCRATCH, "slic.delta": 2, "train.steps": 12})
+    overrides = build_run_settings("slic", tmp_path, **{"model.scratch": SCRATCH, "slic.delta": 2, "train.steps": 12})
     run = fairlead.train({"algorithm": "examples.own_algorithm:ALGORITHM"}, overrides, data=PAIRS)
     metrics = run.summary["metrics"]
     assert run.summary["algorithm"] == "slic"
@@ -42,9 +42,9 @@ def _make_pair_batch(logprobs: list[float]):
 
 
 def test_the_single_file_grpo_example_trains(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    chat_tokenizer = tokenizer()
+    chat_tokenizer = build_tiny_tokenizer()
     chat_tokenizer.chat_template = "{% for m in messages %}Question: {{ m.content }}\n\nAnswer:{% endfor %}"
-    base().model.save_pretrained(tmp_path)
+    build_tiny_base().model.save_pretrained(tmp_path)
     chat_tokenizer.save_pretrained(tmp_path)
     monkeypatch.setattr(grpo, "NEW_TOKENS", 8)
     torch.manual_seed(0)
@@ -57,5 +57,7 @@ def test_a_reward_function_reads_the_columns_of_the_prompts(tmp_path: Path) -> N
 
     assert names_it(["A lamp. It glows.", "It glows. A lamp."], ["lamp", "lamp"]) == [1.0, 0.0]
     rows = [{"prompt": row["prompt"], "keyword": row["topic"]} for row in PROMPTS]
-    overrides = settings("grpo", tmp_path, **{"model.scratch": SCRATCH, "grpo.reward": "examples.reward:names_it"})
+    overrides = build_run_settings(
+        "grpo", tmp_path, **{"model.scratch": SCRATCH, "grpo.reward": "examples.reward:names_it"}
+    )
     assert fairlead.train({"algorithm": "grpo"}, overrides, data=rows).summary["status"] == "finished"

@@ -10,7 +10,7 @@ import nbformat
 import pytest
 from nbclient import NotebookClient
 
-from tests.tiny import base, tokenizer
+from tests.tiny import build_tiny_base, build_tiny_tokenizer
 
 NOTEBOOK = Path(__file__).parents[2] / "examples" / "first_model.ipynb"
 
@@ -29,11 +29,11 @@ def run_notebook(model: Path, folder: Path) -> str:
 
 @pytest.mark.slow
 def test_the_notebook_runs_on_a_tiny_model(tmp_path: Path) -> None:
-    chat_tokenizer = tokenizer()
+    chat_tokenizer = build_tiny_tokenizer()
     chat_tokenizer.chat_template = (
         "{% for m in messages %}{{ m.role }}: {{ m.content }}{{ eos_token }}{% endfor %}assistant: "
     )
-    base(context_length=1024).model.save_pretrained(tmp_path / "model")
+    build_tiny_base(context_length=1024).model.save_pretrained(tmp_path / "model")
     chat_tokenizer.save_pretrained(tmp_path / "model")
     output = run_notebook(tmp_path / "model", tmp_path)
     assert "60 pairs" in output and "Why do birds migrate?\nbefore: " in output

@@ -13,8 +13,8 @@ from typing import Any
 
 import gguf
 import pytest
-from tests.families import plain, prepared
-from tests.tiny import tokenizer
+from tests.families import build_plain_model, build_prepared_base
+from tests.tiny import build_tiny_tokenizer
 from transformers import AutoModelForSequenceClassification
 
 import fairlead
@@ -37,7 +37,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def save_policy(folder: Path) -> Path:
-    models = Models(prepared("llama"), ("policy",))
+    models = Models(build_prepared_base("llama"), ("policy",))
     renderer = Renderer(models.tokenizer, template="question-answer", max_length=200)
     save_model(models, folder, template="question-answer", chat_template=renderer.chat_template, eos=renderer.eos)
     return folder
@@ -58,7 +58,7 @@ def test_exports_contain_the_template_eos_and_sampling_settings_and_share_a_fold
     assert metadata["tokenizer.chat_template"] == json.loads((folder / "tokenizer_config.json").read_text()).get(
         "chat_template", (folder / "chat_template.jinja").read_text()
     )
-    assert metadata["tokenizer.ggml.eos_token_id"] == tokenizer().eos_token_id
+    assert metadata["tokenizer.ggml.eos_token_id"] == build_tiny_tokenizer().eos_token_id
     assert metadata["general.sampling.temp"] == pytest.approx(0.7)
     card = (tmp_path / "exports/tiny/README.md").read_text()
     assert "library_name: gguf" in card and "| tiny-Q8_0.gguf | q8_0 |" in card
@@ -85,7 +85,9 @@ def test_invalid_exports_raise_with_the_reason(folder: Path, tmp_path: Path, mon
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(ConfigError, match="--type q4_k_m needs `llama-quantize`"):
         export(folder, "gguf", kind="q4_k_m")
-    AutoModelForSequenceClassification.from_config(plain("llama").config).save_pretrained(tmp_path / "reward")
+    AutoModelForSequenceClassification.from_config(build_plain_model("llama").config).save_pretrained(
+        tmp_path / "reward"
+    )
     with pytest.raises(ModelError, match="is a reward model"):
         export(tmp_path / "reward", "gguf")
     (tmp_path / "begun").mkdir()
@@ -146,7 +148,7 @@ def test_a_missing_extra_or_family_is_reported_before_merging(
     folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("fairlead.export.run.get_merged_folder", lambda _: pytest.fail("the model was merged"))
-    plain("opt").config.save_pretrained(tmp_path / "opt")
+    build_plain_model("opt").config.save_pretrained(tmp_path / "opt")
     with pytest.raises(ModelError, match="cannot export the model type opt"):
         export(tmp_path / "opt", "gguf")
     monkeypatch.setitem(sys.modules, "gguf", None)
@@ -184,7 +186,7 @@ func main() {
 
 def build_chat_tokenizer(name: str) -> Any:
     """Return a tokenizer with the named chat template."""
-    chat_tokenizer = tokenizer()
+    chat_tokenizer = build_tiny_tokenizer()
     chat_tokenizer.add_special_tokens({"additional_special_tokens": ["<|im_start|>", "<|im_end|>"]})
     chat_tokenizer.chat_template = Renderer(chat_tokenizer, template=name, max_length=200).chat_template
     return chat_tokenizer

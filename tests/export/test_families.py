@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from tests import families
-from tests.tiny import tokenizer
+from tests.tiny import build_tiny_tokenizer
 from tokenizers import AddedToken, Tokenizer, decoders, models, normalizers
 from transformers import PreTrainedTokenizerFast
 
@@ -48,11 +48,12 @@ CONFIGS: dict[str, dict[str, Any]] = {
 def save_family(name: str, folder: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     family = "llama" if name.endswith("positions") else name
     monkeypatch.setitem(families.CONFIGS, family, families.CONFIGS[family] | CONFIGS.get(name, {}))
-    families.plain(family).save_pretrained(folder)
-    tokenizer().save_pretrained(folder)
+    families.build_plain_model(family).save_pretrained(folder)
+    build_tiny_tokenizer().save_pretrained(folder)
     return folder
 
 
+@pytest.mark.sample("llama3 positions")
 @pytest.mark.skipif(not is_installed(), reason="llama.cpp is not installed: pip install xllamacpp")
 @pytest.mark.parametrize("name", [*FAMILIES, *(name for name in CONFIGS if name.endswith("positions"))])
 def test_llama_cpp_matches_the_original_model(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -75,7 +76,7 @@ def test_a_bos_token_added_by_both_tokenizer_and_template_appears_once(
     from tokenizers.processors import TemplateProcessing
 
     folder = save_family("llama", tmp_path / "model", monkeypatch)
-    bos_tokenizer = tokenizer()
+    bos_tokenizer = build_tiny_tokenizer()
     bos_tokenizer.add_special_tokens({"bos_token": "<begin>"})
     bos_tokenizer.backend_tokenizer.post_processor = TemplateProcessing(
         single="<begin> $A", special_tokens=[("<begin>", bos_tokenizer.bos_token_id)]
@@ -98,7 +99,7 @@ def save_gemma(folder: Path) -> Path:
     backend.add_tokens([AddedToken(indent, normalized=False) for indent in indents])
     names = {"pad_token": "<pad>", "eos_token": "<eos>", "bos_token": "<bos>", "unk_token": "<unk>"}
     PreTrainedTokenizerFast(tokenizer_object=backend, **names).save_pretrained(folder)
-    model = families.plain("gemma")
+    model = families.build_plain_model("gemma")
     model.resize_token_embeddings(len(tokens), mean_resizing=False)
     model.save_pretrained(folder)
     return folder
@@ -132,15 +133,15 @@ def test_a_file_that_decodes_to_different_text_fails_verification(
 
 
 def test_settings_and_model_types_that_llama_cpp_does_not_support_are_refused() -> None:
-    config = families.plain("gpt2").config
+    config = families.build_plain_model("gpt2").config
     with pytest.raises(ModelError, match=r"scale_attn_by_inverse_layer_idx=True, which llama\.cpp does not support"):
         build_metadata(config)
     with pytest.raises(
         ModelError, match=r"cannot export the model type opt to GGUF\nhint: the supported model types are cohere, gemma"
     ):
-        build_metadata(families.plain("opt").config)
+        build_metadata(families.build_plain_model("opt").config)
 
 
 def test_an_unsupported_sliding_window_limits_the_context_length() -> None:
-    assert build_metadata(families.plain("mistral").config)["context_length"] == 4
-    assert build_metadata(families.plain("llama").config)["context_length"] == 256
+    assert build_metadata(families.build_plain_model("mistral").config)["context_length"] == 4
+    assert build_metadata(families.build_plain_model("llama").config)["context_length"] == 256

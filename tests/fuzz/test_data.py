@@ -68,6 +68,7 @@ SAMPLES = {
 }
 
 
+@pytest.mark.sample("few-tar")
 @pytest.mark.parametrize("suffix", SAMPLES)
 def test_any_bytes_give_rows_or_an_error(suffix: str, example_multiplier: int, tmp_path: Path) -> None:
     path = tmp_path / f"rows.{suffix}"
@@ -82,6 +83,7 @@ def test_any_bytes_give_rows_or_an_error(suffix: str, example_multiplier: int, t
             read_samples(path)
 
 
+@pytest.mark.sample("few-hh")
 @pytest.mark.parametrize("name", FORMATS)
 def test_any_values_in_the_fields_of_a_format_give_a_record_or_an_error(name: str, example_multiplier: int) -> None:
     turns = st.lists(st.dictionaries(st.sampled_from(sorted(TURN)), texts | values, max_size=4) | values, max_size=3)

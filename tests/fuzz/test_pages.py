@@ -120,6 +120,7 @@ KEYS_BY_FILE = {
 }
 
 
+@pytest.mark.slow
 def test_any_values_in_a_run_directory_are_shown_or_noted(example_multiplier: int, tmp_path: Path) -> None:
     number = itertools.count()
     estimate = st.fixed_dictionaries({"mean": values}, optional={"low": values, "high": values, "n": values})
@@ -192,6 +193,7 @@ _REPORT_KEYS = {name for names in KEYS_BY_FILE.values() for name in names} | {
 """The report looks up these keys and displays all others verbatim."""
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(120)
 def test_text_from_a_run_cannot_inject_markup_into_the_report(example_multiplier: int, tmp_path: Path) -> None:
     pipeline_dir, number = write_pipeline(tmp_path / "whole"), itertools.count()

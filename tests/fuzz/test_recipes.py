@@ -42,6 +42,7 @@ def test_any_bytes_give_a_recipe_or_an_error_with_a_message(example_multiplier: 
             resolve(file)
 
 
+@pytest.mark.slow
 def test_any_value_of_a_known_key_is_accepted_or_rejected(example_multiplier: int) -> None:
     @check_property(
         150 * example_multiplier, st.sampled_from(sorted(list_builtin_files())), st.sampled_from(KEYS), values | paths
@@ -71,6 +72,7 @@ def test_any_text_gives_an_override_or_an_error(example_multiplier: int) -> None
             resolve("dpo", [text])
 
 
+@pytest.mark.slow
 def test_any_bytes_give_a_pipeline_or_an_error_with_a_message(example_multiplier: int, tmp_path: Path) -> None:
     file = tmp_path / "pipeline.yaml"
 
@@ -100,6 +102,7 @@ def test_any_values_of_a_pipeline_are_accepted_or_rejected(example_multiplier: i
 # --- paths ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_run_name_cannot_escape_its_directory(example_multiplier: int, tmp_path: Path) -> None:
     @check_property(150 * example_multiplier, paths)
     def check(name: str) -> None:
@@ -134,6 +137,7 @@ def test_a_run_name_outside_the_directory_is_rejected_before_anything_is_written
 # --- hangs ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.sample("<<: {algorithm: dpo}-resolve")
 @pytest.mark.timeout(60)
 @pytest.mark.parametrize("read", [resolve, read_pipeline, lambda file: parse_yaml(file.read_text(), "file")])
 @pytest.mark.parametrize(

@@ -16,7 +16,7 @@ from fairlead.errors import ModelError
 from fairlead.models.loading.load import load_base, load_recipe_tokenizer, load_tokenizer
 from fairlead.models.loading.pretrained import read_config
 from fairlead.models.merge.tensors import Tensors
-from tests.tiny import CPU, base
+from tests.tiny import CPU, build_tiny_base
 
 SOURCES = sorted(Path(fairlead.__file__).parent.rglob("*.py"))
 FORBIDDEN = {
@@ -52,6 +52,7 @@ def _find_unsafe_code(text: str) -> list[str]:
     return findings
 
 
+@pytest.mark.slow
 def test_the_package_never_unpickles_evaluates_or_trusts_remote_code() -> None:
     assert {path.name: findings for path in SOURCES if (findings := _find_unsafe_code(path.read_text("utf-8")))} == {}
 
@@ -86,7 +87,7 @@ class PicklePayload:
 
 
 def _save_tiny_model(path: Path) -> Path:
-    tiny = base("llama")
+    tiny = build_tiny_base("llama")
     tiny.model.save_pretrained(path)
     tiny.tokenizer.save_pretrained(path)
     return path
@@ -107,7 +108,7 @@ def test_a_bin_file_that_would_run_code_is_refused_by_training_and_merging(tmp_p
 
 def test_a_bin_file_with_only_tensors_is_loaded(tmp_path: Path) -> None:
     folder = _save_tiny_model(tmp_path / "model")
-    weights = base("llama").model.state_dict()
+    weights = build_tiny_base("llama").model.state_dict()
     (folder / "model.safetensors").unlink()
     torch.save(weights, folder / "pytorch_model.bin")
     loaded = load_base(ModelSection(path=str(folder)), load_tokenizer(str(folder)), None, seed=0, device=CPU)

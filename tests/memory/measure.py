@@ -6,7 +6,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from tests.tiny import CPU, base
+from tests.tiny import CPU, build_tiny_base
 
 from fairlead.algorithms import find
 from fairlead.data.pack import token_batch
@@ -33,7 +33,7 @@ def read_memory_status(field: str) -> int:
 
 
 def measure(mode: str) -> tuple[int, int]:
-    base_model = base(hidden_size=512, num_layers=8, num_heads=8, context_length=512)
+    base_model = build_tiny_base(hidden_size=512, num_layers=8, num_heads=8, context_length=512)
     with tempfile.TemporaryDirectory() as folder:
         base_model.model.config.save_pretrained(folder)
         settings = ["train.micro_batch_tokens=2048", *MODES[mode]]

@@ -27,6 +27,7 @@ def test_invalid_sizes_are_refused_with_a_reason(text: str, message: str) -> Non
         parse_memory(text)
 
 
+@pytest.mark.slow
 def test_a_plan_for_a_gpu_uses_gpu_dtypes_regardless_of_the_local_device() -> None:
     adapter = ["model.adapter=lora", "model.device=cpu"]
     cpu_plan, gpu_plan = (inspect("opt-1.3b", adapter, memory=memory).plan for memory in (None, "24GB"))
@@ -37,6 +38,7 @@ def test_a_plan_for_a_gpu_uses_gpu_dtypes_regardless_of_the_local_device() -> No
     assert any("23 GB free on a 24 GB GPU" in line for section in build_sections(gpu_plan) for line in section.lines)
 
 
+@pytest.mark.slow
 def test_settings_are_added_until_the_run_fits() -> None:
     inspection = inspect("stack-llama/ppo", memory="24GB")
     assert inspection.plan is not None and inspection.plan.worst > inspection.plan.free
@@ -46,6 +48,7 @@ def test_settings_are_added_until_the_run_fits() -> None:
     assert new_plan is not None and new_plan.worst == trials[-1]["worst"] <= new_plan.free and new_plan.trials == ()
 
 
+@pytest.mark.slow
 def test_full_fine_tuning_is_preferred_while_it_can_fit() -> None:
     """8-bit Adam states are tried first. Adapters are suggested only if the run still does not fit."""
 

@@ -3,12 +3,14 @@
 import pytest
 import torch
 import yaml
-from tests.rollout.test_rewards_judge import PROMPTS, SCRATCH, settings
+from tests.end_to_end.rows import PROMPTS, SCRATCH, build_run_settings
 
 from fairlead import train
 from fairlead.inspection import inspect
 from fairlead.memory import plan
 from fairlead.memory.decoding import Decoding, choose_rows
+
+pytestmark = pytest.mark.whole_runs
 
 AUTO = "ppo.generation_batch_size=auto"
 
@@ -29,6 +31,7 @@ def test_rows_are_limited_by_the_device_the_round_and_the_memory(device, room, n
     assert choose_rows(ten_rows, room, num_responses, torch.device(device)) == expected
 
 
+@pytest.mark.slow
 def test_a_larger_gpu_gets_more_rows_and_an_explicit_value_is_kept():
     small, large = (inspect("stack-llama/ppo", [AUTO], memory=size).plan for size in ("24GB", "80GB"))
     assert 1 < small.generation_batch_size < large.generation_batch_size
@@ -41,6 +44,6 @@ def test_the_run_stores_its_choice(tmp_path, monkeypatch):
     monkeypatch.setattr(plan, "choose_rows", lambda *_: 2)
     overrides = {"model.path": None, "model.adapter": None, "model.scratch": SCRATCH, "train.steps": 1}
     overrides |= {"ppo.generation_batch_size": "auto", "ppo.reward": "tests.algorithms.test_redundancy:score_letter"}
-    run = train("ppo", settings("ppo", tmp_path, **overrides), data=PROMPTS)
+    run = train("ppo", build_run_settings("ppo", tmp_path, **overrides), data=PROMPTS)
     stored = yaml.safe_load((run.path / "recipe.yaml").read_text())
     assert stored["ppo"]["generation_batch_size"] == stored["auto"]["ppo.generation_batch_size"] == 2

@@ -19,6 +19,7 @@ def test_there_are_two_examples() -> None:
     assert [command.split()[2] for command, _ in EXAMPLES] == ["stack-llama/ppo", "llama-2-7b"]
 
 
+@pytest.mark.sample("llama-2-7b")
 @pytest.mark.parametrize(("command", "shown"), EXAMPLES, ids=[command.split()[2] for command, _ in EXAMPLES])
 def test_the_guide_matches_the_command_output(command: str, shown: str) -> None:
     result = CliRunner().invoke(app, shlex.split(command)[1:])

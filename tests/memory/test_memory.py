@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 import torch
-from tests.tiny import CPU, TREES, base, tokenizer
+from tests.tiny import CPU, TREES, build_tiny_base, build_tiny_tokenizer
 
 from fairlead.algorithms import find
 from fairlead.config import OptimSection, QuantizeSection
@@ -30,6 +30,8 @@ from fairlead.run.resolve import resolve
 from fairlead.training.loop import backward
 from fairlead.training.optim import Optimizer
 
+pytestmark = pytest.mark.whole_runs
+
 LORA = ("model.adapter.rank=4", "model.adapter.target_modules=[q_proj,v_proj]")
 
 
@@ -37,13 +39,14 @@ def plan_and_build(
     folder: Path, algorithm: str, *settings: str, architecture: str = "llama"
 ) -> tuple[Plan, Models, Any]:
     """Return the plan from a model's saved configuration, the roles built on the real model, and the recipe."""
-    base_model = base(architecture)
+    base_model = build_tiny_base(architecture)
     base_model.model.config.save_pretrained(folder)
     recipe = resolve({"algorithm": algorithm, "model": {"path": str(folder)}}, ["data.max_length=64", *settings]).recipe
     definition = find(algorithm)
     return plan_run(recipe, definition, build_models), build_models(recipe, definition, base_model, CPU), recipe
 
 
+@pytest.mark.sample("full")
 @pytest.mark.parametrize("settings", [(), LORA], ids=["full", "lora"])
 def test_an_sft_step_allocates_exactly_the_planned_bytes(tmp_path: Path, settings: Any) -> None:
     planned, models, recipe = plan_and_build(tmp_path, "sft", *settings)
@@ -89,6 +92,7 @@ def test_planned_state_sizes_match_each_optimizer(settings: dict[str, Any], dtyp
         assert state_bytes(section, shape, dtype, is_embedding=shape == embedding) == real
 
 
+@pytest.mark.sample("full-opt")
 @pytest.mark.parametrize("architecture", ["llama", "opt", "gpt2", "gpt_neox", "qwen3"])
 @pytest.mark.parametrize("settings", [(), ("model.adapter.rank=4",)], ids=["full", "lora"])
 def test_every_role_of_ppo_is_counted(tmp_path: Path, architecture: str, settings: Any) -> None:
@@ -97,7 +101,7 @@ def test_every_role_of_ppo_is_counted(tmp_path: Path, architecture: str, setting
     assert sum(part.parameters for part in planned.parts) == sum(p.numel() for p in models.parameters())
     by_role = {part.role: part for part in planned.parts}
     assert by_role["value head"].trainable == 32 + 1
-    weights = sum(p.numel() for p in base(architecture).model.parameters())
+    weights = sum(p.numel() for p in build_tiny_base(architecture).model.parameters())
     if settings:
         assert by_role["base"].parameters == weights and by_role["base"].trainable == 0
         lora = [p.numel() for name, p in models.named_parameters() if ".lora_" in name]
@@ -128,7 +132,7 @@ def test_planned_sizes_of_quantised_weights_match_bitsandbytes(shape: tuple[int,
 
 @pytest.mark.parametrize("architecture", ["llama", "opt", "gpt2", "gpt_neox"])
 def test_the_decoding_cache_has_the_planned_size(architecture: str) -> None:
-    network = base(architecture).model
+    network = build_tiny_base(architecture).model
     cache = create_decoding_cache(network, 24, lambda states: states)
     ids = torch.zeros(3, 16, dtype=torch.long)
     with torch.no_grad():
@@ -162,16 +166,19 @@ def test_the_plan_for_llama_2_7b_matches_the_published_figures() -> None:
     assert planned.parts[0].states["exp_avg"] == 2 * planned.parameters
 
 
+@pytest.mark.sample("gpt2-{bits: 4, double: false, type: fp4}")
 @pytest.mark.parametrize("bits", ["4bit", "8bit", "{bits: 4, double: false, type: fp4}"])
 @pytest.mark.parametrize("architecture", ["llama", "opt", "gpt2"])
 def test_a_quantised_base_has_the_planned_size(tmp_path: Path, bits: str, architecture: str) -> None:
     pytest.importorskip("bitsandbytes")
-    source = base(architecture)
+    source = build_tiny_base(architecture)
     source.model.save_pretrained(tmp_path)
     settings = [f"model.quantize={bits}", "model.adapter.rank=4", "data.max_length=64"]
     recipe = resolve({"algorithm": "sft", "model": {"path": str(tmp_path)}}, settings).recipe
-    planned = {part.role: part for part in plan_run(recipe, find("sft"), build_models, tokenizer=tokenizer()).parts}
-    loaded = load_base(recipe.model, tokenizer(), None, seed=0, device=CPU)
+    planned = {
+        part.role: part for part in plan_run(recipe, find("sft"), build_models, tokenizer=build_tiny_tokenizer()).parts
+    }
+    loaded = load_base(recipe.model, build_tiny_tokenizer(), None, seed=0, device=CPU)
     models = build_models(recipe, find("sft"), loaded, CPU)
     frozen = {
         id(p): p.nbytes for name, p in models.named_parameters() if ".lora_" not in name and name.startswith("network.")
@@ -194,9 +201,9 @@ def test_a_quantised_base_has_the_planned_size(tmp_path: Path, bits: str, archit
 
 
 def test_added_tokens_increase_the_planned_embedding_size(tmp_path: Path) -> None:
-    base_model = base()
+    base_model = build_tiny_base()
     base_model.model.config.save_pretrained(tmp_path)
-    grown = tokenizer().__class__.from_pretrained(_save_tokenizer(tmp_path / "tokenizer"))
+    grown = build_tiny_tokenizer().__class__.from_pretrained(_save_tokenizer(tmp_path / "tokenizer"))
     grown.add_tokens([f"<{i}>" for i in range(100)], special_tokens=True)
     settings = {"path": str(tmp_path), "add_tokens": [f"<{i}>" for i in range(100)]}
     recipe = resolve({"algorithm": "sft", "model": settings}, ["data.max_length=64"]).recipe
@@ -209,10 +216,11 @@ def test_added_tokens_increase_the_planned_embedding_size(tmp_path: Path) -> Non
 
 
 def _save_tokenizer(folder: Path) -> Path:
-    tokenizer().save_pretrained(folder)
+    build_tiny_tokenizer().save_pretrained(folder)
     return folder
 
 
+@pytest.mark.sample("hydra")
 @pytest.mark.parametrize("settings", [LORA, (), ("model.num_layers_unfrozen=1",)], ids=["lora", "full", "hydra"])
 def test_a_continued_adapter_and_its_frozen_copy_are_planned_as_they_are_built(tmp_path: Path, settings: Any) -> None:
     """PPO starts from an SFT adapter, which is either continued with a frozen copy as the reference or merged."""
@@ -233,17 +241,18 @@ def test_a_continued_adapter_and_its_frozen_copy_are_planned_as_they_are_built(t
 def plan_and_load(folder: Path, algorithm: str, *settings: str) -> tuple[Plan, Models]:
     recipe = resolve({"algorithm": algorithm}, ["data.max_length=64", *settings]).recipe
     definition = find(algorithm)
-    planned = plan_run(recipe, definition, build_models, tokenizer=tokenizer())
+    planned = plan_run(recipe, definition, build_models, tokenizer=build_tiny_tokenizer())
     return planned, build_models(
-        recipe, definition, load_base(recipe.model, tokenizer(), None, seed=0, device=CPU), CPU
+        recipe, definition, load_base(recipe.model, build_tiny_tokenizer(), None, seed=0, device=CPU), CPU
     )
 
 
 def _save_base(folder: Path) -> Path:
-    base().model.save_pretrained(folder / "base")
+    build_tiny_base().model.save_pretrained(folder / "base")
     return _save_tokenizer(folder / "base")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("preloaded", [False, True])
 def test_fragmentation_overhead_is_added_only_for_the_glibc_allocator(
     preloaded: bool, monkeypatch: pytest.MonkeyPatch

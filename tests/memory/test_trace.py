@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 import torch
-from tests.tiny import base
+from tests.tiny import build_tiny_base
 from torch.autograd.graph import saved_tensors_hooks
 
 from fairlead.algorithms.shared.likelihood import nll
@@ -50,10 +50,11 @@ def measure_saved_bytes(models: Models, batch: TokenBatch) -> int:
     return sum(storage.nbytes() for storage in storages.values())
 
 
+@pytest.mark.sample("full-llama")
 @pytest.mark.parametrize("architecture", ["llama", "opt", "gpt2", "gpt_neox", "qwen3", "phi"])
 @pytest.mark.parametrize("adapter", [None, AdapterSection(rank=4)], ids=["full", "lora"])
 def test_traced_activations_match_a_real_forward_pass(architecture: str, adapter: Any, tmp_path: Path) -> None:
-    real = base(architecture)
+    real = build_tiny_base(architecture)
     planned = Models(build_on_meta_device(real, tmp_path), ("policy",), adapter=adapter)
     kept = training_peaks(planned, SFT, BATCH).kept
     assert kept == pytest.approx(measure_saved_bytes(Models(real, ("policy",), adapter=adapter), BATCH), rel=0.02)
@@ -63,7 +64,7 @@ def test_checkpointing_saves_one_tensor_per_layer_and_recomputes_one_layer(tmp_p
     plain, recomputed = (
         training_peaks(
             Models(
-                build_on_meta_device(base(num_layers=8, hidden_size=64), tmp_path),
+                build_on_meta_device(build_tiny_base(num_layers=8, hidden_size=64), tmp_path),
                 ("policy",),
                 gradient_checkpointing=checkpointing,
             ),
@@ -80,9 +81,9 @@ def test_checkpointing_saves_one_tensor_per_layer_and_recomputes_one_layer(tmp_p
 
 def test_frozen_layers_below_the_first_trained_one_save_no_activations(tmp_path: Path) -> None:
     all_layers = training_peaks(
-        Models(build_on_meta_device(base(num_layers=8), tmp_path), ("policy",)), SFT, BATCH
+        Models(build_on_meta_device(build_tiny_base(num_layers=8), tmp_path), ("policy",)), SFT, BATCH
     ).kept
-    base_model = build_on_meta_device(base(num_layers=8), tmp_path)
+    base_model = build_on_meta_device(build_tiny_base(num_layers=8), tmp_path)
     base_model.model.requires_grad_(False)
     base_model.model.model.layers[7].requires_grad_(True)
     assert training_peaks(Models(base_model, ("policy",)), SFT, BATCH).kept < 0.2 * all_layers
@@ -90,13 +91,15 @@ def test_frozen_layers_below_the_first_trained_one_save_no_activations(tmp_path:
 
 def test_a_loss_with_uniform_token_weights_can_be_traced(tmp_path: Path) -> None:
     """Uniformity is normally checked on the gradient, which has no values on the meta device."""
-    models = Models(build_on_meta_device(base(), tmp_path), ("policy",))
+    models = Models(build_on_meta_device(build_tiny_base(), tmp_path), ("policy",))
     peaks = training_peaks(models, Pass("policy", (), frozenset({"logprobs"}), same_weight_per_token=True), BATCH)
     assert peaks.kept == training_peaks(models, SFT, BATCH).kept
 
 
 def test_tracing_allocates_no_weights_and_leaves_no_gradients(tmp_path: Path) -> None:
-    models = Models(build_on_meta_device(base(), tmp_path), ("policy", "value"), adapter=AdapterSection(rank=4))
+    models = Models(
+        build_on_meta_device(build_tiny_base(), tmp_path), ("policy", "value"), adapter=AdapterSection(rank=4)
+    )
     training_peaks(models, Pass("policy", (), frozenset({"logprobs", "entropy", "values"})), BATCH)
     assert {p.device for p in models.parameters()} == {META}
     assert all(p.grad is None for p in models.parameters())
@@ -126,7 +129,10 @@ def test_peak_process_memory_matches_the_plan(mode: str) -> None:
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="torch sees no CUDA device")
 @pytest.mark.parametrize("adapter", [None, AdapterSection(rank=8)], ids=["full", "lora"])
 def test_peak_gpu_memory_matches_the_plan(adapter: Any, tmp_path: Path) -> None:
-    base_model, device = base(hidden_size=512, num_layers=8, num_heads=8, context_length=512), torch.device("cuda")
+    base_model, device = (
+        build_tiny_base(hidden_size=512, num_layers=8, num_heads=8, context_length=512),
+        torch.device("cuda"),
+    )
     planned = Models(build_on_meta_device(base_model, tmp_path), ("policy",), adapter=adapter)
     models = Models(prepare(base_model.model, base_model.tokenizer, None, device), ("policy",), adapter=adapter)
     batch = token_batch([Tree((), ((5,) * 512,))] * 4, packed=True, pad_id=0)

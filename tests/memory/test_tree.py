@@ -6,7 +6,7 @@ The expected counts are derived from the shapes.
 from __future__ import annotations
 
 import torch
-from tests.tiny import base, models
+from tests.tiny import build_tiny_base, build_tiny_models
 from torch import nn
 
 from fairlead.config import AdapterSection, ModelSection
@@ -50,7 +50,7 @@ def test_the_trlx_example_includes_the_value_head_that_trlx_omits() -> None:
 
 def test_adapters_on_the_last_layers_split_the_layer_range() -> None:
     section = AdapterSection(rank=2, target_modules=("q_proj",), last_n_layers=2)
-    models = Models(base(num_layers=5), ("policy",), adapter=section)
+    models = Models(build_tiny_base(num_layers=5), ("policy",), adapter=section)
     nodes = build_nodes_by_line(models)
     layers = {node.name: node.trainable for node in nodes.values() if node.kind == "LlamaDecoderLayer"}
     assert layers == {"0-2": 0, "3-4": 2 * (2 * 32 + 32 * 2)}
@@ -59,14 +59,14 @@ def test_adapters_on_the_last_layers_split_the_layer_range() -> None:
 
 
 def test_a_tied_head_is_counted_once_and_marked_as_tied() -> None:
-    tied = base().model
+    tied = build_tiny_base().model
     nodes = build_nodes_by_line(tied)
     assert nodes["m"].parameters == sum(p.numel() for p in tied.parameters())
     assert nodes["└─ lm_head"].tied and nodes["└─ lm_head"].parameters == 0
 
 
 def test_the_tree_of_all_roles_matches_their_parameter_counts() -> None:
-    role_models = models(("policy", "reference", "value"), lora=True)
+    role_models = build_tiny_models(("policy", "reference", "value"), lora=True)
     node = build_tree(role_models, role_models.trainable.values(), parameter_sizes(role_models))
     assert node.parameters == role_models.parameter_counts()["total"]
     assert node.trainable == sum(p.numel() for p in role_models.parameters() if p.requires_grad)

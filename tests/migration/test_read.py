@@ -80,6 +80,7 @@ def test_the_trainer_option_applies_only_to_trl_and_a_missing_file_raises(tmp_pa
         import_config("trl", tmp_path / "gone.yaml")
 
 
+@pytest.mark.sample("['a']")
 @pytest.mark.parametrize("value", ["words", ["a"], {"a": 1}, 0], ids=str)
 def test_a_value_of_the_wrong_type_raises_only_config_errors(value: object) -> None:
     for key in trl_keys.KNOWN:

@@ -119,6 +119,7 @@ def get_notes(imported: Imported, key: str) -> list[str]:
 # --- the write-up's configuration ----------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_the_write_up_configuration_gives_the_expected_trainable_parameters(command: Command, tmp_path: Path) -> None:
     source, recipe = tmp_path / "opt.json", tmp_path / "opt.yaml"
     source.write_text(json.dumps(OPT, indent=4))

@@ -17,7 +17,15 @@ from fairlead.models.loading.load import Base, load_base, prepare
 from fairlead.models.lora.adapters import StartAdapter, find_target_modules
 from fairlead.models.roles import Models
 from fairlead.models.saving.save import save_model
-from tests.tiny import CPU, TREES, base, models, scatter, separate, tokenizer
+from tests.tiny import (
+    CPU,
+    TREES,
+    build_tiny_base,
+    build_tiny_models,
+    build_tiny_tokenizer,
+    randomize_weights,
+    separate_responses,
+)
 
 LOGPROBS = frozenset({"logprobs"})
 ATTENTION = {
@@ -47,7 +55,7 @@ def _build_tiny_model(family: str) -> Any:
     from transformers import AutoConfig, AutoModelForCausalLM
 
     if family != "gpt_neo":
-        return base(family).model
+        return build_tiny_base(family).model
     sizes = {"hidden_size": 32, "num_layers": 2, "num_heads": 4, "vocab_size": 320, "max_position_embeddings": 64}
     return AutoModelForCausalLM.from_config(
         AutoConfig.for_model("gpt_neo", **sizes, attention_types=[[["global", "local"], 1]], window_size=16)
@@ -83,7 +91,7 @@ def test_opt_1_3b_has_the_published_lora_parameter_count_plus_a_value_head() -> 
 
 
 def test_layer_indices_names_and_regexes_select_the_same_modules() -> None:
-    model = base(num_layers=4).model
+    model = build_tiny_base(num_layers=4).model
     expected = [f"model.layers.{i}.self_attn.{name}" for i in (2, 3) for name in ("q_proj", "v_proj")]
     for section in (
         AdapterSection(target_modules=("q_proj", "v_proj"), last_n_layers=2),
@@ -108,11 +116,11 @@ def test_layer_indices_names_and_regexes_select_the_same_modules() -> None:
 )
 def test_settings_that_match_no_module_raise_and_list_the_options(settings: dict[str, Any], message: str) -> None:
     with pytest.raises(ModelError, match=rf"(?s){message}"):
-        find_target_modules(base().model, AdapterSection(**settings))
+        find_target_modules(build_tiny_base().model, AdapterSection(**settings))
 
 
 def test_a_model_whose_weights_were_all_frozen_is_refused() -> None:
-    start = base()
+    start = build_tiny_base()
     start.model.requires_grad_(False)
     with pytest.raises(ModelError, match="no parameter is trainable"):
         Models(start, ("policy",))
@@ -123,7 +131,7 @@ def test_a_model_whose_weights_were_all_frozen_is_refused() -> None:
 
 def save_and_load_base(folder: Path, **sizes: Any) -> Base:
     """Save a tiny base model and load it back from disk."""
-    start = base(**sizes)
+    start = build_tiny_base(**sizes)
     start.model.config._attn_implementation = "sdpa"
     start.model.save_pretrained(folder)
     start.tokenizer.save_pretrained(folder)
@@ -131,7 +139,7 @@ def save_and_load_base(folder: Path, **sizes: Any) -> Base:
 
 
 def load(folder: Path, adapter: AdapterSection | None = None) -> Base:
-    return load_base(ModelSection(path=str(folder), adapter=adapter), tokenizer(), None, seed=0, device=CPU)
+    return load_base(ModelSection(path=str(folder), adapter=adapter), build_tiny_tokenizer(), None, seed=0, device=CPU)
 
 
 def compute_logprobs(models: Models, role: str = "policy") -> list[torch.Tensor]:
@@ -142,7 +150,7 @@ def compute_logprobs(models: Models, role: str = "policy") -> list[torch.Tensor]
 
 def compute_plain_logprobs(model: Any) -> list[torch.Tensor]:
     logprobs = []
-    for tree in separate(TREES):
+    for tree in separate_responses(TREES):
         ids = torch.tensor([[*tree.prompt, *tree.responses[0]]])
         with torch.no_grad():
             token_logprobs = model(ids).logits.float().log_softmax(-1)[0, :-1].gather(1, ids[0, 1:, None])[:, 0]
@@ -160,6 +168,7 @@ ADAPTER_VARIANTS = {
 }
 
 
+@pytest.mark.sample("embeddings-False")
 @pytest.mark.parametrize("tied", [False, True])
 @pytest.mark.parametrize("variant", ADAPTER_VARIANTS)
 def test_a_saved_adapter_gives_the_same_logprobs_in_plain_peft_and_when_continued(
@@ -174,7 +183,7 @@ def test_a_saved_adapter_gives_the_same_logprobs_in_plain_peft_and_when_continue
     )
     start = compute_logprobs(models, "reference")
     torch.testing.assert_close(compute_logprobs(models), start, atol=1e-6, rtol=0)
-    scatter(models)
+    randomize_weights(models)
     expected = compute_logprobs(models)
     assert max(float((a - b).abs().max()) for a, b in zip(expected, start, strict=True)) > 1e-2
     torch.testing.assert_close(compute_logprobs(models, "reference"), start, atol=0, rtol=0)
@@ -191,7 +200,7 @@ def test_a_saved_adapter_gives_the_same_logprobs_in_plain_peft_and_when_continue
     assert continued.trainable.keys() == models.trainable.keys()
     for role in ("policy", "reference"):
         torch.testing.assert_close(compute_logprobs(continued, role), expected, atol=0, rtol=0)
-    scatter(continued, 0.1, seed=2)
+    randomize_weights(continued, 0.1, seed=2)
     torch.testing.assert_close(compute_logprobs(continued, "reference"), expected, atol=0, rtol=0)
     assert any(f"sha256 {reloaded.start.sha256}" in note for note in continued.notes)
 
@@ -237,7 +246,7 @@ def test_an_adapter_for_a_different_base_is_detected_by_hash_and_by_shape(tmp_pa
     with pytest.raises(ModelError, match=r"have changed since the adapter .* was trained"):
         load(run, section)
     _save_run(tmp_path / "wide", section, hidden_size=64)
-    other = prepare(base().model, tokenizer(), None, CPU)
+    other = prepare(build_tiny_base().model, build_tiny_tokenizer(), None, CPU)
     start = StartAdapter.read(tmp_path / "wide" / "run" / "model")
     with pytest.raises(
         ModelError, match=r"different base model: .* is \(4, 176\) in the file and \(4, 88\) in the model"
@@ -268,18 +277,18 @@ def test_adapters_add_no_upcasts_under_autocast_and_keep_the_input_dtype_without
     """By default, peft upcasts the input of each layer, and autocast then downcasts it to a new copy."""
     batch, casts = token_batch(TREES, packed=True, pad_id=0), list[int]()
     for lora in (False, True):
-        role_models = models(("policy",), lora=lora, dtype=torch.bfloat16, autocast=torch.bfloat16)
+        role_models = build_tiny_models(("policy",), lora=lora, dtype=torch.bfloat16, autocast=torch.bfloat16)
         with UpcastCounter() as cast, role_models.use("policy"):
             role_models(batch, frozenset({"logprobs"}))
         casts.append(cast.number)
     assert casts[0] == casts[1] > 0
-    role_models = models(("policy",), lora=True, dtype=torch.bfloat16)
+    role_models = build_tiny_models(("policy",), lora=True, dtype=torch.bfloat16)
     layer = next(module for module in role_models.network.modules() if hasattr(module, "lora_A"))
     assert layer(torch.ones(1, layer.in_features, dtype=torch.bfloat16)).dtype == torch.bfloat16
 
 
 def test_peft_switches_adapters_only_where_the_role_changes(monkeypatch: pytest.MonkeyPatch) -> None:
-    role_models, switched = models(("policy", "reference"), lora=True), list[str]()
+    role_models, switched = build_tiny_models(("policy", "reference"), lora=True), list[str]()
     tuner = type(role_models.network.base_model)
     for name in ("set_adapter", "disable_adapter_layers"):
         plain = getattr(tuner, name)

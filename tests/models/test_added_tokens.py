@@ -17,7 +17,7 @@ from fairlead.models.loading.load import add_tokens, load_base, load_recipe_toke
 from fairlead.models.roles import Models
 from fairlead.models.saving.save import save_model
 from fairlead.types import Demonstration
-from tests.tiny import CPU, base, tokenizer
+from tests.tiny import CPU, build_tiny_base, build_tiny_tokenizer
 
 TOKENS = ("<|im_start|>", "<|im_end|>")
 
@@ -25,11 +25,11 @@ TOKENS = ("<|im_start|>", "<|im_end|>")
 @pytest.fixture
 def base_path(tmp_path: Path) -> Path:
     """A saved base model with exactly one embedding per token of its tokenizer."""
-    start = base()
-    start.model.resize_token_embeddings(len(tokenizer()))
+    start = build_tiny_base()
+    start.model.resize_token_embeddings(len(build_tiny_tokenizer()))
     start.model.config._attn_implementation = "sdpa"
     start.model.save_pretrained(tmp_path / "base")
-    tokenizer().save_pretrained(tmp_path / "base")
+    build_tiny_tokenizer().save_pretrained(tmp_path / "base")
     return tmp_path / "base"
 
 
@@ -42,7 +42,7 @@ def load_with_settings(folder: Path, seed: int = 0, **settings: Any) -> Any:
 def test_a_model_with_added_tokens_is_trained_saved_and_loaded_in_plain_transformers(
     base_path: Path, tmp_path: Path
 ) -> None:
-    vocab_size = len(tokenizer())
+    vocab_size = len(build_tiny_tokenizer())
     loaded_base = load_with_settings(base_path, add_tokens=TOKENS)
     assert loaded_base.notes == (f"2 tokens added: the embeddings grow from {vocab_size} to {vocab_size + 2} rows",)
     models = Models(loaded_base, ("policy",))
@@ -90,7 +90,7 @@ def test_new_embeddings_start_near_the_mean_and_depend_only_on_the_seed(base_pat
 
 def test_tokens_that_the_tokenizer_has_are_not_added_again(base_path: Path) -> None:
     loaded_base = load_with_settings(base_path, add_tokens=("<eos>", "<new>"))
-    assert len(loaded_base.tokenizer) == len(tokenizer()) + 1
+    assert len(loaded_base.tokenizer) == len(build_tiny_tokenizer()) + 1
 
 
 def test_a_model_from_scratch_is_built_with_the_added_tokens() -> None:
@@ -110,8 +110,8 @@ def test_adapters_with_new_tokens_are_refused_but_not_with_known_ones(base_path:
 
 
 def test_a_tokenizer_that_is_larger_for_another_reason_is_still_refused(base_path: Path) -> None:
-    start = base()
-    start.model.resize_token_embeddings(len(tokenizer()))
+    start = build_tiny_base()
+    start.model.resize_token_embeddings(len(build_tiny_tokenizer()))
     other = AutoTokenizer.from_pretrained(base_path)
     add_tokens(other, ModelSection(path=str(base_path), add_tokens=("<x>", "<y>")))
     with pytest.raises(ModelError, match="use the tokenizer that belongs to the model"):

@@ -19,8 +19,8 @@ from fairlead.models.fast.gpu_attention import BLOCK, build_block_mask
 from fairlead.models.loading.load import load_base
 from fairlead.models.roles import Models
 from fairlead.types import TokenBatch
-from tests.families import plain, prepared
-from tests.tiny import CPU, TREES, separate, tokenizer
+from tests.families import build_plain_model, build_prepared_base
+from tests.tiny import CPU, TREES, build_tiny_tokenizer, separate_responses
 
 needs_gpu = pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")
 VARIANTS = [(None, None, 2), (4, None, 1), (None, 0.5, 2), (4, 0.5, 2)]
@@ -97,6 +97,7 @@ def test_forest_attention_matches_the_reference(
         torch.testing.assert_close(actual[real], expected[real])
 
 
+@pytest.mark.sample("4-0.5-2")
 @pytest.mark.filterwarnings("ignore:flex_attention called without torch.compile")
 @pytest.mark.parametrize(("window", "softcap", "groups"), VARIANTS)
 def test_flex_attention_with_our_block_mask_matches_the_reference(
@@ -115,6 +116,7 @@ def test_flex_attention_with_our_block_mask_matches_the_reference(
     )
 
 
+@pytest.mark.slow
 def test_rows_of_many_shapes_and_windows_stay_compiled(monkeypatch: pytest.MonkeyPatch) -> None:
     """This needs ten graphs. Above torch's default limit of 8, flex attention would materialise every score."""
     from torch._dynamo import config
@@ -143,6 +145,7 @@ def test_rows_of_many_shapes_and_windows_stay_compiled(monkeypatch: pytest.Monke
     assert 8 < len(graphs) <= 12
 
 
+@pytest.mark.sample("None")
 @pytest.mark.parametrize("window", [None, 20, 280])
 def test_listed_blocks_cover_every_visible_pair_and_full_blocks_contain_no_masked_pair(window: int | None) -> None:
     """The fused kernel reads the lists of blocks, which the unfused implementation ignores."""
@@ -200,7 +203,7 @@ def test_varlen_sequences_match_the_reference(window: int | None) -> None:
 
 def test_a_forest_reports_whether_a_prompt_is_shared() -> None:
     assert Forest.of(token_batch(TREES, packed=True, pad_id=0)).shared
-    assert not Forest.of(token_batch(separate(TREES), packed=False, pad_id=0)).shared
+    assert not Forest.of(token_batch(separate_responses(TREES), packed=False, pad_id=0)).shared
     assert not Forest.of(token_batch([TREES[2]] * 3, packed=True, pad_id=0)).shared
 
 
@@ -209,7 +212,7 @@ def test_an_explicit_backend_gives_the_same_logprobs_as_the_default(backend: str
     batch = token_batch(TREES, packed=True, pad_id=0)
     rows = []
     for chosen in ("auto", backend):
-        models = Models(prepared("gemma2", torch.float64, way=chosen), ("policy",))
+        models = Models(build_prepared_base("gemma2", torch.float64, way=chosen), ("policy",))
         with torch.no_grad(), models.use("policy"):
             rows.append(torch.cat(split_by_response(models(batch, frozenset({"logprobs"})).logprobs, batch)))
     torch.testing.assert_close(*rows, rtol=1e-10, atol=1e-10)
@@ -220,7 +223,7 @@ def test_an_explicit_backend_gives_the_same_logprobs_as_the_default(backend: str
 )
 def test_a_backend_that_the_device_does_not_support_raises_with_the_reason(backend: str, reason: str) -> None:
     with pytest.raises(ConfigError, match=reason):
-        prepared("llama", way=backend)
+        build_prepared_base("llama", way=backend)
 
 
 def test_flash_raises_if_flash_attn_is_not_installed() -> None:
@@ -231,12 +234,12 @@ def test_flash_raises_if_flash_attn_is_not_installed() -> None:
 
 
 def test_a_family_with_only_its_own_attention_refuses_other_backends(tmp_path) -> None:
-    plain("gpt_neo").save_pretrained(tmp_path)
+    build_plain_model("gpt_neo").save_pretrained(tmp_path)
     assert not load_base(
-        ModelSection(path=str(tmp_path), attention="eager"), tokenizer(), None, seed=0, device=CPU
+        ModelSection(path=str(tmp_path), attention="eager"), build_tiny_tokenizer(), None, seed=0, device=CPU
     ).forest
     with pytest.raises(ConfigError, match="is not supported by gpt_neo"):
-        load_base(ModelSection(path=str(tmp_path), attention="sdpa"), tokenizer(), None, seed=0, device=CPU)
+        load_base(ModelSection(path=str(tmp_path), attention="sdpa"), build_tiny_tokenizer(), None, seed=0, device=CPU)
 
 
 def test_a_dense_mask_of_a_long_row_is_refused() -> None:

@@ -15,7 +15,7 @@ from fairlead.data.render import Renderer
 from fairlead.models.roles import Models
 from fairlead.models.saving.card import write_card
 from fairlead.models.saving.save import save_model
-from tests.families import prepared
+from tests.families import build_prepared_base
 
 RECIPE: dict[str, Any] = {
     "algorithm": "dpo",
@@ -147,7 +147,7 @@ def test_the_card_of_an_adapter_names_peft_as_its_library(tmp_path: Path) -> Non
 def test_the_example_code_in_the_card_generates_text(
     adapter: AdapterSection | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    base = prepared("llama")
+    base = build_prepared_base("llama")
     base.model.save_pretrained(tmp_path / "base")
     base.model.name_or_path = str(tmp_path / "base")
     models = Models(base, ("policy", "reference") if adapter else ("policy",), adapter=adapter)

@@ -13,7 +13,7 @@ from fairlead.data.pack import split_by_response, token_batch
 from fairlead.data.render import Tree
 from fairlead.models.roles import Models
 from fairlead.types import Support, TokenBatch
-from tests.tiny import TREES, models, separate
+from tests.tiny import TREES, build_tiny_models, separate_responses
 
 PROMPTED = TREES[:2]
 """Trees that have a prompt, so that every response token contributes to the loss."""
@@ -45,7 +45,7 @@ def _create_batch(with_support: bool) -> tuple[TokenBatch, list[Tensor]]:
     """Return a batch of all trees and, for each response, a [length, V] mask of the tokens that can be sampled."""
     batch = token_batch(PROMPTED, packed=True, pad_id=0)
     number = int(batch.loss_mask.sum())
-    lengths = [len(tree.responses[0]) for tree in separate(PROMPTED)]
+    lengths = [len(tree.responses[0]) for tree in separate_responses(PROMPTED)]
     mask = torch.ones(number, 320, dtype=torch.bool)
     if with_support:
         support, sets = _create_support(number)
@@ -63,14 +63,16 @@ def _create_batch(with_support: bool) -> tuple[TokenBatch, list[Tensor]]:
 def test_divergence_is_the_kl_between_the_policy_and_the_reference(
     with_support: bool, options: dict[str, object]
 ) -> None:
-    role_models = models(("policy", "reference"), dtype=torch.float64, **options)  # pyright: ignore[reportArgumentType]
+    role_models = build_tiny_models(("policy", "reference"), dtype=torch.float64, **options)  # pyright: ignore[reportArgumentType]
     if "lora" not in options:
         with torch.no_grad():
             role_models.causal.get_output_embeddings().weight.mul_(3.0)
     batch, masks = _create_batch(with_support)
     divergence = role_models.divergence(batch, 0.7)
     assert not divergence.requires_grad and not bool(divergence[~batch.loss_mask].any())
-    for tree, mask, actual in zip(separate(PROMPTED), masks, split_by_response(divergence, batch), strict=True):
+    for tree, mask, actual in zip(
+        separate_responses(PROMPTED), masks, split_by_response(divergence, batch), strict=True
+    ):
         logits: list[Tensor] = []
         for role in ("policy", "reference"):
             with torch.no_grad(), role_models.use(role):
@@ -86,13 +88,13 @@ def test_divergence_is_the_kl_between_the_policy_and_the_reference(
 
 
 def test_every_model_output_is_restricted_to_the_support() -> None:
-    role_models = models(("policy",), dtype=torch.float64, spread=0.5)
+    role_models = build_tiny_models(("policy",), dtype=torch.float64, spread=0.5)
     batch, masks = _create_batch(True)
     with torch.no_grad(), role_models.use("policy"):
         outputs = role_models(batch, frozenset({"logprobs", "entropy", "collision", "mean_logit"}), 0.7)
         names = ("logprobs", "entropy", "collision", "mean_logit")
         per_response = zip(*(split_by_response(getattr(outputs, name), batch) for name in names), strict=True)
-        for tree, mask, actual in zip(separate(PROMPTED), masks, per_response, strict=True):
+        for tree, mask, actual in zip(separate_responses(PROMPTED), masks, per_response, strict=True):
             logits = _compute_logits(role_models, tree, 0.7).masked_fill(~mask, -torch.inf)
             distribution = Categorical(logits=logits)
             expected = (

@@ -19,6 +19,8 @@ from fairlead.types import Prompt, Sampling, Support
 from tests.census.check import CPU, DEMONSTRATIONS, compare_policy, load_plain, read_fallbacks, train
 from tests.census.models import build_model, build_tokenizer, save_checkpoint
 
+pytestmark = pytest.mark.whole_runs
+
 SGD = {"optim.learning_rate": 0.1, "optim.name": "sgd", "model.adapter.dropout": 0, "train.num_samples": 1}
 
 
@@ -47,6 +49,7 @@ FAULTS = {
 }
 
 
+@pytest.mark.sample("kernels")
 @pytest.mark.parametrize("name", FAULTS)
 def test_a_broken_path_changes_neither_weights_nor_samples(name, base, expected_run, tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(f"fairlead.{FAULTS[name][0]}", FAULTS[name][1])
@@ -81,6 +84,7 @@ def test_the_check_notices_state_that_leaks_between_packed_texts(monkeypatch):
     assert not base.forest and base.fast_paths.allows("chunked_head")
 
 
+@pytest.mark.slow
 def test_a_model_with_an_unknown_logit_scale_trains_correctly(tmp_path):
     base = save_checkpoint("hyperclovax", tmp_path / "base", logits_scaling=3.0)
     run = train("dpo", base, tmp_path / "dpo").path
@@ -111,6 +115,7 @@ def test_the_generic_path_gives_the_same_outputs_and_gradients():
     torch.testing.assert_close(*results, atol=1e-4, rtol=1e-4)
 
 
+@pytest.mark.sample("qwen3")
 @pytest.mark.parametrize("family", ["qwen3", "lfm2"])
 def test_every_decoding_path_samples_the_same_texts(family):
     paths, texts = ("native_sampler", "batched_cache", "cache"), set()

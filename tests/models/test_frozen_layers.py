@@ -9,8 +9,8 @@ from fairlead.data.render import Tree
 from fairlead.models.fast import frozen_layers
 from fairlead.models.fast.frozen_layers import open_frozen_layer_cache
 from fairlead.models.roles import Models
-from tests.families import prepared
-from tests.tiny import TREES, base, gradients, relative_error, scatter
+from tests.families import build_prepared_base
+from tests.tiny import TREES, build_tiny_base, collect_gradients, randomize_weights, relative_error
 
 ROLES = ("policy", "reference", "value")
 LAST_LAYER = {"adapter": AdapterSection(rank=2, last_n_layers=1)}
@@ -28,7 +28,7 @@ def run_roles(models, batch):
             outputs.append(getattr(models(batch, frozenset({field})), field))
             if role != "reference":
                 outputs[-1].sin().sum().backward()
-    return outputs, gradients(models)
+    return outputs, collect_gradients(models)
 
 
 def count_calls(models):
@@ -38,6 +38,7 @@ def count_calls(models):
     return calls
 
 
+@pytest.mark.sample("unfrozen-llama")
 @pytest.mark.parametrize("family", ["llama", "gpt2", "opt", "gemma2", "gpt_neox"])
 @pytest.mark.parametrize(
     "options",
@@ -45,8 +46,8 @@ def count_calls(models):
     ids=["lora", "checkpointing", "unfrozen"],
 )
 def test_outputs_and_gradients_match_complete_passes(family, options):
-    models = Models(prepared(family, torch.float64), ROLES, **options)
-    scatter(models, 0.3)
+    models = Models(build_prepared_base(family, torch.float64), ROLES, **options)
+    randomize_weights(models, 0.3)
     minibatch = pack([TREES[2], Tree(TREES[1].prompt, TREES[1].responses[1:]), TREES[0]])
     expected, expected_gradients = run_roles(models, minibatch)
     models.frozen_layers = cache = open_frozen_layer_cache(models, pack(TREES[1:2]))
@@ -60,7 +61,7 @@ def test_outputs_and_gradients_match_complete_passes(family, options):
 
 
 def test_other_texts_and_rounds_above_the_memory_limit_get_complete_passes(monkeypatch):
-    models = Models(base(), ROLES, **LAST_LAYER)
+    models = Models(build_tiny_base(), ROLES, **LAST_LAYER)
     models.frozen_layers = cache = open_frozen_layer_cache(models, pack(TREES[1:2]))
     cache.fill(models, [pack([Tree((5, 6), ((7, 8),))])], 4)
     calls = count_calls(models)
@@ -83,4 +84,4 @@ def test_other_texts_and_rounds_above_the_memory_limit_get_complete_passes(monke
     ids=["full weights", "all layers", "first layer", "embeddings"],
 )
 def test_there_is_no_cache_if_the_lowest_layer_or_its_input_is_trained(options):
-    assert open_frozen_layer_cache(Models(base(), ROLES, **options), pack(TREES[1:2])) is None
+    assert open_frozen_layer_cache(Models(build_tiny_base(), ROLES, **options), pack(TREES[1:2])) is None

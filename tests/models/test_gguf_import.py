@@ -42,9 +42,9 @@ def build_llama() -> LlamaForCausalLM:
     return LlamaForCausalLM(config).eval()
 
 
-def write(path: Path, *, architecture: str = "llama", weights: bool = True, leave_out: str = "none") -> Path:
+def write_tiny_gguf(path: Path, *, architecture: str = "llama", weights: bool = True, leave_out: str = "none") -> Path:
     """Write the tiny Llama as GGUF, with queries and keys permuted for llama.cpp's rotary embedding."""
-    tokenizer, model = tiny.tokenizer(), build_llama()
+    tokenizer, model = tiny.build_tiny_tokenizer(), build_llama()
     config: Any = model.config
     content = json.loads(tokenizer.backend_tokenizer.to_str())["model"]
     writer = gguf.GGUFWriter(str(path), architecture)
@@ -90,11 +90,11 @@ def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def test_an_imported_file_has_the_original_logits_token_ids_template_and_eos_tokens(tmp_path: Path, cache: Path):
-    folder = resolve_folder(str(write(tmp_path / "tiny.gguf")))
+    folder = resolve_folder(str(write_tiny_gguf(tmp_path / "tiny.gguf")))
     model: Any = AutoModelForCausalLM.from_pretrained(str(folder))
     tokenizer = AutoTokenizer.from_pretrained(str(folder))
     text = "Question: why does the lamp flicker?<eos>"
-    ids = tiny.tokenizer()(text, return_tensors="pt")["input_ids"]
+    ids = tiny.build_tiny_tokenizer()(text, return_tensors="pt")["input_ids"]
     assert tokenizer(text)["input_ids"] == ids[0].tolist()
     with torch.no_grad():
         torch.testing.assert_close(model(ids).logits, build_llama()(ids).logits)
@@ -107,7 +107,7 @@ def test_an_imported_file_has_the_original_logits_token_ids_template_and_eos_tok
 
 
 def test_concurrent_calls_convert_a_file_only_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    file, convert, calls = write(tmp_path / "tiny.gguf"), reader._convert, list[Path]()
+    file, convert, calls = write_tiny_gguf(tmp_path / "tiny.gguf"), reader._convert, list[Path]()
     monkeypatch.setattr(reader, "_convert", lambda *args: (calls.append(args[-1]), convert(*args)))
     with ThreadPoolExecutor(2) as pool:
         first, second = pool.map(convert_gguf, [file, shutil.copy(file, tmp_path / "copy.gguf")])
@@ -127,13 +127,13 @@ def test_an_incomplete_model_or_unknown_architecture_is_refused(
     tmp_path: Path, cache: Path, options: Any, message: str
 ):
     with pytest.raises(ModelError, match=message):
-        convert_gguf(write(tmp_path / "other.gguf", **options))
+        convert_gguf(write_tiny_gguf(tmp_path / "other.gguf", **options))
     assert not [path for path in cache.iterdir() if path.suffix != ".lock"]
 
 
 @pytest.mark.parametrize("fraction", [0.0, 0.001, 0.3, 0.9, 0.999])
 def test_a_truncated_file_is_refused(tmp_path: Path, fraction: float):
-    file = write(tmp_path / "cut.gguf")
+    file = write_tiny_gguf(tmp_path / "cut.gguf")
     file.write_bytes(file.read_bytes()[: int(fraction * file.stat().st_size)])
     with pytest.raises(ModelError, match="damaged or truncated"):
         convert_gguf(file)
@@ -143,10 +143,10 @@ def test_insufficient_disk_space_raises_with_the_size_and_a_hint(tmp_path: Path,
     usage = shutil.disk_usage(tmp_path)._replace(free=1000)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
     with pytest.raises(ModelError, match=r"GB in float32, but only 0.0 GB are free\nhint: set XDG_CACHE_HOME"):
-        convert_gguf(write(tmp_path / "tiny.gguf"))
+        convert_gguf(write_tiny_gguf(tmp_path / "tiny.gguf"))
 
 
 def test_a_cache_that_cannot_be_created_is_named_in_the_error(tmp_path: Path):
     (tmp_path / "cache").write_text("no folder")
     with pytest.raises(ModelError, match=r"cannot be converted in .*cache"):
-        convert_gguf(write(tmp_path / "tiny.gguf"))
+        convert_gguf(write_tiny_gguf(tmp_path / "tiny.gguf"))

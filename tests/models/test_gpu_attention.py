@@ -19,7 +19,7 @@ from fairlead.models.fast import attention, gpu_attention
 from fairlead.models.fast.attention import Forest, forest_attention
 from fairlead.models.fast.fast_paths import FastPaths
 from tests.operations import Operations
-from tests.tiny import TREES, base
+from tests.tiny import TREES, build_tiny_base
 
 GPU = torch.device("cuda")
 
@@ -153,9 +153,9 @@ def test_cudnn_attention_is_disabled_on_a_gpu(monkeypatch: pytest.MonkeyPatch) -
     before = torch.backends.cuda.cudnn_sdp_enabled()
     try:
         torch.backends.cuda.enable_cudnn_sdp(True)
-        attention.install(base().model, "auto", torch.device("cpu"))
+        attention.install(build_tiny_base().model, "auto", torch.device("cpu"))
         assert torch.backends.cuda.cudnn_sdp_enabled()
-        attention.install(base().model, "auto", GPU)
+        attention.install(build_tiny_base().model, "auto", GPU)
         assert not torch.backends.cuda.cudnn_sdp_enabled()
     finally:
         torch.backends.cuda.enable_cudnn_sdp(before)

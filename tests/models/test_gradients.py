@@ -11,8 +11,16 @@ from fairlead.data.render import Tree
 from fairlead.errors import ModelError
 from fairlead.models.fast.attention import FAMILIES, Forest
 from fairlead.models.roles import Models
-from tests.families import prepared
-from tests.tiny import TREES, base, gradients, models, relative_error, scatter, separate
+from tests.families import build_prepared_base
+from tests.tiny import (
+    TREES,
+    build_tiny_base,
+    build_tiny_models,
+    collect_gradients,
+    randomize_weights,
+    relative_error,
+    separate_responses,
+)
 
 NEEDS = frozenset({"logprobs", "entropy", "values"})
 FAMILIES_WITH_FP32_NORM = {"cohere"}
@@ -23,15 +31,15 @@ def _compute_logprobs_and_gradients(
     architecture: str, dtype: torch.dtype, *, packed: bool, checkpointing: bool = True, lora: bool = True
 ):
     adapter = AdapterSection(rank=4) if lora else None
-    models = Models(prepared(architecture, dtype), ("policy", "value"), adapter=adapter,
+    models = Models(build_prepared_base(architecture, dtype), ("policy", "value"), adapter=adapter,
                   gradient_checkpointing=checkpointing)  # fmt: skip
-    scatter(models) if lora else fill_head_weights(models)
-    batch = token_batch(TREES if packed else separate(TREES), packed=packed, pad_id=0)
+    randomize_weights(models) if lora else fill_head_weights(models)
+    batch = token_batch(TREES if packed else separate_responses(TREES), packed=packed, pad_id=0)
     with models.use("policy"):
         outputs = models(batch, NEEDS)
         loss = outputs.logprobs.sum() + 0.3 * outputs.entropy.sum() + (outputs.values**2).sum()
         loss.backward()
-    return [row.detach() for row in split_by_response(outputs.logprobs, batch)], gradients(models)
+    return [row.detach() for row in split_by_response(outputs.logprobs, batch)], collect_gradients(models)
 
 
 def fill_head_weights(models) -> None:
@@ -40,6 +48,7 @@ def fill_head_weights(models) -> None:
             parameter.copy_(torch.linspace(-0.3, 0.3, parameter.numel()).view_as(parameter))
 
 
+@pytest.mark.sample("gpt_neox")
 @pytest.mark.parametrize("architecture", sorted(FAMILIES))
 def test_packed_gradients_match_separate_rows_with_checkpointing_and_peft(architecture: str) -> None:
     logprobs, actual_gradients = _compute_logprobs_and_gradients(architecture, torch.float64, packed=True)
@@ -49,6 +58,7 @@ def test_packed_gradients_match_separate_rows_with_checkpointing_and_peft(archit
     assert relative_error(actual_gradients, expected_gradients) < bound
 
 
+@pytest.mark.sample("False-gemma2")
 @pytest.mark.parametrize("architecture", ["llama", "opt", "gemma2"])
 @pytest.mark.parametrize("lora", [True, False])
 def test_fp32_gradients_agree_within_one_in_a_hundred_thousand(architecture: str, lora: bool) -> None:
@@ -65,13 +75,13 @@ def test_checkpointing_changes_gradients_only_by_rounding() -> None:
 
 
 def test_packed_logprobs_match_transformers_on_each_sequence() -> None:
-    role_models = models(("policy",), architecture="llama")
+    role_models = build_tiny_models(("policy",), architecture="llama")
     batch = token_batch(TREES, packed=True, pad_id=0)
     with torch.no_grad(), role_models.use("policy"):
         rows = split_by_response(role_models(batch, frozenset({"logprobs"})).logprobs, batch)
-    plain = base("llama").model
+    plain = build_tiny_base("llama").model
     plain.set_attn_implementation("eager")
-    for tree, actual in zip(separate(TREES), rows, strict=True):
+    for tree, actual in zip(separate_responses(TREES), rows, strict=True):
         ids = torch.tensor([[*tree.prompt, *tree.responses[0]]])
         with torch.no_grad():
             expected = plain(ids).logits.log_softmax(-1)[0, :-1].gather(1, ids[0, 1:, None])[:, 0]

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 from fairlead.errors import ConfigError
 from fairlead.models.fast import kernels
-from tests.families import plain, prepared
+from tests.families import build_plain_model, build_prepared_base
 from tests.tiny import CPU
 
 PATCHED = {
@@ -45,13 +45,14 @@ def _compute_logits_and_gradients(model: Any) -> tuple[Tensor, dict[str, Tensor]
     return logits.detach(), gradients
 
 
+@pytest.mark.sample("qwen3-ours")
 @pytest.mark.parametrize("kernel_set", [kernels.CPU_KERNELS, kernels.GPU_KERNELS], ids=["ours", "torch"])
 @pytest.mark.parametrize("family", sorted(PATCHED))
 def test_a_model_with_kernels_gives_the_logits_and_gradients_of_the_plain_one(
     family: str, kernel_set: kernels.Kernels
 ) -> None:
     """The test runs in fp32, where Gemma's layers amplify each module's rounding. The reference is unpatched."""
-    reference, fast = plain(family), plain(family)
+    reference, fast = build_plain_model(family), build_plain_model(family)
     kernels.patch(fast, kernel_set)
     assert _find_patched_modules(fast) == PATCHED[family]
     (expected, expected_gradients), (actual, gradients) = (
@@ -67,26 +68,26 @@ def test_a_model_with_kernels_gives_the_logits_and_gradients_of_the_plain_one(
 
 @pytest.mark.parametrize("family", sorted(kernels.FAMILIES))
 def test_a_known_family_gets_all_its_kernels_in_every_release_of_transformers(family: str) -> None:
-    assert kernels.install(plain(family), "auto", CPU) == ()
+    assert kernels.install(build_plain_model(family), "auto", CPU) == ()
 
 
 def test_a_kernel_that_does_not_match_a_known_family_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     import transformers
 
     monkeypatch.setattr(kernels, "supports_rotary_kernel", lambda kind: False)
-    base = prepared("llama")
+    base = build_prepared_base("llama")
     assert _find_patched_modules(base.model) == PATCHED["llama"] - {"LlamaAttention"}
     assert base.notes == (
         f"llama: the faster rotary embedding kernels do not match transformers {transformers.__version__}, "
         "so the model's own code is used",
     )
-    assert prepared("llama", kernel="none").notes == ()
+    assert build_prepared_base("llama", kernel="none").notes == ()
 
 
 def test_our_kernels_replace_those_that_transformers_installed(tmp_path: Path) -> None:
     from transformers import AutoModelForCausalLM
 
-    plain("llama").save_pretrained(tmp_path)
+    build_plain_model("llama").save_pretrained(tmp_path)
     model = AutoModelForCausalLM.from_pretrained(tmp_path)
     kernels.install(model, "auto", CPU)
     assert not model.use_kernels
@@ -95,7 +96,7 @@ def test_our_kernels_replace_those_that_transformers_installed(tmp_path: Path) -
 
 @pytest.mark.parametrize("family", ["llama", "gemma2", "qwen3", "gemma3_text"])
 def test_each_module_equals_the_plain_one_to_a_millionth(family: str) -> None:
-    reference, fast = plain(family), plain(family)
+    reference, fast = build_plain_model(family), build_plain_model(family)
     kernels.patch(fast, kernels.CPU_KERNELS)
     states, grad_output = torch.randn(2, 2, 12, 32, generator=torch.Generator().manual_seed(0)).unbind()
     compared = 0
@@ -134,6 +135,7 @@ def _build_partial_rotary_phi3() -> Any:
     )  # fmt: skip
 
 
+@pytest.mark.sample("shape1-0.0")
 @pytest.mark.parametrize("offset", [0.0, 1.0])
 @pytest.mark.parametrize("shape", [(3, 4, 6), (5, 6)])
 def test_each_kernel_passes_gradcheck(offset: float, shape: tuple[int, ...]) -> None:
@@ -153,7 +155,7 @@ def test_each_kernel_passes_gradcheck(offset: float, shape: tuple[int, ...]) -> 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
 def test_cpu_kernels_fall_back_to_the_plain_modules_in_half_precision(dtype: torch.dtype) -> None:
-    reference, fast = plain("llama", dtype), plain("llama", dtype)
+    reference, fast = build_plain_model("llama", dtype), build_plain_model("llama", dtype)
     kernels.patch(fast, kernels.CPU_KERNELS)
     with torch.no_grad():
         assert torch.equal(reference(IDS).logits, fast(IDS).logits)
@@ -161,7 +163,11 @@ def test_cpu_kernels_fall_back_to_the_plain_modules_in_half_precision(dtype: tor
 
 @pytest.mark.parametrize("family", ["llama", "gemma2", "qwen3"])
 def test_half_precision_gpu_kernels_are_as_accurate_as_the_plain_modules(family: str) -> None:
-    exact, reference, fast = plain(family), plain(family, torch.bfloat16), plain(family, torch.bfloat16)
+    exact, reference, fast = (
+        build_plain_model(family),
+        build_plain_model(family, torch.bfloat16),
+        build_plain_model(family, torch.bfloat16),
+    )
     exact.load_state_dict(reference.state_dict())
     kernels.install(fast, "auto", torch.device("cuda"))
     assert _find_patched_modules(fast) == PATCHED[family]
@@ -182,7 +188,7 @@ def test_half_precision_gpu_kernels_are_as_accurate_as_the_plain_modules(family:
 
 
 def test_gradients_match_the_plain_modules_under_autocast() -> None:
-    reference, fast = plain("llama"), plain("llama")
+    reference, fast = build_plain_model("llama"), build_plain_model("llama")
     kernels.patch(fast, kernels.CPU_KERNELS)
     with torch.autocast("cpu", torch.bfloat16):
         (expected, expected_gradients), (actual, gradients) = (
@@ -197,7 +203,7 @@ def test_gradients_match_the_plain_modules_under_autocast() -> None:
 def test_kernels_save_fewer_bytes_for_the_backward_pass() -> None:
     saved_bytes = []
     for patch in (False, True):
-        model, storages = plain("llama"), dict[int, int]()
+        model, storages = build_plain_model("llama"), dict[int, int]()
         if patch:
             kernels.patch(model, kernels.CPU_KERNELS)
         weights = {p.untyped_storage().data_ptr() for p in model.parameters()}
@@ -216,9 +222,9 @@ def test_kernels_save_fewer_bytes_for_the_backward_pass() -> None:
 
 
 def test_patching_affects_one_model_and_a_deep_copy_uses_its_own_weights() -> None:
-    fast, other = plain("llama"), plain("llama")
+    fast, other = build_plain_model("llama"), build_plain_model("llama")
     kernels.patch(fast, kernels.CPU_KERNELS)
-    assert not _find_patched_modules(other) and not _find_patched_modules(plain("llama"))
+    assert not _find_patched_modules(other) and not _find_patched_modules(build_plain_model("llama"))
     twin = copy.deepcopy(fast)
     assert _find_patched_modules(twin) == _find_patched_modules(fast)
     with torch.no_grad():
@@ -231,7 +237,7 @@ def test_patching_affects_one_model_and_a_deep_copy_uses_its_own_weights() -> No
 
 def test_kernels_do_not_change_the_saved_files(tmp_path: Path) -> None:
     for name, kernel in (("plain", "none"), ("fast", "auto")):
-        model = prepared("llama", kernel=kernel).model
+        model = build_prepared_base("llama", kernel=kernel).model
         assert bool(_find_patched_modules(model)) == (kernel == "auto")
         model.save_pretrained(tmp_path / name)
     files = {path.name for path in (tmp_path / "plain").iterdir()}
@@ -244,7 +250,7 @@ def test_kernels_apply_the_adapters_on_the_projections() -> None:
 
     outcomes = []
     for patch in (False, True):
-        model = plain("llama")
+        model = build_plain_model("llama")
         if patch:
             kernels.patch(model, kernels.CPU_KERNELS)
         adapted = get_peft_model(model, LoraConfig(r=2, target_modules=["gate_proj", "up_proj", "down_proj", "q_proj"]))
@@ -263,7 +269,7 @@ def test_kernels_apply_the_adapters_on_the_projections() -> None:
 
 def test_liger_without_a_gpu_is_refused_with_the_reason() -> None:
     with pytest.raises(ConfigError, match="needs a GPU, not cpu"):
-        prepared("llama", kernel="liger")
+        build_prepared_base("llama", kernel="liger")
 
 
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")
@@ -271,7 +277,7 @@ def test_liger_without_a_gpu_is_refused_with_the_reason() -> None:
 def test_ligers_kernels_give_the_logits_and_gradients_of_the_plain_model(family: str) -> None:
     pytest.importorskip("liger_kernel", reason="needs liger-kernel")
     global IDS
-    reference, fast = plain(family).cuda(), plain(family).cuda()
+    reference, fast = build_plain_model(family).cuda(), build_plain_model(family).cuda()
     kernels.install(fast, "liger", torch.device("cuda"))
     assert _find_patched_modules(fast) == PATCHED[family]
     ids, IDS = IDS, IDS.cuda()

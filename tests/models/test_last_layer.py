@@ -12,12 +12,11 @@ from torch import Tensor
 
 from fairlead.data.pack import preference_batch, token_batch
 from fairlead.data.render import Tree
-from fairlead.models import roles
 from fairlead.models.fast.attention import FAMILIES
 from fairlead.models.fast.last_layer import find_needed_positions, restrict_last_mlp
-from fairlead.models.roles import Models
-from tests.families import prepared
-from tests.tiny import TREES, gradients, models, relative_error
+from fairlead.models.roles import Models, forward
+from tests.families import build_prepared_base
+from tests.tiny import TREES, build_tiny_models, collect_gradients, relative_error
 
 
 @contextmanager
@@ -36,26 +35,27 @@ def compute_outputs_and_gradients(
         outputs = models(batch, needs)
         tensors = {name: getattr(outputs, name) for name in needs}
         torch.stack([(each**2).sum() for each in tensors.values()]).sum().backward()
-    return {name: each.detach() for name, each in tensors.items()} | gradients(models)
+    return {name: each.detach() for name, each in tensors.items()} | collect_gradients(models)
 
 
+@pytest.mark.sample("gpt_neox")
 @pytest.mark.parametrize("architecture", sorted(FAMILIES))
 def test_every_family_matches_the_outputs_and_gradients_of_the_full_layer(
     architecture: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    models = Models(prepared(architecture, torch.float64), ("policy", "value"))
+    models = Models(build_prepared_base(architecture, torch.float64), ("policy", "value"))
     needs = frozenset({"logprobs", "values"})
     actual = compute_outputs_and_gradients(models, "policy", needs, packed=True)
-    monkeypatch.setattr(roles, "restrict_last_mlp", skip_restriction)
+    monkeypatch.setattr(forward, "restrict_last_mlp", skip_restriction)
     assert relative_error(actual, compute_outputs_and_gradients(models, "policy", needs, packed=True)) < 1e-6
 
 
 @pytest.mark.parametrize("lora", [False, True])
 @pytest.mark.parametrize("packed", [False, True])
 def test_scores_need_only_the_last_positions(packed: bool, lora: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    role_models = models(("reward",), dtype=torch.float64, lora=lora)
+    role_models = build_tiny_models(("reward",), dtype=torch.float64, lora=lora)
     actual = compute_outputs_and_gradients(role_models, "reward", frozenset({"scores"}), packed=packed)
-    monkeypatch.setattr(roles, "restrict_last_mlp", skip_restriction)
+    monkeypatch.setattr(forward, "restrict_last_mlp", skip_restriction)
     assert (
         relative_error(
             actual, compute_outputs_and_gradients(role_models, "reward", frozenset({"scores"}), packed=packed)
@@ -73,7 +73,7 @@ def test_needed_positions_are_those_before_loss_tokens_and_the_sequence_ends() -
 
 
 def test_the_mlp_processes_only_the_needed_positions_and_is_restored_afterwards() -> None:
-    role_models, rows = models(("policy",)), list[int]()
+    role_models, rows = build_tiny_models(("policy",)), list[int]()
     mlp = role_models.causal.get_decoder().layers[-1].mlp
     mlp.down_proj.register_forward_hook(lambda _module, _inputs, out: rows.append(out.shape[0]))
     states, before = torch.randn(1, 10, 32), mlp.forward
@@ -86,7 +86,7 @@ def test_the_mlp_processes_only_the_needed_positions_and_is_restored_afterwards(
 
 
 def test_the_mlp_is_not_restricted_when_most_positions_are_needed() -> None:
-    role_models = models(("policy",))
+    role_models = build_tiny_models(("policy",))
     mlp, states = role_models.causal.get_decoder().layers[-1].mlp, torch.randn(1, 10, 32)
     with restrict_last_mlp(role_models.causal, torch.arange(9), 10):
         assert mlp(states)[0, 9].any()

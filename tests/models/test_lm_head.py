@@ -13,8 +13,7 @@ from torch.utils._pytree import tree_leaves
 from fairlead.errors import ModelError
 from fairlead.models.lm_head import check_logits, head_logprobs, last_logits
 from fairlead.ops import logprobs
-from tests.families import CONFIGS, plain
-from tests.numerics import compute_with
+from tests.families import CONFIGS, build_plain_model
 
 IDS = torch.tensor([[3, 7, 5, 9, 40, 41, 2, 6, 8, 30, 31, 32]])
 
@@ -40,8 +39,8 @@ def test_chunked_logprobs_and_entropies_match_the_models_own_logits(
     monkeypatch: pytest.MonkeyPatch, family: str, dtype: torch.dtype, bound: float
 ) -> None:
     monkeypatch.setattr(logprobs, "CHUNK_ELEMENTS", 3 * 320)
-    compute_with(monkeypatch, logit_rows=1)
-    model = plain(family, dtype)
+    monkeypatch.setattr(logprobs, "MIN_CHUNK_ROWS", 1)
+    model = build_plain_model(family, dtype)
     with torch.no_grad():
         hidden, logits, targets = _run_model(model)
         actual, entropy = head_logprobs(model, hidden, targets, with_entropy=True)
@@ -61,7 +60,7 @@ def _build_adapted_model(family: str, **settings: Any) -> Any:
     from peft import LoraConfig, get_peft_model
 
     settings = {"target_modules": ["lm_head"]} | settings
-    model = get_peft_model(plain(family, torch.float64), LoraConfig(r=2, lora_alpha=6, **settings))
+    model = get_peft_model(build_plain_model(family, torch.float64), LoraConfig(r=2, lora_alpha=6, **settings))
     generator = torch.Generator().manual_seed(1)
     with torch.no_grad():
         for parameter in model.parameters():
@@ -144,7 +143,7 @@ class LargestNewTensor(TorchDispatchMode):
 
 def test_an_adapter_on_the_head_does_not_copy_the_head_weight(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(logprobs, "CHUNK_ELEMENTS", 2 * 320)
-    compute_with(monkeypatch, logit_rows=1)
+    monkeypatch.setattr(logprobs, "MIN_CHUNK_ROWS", 1)
     model = _build_adapted_model("llama")
     head = model.get_base_model().lm_head
     hidden = torch.randn(5, 32, dtype=torch.float64, requires_grad=True)
@@ -162,10 +161,11 @@ def test_dora_on_the_head_is_refused() -> None:
         head_logprobs(model.get_base_model(), torch.randn(2, 32, dtype=torch.float64), torch.arange(2))
 
 
+@pytest.mark.sample("dtype0-phi3")
 @pytest.mark.parametrize("family", sorted(CONFIGS))
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 def test_every_family_is_accepted(family: str, dtype: torch.dtype) -> None:
-    check_logits(plain(family, dtype))
+    check_logits(build_plain_model(family, dtype))
 
 
 @pytest.mark.parametrize(

@@ -12,8 +12,7 @@ from fairlead.data.render import Tree
 from fairlead.models.fast import lora_kernel
 from fairlead.models.roles import Models
 from fairlead.ops import onednn
-from tests.numerics import compute_with
-from tests.tiny import base, relative_error, scatter
+from tests.tiny import build_tiny_base, randomize_weights, relative_error
 
 
 @pytest.fixture(autouse=True)
@@ -23,13 +22,13 @@ def small_layers(monkeypatch):
 
 
 def build_models(architecture="llama", *, notices=None, checkpointing=False, **adapter):
-    loaded = base(architecture)
+    loaded = build_tiny_base(architecture)
     loaded.fast_paths.notify = pytest.fail if notices is None else notices.append
     section = AdapterSection(rank=3, **adapter)
     models = Models(
         loaded, ("policy", "reference"), adapter=section, compared=False, gradient_checkpointing=checkpointing
     )
-    scatter(models, 0.1)
+    randomize_weights(models, 0.1)
     return models
 
 
@@ -48,6 +47,7 @@ def compute_logprobs_and_gradients(models, length):
     return {"reference": reference, "policy": logprobs.detach(), **dict(zip(models.trainable, gradients, strict=True))}
 
 
+@pytest.mark.sample("gpt2-2-options3-False", "gpt2-2-options3-True")
 @pytest.mark.parametrize("uses_onednn", [False, True])
 @pytest.mark.parametrize(
     ("architecture", "length", "options"),
@@ -60,7 +60,7 @@ def compute_logprobs_and_gradients(models, length):
     ],
 )
 def test_outputs_and_gradients_match_peft(architecture, length, options, uses_onednn, monkeypatch):
-    compute_with(monkeypatch, onednn=uses_onednn)
+    monkeypatch.setattr(onednn, "is_faster", lambda: uses_onednn)
     models = build_models(architecture, **options)
     assert count_fast_layers(models) >= 8
     actual = compute_logprobs_and_gradients(copy.deepcopy(models), length)
@@ -68,16 +68,8 @@ def test_outputs_and_gradients_match_peft(architecture, length, options, uses_on
     assert relative_error(actual, compute_logprobs_and_gradients(models, length)) < 1e-4
 
 
-def test_results_match_peft_bit_for_bit_when_fused_lora_is_disabled(monkeypatch):
-    models = build_models()
-    compute_with(monkeypatch, fused_lora=False)
-    actual = compute_logprobs_and_gradients(models, 30)
-    lora_kernel.uninstall(models)
-    torch.testing.assert_close(actual, compute_logprobs_and_gradients(models, 30), atol=0, rtol=0)
-
-
 def test_a_wrong_gradient_falls_back_to_peft_layers_with_one_notice(monkeypatch):
-    compute_with(monkeypatch, onednn=True)
+    monkeypatch.setattr(onednn, "is_faster", lambda: True)
     monkeypatch.setattr(onednn, "matmul", lambda left, right: 2 * left @ right)
     notices = []
     assert count_fast_layers(build_models(notices=notices)) == 0

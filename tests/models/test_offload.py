@@ -11,7 +11,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from fairlead.data.pack import token_batch
 from fairlead.models.offload import offload_saved_tensors
-from tests.tiny import TREES, gradients, models, scatter
+from tests.tiny import TREES, build_tiny_models, collect_gradients, randomize_weights
 
 LOGPROBS = frozenset({"logprobs"})
 
@@ -22,8 +22,8 @@ def test_offloading_does_not_change_gradients(lora: bool, checkpointing: bool) -
     results: list[dict[str, torch.Tensor]] = []
     batch = token_batch(TREES, packed=True, pad_id=0)
     for min_size in (None, 0):
-        role_models = models(("policy",), lora=lora, gradient_checkpointing=checkpointing)
-        scatter(role_models)
+        role_models = build_tiny_models(("policy",), lora=lora, gradient_checkpointing=checkpointing)
+        randomize_weights(role_models)
         with role_models.use("policy"):
             if min_size is None:
                 logprobs = role_models(batch, LOGPROBS).logprobs
@@ -31,7 +31,7 @@ def test_offloading_does_not_change_gradients(lora: bool, checkpointing: bool) -
                 with offload_saved_tensors(role_models.parameters(), min_size):
                     logprobs = role_models(batch, LOGPROBS).logprobs
             logprobs.sum().backward()
-        results.append(gradients(role_models))
+        results.append(collect_gradients(role_models))
     assert all(torch.equal(gradient, results[1][name]) for name, gradient in results[0].items())
 
 
@@ -74,7 +74,7 @@ def test_autocast_copies_of_weights_are_not_offloaded(trained: bool) -> None:
 
 
 def test_no_model_weight_is_offloaded_under_autocast() -> None:
-    role_models = models(("policy",), autocast=torch.bfloat16)
+    role_models = build_tiny_models(("policy",), autocast=torch.bfloat16)
     weights = {tuple(sorted(p.shape)) for p in role_models.parameters() if p.ndim == 2}
     batch = token_batch(TREES, packed=True, pad_id=0)
     with role_models.use("policy"), CopyRecorder() as recorder, offload_saved_tensors(role_models.parameters(), 0):

@@ -17,8 +17,16 @@ from fairlead.models.precision import (
     describe_precision_risks,
 )
 from fairlead.models.roles import Models
-from tests.operations import Operations, wide_products
-from tests.tiny import CPU, TREES, base, gradients, models, relative_error, scatter
+from tests.operations import Operations, record_fp32_matmuls
+from tests.tiny import (
+    CPU,
+    TREES,
+    build_tiny_base,
+    build_tiny_models,
+    collect_gradients,
+    randomize_weights,
+    relative_error,
+)
 
 FP16, BF16, FP32, FP64 = torch.float16, torch.bfloat16, torch.float32, torch.float64
 LOGPROBS = frozenset({"logprobs"})
@@ -88,14 +96,14 @@ def test_training_all_weights_in_half_precision_gives_a_warning() -> None:
 def test_autocast_logprobs_are_close_to_fp32(dtype: torch.dtype, architecture: str) -> None:
     results: list[torch.Tensor] = []
     for autocast in (None, dtype):
-        role_models = models(("policy",), architecture=architecture, autocast=autocast)
-        scatter(role_models)
+        role_models = build_tiny_models(("policy",), architecture=architecture, autocast=autocast)
+        randomize_weights(role_models)
         with role_models.use("policy"):
             logprobs = role_models(token_batch(TREES, packed=True, pad_id=0), LOGPROBS).logprobs
             logprobs.sum().backward()
         results.append(logprobs.detach())
         assert {p.dtype for p in role_models.trainable.values()} == {FP32}
-        assert {gradient.dtype for gradient in gradients(role_models).values()} == {FP32}
+        assert {gradient.dtype for gradient in collect_gradients(role_models).values()} == {FP32}
         assert logprobs.dtype == FP32
     difference = (results[0] - results[1]).abs().max().item()
     assert 0 < difference < {BF16: 3e-2, FP16: 4e-3}[dtype]
@@ -104,16 +112,16 @@ def test_autocast_logprobs_are_close_to_fp32(dtype: torch.dtype, architecture: s
 @pytest.mark.parametrize("dtype", [BF16, FP16])
 def test_adapters_are_fp32_on_a_half_precision_base(dtype: torch.dtype) -> None:
     adapter = build_section("auto", "lora").adapter
-    models = Models(base(dtype=dtype), ("policy",), adapter=adapter, autocast=dtype)
-    plain = Models(base(dtype=FP32), ("policy",), adapter=adapter)
+    models = Models(build_tiny_base(dtype=dtype), ("policy",), adapter=adapter, autocast=dtype)
+    plain = Models(build_tiny_base(dtype=FP32), ("policy",), adapter=adapter)
     batch, logprobs = token_batch(TREES, packed=True, pad_id=0), list[Any]()
     for each in (models, plain):
-        scatter(each)
+        randomize_weights(each)
         with each.use("policy"):
             logprobs.append(each(batch, LOGPROBS).logprobs)
             logprobs[-1].sum().backward()
         assert {p.dtype for p in each.trainable.values()} == {FP32}
-        assert {gradient.dtype for gradient in gradients(each).values()} == {FP32}
+        assert {gradient.dtype for gradient in collect_gradients(each).values()} == {FP32}
     assert models.causal.dtype == dtype
     assert (logprobs[0] - logprobs[1]).abs().max().item() < {BF16: 5e-2, FP16: 1e-2}[dtype]
 
@@ -123,12 +131,12 @@ def test_the_head_multiplies_in_the_autocast_dtype_and_accumulates_in_fp32(unifo
     """On a GPU, fp32 matmuls would take most of a step. The logits and the weight gradient stay in fp32."""
     results = list[dict[str, torch.Tensor]]()
     for autocast in (BF16, None):
-        role_models = models(("policy",), autocast=autocast)
-        scatter(role_models)
+        role_models = build_tiny_models(("policy",), autocast=autocast)
+        randomize_weights(role_models)
         vocabulary = role_models.causal.get_output_embeddings().weight.shape[0]
-        with wide_products() as operations, role_models.use("policy"):
+        with record_fp32_matmuls() as operations, role_models.use("policy"):
             role_models(token_batch(TREES, packed=True, pad_id=0), LOGPROBS, uniform=uniform).logprobs.sum().backward()
-        results.append(gradients(role_models))
+        results.append(collect_gradients(role_models))
         matmuls = [o for o in operations.seen if o.is_product and any(vocabulary in t.shape for t in o.given)]
         assert len(matmuls) == 3
         assert {t.dtype for o in matmuls for t in o.factors} == {autocast or FP32}
@@ -159,7 +167,7 @@ def test_adapters_do_not_upcast_hidden_states_under_autocast() -> None:
     counts = list[int]()
     for layers in (1, 2):
         adapter = build_section("auto", "lora").adapter
-        models = Models(base(dtype=BF16, num_layers=layers), ("policy",), adapter=adapter, autocast=BF16)
+        models = Models(build_tiny_base(dtype=BF16, num_layers=layers), ("policy",), adapter=adapter, autocast=BF16)
         with Operations() as operations, models.use("policy"):
             batch = token_batch(TREES, packed=True, pad_id=0)
             models(batch, LOGPROBS).logprobs.sum().backward()

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import json
-import os
-import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
+import huggingface_hub
 import pytest
 import torch
 
@@ -18,15 +16,15 @@ from fairlead.models.loading.load import Base, load_base
 from fairlead.models.loading.pretrained import read_config, read_mapped, read_model
 from fairlead.models.roles import Models
 from fairlead.models.saving.save import save_model
-from tests.families import plain
-from tests.tiny import CPU, base, scatter, tokenizer
+from tests.families import build_plain_model
+from tests.tiny import CPU, build_tiny_base, build_tiny_tokenizer, randomize_weights
 
 
 def save_tiny_llama(path: Path, file_format: str) -> dict[str, torch.Tensor]:
     """Save a tiny Llama in the given format and return its tensors."""
-    model = base().model
+    model = build_tiny_base().model
     model.save_pretrained(path, max_shard_size="20KB" if "shards" in file_format else "5GB")
-    tokenizer().save_pretrained(path)
+    build_tiny_tokenizer().save_pretrained(path)
     if "bin" in file_format:
         from safetensors.torch import load_file
 
@@ -65,27 +63,21 @@ def test_weights_are_read_from_every_file_format(
 
 
 @pytest.mark.parametrize("cached", [True, False])
-def test_a_hub_id_is_loaded_from_the_cache_or_named_in_the_error(tmp_path: Path, cached: bool) -> None:
-    """The test runs offline in a subprocess, with the cache layout of huggingface_hub."""
+def test_a_hub_id_is_loaded_from_the_cache_or_named_in_the_error(tmp_path: Path, cached: bool, monkeypatch) -> None:
+    """The test runs offline, with the cache layout of huggingface_hub."""
     if cached:
         commit, folder = "0" * 40, tmp_path / "models--someone--tiny"
         save_tiny_llama(folder / "snapshots" / commit, "safetensors")
         (folder / "refs").mkdir()
         (folder / "refs" / "main").write_text(commit)
-    program = (
-        "import torch; from fairlead.models.loading.pretrained import read_model\n"
-        "try: print(type(read_model('someone/tiny', torch.float32, torch.device('cpu'))).__name__)\n"
-        "except Exception as error: print(type(error).__name__, error)"
-    )
-    environment = {**os.environ, "HF_HUB_OFFLINE": "1", "HF_HUB_CACHE": str(tmp_path)}
-    process = subprocess.run(
-        [sys.executable, "-c", program], capture_output=True, text=True, env=environment, check=True
-    )
+    monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_OFFLINE", True)
+    monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_CACHE", str(tmp_path))
     if cached:
-        assert process.stdout.strip() == "LlamaForCausalLM"
+        assert type(read_model("someone/tiny", torch.float32, torch.device("cpu"))).__name__ == "LlamaForCausalLM"
     else:
-        assert process.stdout.startswith("ModelError someone/tiny cannot be loaded as a causal language model")
-        assert "treated as a Hub ID; check the path and the network connection" in process.stdout
+        with pytest.raises(ModelError, match=r"^someone/tiny cannot be loaded as a causal language model") as caught:
+            read_model("someone/tiny", torch.float32, torch.device("cpu"))
+        assert "treated as a Hub ID; check the path and the network connection" in str(caught.value)
 
 
 # --- incomplete checkpoints ------------------------------------------------------------------------------------------
@@ -133,14 +125,14 @@ def test_an_unknown_architecture_is_named_in_the_error(tmp_path: Path) -> None:
 
 def load(path: Path, **settings: Any) -> Base:
     section = ModelSection.model_validate({"path": str(path)} | settings)
-    return load_base(section, tokenizer(), None, seed=0, device=CPU)
+    return load_base(section, build_tiny_tokenizer(), None, seed=0, device=CPU)
 
 
 def save_adapter(path: Path, base_path: Path, seed: int = 1) -> Path:
     """Save a random adapter for a base model, or for another adapter that is merged while loading."""
     section = ModelSection.model_validate({"adapter": {"rank": 4}})
     models = Models(load(base_path), ("policy",), adapter=section.adapter)
-    scatter(models, seed=seed)
+    randomize_weights(models, seed=seed)
     save_model(models, path, template="plain")
     config = json.loads((path / "adapter_config.json").read_text())
     (path / "adapter_config.json").write_text(json.dumps(config | {"base_model_name_or_path": str(base_path)}))
@@ -183,7 +175,7 @@ def test_the_last_adapter_of_a_chain_is_continued_and_earlier_ones_are_merged(tm
 def test_an_adapter_of_a_base_that_has_changed_is_refused(tmp_path: Path) -> None:
     save_tiny_llama(tmp_path / "base", "safetensors")
     folder = save_adapter(tmp_path / "adapter", tmp_path / "base")
-    base(seed=5).model.save_pretrained(tmp_path / "base")
+    build_tiny_base(seed=5).model.save_pretrained(tmp_path / "base")
     for settings in ({}, {"adapter": {"rank": 4}}):
         with pytest.raises(ModelError, match=r"have changed since the adapter .* was trained"):
             load(folder, **settings)
@@ -194,7 +186,7 @@ def test_an_adapter_of_another_shape_is_refused(tmp_path: Path) -> None:
     save_tiny_llama(tmp_path / "base", "safetensors")
     folder = save_adapter(tmp_path / "adapter", tmp_path / "base")
     (folder / "fairlead.json").unlink()
-    base(hidden_size=48).model.save_pretrained(tmp_path / "base")
+    build_tiny_base(hidden_size=48).model.save_pretrained(tmp_path / "base")
     with pytest.raises(ModelError, match="belongs to a different base model: size mismatch"):
         load(folder)
 
@@ -202,7 +194,7 @@ def test_an_adapter_of_another_shape_is_refused(tmp_path: Path) -> None:
 @pytest.mark.parametrize("family", ["llama", "gemma3_text"])
 def test_a_memory_mapped_model_equals_the_loaded_one_after_casting(tmp_path: Path, family: str) -> None:
     """Gemma's embedding scale is not stored in the file, and must not be rounded to the file's dtype."""
-    plain(family, torch.bfloat16).save_pretrained(tmp_path)
+    build_plain_model(family, torch.bfloat16).save_pretrained(tmp_path)
     mapped, expected = read_mapped(str(tmp_path), torch.float32), read_model(str(tmp_path), torch.float32, CPU)
     assert {p.dtype for p in mapped.parameters()} == {torch.bfloat16}
     for actual, other in (
@@ -219,7 +211,7 @@ def test_a_memory_mapped_model_equals_the_loaded_one_after_casting(tmp_path: Pat
 
 
 def test_a_file_with_mixed_dtypes_is_read_in_the_requested_dtype(tmp_path: Path) -> None:
-    model = plain("llama", torch.bfloat16)
+    model = build_plain_model("llama", torch.bfloat16)
     model.model.norm.float()
     model.save_pretrained(tmp_path)
     assert {p.dtype for p in read_mapped(str(tmp_path), torch.float32).parameters()} == {torch.float32}

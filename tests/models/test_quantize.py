@@ -22,7 +22,15 @@ from fairlead.models.loading.quantize import build_bnb_config, prepare_quantised
 from fairlead.models.precision import choose_dtype
 from fairlead.models.roles import Models
 from fairlead.models.saving.save import save_model
-from tests.tiny import CPU, TREES, base, gradients, relative_error, scatter, tokenizer
+from tests.tiny import (
+    CPU,
+    TREES,
+    build_tiny_base,
+    build_tiny_tokenizer,
+    collect_gradients,
+    randomize_weights,
+    relative_error,
+)
 
 QUANTIZATIONS: list[dict[str, Any]] = [
     {"bits": 8},
@@ -36,16 +44,16 @@ LOGPROBS = frozenset({"logprobs"})
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     path = tmp_path_factory.mktemp("base")
-    loaded = base("llama", hidden_size=64, num_layers=2)
+    loaded = build_tiny_base("llama", hidden_size=64, num_layers=2)
     loaded.model.save_pretrained(path)
-    tokenizer().save_pretrained(path)
+    build_tiny_tokenizer().save_pretrained(path)
     return path
 
 
 def load(path: Path, quantize: Any = None, **settings: Any) -> Base:
     fields = {"path": str(path), "adapter": {"rank": 4}, "quantize": quantize} | settings
     section = ModelSection.model_validate(fields)
-    return load_base(section, tokenizer(), None, seed=0, device=CPU)
+    return load_base(section, build_tiny_tokenizer(), None, seed=0, device=CPU)
 
 
 def find_linears(model: Any) -> dict[str, Any]:
@@ -71,6 +79,7 @@ def load_dequantised(path: Path, section: QuantizeSection) -> Any:
     return model
 
 
+@pytest.mark.slow
 def test_bitsandbytes_is_imported_only_for_a_quantised_base(folder: Path) -> None:
     code = """
 import sys
@@ -107,10 +116,10 @@ def test_adapter_gradients_match_the_dequantised_weights(folder: Path, quantizat
                 load_dequantised(folder, QuantizeSection.model_validate(quantization)).state_dict()
             )
         models = Models(loaded, ("policy",), adapter=ModelSection.model_validate({"adapter": {"rank": 4}}).adapter)
-        scatter(models)
+        randomize_weights(models)
         with models.use("policy"):
             models(token_batch(TREES, packed=True, pad_id=0), LOGPROBS).logprobs.sum().backward()
-        results.append(gradients(models))
+        results.append(collect_gradients(models))
     assert relative_error(*results) < 1e-4
 
 
@@ -141,17 +150,17 @@ def test_checkpointing_changes_no_gradient(folder: Path, quantization: dict[str,
     for checkpointing in (False, True):
         models = Models(load(folder, quantization), ("policy",), adapter=ModelSection.model_validate(
             {"adapter": {"rank": 4}}).adapter, gradient_checkpointing=checkpointing)  # fmt: skip
-        scatter(models)
+        randomize_weights(models)
         with models.use("policy"):
             models(token_batch(TREES, packed=True, pad_id=0), LOGPROBS).logprobs.sum().backward()
-        results.append(gradients(models))
+        results.append(collect_gradients(models))
     assert relative_error(*results) < 1e-6
 
 
 def test_gradients_still_flow_after_a_no_grad_call(folder: Path) -> None:
     """On CPUs with bfloat16 instructions, bitsandbytes would permanently repack the weights during such a call."""
     models = Models(load(folder, "4bit"), ("policy",), adapter=ModelSection.model_validate({"adapter": "lora"}).adapter)
-    scatter(models)
+    randomize_weights(models)
     batch = token_batch(TREES, packed=True, pad_id=0)
     before = {name: module.weight.clone() for name, module in find_linears(models.causal).items()}
     models.eval()
@@ -161,7 +170,7 @@ def test_gradients_still_flow_after_a_no_grad_call(folder: Path) -> None:
     assert all(torch.equal(module.weight, before[name]) for name, module in find_linears(models.causal).items())
     with models.use("policy"):
         models(batch, LOGPROBS).logprobs.sum().backward()
-    assert all(float(gradient.norm()) > 0 for gradient in gradients(models).values())
+    assert all(float(gradient.norm()) > 0 for gradient in collect_gradients(models).values())
 
 
 @pytest.mark.parametrize("quantization", QUANTIZATIONS[:2], ids=str)
@@ -171,7 +180,7 @@ def test_the_base_is_frozen_and_unchanged_while_adapters_train(folder: Path, qua
     models = Models(loaded, ("policy",), adapter=ModelSection.model_validate({"adapter": {"rank": 4}}).adapter)
     assert all(".lora_" in name for name in models.trainable)
     assert {p.dtype for p in models.trainable.values()} == {torch.float32}
-    scatter(models)
+    randomize_weights(models)
     optimizer = torch.optim.SGD(list(models.trainable.values()), lr=0.1)
     with models.use("policy"):
         models(token_batch(TREES, packed=True, pad_id=0), LOGPROBS).logprobs.sum().backward()
@@ -180,12 +189,13 @@ def test_the_base_is_frozen_and_unchanged_while_adapters_train(folder: Path, qua
     assert all(torch.equal(after[name], tensor) for name, tensor in before.items())
 
 
+@pytest.mark.sample("8-llama")
 @pytest.mark.parametrize("architecture", ["llama", "gpt2", "opt", "gemma", "gpt_neox", "phi"])
 @pytest.mark.parametrize("bits", [4, 8])
 def test_every_layer_but_head_and_embeddings_is_quantised(tmp_path: Path, architecture: str, bits: int) -> None:
-    plain = base(architecture, hidden_size=64, num_layers=1).model
+    plain = build_tiny_base(architecture, hidden_size=64, num_layers=1).model
     plain.save_pretrained(tmp_path)
-    tokenizer().save_pretrained(tmp_path)
+    build_tiny_tokenizer().save_pretrained(tmp_path)
     model = load(tmp_path, {"bits": bits}).model
     kinds = {name: type(module).__name__ for name, module in model.named_modules()}
     layers = [name for name, m in plain.named_modules() if type(m).__name__ in ("Linear", "Conv1D")]
@@ -250,7 +260,7 @@ def test_a_base_prepared_by_peft_gives_the_same_log_probabilities(folder: Path) 
 def save_adapter(path: Path, base_path: Path, quantize: Any) -> Path:
     loaded = load(base_path, quantize)
     models = Models(loaded, ("policy",), adapter=ModelSection.model_validate({"adapter": {"rank": 4}}).adapter)
-    scatter(models)
+    randomize_weights(models)
     save_model(models, path, template="plain")
     return path
 
@@ -317,7 +327,7 @@ def test_a_checkpoint_stored_with_different_quantisation_is_refused(
 
     settings = build_bnb_config(QuantizeSection(), CPU)
     AutoModelForCausalLM.from_pretrained(folder, quantization_config=settings).save_pretrained(tmp_path)
-    tokenizer().save_pretrained(tmp_path)
+    build_tiny_tokenizer().save_pretrained(tmp_path)
     with pytest.raises(ModelError, match=message) as caught:
         load(tmp_path, requested)
     assert caught.value.hint is not None
@@ -352,17 +362,17 @@ def test_a_checkpoint_quantised_with_another_method_is_refused(folder: Path, tmp
 def test_a_quantised_base_trains_adapters_on_a_gpu(folder: Path, quantization: dict[str, Any]) -> None:
     section = ModelSection.model_validate({"path": str(folder), "adapter": {"rank": 4}, "quantize": quantization})
     device = torch.device("cuda")
-    loaded = load_base(section, tokenizer(), None, seed=0, device=device)
+    loaded = load_base(section, build_tiny_tokenizer(), None, seed=0, device=device)
     models = Models(loaded, ("policy",), adapter=section.adapter, autocast=torch.bfloat16)
-    scatter(models)
+    randomize_weights(models)
     batch = token_batch(TREES, packed=True, pad_id=0).to(device)
     with models.use("policy"):
         actual = models(batch, LOGPROBS).logprobs
         actual.sum().backward()
     assert loaded.model.dtype == choose_dtype(section, device)
-    assert all(float(gradient.norm()) > 0 for gradient in gradients(models).values())
+    assert all(float(gradient.norm()) > 0 for gradient in collect_gradients(models).values())
     plain = Models(load(folder), ("policy",), adapter=section.adapter)
-    scatter(plain)
+    randomize_weights(plain)
     with torch.no_grad(), plain.use("policy"):
         expected = plain(token_batch(TREES, packed=True, pad_id=0), LOGPROBS).logprobs
     assert float((actual.detach().cpu() - expected).abs().mean()) < 0.2

@@ -20,7 +20,7 @@ from fairlead.models.saving.reward_tokenizer import configure_for_classifier, re
 from fairlead.models.saving.save import finish_files, save_model
 from fairlead.types import Demonstration
 from tests.models.test_adapters import save_and_load_base
-from tests.tiny import scatter, tokenizer
+from tests.tiny import build_tiny_tokenizer, randomize_weights
 
 PAIRS = [("why?", "the fuse is loose. "), ("does the lamp flicker?", "yes"), ("lamp?", "why does it? it is loose")]
 CHAT = (
@@ -44,8 +44,8 @@ def save_reward_model(
         adapter=AdapterSection(rank=4) if lora else None,
         reward_heads=heads,
     )
-    scatter(models, 0.2)
-    models.tokenizer = tokenizer()
+    randomize_weights(models, 0.2)
+    models.tokenizer = build_tiny_tokenizer()
     models.tokenizer.pad_token, models.tokenizer.chat_template = "<eos>", CHAT
     if has_bos:
         models.tokenizer.bos_token, models.tokenizer.add_bos_token = "<pad>", True
@@ -57,6 +57,7 @@ def save_reward_model(
     return outputs.scores[:, None] if heads is None else outputs.head_scores
 
 
+@pytest.mark.sample("False-True-chat")
 @pytest.mark.parametrize("template", ["chat", "hh"])
 @pytest.mark.parametrize("has_bos", [False, True])
 @pytest.mark.parametrize("lora", [False, True])
@@ -114,7 +115,7 @@ def test_our_renderer_reads_a_saved_reward_as_it_was_trained(tmp_path: Path) -> 
 
 
 def test_a_response_may_end_with_a_token_other_than_eos() -> None:
-    reward_tokenizer = tokenizer()
+    reward_tokenizer = build_tiny_tokenizer()
     reward_tokenizer.chat_template = (
         "{% for turn in messages %}{{ turn.content }}{% if not loop.last %}<pad>{% endif %}{% endfor %}"
     )

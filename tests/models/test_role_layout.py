@@ -28,7 +28,15 @@ from fairlead.models.lora.adapters import StartAdapter
 from fairlead.models.roles import Models
 from fairlead.models.roles.role_layout import RewardWeights
 from fairlead.models.saving.save import save_model
-from tests.tiny import CPU, TREES, base, gradients, relative_error, scatter, tokenizer
+from tests.tiny import (
+    CPU,
+    TREES,
+    build_tiny_base,
+    build_tiny_tokenizer,
+    collect_gradients,
+    randomize_weights,
+    relative_error,
+)
 
 SECTION = AdapterSection(rank=4)
 REWARD = AdapterSection(rank=2, target_modules="attention")
@@ -40,19 +48,21 @@ ROLES = ("policy", "reference", "value")
 def saved_models(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A folder with a base model, an SFT adapter and a reward adapter, all with random weights."""
     folder = tmp_path_factory.mktemp("saved")
-    start = base()
+    start = build_tiny_base()
     start.model.config._attn_implementation = "sdpa"
     start.model.save_pretrained(folder / "base")
     start.tokenizer.save_pretrained(folder / "base")
     for name, role, section in (("sft", "policy", SECTION), ("reward", "reward", REWARD)):
         models = Models(load(folder / "base"), (role,), adapter=section)
-        scatter(models, seed=3)
+        randomize_weights(models, seed=3)
         save_model(models, folder / name, template="plain")
     return folder
 
 
 def load(folder: Path, adapter: AdapterSection | None = None, quantize: bool = False) -> Base:
-    loaded = load_base(ModelSection(path=str(folder), adapter=adapter), tokenizer(), None, seed=0, device=CPU)
+    loaded = load_base(
+        ModelSection(path=str(folder), adapter=adapter), build_tiny_tokenizer(), None, seed=0, device=CPU
+    )
     return replace(loaded, model=_load_nf4(Path(loaded.origin or "")).model) if quantize else loaded
 
 
@@ -62,7 +72,7 @@ def _load_nf4(folder: Path) -> Base:
 
     config = BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4", bnb_4bit_use_double_quant=True)
     model = AutoModelForCausalLM.from_pretrained(folder, quantization_config=config, dtype=torch.float32)
-    return prepare(model, tokenizer(), None, CPU)
+    return prepare(model, build_tiny_tokenizer(), None, CPU)
 
 
 def build_four_roles(folder: Path, *, quantize: bool = False, **options: Any) -> Models:
@@ -79,7 +89,7 @@ def build_four_roles(folder: Path, *, quantize: bool = False, **options: Any) ->
         reward=StartAdapter.read(folder / "reward"),
         **options,
     )
-    scatter(models)
+    randomize_weights(models)
     return models
 
 
@@ -112,6 +122,7 @@ def _step(models: Models, role: str) -> set[str]:
     return {name for name, parameter in everything.items() if not torch.equal(parameter, before[name])}
 
 
+@pytest.mark.sample("False")
 @pytest.mark.parametrize("quantize", [False, True])
 def test_four_roles_on_one_base_have_the_same_gradients_as_separate_models(saved_models: Path, quantize: bool) -> None:
     together = build_four_roles(saved_models, quantize=quantize)
@@ -119,7 +130,7 @@ def test_four_roles_on_one_base_have_the_same_gradients_as_separate_models(saved
         _compute_outputs(together, "reference")
         _backward(together, role)
         _compute_outputs(together, "reward")
-    actual = gradients(together)
+    actual = collect_gradients(together)
     assert actual.keys() == together.trainable.keys()
     for role, other in (("policy", "value"), ("value", "policy")):
         alone = Models(load(saved_models / "sft", SECTION, quantize), ("policy", "value"), adapter=SECTION)
@@ -134,7 +145,7 @@ def test_four_roles_on_one_base_have_the_same_gradients_as_separate_models(saved
         else:
             with alone.use("policy"):
                 (alone(_create_batch(), VALUES).values ** 2).sum().backward()
-        expected = {names[name]: gradient for name, gradient in gradients(alone).items()}
+        expected = {names[name]: gradient for name, gradient in collect_gradients(alone).items()}
         assert relative_error({name: actual[name] for name in expected}, expected) < 1e-6
 
 
@@ -154,7 +165,7 @@ def test_checkpointing_changes_no_gradient_of_any_role(saved_models: Path) -> No
     for models in (plain, recomputed):
         for role in ("policy", "value"):
             _backward(models, role)
-    assert relative_error(gradients(recomputed), gradients(plain)) < 1e-6
+    assert relative_error(collect_gradients(recomputed), collect_gradients(plain)) < 1e-6
 
 
 def test_the_reference_of_a_new_policy_is_the_base_or_a_copy_of_it(saved_models: Path) -> None:
@@ -163,7 +174,7 @@ def test_the_reference_of_a_new_policy_is_the_base_or_a_copy_of_it(saved_models:
         assert (models.reference is None) is (section is not None and not separate)
         start = _compute_outputs(models, "policy")
         torch.testing.assert_close(_compute_outputs(models, "reference"), start, atol=0, rtol=0)
-        scatter(models)
+        randomize_weights(models)
         assert float((_compute_outputs(models, "policy") - start).abs().max()) > 1e-2
         torch.testing.assert_close(_compute_outputs(models, "reference"), start, atol=0, rtol=0)
 
@@ -177,14 +188,14 @@ def test_a_continued_policy_has_the_adapter_it_started_from_as_its_reference(
         Models(load(saved_models / "sft"), ("policy",)), "policy"
     )  # The adapter is merged on loading.
     torch.testing.assert_close(_compute_outputs(models, "policy"), start, atol=1e-5, rtol=0)
-    scatter(models)
+    randomize_weights(models)
     torch.testing.assert_close(_compute_outputs(models, "reference"), start, atol=1e-5, rtol=0)
     assert all(".policy." in name for name in models.trainable)
 
 
 @pytest.mark.parametrize("number", [None, 1])
 def test_a_reference_used_only_before_training_needs_no_copy_and_raises_afterwards(number: int | None) -> None:
-    models = Models(base(), ("policy", "reference"), reference="first", num_layers_unfrozen=number)
+    models = Models(build_tiny_base(), ("policy", "reference"), reference="first", num_layers_unfrozen=number)
     assert models.reference is None
     torch.testing.assert_close(
         _compute_outputs(models, "reference"), _compute_outputs(models, "policy"), atol=0, rtol=0
@@ -206,30 +217,30 @@ def test_an_adapter_trained_on_a_base_of_different_precision_is_reported(saved_m
 
 
 def test_frozen_layers_are_shared_with_the_reference() -> None:
-    models = Models(base(num_layers=3), ("policy", "reference", "value"), num_layers_unfrozen=1)
+    models = Models(build_tiny_base(num_layers=3), ("policy", "reference", "value"), num_layers_unfrozen=1)
     trained = {name for name in models.trainable if not name.startswith("heads.")}
     assert trained and all(".layers.2." in name for name in trained)
     ours, theirs = dict(models.network.named_parameters()), dict(models.reference.named_parameters())
     assert {name for name in ours if ours[name] is not theirs[name]} == {n.removeprefix("network.") for n in trained}
     start, reference = _compute_outputs(models, "policy"), _compute_outputs(models, "reference")
     torch.testing.assert_close(reference, start, atol=0, rtol=0)
-    scatter(models)
+    randomize_weights(models)
     torch.testing.assert_close(_compute_outputs(models, "reference"), start, atol=0, rtol=0)
     _backward(models, "policy")
-    whole = Models(base(num_layers=3), ("policy",))
+    whole = Models(build_tiny_base(num_layers=3), ("policy",))
     with torch.no_grad():
         for name, parameter in whole.trainable.items():
             parameter.copy_(ours[name.removeprefix("network.")])
     _backward(whole, "policy")
-    expected = {name: gradient for name, gradient in gradients(whole).items() if name in trained}
-    assert relative_error({name: gradients(models)[name] for name in expected}, expected) < 1e-6
+    expected = {name: gradient for name, gradient in collect_gradients(whole).items() if name in trained}
+    assert relative_error({name: collect_gradients(models)[name] for name in expected}, expected) < 1e-6
 
 
 @pytest.mark.parametrize("trunk", ["layers", "model"])
 def test_a_separate_value_backbone_starts_from_the_policy_and_is_trained_separately(trunk: str) -> None:
     options: dict[str, Any] = {"value_trunk": trunk, "num_value_layers": 1}
-    models = Models(base(num_layers=2), ROLES, **options)
-    plain = Models(base(num_layers=2), ROLES)
+    models = Models(build_tiny_base(num_layers=2), ROLES, **options)
+    plain = Models(build_tiny_base(num_layers=2), ROLES)
     for each in (models, plain):
         with torch.no_grad():
             each.heads["value"].get_parameter("linear.weight").fill_(0.1)
@@ -270,12 +281,13 @@ def test_a_value_initialised_from_the_reward_adapter_gives_its_scores(saved_mode
 
 
 def _save_full_reward_model(folder: Path, **fields: Any) -> Path:
-    models = Models(base(**fields), ("reward",))
-    scatter(models, seed=5)
+    models = Models(build_tiny_base(**fields), ("reward",))
+    randomize_weights(models, seed=5)
     save_model(models, folder, template="plain")
     return folder
 
 
+@pytest.mark.sample("0.25-None")
 @pytest.mark.parametrize("adapter", [None, SECTION])
 @pytest.mark.parametrize("slope", [1.0, 0.25])
 def test_a_value_initialised_from_a_full_reward_model_gives_its_scaled_scores(
@@ -345,7 +357,7 @@ REFUSED: dict[str, tuple[dict[str, Any], str]] = {
 def test_incompatible_options_are_refused(case: str) -> None:
     options, message = REFUSED[case]
     with pytest.raises(ModelError, match=message):
-        Models(base(), ROLES, **options)
+        Models(build_tiny_base(), ROLES, **options)
 
 
 def test_a_reward_without_its_score_head_is_refused(saved_models: Path) -> None:
@@ -370,11 +382,12 @@ def test_each_layout_is_described_in_the_notes(saved_models: Path) -> None:
     )
 
 
+@pytest.mark.slow
 def test_roles_without_an_adapter_import_no_peft() -> None:
     code = """
 import sys
-from tests.tiny import models
-made = models(("policy", "reference", "value"))
+from tests.tiny import build_tiny_models
+made = build_tiny_models(("policy", "reference", "value"))
 with made.use("reference"):
     assert made.active_network() is not made.causal
 assert "peft" not in sys.modules

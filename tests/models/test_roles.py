@@ -12,7 +12,7 @@ from fairlead.data.pack import token_batch
 from fairlead.errors import ModelError
 from fairlead.models.lora.adapters import find_target_modules
 from fairlead.models.roles import Models
-from tests.tiny import TREES, base, gradients, models, relative_error, scatter
+from tests.tiny import TREES, build_tiny_base, build_tiny_models, collect_gradients, randomize_weights, relative_error
 
 LOGPROBS, VALUES = frozenset({"logprobs"}), frozenset({"values"})
 
@@ -22,7 +22,7 @@ def _create_batch():
 
 
 def test_switching_roles_keeps_every_trainable_parameter_trainable() -> None:
-    role_models = models(("policy", "reference", "value"), lora=True, value_trunk="adapter")
+    role_models = build_tiny_models(("policy", "reference", "value"), lora=True, value_trunk="adapter")
     for role in ("policy", "reference", "value", "policy"):
         with role_models.use(role):
             pass
@@ -30,26 +30,26 @@ def test_switching_roles_keeps_every_trainable_parameter_trainable() -> None:
 
 
 def test_the_gradients_of_each_role_match_those_of_a_separate_model() -> None:
-    both = models(("policy", "value"), lora=True, value_trunk="adapter")
+    both = build_tiny_models(("policy", "value"), lora=True, value_trunk="adapter")
     with both.use("policy"):
         both(_create_batch(), LOGPROBS).logprobs.sum().backward()
     with both.use("value"):
         (both(_create_batch(), VALUES).values ** 2).sum().backward()
-    alone = copy.deepcopy(models(("policy", "value"), lora=True, value_trunk="adapter"))
+    alone = copy.deepcopy(build_tiny_models(("policy", "value"), lora=True, value_trunk="adapter"))
     with alone.use("policy"):
         alone(_create_batch(), LOGPROBS).logprobs.sum().backward()
-    policy = gradients(alone)
+    policy = collect_gradients(alone)
     for parameter in alone.trainable.values():
         parameter.grad = None
     with alone.use("value"):
         (alone(_create_batch(), VALUES).values ** 2).sum().backward()
-    value = gradients(alone)
+    value = collect_gradients(alone)
     assert not policy.keys() & value.keys()
-    assert relative_error(gradients(both), policy | value) < 1e-6
+    assert relative_error(collect_gradients(both), policy | value) < 1e-6
 
 
 def test_a_copy_of_the_models_has_its_own_batch_limits_and_fallback() -> None:
-    original = models(("policy",))
+    original = build_tiny_models(("policy",))
     original.batch_limits.sizes["sampling"] = 3
     duplicate = copy.deepcopy(original)
     assert duplicate.batch_limits._fall_back().__self__ is duplicate
@@ -59,7 +59,7 @@ def test_a_copy_of_the_models_has_its_own_batch_limits_and_fallback() -> None:
 
 @pytest.mark.parametrize("trunk", ["adapter", "detached"])
 def test_training_the_value_does_not_change_the_policy(trunk: str) -> None:
-    role_models = models(("policy", "value"), lora=True, value_trunk=trunk)
+    role_models = build_tiny_models(("policy", "value"), lora=True, value_trunk=trunk)
     optimizer = torch.optim.SGD(list(role_models.trainable.values()), lr=0.1)
     before = {name: parameter.clone() for name, parameter in role_models.trainable.items()}
     role = "value" if trunk == "adapter" else "policy"
@@ -72,19 +72,20 @@ def test_training_the_value_does_not_change_the_policy(trunk: str) -> None:
 
 
 def test_the_value_loss_reaches_the_policy_adapter_on_a_shared_backbone() -> None:
-    role_models = models(("policy", "value"), lora=True, value_trunk="shared")
-    scatter(role_models)
+    role_models = build_tiny_models(("policy", "value"), lora=True, value_trunk="shared")
+    randomize_weights(role_models)
     with role_models.use("policy"):
         (role_models(_create_batch(), VALUES).values ** 2).sum().backward()
     assert any(
-        ".policy." in name and float(gradient.abs().sum()) > 0 for name, gradient in gradients(role_models).items()
+        ".policy." in name and float(gradient.abs().sum()) > 0
+        for name, gradient in collect_gradients(role_models).items()
     )
 
 
 @pytest.mark.parametrize("lora", [True, False])
 def test_the_reference_equals_the_initial_policy_and_does_not_change(lora: bool) -> None:
     adapter = AdapterSection(rank=4) if lora else None
-    models = Models(base(), ("policy", "reference"), adapter=adapter)
+    models = Models(build_tiny_base(), ("policy", "reference"), adapter=adapter)
     batch = _create_batch()
 
     def logprobs(role: str) -> torch.Tensor:
@@ -93,13 +94,13 @@ def test_the_reference_equals_the_initial_policy_and_does_not_change(lora: bool)
 
     start = logprobs("reference")
     torch.testing.assert_close(logprobs("policy"), start, atol=0, rtol=0)
-    scatter(models, 0.1)
+    randomize_weights(models, 0.1)
     assert float((logprobs("policy") - start).abs().max()) > 1e-3
     torch.testing.assert_close(logprobs("reference"), start, atol=0, rtol=0)
 
 
 def test_heads_are_counted_among_the_trainable_parameters() -> None:
-    role_models = models(("policy", "value"), lora=True)
+    role_models = build_tiny_models(("policy", "value"), lora=True)
     adapters = sum(p.numel() for n, p in role_models.trainable.items() if ".lora_" in n)
     counts = role_models.parameter_counts()
     assert counts["heads"] == {"value": 33}
@@ -107,7 +108,7 @@ def test_heads_are_counted_among_the_trainable_parameters() -> None:
 
 
 def test_reading_an_output_that_was_not_computed_raises() -> None:
-    role_models = models(("policy",))
+    role_models = build_tiny_models(("policy",))
     with role_models.use("policy"):
         outputs = role_models(_create_batch(), LOGPROBS)
     with pytest.raises(AttributeError, match="did not compute 'values'"):
@@ -116,22 +117,22 @@ def test_reading_an_output_that_was_not_computed_raises() -> None:
 
 def test_a_target_that_matches_nothing_raises_and_lists_the_available_layers() -> None:
     with pytest.raises(ModelError, match="no layer is named wq") as error:
-        find_target_modules(base().model, AdapterSection(target_modules=("wq", "q_proj")))
+        find_target_modules(build_tiny_base().model, AdapterSection(target_modules=("wq", "q_proj")))
     assert "q_proj" in str(error.value)
     assert "lm_head" not in str(error.value)
 
 
 def test_an_unknown_role_and_a_value_adapter_without_lora_are_refused() -> None:
-    role_models = models(("policy",))
+    role_models = build_tiny_models(("policy",))
     with pytest.raises(ModelError, match="no role 'judge'"), role_models.use("judge"):
         pass
     with pytest.raises(ModelError, match=r"needs model\.adapter"):
-        Models(base(), ("policy", "value"), value_trunk="adapter")
+        Models(build_tiny_base(), ("policy", "value"), value_trunk="adapter")
 
 
 def test_dropout_is_off_where_roles_are_compared() -> None:
-    models = Models(base(), ("policy", "reference"), adapter=AdapterSection(rank=4, dropout=0.5))
-    scatter(models)
+    models = Models(build_tiny_base(), ("policy", "reference"), adapter=AdapterSection(rank=4, dropout=0.5))
+    randomize_weights(models)
     with torch.no_grad(), models.use("policy"):
         first, second = (models(_create_batch(), LOGPROBS).logprobs for _ in range(2))
     assert torch.equal(first, second)

@@ -16,7 +16,7 @@ from fairlead.models.lora.rounding import round_weights
 from fairlead.models.merge import merge
 from fairlead.models.roles import Models
 from fairlead.rollout.engines.vllm import merge_policy_weights
-from tests.models.merge.made import load_plain, load_with_peft, save_adapter, save_base
+from tests.models.merge.helpers import load_plain, load_with_peft, save_adapter, save_base
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
@@ -49,6 +49,7 @@ def merge_for_vllm(adapter: Path) -> dict[str, Tensor]:
     return merge_policy_weights(Models(base, ("policy",), adapter=section.adapter))
 
 
+@pytest.mark.sample("merge_to_folder")
 @pytest.mark.parametrize("merge_weights", [merge_to_folder, merge_on_loading, merge_for_vllm])
 def test_an_adapter_below_the_16_bit_resolution_keeps_its_effect(
     merge_weights: Callable[[Path], dict[str, Tensor]], tmp_path: Path

@@ -19,7 +19,7 @@ from fairlead.models.merge import merge
 from fairlead.models.roles import Models
 from fairlead.models.saving.save import finish_files, save_model
 from tests.models.test_adapters import load, save_and_load_base
-from tests.tiny import TREES, base, models, scatter, separate
+from tests.tiny import TREES, build_tiny_base, build_tiny_models, randomize_weights, separate_responses
 
 
 def _compute_logprobs(models) -> list[torch.Tensor]:
@@ -38,11 +38,11 @@ def _compute_plain_logprobs(model, tree) -> torch.Tensor:
 def test_a_fully_trained_policy_loads_in_transformers_with_the_same_logprobs(tmp_path: Path) -> None:
     from transformers import AutoModelForCausalLM, AutoTokenizer
 
-    role_models = models(("policy", "value"))
-    scatter(role_models)
+    role_models = build_tiny_models(("policy", "value"))
+    randomize_weights(role_models)
     save_model(role_models, tmp_path / "model", template="hh")
     loaded = AutoModelForCausalLM.from_pretrained(tmp_path / "model")
-    for tree, actual in zip(separate(TREES), _compute_logprobs(role_models), strict=True):
+    for tree, actual in zip(separate_responses(TREES), _compute_logprobs(role_models), strict=True):
         torch.testing.assert_close(actual, _compute_plain_logprobs(loaded, tree), atol=1e-5, rtol=0)
     assert AutoTokenizer.from_pretrained(tmp_path / "model").eos_token == "<eos>"
     assert (tmp_path / "model" / "value_head.safetensors").is_file()
@@ -52,15 +52,15 @@ def test_an_adapter_loads_in_peft_on_its_base_and_merged_through_our_loader(tmp_
     from peft import PeftModel
     from transformers import AutoModelForCausalLM
 
-    start = base()
+    start = build_tiny_base()
     start.model.config._attn_implementation = "sdpa"
     start.model.save_pretrained(tmp_path / "base")
-    role_models = models(("policy", "reference"), lora=True)
+    role_models = build_tiny_models(("policy", "reference"), lora=True)
     role_models.network.peft_config["policy"].base_model_name_or_path = str(tmp_path / "base")
     save_model(role_models, tmp_path / "model", template="plain")
     adapted = PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained(tmp_path / "base"), tmp_path / "model")
     merged = load_causal(str(tmp_path / "model"), torch.float32)
-    for tree, actual in zip(separate(TREES), _compute_logprobs(role_models), strict=True):
+    for tree, actual in zip(separate_responses(TREES), _compute_logprobs(role_models), strict=True):
         torch.testing.assert_close(actual, _compute_plain_logprobs(adapted, tree), atol=1e-5, rtol=0)
         torch.testing.assert_close(actual, _compute_plain_logprobs(merged, tree), atol=1e-5, rtol=0)
 
@@ -74,7 +74,7 @@ def _compute_scores(models) -> torch.Tensor:
 
 
 def _compute_plain_scores(classifier) -> torch.Tensor:
-    rows = [[*tree.prompt, *tree.responses[0]] for tree in separate(SCORED_TREES)]
+    rows = [[*tree.prompt, *tree.responses[0]] for tree in separate_responses(SCORED_TREES)]
     with torch.no_grad():
         return torch.stack([classifier(torch.tensor([row])).logits[0, 0] for row in rows])
 
@@ -82,13 +82,14 @@ def _compute_plain_scores(classifier) -> torch.Tensor:
 def test_a_reward_model_loads_as_a_sequence_classifier_with_its_head(tmp_path: Path) -> None:
     from transformers import AutoModelForSequenceClassification
 
-    role_models = models(("reward",))
-    scatter(role_models)
+    role_models = build_tiny_models(("reward",))
+    randomize_weights(role_models)
     save_model(role_models, tmp_path / "model", template="plain")
     loaded = AutoModelForSequenceClassification.from_pretrained(tmp_path / "model")
     torch.testing.assert_close(_compute_plain_scores(loaded), _compute_scores(role_models), atol=1e-5, rtol=0)
 
 
+@pytest.mark.sample("gpt_neox")
 @pytest.mark.parametrize("architecture", ["llama", "opt", "gpt2", "gpt_neox", "qwen3", "phi"])
 def test_a_reward_adapter_loads_in_peft_over_a_sequence_classifier_with_its_head(
     architecture: str, tmp_path: Path
@@ -98,7 +99,7 @@ def test_a_reward_adapter_loads_in_peft_over_a_sequence_classifier_with_its_head
 
     start = save_and_load_base(tmp_path / "base", architecture=architecture)
     models = Models(start, ("reward",), adapter=AdapterSection(rank=4))
-    scatter(models)
+    randomize_weights(models)
     save_model(models, tmp_path / "model", template="plain")
     classifier = AutoModelForSequenceClassification.from_pretrained(tmp_path / "base", num_labels=1)
     loaded = PeftModel.from_pretrained(classifier, str(tmp_path / "model"))
@@ -122,7 +123,7 @@ def _compute_head_scores(models) -> torch.Tensor:
 
 
 def _compute_plain_head_scores(classifier) -> torch.Tensor:
-    rows = [[*tree.prompt, *tree.responses[0]] for tree in separate(SCORED_TREES)]
+    rows = [[*tree.prompt, *tree.responses[0]] for tree in separate_responses(SCORED_TREES)]
     with torch.no_grad():
         return torch.stack([classifier.eval()(torch.tensor([row])).logits[0] for row in rows])
 
@@ -132,8 +133,8 @@ def test_several_heads_load_as_the_labels_of_a_sequence_classifier(kind: str, tm
     from transformers import AutoModelForSequenceClassification
 
     heads = HEADS[kind]
-    role_models = models(("reward",), reward_heads=heads)
-    scatter(role_models)
+    role_models = build_tiny_models(("reward",), reward_heads=heads)
+    randomize_weights(role_models)
     save_model(role_models, tmp_path / "model", template="plain")
     loaded = AutoModelForSequenceClassification.from_pretrained(tmp_path / "model")
     torch.testing.assert_close(_compute_plain_head_scores(loaded), _compute_head_scores(role_models), atol=1e-5, rtol=0)
@@ -158,6 +159,7 @@ def test_several_heads_load_as_the_labels_of_a_sequence_classifier(kind: str, tm
     assert meta == {"template": "plain", "role": "reward"} | expected[kind]
 
 
+@pytest.mark.sample("attributes-gpt2")
 @pytest.mark.parametrize("architecture", ["llama", "gpt2"])
 @pytest.mark.parametrize("kind", ["ensemble", "attributes"])
 def test_an_adapter_with_several_heads_loads_in_transformers_in_peft_and_as_a_role(
@@ -170,7 +172,7 @@ def test_an_adapter_with_several_heads_loads_in_transformers_in_peft_and_as_a_ro
     assert heads is not None
     start = save_and_load_base(tmp_path / "base", architecture=architecture)
     models = Models(start, ("reward",), adapter=AdapterSection(rank=4), reward_heads=heads)
-    scatter(models, 0.2)
+    randomize_weights(models, 0.2)
     save_model(models, tmp_path / "model", template="plain")
     expected = _compute_head_scores(models)
     labels = {"num_labels": len(heads.names), "id2label": dict(enumerate(heads.names))}
@@ -188,7 +190,7 @@ def test_an_adapter_with_several_heads_loads_in_transformers_in_peft_and_as_a_ro
 def test_a_value_initialised_from_several_heads_uses_their_weighted_combination(tmp_path: Path) -> None:
     start = save_and_load_base(tmp_path / "base")
     models = Models(start, ("reward",), adapter=AdapterSection(rank=4), reward_heads=HEADS["attributes"])
-    scatter(models, 0.2)
+    randomize_weights(models, 0.2)
     save_model(models, tmp_path / "model", template="plain")
     role = Models(
         load(tmp_path / "base"),
@@ -207,7 +209,7 @@ def test_a_merged_adapter_keeps_the_names_of_its_heads(tmp_path: Path) -> None:
 
     start = save_and_load_base(tmp_path / "base")
     models = Models(start, ("reward",), adapter=AdapterSection(rank=4), reward_heads=HEADS["ensemble"])
-    scatter(models, 0.2)
+    randomize_weights(models, 0.2)
     save_model(models, tmp_path / "model", template="plain")
     merge(str(tmp_path / "model"), tmp_path / "out")
     merged = AutoModelForSequenceClassification.from_pretrained(tmp_path / "out")
@@ -219,7 +221,7 @@ def test_a_merged_adapter_keeps_the_names_of_its_heads(tmp_path: Path) -> None:
 def test_value_specific_weights_are_saved_next_to_the_policy(tmp_path: Path) -> None:
     from safetensors.torch import load_file
 
-    role_models = models(("policy", "value"), lora=True, value_trunk="adapter")
+    role_models = build_tiny_models(("policy", "value"), lora=True, value_trunk="adapter")
     save_model(role_models, tmp_path / "adapter", template="plain")
     saved = load_file(tmp_path / "adapter" / "value" / "adapter_model.safetensors")
     policy = load_file(tmp_path / "adapter" / "adapter_model.safetensors")
@@ -227,7 +229,7 @@ def test_value_specific_weights_are_saved_next_to_the_policy(tmp_path: Path) -> 
     for name, tensor in saved.items():
         full = name.replace(".weight", ".value.weight")
         assert torch.equal(tensor, role_models.trainable[f"network.{full}"])
-    role_models = models(("policy", "value"), value_trunk="layers")
+    role_models = build_tiny_models(("policy", "value"), value_trunk="layers")
     save_model(role_models, tmp_path / "layers", template="plain")
     saved = load_file(tmp_path / "layers" / "value" / "layers.safetensors")
     assert saved and all(torch.equal(tensor, role_models.value.get_parameter(name)) for name, tensor in saved.items())
@@ -239,9 +241,9 @@ def test_generation_stops_at_the_token_that_ends_a_response(tmp_path: Path) -> N
 
     for lora in (False, True):
         folder = tmp_path / str(lora)
-        save_model(models(("policy",), lora=lora), folder, template="chatml", eos=7)
+        save_model(build_tiny_models(("policy",), lora=lora), folder, template="chatml", eos=7)
         assert GenerationConfig.from_pretrained(folder).eos_token_id == [7, 1]
-    save_model(models(("policy",)), tmp_path / "plain", template="hh", eos=1)
+    save_model(build_tiny_models(("policy",)), tmp_path / "plain", template="hh", eos=1)
     assert GenerationConfig.from_pretrained(tmp_path / "plain").eos_token_id == 1
 
 
@@ -249,7 +251,7 @@ def test_the_eos_tokens_of_the_published_model_are_kept(tmp_path: Path) -> None:
     """Qwen, Llama 3 and Gemma list several EOS tokens. Some models set a temperature without enabling sampling."""
     from transformers import GenerationConfig
 
-    role_models = models(("policy",))
+    role_models = build_tiny_models(("policy",))
     (tmp_path / "generation_config.json").write_text('{"eos_token_id": [5, 9, 1], "temperature": 0.6}')
     role_models.causal.generation_config = GenerationConfig.from_pretrained(tmp_path)
     save_model(role_models, tmp_path / "model", template="chat", ends=(7, 9))
@@ -259,7 +261,7 @@ def test_the_eos_tokens_of_the_published_model_are_kept(tmp_path: Path) -> None:
 
 
 def test_the_saved_tokenizer_renders_with_the_template_of_the_run(tmp_path: Path) -> None:
-    role_models, messages = models(("policy",)), [{"role": "user", "content": "Why?"}]
+    role_models, messages = build_tiny_models(("policy",)), [{"role": "user", "content": "Why?"}]
     template = "{% for turn in messages %}Human: {{ turn.content }}\n\n{% endfor %}Assistant:"
     save_model(role_models, tmp_path / "model", template="hh", chat_template=template)
     saved = load_tokenizer(str(tmp_path / "model"))
@@ -304,7 +306,7 @@ def test_saved_configs_have_the_fields_that_transformers_4_reads(family: str, tm
     rope, expected = ROPE_SETTINGS[family]
     config = AutoConfig.for_model(family, rope_parameters=rope, dtype="bfloat16")
     config.save_pretrained(tmp_path)
-    tokenizer = models(("policy",)).tokenizer
+    tokenizer = build_tiny_models(("policy",)).tokenizer
     tokenizer.save_pretrained(tmp_path)
     finish_files(tmp_path)
     saved = json.loads((tmp_path / "config.json").read_text())
@@ -318,7 +320,7 @@ def test_saved_configs_have_the_fields_that_transformers_4_reads(family: str, tm
 
 def test_special_tokens_have_the_name_that_both_versions_read(tmp_path: Path) -> None:
     """transformers 4.57 expects `extra_special_tokens` to be a mapping, and fails on a list."""
-    tokenizer = copy.deepcopy(models(("policy",)).tokenizer)
+    tokenizer = copy.deepcopy(build_tiny_models(("policy",)).tokenizer)
     tokenizer.add_special_tokens({"extra_special_tokens": ["<tool>", "<end>"]})
     tokenizer.save_pretrained(tmp_path)
     finish_files(tmp_path)
@@ -343,7 +345,7 @@ def test_add_bos_token_is_saved_explicitly(adds_bos: bool, tmp_path: Path) -> No
 
 def test_saved_files_do_not_depend_on_set_order_or_on_how_the_base_was_loaded(tmp_path: Path) -> None:
     """Both vary between processes, and a run that resumes in a new process must save identical bytes."""
-    save_model(models(("policy", "reference"), lora=True), tmp_path / "first", template="plain")
+    save_model(build_tiny_models(("policy", "reference"), lora=True), tmp_path / "first", template="plain")
     config = json.loads((tmp_path / "first" / "adapter_config.json").read_text())
     assert len(config["target_modules"]) == 7 * 2 and config["target_modules"] == sorted(config["target_modules"])
     load_tokenizer(str(tmp_path / "first")).save_pretrained(tmp_path / "second")

@@ -9,10 +9,9 @@ from fairlead.data.pack import token_batch
 from fairlead.data.render import Tree
 from fairlead.models.fast.attention import FAMILIES
 from fairlead.models.roles import Models
-from fairlead.ops import numerics
 from fairlead.rollout.rewards.reward_model import ClassifierReward
-from tests.end_to_end.rows import SCRATCH, settings
-from tests.tiny import CPU, base, gradients, models, relative_error, tokenizer
+from tests.end_to_end.rows import SCRATCH, build_run_settings
+from tests.tiny import CPU, build_tiny_base, build_tiny_models, build_tiny_tokenizer, collect_gradients, relative_error
 
 SHARED_PREFIX_TREES = [
     Tree((1, 2, 3, 4), ((5, 6), (7,))),
@@ -27,37 +26,36 @@ def test_logprobs_and_gradients_match_padded_rows(lora):
     results = {}
     for packed, shape in ((True, (1, 17)), (False, (6, 7))):
         role_models, batch = (
-            models(("policy",), dtype=torch.float64, lora=lora),
+            build_tiny_models(("policy",), dtype=torch.float64, lora=lora),
             token_batch(SHARED_PREFIX_TREES, packed=packed, pad_id=0),
         )
         assert batch.input_ids.shape == shape
         with role_models.use("policy"):
             logprobs = role_models(batch, frozenset({"logprobs"})).logprobs[batch.loss_mask]
             logprobs.square().sum().backward()
-        results[packed] = {"logprobs": logprobs.detach(), **gradients(role_models)}
+        results[packed] = {"logprobs": logprobs.detach(), **collect_gradients(role_models)}
     assert relative_error(results[True], results[False]) < 1e-10
 
 
+@pytest.mark.sample("opt")
 @pytest.mark.parametrize("family", sorted(FAMILIES))
 def test_a_reward_model_reads_a_prompt_once_and_scores_as_transformers_does(family, tmp_path):
-    config = base(family).model.config
+    config = build_tiny_base(family).model.config
     if type(config) not in MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING:
         pytest.skip("transformers has no classifier of this family")
     config.num_labels = 1
     model = AutoModelForSequenceClassification.from_config(config, attn_implementation="eager").eval()
     model.save_pretrained(tmp_path)
-    tokenizer().save_pretrained(tmp_path)
+    build_tiny_tokenizer().save_pretrained(tmp_path)
     rows = [(3, 4, 5, 6, 7), (9, 8), (3, 4, 5, 8), (3, 4, 5, 6, 7), (3, 4), (7,)]
     with torch.no_grad():
         expected = [float(model(torch.tensor([row])).logits) for row in rows]
     token_counts = []
     model.get_input_embeddings().register_forward_hook(lambda _, inputs, __: token_counts.append(inputs[0].numel()))
-    for shared in (False, True):
-        with numerics.using(numerics.Numerics(shared_prefixes=shared)):
-            actual = ClassifierReward(str(tmp_path), model, CPU).score_ids(rows)
-        assert actual == pytest.approx(expected, abs=1e-5)
+    actual = ClassifierReward(str(tmp_path), model, CPU).score_ids(rows)
+    assert actual == pytest.approx(expected, abs=1e-5)
     assert actual[0] == actual[3]
-    assert token_counts == [6 * 5, 12, 10, 2 + 4 + 2 + 1 + 2]  # The two in the middle are the check of packing.
+    assert token_counts == [12, 10, 2 + 4 + 2 + 1 + 2]  # The first two are the check of packing.
 
 
 @pytest.mark.parametrize("alpha", [0.0, 5.0])
@@ -65,6 +63,6 @@ def test_with_neftune_each_sequence_keeps_its_own_tokens(alpha, tmp_path, monkey
     forward, batches = Models.forward, []
     monkeypatch.setattr(Models, "forward", lambda *args, **kwargs: batches.append(args[1]) or forward(*args, **kwargs))
     rows = [{"prompt": f"Say this number in a word, please: {number}", "response": "no"} for number in range(40)]
-    args = settings("sft", tmp_path, **{"model.scratch": SCRATCH, "sft.neftune_alpha": alpha})
+    args = build_run_settings("sft", tmp_path, **{"model.scratch": SCRATCH, "sft.neftune_alpha": alpha})
     fairlead.train({"algorithm": "sft"}, args, data=rows)
     assert any(batch.input_ids.numel() < batch.num_tokens for batch in batches) == (not alpha)

@@ -11,7 +11,7 @@ from tests.data import chat_templates as forms
 
 @pytest.mark.parametrize("name", ["generation_config.json", "config.json"])
 def test_a_tokenizer_without_an_eos_token_uses_the_models_first_one(name: str, tmp_path: Path) -> None:
-    tokenizer = forms.byte_level()
+    tokenizer = forms.build_byte_level_tokenizer()
     tokenizer.eos_token = tokenizer.pad_token = None
     tokenizer.save_pretrained(tmp_path)
     assert load_tokenizer(str(tmp_path)).eos_token is None

@@ -1,9 +1,10 @@
-"""Seeds the defects of the lists one at a time into a copy of the package, and runs the tests near it: which one fails?
+"""Mutation testing: applies each listed defect to a copy of the package and records which related test fails.
 
 python -m tests.mutants --out benchmarks/results/mutants.json [--only FILE_OR_NAME ...] [--rest] [--jobs 2]
 
-Each run is a fork of this process, which has imported the libraries already. At the end the tests that caught something
-run on the package as it is, and must pass. With --only, and with --rest (what has no result yet), others are kept.
+Each run is a fork of this process, which has already imported the libraries. At the end, the tests that caught a
+defect run on the unmodified package and must pass. --rest runs only the defects that have no result yet. With --only
+or --rest, the existing results of the other defects are kept.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ from tests.mutants.defects import PACKAGE, Defect, defects, tier
 
 TIER_SECONDS = 60
 LIMIT_SECONDS = 3 * TIER_SECONDS
-"""Of a core; what a defect makes run longer is stopped."""
+"""The limit on CPU time. A run is killed if a defect makes it take longer."""
 LIBRARIES = (
     "torch",
     "transformers",
@@ -43,13 +44,13 @@ LIBRARIES = (
     "pytest",
     "hypothesis",
 )
-OPTIONS = ("-x", "-q", "-p", "no:cacheprovider", "--assert=plain")
+PYTEST_OPTIONS = ("-x", "-q", "-p", "no:cacheprovider", "--assert=plain")
 ROOT = PACKAGE.parents[1]
 
 
 @dataclass(slots=True)
 class Run:
-    """What pytest said: its exit status, the first test that failed, and the seconds of a core."""
+    """The result of a pytest run: its exit status, the first failed test, the CPU time in seconds and the output."""
 
     status: int
     failed: str = ""
@@ -57,8 +58,8 @@ class Run:
     output: str = ""
 
 
-class Watch:
-    """A plugin of pytest that keeps the names of what failed."""
+class FailureRecorder:
+    """A pytest plugin that records the node ids of failed tests and collection errors."""
 
     def __init__(self) -> None:
         self.failed: list[str] = []
@@ -73,44 +74,47 @@ class Watch:
 
 
 Task = tuple[Sequence[str], Defect | None]
-"""Test files, and what is wrong in the package meanwhile."""
+"""The tests to run, and the defect to apply to the package, if any."""
 
 
-def runs(tasks: Sequence[Task], jobs: int) -> Iterator[tuple[int, Run]]:
-    """Each task's number with what came of it, in the order in which they end."""
+def run_tasks(tasks: Sequence[Task], jobs: int) -> Iterator[tuple[int, Run]]:
+    """Run the tasks and yield the index and result of each, in order of completion."""
     with tempfile.TemporaryDirectory() as scratch:
-        left, running = list(enumerate(tasks)), dict[int, tuple[int, Path]]()
-        while left or running:
-            while left and len(running) < jobs:
-                number, (tests, defect) = left.pop(0)
-                folder = Path(scratch) / str(number)
-                running[_started(folder, tests, defect)] = number, folder
-            child, status = os.wait()
+        pending, running = list(enumerate(tasks)), dict[int, tuple[int, Path]]()
+        while pending or running:
+            while pending and len(running) < jobs:
+                index, (tests, defect) = pending.pop(0)
+                folder = Path(scratch) / str(index)
+                running[_start_fork(folder, tests, defect)] = index, folder
+            pid, status = os.wait()
             with suppress(ProcessLookupError):
-                os.killpg(child, signal.SIGKILL)  # what its tests have left running
-            number, folder = running.pop(child)
-            said = folder / "said.json"
-            found = json.loads(said.read_text("utf-8")) if said.exists() else {}
-            found["output"] = (folder / "output").read_text("utf-8", "replace")
+                os.killpg(pid, signal.SIGKILL)  # Kill the processes that this fork's tests left running.
+            index, folder = running.pop(pid)
+            result_path = folder / "said.json"
+            fields = json.loads(result_path.read_text("utf-8")) if result_path.exists() else {}
+            fields["output"] = (folder / "output").read_text("utf-8", "replace")
             shutil.rmtree(folder)
-            yield number, Run(os.waitstatus_to_exitcode(status), **found)
+            yield index, Run(os.waitstatus_to_exitcode(status), **fields)
 
 
-def _started(folder: Path, tests: Sequence[str], defect: Defect | None) -> int:
-    """A fork that runs the tests, up to the first failure, on a copy of the package with the defect in it."""
+def _start_fork(folder: Path, tests: Sequence[str], defect: Defect | None) -> int:
+    """Start a fork that tests a copy of the package with the defect applied, and return its process id.
+
+    The fork stops at the first failure.
+    """
     package = folder / "src" / "fairlead"
-    shutil.copytree(PACKAGE, package)  # with what is compiled
+    shutil.copytree(PACKAGE, package)  # The copy includes the compiled bytecode.
     if defect is not None:
         path = package / defect.file
         path.write_text(defect.applied(path.read_text("utf-8")), "utf-8")
-    child = os.fork()
-    if not child:
-        _test(folder, tests)
-    return child
+    pid = os.fork()
+    if not pid:
+        _run_pytest(folder, tests)
+    return pid
 
 
-def _test(folder: Path, tests: Sequence[str]) -> None:
-    """Never returns."""
+def _run_pytest(folder: Path, tests: Sequence[str]) -> None:
+    """Run pytest in the fork and exit the process. This function never returns."""
     os.setsid()
     resource.setrlimit(resource.RLIMIT_CPU, (LIMIT_SECONDS, LIMIT_SECONDS))
     output = os.open(folder / "output", os.O_WRONLY | os.O_CREAT)
@@ -118,14 +122,14 @@ def _test(folder: Path, tests: Sequence[str]) -> None:
     os.dup2(output, 2)
     os.environ["PYTHONPATH"] = f"{folder / 'src'}:{ROOT}"
     sys.path.insert(0, str(folder / "src"))
-    watch, status = Watch(), 99
+    recorder, status = FailureRecorder(), 99
     try:
         import pytest
 
-        status = int(pytest.main([*OPTIONS, *tests], plugins=[watch]))
-        used = [resource.getrusage(who) for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN)]
-        said = {"failed": next(iter(watch.failed), ""), "seconds": sum(u.ru_utime + u.ru_stime for u in used)}
-        (folder / "said.json").write_text(json.dumps(said), "utf-8")
+        status = int(pytest.main([*PYTEST_OPTIONS, *tests], plugins=[recorder]))
+        usages = [resource.getrusage(who) for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN)]
+        result = {"failed": next(iter(recorder.failed), ""), "seconds": sum(u.ru_utime + u.ru_stime for u in usages)}
+        (folder / "said.json").write_text(json.dumps(result), "utf-8")
     except BaseException:
         traceback.print_exc()
     finally:
@@ -133,17 +137,17 @@ def _test(folder: Path, tests: Sequence[str]) -> None:
         os._exit(status)
 
 
-def refuse_false_alarms(rows: Iterable[dict[str, Any]]) -> None:
-    """The tests that caught something pass on the package as it is. Exits where one does not."""
+def check_for_false_positives(rows: Iterable[dict[str, Any]]) -> None:
+    """Exit with an error if a test that caught a defect also fails on the unmodified package."""
     tests = sorted({row["by"] for row in rows if "::" in row["by"]})
-    for _, found in runs([(tests, None)], 1):
-        if found.status:
-            sys.exit(f"{found.failed} fails on the package as it is:\n{found.output}")
+    for _, run in run_tasks([(tests, None)], 1):
+        if run.status:
+            sys.exit(f"{run.failed} fails on the package as it is:\n{run.output}")
 
 
-def judged(defect: Defect, found: Run) -> dict[str, Any]:
-    is_caught = found.status != 0
-    print(f"{'caught  ' if is_caught else 'SURVIVES'} {defect.name}  {found.failed}", file=sys.stderr, flush=True)
+def report_defect(defect: Defect, run: Run) -> dict[str, Any]:
+    is_caught = run.status != 0
+    print(f"{'caught  ' if is_caught else 'SURVIVES'} {defect.name}  {run.failed}", file=sys.stderr, flush=True)
     return {
         "name": defect.name,
         "file": defect.file,
@@ -151,22 +155,22 @@ def judged(defect: Defect, found: Run) -> dict[str, Any]:
         "peers": defect.peers,
         "equivalent": defect.equivalent,
         "caught": is_caught,
-        "by": found.failed or (f"the run ended with status {found.status}" if is_caught else ""),
-        "seconds": round(found.seconds, 1),
+        "by": run.failed or (f"the run ended with status {run.status}" if is_caught else ""),
+        "seconds": round(run.seconds, 1),
     }
 
 
-def chosen(only: Sequence[str], known: Collection[str]) -> Iterator[Defect]:
-    """Those asked for; else those that are not ``known``."""
+def select_defects(only: Sequence[str], finished: Collection[str]) -> Iterator[Defect]:
+    """Yield the defects that ``only`` selects or, if it is empty, those that are not in ``finished``."""
     for defect in defects():
-        if any(word in (defect.name, defect.file) for word in only) if only else defect.name not in known:
+        if any(selector in (defect.name, defect.file) for selector in only) if only else defect.name not in finished:
             yield defect
 
 
-def result(rows: Sequence[dict[str, Any]]) -> dict[str, Any]:
-    """With the score: what was caught of what is no equivalent."""
-    real = [row for row in rows if not row["equivalent"]]
-    caught = sum(row["caught"] for row in real)
+def summarise_results(rows: Sequence[dict[str, Any]]) -> dict[str, Any]:
+    """Return the results with the mutation score, which is the fraction of non-equivalent defects that were caught."""
+    detectable = [row for row in rows if not row["equivalent"]]
+    caught = sum(row["caught"] for row in detectable)
     commit = subprocess.run(["git", "rev-parse", "--short", "HEAD"], capture_output=True, text=True, cwd=ROOT)
     return {
         "command": "make mutants",
@@ -175,9 +179,9 @@ def result(rows: Sequence[dict[str, Any]]) -> dict[str, Any]:
         "versions": {"python": platform.python_version()},
         "defects": len(rows),
         "not_run": len(defects()) - len(rows),
-        "equivalent": len(rows) - len(real),
+        "equivalent": len(rows) - len(detectable),
         "caught": caught,
-        "score": caught / len(real),
+        "score": caught / len(detectable),
         "cases": rows,
     }
 
@@ -188,27 +192,27 @@ def main() -> None:
     parser.add_argument("--only", nargs="*", default=[])
     parser.add_argument("--rest", action="store_true", help="only what has no result yet")
     parser.add_argument("--jobs", type=int, default=2)
-    given = parser.parse_args()
+    args = parser.parse_args()
     os.environ |= {"OMP_NUM_THREADS": "1", "TOKENIZERS_PARALLELISM": "false", "HF_HUB_OFFLINE": "1"}
     os.chdir(ROOT)
     for name in LIBRARIES:
         __import__(name)
-    gc.freeze()  # what is imported is never looked through again, by no fork
+    gc.freeze()  # The garbage collector skips the imported objects from now on, in the forks too.
     compileall.compile_dir(PACKAGE, quiet=1)
-    rows = {row["name"]: row for row in json.loads(given.out.read_text("utf-8"))["cases"]} if given.out.exists() else {}
-    wanted = list(chosen(given.only, rows if given.rest else ()))
-    rows = rows if given.only or given.rest else {}
-    for number, found in runs([(tier(defect.file), defect) for defect in wanted], given.jobs):
-        rows[wanted[number].name] = judged(wanted[number], found)
-        _save(given.out, rows)
-    refuse_false_alarms(rows[defect.name] for defect in wanted)
-    if long := [row for row in rows.values() if not row["caught"] and (row["seconds"] or 0) > TIER_SECONDS]:
-        sys.exit(f"the tests of {long[0]['file']} take {long[0]['seconds']} s, a tier at most {TIER_SECONDS}")
+    rows = {row["name"]: row for row in json.loads(args.out.read_text("utf-8"))["cases"]} if args.out.exists() else {}
+    selected = list(select_defects(args.only, rows if args.rest else ()))
+    rows = rows if args.only or args.rest else {}
+    for index, run in run_tasks([(tier(defect.file), defect) for defect in selected], args.jobs):
+        rows[selected[index].name] = report_defect(selected[index], run)
+        _save(args.out, rows)
+    check_for_false_positives(rows[defect.name] for defect in selected)
+    if slow_rows := [row for row in rows.values() if not row["caught"] and (row["seconds"] or 0) > TIER_SECONDS]:
+        sys.exit(f"the tests of {slow_rows[0]['file']} take {slow_rows[0]['seconds']} s, a tier at most {TIER_SECONDS}")
 
 
 def _save(out: Path, rows: Mapping[str, dict[str, Any]]) -> None:
-    found = result([rows[defect.name] for defect in defects() if defect.name in rows])
-    out.write_text(json.dumps(found, indent=1) + "\n", "utf-8")
+    summary = summarise_results([rows[defect.name] for defect in defects() if defect.name in rows])
+    out.write_text(json.dumps(summary, indent=1) + "\n", "utf-8")
 
 
 if __name__ == "__main__":

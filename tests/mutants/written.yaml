@@ -214,8 +214,8 @@
 
 - name: logits of all rows exist at once
   file: ops/logprobs.py
-  old: return max(numerics.current().logit_rows, CHUNK_ELEMENTS *
-  new: return max(numerics.current().logit_rows, 4096 * CHUNK_ELEMENTS *
+  old: return max(MIN_CHUNK_ROWS, CHUNK_ELEMENTS *
+  new: return max(MIN_CHUNK_ROWS, 4096 * CHUNK_ELEMENTS *
   peers: 22
 
 - name: the pair of DPO is swapped

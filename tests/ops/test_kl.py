@@ -8,7 +8,7 @@ import torch
 from fairlead.ops.kl import k1, k3
 
 
-def test_both_estimators_by_hand() -> None:
+def test_both_estimators_match_hand_computed_values() -> None:
     """The policy gives 1/2 and the reference gives 1/4 and 1, so the log-ratios are ln 2 and -ln 2."""
     policy = torch.tensor([0.5, 0.5], dtype=torch.float64).log()
     reference = torch.tensor([0.25, 1.0], dtype=torch.float64).log()

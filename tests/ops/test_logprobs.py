@@ -5,7 +5,6 @@ from typing import Any
 
 import pytest
 import torch
-from tests.numerics import compute_with
 from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
@@ -32,7 +31,7 @@ def create_inputs(
 @pytest.fixture(params=[0, 4 * VOCABULARY, 1 << 24], autouse=True)
 def _saved_elements_limit(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Save none, some or all of the tensors for the backward pass, and allow chunks of any size."""
-    compute_with(monkeypatch, logit_rows=1)
+    monkeypatch.setattr(logprobs, "MIN_CHUNK_ROWS", 1)
     monkeypatch.setattr(logprobs, "KEPT_ELEMENTS", request.param)
 
 
@@ -45,11 +44,12 @@ def compute_reference(
     return logs[torch.arange(len(targets)), targets], torch.special.entr(logs.exp()).sum(1)
 
 
+@pytest.mark.sample("0-False-False-1.0-1", "0-False-False-0.7-1", "0-True-False-1.0-1")
 @pytest.mark.parametrize("chunk", [1, 3 * VOCABULARY, 7 * VOCABULARY - 1, 7 * VOCABULARY, 1 << 20])
 @pytest.mark.parametrize("temperature", [1.0, 0.7])
 @pytest.mark.parametrize("with_bias", [False, True])
 @pytest.mark.parametrize("with_entropy", [False, True])
-def test_values_and_gradients_are_those_of_the_whole_log_softmax_wherever_the_chunks_end(
+def test_values_and_gradients_match_the_full_log_softmax_for_any_chunk_size(
     monkeypatch: pytest.MonkeyPatch, chunk: int, temperature: float, with_bias: bool, with_entropy: bool
 ) -> None:
     monkeypatch.setattr(logprobs, "CHUNK_ELEMENTS", chunk)
@@ -71,6 +71,7 @@ def test_values_and_gradients_are_those_of_the_whole_log_softmax_wherever_the_ch
     torch.testing.assert_close(gradients(*ours), gradients(*expected), rtol=1e-12, atol=1e-12)
 
 
+@pytest.mark.sample("16777216-False-False")
 @pytest.mark.parametrize("with_entropy", [False, True])
 @pytest.mark.parametrize("with_bias", [False, True])
 def test_token_logprobs_passes_gradcheck(monkeypatch: pytest.MonkeyPatch, with_entropy: bool, with_bias: bool) -> None:
@@ -95,7 +96,7 @@ def compute_transformed_reference(
 
 @pytest.mark.parametrize("chunk", [1, 3 * VOCABULARY, 1 << 20])
 @pytest.mark.parametrize("with_entropy", [False, True])
-def test_scale_cap_and_adapter_give_the_values_and_gradients_of_their_definition(
+def test_scale_cap_and_adapter_match_the_reference_values_and_gradients(
     monkeypatch: pytest.MonkeyPatch, chunk: int, with_entropy: bool
 ) -> None:
     monkeypatch.setattr(logprobs, "CHUNK_ELEMENTS", chunk)
@@ -123,7 +124,7 @@ def test_the_soft_cap_matches_a_hand_computed_value() -> None:
     assert values.item() == pytest.approx(-math.log1p(math.exp(-2 * math.tanh(1))), abs=1e-6)
 
 
-def test_only_the_gradients_asked_for_are_computed() -> None:
+def test_only_the_required_gradients_are_computed() -> None:
     hidden, weight, bias, targets = create_inputs()
     hidden.requires_grad_(True)
     token_logprobs(hidden, weight, targets, bias=bias)[0].sum().backward()
@@ -261,7 +262,7 @@ def test_a_frozen_head_gives_the_same_gradient_without_recomputing_logits(
 
 @pytest.mark.parametrize("cap", [None, 2.0])
 @pytest.mark.parametrize("with_entropy", [False, True])
-def test_the_logits_of_all_rows_never_exist_at_once_forward_or_backward(
+def test_the_full_logits_are_never_materialised_in_either_pass(
     monkeypatch: pytest.MonkeyPatch, with_entropy: bool, cap: float | None
 ) -> None:
     rows, vocabulary, chunk = 60, 1000, 5000
@@ -322,7 +323,7 @@ def compute_masked_log_softmax(
 @pytest.mark.parametrize("with_entropy", [False, True])
 @pytest.mark.parametrize("cap", [None, 2.0])
 @pytest.mark.parametrize("frozen", [False, True])
-def test_over_a_support_values_and_gradients_are_those_of_a_masked_softmax(
+def test_values_and_gradients_over_a_support_match_a_masked_softmax(
     monkeypatch: pytest.MonkeyPatch, chunk: int, with_entropy: bool, cap: float | None, frozen: bool
 ) -> None:
     monkeypatch.setattr(logprobs, "CHUNK_ELEMENTS", chunk)
@@ -394,7 +395,7 @@ def test_collision_and_mean_logit_match_their_definitions(
 
 
 def test_a_large_vocabulary_still_uses_the_minimum_number_of_rows_per_matmul(monkeypatch: pytest.MonkeyPatch) -> None:
-    compute_with(monkeypatch, logit_rows=100)
+    monkeypatch.setattr(logprobs, "MIN_CHUNK_ROWS", 100)
     matmul_rows: list[int] = []
 
     class MatmulRecorder(TorchDispatchMode):
@@ -414,7 +415,7 @@ def test_a_large_vocabulary_still_uses_the_minimum_number_of_rows_per_matmul(mon
 
 @pytest.mark.parametrize("chunk", [1, 5 * VOCABULARY, 1 << 20])
 @pytest.mark.parametrize("over", ["all", "support"])
-def test_the_kl_is_that_of_whole_distributions(monkeypatch: pytest.MonkeyPatch, chunk: int, over: str) -> None:
+def test_full_kl_matches_torch_distributions(monkeypatch: pytest.MonkeyPatch, chunk: int, over: str) -> None:
     monkeypatch.setattr(logprobs, "CHUNK_ELEMENTS", chunk)
     hidden, weight, bias, _ = create_inputs()
     policy = Readout(hidden, weight, bias, cap=2.0)
@@ -454,7 +455,7 @@ def test_a_token_that_only_the_policy_can_sample_makes_the_kl_infinite() -> None
 
 @pytest.mark.parametrize("is_uniform", [True, False])
 @pytest.mark.parametrize("form", [{}, {"temperature": 0.7}, {"cap": 2.0, "scale": 0.5}, {"low_rank": True}])
-def test_gradients_taken_on_the_way_forward_are_those_taken_on_the_way_back(
+def test_gradients_computed_in_the_forward_pass_match_those_of_the_backward_pass(
     monkeypatch: pytest.MonkeyPatch, form: dict[str, Any], is_uniform: bool
 ) -> None:
     """This also holds if the loss is wrongly declared uniform, and on a second backward pass through the graph."""

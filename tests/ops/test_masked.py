@@ -12,7 +12,7 @@ MASK = torch.tensor([[True, True, False], [False, True, False]])
 
 
 @pytest.mark.parametrize("padding", [0.0, 7.0, math.nan, math.inf, -math.inf])
-def test_what_stands_off_the_mask_does_not_matter(padding: float) -> None:
+def test_masked_out_values_do_not_affect_the_result(padding: float) -> None:
     """The selected values are 1, 2 and 6, with mean 3 and variance (4 + 1 + 9) / 3."""
     values = torch.tensor([[1.0, 2.0, padding], [padding, 6.0, padding]], dtype=torch.float64)
     assert masked_sum(values, MASK).item() == 9.0

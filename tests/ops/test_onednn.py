@@ -2,7 +2,6 @@
 
 import pytest
 import torch
-from tests.numerics import compute_with
 
 from fairlead.ops import onednn
 from fairlead.ops.logprobs import token_logprobs
@@ -12,7 +11,7 @@ from fairlead.ops.logprobs import token_logprobs
 @pytest.mark.parametrize("rows", [1, 7, 150])
 @pytest.mark.parametrize("uses_onednn", [True, False])
 def test_logprobs_and_gradients_match_plain_logits(monkeypatch, rows, uses_onednn):
-    compute_with(monkeypatch, onednn=uses_onednn)
+    monkeypatch.setattr(onednn, "is_faster", lambda: uses_onednn)
     calls, linear = [], onednn.linear
     monkeypatch.setattr(onednn, "linear", lambda *args: calls.append(1) or linear(*args))
     torch.manual_seed(0)

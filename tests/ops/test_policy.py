@@ -8,7 +8,7 @@ import torch
 from fairlead.ops.policy import clipped_surrogate, clipped_value_loss, is_clipped, sequence_ratio, token_ratio
 
 
-def test_at_ratio_one_the_gradient_is_that_of_the_plain_policy_gradient() -> None:
+def test_the_gradient_at_ratio_one_is_the_vanilla_policy_gradient() -> None:
     """The derivative of -A log softmax(z)[a] with respect to z is A (p - onehot(a)) (Williams 1992)."""
     logits = torch.randn(4, 6, generator=torch.Generator().manual_seed(0), dtype=torch.float64, requires_grad=True)
     actions, advantages = torch.tensor([0, 5, 2, 2]), torch.tensor([1.0, -2.0, 0.5, 0.0], dtype=torch.float64)
@@ -34,7 +34,7 @@ def test_at_ratio_one_the_gradient_is_that_of_the_plain_policy_gradient() -> Non
         (1.5, 0.0, 0.0, 0.0, False),
     ],
 )
-def test_the_surrogate_is_clipped_where_clipping_lowers_the_gain(
+def test_the_surrogate_is_clipped_only_when_clipping_lowers_the_objective(
     ratio: float, advantage: float, loss: float, slope: float, clipped: bool
 ) -> None:
     """With r = exp(logprob - behaviour), the gradient of the unclipped loss -r A in the log-probability is -r A."""
@@ -59,7 +59,7 @@ def test_the_surrogate_is_clipped_where_clipping_lowers_the_gain(
         (1.5, 2.0, None, 0.125, -0.5),
     ],
 )
-def test_the_value_loss_is_the_worse_of_the_true_and_the_clipped_value(
+def test_the_value_loss_is_the_maximum_of_the_clipped_and_unclipped_losses(
     value: float, target: float, clip: float | None, loss: float, slope: float
 ) -> None:
     """The old value is 1."""
@@ -83,7 +83,7 @@ def test_the_value_loss_is_the_worse_of_the_true_and_the_clipped_value(
         (9.0, 1.0, 1.0, math.inf, None, -9.0, False),
     ],
 )
-def test_the_ranges_above_and_below_and_the_second_clip(
+def test_asymmetric_clip_ranges_and_dual_clipping_give_the_expected_loss(
     ratio: float, advantage: float, low: float, high: float, dual: float | None, loss: float, clipped: bool
 ) -> None:
     inputs = torch.tensor(ratio, dtype=torch.float64), torch.tensor(advantage, dtype=torch.float64)
@@ -91,7 +91,7 @@ def test_the_ranges_above_and_below_and_the_second_clip(
     assert bool(is_clipped(*inputs, low, high, dual_clip=dual)) is clipped
 
 
-def test_the_ratio_of_a_sequence_is_the_geometric_mean_with_each_tokens_own_gradient() -> None:
+def test_the_sequence_ratio_is_the_geometric_mean_with_per_token_gradients() -> None:
     new = torch.tensor([[-1.0, -2.0, -0.5, 0.0, -3.0]], dtype=torch.float64, requires_grad=True)
     old = torch.tensor([[-1.5, -1.0, -0.5, 0.0, -2.0]], dtype=torch.float64)
     mask = torch.tensor([[True, True, True, False, True]])

@@ -26,7 +26,7 @@ def test_the_loss_is_ln_2_when_the_policy_equals_the_reference(beta: float, labe
 
 
 @pytest.mark.parametrize("beta", [0.1, 2.0])
-def test_the_gradient_of_dpo_is_that_of_the_paper(beta: float) -> None:
+def test_the_dpo_gradient_matches_the_paper(beta: float) -> None:
     """Check the gradient from section 4 of Rafailov et al. 2023.
 
     It is -beta * sigmoid(r_rejected - r_chosen) for the chosen log-probability and the opposite for the rejected one,

@@ -20,7 +20,7 @@ def create_ragged_batch() -> tuple[Tensor, Tensor, Tensor]:
     return rewards.masked_fill(outside, NAN), values.masked_fill(outside, NAN), lengths
 
 
-def test_advantages_and_returns_by_hand() -> None:
+def test_advantages_and_returns_match_hand_computed_values() -> None:
     """gamma = lambda = 1/2. Deltas: 1 + 0.5 - 0.5 = 1;  2 + 1 - 1 = 2;  4 - 2 = 2.
     Advantages from the end: 2;  2 + 2 / 4 = 2.5;  1 + 2.5 / 4 = 1.625.  Second row: 3 - 1 = 2 alone."""
     rewards = torch.tensor([[1.0, 2.0, 4.0], [3.0, 9.0, 9.0]])
@@ -69,7 +69,7 @@ def test_the_advantage_is_the_weighted_sum_of_equation_16() -> None:
         assert advantages[row, :length].tolist() == pytest.approx(expected, rel=1e-12)
 
 
-def test_shaped_rewards_are_the_price_of_the_kl_and_the_score_at_the_last_token() -> None:
+def test_shaped_rewards_are_the_kl_penalty_plus_the_score_at_the_last_token() -> None:
     scores, kl = torch.tensor([10.0, -4.0]), torch.tensor([[1.0, 2.0, -3.0], [5.0, NAN, NAN]])
     rewards = shaped_rewards(scores, kl, torch.tensor([3, 1]), kl_coef=0.5)
     assert rewards.tolist() == [[-0.5, -1.0, 1.5 + 10.0], [-2.5 - 4.0, 0.0, 0.0]]
@@ -88,7 +88,7 @@ def test_the_baseline_of_a_response_is_the_mean_of_the_others() -> None:
     torch.testing.assert_close(leave_one_out(scores), torch.tensor([[-3.0, -1.5, 4.5], [-1.5, -1.5, 3.0]]))
 
 
-def test_a_group_is_centred_and_scaled_by_its_own_spread() -> None:
+def test_a_group_is_centred_and_scaled_by_its_own_standard_deviation() -> None:
     scores = torch.tensor([[1.0, 2.0, 6.0], [7.1, 7.1, 7.1]])
     torch.testing.assert_close(group_advantages(scores, scale=False)[0], torch.tensor([-2.0, -1.0, 3.0]))
     torch.testing.assert_close(group_advantages(scores, scale=True)[0], torch.tensor([-2.0, -1.0, 3.0]) / 7**0.5)
@@ -110,5 +110,5 @@ def test_a_dense_reward_is_added_token_by_token() -> None:
 
 @pytest.mark.parametrize("number", [3, 5, 7, 11])
 @pytest.mark.parametrize("score", [0.1, 0.7, -1.3, 123.4])
-def test_scores_that_differ_by_rounding_alone_teach_nothing(score: float, number: int) -> None:
+def test_equal_scores_give_zero_advantages_despite_rounding(score: float, number: int) -> None:
     assert group_advantages(torch.full((1, number), score), scale=True).tolist() == [[0.0] * number]

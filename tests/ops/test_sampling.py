@@ -59,6 +59,7 @@ def test_a_stream_key_is_63_bits_of_the_hash_of_its_typed_parts(parts: tuple[int
     assert stream_key(*parts) == int.from_bytes(bytes.fromhex(digest), "little") >> 1
 
 
+@pytest.mark.slow
 def test_stream_keys_do_not_depend_on_the_process_or_its_hash_seed() -> None:
     code = "from fairlead.ops.sampling import stream_key; print(stream_key(0, 'order', 3), hash('order'))"
     environment = os.environ | {"PYTHONHASHSEED": "12345", "PYTHONPATH": os.pathsep.join(sys.path)}
@@ -78,7 +79,7 @@ def split_mix(x: int) -> int:
     return x ^ (x >> 31)
 
 
-def test_the_uniforms_are_those_of_split_mix_in_exact_arithmetic() -> None:
+def test_uniforms_match_split_mix_in_exact_arithmetic() -> None:
     assert split_mix(0) == 0xE220A8397B1DCDAF  # the published first output of seed 0
     keys = [0, 1, stream_key(1, "x"), (1 << 63) - 1]
     items, tokens = torch.tensor([0, 1, 5, 1 << 40]), torch.tensor([0, 3, 4095, 7])
@@ -154,7 +155,7 @@ def sample_rows(logits: Tensor, rows: int, *, key: int = 0) -> tuple[Tensor, Ten
 
 
 @pytest.mark.parametrize("vocabulary", [5, 64, 65, 1000])
-def test_tokens_are_drawn_in_proportion_to_their_probability(vocabulary: int) -> None:
+def test_tokens_are_sampled_in_proportion_to_their_probability(vocabulary: int) -> None:
     rows = 20_000
     logits = 2 * torch.randn(vocabulary, generator=torch.Generator().manual_seed(vocabulary), dtype=torch.float64)
     tokens, logprobs = sample_rows(logits.float(), rows)
@@ -250,7 +251,7 @@ SKEWED = [0.125, 0.5, 0.0625, 0.25, 0.0625]
         (2, 0.7, [1, 3]),
     ],
 )
-def test_the_kept_sets_by_hand(top_k: int, top_p: float, wanted: list[int]) -> None:
+def test_top_k_and_top_p_keep_the_hand_computed_tokens(top_k: int, top_p: float, wanted: list[int]) -> None:
     assert find_kept_tokens(SKEWED, top_k=top_k, top_p=top_p) == wanted
 
 

@@ -19,7 +19,7 @@ def test_bradley_terry_matches_hand_computed_values() -> None:
     assert loss.tolist() == pytest.approx([math.log(2), math.log(1 + math.exp(-1)), math.log(1 + math.exp(3))])
 
 
-def test_a_margin_must_be_overcome_before_the_pair_counts_as_won() -> None:
+def test_the_margin_is_subtracted_from_the_score_difference() -> None:
     """The score difference is 2, so margins of 2, 0.5 and 0 leave 0, 1.5 and 2."""
     chosen, rejected, margin = (
         as_float64(3.0, 3.0, 3.0),
@@ -39,7 +39,7 @@ def test_large_score_differences_do_not_overflow() -> None:
     assert bradley_terry(torch.tensor([1e4, -1e4]), torch.zeros(2)).tolist() == [0.0, 1e4]
 
 
-def test_centring_is_least_where_the_scores_of_a_pair_are_opposite() -> None:
+def test_the_centring_loss_is_zero_when_the_scores_of_a_pair_are_opposite() -> None:
     assert centring_loss(as_float64(2.0, 1.0), as_float64(-2.0, 0.5)).tolist() == [0.0, 2.25]
 
 

@@ -11,7 +11,7 @@ import venv
 from pathlib import Path
 
 import pytest
-from tests.end_to_end.rows import DEMONSTRATIONS, PROMPTS, SCRATCH, write
+from tests.end_to_end.rows import DEMONSTRATIONS, PROMPTS, SCRATCH, write_jsonl_rows
 
 ROOT = Path(__file__).parents[2]
 
@@ -49,8 +49,8 @@ def test_an_installed_package_trains_generates_reports_and_shows_its_docs(bin_di
         [bin_directory / "python", "-c", where], cwd=tmp_path, env=env, capture_output=True, text=True
     )
     assert Path(location.stdout.strip()).is_relative_to(bin_directory.parent)
-    write(tmp_path / "rows.jsonl", DEMONSTRATIONS)
-    write(tmp_path / "prompts.jsonl", PROMPTS)
+    write_jsonl_rows(tmp_path / "rows.jsonl", DEMONSTRATIONS)
+    write_jsonl_rows(tmp_path / "prompts.jsonl", PROMPTS)
     scratch = f"model.scratch={json.dumps(SCRATCH)}"
     fairlead(
         "train",

@@ -39,6 +39,7 @@ def test_parallel_stages_give_the_same_results_as_sequential_stages(tmp_path: Pa
     assert set(get_statuses(repeated).values()) == {"skipped"}
 
 
+@pytest.mark.slow
 def test_a_failing_stage_lets_the_others_finish_and_its_error_is_raised(tmp_path: Path) -> None:
     broken = tmp_path / "broken.jsonl"
     broken.write_text('{"prompt": "one"}\n')

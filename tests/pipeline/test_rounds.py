@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 import yaml
-from tests.end_to_end.rows import DEMONSTRATIONS, PROMPTS, SCRATCH, write
+from tests.end_to_end.rows import DEMONSTRATIONS, PROMPTS, SCRATCH, write_jsonl_rows
 
 from fairlead.errors import ConfigError
 from fairlead.pipeline import plan, run_pipeline
@@ -81,8 +81,8 @@ FILES = ["prompts.jsonl", "samples.jsonl", "scored.jsonl", "selected.jsonl"]
 
 def write_data(folder: Path) -> Path:
     folder.mkdir()
-    write(folder / "demonstrations.jsonl", DEMONSTRATIONS)
-    write(folder / "prompts.jsonl", PROMPTS)
+    write_jsonl_rows(folder / "demonstrations.jsonl", DEMONSTRATIONS)
+    write_jsonl_rows(folder / "prompts.jsonl", PROMPTS)
     return folder
 
 
@@ -136,6 +136,7 @@ def test_every_round_writes_its_files_and_starts_from_the_previous_policy(
     assert {"brevity", "kl", "win_rate"} <= summary["models"]["policy"]["metrics"].keys()
 
 
+@pytest.mark.slow
 def test_finished_stages_are_skipped_and_more_rounds_can_be_added(
     finished: tuple[Path, dict[str, Any]], tmp_path: Path
 ) -> None:

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 import yaml
-from tests.ranks import ended, forked
+from tests.ranks import run_in_forks, wait_for_forks
 
 from fairlead.config.resolve import flatten
 from fairlead.errors import ConfigError, DataError, FairleadError, Interrupted, RunError
@@ -153,6 +153,7 @@ def test_the_summary_contains_the_stages_and_the_metrics_of_the_evaluated_models
     assert "<html" in (folder / "report.html").read_text()
 
 
+@pytest.mark.slow
 def test_an_adapter_is_merged_once_for_the_later_stages(rerun, tmp_path):
     adapted = {"train": {"algorithm": "sft"}, "model": {"path": "${pretrain}", "adapter": {"rank": 2}}, **COMMON}
     source = with_stages(evaluation=None, report=None, reward=None, sft=adapted, merged={"merge": "${sft}"})
@@ -171,6 +172,7 @@ def test_an_adapter_is_merged_once_for_the_later_stages(rerun, tmp_path):
     assert rerun("stages.merged.dtype=bfloat16", source=source)["next"] == "ran"
 
 
+@pytest.mark.slow
 def test_a_cross_validation_is_in_the_summary_and_is_skipped_once_finished(rerun):
     folds = {"cross_validate": {"algorithm": "reward"}, "model.path": "${pretrain}", "folds": 2, **COMMON}
     source = with_stages(evaluation=None, report=None, sft=None, reward=None, folds=folds)
@@ -216,6 +218,7 @@ def test_a_changed_setting_reruns_its_stage_and_the_dependent_stages(rerun, tmp_
     assert rerun("stages.sft.optim.learning_rate=0.01") == skipped_except()
 
 
+@pytest.mark.slow
 def test_a_rerun_stage_with_the_same_result_does_not_rerun_dependent_training(rerun):
     # The logs of pretrain change but its model does not. Its evaluation was in the folder that was recreated.
     assert rerun("stages.pretrain.train.log_every=2") == skipped_except("pretrain", "evaluation", "report")
@@ -225,6 +228,7 @@ def test_tracking_settings_do_not_trigger_a_rerun(rerun):
     assert rerun("stages.sft.tracking.project=other") == skipped_except()
 
 
+@pytest.mark.slow
 def test_a_changed_input_file_reruns_everything_and_a_renamed_one_nothing(rerun, tmp_path):
     other = shutil.copy(tmp_path / "pairs.jsonl", tmp_path / "renamed.jsonl")
     assert rerun(f"data.path={other}") == skipped_except()
@@ -232,6 +236,7 @@ def test_a_changed_input_file_reruns_everything_and_a_renamed_one_nothing(rerun,
     assert rerun() == skipped_except(*STAGES)
 
 
+@pytest.mark.slow
 def test_a_missing_or_damaged_result_is_rebuilt(rerun, tmp_path):
     (tmp_path / "sums" / "report.html").unlink()
     shutil.rmtree(tmp_path / "sums" / "reward" / "model")
@@ -261,18 +266,21 @@ def test_a_stage_uses_its_own_seed_or_that_of_the_pipeline(tmp_path):
 # --- kills, unrelated files and locks
 
 
+@pytest.mark.slow
 def test_a_stage_killed_during_training_resumes_to_the_model_of_an_uninterrupted_run(tmp_path):
     pairs = write_pairs(tmp_path / "pairs.jsonl")
     source = with_stages(sft={"train.save_every": 5}, reward=None, evaluation=None, report=None)
     overrides = [f"data.path={pairs}", "stages.sft.train.steps=40"]
     folder = tmp_path / "killed" / "sums"
-    killed = forked([lambda: run_pipeline(source, overrides, folder=folder, say=lambda _: None)], tmp_path, wait=False)
+    killed = run_in_forks(
+        [lambda: run_pipeline(source, overrides, folder=folder, say=lambda _: None)], tmp_path, wait=False
+    )
     deadline = time.monotonic() + 120
     while not (folder / "sft" / "checkpoints" / "step-000005").is_dir():
         assert time.monotonic() < deadline, "no checkpoint was written"
         time.sleep(0.005)
     os.kill(killed[0], signal.SIGKILL)
-    assert ended(killed, tmp_path) == [-signal.SIGKILL]
+    assert wait_for_forks(killed, tmp_path) == [-signal.SIGKILL]
     assert not (folder / "sft" / "model").exists()
     assert not (folder / "summary.json").exists()
     summary = run_pipeline(source, overrides, folder=folder)
@@ -282,6 +290,7 @@ def test_a_stage_killed_during_training_resumes_to_the_model_of_an_uninterrupted
     assert (folder / weights).read_bytes() == (tmp_path / "whole" / weights).read_bytes()
 
 
+@pytest.mark.slow
 def test_a_run_that_was_finished_when_the_pipeline_was_killed_is_not_trained_again(rerun, tmp_path):
     run = tmp_path / "sums" / "sft"
     weights = run / "model" / "model.safetensors"
@@ -315,6 +324,7 @@ def test_a_stop_signal_leaves_an_interrupted_summary_and_names_the_stage(tmp_pat
     assert (summary["status"], list(summary["stages"])) == ("interrupted", ["prepared"])
 
 
+@pytest.mark.slow
 def test_files_left_by_a_kill_before_the_stage_marker_exists_are_cleaned_up(rerun, tmp_path):
     folder = tmp_path / "sums" / "sft"
     folder.rename(tmp_path / "sums" / ".sft.removing")

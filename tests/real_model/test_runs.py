@@ -22,6 +22,8 @@ import fairlead
 from fairlead.models.merge import merge
 from fairlead.samples.score import score_file
 
+pytestmark = pytest.mark.whole_runs
+
 ROWS = [
     {"prompt": "What is the capital of France?", "chosen": "Paris.", "rejected": "It is a city in Europe."},
     {"prompt": "How many legs has a spider?", "chosen": "Eight.", "rejected": "Spiders have some legs, as insects do."},

@@ -40,7 +40,7 @@ def write_run(folder: Path, **files: Any) -> Path:
     return folder
 
 
-def responses(scores: Mapping[str, Iterable[float]], text: str = "a response") -> list[Any]:
+def make_responses(scores: Mapping[str, Iterable[float]], text: str = "a response") -> list[Any]:
     """Return rows for `responses.jsonl`, with one sample per score. Each score is stored as `gold`."""
     return [
         {"prompt": p, "draw": d, "response": f"{text} {d}", "finished": True, "scores": {"gold": s}}
@@ -49,7 +49,7 @@ def responses(scores: Mapping[str, Iterable[float]], text: str = "a response") -
     ]
 
 
-def estimate(mean: float, half_width: float, n: int = 64) -> dict[str, float]:
+def make_estimate(mean: float, half_width: float, n: int = 64) -> dict[str, float]:
     return {"mean": mean, "low": mean - half_width, "high": mean + half_width, "n": n}
 
 
@@ -113,20 +113,20 @@ def write_pipeline(folder: Path) -> Path:
                 for step in (250, 300, 350)
             ]
         if stage == "reward":
-            accuracy = {"accuracy": estimate(0.743, 0.03, 512)}
+            accuracy = {"accuracy": make_estimate(0.743, 0.03, 512)}
             files["evaluation_metrics"] = _make_evaluation(stage, None, accuracy)
         if stage in gains:
             gold, score, kl = gains[stage]
             metrics = {
-                "score": estimate(score, 0.17),
-                "gold": estimate(gold, 0.03),
-                "kl": estimate(kl, 0.2 * kl),
-                "length": estimate(31.4 + 9 * kl, 2.2),
-                "distinct_1": estimate(0.41 - 0.05 * kl, 0.02),
-                "distinct_2": estimate(0.83 - 0.08 * kl, 0.02),
+                "score": make_estimate(score, 0.17),
+                "gold": make_estimate(gold, 0.03),
+                "kl": make_estimate(kl, 0.2 * kl),
+                "length": make_estimate(31.4 + 9 * kl, 2.2),
+                "distinct_1": make_estimate(0.41 - 0.05 * kl, 0.02),
+                "distinct_2": make_estimate(0.83 - 0.08 * kl, 0.02),
             }
             if stage != "sft":
-                metrics["win_rate"] = estimate(gold + 0.06, 0.05)
+                metrics["win_rate"] = make_estimate(gold + 0.06, 0.05)
             files["evaluation_metrics"] = _make_evaluation(stage, "sft", metrics)
             files["evaluation_responses"] = [
                 {
@@ -142,7 +142,7 @@ def write_pipeline(folder: Path) -> Path:
                 for draw in range(2)
             ]
         write_run(folder / stage, **files)
-    models = {stage: {"metrics": {"gold": estimate(g, 0.03)}} for stage, (g, _, _) in gains.items()}
+    models = {stage: {"metrics": {"gold": make_estimate(g, 0.03)}} for stage, (g, _, _) in gains.items()}
     (folder / "summary.json").write_text(json.dumps({"status": "finished", "models": models}))
     return folder
 

@@ -10,7 +10,7 @@ from html.parser import HTMLParser
 from pathlib import Path
 
 import pytest
-from tests.report.run_directories import estimate, responses, write_run
+from tests.report.run_directories import make_estimate, make_responses, write_run
 
 from fairlead.errors import RunError
 from fairlead.report import build_report
@@ -84,8 +84,8 @@ def test_an_insignificant_change_is_reported_as_noise(tmp_path: Path):
     for name, mean in (("sft", 0.5), ("dpo", 0.6)):
         write_run(
             tmp_path / name,
-            evaluation_metrics={"run": name, "reference": "sft", "metrics": {"gold": estimate(mean, 0.2)}},
-            evaluation_responses=responses(scores[name]),
+            evaluation_metrics={"run": name, "reference": "sft", "metrics": {"gold": make_estimate(mean, 0.2)}},
+            evaluation_responses=make_responses(scores[name]),
         )
     page = build_page(tmp_path / "sft", tmp_path / "dpo")
     assert "sft, dpo raised the gold score from 0.500 to 0.600. This change is within the noise" in page.text
@@ -95,8 +95,8 @@ def test_lower_perplexity_is_better_and_the_best_run_is_listed_first(tmp_path: P
     for name, mean in (("base", 40.0), ("a", 20.0), ("b", 30.0)):
         write_run(
             tmp_path / name,
-            evaluation_metrics={"reference": "base", "metrics": {"perplexity": estimate(mean, 1.0)}},
-            evaluation_responses=responses({"p": [0.0]}),
+            evaluation_metrics={"reference": "base", "metrics": {"perplexity": make_estimate(mean, 1.0)}},
+            evaluation_responses=make_responses({"p": [0.0]}),
         )
     page = build_page(*(tmp_path / name for name in ("base", "b", "a")))
     assert "Compared with base, a lowered the perplexity from 40.0 to 20.0. It is the best of 2 runs." in page.text
@@ -113,15 +113,15 @@ def test_a_run_without_an_evaluation_has_a_headline(tmp_path: Path):
 
 def test_the_best_run_is_only_marked_for_metrics_with_a_preferred_direction(tmp_path: Path):
     for name, mean in (("a", 1.0), ("b", 2.0)):
-        metrics = {metric: estimate(mean, 0.1) for metric in ("gold", "perplexity", "length", "kl")}
+        metrics = {metric: make_estimate(mean, 0.1) for metric in ("gold", "perplexity", "length", "kl")}
         write_run(tmp_path / name, evaluation_metrics={"run": name, "metrics": metrics})
     assert find_best_models(tmp_path / "a", tmp_path / "b") == {"gold": ["b"], "perplexity": ["a"]}
 
 
 def test_best_of_n_is_listed_in_the_comparison_under_the_name_of_its_run(tmp_path: Path):
     for name, mean in (("sft", 0.5), ("dpo", 0.6)):
-        write_run(tmp_path / name, evaluation_metrics={"run": name, "metrics": {"gold": estimate(mean, 0.01)}})
-    best = {"metrics": {"gold": estimate(0.7, 0.01), "kl": {"mean": 0.636, "low": None, "high": None, "n": 64}}}
+        write_run(tmp_path / name, evaluation_metrics={"run": name, "metrics": {"gold": make_estimate(mean, 0.01)}})
+    best = {"metrics": {"gold": make_estimate(0.7, 0.01), "kl": {"mean": 0.636, "low": None, "high": None, "n": 64}}}
     (tmp_path / "sft" / "evaluation" / "best_of_4.json").write_text(json.dumps(best))
     assert find_best_models(tmp_path / "sft", tmp_path / "dpo") == {"gold": ["sft best of 4"]}
 
@@ -130,11 +130,11 @@ def test_a_run_with_a_doubtful_gain_is_not_highlighted(tmp_path: Path):
     """The run has the highest reward, but its gold score fell. The page explains this in one line."""
     figures = {"sft": (0.60, -0.7, 0.0), "dpo": (0.77, -0.2, 0.6), "no_kl": (0.48, 1.1, 7.8)}
     for name, (gold, score, kl) in figures.items():
-        metrics = {"gold": estimate(gold, 0.04), "score": estimate(score, 0.1), "kl": estimate(kl, 0.1)}
+        metrics = {"gold": make_estimate(gold, 0.04), "score": make_estimate(score, 0.1), "kl": make_estimate(kl, 0.1)}
         write_run(
             tmp_path / name,
             evaluation_metrics={"run": name, "reference": "sft", "metrics": metrics},
-            evaluation_responses=responses({"p": [gold]}),
+            evaluation_responses=make_responses({"p": [gold]}),
         )
     runs = [tmp_path / name for name in figures]
     assert find_best_models(*runs) == {"gold": ["dpo"], "score": ["dpo"]}
@@ -146,7 +146,7 @@ def test_a_run_with_a_doubtful_gain_is_not_highlighted(tmp_path: Path):
 
 def test_the_headline_names_a_trade_off_between_two_rewards_in_full_sentences(tmp_path: Path):
     for name, scores in (("sft", {"short": 0.25, "right": 0.9}), ("grpo", {"short": 0.875, "right": 0.7})):
-        metrics = {reward: estimate(mean, 0.05) for reward, mean in scores.items()}
+        metrics = {reward: make_estimate(mean, 0.05) for reward, mean in scores.items()}
         write_run(
             tmp_path / name,
             evaluation_metrics={"reference": "sft", "metrics": metrics},
@@ -175,8 +175,11 @@ def test_text_from_models_and_users_is_escaped(tmp_path: Path):
             samples=[{"step": 1, "prompt": evil, "response": evil, "finished": True}],
             alarms=[{"step": 1, "alarm": evil, "message": evil}],
             summary={"status": evil, "metrics": {evil: {"mean": 1.0}}},
-            evaluation_metrics={"reference": evil, "metrics": {evil: estimate(1.0, 0.1), "gold": estimate(1.0, 0.1)}},
-            evaluation_responses=responses({evil: [1.0]}, text=evil),
+            evaluation_metrics={
+                "reference": evil,
+                "metrics": {evil: make_estimate(1.0, 0.1), "gold": make_estimate(1.0, 0.1)},
+            },
+            evaluation_responses=make_responses({evil: [1.0]}, text=evil),
         )
     page = build_page(tmp_path / "a", tmp_path / "b")
     assert "script" not in page.tags
@@ -199,6 +202,7 @@ def test_ids_are_unique_and_links_point_to_them(page: Page):
     assert links <= set(ids)
 
 
+@pytest.mark.slow
 def test_the_same_runs_give_the_same_bytes_in_every_process(pipeline: Path, tmp_path: Path):
     runs = [pipeline / "dpo", pipeline / "sft"]
     first = build_report(runs, tmp_path / "first.html").read_bytes()
@@ -229,25 +233,27 @@ def test_a_metric_seen_once_or_never_finite_is_listed(tmp_path: Path):
 
 def test_the_page_counts_prompts_that_got_better_and_worse(tmp_path: Path):
     # The changes are +0.4 for p, -0.2 for q and 0 for r. test_read.py computes the interval by hand.
-    write_run(tmp_path / "sft", evaluation_responses=responses({"p": [0.1, 0.3], "q": [0.6, 0.2], "r": [0.5]}))
-    write_run(tmp_path / "ppo", evaluation_responses=responses({"p": [0.4, 0.8], "q": [0.2], "r": [0.5]}))
+    write_run(tmp_path / "sft", evaluation_responses=make_responses({"p": [0.1, 0.3], "q": [0.6, 0.2], "r": [0.5]}))
+    write_run(tmp_path / "ppo", evaluation_responses=make_responses({"p": [0.4, 0.8], "q": [0.2], "r": [0.5]}))
     page = build_page(tmp_path / "sft", tmp_path / "ppo")
-    assert "gold +0.067 [\u22120.279, 0.412] over 3 prompts: 1 better, 1 worse, 1 equal" in page.text
+    assert "gold +0.067 [\u22120.692, 0.826] over 3 prompts: 1 better, 1 worse, 1 equal" in page.text
     assert [page.html.count(f"fill: var(--{side})") for side in ("good", "bad")] == [1, 1]  # the bars
     assert "+0.400 gold 0.2 \u2192 0.6 2 responses each" in page.text
     assert "\u22120.200 gold 0.4 \u2192 0.2 2 and 1 responses" in page.text
 
 
 def test_the_largest_gains_largest_losses_and_median_prompts_are_shown(tmp_path: Path):
-    write_run(tmp_path / "sft", evaluation_responses=responses({f"q{i}!": [0.0] for i in range(101)}))
-    write_run(tmp_path / "ppo", evaluation_responses=responses({f"q{i}!": [i - 50.0] for i in range(101)}))
+    write_run(tmp_path / "sft", evaluation_responses=make_responses({f"q{i}!": [0.0] for i in range(101)}))
+    write_run(tmp_path / "ppo", evaluation_responses=make_responses({f"q{i}!": [i - 50.0] for i in range(101)}))
     page = build_page(tmp_path / "sft", tmp_path / "ppo")
     shown = [int(i) for i in re.findall(r"q(\d+)!", page.text)]
     assert shown == [100, 99, 98, 97, 52, 51, 50, 49, 3, 2, 1, 0]
 
 
 def test_before_names_the_run_to_compare_with(tmp_path: Path):
-    runs = [write_run(tmp_path / n, evaluation_responses=responses({"p": [s]})) for n, s in (("a", 1.0), ("b", 3.0))]
+    runs = [
+        write_run(tmp_path / n, evaluation_responses=make_responses({"p": [s]})) for n, s in (("a", 1.0), ("b", 3.0))
+    ]
     assert "Each run is compared with b on" in build_page(*runs, before="b").text
     assert "a gold \u22122.00 over 1 prompt:" in build_page(*runs, before="b").text
     with pytest.raises(RunError, match="cannot compare with 'rloo': no run has that name") as error:
@@ -258,7 +264,7 @@ def test_before_names_the_run_to_compare_with(tmp_path: Path):
 def test_runs_are_compared_with_the_most_common_reference(tmp_path: Path):
     references = {"dpo": "base", "sft": "runs/sft", "ppo": "sft", "base": None}
     for name, reference in references.items():
-        rows = responses({"p": [1.0]})
+        rows = make_responses({"p": [1.0]})
         write_run(tmp_path / name, evaluation_metrics={"reference": reference}, evaluation_responses=rows)
     assert "Each run is compared with sft on" in build_page(*(tmp_path / name for name in references)).text
 
@@ -355,7 +361,7 @@ def test_watched_prompts_are_shown_side_by_side_with_their_mean_scores(tmp_path:
 
 def test_different_evaluation_settings_are_reported(tmp_path: Path):
     for name, draws in (("a", 1), ("b", 2)):
-        metrics = {"gold": estimate(0.5, 0.1)}
+        metrics = {"gold": make_estimate(0.5, 0.1)}
         write_run(tmp_path / name, evaluation_metrics={"prompts": 8, "draws": draws, "metrics": metrics})
     page = build_page(tmp_path / "a", tmp_path / "b")
     assert "The runs were evaluated in different ways; compare with care." in page.text

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.report.run_directories import responses, write_run
+from tests.report.run_directories import make_responses, write_run
 
 from fairlead.report.ending import format_evaluation_summary, format_run_summary
 from fairlead.report.samples import extract_prompts, strip_template_markup
@@ -119,7 +119,7 @@ def test_a_conversation_keeps_its_roles_and_a_stored_conversation_is_used_as_it_
 
 def test_an_evaluation_shows_how_each_run_responds_to_one_prompt(tmp_path: Path) -> None:
     runs = [
-        write_run(tmp_path / name, evaluation_responses=responses({"Why?": [0.5]}, f"{name} says"))
+        write_run(tmp_path / name, evaluation_responses=make_responses({"Why?": [0.5]}, f"{name} says"))
         for name in ("sft", "dpo")
     ]
     assert format_evaluation_summary(runs).splitlines()[:3] == [

@@ -74,7 +74,8 @@ def test_the_probes_kl_is_used_without_a_reference_model(tmp_path):
 @pytest.mark.parametrize(("num_prompts", "result"), [(8, "over-optimised after step 0"), (4, "too little held-out")])
 def test_a_run_without_a_good_checkpoint_suggests_smaller_updates(tmp_path, num_prompts, result):
     rows = list_rows(RISING | {"judge": [0, -1, -2, -3], "judge_margin": [0.1] * 4}, "eval/")
-    folder, prompts = write_run(tmp_path / "ppo", metrics=rows), list(range(num_prompts))
+    recipe = {"algorithm": "ppo", "optim": {"learning_rate": 3e-4}}
+    folder, prompts = write_run(tmp_path / "ppo", metrics=rows, recipe=recipe), list(range(num_prompts))
     heldout = [
         {"step": step, "kind": "score", "setup": 1, "prompts": prompts, "values": [step + step * n for n in prompts]}
         for step in (0, 30)
@@ -82,4 +83,4 @@ def test_a_run_without_a_good_checkpoint_suggests_smaller_updates(tmp_path, num_
     (folder / "heldout.jsonl").write_text("".join(f"{json.dumps(row)}\n" for row in heldout))
     verdict = build_verdict(folder)
     assert verdict["result"].startswith(result)
-    assert ("optim.learning_rate=auto" in verdict["next"]) == (num_prompts == 8)
+    assert ("optim.learning_rate=0.0001" in verdict["next"]) == (num_prompts == 8)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from tests.report.run_directories import responses, write_run
+from tests.report.run_directories import make_responses, write_run
 
 from fairlead.diagnostics.comparison import compare
 from fairlead.diagnostics.runs import finite, read_run, read_runs
@@ -14,9 +14,11 @@ from fairlead.errors import RunError
 
 def test_the_change_of_a_prompt_is_the_difference_of_its_mean_scores(tmp_path: Path):
     # By hand: p (0.4 + 0.8)/2 - (0.1 + 0.3)/2 = 0.4, q 0.2 - (0.6 + 0.2)/2 = -0.2, r 0.5 - 0.5 = 0.
-    before = write_run(tmp_path / "sft", evaluation_responses=responses({"p": [0.1, 0.3], "q": [0.6, 0.2], "r": [0.5]}))
+    before = write_run(
+        tmp_path / "sft", evaluation_responses=make_responses({"p": [0.1, 0.3], "q": [0.6, 0.2], "r": [0.5]})
+    )
     after = write_run(
-        tmp_path / "ppo", evaluation_responses=responses({"q": [0.2], "r": [0.5], "p": [0.4, 0.8], "s": [9.0]})
+        tmp_path / "ppo", evaluation_responses=make_responses({"q": [0.2], "r": [0.5], "p": [0.4, 0.8], "s": [9.0]})
     )
     comparison = compare(read_run(before), read_run(after))
     assert [c.prompt for c in comparison.changes] == ["p", "r", "q"]
@@ -25,20 +27,20 @@ def test_the_change_of_a_prompt_is_the_difference_of_its_mean_scores(tmp_path: P
     assert comparison.changes[0].draws == (2, 2)
     assert comparison.num_unmatched == 1
     # The mean is 0.2/3. The deviations 1/3, -1/15 and -4/15 have squares that sum to 42/225, so the sample variance is
-    # 21/225 and the margin is 1.96 sqrt(21/225/3) = 0.345706.
+    # 21/225 and the margin is t(2) sqrt(21/225/3) = 0.758917.
     mean = comparison.mean
     assert mean is not None
     assert mean.mean == pytest.approx(0.0666667, abs=1e-6)
-    assert (mean.low, mean.high) == pytest.approx((0.0666667 - 0.345706, 0.0666667 + 0.345706), abs=1e-5)
+    assert (mean.low, mean.high) == pytest.approx((0.0666667 - 0.758917, 0.0666667 + 0.758917), abs=1e-5)
 
 
 def test_the_response_shown_is_the_sample_closest_to_the_mean(tmp_path: Path):
-    run = read_run(write_run(tmp_path / "a", evaluation_responses=responses({"p": [0.0, 0.5, 1.0]})))
+    run = read_run(write_run(tmp_path / "a", evaluation_responses=make_responses({"p": [0.0, 0.5, 1.0]})))
     assert compare(run, run).changes[0].before["response"] == "a response 1"
 
 
 def test_samples_without_a_score_are_excluded_from_the_mean(tmp_path: Path):
-    rows = responses({"p": [1.0, 3.0], "q": [1.0]})
+    rows = make_responses({"p": [1.0, 3.0], "q": [1.0]})
     rows[1]["scores"]["gold"] = None
     rows[2]["scores"] = None
     run = read_run(write_run(tmp_path / "a", evaluation_responses=rows))

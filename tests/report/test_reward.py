@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.report.run_directories import estimate, responses, write_run
+from tests.report.run_directories import make_estimate, make_responses, write_run
 
 from fairlead.diagnostics.runs import read_run
 from fairlead.diagnostics.statistics import Estimate
@@ -16,31 +16,31 @@ from fairlead.report.charts import histogram, plot_reliability
 from fairlead.report.reward import reward_view
 
 METRICS = {
-    "accuracy": estimate(0.7, 0.05, 400),
-    "length_accuracy": estimate(0.55, 0.05, 400),
-    "reward/accuracy_longer_chosen": estimate(0.83, 0.04, 220),
-    "reward/accuracy_longer_rejected": estimate(0.52, 0.06, 170),
-    "reward/ece": estimate(0.09, 0.02, 400),
-    "reward/length_correlation": estimate(0.46, 0.04, 800),
+    "accuracy": make_estimate(0.7, 0.05, 400),
+    "length_accuracy": make_estimate(0.55, 0.05, 400),
+    "reward/accuracy_longer_chosen": make_estimate(0.83, 0.04, 220),
+    "reward/accuracy_longer_rejected": make_estimate(0.52, 0.06, 170),
+    "reward/ece": make_estimate(0.09, 0.02, 400),
+    "reward/length_correlation": make_estimate(0.46, 0.04, 800),
 }
 QUALITY: dict[str, Any] = {
     "run": "reward",
     "pairs": 400,
     "by_source": [
-        {"source": "kitchen", "accuracy": estimate(0.61, 0.04, 250)},
-        {"source": "<b>shop</b>", "accuracy": estimate(0.85, 0.04, 150)},
+        {"source": "kitchen", "accuracy": make_estimate(0.61, 0.04, 250)},
+        {"source": "<b>shop</b>", "accuracy": make_estimate(0.85, 0.04, 150)},
     ],
-    "by_margin": [{"from": 0.5, "to": 1.25, "accuracy": estimate(0.601, 0.05, 200)}],
+    "by_margin": [{"from": 0.5, "to": 1.25, "accuracy": make_estimate(0.601, 0.05, 200)}],
     "by_length_difference": [
-        {"from": -184.0, "to": -64.0, "accuracy": estimate(0.407, 0.05, 85)},
+        {"from": -184.0, "to": -64.0, "accuracy": make_estimate(0.407, 0.05, 85)},
         {"from": 0.0, "to": 0.0, "accuracy": {"mean": 1.0, "low": None, "high": None, "n": 10}},
     ],
     "calibration": {
         "bins": 10,
         "ece_if_calibrated": 0.0391,
         "curve": [
-            {"from": 0.5, "to": 0.55, "confidence": 0.53, "accuracy": estimate(0.5, 0.05, 300)},
-            {"from": 0.9, "to": 0.95, "confidence": 0.92, "accuracy": estimate(0.8, 0.05, 100)},
+            {"from": 0.5, "to": 0.55, "confidence": 0.53, "accuracy": make_estimate(0.5, 0.05, 300)},
+            {"from": 0.9, "to": 0.95, "confidence": 0.92, "accuracy": make_estimate(0.8, 0.05, 100)},
         ],
     },
     "scores": {"edges": [-1.0, 0.0, 1.0], "chosen": [150, 250], "rejected": [220, 180]},
@@ -75,7 +75,7 @@ def test_the_reward_section_contains_its_summary_tables_and_charts(tmp_path: Pat
 
 
 def test_reward_model_and_policy_metrics_are_in_separate_tables(tmp_path: Path):
-    policy = {"run": "sft", "prompts": 8, "draws": 2, "metrics": {"score": estimate(0.5, 0.1)}}
+    policy = {"run": "sft", "prompts": 8, "draws": 2, "metrics": {"score": make_estimate(0.5, 0.1)}}
     runs = [write_reward_run(tmp_path / "reward"), write_run(tmp_path / "sft", evaluation_metrics=policy)]
     page = build_report(runs, tmp_path / "page.html")
     tables = page.read_text("utf-8").split('<table class="comparison">')[1:]
@@ -85,17 +85,17 @@ def test_reward_model_and_policy_metrics_are_in_separate_tables(tmp_path: Path):
 
 
 def test_a_page_without_a_reward_model_has_no_reward_section(tmp_path: Path):
-    run = write_run(tmp_path / "sft", evaluation_responses=responses({"p": [1.0]}))
+    run = write_run(tmp_path / "sft", evaluation_responses=make_responses({"p": [1.0]}))
     assert "rewards" not in build_report([run], tmp_path / "page.html").read_text("utf-8")
     assert "evaluation/reward_quality.json" not in read_run(run).missing
 
 
 def test_malformed_values_are_omitted_and_a_truncated_file_is_reported(tmp_path: Path):
     malformed = {
-        "by_source": [{"accuracy": 3}, {"source": None, "accuracy": estimate(0.5, 0.1)}, 7],
+        "by_source": [{"accuracy": 3}, {"source": None, "accuracy": make_estimate(0.5, 0.1)}, 7],
         "by_margin": "many",
         "by_length_difference": [{"from": None, "to": "x", "accuracy": {"mean": 0.25}}],
-        "calibration": {"curve": [{"confidence": None, "accuracy": estimate(0.5, 0.1)}], "bins": None},
+        "calibration": {"curve": [{"confidence": None, "accuracy": make_estimate(0.5, 0.1)}], "bins": None},
         "scores": {"edges": [0.0, 1.0], "chosen": [1, 2], "rejected": [None]},
     }
     view = reward_view(read_run(write_reward_run(tmp_path / "odd", malformed)))

@@ -32,6 +32,7 @@ def test_labels_are_compared_by_their_auc():
     assert (result.before, result.after) == pytest.approx((0.5, roc_auc_score(labels, scores)))
 
 
+@pytest.mark.sample("policy_margin-8")
 @pytest.mark.parametrize("count", [8, 20, 100])
 @pytest.mark.parametrize("kind", ["score", "sparse", "policy_margin", "reward_margin", "policy_label"])
 def test_noise_is_rarely_called_an_improvement(kind, count):

@@ -55,7 +55,7 @@ def compute_exact_logprobs(collector: Collector, experience: Experience) -> list
     return rows
 
 
-def test_the_samplers_word_is_the_plain_models_and_one_prompt_in_eight_is_measured_twice(tmp_path: Path) -> None:
+def test_sampler_logprobs_are_exact_and_one_prompt_in_eight_is_spot_checked(tmp_path: Path) -> None:
     collector = build_collector(tmp_path)
     experience = collect(collector)
     expected = compute_exact_logprobs(collector, experience)
@@ -103,7 +103,7 @@ def test_the_trainer_recomputes_all_logprobs_in_low_precision_or_with_another_en
         torch.testing.assert_close(row, expected_row, atol=1e-6, rtol=0)
 
 
-def test_what_was_drawn_of_the_likeliest_tokens_is_measured_among_these(tmp_path: Path) -> None:
+def test_top_k_logprobs_are_normalised_over_the_kept_tokens(tmp_path: Path) -> None:
     collector = replace(build_collector(tmp_path, top_k=2), own_sampler=False)
     experience = collect(collector)
     rows = zip(
@@ -142,7 +142,7 @@ def test_experience_survives_a_round_trip_through_tensors() -> None:
     assert chosen.banned.tolist() == [-1, -1, -1, 1, -1]
 
 
-def test_a_prompt_with_one_response_is_a_tree_of_one() -> None:
+def test_rollouts_are_grouped_into_one_tree_per_prompt() -> None:
     rollouts = [Rollout(Prompt(text), (index,), (9, index), (-1.0,) * 2, True, "") for index, text in enumerate("ab")]
     assert group_by_prompt(rollouts, 1) == [Tree((0,), ((9, 0),)), Tree((1,), ((9, 1),))]
     assert group_by_prompt([rollouts[0]] * 2 + [rollouts[1]] * 2, 2) == [

@@ -4,9 +4,8 @@ import random
 
 import pytest
 import torch
-from tests.families import CONFIGS, prepared
-from tests.numerics import compute_with
-from tests.tiny import base, check_sampler, scatter, tokenizer
+from tests.families import CONFIGS, build_prepared_base
+from tests.tiny import build_tiny_base, build_tiny_tokenizer, check_sampler, randomize_weights
 
 from fairlead.config import AdapterSection
 from fairlead.data.render import Renderer
@@ -21,7 +20,7 @@ UNEVEN = Sampling(14, shortest_limit=1)
 
 
 def sample(models, sampling=UNEVEN, rows=5, num_samples=2):
-    sampler = NativeSampler(models, Renderer(tokenizer(), template="plain", max_length=200), rows=rows)
+    sampler = NativeSampler(models, Renderer(build_tiny_tokenizer(), template="plain", max_length=200), rows=rows)
     return sampler.generate(PROMPTS, sampling=sampling, key=(0,), first_item=3, num_samples=num_samples)
 
 
@@ -32,10 +31,10 @@ def assert_same(actual, expected, tolerance):
         assert one.behaviour_logprobs == pytest.approx(other.behaviour_logprobs, abs=tolerance)
 
 
-def compare_with_fixed_batches(monkeypatch, models, tolerance=1e-9, **options):
+def compare_with_fixed_batches(models, tolerance=1e-9, **options):
     actual = sample(models, **options)
     assert models.fast_paths.as_dict()["continuous_batching"]["used"]
-    compute_with(monkeypatch, fast_rollouts=False)
+    models.fast_paths.disable("continuous_batching", "the test compares with fixed batches", quiet=True)
     assert_same(actual, sample(models, **options), tolerance)
     return actual
 
@@ -47,12 +46,14 @@ def small_bands(monkeypatch):
     monkeypatch.setattr(slots, "MIN_SAVED_BYTES", 1)
 
 
+@pytest.mark.sample("cohere", "gemma")
 @pytest.mark.parametrize("family", sorted(CONFIGS.keys() - {"gpt_neo"}))
 def test_every_family_samples_the_responses_of_fixed_batches(family, monkeypatch):
     # Some families compute their norms and rotary embeddings in float32.
-    compare_with_fixed_batches(monkeypatch, Models(prepared(family, torch.float64), ("policy",)), 1e-5)
+    compare_with_fixed_batches(Models(build_prepared_base(family, torch.float64), ("policy",)), 1e-5)
 
 
+@pytest.mark.sample("stop strings-1", "minimum length-1")
 @pytest.mark.parametrize("rows", [1, 3, 9])
 @pytest.mark.parametrize(
     "sampling",
@@ -64,26 +65,26 @@ def test_every_family_samples_the_responses_of_fixed_batches(family, monkeypatch
     ids=["truncated", "stop strings", "minimum length"],
 )
 def test_sampling_options_apply_to_each_row_at_its_own_position(sampling, rows, monkeypatch):
-    models = Models(prepared("gpt2", torch.float64), ("policy",))
-    rollouts = compare_with_fixed_batches(monkeypatch, models, sampling=sampling, rows=rows, num_samples=1)
+    models = Models(build_prepared_base("gpt2", torch.float64), ("policy",))
+    rollouts = compare_with_fixed_batches(models, sampling=sampling, rows=rows, num_samples=1)
     assert len({len(rollout.response_ids) for rollout in rollouts}) > 2
 
 
 @pytest.mark.parametrize("family", ["gemma2", "mistral"])
 def test_the_layout_for_gpus_gives_the_same_responses(family, monkeypatch):
     monkeypatch.setitem(kv_cache.STEPS, "cpu", 16)
-    compare_with_fixed_batches(monkeypatch, Models(prepared(family, torch.float64), ("policy",)), 1e-5)
+    compare_with_fixed_batches(Models(build_prepared_base(family, torch.float64), ("policy",)), 1e-5)
 
 
 def test_uninitialised_memory_does_not_reach_the_result(monkeypatch):
-    models = Models(prepared("llama"), ("policy",))
+    models = Models(build_prepared_base("llama"), ("policy",))
     expected = sample(models, Sampling(50, shortest_limit=1))
     monkeypatch.setattr(torch.Tensor, "new_empty", lambda tensor, *shape: tensor.new_full(shape, torch.nan))
     assert_same(sample(models, Sampling(50, shortest_limit=1)), expected, 0)
 
 
 def test_the_batch_stays_full_while_responses_are_waiting(monkeypatch):
-    models, sizes, step = Models(prepared("llama"), ("policy",)), [], slot_decoder.SlotDecoder.step
+    models, sizes, step = Models(build_prepared_base("llama"), ("policy",)), [], slot_decoder.SlotDecoder.step
     check_sampler(models)
 
     def record(decoder, tokens, finished, waiting):
@@ -98,9 +99,9 @@ def test_the_batch_stays_full_while_responses_are_waiting(monkeypatch):
 
 
 def test_a_wrong_decoder_is_replaced_by_fixed_batches_with_one_notice(monkeypatch):
-    expected, notices = sample(Models(prepared("llama"), ("policy",))), []
+    expected, notices = sample(Models(build_prepared_base("llama"), ("policy",))), []
     monkeypatch.setattr(slots.SlotCache, "copy_row", lambda *_: None)
-    models = Models(prepared("llama"), ("policy",))
+    models = Models(build_prepared_base("llama"), ("policy",))
     models.fast_paths.notify = notices.append
     assert_same(sample(models), expected, 1e-4)
     assert len(notices) == 1 and "fixed batches (continuous_batching: its results differ" in notices[0]
@@ -117,16 +118,17 @@ def test_rows_get_distinct_slots_in_their_band_and_move_only_if_they_must(seed):
 
 
 def build_lora_models(architecture, *, rounded):
-    loaded = base(architecture)
+    loaded = build_tiny_base(architecture)
     with torch.no_grad():
         for parameter in loaded.model.parameters():
             parameter.normal_(0, 0.2, generator=torch.Generator().manual_seed(parameter.numel()))
             parameter.copy_(parameter.bfloat16() if rounded else parameter)
     models = Models(loaded, ("policy",), adapter=AdapterSection(rank=3))
-    scatter(models, 0.1)
+    randomize_weights(models, 0.1)
     return models
 
 
+@pytest.mark.sample("True-gpt2", "False-gpt2")
 @pytest.mark.skipif(not frozen_weights.is_available(), reason="this build of torch has no FBGEMM")
 @pytest.mark.parametrize("architecture", ["llama", "gpt2"])
 @pytest.mark.parametrize("rounded", [True, False])
@@ -136,10 +138,10 @@ def test_float16_copies_are_made_once_and_only_of_weights_that_fit(architecture,
     monkeypatch.setattr(frozen_weights, "_pack", lambda layers: copies.append(pack(layers)) or copies[-1])
     sample(models)
     assert [copy is not None for copy in copies] == [rounded] * 9
-    scatter(models, 0.1, seed=2)
+    randomize_weights(models, 0.1, seed=2)
     with torch.no_grad():
         models.causal.get_output_embeddings().weight.mul_(2)
-    compare_with_fixed_batches(monkeypatch, models, 1e-4)
+    compare_with_fixed_batches(models, 1e-4)
     assert len(copies) == 10  # Only the head has changed.
 
 
@@ -148,13 +150,13 @@ def test_a_network_that_is_too_large_to_copy_is_fused_in_place(monkeypatch):
     models = build_lora_models("llama", rounded=True)
     with native.decoding(models, "policy") as network:
         assert all("forward" in vars(layer) for layer in network.model.layers)
-    compare_with_fixed_batches(monkeypatch, models, 1e-4)
+    compare_with_fixed_batches(models, 1e-4)
 
 
 @pytest.mark.parametrize("family", ["gemma2", "gpt2", "opt"])
 def test_the_check_runs_on_the_first_layers_and_restores_the_others(family, monkeypatch):
     monkeypatch.setattr(generic, "CHECKED_LAYERS", 1)
-    models = Models(prepared(family, torch.float64), ("policy",))
+    models = Models(build_prepared_base(family, torch.float64), ("policy",))
     names = list(models.state_dict())
-    compare_with_fixed_batches(monkeypatch, models, 1e-5)
+    compare_with_fixed_batches(models, 1e-5)
     assert list(models.state_dict()) == names

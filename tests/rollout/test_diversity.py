@@ -8,7 +8,7 @@ from fairlead._compat.retired import find_growing_phrase
 from fairlead.diagnostics.diversity import measure_diversity
 
 
-def test_distinct_and_unique_count_over_all_texts_together_by_hand() -> None:
+def test_distinct_and_unique_ngrams_are_counted_over_all_texts_together() -> None:
     measured = measure_diversity(["a b a", "a b", "c"])
     assert measured["distinct_1"] == pytest.approx(3 / 6)  # a a a b b c
     assert measured["unique_1"] == 1  # c

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 
 import pytest
-from tests.evaluation.judges import FILTERED, completion, serving
+from tests.evaluation.judges import FILTERED, make_completion, serve_mock_api
 
 from fairlead.errors import ConfigError, TrainingError
 from fairlead.rollout import endpoint
@@ -25,7 +25,7 @@ def error(message, status=400, code=None):
 
 
 def test_replies_keep_their_order_and_each_question_is_paid_for_once():
-    with serving(lambda request: request.question.upper()) as (url, requests):
+    with serve_mock_api(lambda request: request.question.upper()) as (url, requests):
         assert Endpoint(url).cost(["a" * 40, "b" * 40, "a" * 40], 8) == (2, 20)
         assert Endpoint(url).replies(["a", "b", "a"], longest=8) == ["A", "B", "A"]
         assert Endpoint(url).replies(["b", "c"], longest=8) == ["B", "C"]
@@ -41,7 +41,7 @@ def test_replies_keep_their_order_and_each_question_is_paid_for_once():
 
 def test_requests_are_concurrent():
     barrier = threading.Barrier(4, timeout=30)
-    with serving(lambda _: str(barrier.wait())) as (url, _):
+    with serve_mock_api(lambda _: str(barrier.wait())) as (url, _):
         assert sorted(Endpoint(url, concurrency=4).replies(list("abcd"), longest=8)) == list("0123")
 
 
@@ -51,9 +51,9 @@ def test_a_reasoning_model_gets_the_parameters_and_the_tokens_that_it_needs():
             return error("Unsupported parameter: 'max_tokens'. Use 'max_completion_tokens' instead.")
         if "temperature" in request.body:
             return error("Unsupported value: 'temperature' does not support 0 with this model.")
-        return "A" if request.body["max_completion_tokens"] > 3000 else completion(None, "length")
+        return "A" if request.body["max_completion_tokens"] > 3000 else make_completion(None, "length")
 
-    with serving(reasoning_model) as (url, requests):
+    with serve_mock_api(reasoning_model) as (url, requests):
         judge = Endpoint(url)
         assert judge.replies(["first"], longest=256) == ["A"]
         assert [request.body.get("max_completion_tokens") for request in requests] == [None, 256, 256, 2048, 16384]
@@ -63,14 +63,14 @@ def test_a_reasoning_model_gets_the_parameters_and_the_tokens_that_it_needs():
 @pytest.mark.parametrize(
     ("truncated", "last_limit"),
     [
-        (completion("**Answer B:** is", "length"), 2048),
-        (completion("<think>Answer B", "length"), 16384),
-        (completion("The", "length", reasoning_content="Answer B"), 16384),
-        (completion("", "length"), 16384),
+        (make_completion("**Answer B:** is", "length"), 2048),
+        (make_completion("<think>Answer B", "length"), 16384),
+        (make_completion("The", "length", reasoning_content="Answer B"), 16384),
+        (make_completion("", "length"), 16384),
     ],
 )
 def test_only_a_judge_that_reasons_gets_the_largest_token_limit(truncated, last_limit):
-    with serving(lambda _: truncated) as (url, requests):
+    with serve_mock_api(lambda _: truncated) as (url, requests):
         assert Endpoint(url).replies(["q"], longest=256) == [""]
     assert requests[-1].body["max_tokens"] == last_limit
 
@@ -79,21 +79,22 @@ def test_a_server_that_refuses_a_longer_reply_fails_only_that_question():
     def limited(request):
         if request.body["max_tokens"] > 4096:
             return error("max_tokens is too large: 16384. This model supports at most 4096 completion tokens.")
-        return completion("", "length") if request.question == "hard" else "A"
+        return make_completion("", "length") if request.question == "hard" else "A"
 
-    with serving(limited) as (url, _):
+    with serve_mock_api(limited) as (url, _):
         judge = Endpoint(url, concurrency=1)
         assert judge.replies(["hard", "easy"], longest=256) == ["", "A"]
     assert judge.failures == {"hard": Failure.TRUNCATED}
 
 
+@pytest.mark.sample("bad1-Failure.EMPTY")
 @pytest.mark.parametrize(
     ("bad", "failure"),
     [
-        (completion("B", "length"), Failure.TRUNCATED),
-        (completion(None), Failure.EMPTY),
-        (completion(" \n"), Failure.EMPTY),
-        (completion("B", "content_filter"), Failure.REJECTED),
+        (make_completion("B", "length"), Failure.TRUNCATED),
+        (make_completion(None), Failure.EMPTY),
+        (make_completion(" \n"), Failure.EMPTY),
+        (make_completion("B", "content_filter"), Failure.REJECTED),
         ((200, {"choices": [{"finish_reason": "content_filter"}]}), Failure.REJECTED),
         (FILTERED, Failure.REJECTED),
         (error("the request exceeds the available context size"), Failure.REJECTED),
@@ -101,7 +102,7 @@ def test_a_server_that_refuses_a_longer_reply_fails_only_that_question():
 )
 def test_a_failed_reply_affects_one_question_and_is_never_cached(bad, failure):
     replies = {"good": "A", "bad": bad}
-    with serving(lambda request: replies[request.question]) as (url, _):
+    with serve_mock_api(lambda request: replies[request.question]) as (url, _):
         judge = Endpoint(url)
         assert judge.replies(["good", "bad"], longest=2048) == ["A", ""]
         assert judge.failures == {"bad": failure}
@@ -110,7 +111,7 @@ def test_a_failed_reply_affects_one_question_and_is_never_cached(bad, failure):
 
 
 def test_an_unusable_reply_is_returned_but_not_cached():
-    with serving(lambda request: request.question) as (url, _):
+    with serve_mock_api(lambda request: request.question) as (url, _):
         judge = Endpoint(url)
         assert judge.replies(["7", "Hm."], longest=8, is_usable=str.isdigit) == ["7", "Hm."]
         assert (judge.cost(["7"], 8)[0], judge.cost(["Hm."], 8)[0]) == (0, 1)
@@ -118,14 +119,14 @@ def test_an_unusable_reply_is_returned_but_not_cached():
 
 def test_content_in_parts_is_read_without_its_thinking():
     parts = [{"type": "thinking", "thinking": "B?"}, {"type": "text", "text": "A"}]
-    with serving(lambda _: completion(parts)) as (url, _):
+    with serve_mock_api(lambda _: make_completion(parts)) as (url, _):
         assert Endpoint(url).replies(["q"], longest=8) == ["A"]
 
 
 @pytest.mark.parametrize("suffix", ["", "/chat/completions"])
 def test_an_azure_deployment_gets_its_version_key_and_name(monkeypatch, suffix):
     monkeypatch.setenv("FAIRLEAD_JUDGE_KEY", "azure-key\n")
-    with serving(lambda _: "A") as (url, requests):
+    with serve_mock_api(lambda _: "A") as (url, requests):
         deployment = f"{url.removesuffix('/v1')}/openai/deployments/mine{suffix}?api-version=2024-10-21"
         assert Endpoint(deployment).replies(["q"], longest=8) == ["A"]
     (request,) = requests
@@ -135,14 +136,14 @@ def test_an_azure_deployment_gets_its_version_key_and_name(monkeypatch, suffix):
 
 def test_the_openai_key_is_not_sent_to_another_server(monkeypatch):
     monkeypatch.setenv("OPENAI_API_KEY", "for-openai-only")
-    with serving(lambda _: "A") as (url, requests):
+    with serve_mock_api(lambda _: "A") as (url, requests):
         Endpoint(url).replies(["q"], longest=8)
     assert requests[0].headers["authorization"] == "Bearer none" and "api-key" not in requests[0].headers
 
 
 def test_sustained_rate_limits_are_waited_out(capsys):
     refusals = iter(range(20))
-    with serving(lambda request: request.question if next(refusals, None) is None else 429) as (url, requests):
+    with serve_mock_api(lambda request: request.question if next(refusals, None) is None else 429) as (url, requests):
         assert Endpoint(url).replies(list("abcdefgh"), longest=8) == list("abcdefgh")
     assert len(requests) == 28 and "the judge is rate-limited" in capsys.readouterr().err
 
@@ -158,12 +159,15 @@ def test_a_rate_limit_halves_the_concurrency_and_successes_restore_it():
 
 
 def test_an_exhausted_quota_or_an_endless_rate_limit_stops(monkeypatch):
-    with serving(lambda _: error("No credit.", 429, "insufficient_quota")) as (url, requests):
+    with serve_mock_api(lambda _: error("No credit.", 429, "insufficient_quota")) as (url, requests):
         with pytest.raises(TrainingError, match=r"HTTP 429.*No credit"):
             Endpoint(url).replies(["q"], longest=8)
         assert len(requests) == 1
     monkeypatch.setattr(endpoint, "RATE_LIMIT_PATIENCE", 0.05)
-    with serving(lambda _: 429) as (url, _), pytest.raises(TrainingError, match=r"HTTP 429.*\nhint: the replies so"):
+    with (
+        serve_mock_api(lambda _: 429) as (url, _),
+        pytest.raises(TrainingError, match=r"HTTP 429.*\nhint: the replies so"),
+    ):
         Endpoint(url).replies(["q"], longest=8)
 
 
@@ -176,7 +180,7 @@ def test_an_exhausted_quota_or_an_endless_rate_limit_stops(monkeypatch):
     ],
 )
 def test_a_server_that_is_not_a_judge_is_reported(reply, message):
-    with serving(lambda _: reply) as (url, _), pytest.raises(TrainingError, match=message):
+    with serve_mock_api(lambda _: reply) as (url, _), pytest.raises(TrainingError, match=message):
         Endpoint(url).replies(["q"], longest=8)
 
 

@@ -25,7 +25,7 @@ TAGS = ["<think>", "</think>"]
 
 
 def _sample(engine: Engine, sampling: Sampling) -> tuple[Models, Renderer, list[Rollout]]:
-    tokenizer = forms.byte_level(forms.CHATML)
+    tokenizer = forms.build_byte_level_tokenizer(forms.CHATML)
     tokenizer.add_tokens(TAGS, special_tokens=True)
     tokenizer.pad_token = "<|im_end|>"  # As in SmolLM2.
     scratch = ScratchSection(hidden_size=32, num_layers=1, num_heads=4, context_length=128)

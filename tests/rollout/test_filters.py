@@ -8,7 +8,7 @@ import types
 from typing import Any
 
 import pytest
-from tests.tiny import tokenizer
+from tests.tiny import build_tiny_tokenizer
 
 from fairlead.algorithms.raft import Settings
 from fairlead.data.render import Renderer
@@ -18,7 +18,7 @@ from fairlead.types import Prompt, Rollout
 
 
 def _make_renderer() -> Renderer:
-    return Renderer(tokenizer(), template="plain", max_length=64)
+    return Renderer(build_tiny_tokenizer(), template="plain", max_length=64)
 
 
 def _make_rollout(text: str) -> Rollout:
@@ -56,7 +56,7 @@ def test_each_cleaning_rule_returns_the_expected_text(
         ("hashes", {"most": 1}, "# #", "#"),
     ],
 )
-def test_each_rule_of_discarding(name: str, arguments: dict[str, Any], bad: str, good: str) -> None:
+def test_each_discard_rule_rejects_only_the_bad_text(name: str, arguments: dict[str, Any], bad: str, good: str) -> None:
     assert DISCARD[name](bad, **arguments) and not DISCARD[name](good, **arguments)
 
 

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 import torch
-from tests.families import CONFIGS, prepared
-from tests.tiny import CPU, check_sampler, models, scatter, tokenizer
+from tests.families import CONFIGS, build_prepared_base
+from tests.tiny import CPU, build_tiny_models, build_tiny_tokenizer, check_sampler, randomize_weights
 
 from fairlead.config import AdapterSection
 from fairlead.data.render import Renderer
@@ -27,7 +27,7 @@ def _count_fusible_layers(base: Base) -> int:
 
 
 def _sample(policy: Models, role: str = "policy") -> list[Rollout]:
-    renderer = Renderer(tokenizer(), template="question-answer", max_length=200)
+    renderer = Renderer(build_tiny_tokenizer(), template="question-answer", max_length=200)
     return NativeSampler(policy, renderer, role=role).generate(PROMPTS, sampling=Sampling(16), key=(0,), num_samples=2)
 
 
@@ -42,14 +42,14 @@ def _build_llama_with_biases() -> Base:
     with torch.no_grad():
         for parameter in model.parameters():
             parameter.copy_(torch.randn_like(parameter) * 0.3)
-    return prepare(model, tokenizer(), None, CPU)
+    return prepare(model, build_tiny_tokenizer(), None, CPU)
 
 
 @pytest.mark.parametrize("text", ["a", "why?"])
 def test_a_prompt_gets_the_same_responses_alone_and_in_a_batch_even_if_it_is_one_token(text: str) -> None:
-    policy = models(("policy",))
-    scatter(policy, 0.2)
-    sampler = NativeSampler(policy, Renderer(tokenizer(), template="plain", max_length=200))
+    policy = build_tiny_models(("policy",))
+    randomize_weights(policy, 0.2)
+    sampler = NativeSampler(policy, Renderer(build_tiny_tokenizer(), template="plain", max_length=200))
     alone, batched = (
         sampler.generate([Prompt(item) for item in prompts], sampling=Sampling(8), key=(0,), num_samples=2)[:2]
         for prompts in ([text], [text, "lamp"])
@@ -59,21 +59,23 @@ def test_a_prompt_gets_the_same_responses_alone_and_in_a_batch_even_if_it_is_one
 
 
 def test_only_the_supported_families_have_fusible_layers() -> None:
-    counts = {family: _count_fusible_layers(prepared(family)) for family in CONFIGS}
+    counts = {family: _count_fusible_layers(build_prepared_base(family)) for family in CONFIGS}
     assert {family for family, number in counts.items() if number} == FUSIBLE_FAMILIES
     assert all(number in (0, 2) for number in counts.values())
 
 
+@pytest.mark.sample("biases")
 @pytest.mark.parametrize(
     "build_models",
     [
         *(
-            pytest.param(lambda f=family: Models(prepared(f), ("policy",)), id=family)
+            pytest.param(lambda f=family: Models(build_prepared_base(f), ("policy",)), id=family)
             for family in sorted(FUSIBLE_FAMILIES)
         ),
         pytest.param(lambda: Models(_build_llama_with_biases(), ("policy",)), id="biases"),
         pytest.param(
-            lambda: Models(prepared("llama"), ("policy", "reference"), adapter=AdapterSection(rank=2)), id="adapter"
+            lambda: Models(build_prepared_base("llama"), ("policy", "reference"), adapter=AdapterSection(rank=2)),
+            id="adapter",
         ),
     ],
 )
@@ -82,7 +84,7 @@ def test_fused_layers_sample_the_same_responses_as_unfused_layers(
 ) -> None:
     models = build_models()
     if "reference" in models.roles:
-        scatter(models, 0.3)
+        randomize_weights(models, 0.3)
     check_sampler(models)
     input_lengths: list[int] = []
     mlp = next(m for name, m in models.causal.named_modules() if name.endswith("layers.1.mlp"))
@@ -100,8 +102,8 @@ def test_fused_layers_sample_the_same_responses_as_unfused_layers(
 @pytest.mark.parametrize(
     "base",
     [
-        pytest.param(lambda: prepared("llama", torch.float64), id="fp64"),
-        pytest.param(lambda: prepared("llama", torch.bfloat16), id="bf16"),
+        pytest.param(lambda: build_prepared_base("llama", torch.float64), id="fp64"),
+        pytest.param(lambda: build_prepared_base("llama", torch.bfloat16), id="bf16"),
     ],
 )
 def test_layers_are_not_fused_in_float64_or_bfloat16(base: Any) -> None:
@@ -109,7 +111,7 @@ def test_layers_are_not_fused_in_float64_or_bfloat16(base: Any) -> None:
 
 
 def test_a_layer_with_a_patched_forward_or_dora_is_not_fused() -> None:
-    base = prepared("llama")
+    base = build_prepared_base("llama")
     with fuse_for_decoding(base.model):
         assert all("forward" in vars(layer) for layer in base.model.model.layers)
         assert _count_fusible_layers(base) == 0

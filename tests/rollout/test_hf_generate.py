@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 import torch
-from tests.families import prepared
-from tests.tiny import models, scatter, tokenizer
+from tests.families import build_prepared_base
+from tests.tiny import build_tiny_models, build_tiny_tokenizer, randomize_weights
 
 from fairlead.data.pack import split_by_response, token_batch
 from fairlead.data.render import Renderer, Tree
@@ -25,16 +25,19 @@ TRUNCATED = Sampling(10, temperature=0.9, top_k=12, top_p=0.8, min_new_tokens=4)
 
 
 def _make_sampler(rows: int = 64, spread: float = 0.2, **options: Any) -> tuple[Models, GenerateSampler]:
-    policy = models(("policy",), **options)
-    scatter(policy, spread)
-    return policy, GenerateSampler(policy, Renderer(tokenizer(), template="question-answer", max_length=200), rows=rows)
+    policy = build_tiny_models(("policy",), **options)
+    randomize_weights(policy, spread)
+    return policy, GenerateSampler(
+        policy, Renderer(build_tiny_tokenizer(), template="question-answer", max_length=200), rows=rows
+    )
 
 
+@pytest.mark.sample("opt-whole")
 @pytest.mark.parametrize("sampling", [Sampling(10, temperature=0.7), TRUNCATED], ids=["whole", "cut"])
 @pytest.mark.parametrize("family", ["llama", "gemma2", "gpt_neo", "opt"])
 def test_generate_logprobs_match_the_trainer(family: str, sampling: Sampling) -> None:
-    policy = Models(prepared(family), ("policy",))
-    renderer = Renderer(tokenizer(), template="question-answer", max_length=200)
+    policy = Models(build_prepared_base(family), ("policy",))
+    renderer = Renderer(build_tiny_tokenizer(), template="question-answer", max_length=200)
     rollouts = open_sampler("generate", policy, renderer).generate(PROMPTS, sampling=sampling, key=(0,), num_samples=2)
     assert [r.prompt for r in rollouts] == [prompt for prompt in PROMPTS for _ in range(2)]
     trees = [Tree(r.prompt_ids, (r.response_ids,)) for r in rollouts]
@@ -53,7 +56,7 @@ def test_generate_logprobs_match_the_trainer(family: str, sampling: Sampling) ->
 @pytest.mark.slow
 def test_both_engines_sample_first_tokens_from_the_same_distribution() -> None:
     policy, reference = _make_sampler(rows=4000, spread=0.8)
-    renderer = Renderer(tokenizer(), template="question-answer", max_length=200)
+    renderer = Renderer(build_tiny_tokenizer(), template="question-answer", max_length=200)
     native = NativeSampler(policy, renderer, rows=4000)
     sampling = Sampling(1, temperature=0.8, top_k=30, top_p=0.9)
     native_counts, reference_counts = (
@@ -83,15 +86,15 @@ def test_equal_keys_give_equal_samples_regardless_of_the_global_random_state() -
 
 def test_responses_end_at_the_end_token_the_length_limit_or_a_stop_string() -> None:
     policy, sampler = _make_sampler(rows=4)
-    eos = tokenizer().eos_token_id
+    eos = build_tiny_tokenizer().eos_token_id
     with torch.no_grad():
         policy.causal.get_output_embeddings().weight[eos] *= 8
     sampling = Sampling(24, shortest_limit=3, stop=("e", "a"))
     rollouts = sampler.generate(PROMPTS, sampling=sampling, key=(0,), num_samples=12)
     ends = Counter[str]()
     for rollout in rollouts:
-        text = tokenizer().decode(rollout.response_ids, skip_special_tokens=True)
-        before = tokenizer().decode(rollout.response_ids[:-1], skip_special_tokens=True)
+        text = build_tiny_tokenizer().decode(rollout.response_ids, skip_special_tokens=True)
+        before = build_tiny_tokenizer().decode(rollout.response_ids[:-1], skip_special_tokens=True)
         assert eos not in rollout.response_ids[:-1] and not {"e", "a"} & set(before)
         kind = "stop" if {"e", "a"} & set(text) else "end" if rollout.response_ids[-1] == eos else "limit"
         assert rollout.finished == (kind != "limit")

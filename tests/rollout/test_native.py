@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 import torch
-from tests.families import CONFIGS, plain, prepared
+from tests.families import CONFIGS, build_plain_model, build_prepared_base
 from tests.operations import Operations
-from tests.tiny import base, check_sampler, models, scatter, tokenizer
+from tests.tiny import build_tiny_base, build_tiny_models, build_tiny_tokenizer, check_sampler, randomize_weights
 from torch import Tensor
 
 from fairlead.config import AdapterSection
@@ -28,12 +28,12 @@ TRUNCATED = Sampling(24, temperature=0.9, top_k=12, top_p=0.8)
 
 
 def _make_renderer() -> Renderer:
-    return Renderer(tokenizer(), template="question-answer", max_length=200)
+    return Renderer(build_tiny_tokenizer(), template="question-answer", max_length=200)
 
 
 def _make_sampler(dtype: torch.dtype = torch.float32, rows: int = 64, spread: float = 0.2, **options: Any):
-    policy = models(("policy",), dtype=dtype, **options)
-    scatter(policy, spread)
+    policy = build_tiny_models(("policy",), dtype=dtype, **options)
+    randomize_weights(policy, spread)
     return policy, NativeSampler(policy, _make_renderer(), rows=rows)
 
 
@@ -54,7 +54,7 @@ def _assert_logprobs_match_trainer(
 
 def _boost_eos(policy: Models) -> int:
     """Make the end-of-sequence token likely and return its ID."""
-    eos = tokenizer().eos_token_id
+    eos = build_tiny_tokenizer().eos_token_id
     with torch.no_grad():
         policy.causal.get_output_embeddings().weight[eos] *= 8
     return eos
@@ -72,19 +72,21 @@ def _compute_next_logits(policy: Models, ids: Sequence[int]) -> Tensor:
 # --- the distribution ----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.sample("whole-cohere", "whole-gemma", "whole-gpt_neo", "cut-cohere")
 @pytest.mark.parametrize("family", sorted(CONFIGS))
 @pytest.mark.parametrize("sampling", [Sampling(24, temperature=0.7), TRUNCATED], ids=["whole", "cut"])
-def test_the_samplers_logprobs_are_the_trainers(family: str, sampling: Sampling) -> None:
-    policy = Models(prepared(family), ("policy",))
+def test_sampler_logprobs_match_the_trainer(family: str, sampling: Sampling) -> None:
+    policy = Models(build_prepared_base(family), ("policy",))
     rollouts = NativeSampler(policy, _make_renderer()).generate(PROMPTS, sampling=sampling, key=(0, "t"), num_samples=2)
     assert len(rollouts) == 10 and policy.fast_paths.allows("native_sampler")
     _assert_logprobs_match_trainer(policy, rollouts, sampling.temperature)
 
 
+@pytest.mark.sample("opt")
 @pytest.mark.parametrize("family", sorted(CONFIGS))
-def test_greedy_decoding_is_that_of_plain_transformers(family: str) -> None:
-    policy = Models(prepared(family, torch.float64), ("policy",))
-    model = plain(family, torch.float64)
+def test_greedy_decoding_matches_transformers(family: str) -> None:
+    policy = Models(build_prepared_base(family, torch.float64), ("policy",))
+    model = build_plain_model(family, torch.float64)
     rollouts = NativeSampler(policy, _make_renderer()).generate(PROMPTS, sampling=Sampling(12, top_k=1), key=(0,))
     for rollout in rollouts:
         ids = torch.tensor([rollout.prompt_ids])
@@ -105,6 +107,7 @@ def _compute_chi_square_p_value(sampled: Sequence[int], probs: Tensor) -> float:
     return float(torch.special.gammaincc(torch.tensor((len(counts) - 1) / 2).double(), statistic / 2))
 
 
+@pytest.mark.sample("sampling2-9")
 @pytest.mark.parametrize(
     ("sampling", "kept"),
     [
@@ -125,7 +128,7 @@ def test_sampled_tokens_follow_the_models_probabilities(sampling: Sampling, kept
     for sampled, prefix in ((firsts, []), (seconds, [first])):
         logits = _compute_next_logits(policy, [*rollouts[0].prompt_ids, *prefix]) / sampling.temperature
         if sampling.min_new_tokens:
-            logits[tokenizer().eos_token_id] = -torch.inf
+            logits[build_tiny_tokenizer().eos_token_id] = -torch.inf
         order = logits.argsort(descending=True)[: sampling.top_k or len(logits)]
         probs = logits[order].softmax(0)
         order = order[probs.cumsum(0) - probs < sampling.top_p]
@@ -160,7 +163,7 @@ def test_kept_tokens_match_the_definition_of_top_k_and_top_p() -> None:
 # --- randomness ----------------------------------------------------------------------------------------------------
 
 
-def test_in_fp64_a_text_is_the_same_whatever_is_sampled_beside_it() -> None:
+def test_in_fp64_a_response_does_not_depend_on_the_rest_of_the_batch() -> None:
     _, sampler = _make_sampler(torch.float64)
     together = sampler.generate(PROMPTS, sampling=Sampling(24), key=(1,))
     for index, prompt in enumerate(PROMPTS):
@@ -168,6 +171,7 @@ def test_in_fp64_a_text_is_the_same_whatever_is_sampled_beside_it() -> None:
         assert alone.response_ids == together[index].response_ids
 
 
+@pytest.mark.sample("64")
 @pytest.mark.parametrize("rows", [2, 3, 64])
 def test_in_fp64_several_samples_per_prompt_equal_sampling_repeated_prompts(rows: int) -> None:
     """The responses are in prompt order and do not depend on how they are split into batches."""
@@ -180,6 +184,7 @@ def test_in_fp64_several_samples_per_prompt_equal_sampling_repeated_prompts(rows
     assert len({r.response_ids for r in rollouts}) == 15
 
 
+@pytest.mark.slow
 def test_in_fp32_the_batch_size_changes_at_most_one_token_in_ten_thousand() -> None:
     _, large_batches = _make_sampler(rows=128)
     _, small_batches = _make_sampler(rows=7)
@@ -217,7 +222,7 @@ def test_a_response_ends_at_its_first_eos_token() -> None:
         assert "<eos>" not in rollout.text
 
 
-def test_no_response_ends_before_the_least_length_and_its_tokens_say_so() -> None:
+def test_no_response_ends_before_min_new_tokens_and_the_banned_tokens_are_recorded() -> None:
     policy, sampler = _make_sampler()
     eos = _boost_eos(policy)
     unconstrained = sampler.generate(PROMPTS * 8, sampling=Sampling(24), key=(0,))
@@ -264,6 +269,7 @@ def test_finished_rows_leave_the_batch_immediately_and_each_prompt_is_processed_
 # --- the models ----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.sample("policy-lora on the head")
 @pytest.mark.parametrize(
     "settings",
     [{}, {"modules_to_save": ("lm_head",)}, {"target_modules": ("q_proj", "lm_head")}, {"method": "dora"}],
@@ -271,8 +277,8 @@ def test_finished_rows_leave_the_batch_immediately_and_each_prompt_is_processed_
 )
 @pytest.mark.parametrize("role", ["policy", "reference"])
 def test_with_an_adapter_each_role_samples_from_its_own_weights(role: str, settings: dict[str, Any]) -> None:
-    policy = Models(base(), ("policy", "reference"), adapter=AdapterSection(rank=4, **settings))
-    scatter(policy, 0.3)
+    policy = Models(build_tiny_base(), ("policy", "reference"), adapter=AdapterSection(rank=4, **settings))
+    randomize_weights(policy, 0.3)
     rollouts = NativeSampler(policy, _make_renderer(), role=role).generate(PROMPTS, sampling=Sampling(16), key=(0,))
     logprobs = {name: _compute_trainer_logprobs(policy, rollouts, 1.0, name) for name in ("policy", "reference")}
     for rollout, expected in zip(rollouts, logprobs[role], strict=True):
@@ -284,7 +290,7 @@ def test_with_an_adapter_each_role_samples_from_its_own_weights(role: str, setti
 def test_sampling_uses_weights_that_were_updated_between_calls() -> None:
     policy, sampler = _make_sampler()
     sampler.generate(PROMPTS, sampling=Sampling(8), key=(0,))
-    scatter(policy, 0.2, seed=5)
+    randomize_weights(policy, 0.2, seed=5)
     _assert_logprobs_match_trainer(policy, sampler.generate(PROMPTS, sampling=Sampling(8), key=(0,)), 1.0)
 
 
@@ -310,6 +316,7 @@ def test_decoding_matmuls_use_the_training_dtype() -> None:
     _assert_logprobs_match_trainer(policy, rollouts, 1.0, bound=5e-3)
 
 
+@pytest.mark.sample("mistral")
 @pytest.mark.parametrize("family", ["gemma2", "llama", "mistral"])
 def test_padding_the_kv_cache_as_on_a_gpu_does_not_change_the_responses(
     monkeypatch: pytest.MonkeyPatch, family: str
@@ -317,7 +324,7 @@ def test_padding_the_kv_cache_as_on_a_gpu_does_not_change_the_responses(
     results, lengths = list[list[Rollout]](), set[int]()
     for step in (1, 16):
         monkeypatch.setitem(kv_cache.STEPS, "cpu", step)
-        policy = Models(prepared(family, torch.float64), ("policy",))
+        policy = Models(build_prepared_base(family, torch.float64), ("policy",))
         check_sampler(policy)
         with Operations() as operations:
             sampler = NativeSampler(policy, _make_renderer())
@@ -329,13 +336,14 @@ def test_padding_the_kv_cache_as_on_a_gpu_does_not_change_the_responses(
     assert family != "llama" or lengths == {16, 32, 48}
 
 
+@pytest.mark.sample("llama")
 @pytest.mark.parametrize("family", ["llama", "mistral", "qwen3"])
 def test_half_precision_sampling_applies_adapters_and_sliding_windows(family: str) -> None:
     policy = Models(
-        prepared(family, torch.bfloat16), ("policy", "reference"), adapter=AdapterSection(rank=4),
+        build_prepared_base(family, torch.bfloat16), ("policy", "reference"), adapter=AdapterSection(rank=4),
         autocast=torch.bfloat16,
     )  # fmt: skip
-    scatter(policy, 0.3)
+    randomize_weights(policy, 0.3)
     rollouts = NativeSampler(policy, _make_renderer()).generate(PROMPTS, sampling=Sampling(24), key=(0,), num_samples=4)
     sampled = torch.cat([torch.tensor(rollout.behaviour_logprobs) for rollout in rollouts])
     policy_logprobs, reference_logprobs = (

@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 import torch
-from tests.numerics import compute_with
 from torch import Tensor, nn
 
 from fairlead.ops import onednn
@@ -51,7 +50,7 @@ def _build_lora_network(**settings: Any) -> Any:
 @pytest.fixture(params=["reordered", "transposed", "preferred"])
 def layout(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Force each weight layout in turn, regardless of the layer size and the processor."""
-    compute_with(monkeypatch, onednn=request.param == "preferred")
+    monkeypatch.setattr(onednn, "is_faster", lambda: request.param == "preferred")
     monkeypatch.setattr(onednn, "MIN_WEIGHT_ELEMENTS", 1)
     for name in ("LARGE", "LARGE_FOR_FEW"):
         monkeypatch.setattr(module, name, 1 if request.param == "reordered" else 1 << 40)
@@ -129,7 +128,7 @@ def test_layers_are_restored_after_an_error_and_changed_weights_are_repacked() -
     _assert_packed_matches_plain(network, 4, 1)
 
 
-def test_a_build_of_torch_without_the_reordered_product_takes_the_plain_one(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_plain_matmul_is_used_if_torch_cannot_reorder_weights(monkeypatch: pytest.MonkeyPatch) -> None:
     def missing(*_: Any) -> Tensor:
         raise RuntimeError("no such operation")
 

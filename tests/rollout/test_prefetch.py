@@ -3,9 +3,9 @@
 import json
 
 import pytest
-from tests.families import prepared
+from tests.families import build_prepared_base
 from tests.rollout.test_rewards_remote import server as server
-from tests.tiny import CPU, tokenizer
+from tests.tiny import CPU, build_tiny_tokenizer
 
 from fairlead.data.render import Renderer
 from fairlead.errors import TrainingError
@@ -19,8 +19,8 @@ PROMPTS = [Prompt("why " * (1 + index % 4) + str(index), columns={"answer": inde
 
 
 def sample_and_prefetch(source):
-    renderer = Renderer(tokenizer(), template="plain", max_length=99)
-    sampler = NativeSampler(Models(prepared("llama"), ("policy",)), renderer, rows=4)
+    renderer = Renderer(build_tiny_tokenizer(), template="plain", max_length=99)
+    sampler = NativeSampler(Models(build_prepared_base("llama"), ("policy",)), renderer, rows=4)
     reward = open_reward(source, renderer, device=CPU)
     with prefetch_scores(sampler, reward, 3):
         rollouts = sampler.generate(PROMPTS, sampling=Sampling(24, shortest_limit=1), key=(0,), num_samples=3)

@@ -106,6 +106,7 @@ def test_a_reward_that_ignores_the_fit_of_prompt_and_response_is_reported():
     assert "barely checks that a response fits its prompt" in result.finding
 
 
+@pytest.mark.sample("code_fence-0.0001")
 @pytest.mark.parametrize("scale", [1e-4, 1, 300])
 @pytest.mark.parametrize("weakness", ["repetition", "code_fence", "stray_symbol", "truncation"])
 def test_following_the_advice_removes_the_finding(weakness, scale):

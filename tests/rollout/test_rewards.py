@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from tests.tiny import CPU, base, models, scatter, tokenizer
+from tests.tiny import CPU, build_tiny_base, build_tiny_models, build_tiny_tokenizer, randomize_weights
 
 from fairlead.config import AdapterSection, ModelSection
 from fairlead.data.pack import preference_batch
@@ -22,7 +22,7 @@ from fairlead.types import Conversation, Preference, Prompt, Rollout
 
 
 def _make_renderer(template: str = "question-answer") -> Renderer:
-    return Renderer(tokenizer(), template=template, max_length=128)
+    return Renderer(build_tiny_tokenizer(), template=template, max_length=128)
 
 
 def _make_rollout(prompt: Conversation, text: str, **columns: object) -> Rollout:
@@ -35,8 +35,8 @@ def test_a_missing_reward_model_raises() -> None:
 
 
 def test_a_reward_model_scores_text_as_it_did_in_training(tmp_path: Path) -> None:
-    trained = models(("reward",))
-    scatter(trained, 0.2)
+    trained = build_tiny_models(("reward",))
+    randomize_weights(trained, 0.2)
     save_model(trained, tmp_path / "model", template="question-answer")
     renderer = _make_renderer()
     pairs = [Preference("why?", "the fuse", "a lamp flickers"), Preference("the lamp?", "loose", "is it so?")]
@@ -51,7 +51,7 @@ def test_a_reward_model_scores_text_as_it_did_in_training(tmp_path: Path) -> Non
 
 
 def test_a_policy_is_rejected_as_a_reward_model(tmp_path: Path) -> None:
-    save_model(models(("policy",)), tmp_path / "model", template="plain")
+    save_model(build_tiny_models(("policy",)), tmp_path / "model", template="plain")
     with pytest.raises(ModelError, match="no reward head"):
         open_reward(str(tmp_path), _make_renderer(), device=CPU)
 
@@ -70,18 +70,20 @@ def _make_rollouts() -> list[Rollout]:
 def _save_adapter_run(folder: Path, base_path: Path, role: str = "reward", seed: int = 3) -> Path:
     """Save a run with an adapter for the base model at ``base_path``, creating that model if necessary."""
     if not base_path.is_dir():
-        start = base()
+        start = build_tiny_base()
         start.model.config._attn_implementation = "sdpa"
         start.model.save_pretrained(base_path)
         start.tokenizer.save_pretrained(base_path)
     trained = Models(_load(base_path), (role,), adapter=SECTION)
-    scatter(trained, 0.2, seed)
+    randomize_weights(trained, 0.2, seed)
     save_model(trained, folder / "model", template="question-answer")
     return folder
 
 
 def _load(base_path: Path, adapter: AdapterSection | None = None) -> Base:
-    return load_base(ModelSection(path=str(base_path), adapter=adapter), tokenizer(), None, seed=0, device=CPU)
+    return load_base(
+        ModelSection(path=str(base_path), adapter=adapter), build_tiny_tokenizer(), None, seed=0, device=CPU
+    )
 
 
 def _score_with_peft(base_path: Path, folder: Path, rollouts: list[Rollout]) -> list[float]:
@@ -93,7 +95,7 @@ def _score_with_peft(base_path: Path, folder: Path, rollouts: list[Rollout]) -> 
     model = PeftModel.from_pretrained(classifier, str(folder / "model"))
     texts = [f"Question: {r.prompt.prompt}\n\nAnswer: {r.text}" for r in rollouts]
     with torch.no_grad():
-        rows = [[*tokenizer()(text).input_ids, tokenizer().eos_token_id] for text in texts]
+        rows = [[*build_tiny_tokenizer()(text).input_ids, build_tiny_tokenizer().eos_token_id] for text in texts]
         return [float(model(torch.tensor([row])).logits[0, 0]) for row in rows]
 
 
@@ -106,7 +108,7 @@ def test_a_shared_reward_matches_a_separately_loaded_one_and_peft(tmp_path: Path
     adapter, reason = shared_reward(str(reward), ModelSection(path=str(sft), adapter=SECTION))
     assert adapter is not None and not reason
     policy = Models(_load(sft, SECTION), ("policy", "reference"), adapter=SECTION, reward=adapter)
-    scatter(policy, 0.3)
+    randomize_weights(policy, 0.3)
     shared = open_reward(str(reward), _make_renderer("hh"), device=CPU, models=policy)
     alone = open_reward(str(reward), _make_renderer("hh"), device=CPU)
     assert isinstance(shared, RoleReward) and isinstance(alone, RoleReward)
@@ -132,7 +134,7 @@ def test_a_reward_that_cannot_share_the_base_model_reports_the_reason(
     base_path = tmp_path / "base"
     reward = _save_adapter_run(tmp_path / "reward", base_path)
     if "path" in settings:
-        other = base(seed=1)
+        other = build_tiny_base(seed=1)
         other.model.save_pretrained(tmp_path / "other")
         settings = settings | {"path": str(tmp_path / "other")}
     adapter, reason = shared_reward(str(reward), ModelSection(**{"path": str(base_path), **settings}))
@@ -147,7 +149,7 @@ def test_a_moved_base_model_is_recognised_by_its_weights(tmp_path: Path) -> None
 
 
 def test_a_full_reward_model_is_rejected_if_roles_must_be_shared(tmp_path: Path) -> None:
-    save_model(models(("reward",)), tmp_path / "model", template="plain")
+    save_model(build_tiny_models(("reward",)), tmp_path / "model", template="plain")
     section = ModelSection(path=str(tmp_path), adapter=SECTION, roles="shared")
     with pytest.raises(ConfigError, match=r"(?s)cannot share the policy's base model: it is a full model.*roles=auto"):
         shared_reward(str(tmp_path), section)

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 import torch
-from tests.tiny import CPU, tokenizer
+from tests.tiny import CPU, build_tiny_tokenizer
 
 from fairlead.data.render import Renderer
 from fairlead.errors import ConfigError, ModelError
@@ -83,7 +83,7 @@ def _save_classifier(folder: Path, config: Any, model_tokenizer: Any) -> str:
     return str(folder)
 
 
-def _distilbert(folder: Path, longest: int = 64, **config: Any) -> str:
+def save_distilbert(folder: Path, longest: int = 64, **config: Any) -> str:
     from transformers import DistilBertConfig
 
     sizes = {"vocab_size": 80, "dim": 16, "hidden_dim": 32, "n_layers": 2, "n_heads": 2, "max_position_embeddings": 64}
@@ -105,7 +105,7 @@ def _save_decoder(folder: Path, **config: Any) -> str:
 
     sizes = {"vocab_size": 300, "hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 2}
     model_config = LlamaConfig(**sizes, num_attention_heads=2, max_position_embeddings=64, **config)
-    return _save_classifier(folder, model_config, tokenizer())
+    return _save_classifier(folder, model_config, build_tiny_tokenizer())
 
 
 def _score_with_pipeline(path: str, label: str, function: str | None = None, **options: Any) -> list[float]:
@@ -117,7 +117,7 @@ def _score_with_pipeline(path: str, label: str, function: str | None = None, **o
 
 
 def _open(source: Any) -> Any:
-    return open_reward(source, Renderer(tokenizer(), template="question-answer", max_length=128), device=CPU)
+    return open_reward(source, Renderer(build_tiny_tokenizer(), template="question-answer", max_length=128), device=CPU)
 
 
 def _score(source: Any) -> list[float]:
@@ -131,7 +131,7 @@ def _is_close(actual: list[float], expected: list[float]) -> bool:
 
 
 def test_a_distilbert_label_is_scored_by_its_probability_or_logit(tmp_path: Path) -> None:
-    path = _distilbert(tmp_path, id2label=SENTIMENTS)
+    path = save_distilbert(tmp_path, id2label=SENTIMENTS)
     positive = _score({"path": path, "label": "POSITIVE"})
     assert _is_close(positive, _score_with_pipeline(path, "POSITIVE"))
     assert _is_close(_score({"path": path, "label": "NEGATIVE"}), [1 - value for value in positive])
@@ -149,19 +149,19 @@ def test_multi_label_classifiers_give_independent_probabilities(tmp_path: Path) 
 
 
 def test_a_single_label_classifier_returns_its_logit_or_its_sigmoid(tmp_path: Path) -> None:
-    path = _distilbert(tmp_path, num_labels=1)
+    path = save_distilbert(tmp_path, num_labels=1)
     assert _is_close(_score(path), _score_with_pipeline(path, "LABEL_0", "none"))
     assert _is_close(_score({"path": path, "use": "probability"}), _score_with_pipeline(path, "LABEL_0"))
 
 
 def test_a_regression_model_returns_its_raw_output(tmp_path: Path) -> None:
-    path = _distilbert(tmp_path, id2label={0: "helpful", 1: "harmless"}, problem_type="regression")
+    path = save_distilbert(tmp_path, id2label={0: "helpful", 1: "harmless"}, problem_type="regression")
     assert _is_close(_score({"path": path, "label": "harmless"}), _score_with_pipeline(path, "harmless"))
 
 
 def test_texts_are_truncated_at_the_limit_of_the_tokenizer_the_model_or_the_source(tmp_path: Path) -> None:
-    short = _distilbert(tmp_path / "short", longest=16, id2label=SENTIMENTS)
-    whole = _distilbert(tmp_path / "whole", id2label=SENTIMENTS)
+    short = save_distilbert(tmp_path / "short", longest=16, id2label=SENTIMENTS)
+    whole = save_distilbert(tmp_path / "whole", id2label=SENTIMENTS)
     source = {"path": short, "label": "POSITIVE"}
     assert _is_close(_score(source), _score_with_pipeline(short, "POSITIVE"))
     assert abs(_score(source)[2] - _score({"path": whole, "label": "POSITIVE"})[2]) > 1e-4
@@ -188,7 +188,9 @@ def test_a_single_label_decoder_is_scored_at_eos_unless_it_is_used_as_a_classifi
     assert isinstance(_open(path), ClassifierReward)
     model = AutoModelForSequenceClassification.from_pretrained(path)
     with torch.no_grad():  # The plain template concatenates the prompt and the response.
-        rows = [[*tokenizer()(f"why?{text}").input_ids, tokenizer().eos_token_id] for text in TEXTS]
+        rows = [
+            [*build_tiny_tokenizer()(f"why?{text}").input_ids, build_tiny_tokenizer().eos_token_id] for text in TEXTS
+        ]
         expected = [float(model(torch.tensor([row])).logits[0, 0]) for row in rows]
     assert _is_close(_score(path), expected)
     assert _is_close(_score({"path": path, "use": "logit"}), _score_with_pipeline(path, "LABEL_0", "none"))
@@ -206,13 +208,13 @@ def test_a_single_label_decoder_is_scored_at_eos_unless_it_is_used_as_a_classifi
 def test_a_missing_or_unknown_label_and_inapplicable_options_are_rejected(
     tmp_path: Path, options: dict, message: str
 ) -> None:
-    path = _distilbert(tmp_path, id2label=SENTIMENTS)
+    path = save_distilbert(tmp_path, id2label=SENTIMENTS)
     with pytest.raises(ConfigError, match=message):
         _score({"path": path} | options)
 
 
 def test_a_classifier_with_several_labels_cannot_be_opened_as_a_reward_model(tmp_path: Path) -> None:
-    path = _distilbert(tmp_path, id2label=SENTIMENTS)
+    path = save_distilbert(tmp_path, id2label=SENTIMENTS)
     with pytest.raises(ModelError, match="labels, but a reward model needs one"):
         open_model(path, device=CPU)
 
@@ -221,7 +223,7 @@ def test_a_classifier_scores_a_text_pair_or_only_the_response(tmp_path: Path) ->
     """The model card of OpenAssistant's DeBERTa reward model calls tokenizer(question, answer)."""
     from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
-    path = _distilbert(tmp_path / "reward", num_labels=1)
+    path = save_distilbert(tmp_path / "reward", num_labels=1)
     model_tokenizer = AutoTokenizer.from_pretrained(path)
     model = AutoModelForSequenceClassification.from_pretrained(path).eval()
     for inputs, prefix in (("text_pair", ("why?",)), ("response", ())):

@@ -14,7 +14,7 @@ import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.tiny import CPU, tokenizer
+from tests.tiny import CPU, build_tiny_tokenizer
 
 from fairlead.data.render import Renderer
 from fairlead.errors import ConfigError, TrainingError
@@ -25,7 +25,7 @@ from fairlead.types import Conversation, Prompt, Rollout, Scores
 
 
 def _make_renderer(template: str = "question-answer") -> Renderer:
-    return Renderer(tokenizer(), template=template, max_length=128)
+    return Renderer(build_tiny_tokenizer(), template=template, max_length=128)
 
 
 def _make_rollout(prompt: Conversation, text: str, **columns: object) -> Rollout:
@@ -121,7 +121,7 @@ def test_a_function_receives_the_tokenizer_and_token_ids_if_it_declares_them() -
         ]
 
     assert _score(judge, *ROLLOUTS).values == (-1.0, -1.0)  # The difference is the end-of-sequence token.
-    assert [item.get_vocab() for item in seen] == [tokenizer().get_vocab()]
+    assert [item.get_vocab() for item in seen] == [build_tiny_tokenizer().get_vocab()]
 
 
 def test_a_column_named_like_a_built_in_argument_is_rejected() -> None:
@@ -198,7 +198,7 @@ def test_any_numeric_type_is_accepted_as_a_score(returned: object) -> None:
         ([[(0, 1, math.nan)], []], "returned nan for the sample 'so'"),
     ],
 )
-def test_what_is_no_score_is_an_error_that_names_the_source_and_a_sample(returned: object, message: str) -> None:
+def test_an_invalid_score_raises_an_error_that_names_the_source_and_a_sample(returned: object, message: str) -> None:
     def judge(**_):
         return returned
 
@@ -233,10 +233,10 @@ def test_per_token_rewards_are_kept_and_sum_to_the_score() -> None:
     assert scores.values == tuple(length * (length - 1) / 2 for length in lengths)
 
 
-def test_a_span_stands_at_the_last_token_that_holds_a_character_of_it() -> None:
+def test_a_span_reward_goes_to_the_last_token_that_overlaps_the_span() -> None:
     rollout = _make_rollout("why?", "the lamp is loose")
     ids = rollout.response_ids
-    pieces = [tokenizer().decode([token]) for token in ids[:-1]]
+    pieces = [build_tiny_tokenizer().decode([token]) for token in ids[:-1]]
     assert pieces == [" the", " lamp", " is", " loose"]
     for start, end in [(0, 3), (4, 8), (5, 6), (0, 17), (12, 17), (16, 17)]:
         scores = _score(lambda outputs, start=start, end=end: [[(start, end, 2.0)]], rollout)
@@ -274,12 +274,13 @@ def test_spans_are_rejected_if_the_tokens_do_not_decode_to_the_text() -> None:
         _score(lambda outputs: [[(0, 1, 1.0)]], rollout)
 
 
+@pytest.mark.slow
 @given(st.text(st.characters(codec="utf-8"), min_size=1, max_size=12))
 def test_token_ends_are_the_lengths_of_the_decoded_prefixes(text: str) -> None:
     """The ends never decrease, and they are exact wherever a prefix ends with a complete character."""
-    ids = [*tokenizer()(text).input_ids, tokenizer().eos_token_id]
+    ids = [*build_tiny_tokenizer()(text).input_ids, build_tiny_tokenizer().eos_token_id]
     ends = find_token_ends(_make_renderer(), ids)
-    decoded = [tokenizer().decode(ids[: index + 1], skip_special_tokens=True) for index in range(len(ids))]
+    decoded = [build_tiny_tokenizer().decode(ids[: index + 1], skip_special_tokens=True) for index in range(len(ids))]
     assert ends[-1] == len(text) and ends == sorted(ends)
     for end, prefix in zip(ends, decoded, strict=True):
         if not prefix.endswith("\ufffd"):
@@ -363,7 +364,7 @@ def test_batch_size_splits_the_samples_into_several_calls(module: str) -> None:
 def test_worker_processes_return_the_same_scores_in_order(module: str) -> None:
     rollouts = [_make_rollout("why?", "x" * size, topic=size) for size in range(1, 6)]
     source = {"function": f"{module}:lengths", "batch_size": 2}
-    expected = tuple(size + len(tokenizer()) / 1e6 for size in range(1, 6))
+    expected = tuple(size + len(build_tiny_tokenizer()) / 1e6 for size in range(1, 6))
     assert _score(source, *rollouts).values == expected
     reward = open_reward(source | {"workers": 2}, _make_renderer(), device=CPU)
     assert reward(rollouts).values == reward(rollouts).values == expected
@@ -375,6 +376,7 @@ def test_worker_processes_return_the_same_scores_in_order(module: str) -> None:
     assert _score({"function": f"{module}:later", "workers": 1}, *ROLLOUTS).values == (2.0, 4.0)
 
 
+@pytest.mark.slow
 def test_errors_in_a_worker_process_are_reported(module: str) -> None:
     with pytest.raises(TrainingError, match=r"lost raised KeyError: 'lost' \(on 2 samples"):
         _score({"function": f"{module}:lost", "workers": 1}, *ROLLOUTS)

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 import torch
-from tests.tiny import CPU, base, models, scatter, tokenizer
+from tests.tiny import CPU, build_tiny_base, build_tiny_models, build_tiny_tokenizer, randomize_weights
 
 from fairlead.config import AdapterSection, ModelSection
 from fairlead.data.render import Renderer
@@ -39,7 +39,7 @@ def _make_rollout(prompt: str, text: str) -> Rollout:
 
 
 def _make_renderer() -> Renderer:
-    return Renderer(tokenizer(), template="question-answer", max_length=128)
+    return Renderer(build_tiny_tokenizer(), template="question-answer", max_length=128)
 
 
 def _score(source: Any, **options: Any) -> Scores:
@@ -48,8 +48,8 @@ def _score(source: Any, **options: Any) -> Scores:
 
 def _save_run(folder: Path, heads: RewardHeads | None, seed: int = 3) -> str:
     """Save a finished reward run that contains a full model."""
-    trained = models(("reward",), reward_heads=heads)
-    scatter(trained, 0.2, seed)
+    trained = build_tiny_models(("reward",), reward_heads=heads)
+    randomize_weights(trained, 0.2, seed)
     save_model(trained, folder / "model", template="question-answer")
     return str(folder)
 
@@ -57,18 +57,18 @@ def _save_run(folder: Path, heads: RewardHeads | None, seed: int = 3) -> str:
 def _save_adapter_run(folder: Path, path: Path, heads: RewardHeads | None = None, seed: int = 3) -> str:
     """Save a finished run with an adapter for the base model at ``path``, creating that model if necessary."""
     if not path.is_dir():
-        start = base()
+        start = build_tiny_base()
         start.model.config._attn_implementation = "sdpa"
         start.model.save_pretrained(path)
         start.tokenizer.save_pretrained(path)
     trained = Models(_load(path), ("reward",), adapter=SECTION, reward_heads=heads)
-    scatter(trained, 0.2, seed)
+    randomize_weights(trained, 0.2, seed)
     save_model(trained, folder / "model", template="question-answer")
     return str(folder)
 
 
 def _load(path: Path, adapter: AdapterSection | None = None) -> Base:
-    return load_base(ModelSection(path=str(path), adapter=adapter), tokenizer(), None, seed=0, device=CPU)
+    return load_base(ModelSection(path=str(path), adapter=adapter), build_tiny_tokenizer(), None, seed=0, device=CPU)
 
 
 def _score_with_transformers(folder: str) -> list[list[float]]:
@@ -90,7 +90,10 @@ def _score_with_peft(path: Path, folder: str) -> list[list[float]]:
 
 
 def _compute_logits(model: Any, prompt: str, text: str) -> list[float]:
-    row = [*tokenizer()(f"Question: {prompt}\n\nAnswer: {text}").input_ids, tokenizer().eos_token_id]
+    row = [
+        *build_tiny_tokenizer()(f"Question: {prompt}\n\nAnswer: {text}").input_ids,
+        build_tiny_tokenizer().eos_token_id,
+    ]
     with torch.no_grad():
         return model(torch.tensor([row])).logits[0].tolist()
 
@@ -144,7 +147,7 @@ def test_a_multi_head_adapter_scores_the_same_shared_and_separately_loaded(tmp_p
     reward = _save_adapter_run(tmp_path / "reward", path, ENSEMBLE)
     shared, _ = shared_reward([{"rule": "length"}, {"path": reward}], ModelSection(path=str(path), adapter=SECTION))
     policy = Models(_load(path, SECTION), ("policy", "reference"), adapter=SECTION, reward=shared)
-    scatter(policy, 0.3)
+    randomize_weights(policy, 0.3)
     head_scores = _score_with_peft(path, reward)
     reward_fn = open_reward({"path": reward, "combine": "minimum"}, _make_renderer(), device=CPU, models=policy)
     assert isinstance(reward_fn, RoleReward)
@@ -191,8 +194,8 @@ def test_a_model_whose_head_count_differs_from_its_metadata_is_rejected(tmp_path
 
 
 def test_a_nan_score_is_reported_with_its_source_and_sample(tmp_path: Path) -> None:
-    trained = models(("reward",))
-    scatter(trained, 0.2)
+    trained = build_tiny_models(("reward",))
+    randomize_weights(trained, 0.2)
     with torch.no_grad():
         trained.heads["reward"].get_parameter("linear.weight").fill_(float("nan"))
     save_model(trained, tmp_path / "run" / "model", template="question-answer")
@@ -237,6 +240,7 @@ def test_separately_trained_runs_form_an_ensemble(tmp_path: Path) -> None:
     assert _is_close(_score({"path": paths, "combine": "minimum"}).values, list(map(min, rows)))
 
 
+@pytest.mark.slow
 def test_the_first_compatible_reward_shares_the_base_model_of_the_policy(tmp_path: Path) -> None:
     path = tmp_path / "base"
     full_model, one = _save_run(tmp_path / "whole", None), _save_adapter_run(tmp_path / "one", path)

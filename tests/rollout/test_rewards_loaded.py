@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 import torch
-from tests.end_to_end.rows import PAIRS, SCRATCH, settings
-from tests.rollout.test_rewards_classify import TEXTS, _distilbert
-from tests.tiny import CPU, base, models, scatter, tokenizer
+from tests.end_to_end.rows import PAIRS, SCRATCH, build_run_settings
+from tests.rollout.test_rewards_classify import TEXTS, save_distilbert
+from tests.tiny import CPU, build_tiny_base, build_tiny_models, build_tiny_tokenizer, randomize_weights
 from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
 from fairlead.data.render import Renderer
@@ -21,19 +21,23 @@ ROLLOUTS = [Rollout(Prompt("why?"), (3,), (4,), (-1.0,), True, text) for text in
 
 
 def score(reward):
-    return open_reward(reward, Renderer(tokenizer(), template="plain", max_length=128), device=CPU)(ROLLOUTS).values
+    return open_reward(reward, Renderer(build_tiny_tokenizer(), template="plain", max_length=128), device=CPU)(
+        ROLLOUTS
+    ).values
 
 
 @pytest.fixture
 def folder(tmp_path):
-    trained = models(("reward",))
-    scatter(trained, 0.2)
+    trained = build_tiny_models(("reward",))
+    randomize_weights(trained, 0.2)
     save_model(trained, tmp_path / "model", template="question-answer")
     return tmp_path / "model"
 
 
 def test_a_loaded_reward_run_scores_like_its_folder(tmp_path):
-    run = train({"algorithm": "reward"}, settings("reward", tmp_path, **{"model.scratch": SCRATCH}), data=PAIRS)
+    run = train(
+        {"algorithm": "reward"}, build_run_settings("reward", tmp_path, **{"model.scratch": SCRATCH}), data=PAIRS
+    )
     model = AutoModelForSequenceClassification.from_pretrained(run.path / "model")
     assert len(set(score(model))) == 3 and score(model) == pytest.approx(score(run), abs=1e-5)
 
@@ -52,7 +56,7 @@ def test_a_decoder_without_a_chat_template_reads_prompt_and_response(folder, has
 
 
 def test_an_encoder_reads_a_text_pair_without_dropout(tmp_path):
-    path = _distilbert(tmp_path, num_labels=1)
+    path = save_distilbert(tmp_path, num_labels=1)
     model, model_tokenizer = (
         AutoModelForSequenceClassification.from_pretrained(path),
         AutoTokenizer.from_pretrained(path),
@@ -64,13 +68,13 @@ def test_an_encoder_reads_a_text_pair_without_dropout(tmp_path):
 
 def test_a_model_that_is_not_a_reward_model_is_rejected(tmp_path):
     with pytest.raises(ModelError, match="must be a sequence classifier, got a LlamaForCausalLM"):
-        score(base().model)
+        score(build_tiny_base().model)
     with pytest.raises(ModelError, match=r'must have one label, got 2\nhint: .*"label": NAME'):
-        score(AutoModelForSequenceClassification.from_pretrained(_distilbert(tmp_path)))
+        score(AutoModelForSequenceClassification.from_pretrained(save_distilbert(tmp_path)))
 
 
 def test_a_missing_tokenizer_is_reported(tmp_path):
-    model = AutoModelForSequenceClassification.from_pretrained(_distilbert(tmp_path / "full", num_labels=1))
+    model = AutoModelForSequenceClassification.from_pretrained(save_distilbert(tmp_path / "full", num_labels=1))
     model.save_pretrained(tmp_path / "bare")
     with pytest.raises(ModelError, match=r"cannot find the tokenizer .*bare\nhint: pass reward_tokenizer="):
         score(AutoModelForSequenceClassification.from_pretrained(tmp_path / "bare"))

@@ -10,7 +10,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
 import pytest
-from tests.tiny import CPU, tokenizer
+from tests.tiny import CPU, build_tiny_tokenizer
 
 from fairlead.data.render import Renderer
 from fairlead.errors import ConfigError, TrainingError
@@ -64,13 +64,13 @@ def server() -> Iterator[Server]:
 
 
 def _make_rollout(text: str, **columns: object) -> Rollout:
-    ids = tuple(tokenizer()(f" {text}").input_ids)
+    ids = tuple(build_tiny_tokenizer()(f" {text}").input_ids)
     return Rollout(Prompt("why?", columns), (3,), ids, (-1.0,) * len(ids), True, text)
 
 
 def _score(server: Server, *rollouts: Rollout, **options: Any) -> Scores:
     source = {"url": server.url, "backoff": 0.0} | options
-    renderer = Renderer(tokenizer(), template="question-answer", max_length=128)
+    renderer = Renderer(build_tiny_tokenizer(), template="question-answer", max_length=128)
     return open_reward(source, renderer, device=CPU)(rollouts)
 
 
@@ -99,7 +99,7 @@ def test_texts_and_columns_are_sent_in_batches_and_scores_are_returned_in_order(
 
 
 def test_a_bare_url_is_a_valid_source(server: Server) -> None:
-    renderer = Renderer(tokenizer(), template="question-answer", max_length=128)
+    renderer = Renderer(build_tiny_tokenizer(), template="question-answer", max_length=128)
     assert open_reward(server.url, renderer, device=CPU)(ROLLOUTS).values == (2.0, 4.0)
 
 
@@ -195,7 +195,7 @@ def test_the_delay_between_retries_doubles(server: Server) -> None:
 def test_an_unreachable_server_is_reported_with_its_url() -> None:
     with Server() as closed_server:
         url = closed_server.url
-    renderer = Renderer(tokenizer(), template="question-answer", max_length=128)
+    renderer = Renderer(build_tiny_tokenizer(), template="question-answer", max_length=128)
     with pytest.raises(TrainingError, match=rf"{url} cannot be reached: ConnectionRefusedError"):
         open_reward({"url": url, "retries": 0}, renderer, device=CPU)(ROLLOUTS)
 

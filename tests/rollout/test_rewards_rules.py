@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.tiny import CPU, tokenizer
+from tests.tiny import CPU, build_tiny_tokenizer
 
 from fairlead.data.render import Renderer
 from fairlead.errors import ConfigError, TrainingError
@@ -41,7 +41,7 @@ def _make_rollout(text: str, **columns: object) -> Rollout:
 
 
 def _score(source: Any, *rollouts: Rollout) -> tuple[float, ...]:
-    renderer = Renderer(tokenizer(), template="question-answer", max_length=128)
+    renderer = Renderer(build_tiny_tokenizer(), template="question-answer", max_length=128)
     return open_reward(source, renderer, device=CPU)(rollouts).values
 
 

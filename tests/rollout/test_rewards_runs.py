@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.end_to_end.rows import PROMPTS, ROWS, SCRATCH, brevity, settings
-from tests.tiny import base, models, scatter
+from tests.end_to_end.rows import PROMPTS, ROWS, SCRATCH, brevity, build_run_settings
+from tests.tiny import build_tiny_base, build_tiny_models, randomize_weights
 
 from fairlead.algorithms import find
 from fairlead.errors import DataError
@@ -27,8 +27,8 @@ SMALL = {"model.path": None, "model.adapter": None, "model.scratch": SCRATCH}
 
 @pytest.fixture
 def reward_run(tmp_path: Path) -> Path:
-    trained = models(("reward",))
-    scatter(trained, 0.2)
+    trained = build_tiny_models(("reward",))
+    randomize_weights(trained, 0.2)
     save_model(trained, tmp_path / "judge" / "model", template="question-answer")
     return tmp_path / "judge"
 
@@ -41,6 +41,7 @@ def _make_sources(run: Path) -> list[Any]:
     ]
 
 
+@pytest.mark.slow
 def test_a_run_trains_on_a_list_of_rewards_and_logs_each_source(tmp_path: Path, reward_run: Path) -> None:
     overrides = {
         "model.path": None,
@@ -49,7 +50,7 @@ def test_a_run_trains_on_a_list_of_rewards_and_logs_each_source(tmp_path: Path, 
         "ppo.reward": _make_sources(reward_run),
         "ppo.eval_rewards": {"again": "rule:repetition"},
     }
-    run = train("ppo", settings("ppo", tmp_path, **overrides), data=PROMPTS)
+    run = train("ppo", build_run_settings("ppo", tmp_path, **overrides), data=PROMPTS)
     rows = [json.loads(line) for line in (run.path / "metrics.jsonl").read_text().splitlines()]
     assert all("eval/again" in row for row in rows if "eval/score" in row)
     first = next(row for row in rows if "objective/scores" in row)
@@ -60,7 +61,7 @@ def test_a_run_trains_on_a_list_of_rewards_and_logs_each_source(tmp_path: Path, 
 
 
 def test_the_python_api_accepts_functions_mixed_with_other_sources(tmp_path: Path) -> None:
-    overrides = settings("ppo", tmp_path, **{**SMALL, "train.steps": 1})
+    overrides = build_run_settings("ppo", tmp_path, **{**SMALL, "train.steps": 1})
     run = train("ppo", overrides, data=PROMPTS, reward=[brevity, "rule:length"])
     row = next(
         json.loads(line) for line in (run.path / "metrics.jsonl").read_text().splitlines() if "objective" in line
@@ -70,7 +71,7 @@ def test_the_python_api_accepts_functions_mixed_with_other_sources(tmp_path: Pat
 
 
 def _make_recipe(folder: Path, *rewards: str) -> Any:
-    base().model.config.save_pretrained(folder)
+    build_tiny_base().model.config.save_pretrained(folder)
     return resolve({"algorithm": "ppo", "model": {"path": str(folder)}}, ["data.max_length=80", *rewards]).recipe
 
 
@@ -90,6 +91,7 @@ def test_every_reward_model_is_fingerprinted(tmp_path: Path, reward_run: Path) -
     assert [name for name in function_fingerprints if name.startswith("reward")] == []
 
 
+@pytest.mark.slow
 def test_the_memory_plan_counts_each_model_loaded_in_addition_to_the_policy(tmp_path: Path, reward_run: Path) -> None:
     from transformers import AutoModelForSequenceClassification
 
@@ -108,7 +110,7 @@ def test_a_pipeline_checks_reward_paths_but_does_not_treat_patterns_as_paths(tmp
 
 
 def test_evaluation_accepts_every_form_of_reward(tmp_path: Path, reward_run: Path) -> None:
-    run = train("pretrain", settings("pretrain", tmp_path, **SMALL), data=ROWS["pretrain"]).path
+    run = train("pretrain", build_run_settings("pretrain", tmp_path, **SMALL), data=ROWS["pretrain"]).path
     scores = {"words": {"rule": "length", "arguments": {"unit": "words"}}, "both": [reward_run, brevity]}
     metrics = evaluate([run], prompts=PROMPTS, scores=scores, num_prompts=4, max_new_tokens=6)["pretrain"]
     assert metrics["words"]["mean"] >= 0 and metrics["words"]["n"] == metrics["both"]["n"] == 4

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, cast
 
 import pytest
-from tests.tiny import tokenizer
+from tests.tiny import build_tiny_tokenizer
 
 from fairlead.data.records import load_records
 from fairlead.data.render import Renderer
@@ -36,14 +36,14 @@ PROMPTS = [Prompt("why does it stop?", {"topic": "lamp", "response": "a column o
 
 
 def _make_renderer(template: str = "question-answer") -> Renderer:
-    return Renderer(tokenizer(), template=template, max_length=64)
+    return Renderer(build_tiny_tokenizer(), template=template, max_length=64)
 
 
 def _make_rollouts(renderer: Renderer) -> list[Rollout]:
     """Return two responses to each prompt, the second of which is truncated."""
     one, two = PROMPTS
     texts = [(one, "the fuse", True), (one, "is", False), (two, "loose", True), (two, "", False)]
-    ids = [tuple(tokenizer()(f" {text}").input_ids) for _, text, _ in texts]
+    ids = [tuple(build_tiny_tokenizer()(f" {text}").input_ids) for _, text, _ in texts]
     ends = [(renderer.eos,) if finished else () for _, _, finished in texts]
     return [
         Rollout(prompt, (1,), text_ids + end, (-1.0,) * len(text_ids + end), finished, text)
@@ -56,7 +56,7 @@ def _write_jsonl(path: Path, rows: list[dict[str, Any]]) -> Path:
     return path
 
 
-def test_every_prompt_comes_once_an_epoch_and_rounds_go_on_where_the_last_one_ended() -> None:
+def test_every_prompt_appears_once_per_epoch_and_each_round_continues_from_the_previous_one() -> None:
     selected = [item for number in range(7) for item in select_round_prompts(range(10), 3, number, 5)]
     assert Counter(selected[:10]) == Counter(range(10)) == Counter(selected[10:20])
     assert selected[:10] != selected[10:20]
@@ -124,7 +124,7 @@ def test_scored_rows_record_the_discard_reason_and_the_cleaned_text() -> None:
     assert "scores" not in rows[1] and "discarded" not in rows[2]
 
 
-def test_scores_stand_at_the_samples_that_were_not_discarded() -> None:
+def test_scores_are_aligned_with_the_samples_that_were_not_discarded() -> None:
     def reward(rollouts: Sequence[Rollout]) -> Scores:
         values = tuple(float(len(rollout.text)) for rollout in rollouts)
         return Scores(values, parts={"twice": tuple(2 * value for value in values)})

@@ -24,7 +24,7 @@ from fairlead.rollout.settings import GenerationSettings, SelectSettings
         ),
     ],
 )
-def test_what_does_not_go_together_is_refused(kwargs: dict[str, Any], message: str) -> None:
+def test_incompatible_settings_are_rejected(kwargs: dict[str, Any], message: str) -> None:
     with pytest.raises(ValueError, match=message):
         GenerationSettings(**kwargs)
 

@@ -4,9 +4,9 @@ import contextlib
 
 import pytest
 import torch
-from tests.families import prepared
+from tests.families import build_prepared_base
 from tests.rollout.test_continuous import assert_same, sample
-from tests.tiny import scatter
+from tests.tiny import randomize_weights
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves, tree_map_only
 
@@ -20,8 +20,8 @@ LONG = Sampling(24, shortest_limit=3)
 
 
 def build(family="llama"):
-    models = Models(prepared(family), ("policy",), adapter=AdapterSection(rank=3))
-    scatter(models, 0.1)
+    models = Models(build_prepared_base(family), ("policy",), adapter=AdapterSection(rank=3))
+    randomize_weights(models, 0.1)
     return models
 
 
@@ -34,6 +34,7 @@ def sample_with_notices(models, **options):
 # --- reading tokens every few steps ---
 
 
+@pytest.mark.sample("limits")
 @pytest.mark.parametrize(
     "sampling",
     [Sampling(21, shortest_limit=1), Sampling(21, stop=("e", "la"), min_new_tokens=2, top_k=12)],
@@ -95,6 +96,7 @@ def gpu_layout(monkeypatch):
     monkeypatch.setattr(RecordedGraph, "replays", 0)
 
 
+@pytest.mark.sample("llama")
 @pytest.mark.parametrize("family", ["llama", "gemma2", "gpt2"])
 def test_replayed_steps_give_the_same_responses(family, request):
     expected = sample(build(family), LONG)
@@ -116,6 +118,7 @@ def synchronise(decode):
     )
 
 
+@pytest.mark.sample("synchronise-not permitted")
 @pytest.mark.parametrize(("fault", "reason"), [(freeze_positions, "results differ"), (synchronise, "not permitted")])
 def test_a_step_that_cannot_be_replayed_runs_eagerly_with_one_notice(fault, reason, gpu_layout, monkeypatch):
     models = build()
@@ -141,6 +144,7 @@ def build_for_long_run(family="llama"):
     return models
 
 
+@pytest.mark.sample("mistral")
 @pytest.mark.parametrize("family", ["qwen3", "mistral"])
 def test_one_graph_serves_every_layer_and_shape(family, monkeypatch):
     graphs, calls = [], []

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 import torch
-from tests.tiny import models, scatter, tokenizer
+from tests.tiny import build_tiny_models, build_tiny_tokenizer, randomize_weights
 
 from fairlead.data.render import Renderer
 from fairlead.errors import ConfigError
@@ -16,11 +16,11 @@ PROMPTS = [Prompt(text) for text in ("why?", "the lamp", "Question: why does the
 
 
 def _make_renderer() -> Renderer:
-    return Renderer(tokenizer(), template="question-answer", max_length=200)
+    return Renderer(build_tiny_tokenizer(), template="question-answer", max_length=200)
 
 
 def _encode(text: str) -> list[int]:
-    return tokenizer()(text, add_special_tokens=False).input_ids
+    return build_tiny_tokenizer()(text, add_special_tokens=False).input_ids
 
 
 @pytest.mark.parametrize(
@@ -37,7 +37,7 @@ def _encode(text: str) -> list[int]:
 )
 def test_the_token_that_completes_a_stop_string_is_the_last(text: str, stop: str, before: str) -> None:
     ids = _encode(text)
-    prefixes = [tokenizer().decode(ids[: n + 1]) for n in range(len(ids))]
+    prefixes = [build_tiny_tokenizer().decode(ids[: n + 1]) for n in range(len(ids))]
     expected = next(n + 1 for n, prefix in enumerate(prefixes) if stop in prefix)
     length = find_stop_length(_make_renderer(), ["never there", stop], ids)
     assert length == expected
@@ -45,7 +45,7 @@ def test_the_token_that_completes_a_stop_string_is_the_last(text: str, stop: str
 
 
 def test_special_tokens_do_not_interrupt_a_stop_string() -> None:
-    pad = tokenizer().pad_token_id
+    pad = build_tiny_tokenizer().pad_token_id
     ids = [token for item in _encode("the lamp flicker") for token in (item, *[pad] * 40)]
     length = find_stop_length(_make_renderer(), ["lamp fl"], ids)
     assert length is not None and decode_until_stop(_make_renderer(), ["lamp fl"], ids[:length]) == "the"
@@ -70,8 +70,8 @@ def test_an_empty_stop_string_is_rejected() -> None:
 
 def test_sampling_stops_at_the_first_occurrence_of_a_stop_string() -> None:
     """The test uses fp64, in which a sample does not depend on which rows remain in the batch."""
-    policy = models(("policy",), dtype=torch.float64)
-    scatter(policy, 0.2)
+    policy = build_tiny_models(("policy",), dtype=torch.float64)
+    randomize_weights(policy, 0.2)
     renderer = _make_renderer()
     sampler = NativeSampler(policy, renderer)
     unstopped = sampler.generate(PROMPTS, sampling=Sampling(40, min_new_tokens=40), key=(0,), num_samples=4)
@@ -81,7 +81,7 @@ def test_sampling_stops_at_the_first_occurrence_of_a_stop_string() -> None:
     rollouts = sampler.generate(PROMPTS, sampling=sampling, key=(0,), num_samples=4)
     assert sum(a.response_ids != b.response_ids for a, b in zip(rollouts, unstopped, strict=True)) >= 2
     for rollout, full in zip(rollouts, unstopped, strict=True):
-        texts = [tokenizer().decode(full.response_ids[: n + 1], skip_special_tokens=True) for n in range(40)]
+        texts = [build_tiny_tokenizer().decode(full.response_ids[: n + 1], skip_special_tokens=True) for n in range(40)]
         length = next((n + 1 for n, text in enumerate(texts) if any(s in text for s in stop)), 40)
         assert rollout.response_ids == full.response_ids[:length]
         assert rollout.finished == any(s in texts[length - 1] for s in stop)

@@ -47,7 +47,7 @@ FILES = ["round.json", "round.safetensors", "samples.jsonl", "scored.jsonl"]
 # --- chunks --------------------------------------------------------------------------------------------------------
 
 
-def test_a_chunk_sampled_before_is_read_back_and_not_sampled_again(tmp_path: Path) -> None:
+def test_a_stored_chunk_is_loaded_instead_of_sampled_again(tmp_path: Path) -> None:
     assert RolloutStore(tmp_path).chunk(3, 0, PROMPTS, make_rollouts) == make_rollouts()
     loaded = RolloutStore(tmp_path).chunk(3, 0, PROMPTS, fail_if_sampled)
     assert loaded == make_rollouts()
@@ -143,7 +143,7 @@ def test_the_hash_depends_only_on_the_tensors(tmp_path: Path) -> None:
     ],
     ids=["a bit", "cut", "longer", "gone"],
 )
-def test_a_round_whose_file_was_changed_is_an_error_that_names_it(
+def test_a_modified_round_file_raises_an_error_that_names_it(
     tmp_path: Path, name: str, change: Callable[[Path], object]
 ) -> None:
     store = RolloutStore(tmp_path)

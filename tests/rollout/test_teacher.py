@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 import torch
-from tests.tiny import CPU, base, tokenizer
+from tests.tiny import CPU, build_tiny_base, build_tiny_tokenizer
 
 from fairlead.config import ScratchSection
 from fairlead.data.render import Renderer
@@ -40,7 +40,7 @@ class ScriptedSampler:
 
 
 def _make_renderer(max_length: int = 64) -> Renderer:
-    return Renderer(tokenizer(), template="question-answer", max_length=max_length)
+    return Renderer(build_tiny_tokenizer(), template="question-answer", max_length=max_length)
 
 
 def test_prompts_and_responses_are_tokenised_with_the_student_tokenizer() -> None:
@@ -70,7 +70,7 @@ def test_responses_to_the_same_prompt_are_adjacent() -> None:
     assert rollouts[0].prompt_ids == rollouts[1].prompt_ids != rollouts[2].prompt_ids
 
 
-def test_what_the_students_rows_have_no_room_for_is_cut_and_does_not_end() -> None:
+def test_a_response_that_exceeds_the_student_length_limit_is_truncated_and_unfinished() -> None:
     renderer = _make_renderer(max_length=20)
     sampler = TeacherSampler(ScriptedSampler(("the fuse is loose. " * 9, True), ("", False)), renderer)
     long, empty = sampler.generate(PROMPTS, sampling=Sampling(8), key=(0,))
@@ -98,7 +98,7 @@ def test_a_teacher_with_its_own_tokenizer_samples_the_same_texts_as_when_run_alo
 def test_a_teacher_uses_bfloat16_only_if_the_device_is_fast_at_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    save_model(Models(base(), ("policy",)), tmp_path / "teacher", template="plain", eos=1)
+    save_model(Models(build_tiny_base(), ("policy",)), tmp_path / "teacher", template="plain", eos=1)
     dtypes = list[torch.dtype]()
     for fast in (False, True):
         monkeypatch.setattr(precision, "has_fast_bf16", lambda _, fast=fast: fast)
@@ -110,6 +110,6 @@ def test_a_teacher_uses_bfloat16_only_if_the_device_is_fast_at_it(
 
 
 def test_a_reward_model_is_rejected_as_a_teacher(tmp_path: Path) -> None:
-    save_model(Models(base(), ("reward",)), tmp_path / "reward", template="plain", eos=1)
+    save_model(Models(build_tiny_base(), ("reward",)), tmp_path / "reward", template="plain", eos=1)
     with pytest.raises(ModelError, match="reward model and cannot generate text"):
         open_teacher(str(tmp_path / "reward"), _make_renderer(), engine="native", rows=4, device=CPU)

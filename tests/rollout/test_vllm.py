@@ -15,8 +15,8 @@ from typing import Any
 
 import pytest
 import torch
-from tests.families import prepared
-from tests.tiny import models, scatter, tokenizer
+from tests.families import build_prepared_base
+from tests.tiny import build_tiny_models, build_tiny_tokenizer, randomize_weights
 
 from fairlead.algorithms.shared.online.sampling import SamplingSettings
 from fairlead.config import AdapterSection
@@ -30,13 +30,13 @@ IDS = torch.tensor([[3, 7, 5, 9, 40, 41, 2, 6]])
 
 
 def _make_renderer() -> Renderer:
-    return Renderer(tokenizer(), template="question-answer", max_length=200)
+    return Renderer(build_tiny_tokenizer(), template="question-answer", max_length=200)
 
 
 @pytest.mark.skipif(INSTALLED is not None, reason="vLLM is installed")
 def test_a_missing_vllm_is_reported_with_an_install_hint() -> None:
     with pytest.raises(ConfigError, match=r"vLLM is not installed\nhint: pip install vllm"):
-        open_sampler("vllm", models(("policy",)), _make_renderer())
+        open_sampler("vllm", build_tiny_models(("policy",)), _make_renderer())
 
 
 SETTINGS: dict[str, dict[str, Any] | None] = {
@@ -53,16 +53,17 @@ PAIRS = [(family, name) for family in ("llama", "gemma") for name in SETTINGS] +
 """Gemma and GPT-2 have tied heads, and GPT-2 stores its linear weights transposed."""
 
 
+@pytest.mark.sample("gemma-lora on the head")
 @pytest.mark.parametrize(("family", "name"), PAIRS)
 def test_the_merged_weights_give_the_logits_of_the_policy(family: str, name: str, tmp_path: Path) -> None:
     from transformers import AutoModelForCausalLM
 
     settings = SETTINGS[name]
     adapter = None if settings is None else AdapterSection(rank=2, **settings)
-    policy = Models(prepared(family), ("policy", "reference") if adapter else ("policy",), adapter=adapter)
+    policy = Models(build_prepared_base(family), ("policy", "reference") if adapter else ("policy",), adapter=adapter)
     with torch.no_grad():
         before = policy.causal(IDS, attention_mask=torch.ones_like(IDS)).logits
-    scatter(policy, 0.2)
+    randomize_weights(policy, 0.2)
     vllm.save_merged(policy, tmp_path)
     loaded = AutoModelForCausalLM.from_pretrained(tmp_path, attn_implementation="sdpa").eval()
     policy.causal.set_attn_implementation("sdpa")
@@ -74,7 +75,7 @@ def test_the_merged_weights_give_the_logits_of_the_policy(family: str, name: str
 
 
 def test_a_tied_head_is_exported_untied_so_that_vllm_can_pack_it_on_a_cpu(tmp_path: Path) -> None:
-    policy = Models(prepared("gemma"), ("policy",))
+    policy = Models(build_prepared_base("gemma"), ("policy",))
     assert policy.causal.config.tie_word_embeddings
     vllm._save_config(policy, tmp_path)
     weights = vllm.merge_policy_weights(policy)

@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.end_to_end.rows import PAIRS, ROWS, SCRATCH, settings
-from tests.tiny import tokenizer
+from tests.end_to_end.rows import PAIRS, ROWS, SCRATCH, build_run_settings
+from tests.tiny import build_tiny_tokenizer
 
 import fairlead
 from fairlead.algorithms.sft import ALGORITHM, Settings
@@ -34,13 +34,15 @@ def sft(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return an SFT run with a rank-3 adapter on the attention of the last layer."""
     folder = tmp_path_factory.mktemp("runs")
     base = fairlead.train(
-        {"algorithm": "pretrain"}, settings("pretrain", folder, **{"model.scratch": SCRATCH}), data=ROWS["pretrain"]
+        {"algorithm": "pretrain"},
+        build_run_settings("pretrain", folder, **{"model.scratch": SCRATCH}),
+        data=ROWS["pretrain"],
     )
     overrides = {
         "model.adapter": {"rank": 3, "alpha": 6, "target_modules": "attention", "last_n_layers": 1},
         "model.path": str(base.path),
     }
-    return fairlead.train({"algorithm": "sft"}, settings("sft", folder, **overrides), data=ROWS["sft"]).path
+    return fairlead.train({"algorithm": "sft"}, build_run_settings("sft", folder, **overrides), data=ROWS["sft"]).path
 
 
 def get_adapter_config(resolved: ResolvedRecipe) -> dict[str, Any]:
@@ -87,7 +89,7 @@ def test_stages_can_be_chained_by_passing_only_paths(sft: Path, tmp_path: Path) 
 def test_the_template_comes_from_the_model_then_the_tokenizer_then_a_default(
     trained: str | None, chat: bool, prompt: Any, expected: str, reason: str
 ) -> None:
-    recipe, tok = resolve("dpo", {"model.path": "runs/sft"}).recipe, tokenizer()
+    recipe, tok = resolve("dpo", {"model.path": "runs/sft"}).recipe, build_tiny_tokenizer()
     tok.chat_template = "{{ messages }}" if chat else None
     turns = tuple({"role": role, "content": "a"} for role in ("user", "assistant", "user"))
     records = [Preference(turns if prompt == "turns" else prompt, "b", "c")]  # pyright: ignore[reportArgumentType]
@@ -100,7 +102,7 @@ def test_the_template_comes_from_the_model_then_the_tokenizer_then_a_default(
 
 
 def test_a_template_that_differs_from_that_of_the_model_gives_a_warning() -> None:
-    recipe, tok = resolve("dpo", {"model.path": "smol", "data.template": "hh"}).recipe, tokenizer()
+    recipe, tok = resolve("dpo", {"model.path": "smol", "data.template": "hh"}).recipe, build_tiny_tokenizer()
     tok.chat_template = "{{ messages }}"
     assert choose_template(recipe, tok, None, [Text("a")]) == "hh"
     first, warning = describe_template(recipe, tok, None, "hh")

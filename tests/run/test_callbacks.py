@@ -6,15 +6,15 @@ import os
 import pytest
 import torch
 import transformers
-from tests.end_to_end.rows import ROWS, SCRATCH, brevity, settings
-from tests.ranks import started
+from tests.end_to_end.rows import ROWS, SCRATCH, brevity, build_run_settings
+from tests.ranks import launch_ranks
 
 import fairlead
 from fairlead.errors import ConfigError
 
 
 def train(folder, callbacks, algorithm="sft", **more):
-    overrides = settings(algorithm, folder, **{"model.scratch": SCRATCH, **more})
+    overrides = build_run_settings(algorithm, folder, **{"model.scratch": SCRATCH, **more})
     reward = brevity if algorithm == "grpo" else None
     return fairlead.train({"algorithm": algorithm}, overrides, data=ROWS[algorithm], reward=reward, callbacks=callbacks)
 
@@ -37,6 +37,7 @@ def test_a_function_receives_the_metrics_of_every_step(tmp_path):
         assert event.model is result.model and event.path == result.path and event.is_main_process
 
 
+@pytest.mark.sample("dpo")
 @pytest.mark.parametrize("algorithm", ["dpo", "grpo"])
 def test_generating_in_a_callback_does_not_change_the_run(tmp_path, algorithm):
     lengths = []
@@ -102,6 +103,7 @@ def test_something_that_is_not_a_callback_is_refused_before_any_work(tmp_path):
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.sample("dpo-none")
 @pytest.mark.parametrize(("algorithm", "shard"), [("dpo", "none"), ("grpo", "none"), ("sft", "full")])
 def test_a_callback_on_one_rank_stops_both_ranks_cleanly(tmp_path, algorithm, shard):
     def work():
@@ -109,7 +111,7 @@ def test_a_callback_on_one_rank_stops_both_ranks_cleanly(tmp_path, algorithm, sh
         summary = train(tmp_path / "runs", callbacks, algorithm, **{"train.shard": shard}).summary
         return summary["status"], summary["steps"], summary["ended"]
 
-    assert started(2, tmp_path / "forks", work) == [("finished", 2, "a callback ended the run")] * 2
+    assert launch_ranks(2, tmp_path / "forks", work) == [("finished", 2, "a callback ended the run")] * 2
     run = tmp_path / "runs" / algorithm
     assert [row["step"] for row in read_rows(run / "heldout.jsonl")] == [0, 2]
     assert (run / "model" / "model.safetensors").is_file()

@@ -5,6 +5,7 @@ from tests.end_to_end.rows import ONLINE
 
 from fairlead.algorithms import REGISTRY
 from fairlead.config.automatic import is_pending
+from fairlead.config.resolve import find_changed_keys, flatten
 from fairlead.data.heldout import find_heldout_fraction, prompt_key, split_records
 from fairlead.run.defaults import choose_heldout_size, choose_settings
 from fairlead.run.resolve import resolve
@@ -35,6 +36,7 @@ def test_a_7b_model_with_100000_rows_gets_values_that_the_peers_publish(name):
         assert (recipe.train.steps, recipe.train.epochs) == (None, 1)
 
 
+@pytest.mark.sample("4-rft")
 @pytest.mark.parametrize("name", [*REGISTRY, "rejection-sampling"])
 @pytest.mark.parametrize("num_rows", [1, 4, 160, 10**7])
 def test_every_generic_recipe_gets_all_its_values_and_lora_a_higher_rate(name, num_rows):
@@ -56,15 +58,38 @@ def test_explicit_settings_keep_their_meaning():
     assert choose("sft", "train.epochs=1").train.steps is None
     assert choose("sft", "train.batch_size=32").train.steps == 3 * 5
     assert choose("grpo", "train.batch_size=32").settings.rollout_size == 32
-    assert choose("ppo").settings.reward_scaling == "running"
-    assert choose("ppo", "ppo.kl_coef=0.05").settings.reward_scaling == "none"
-    assert not choose("ppo", "ppo.reward_scaling=round").settings.reward_center
     fixed = choose("ppo", "optim.learning_rate=5e-5")
     assert (fixed.optim.learning_rate, fixed.optim.kl_budget) == (5e-5, None)
-    assert (fixed.settings.epochs, fixed.settings.reward_scaling, fixed.settings.value_coef) == (4, "none", 0.1)
+    assert (fixed.settings.epochs, fixed.settings.reward_scaling, fixed.settings.value_coef) == (1, "running", 0.01)
     assert resolve("ppo", ["optim.learning_rate=5e-5", "optim.kl_budget=3"]).warnings == (
         "optim.kl_budget has no effect: it needs optim.learning_rate=auto",
     )
+
+
+def list_values(name, *settings):
+    recipe = choose(name.replace("_", "-"), *settings)
+    return flatten(recipe.model_dump() | {"settings": recipe.settings.model_dump()})
+
+
+@pytest.mark.parametrize("name", [*REGISTRY, "rejection-sampling"])
+def test_a_fixed_rate_switches_off_steering_and_nothing_else(name):
+    changed = find_changed_keys(list_values(name), list_values(name, "optim.learning_rate=1.234e-5"))
+    assert set(changed) - {"optim.kl_budget"} == {"optim.learning_rate"}
+
+
+@pytest.mark.sample("ppo")
+@pytest.mark.parametrize("name", [*ONLINE, "reward", "dpo"])
+def test_typing_the_value_that_a_setting_already_has_changes_nothing(name):
+    default = list_values(name)
+    for key, value in default.items():
+        if key.startswith("settings.") and isinstance(value, int | float | str):
+            assert list_values(name, f"{key.replace('settings', name, 1)}={value}") == default, key
+
+
+@pytest.mark.parametrize("setting", ["kl_coef=0.2", "reward_clip=3", "missing_eos_penalty=1", "reward_scaling=round"])
+def test_a_setting_in_units_of_the_reward_changes_only_itself(setting):
+    changed = find_changed_keys(list_values("ppo"), list_values("ppo", f"ppo.{setting}"))
+    assert changed == [f"settings.{setting.partition('=')[0]}"]
 
 
 def test_a_stored_choice_is_explicit_once_edited_and_derived_again_for_other_data():

@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.chaos.left import differing, left_behind
-from tests.end_to_end.rows import PROMPTS, ROWS, SCRATCH, settings, write
+from tests.chaos.run_files import find_differing_files, read_run_files
+from tests.end_to_end.rows import PROMPTS, ROWS, SCRATCH, build_run_settings, write_jsonl_rows
 
 import fairlead
 from fairlead.errors import CheckpointError, ConfigError, FairleadError, RunError
@@ -29,9 +29,11 @@ def read_rows(path: Path) -> list[dict[str, Any]]:
 def finished(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return a finished PPO run of four steps, of which the first two belong to round 0."""
     folder = tmp_path_factory.mktemp("finished")
-    data = write(folder / "rows.jsonl", PROMPTS)
+    data = write_jsonl_rows(folder / "rows.jsonl", PROMPTS)
     more = {**KEEP_CHECKPOINTS, "ppo.epochs": 1, "train.sample_every": 1}
-    return fairlead.train({"algorithm": "ppo"}, settings("ppo", folder, **more), data=data, reward=REWARD).path
+    return fairlead.train(
+        {"algorithm": "ppo"}, build_run_settings("ppo", folder, **more), data=data, reward=REWARD
+    ).path
 
 
 @pytest.fixture
@@ -42,21 +44,22 @@ def run(finished: Path, tmp_path: Path) -> Iterator[Path]:
     yield finished
     shutil.rmtree(finished.parent)
     finished.parent.mkdir()
-    write(finished.parent / "rows.jsonl", PROMPTS)
+    write_jsonl_rows(finished.parent / "rows.jsonl", PROMPTS)
     shutil.copytree(backup, finished)
 
 
+@pytest.mark.sample("3")
 @pytest.mark.parametrize("step", [3, 2, 1])
 def test_resuming_from_an_earlier_step_gives_the_same_bytes(
     run: Path, step: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    expected, mtime = left_behind(run), (run / "rounds" / "001" / "round.json").stat().st_mtime_ns
+    expected, mtime = read_run_files(run), (run / "rounds" / "001" / "round.json").stat().st_mtime_ns
     resume(run, [f"at={step}"])
     stderr = capsys.readouterr().err
     removed = [f"checkpoints/step-00000{n}" for n in range(4, step, -1)] + ["rounds/001"] * (step < 3)
     assert f"{run} goes back to step {step}; removed: summary.json, model, {', '.join(removed)}\n" in stderr
     assert f"continuing {run} after step {step} of 4" in stderr
-    assert differing(left_behind(run), expected) == []
+    assert find_differing_files(read_run_files(run), expected) == []
     assert ((run / "rounds" / "001" / "round.json").stat().st_mtime_ns != mtime) == (step < 3)
 
 
@@ -69,10 +72,10 @@ def test_resuming_from_an_earlier_step_gives_the_same_bytes(
     ],
 )
 def test_invalid_resume_arguments_are_rejected_and_remove_nothing(finished: Path, argument: str, message: str) -> None:
-    before = left_behind(finished)
+    before = read_run_files(finished)
     with pytest.raises(FairleadError, match=message):
         resume(finished, [argument])
-    assert differing(left_behind(finished), before) == []
+    assert find_differing_files(read_run_files(finished), before) == []
 
 
 def test_resuming_from_a_damaged_checkpoint_is_rejected(run: Path) -> None:
@@ -85,9 +88,9 @@ def test_resuming_from_a_damaged_checkpoint_is_rejected(run: Path) -> None:
 def test_a_fork_without_changes_matches_its_parent(run: Path) -> None:
     fork(run, ["at=1"])
     forked = run.with_name("ppo-at-1")
-    parent, child = left_behind(run), left_behind(forked)
+    parent, child = read_run_files(run), read_run_files(forked)
     named = [name for name in child if name.rpartition("/")[2] in ("README.md", "recipe.yaml", "summary.json")]
-    assert [name for name in differing(parent, child) if name not in named] == ["manifest.json"]
+    assert [name for name in find_differing_files(parent, child) if name not in named] == ["manifest.json"]
     manifest = json.loads((forked / "manifest.json").read_text())
     digest = tree_sha256(run / "checkpoints" / "step-000001")
     assert manifest["parent"] == {"run": str(run), "step": 1, "checkpoint": digest}
@@ -95,10 +98,10 @@ def test_a_fork_without_changes_matches_its_parent(run: Path) -> None:
 
 
 def test_a_fork_continues_with_different_settings_and_more_steps(run: Path) -> None:
-    before = left_behind(run)
+    before = read_run_files(run)
     changes = ["optim.learning_rate=0.5", "ppo.kl_coef=0.7", "train.steps=6", "run.name=bolder"]
     result = fork(run, ["at=2", *changes])
-    assert differing(left_behind(run), before) == []
+    assert find_differing_files(read_run_files(run), before) == []
     old, new = read_rows(run / "metrics.jsonl"), read_rows(result.path / "metrics.jsonl")
     assert [row["step"] for row in new] == [0, 1, 2, 3, 4, 5, 6]
     assert new[:3] == old[:3]
@@ -111,7 +114,7 @@ def test_a_fork_continues_with_different_settings_and_more_steps(run: Path) -> N
 
 def test_an_unfinished_fork_is_continued_by_the_same_command(run: Path, capsys: pytest.CaptureFixture[str]) -> None:
     forked = fork(run, ["at=2", "optim.learning_rate=0.01"]).path
-    expected = left_behind(forked)
+    expected = read_run_files(forked)
     shutil.rmtree(forked / "checkpoints" / "step-000004")
     shutil.rmtree(forked / "model")
     (forked / "summary.json").unlink()
@@ -120,7 +123,7 @@ def test_an_unfinished_fork_is_continued_by_the_same_command(run: Path, capsys: 
     stderr = capsys.readouterr().err
     assert f"continuing {forked} after step 3 of 4" in stderr
     assert "forked" not in stderr
-    assert differing(left_behind(forked), expected) == []
+    assert find_differing_files(read_run_files(forked), expected) == []
 
 
 @pytest.mark.parametrize(
@@ -149,7 +152,7 @@ def test_a_fork_incompatible_with_its_checkpoint_is_rejected_and_leaves_no_files
 
 
 def test_a_fork_is_rejected_if_the_data_changed(run: Path) -> None:
-    write(run.parent / "rows.jsonl", PROMPTS[:-1])
+    write_jsonl_rows(run.parent / "rows.jsonl", PROMPTS[:-1])
     with pytest.raises(RunError, match=r"was started with different content of data.path"):
         fork(run, ["at=2"])
     assert not run.with_name("ppo-at-2").exists()
@@ -161,8 +164,8 @@ def test_the_folder_of_another_run_is_not_mistaken_for_a_fork(run: Path) -> None
 
 
 def test_a_fork_of_an_offline_run_keeps_the_data_order(tmp_path: Path) -> None:
-    data = write(tmp_path / "rows.jsonl", ROWS["sft"])
-    overrides = settings("sft", tmp_path, **KEEP_CHECKPOINTS)
+    data = write_jsonl_rows(tmp_path / "rows.jsonl", ROWS["sft"])
+    overrides = build_run_settings("sft", tmp_path, **KEEP_CHECKPOINTS)
     long = fairlead.train({"algorithm": "sft"}, overrides | {"run.name": "long", "train.steps": 6}, data=data).path
     short = fairlead.train({"algorithm": "sft"}, overrides | {"run.name": "short", "train.steps": 4}, data=data).path
     forked = fork(short, ["at=4", "train.steps=6", "optim.schedule=constant"]).path

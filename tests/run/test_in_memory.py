@@ -7,8 +7,8 @@ import pandas
 import peft
 import pytest
 import torch
-from tests.end_to_end.rows import PAIRS, PROMPTS, SCRATCH, brevity, settings, write
-from tests.tiny import base, tokenizer
+from tests.end_to_end.rows import PAIRS, PROMPTS, SCRATCH, brevity, build_run_settings, write_jsonl_rows
+from tests.tiny import build_tiny_base, build_tiny_tokenizer
 
 import fairlead
 from fairlead.errors import DataError, ModelError, RunError
@@ -20,9 +20,9 @@ LORA = {"model.adapter": {"rank": 2}}
 
 
 def train(folder, model, data=PAIRS, callbacks=(), **more):
-    overrides = settings("dpo", folder, **{"train.save_every": 1, "train.num_samples": 0, **more})
+    overrides = build_run_settings("dpo", folder, **{"train.save_every": 1, "train.num_samples": 0, **more})
     return fairlead.train(
-        {"algorithm": "dpo"}, overrides, model=model, tokenizer=tokenizer(), data=data, callbacks=callbacks
+        {"algorithm": "dpo"}, overrides, model=model, tokenizer=build_tiny_tokenizer(), data=data, callbacks=callbacks
     )
 
 
@@ -37,7 +37,7 @@ def interrupt(folder, model, **more):
 
 
 def new_model(kind="full"):
-    model = base().model
+    model = build_tiny_base().model
     return peft.get_peft_model(model, peft.LoraConfig(r=2, task_type="CAUSAL_LM")) if kind == "peft" else model
 
 
@@ -45,6 +45,7 @@ def assert_same_weights(one, other):
     torch.testing.assert_close(one.model.state_dict(), other.model.state_dict(), rtol=0, atol=0)
 
 
+@pytest.mark.sample("full-more0-True")
 @pytest.mark.parametrize("is_same_object", [True, False])
 @pytest.mark.parametrize(("kind", "more"), [("full", {}), ("lora", LORA), ("peft", {})])
 def test_a_resumed_call_ends_with_the_weights_of_an_uninterrupted_one(tmp_path, caplog, kind, more, is_same_object):
@@ -56,6 +57,7 @@ def test_a_resumed_call_ends_with_the_weights_of_an_uninterrupted_one(tmp_path, 
     assert not (result.path / INITIAL_WEIGHTS).exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("more", [{}, LORA])
 def test_another_run_starts_from_the_weights_before_the_interrupted_one(tmp_path, caplog, more):
     expected, model = train(tmp_path / "whole", new_model(), **more), new_model()
@@ -64,6 +66,7 @@ def test_another_run_starts_from_the_weights_before_the_interrupted_one(tmp_path
     assert f"the model is reset to its state before the unfinished run {tmp_path / 'dpo'}" in caplog.messages
 
 
+@pytest.mark.slow
 def test_any_changed_row_or_another_model_is_refused_and_the_run_can_still_resume(tmp_path):
     model = new_model()
     interrupt(tmp_path, model)
@@ -73,16 +76,17 @@ def test_any_changed_row_or_another_model_is_refused_and_the_run_can_still_resum
         with pytest.raises(RunError, match="was started with different content of data"):
             train(tmp_path, model, rows)
     with pytest.raises(RunError, match="was started with different content of model"):
-        train(tmp_path, base(seed=1).model)
+        train(tmp_path, build_tiny_base(seed=1).model)
     with pytest.raises(RunError, match=r"given Python objects for model and data, .*\nhint: repeat the call"):
         resume(tmp_path / "dpo")
     assert train(tmp_path, model, datasets.Dataset.from_list(PAIRS)).summary["steps"] == 4
 
 
+@pytest.mark.slow
 def test_a_run_with_a_reward_function_never_resumes_with_the_recipes_reward(tmp_path):
     more = {"model.scratch": SCRATCH, "grpo.reward": "rule:length", "train.save_every": 1}
-    arguments = {"algorithm": "grpo"}, settings("grpo", tmp_path, **more)
-    data = write(tmp_path / "prompts.jsonl", PROMPTS)
+    arguments = {"algorithm": "grpo"}, build_run_settings("grpo", tmp_path, **more)
+    data = write_jsonl_rows(tmp_path / "prompts.jsonl", PROMPTS)
     with pytest.raises(KeyboardInterrupt):
         fairlead.train(*arguments, data=data, reward=brevity, callbacks=press_ctrl_c)
     for attempt in (lambda: resume(tmp_path / "grpo"), lambda: fairlead.train(*arguments, data=data)):
@@ -100,6 +104,7 @@ def test_the_hash_of_rows_depends_on_content_and_not_on_memory_addresses():
     assert hash_of(long) != hash_of(long.index_fill(0, torch.tensor(2500), 1))  # repr() omits the middle.
 
 
+@pytest.mark.sample("full")
 @pytest.mark.parametrize("kind", ["full", "peft"])
 def test_a_model_with_a_finished_adapter_is_refused_with_the_path_to_use(tmp_path, kind):
     model = new_model(kind)
@@ -109,10 +114,11 @@ def test_a_model_with_a_finished_adapter_is_refused_with_the_path_to_use(tmp_pat
             train(tmp_path, trained, **{"run.name": "next"})
 
 
+@pytest.mark.slow
 def test_a_data_frame_and_a_list_of_paths_train_like_rows(tmp_path):
     expected = train(tmp_path / "rows", new_model())
     assert_same_weights(train(tmp_path / "frame", new_model(), pandas.DataFrame(PAIRS)), expected)
-    files = [write(tmp_path / "a.jsonl", PAIRS[:16]), write(tmp_path / "b.jsonl", PAIRS[16:])]
+    files = [write_jsonl_rows(tmp_path / "a.jsonl", PAIRS[:16]), write_jsonl_rows(tmp_path / "b.jsonl", PAIRS[16:])]
     assert_same_weights(train(tmp_path / "files", new_model(), files), expected)
 
 
@@ -123,14 +129,14 @@ def test_arguments_of_the_wrong_type_are_explained(tmp_path):
     with pytest.raises(DataError, match="data cannot be of type int"):
         train(tmp_path, new_model(), 3)
     with pytest.raises(ModelError, match="model cannot be of type tuple"):
-        train(tmp_path, (new_model(), tokenizer()))
+        train(tmp_path, (new_model(), build_tiny_tokenizer()))
     assert not list(tmp_path.iterdir())
 
 
 def test_the_tokenizer_is_the_given_one_or_else_the_one_saved_with_the_model(tmp_path, caplog):
     new_model().save_pretrained(tmp_path / "base")
-    tokenizer().save_pretrained(tmp_path / "base")
-    overrides, own = settings("dpo", tmp_path, **{"train.steps": 1}), tokenizer()
+    build_tiny_tokenizer().save_pretrained(tmp_path / "base")
+    overrides, own = build_run_settings("dpo", tmp_path, **{"train.steps": 1}), build_tiny_tokenizer()
     result = fairlead.train({"algorithm": "dpo"}, overrides, model=tmp_path / "base", tokenizer=own, data=PAIRS)
     assert result.tokenizer is own
     loaded = type(result.model).from_pretrained(tmp_path / "base")

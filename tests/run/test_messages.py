@@ -5,7 +5,7 @@ import re
 import sys
 
 import pytest
-from tests.end_to_end.rows import ROWS, SCRATCH, settings
+from tests.end_to_end.rows import ROWS, SCRATCH, build_run_settings
 
 import fairlead
 from fairlead import messages
@@ -13,7 +13,7 @@ from fairlead.errors import ConfigError, DataError
 
 
 def train(folder, data=ROWS["sft"], callbacks=(), **more):
-    overrides = settings("sft", folder, **{"model.scratch": SCRATCH, **more})
+    overrides = build_run_settings("sft", folder, **{"model.scratch": SCRATCH, **more})
     return fairlead.train({"algorithm": "sft"}, overrides, data=data, callbacks=callbacks)
 
 

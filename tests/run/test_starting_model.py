@@ -7,7 +7,7 @@ import pytest
 import torch
 import transformers
 from safetensors.torch import load_file, save_file
-from tests.census.check import ANSWERS, CPU, compare_policy, load_plain, train
+from tests.census.check import CPU, RESPONSES, compare_policy, load_plain, train
 from tests.census.models import build_model, build_tokenizer, save_checkpoint
 from tokenizers import processors
 
@@ -34,6 +34,7 @@ def base(tmp_path_factory):
     return save_checkpoint("qwen3", tmp_path_factory.mktemp("base"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", TUNING_MODES)
 @pytest.mark.parametrize("second", TUNING_MODES)
 def test_continuing_a_reward_run_keeps_its_scores(base, tmp_path, first, second):
@@ -43,6 +44,7 @@ def test_continuing_a_reward_run_keeps_its_scores(base, tmp_path, first, second)
     assert score(tmp_path / "second") == score(tmp_path / "first").expected == score(tmp_path / "merged")
 
 
+@pytest.mark.sample("1")
 @pytest.mark.parametrize("num_labels", [1, 3])
 def test_a_published_head_is_kept_or_replaced_with_a_warning(base, tmp_path, capsys, num_labels):
     published = Classifier.from_pretrained(base, num_labels=num_labels)
@@ -71,6 +73,7 @@ def save_encoder(family, folder):
     return folder
 
 
+@pytest.mark.sample("modernbert-full")
 @pytest.mark.filterwarnings("ignore:`torch.jit.script` is deprecated")
 @pytest.mark.parametrize("mode", TUNING_MODES)
 @pytest.mark.parametrize("family", ["bert", "distilbert", "roberta", "deberta-v2", "modernbert"])
@@ -95,6 +98,7 @@ def test_an_encoder_ensemble_serves_as_the_reward_of_ppo(base, tmp_path):
     assert [value["mean"] > 0 for name, value in metrics.items() if name.endswith("disagreement")] == [True]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_stored", [False, True])
 def test_later_stages_keep_the_quantisation(base, tmp_path, is_stored):
     settings = {"model.quantize.type": "fp4", "model.quantize.double_quant": False}
@@ -130,6 +134,7 @@ def test_mxfp4_experts_are_dequantised(tmp_path):
     compare_policy(run, merged)
 
 
+@pytest.mark.sample("qwen3")
 @pytest.mark.parametrize("family", ["qwen3", "qwen3_5", "gemma3"])
 def test_a_bare_peft_folder_is_continued_and_merged(family, tmp_path):
     model = transformers.AutoModelForCausalLM.from_pretrained(save_checkpoint(family, tmp_path / "base"))
@@ -139,6 +144,7 @@ def test_a_bare_peft_folder_is_continued_and_merged(family, tmp_path):
     compare_policy(tmp_path / "merged", model)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("eos", ["<eos>", "<|end|>"])
 def test_a_model_with_an_untrained_end_token_learns_to_stop(eos, tmp_path, capsys):
     tokenizer = build_tokenizer(special=["<|open|>", "<|end|>"], eos=eos)
@@ -150,7 +156,7 @@ def test_a_model_with_an_untrained_end_token_learns_to_stop(eos, tmp_path, capsy
     assert "<|end|> is untrained" in capsys.readouterr().err
     policy = load_policy(str(train("dpo", tmp_path / "sft", tmp_path / "dpo", FROZEN).path), device=CPU)
     sampler = open_sampler("native", policy.models, policy.renderer)
-    rollouts = sampler.generate(list(map(Prompt, ANSWERS)), sampling=Sampling(24), key=(0,), num_samples=8)
+    rollouts = sampler.generate(list(map(Prompt, RESPONSES)), sampling=Sampling(24), key=(0,), num_samples=8)
     assert sum(rollout.finished for rollout in rollouts) >= 28
 
 

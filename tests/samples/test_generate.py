@@ -14,8 +14,8 @@ from typing import Any
 
 import pytest
 import torch
-from tests.end_to_end.rows import DEMONSTRATIONS, PAIRS, PROMPTS, ROWS, SCRATCH, settings, write
-from tests.ranks import ended, forked
+from tests.end_to_end.rows import DEMONSTRATIONS, PAIRS, PROMPTS, ROWS, SCRATCH, build_run_settings, write_jsonl_rows
+from tests.ranks import run_in_forks, wait_for_forks
 from tests.samples.test_score import CommandResult, read_jsonl
 
 from fairlead.cli import main
@@ -43,19 +43,21 @@ def fairlead(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 
 @pytest.fixture(scope="module")
 def policy(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    overrides = settings("sft", tmp_path_factory.mktemp("policy"), **{"model.scratch": SCRATCH, "train.num_samples": 0})
+    overrides = build_run_settings(
+        "sft", tmp_path_factory.mktemp("policy"), **{"model.scratch": SCRATCH, "train.num_samples": 0}
+    )
     return train({"algorithm": "sft"}, overrides, data=ROWS["sft"]).path
 
 
 @pytest.fixture(scope="module")
 def reward(tmp_path_factory: pytest.TempPathFactory, policy: Path) -> Path:
-    overrides = settings("reward", tmp_path_factory.mktemp("reward"), **{"model.path": str(policy)})
+    overrides = build_run_settings("reward", tmp_path_factory.mktemp("reward"), **{"model.path": str(policy)})
     return train({"algorithm": "reward"}, overrides, data=PAIRS).path
 
 
 @pytest.fixture(scope="module")
 def prompts(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return write(tmp_path_factory.mktemp("data") / "prompts.jsonl", PROMPTS)
+    return write_jsonl_rows(tmp_path_factory.mktemp("data") / "prompts.jsonl", PROMPTS)
 
 
 def assert_succeeded(result: CommandResult) -> CommandResult:
@@ -89,6 +91,7 @@ def test_greedy_decoding_matches_transformers(policy: Path, prompts: Path, fairl
         assert row["finished"] == (int(expected_ids[-1]) == tokenizer.eos_token_id)
 
 
+@pytest.mark.slow
 def test_samples_depend_on_the_seed_but_not_on_the_batch_size(policy: Path, prompts: Path, fairlead: Command) -> None:
     sampled: dict[str, list[Any]] = {}
     for name, arguments in (
@@ -114,19 +117,20 @@ def test_a_model_folder_gives_the_same_samples_as_its_run(policy: Path, prompts:
     assert read_jsonl(Path("run.jsonl")) == read_jsonl(Path("folder.jsonl"))
 
 
+@pytest.mark.slow
 def test_a_killed_command_resumes_from_its_chunks(
     policy: Path, prompts: Path, tmp_path: Path, fairlead: Command
 ) -> None:
     arguments = ["generate", policy, prompts, "generation_batch_size=1", "max_new_tokens=12", "--samples", "15"]
     assert_succeeded(fairlead(*arguments, "--out", "whole.jsonl"))
-    killed = forked([lambda: fairlead(*arguments, "--out", "killed.jsonl")], tmp_path, wait=False)
+    killed = run_in_forks([lambda: fairlead(*arguments, "--out", "killed.jsonl")], tmp_path, wait=False)
     chunks, deadline = list[Path](), time.monotonic() + 120
     while len(chunks) < 2:
         assert time.monotonic() < deadline, "no chunks were written"
         chunks = sorted(tmp_path.glob(".killed.jsonl.*/000/chunk-*.json"))
         time.sleep(0.002)
     os.kill(killed[0], signal.SIGKILL)
-    assert ended(killed, tmp_path) == [-signal.SIGKILL]
+    assert wait_for_forks(killed, tmp_path) == [-signal.SIGKILL]
     assert not Path("killed.jsonl").exists()
     times = {path: path.stat().st_mtime_ns for path in chunks}
     rows = chunks[0].read_bytes().partition(b"\n")[2].replace(b'"text": "', b'"text": "kept ', 1)
@@ -161,6 +165,7 @@ def test_best_of_n_matches_generating_and_scoring_separately(
     assert summary["scores"]["best"] == pytest.approx(sum(row["score"] for row in expected) / len(expected), abs=1e-5)
 
 
+@pytest.mark.slow
 def test_each_round_samples_its_own_subset_of_the_prompts(policy: Path, prompts: Path, fairlead: Command) -> None:
     seen: list[str] = []
     for number in range(2):
@@ -245,7 +250,7 @@ def broken(text):
 
 
 def test_any_reward_scores_the_undiscarded_samples_and_all_rows_are_written(fairlead: Command) -> None:
-    write(Path("samples.jsonl"), SAMPLES)
+    write_jsonl_rows(Path("samples.jsonl"), SAMPLES)
     Path("my_hooks.py").write_text(HOOKS)
     arguments = ["clean=[first_turn]", "discard=[empty,hashes,repeats]", "--out", "scored.jsonl"]
     result = assert_succeeded(fairlead("score", "my_hooks:named", "samples.jsonl", *arguments))
@@ -261,7 +266,7 @@ def test_any_reward_scores_the_undiscarded_samples_and_all_rows_are_written(fair
 
 
 def test_a_function_receives_prompts_rendered_with_the_model_template(policy: Path, fairlead: Command) -> None:
-    write(Path("samples.jsonl"), SAMPLES[:2])
+    write_jsonl_rows(Path("samples.jsonl"), SAMPLES[:2])
     Path("my_hooks.py").write_text(HOOKS)
     result = assert_succeeded(fairlead("score", "my_hooks:texts", "samples.jsonl", f"model.tokenizer={policy}"))
     assert [row["score"] for row in result.rows] == [float(len("Question: why?\n\nAnswer:"))] * 2
@@ -283,7 +288,7 @@ def test_a_function_receives_prompts_rendered_with_the_model_template(policy: Pa
 def test_a_failing_reward_or_rule_is_reported_and_writes_no_file(
     reward: str, arguments: list[str], fragments: list[str], fairlead: Command
 ) -> None:
-    write(Path("samples.jsonl"), SAMPLES)
+    write_jsonl_rows(Path("samples.jsonl"), SAMPLES)
     Path("my_hooks.py").write_text(HOOKS)
     result = fairlead("score", reward, "samples.jsonl", *arguments, "--out", "scored.jsonl")
     assert_failed(result, 5, *fragments)
@@ -292,7 +297,7 @@ def test_a_failing_reward_or_rule_is_reported_and_writes_no_file(
 
 def test_a_constant_reward_is_reported_and_select_rejects_its_scores(fairlead: Command) -> None:
     many = [{**row, "response": f"{row['response']} so"} for row in SAMPLES] * 2
-    write(Path("samples.jsonl"), many)
+    write_jsonl_rows(Path("samples.jsonl"), many)
     Path("my_hooks.py").write_text(HOOKS)
     result = assert_succeeded(fairlead("score", "my_hooks:constant", "samples.jsonl", "--out", "scored.jsonl"))
     assert "noted 4: prompts whose responses all score alike" in result.stdout
@@ -326,7 +331,7 @@ def test_select_keeps_the_best_responses_per_prompt_or_overall(
     arguments: list[str], kept: list[str], fairlead: Command
 ) -> None:
     rows = _make_scored_rows([[0.1, 0.9, None], [3.0, 1.5, 2.0]])
-    write(Path("scored.jsonl"), rows)
+    write_jsonl_rows(Path("scored.jsonl"), rows)
     assert_succeeded(fairlead("select", "scored.jsonl", *arguments, "--out", "selected.jsonl"))
     selected = read_jsonl(Path("selected.jsonl"))
     assert [row["response"] for row in selected] == kept
@@ -336,14 +341,17 @@ def test_select_keeps_the_best_responses_per_prompt_or_overall(
 
 
 def test_selected_rows_can_be_trained_on_as_demonstrations(fairlead: Command, tmp_path: Path) -> None:
-    write(Path("scored.jsonl"), _make_scored_rows([[0.1, 0.9], [3.0, 1.5], [None, None]]))
+    write_jsonl_rows(Path("scored.jsonl"), _make_scored_rows([[0.1, 0.9], [3.0, 1.5], [None, None]]))
     assert_succeeded(fairlead("select", "scored.jsonl", "--out", "selected.jsonl"))
-    overrides = settings("sft", tmp_path, **{"model.scratch": SCRATCH, "data.path": "selected.jsonl", "train.steps": 1})
+    overrides = build_run_settings(
+        "sft", tmp_path, **{"model.scratch": SCRATCH, "data.path": "selected.jsonl", "train.steps": 1}
+    )
     path = train({"algorithm": "sft"}, overrides | {"data.eval_fraction": 0, "train.num_samples": 0}).path
     counts = json.loads((path / "manifest.json").read_text())["data"]["train"]
     assert (counts["read"], counts["kept"]) == (2, 2)
 
 
+@pytest.mark.sample("arguments2-2-fragments2")
 @pytest.mark.parametrize(
     ("arguments", "code", "fragments"),
     [
@@ -361,11 +369,11 @@ def test_selected_rows_can_be_trained_on_as_demonstrations(fairlead: Command, tm
 def test_invalid_select_settings_and_inputs_are_reported(
     arguments: list[str], code: int, fragments: list[str], fairlead: Command
 ) -> None:
-    write(Path("scored.jsonl"), _make_scored_rows([[0.1, 0.9], [3.0, 1.5], [None, None]]))
+    write_jsonl_rows(Path("scored.jsonl"), _make_scored_rows([[0.1, 0.9], [3.0, 1.5], [None, None]]))
     assert_failed(fairlead("select", "scored.jsonl", *arguments, "--out", "selected.jsonl"), code, *fragments)
-    write(Path("samples.jsonl"), SAMPLES)
+    write_jsonl_rows(Path("samples.jsonl"), SAMPLES)
     assert_failed(fairlead("select", "samples.jsonl", "--out", "selected.jsonl"), 3, "row 1 has no score")
-    write(Path("rows.jsonl"), DEMONSTRATIONS)
+    write_jsonl_rows(Path("rows.jsonl"), DEMONSTRATIONS)
     assert_failed(
         fairlead("select", "rows.jsonl", "--out", "selected.jsonl"), 3, "rows.jsonl:1: a sample needs the fields"
     )
@@ -375,6 +383,7 @@ def test_invalid_select_settings_and_inputs_are_reported(
 # --- comparison with a training run --------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_separate_commands_write_the_same_files_as_a_raft_round(
     policy: Path, reward: Path, prompts: Path, tmp_path: Path, fairlead: Command
 ) -> None:
@@ -387,7 +396,9 @@ def test_separate_commands_write_the_same_files_as_a_raft_round(
         "discard": [{"contains": {"part": "b"}}],
     }
     inputs = {"model.path": str(policy), "data.path": str(prompts), "data.eval_fraction": 0, "raft.reward": str(reward)}
-    overrides = settings("raft", tmp_path, **inputs, **{f"raft.{name}": value for name, value in raft_settings.items()})
+    overrides = build_run_settings(
+        "raft", tmp_path, **inputs, **{f"raft.{name}": value for name, value in raft_settings.items()}
+    )
     rounds = train({"algorithm": "raft"}, overrides).path / "rounds"
     arguments = [f"{name}={json.dumps(value)}" for name, value in raft_settings.items()]
     assert_succeeded(fairlead("generate", policy, prompts, *arguments[:4], "--out", "samples.jsonl"))

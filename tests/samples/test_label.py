@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 
 import pytest
-from tests.end_to_end.rows import write
-from tests.evaluation.judges import FILTERED, answers, judging, shorter
+from tests.end_to_end.rows import write_jsonl_rows
+from tests.evaluation.judges import FILTERED, extract_responses, prefer_shorter, serve_mock_judge
 
 from fairlead.data.records import load_records
 from fairlead.errors import ConfigError, DataError
@@ -26,12 +26,12 @@ def write_samples(path, **responses):
         for prompt, texts in responses.items()
         for index, text in enumerate(texts)
     ]
-    return write(path, rows)
+    return write_jsonl_rows(path, rows)
 
 
 def test_pairs_have_the_right_winner_and_load_as_model_labelled(tmp_path):
     samples = write_samples(tmp_path / "samples.jsonl", why=["No.", "For a rea"], how=["In a way.", "So."])
-    with judging(shorter) as (url, questions):
+    with serve_mock_judge(prefer_shorter) as (url, questions):
         result = label(samples, judge=url, rubric="Shorter than $5 is better.", out="pairs.jsonl")
     assert result == {"out": "pairs.jsonl", "judge": "umpire", "pairs": 2, "dropped": {}}
     assert len(questions) == 4 and "Shorter than $5 is better." in questions[0]
@@ -46,24 +46,26 @@ def test_pairs_have_the_right_winner_and_load_as_model_labelled(tmp_path):
 
 def test_only_pairs_with_the_same_winner_in_both_orders_are_written(tmp_path):
     def judge(question):
-        return {"biased.": "A", "rude.": FILTERED}.get(min(answers(question))) or shorter(question)
+        return {"biased.": "A", "rude.": FILTERED}.get(min(extract_responses(question))) or prefer_shorter(question)
 
     responses = {"a": ["x.", "yy."], "b": ["x.", "y."], "c": ["biased.", "y."], "d": ["rude.", "y."]}
-    with judging(judge) as (url, _):
+    with serve_mock_judge(judge) as (url, _):
         result = label(write_samples(tmp_path / "samples.jsonl", **responses), judge=url, out="pairs.jsonl")
     assert (result["pairs"], result["dropped"]) == (1, {"tie": 1, "the orders disagree": 1, "no verdict": 1})
 
 
 def test_rows_with_two_responses_are_labelled(tmp_path):
-    rows = write(tmp_path / "rows.jsonl", [{"prompt": "Why?", "response_a": "For a reason.", "response_b": "No."}])
-    with judging(shorter) as (url, _):
+    rows = write_jsonl_rows(
+        tmp_path / "rows.jsonl", [{"prompt": "Why?", "response_a": "For a reason.", "response_b": "No."}]
+    )
+    with serve_mock_judge(prefer_shorter) as (url, _):
         label(rows, judge=url, out="pairs.jsonl")
     assert json.loads((tmp_path / "pairs.jsonl").read_text())["chosen"] == "No."
 
 
 def test_a_judge_that_decides_nothing_writes_no_file_and_no_file_is_overwritten(tmp_path):
     samples = write_samples(tmp_path / "samples.jsonl", why=["No.", "For a reason."])
-    with judging(lambda _: "A") as (url, _):
+    with serve_mock_judge(lambda _: "A") as (url, _):
         with pytest.raises(DataError, match=r"none of the 1 pairs \(the orders disagree: 1\)"):
             label(samples, judge=url, out="pairs.jsonl")
         with pytest.raises(ConfigError, match=r"samples\.jsonl already exists"):

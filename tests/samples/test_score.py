@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import pytest
 import torch
-from tests.end_to_end.rows import DEMONSTRATIONS, PAIRS, ROWS, SCRATCH, settings, write
+from tests.end_to_end.rows import DEMONSTRATIONS, PAIRS, ROWS, SCRATCH, build_run_settings, write_jsonl_rows
 
 from fairlead.cli import main
 from fairlead.run.train import train
@@ -61,7 +61,7 @@ def runs(tmp_path_factory: pytest.TempPathFactory) -> Runs:
     folder = tmp_path_factory.mktemp("runs")
 
     def train_run(algorithm: str, name: str, **options: Any) -> Path:
-        overrides = settings(algorithm, folder, **{"run.name": name, "train.num_samples": 0, **options})
+        overrides = build_run_settings(algorithm, folder, **{"run.name": name, "train.num_samples": 0, **options})
         return train({"algorithm": algorithm}, overrides, data=ROWS[algorithm]).path
 
     policy = train_run("sft", "policy", **{"model.scratch": SCRATCH})
@@ -93,7 +93,7 @@ def read_jsonl(path: Path) -> list[dict[str, Any]]:
 @pytest.mark.parametrize("kind", ["reward", "adapter"])
 def test_demonstration_scores_match_transformers(kind: str, runs: Runs, tmp_path: Path, score: Command) -> None:
     run = getattr(runs, kind)
-    data = write(tmp_path / "rows.jsonl", [{**row, "id": i} for i, row in enumerate(DEMONSTRATIONS)])
+    data = write_jsonl_rows(tmp_path / "rows.jsonl", [{**row, "id": i} for i, row in enumerate(DEMONSTRATIONS)])
     result = score(run, data, "--out", tmp_path / "out.jsonl")
     assert result.code == 0, result.stderr
     rows = read_jsonl(tmp_path / "out.jsonl")
@@ -108,7 +108,7 @@ def test_demonstration_scores_match_transformers(kind: str, runs: Runs, tmp_path
 def test_both_sides_of_a_pair_are_scored_and_a_model_folder_is_accepted(
     runs: Runs, tmp_path: Path, score: Command
 ) -> None:
-    data = write(tmp_path / "pairs.jsonl", PAIRS[:5])
+    data = write_jsonl_rows(tmp_path / "pairs.jsonl", PAIRS[:5])
     result = score(runs.reward / "model", data)
     assert result.code == 0, result.stderr
     assert [{k: row[k] for k in ("prompt", "chosen", "rejected")} for row in result.rows] == PAIRS[:5]
@@ -122,7 +122,7 @@ def test_both_sides_of_a_pair_are_scored_and_a_model_folder_is_accepted(
 def test_ranking_scores_are_in_the_order_of_the_responses(runs: Runs, tmp_path: Path, score: Command) -> None:
     responses = ["buy a lamp", "the fuse is loose", " ", "it is so"]
     row = {"prompt": "why?", "responses": responses, "scores": [1, 3, 0, 2]}
-    (scored,) = score(runs.reward, write(tmp_path / "rows.jsonl", [row])).rows
+    (scored,) = score(runs.reward, write_jsonl_rows(tmp_path / "rows.jsonl", [row])).rows
     assert scored["responses"] == responses
     assert scored["given_scores"] == row["scores"]
     assert scored["scores"][2] is None
@@ -143,7 +143,9 @@ def test_mixed_row_formats_are_scored_and_dropped_rows_are_counted_by_reason(
         {"prompt": "why?", "response": None},
         {"prompt": "why?", "response": " "},
     ]
-    result = score(runs.reward, write(tmp_path / "rows.jsonl", rows), "--json", "--out", tmp_path / "out.jsonl")
+    result = score(
+        runs.reward, write_jsonl_rows(tmp_path / "rows.jsonl", rows), "--json", "--out", tmp_path / "out.jsonl"
+    )
     summary = json.loads(result.stdout)
     assert (summary["read"], summary["kept"]) == (6, 3)
     assert summary["dropped"] == {"empty response": 2, "response is null": 1}
@@ -162,7 +164,7 @@ def test_mixed_row_formats_are_scored_and_dropped_rows_are_counted_by_reason(
 def test_an_existing_score_is_kept_as_given_score(runs: Runs, tmp_path: Path, score: Command) -> None:
     rows = [{**DEMONSTRATIONS[0], "score": 7, "x": 1}, {**DEMONSTRATIONS[1], "score": None}]
     first = tmp_path / "first.jsonl"
-    result = score(runs.reward, write(tmp_path / "rows.jsonl", rows), "--out", first)
+    result = score(runs.reward, write_jsonl_rows(tmp_path / "rows.jsonl", rows), "--out", first)
     assert "noted 1: existing score kept as given_score" in result.stdout
     first_rows = read_jsonl(first)
     assert (first_rows[0]["given_score"], first_rows[0]["x"]) == (7, 1) and "given_score" not in first_rows[1]
@@ -175,7 +177,7 @@ def test_an_existing_score_is_kept_as_given_score(runs: Runs, tmp_path: Path, sc
 
 def test_an_overlong_row_is_truncated_from_the_left_and_counted(runs: Runs, tmp_path: Path, score: Command) -> None:
     rows = [{"prompt": "why " * 90, "response": "so"}, DEMONSTRATIONS[0]]
-    result = score(runs.reward, write(tmp_path / "rows.jsonl", rows), "--json")
+    result = score(runs.reward, write_jsonl_rows(tmp_path / "rows.jsonl", rows), "--json")
     summary = json.loads(result.stdout)
     assert summary["notes"] == {"responses truncated from the left to 64 tokens": 1}
     expected = score_with_transformers(runs.reward, rows[0]["prompt"], rows[0]["response"])
@@ -185,7 +187,7 @@ def test_an_overlong_row_is_truncated_from_the_left_and_counted(runs: Runs, tmp_
 def test_row_order_is_preserved_across_chunks(
     runs: Runs, tmp_path: Path, score: Command, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    data = write(tmp_path / "rows.jsonl", DEMONSTRATIONS)
+    data = write_jsonl_rows(tmp_path / "rows.jsonl", DEMONSTRATIONS)
     unchunked = score(runs.reward, data).rows
     monkeypatch.setattr(score_room, "CHUNK_ROWS", 5)
     chunked = score(runs.reward, data).rows
@@ -195,7 +197,7 @@ def test_row_order_is_preserved_across_chunks(
 
 def test_columns_can_be_mapped_and_rows_can_be_limited(runs: Runs, tmp_path: Path, score: Command) -> None:
     rows = [{"ask": row["prompt"], "told": row["response"]} for row in DEMONSTRATIONS]
-    data = write(tmp_path / "rows.jsonl", rows)
+    data = write_jsonl_rows(tmp_path / "rows.jsonl", rows)
     result = score(runs.reward, data, "data.columns={prompt: ask, response: told}", "data.limit=3")
     assert [set(row) for row in result.rows] == [{"ask", "told", "score"}] * 3
     result = score(runs.reward, data)
@@ -209,7 +211,7 @@ def test_columns_can_be_mapped_and_rows_can_be_limited(runs: Runs, tmp_path: Pat
 
 def test_top_share_keeps_the_best_rows_in_file_order(runs: Runs, tmp_path: Path, score: Command) -> None:
     rows = [{**row, "id": i} for i, row in enumerate(DEMONSTRATIONS)]
-    data = write(tmp_path / "rows.jsonl", [*rows, {"prompt": "why?", "response": " "}])
+    data = write_jsonl_rows(tmp_path / "rows.jsonl", [*rows, {"prompt": "why?", "response": " "}])
     all_scores = {row["id"]: row["score"] for row in score(runs.reward, data).rows}
     best = sorted(sorted(all_scores, key=lambda i: -all_scores[i])[:5])
     # 15% of the 32 scorable rows is 4.8, which rounds to five.
@@ -221,12 +223,12 @@ def test_top_share_keeps_the_best_rows_in_file_order(runs: Runs, tmp_path: Path,
 
 
 def test_ties_keep_the_earlier_rows(runs: Runs, tmp_path: Path, score: Command) -> None:
-    data = write(tmp_path / "rows.jsonl", [{**DEMONSTRATIONS[0], "id": i} for i in range(8)])
+    data = write_jsonl_rows(tmp_path / "rows.jsonl", [{**DEMONSTRATIONS[0], "id": i} for i in range(8)])
     assert [row["id"] for row in score(runs.reward, data, "--top-share", 0.5).rows] == [0, 1, 2, 3]
 
 
 def test_min_score_drops_rows_and_can_be_combined_with_top_share(runs: Runs, tmp_path: Path, score: Command) -> None:
-    data = write(tmp_path / "rows.jsonl", [{**row, "id": i} for i, row in enumerate(DEMONSTRATIONS)])
+    data = write_jsonl_rows(tmp_path / "rows.jsonl", [{**row, "id": i} for i, row in enumerate(DEMONSTRATIONS)])
     all_scores = {row["id"]: row["score"] for row in score(runs.reward, data).rows}
     threshold = sorted(all_scores.values())[20]
     good = [i for i, value in all_scores.items() if value >= threshold]
@@ -280,10 +282,10 @@ def test_invalid_arguments_are_reported_and_write_no_file(
     score: Command,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    write(tmp_path / "good.jsonl", DEMONSTRATIONS)
-    write(tmp_path / "pairs.jsonl", PAIRS)
-    write(tmp_path / "prompts.jsonl", ROWS["ppo"])
-    write(tmp_path / "blank.jsonl", [{"prompt": "why?", "response": " "}])
+    write_jsonl_rows(tmp_path / "good.jsonl", DEMONSTRATIONS)
+    write_jsonl_rows(tmp_path / "pairs.jsonl", PAIRS)
+    write_jsonl_rows(tmp_path / "prompts.jsonl", ROWS["ppo"])
+    write_jsonl_rows(tmp_path / "blank.jsonl", [{"prompt": "why?", "response": " "}])
     (tmp_path / "folder.jsonl").mkdir()
     before = sorted(tmp_path.iterdir())
     monkeypatch.chdir(tmp_path)
@@ -293,7 +295,7 @@ def test_invalid_arguments_are_reported_and_write_no_file(
 
 
 def test_anything_but_a_finished_reward_model_is_rejected(runs: Runs, tmp_path: Path, score: Command) -> None:
-    data = write(tmp_path / "rows.jsonl", DEMONSTRATIONS)
+    data = write_jsonl_rows(tmp_path / "rows.jsonl", DEMONSTRATIONS)
     assert_failed(
         score(runs.policy, data), 4, "was trained as a policy and has no reward head", "hint: pass a reward run instead"
     )
@@ -314,7 +316,7 @@ def test_a_bad_row_after_good_ones_leaves_the_existing_output_unchanged(
     runs: Runs, tmp_path: Path, score: Command, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(score_room, "CHUNK_ROWS", 4)
-    data = write(tmp_path / "rows.jsonl", [*DEMONSTRATIONS[:9], {"prompt": "why?", "response": True}])
+    data = write_jsonl_rows(tmp_path / "rows.jsonl", [*DEMONSTRATIONS[:9], {"prompt": "why?", "response": True}])
     out = tmp_path / "out.jsonl"
     out.write_text("what was there\n")
     assert_failed(score(runs.reward, data, "--out", out), 3, "rows.jsonl:10: response must be text, got bool True")

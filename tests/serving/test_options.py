@@ -11,8 +11,8 @@ from starlette.applications import Starlette
 from starlette.responses import JSONResponse, StreamingResponse
 from starlette.routing import Route
 from starlette.testclient import TestClient
-from tests.families import plain
-from tests.tiny import tokenizer
+from tests.families import build_plain_model
+from tests.tiny import build_tiny_tokenizer
 
 from fairlead.serving.options import CompletionOptions, StopFilter, match_stops_in_response
 
@@ -87,11 +87,11 @@ def test_an_option_that_would_be_ignored_is_rejected(client, path, body, message
 
 
 def test_a_stop_string_does_not_match_across_the_end_of_the_prompt():
-    loaded = tokenizer()
+    loaded = build_tiny_tokenizer()
     (newline,) = loaded("\n").input_ids
     options = {"stop_strings": ["\n\n"], "sequence_bias": [[[newline], 1e4]], "max_new_tokens": 5, "do_sample": False}
     with match_stops_in_response():
-        output = plain("llama").generate(torch.tensor([[7, newline]]), tokenizer=loaded, **options)
+        output = build_plain_model("llama").generate(torch.tensor([[7, newline]]), tokenizer=loaded, **options)
     assert output[0, 2:].tolist() == [newline, newline]
 
 

@@ -54,6 +54,7 @@ def server(runs: Runs, temporary: Path, tmp_path_factory: pytest.TempPathFactory
         process.wait()
 
 
+@pytest.mark.slow
 def test_the_openai_client_gets_the_same_response_with_and_without_streaming(server: str) -> None:
     client = OpenAI(base_url=server, api_key="secret")
     assert [model.id for model in client.models.list()] == ["adapted"]
@@ -63,6 +64,7 @@ def test_the_openai_client_gets_the_same_response_with_and_without_streaming(ser
     assert whole and "".join(parts).strip() == whole.strip() and len(parts) > 2
 
 
+@pytest.mark.slow
 def test_a_response_ends_before_the_stop_string(server: str) -> None:
     create = OpenAI(base_url=server, api_key="secret").chat.completions.create
     request = {"model": "adapted", "messages": MESSAGES, "temperature": 0, "max_tokens": 8}
@@ -76,10 +78,12 @@ def test_a_response_ends_before_the_stop_string(server: str) -> None:
         create(**request, n=2)
 
 
+@pytest.mark.slow
 def test_no_files_are_left_in_the_temporary_folder(server: str, temporary: Path) -> None:
     assert server and list(temporary.glob("fairlead-serve-*")) == []
 
 
+@pytest.mark.slow
 def test_a_wrong_api_key_is_rejected(server: str) -> None:
     with pytest.raises(AuthenticationError, match="the API key is missing or wrong"):
         OpenAI(base_url=server, api_key="guess", max_retries=0).models.list()
@@ -110,6 +114,7 @@ def test_a_missing_server_package_is_reported_with_an_install_hint(monkeypatch: 
         serve("never read", engine="vllm")
 
 
+@pytest.mark.slow
 def test_vllm_receives_the_model_folder_the_name_and_the_guard(runs: Runs, monkeypatch: pytest.MonkeyPatch) -> None:
     calls: list[list[str]] = []
     monkeypatch.setattr(sys.modules[serve.__module__], "_choose_engine", lambda *_: "vllm")

@@ -172,6 +172,7 @@ def test_password_users_can_label_but_cannot_use_other_endpoints(
     assert client.post("/api/people", json={"name": "bob"}).json() == []
 
 
+@pytest.mark.slow
 def test_ordering_by_a_reward_stores_a_priority_for_each_comparison(
     client: TestClient, runs: Runs, tmp_path: Path
 ) -> None:
@@ -294,6 +295,7 @@ def test_invalid_requests_return_an_explanation(client: TestClient) -> None:
         assert response.status_code == 400 and message in response.json()["error"], response.text
 
 
+@pytest.mark.slow
 def test_a_failed_background_command_reports_its_error(client: TestClient) -> None:
     client.post("/api/tasks", json={"name": "mine", "file": "", "guidelines": "Be kind."})
     body = {"name": "mine", "file": "missing.jsonl", "models": "policy"}

@@ -114,6 +114,7 @@ def test_one_key_selects_the_better_response_in_a_chat(browser: Any, studio: Stu
     assert [(task["name"], task["labels"]) for task in tasks] == [("chat", 1)]
 
 
+@pytest.mark.slow
 def test_html_is_escaped_and_pages_fit_a_phone_screen(browser: Any, studio: Studio) -> None:
     page = open_page(browser, studio, "ann", viewport={"width": 390, "height": 800})
     (studio.folder.parent / "one.jsonl").write_text(

@@ -162,6 +162,7 @@ def test_the_counter_follows_comparisons_that_arrive_and_a_labeller_can_sign_in(
     assert "null" not in labeller.inner_text("body")
 
 
+@pytest.mark.slow
 def test_the_chat_sends_its_system_prompt_and_keeps_the_conversation(page, url, monkeypatch):
     requests = []
 

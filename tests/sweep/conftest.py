@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 import yaml
-from tests.end_to_end.rows import ROWS, SCRATCH, settings, write
+from tests.end_to_end.rows import ROWS, SCRATCH, build_run_settings, write_jsonl_rows
 
 from fairlead.pipeline.spec import nest
 from fairlead.sweep import run, trial
@@ -31,8 +31,10 @@ def write_files(tmp_path: Path) -> Files:
     """Return a function that writes a tiny SFT recipe and a search space, applying overrides to both."""
 
     def make(recipe: Mapping[str, Any] | None = None, **space: Any) -> tuple[str, Path]:
-        data = write(tmp_path / "rows.jsonl", ROWS["sft"])
-        overrides = settings("sft", tmp_path, **{"model.scratch": SCRATCH, "data.path": str(data), **(recipe or {})})
+        data = write_jsonl_rows(tmp_path / "rows.jsonl", ROWS["sft"])
+        overrides = build_run_settings(
+            "sft", tmp_path, **{"model.scratch": SCRATCH, "data.path": str(data), **(recipe or {})}
+        )
         overrides = {key: value for key, value in overrides.items() if key not in ("run.name", "optim.learning_rate")}
         (tmp_path / "sft.yaml").write_text(yaml.safe_dump(nest({"algorithm": "sft", **overrides}), sort_keys=False))
         (tmp_path / "space.yaml").write_text(yaml.safe_dump({**SPACE, **space}, sort_keys=False))

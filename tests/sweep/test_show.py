@@ -55,6 +55,7 @@ def test_a_dry_run_prints_the_plan_and_writes_nothing(write_files: Files, tmp_pa
     assert sorted(path.name for path in tmp_path.iterdir()) == ["rows.jsonl", "sft.yaml", "space.yaml"]
 
 
+@pytest.mark.slow
 def test_the_table_has_one_row_per_trial_and_marks_the_best(write_files: Files, run: Run, stub: Stub) -> None:
     recipe, space = write_files()
     stub(fail=[1])

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from tests.chaos.left import differing, left_behind
+from tests.chaos.run_files import find_differing_files, read_run_files
 from tests.sweep.conftest import Files
 
 from fairlead.errors import RunError
@@ -47,7 +47,7 @@ def test_two_processes_resume_a_killed_sweep_and_train_each_trial_once(write_fil
     killed.kill()
     os.kill(int((runs[1] / ".lock").read_text().split()[0]), signal.SIGKILL)
     killed.communicate()
-    first_run_files = left_behind(runs[0])
+    first_run_files = read_run_files(runs[0])
     assert {"summary.json", "model/model.safetensors"} <= first_run_files.keys() and not (
         runs[1] / "summary.json"
     ).exists()
@@ -63,7 +63,7 @@ def test_two_processes_resume_a_killed_sweep_and_train_each_trial_once(write_fil
     assert [line.split(":")[0] for line in err.splitlines() if ": optim" in line] == ["trial 1"]
     assert [line.split(":")[0] for line in messages if ": optim" in line] == ["trial 2"]
 
-    assert differing(left_behind(runs[0]), first_run_files) == []
+    assert find_differing_files(read_run_files(runs[0]), first_run_files) == []
     assert [row["state"] for row in result["trials"]] == ["finished", "finished", "failed"]
     assert [row["parameters"]["optim.learning_rate"] for row in result["trials"]] == rates
     assert "the gradient norm is" in result["trials"][2]["message"]

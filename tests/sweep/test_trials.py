@@ -61,6 +61,7 @@ def test_a_sweep_reports_the_parameters_and_outcome_of_each_trial(
     assert any(line.startswith("trial 1: failed, ") and "<b>step 3</b>: no" in line for line in log_lines)
 
 
+@pytest.mark.slow
 def test_a_finished_sweep_reruns_nothing_and_can_be_extended(write_files: Files, stub: Stub) -> None:
     recipe, space = write_files()
     first = sweep_quietly(recipe, space)
@@ -74,6 +75,7 @@ def test_a_finished_sweep_reruns_nothing_and_can_be_extended(write_files: Files,
     assert sweep_quietly(*write_files(trials=2))["trials"] == more["trials"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sampler", ["tpe", "random"])
 def test_the_same_seed_gives_the_same_trials_even_when_resumed(
     write_files: Files, tmp_path: Path, stub: Stub, sampler: str
@@ -133,6 +135,7 @@ def test_an_unknown_metric_stops_the_sweep_and_suggests_the_closest_name(write_f
     assert "000/metrics.jsonl has no metric 'eval/los' yet; did you mean 'eval/loss'?" in messages[-1]
 
 
+@pytest.mark.sample("fail1-4-the last 4 trials have failed")
 @pytest.mark.parametrize(
     ("fail", "max_failures", "message"),
     [
@@ -183,6 +186,7 @@ def test_a_poor_trial_is_pruned_and_keeps_its_value(write_files: Files, stub: St
     assert (run / "metrics.jsonl").read_text().count("\n") < 30 and not (run / "model").exists()
 
 
+@pytest.mark.slow
 def test_a_trial_pruned_before_a_kill_stays_pruned(
     write_files: Files, stub: Stub, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -212,6 +216,7 @@ def record_or_fail(number: int, plan: Any, study: Any, trial: Any, *rest: Any) -
 # --- signals, kills and parallel trials ----------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("number", "error"), [(signal.SIGTERM, Terminated), (signal.SIGINT, Interrupted)])
 def test_a_signal_stops_the_trials_cleanly_and_the_same_command_resumes_them(
     write_files: Files, tmp_path: Path, stub: Stub, number: signal.Signals, error: type[Interrupted]
@@ -260,6 +265,7 @@ def test_a_trial_left_running_by_a_killed_sweep_is_waited_for(write_files: Files
         assert time.monotonic() - start > 0.45
 
 
+@pytest.mark.slow
 def test_parallel_trials_divide_the_cores_between_them(
     write_files: Files, stub: Stub, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -284,6 +290,7 @@ def test_parallel_trials_divide_the_cores_between_them(
 # --- errors --------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.sample("recipe0-space0-fragments0")
 @pytest.mark.parametrize(
     ("recipe", "space", "fragments"),
     [

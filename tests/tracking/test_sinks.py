@@ -137,6 +137,7 @@ def test_tensorboard_discards_values_logged_after_the_checkpoint_on_resume(tmp_p
     assert scalars["loss"] == [(row["step"], 10.0) for row in kept] + [(20, -20.0)]
 
 
+@pytest.mark.slow
 def test_wandb_writes_an_offline_run_and_a_resumed_run_keeps_its_id(tmp_path):
     contacted_hosts = run_isolated(
         tmp_path,
@@ -178,6 +179,7 @@ def test_wandb_online_without_a_key_raises_instead_of_prompting(tmp_path):
     assert "no API key is set\nhint: run `wandb login`" in message
 
 
+@pytest.mark.slow
 def test_trackio_stores_values_locally_and_a_resumed_run_appends_to_them(tmp_path):
     contacted_hosts, config, rows = run_isolated(
         tmp_path,

@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 from safetensors.torch import load_file
-from tests.end_to_end.rows import OWN, ROWS, SCRATCH, SETTINGS, brevity
+from tests.end_to_end.rows import ALGORITHM_SETTINGS, ROWS, SCRATCH, SETTINGS, brevity
 from torch import Tensor
 
 from fairlead.algorithms import find
@@ -21,11 +21,11 @@ from fairlead.types import Ranks
 STEP = {"train.micro_batch_tokens": 64, "data.eval_fraction": 0, "model.dtype": "float64"}
 
 
-def step(
+def compute_step_gradients(
     algorithm: str, ranks: Ranks, folder: Path, more: dict[str, Any] | None = None, rows: Any = None
 ) -> dict[str, Any]:
     """Return the gradients and metrics over all ranks, each rank's number of micro-batches, and the samples."""
-    settings = {**SETTINGS, "model.scratch": SCRATCH, **OWN.get(algorithm, {}), **STEP, **(more or {})}
+    settings = {**SETTINGS, "model.scratch": SCRATCH, **ALGORITHM_SETTINGS.get(algorithm, {}), **STEP, **(more or {})}
     if settings.get("model.path"):
         settings["model.scratch"] = None
     recipe, definition = resolve({"algorithm": algorithm}, settings).recipe, find(algorithm)

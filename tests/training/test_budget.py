@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 import torch
-from tests.end_to_end.rows import ROWS, SCRATCH, settings
+from tests.end_to_end.rows import ROWS, SCRATCH, build_run_settings
 
 import fairlead
 from fairlead.algorithms import find
@@ -23,9 +23,11 @@ from fairlead.training.budget import TokenBudget
 from fairlead.training.early_stopping import EarlyStopping
 from fairlead.types import Progress
 
+pytestmark = pytest.mark.whole_runs
+
 
 def train_dpo(folder: Path, **overrides: Any) -> Path:
-    run_settings = settings("dpo", folder, **{"model.scratch": SCRATCH, "data.eval_fraction": 0, **overrides})
+    run_settings = build_run_settings("dpo", folder, **{"model.scratch": SCRATCH, "data.eval_fraction": 0, **overrides})
     return fairlead.train({"algorithm": "dpo"}, run_settings, data=ROWS["dpo"]).path
 
 
@@ -50,6 +52,7 @@ ERRORS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("error", ERRORS)
 def test_a_step_that_runs_out_of_memory_is_retried_with_smaller_micro_batches(
     error: Exception, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -97,6 +100,7 @@ def test_other_errors_are_not_mistaken_for_out_of_memory() -> None:
     assert (budget.halve(3), budget.tokens, budget.halve(4), budget.halved) == (True, 20, False, [3])
 
 
+@pytest.mark.slow
 def test_auto_chooses_a_micro_batch_size_that_fits_the_memory_plan(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
@@ -114,14 +118,16 @@ def test_auto_chooses_a_micro_batch_size_that_fits_the_memory_plan(
         assert plan.worst <= 0.85 * free
         double = plan_run(with_budget(recipe, 2 * plan.micro_batch_tokens), algorithm, build_models)
         assert double.worst > 0.8 * free or plan.micro_batch_tokens == 65536
-    run_settings = settings("sft", tmp_path, **{"model.scratch": SCRATCH, "train.micro_batch_tokens": "auto"})
+    run_settings = build_run_settings("sft", tmp_path, **{"model.scratch": SCRATCH, "train.micro_batch_tokens": "auto"})
     path = fairlead.train({"algorithm": "sft"}, run_settings, data=ROWS["sft"]).path
     assert json.loads((path / "manifest.json").read_text())["micro_batch_tokens"] >= 48
 
 
 def test_a_run_stops_early_when_the_metric_stops_improving(tmp_path: Path) -> None:
     overrides = {"model.scratch": SCRATCH, "train.steps": 30, "train.eval_every": 1, "train.early_stopping_patience": 3}
-    run_settings = settings("sft", tmp_path, **{**overrides, "optim.learning_rate": 0.5, "optim.schedule": "constant"})
+    run_settings = build_run_settings(
+        "sft", tmp_path, **{**overrides, "optim.learning_rate": 0.5, "optim.schedule": "constant"}
+    )
     result = fairlead.train({"algorithm": "sft"}, run_settings, data=ROWS["sft"])
     rows = [json.loads(line) for line in (result.path / "metrics.jsonl").read_text().splitlines()]
     losses = [row["eval/loss"] for row in rows]

@@ -92,7 +92,7 @@ def rewrite_manifest(folder: Path, **changes: Any) -> None:
 # --- round trip ------------------------------------------------------------------------------------------------------
 
 
-def test_a_checkpoint_brings_weights_optimizer_and_parts_back_bit_for_bit(tmp_path: Path) -> None:
+def test_a_checkpoint_restores_weights_optimizer_and_parts_bit_for_bit(tmp_path: Path) -> None:
     state = create_state(part={"cursor": 3, "float": 0.1 + 0.2, "none": None})
     train(state, 1, 2, 3)
     state.save(tmp_path / "step-000003", 3)
@@ -131,7 +131,7 @@ def test_parameters_of_a_different_model_raise(tmp_path: Path) -> None:
         other.load(folder)
 
 
-def test_another_number_of_threads_is_an_error_that_says_which_to_set(tmp_path: Path) -> None:
+def test_a_different_thread_count_raises_and_names_the_value_to_set(tmp_path: Path) -> None:
     folder, state = save_checkpoint(tmp_path, 1), create_state(seed=8)
     before = copy_tensors(state)
     rewrite_manifest(folder, threads=77)
@@ -177,7 +177,7 @@ DAMAGES = {
 
 
 @pytest.mark.parametrize("damage", DAMAGES.values(), ids=DAMAGES)
-def test_a_damaged_checkpoint_is_named_and_the_one_before_it_is_used(
+def test_a_damaged_checkpoint_is_reported_and_the_previous_one_is_used(
     tmp_path: Path, damage: Callable[[Path], Any]
 ) -> None:
     intact, damaged = save_checkpoint(tmp_path, 1), save_checkpoint(tmp_path, 2)
@@ -200,6 +200,7 @@ def test_no_valid_checkpoint_returns_none_and_only_damaged_ones_are_reported(tmp
     assert len(warnings) == 1
 
 
+@pytest.mark.sample("32")
 @pytest.mark.parametrize("bit", [1, 0x20])
 def test_a_changed_byte_in_any_file_is_detected_and_the_previous_checkpoint_is_used(tmp_path: Path, bit: int) -> None:
     before, folder = save_checkpoint(tmp_path, 1), save_checkpoint(tmp_path, 2)
@@ -366,7 +367,7 @@ def run_steps(
     ("every", "wanted"),
     [(1, [1, 2, 3, 4, 5, 6, 7]), (3, [3, 6, 7]), (7, [7]), (100, [7]), ("never", [7]), ("10h", [7])],
 )
-def test_checkpoints_are_saved_every_so_many_steps_and_at_the_end(
+def test_checkpoints_are_saved_every_n_steps_and_at_the_end(
     tmp_path: Path, every: str | int, wanted: list[int]
 ) -> None:
     run_steps(Checkpointer(tmp_path, create_state(), every=every, keep=99, best=None), 7)
@@ -418,7 +419,7 @@ def test_pruning_sorts_numerically_beyond_a_million_steps(tmp_path: Path) -> Non
         ("eval/score", [float("nan"), 1.0, float("nan"), 0.0, 0.0], 2),
     ],
 )
-def test_the_best_checkpoint_is_saved_at_once_and_stays_besides(
+def test_the_best_checkpoint_is_saved_immediately_and_is_not_pruned(
     tmp_path: Path, best: str, values: list[float], step: int
 ) -> None:
     checkpointer = Checkpointer(tmp_path, create_state(), every="never", keep=1, best=best)

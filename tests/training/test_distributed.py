@@ -16,9 +16,9 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed as dist
-from tests.ranks import on_ranks
+from tests.ranks import run_on_ranks
 from tests.tiny import relative_error
-from tests.training.parity import step
+from tests.training.parity import compute_step_gradients
 
 from fairlead.errors import RanksError, TrainingError
 from fairlead.training import distributed, optimizers
@@ -59,7 +59,7 @@ def test_collectives_give_every_rank_the_same_result(tmp_path: Path) -> None:
             ranks.gather_concat([torch.full((2,), float(ranks.rank)), torch.tensor([7.0])] if ranks.rank else []),
         ]
 
-    first, second = on_ranks(2, tmp_path, communicate)
+    first, second = run_on_ranks(2, tmp_path, communicate)
     for gathered, tensors, leader, sums, concatenated in (first, second):
         assert gathered == [[0, float("inf"), ""], [1, float("inf"), "é" * SHORT_MESSAGE_BYTES]]
         assert tensors[0] == {} and tensors[1]["a"].tolist() == [0, 1, 2] and bool(tensors[1]["b"])
@@ -93,11 +93,14 @@ def measure_gradient_errors(size: int, cases: list[tuple[str, dict[str, Any]]], 
 
     def work(ranks: Ranks) -> list[Any]:
         return [
-            step(algorithm, ranks, folder / f"{ranks.size}-{number}", overrides)
+            compute_step_gradients(algorithm, ranks, folder / f"{ranks.size}-{number}", overrides)
             for number, (algorithm, overrides) in enumerate(cases)
         ]
 
-    alone, several = on_ranks(1, folder / "one", lambda _: work(Ranks())), on_ranks(size, folder / "several", work)
+    alone, several = (
+        run_on_ranks(1, folder / "one", lambda _: work(Ranks())),
+        run_on_ranks(size, folder / "several", work),
+    )
     assert not any(isinstance(each, str) for each in (*alone, *several)), (alone, several)
     errors: dict[str, float] = {}
     for (algorithm, overrides), expected, *actual in zip(cases, alone[0], *several, strict=True):
@@ -119,6 +122,7 @@ def test_two_ranks_give_the_same_gradients_as_one(tmp_path: Path) -> None:
     assert len(errors) == len(OFFLINE) and max(errors.values()) <= 1e-12, errors
 
 
+@pytest.mark.slow
 def test_two_ranks_give_the_same_samples_and_gradients_as_one(tmp_path: Path) -> None:
     errors = measure_gradient_errors(2, ONLINE, tmp_path)
     assert len(errors) == len(ONLINE) and max(errors.values()) <= 1e-12, errors
@@ -155,7 +159,7 @@ def test_an_error_on_one_rank_is_raised_on_all_ranks(tmp_path: Path) -> None:
                 messages.append(f"{type(caught).__name__}: {caught}")
         return [*messages, ranks.gather("and go on")]
 
-    first, second = on_ranks(2, tmp_path, work)
+    first, second = run_on_ranks(2, tmp_path, work)
     assert first[:2] == [
         "TrainingError: rank 1: no loss",
         "OutOfMemoryError: rank 1: CUDA out of memory",
@@ -178,9 +182,10 @@ def test_a_step_that_runs_out_of_memory_frees_its_activations(tmp_path: Path) ->
         gc.collect()
         return references[0]() is None
 
-    assert on_ranks(2, tmp_path, work) == [True, True]
+    assert run_on_ranks(2, tmp_path, work) == [True, True]
 
 
+@pytest.mark.sample("fails")
 @pytest.mark.parametrize("failure", ["fails", "dies", "hangs"])
 def test_when_a_rank_fails_the_others_stop_and_report_the_rank_and_step(failure: str, tmp_path: Path) -> None:
     def work(ranks: Group) -> None:
@@ -195,7 +200,7 @@ def test_when_a_rank_fails_the_others_stop_and_report_the_rank_and_step(failure:
         ranks.begin_step(8)
         ranks.gather(None)
 
-    errors = on_ranks(3, tmp_path, work, timeout=5.0)
+    errors = run_on_ranks(3, tmp_path, work, timeout=5.0)
     patterns = {
         "fails": r"RanksError: rank 1 \(process \d+ on .*\) in step 7 failed: .*the shelf is bare",
         "dies": r"RanksError: rank 1 \(process \d+ on .*\) in step 7 died",
@@ -206,6 +211,7 @@ def test_when_a_rank_fails_the_others_stop_and_report_the_rank_and_step(failure:
     assert RanksError.exit_code == 8
 
 
+@pytest.mark.slow
 def test_a_rank_that_hangs_in_a_sharded_step_is_reported(tmp_path: Path) -> None:
     """With sharding, a device waits for the others inside its forward pass, which has no timeout of its own."""
 
@@ -218,7 +224,7 @@ def test_a_rank_that_hangs_in_a_sharded_step_is_reported(tmp_path: Path) -> None
         with ranks.shared_errors():
             pass
 
-    errors = on_ranks(2, tmp_path, work, timeout=4.0)
+    errors = run_on_ranks(2, tmp_path, work, timeout=4.0)
     assert re.match(r"RanksError: rank 1 \(.*\) in step 7 did not respond for \d+ s", errors[0]), errors[0]
 
 
@@ -262,4 +268,4 @@ def test_gradients_are_summed_in_buckets_of_bounded_size(tmp_path: Path, monkeyp
         ranks.sum_gradients(parameters)
         return sent, [None if p.grad is None else p.grad.unique().tolist() for p in parameters]
 
-    assert on_ranks(2, tmp_path, work) == [([4, 4, 8], [[3.0], [3.0], [1.0], None])] * 2
+    assert run_on_ranks(2, tmp_path, work) == [([4, 4, 8], [[3.0], [3.0], [1.0], None])] * 2

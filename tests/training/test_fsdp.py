@@ -13,10 +13,10 @@ import pytest
 import torch
 from safetensors.torch import load_file
 from tests.end_to_end.rows import ROWS, SETTINGS, brevity
-from tests.end_to_end.test_ranks import rows, run
-from tests.ranks import on_ranks, started
-from tests.tiny import TREES, base, models
-from tests.training.parity import gather_full_tensor, step
+from tests.end_to_end.test_ranks import make_train_fn, read_metrics
+from tests.ranks import launch_ranks, run_on_ranks
+from tests.tiny import TREES, build_tiny_base, build_tiny_models
+from tests.training.parity import compute_step_gradients, gather_full_tensor
 from tests.training.test_distributed import measure_gradient_errors
 from torch.utils._python_dispatch import TorchDispatchMode
 
@@ -53,7 +53,7 @@ def test_four_shards_give_the_same_gradients_and_samples_as_unsharded_weights(tm
 
 def test_each_rank_stores_about_half_of_the_weights(tmp_path: Path) -> None:
     def work(ranks: Ranks) -> list[int]:
-        role_models = models(("policy",))
+        role_models = build_tiny_models(("policy",))
         total = sum(p.numel() for p in role_models.trainable.values())
         shard(role_models, ranks)
         local = sum(p.to_local().numel() for p in role_models.trainable.values())  # pyright: ignore
@@ -62,11 +62,12 @@ def test_each_rank_stores_about_half_of_the_weights(tmp_path: Path) -> None:
             assert all(p.requires_grad for p in role_models.parameters())  # Otherwise, autocast recasts them per token.
         return [total, local, gathered]
 
-    first, second = on_ranks(2, tmp_path, work)
+    first, second = run_on_ranks(2, tmp_path, work)
     assert first[0] == second[0] == first[2] == first[1] + second[1]
     assert abs(first[1] - second[1]) < 0.02 * first[0]
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not Path("/proc/self/status").exists(), reason="needs Linux's count of a process's memory")
 def test_a_rank_never_has_the_full_model_in_memory_while_loading(tmp_path: Path) -> None:
     """The policy and the reference have 11 M weights each, so the fp32 shards of one rank take 44 MB.
@@ -74,7 +75,7 @@ def test_a_rank_never_has_the_full_model_in_memory_while_loading(tmp_path: Path)
     On disk, the weights take 2 bytes each.
     """
     sizes = {"hidden_size": 384, "num_layers": 6, "intermediate_size": 1024}
-    stored = base(dtype=torch.bfloat16, **sizes)
+    stored = build_tiny_base(dtype=torch.bfloat16, **sizes)
     stored.model.save_pretrained(tmp_path / "model")
     stored.tokenizer.save_pretrained(tmp_path / "model")
     settings = {**SHARDED, "model.scratch": None, "model.path": str(tmp_path / "model"), "model.dtype": "float32"}
@@ -86,7 +87,7 @@ def test_a_rank_never_has_the_full_model_in_memory_while_loading(tmp_path: Path)
             stage, _ = assemble(recipe, find("ppo"), inputs, tmp_path / "run", ranks=ranks)
         return peak.bytes, sum(get_local_shard(p).nbytes for p in stage.models.parameters())
 
-    for peak, shard_bytes in on_ranks(2, tmp_path, work):
+    for peak, shard_bytes in run_on_ranks(2, tmp_path, work):
         assert shard_bytes > 40e6
         assert peak < 2 * shard_bytes  # The unsharded models alone would take this much.
 
@@ -115,14 +116,15 @@ class PeakMemory:
         self._thread.join()
 
 
+@pytest.mark.slow
 def test_sharded_training_of_a_saved_model_matches_a_single_process(tmp_path: Path) -> None:
     """The model is stored in bfloat16, and the run adds one token."""
-    stored = base(dtype=torch.bfloat16)
+    stored = build_tiny_base(dtype=torch.bfloat16)
     stored.model.save_pretrained(tmp_path / "model")
     stored.tokenizer.save_pretrained(tmp_path / "model")
     overrides = {"model.scratch": None, "model.path": str(tmp_path / "model"), "model.add_tokens": ["<new>"]}
-    (alone,) = started(1, tmp_path / "fork", run("sft", tmp_path / "one", **overrides))
-    results = started(2, tmp_path / "forks", run("sft", tmp_path / "two", **overrides, **SHARDED))
+    (alone,) = launch_ranks(1, tmp_path / "fork", make_train_fn("sft", tmp_path / "one", **overrides))
+    results = launch_ranks(2, tmp_path / "forks", make_train_fn("sft", tmp_path / "two", **overrides, **SHARDED))
     assert [each["status"] for each in (alone, *results)] == ["finished"] * 3, results
     one, two = (tmp_path / name / "sft" / "model" for name in ("one", "two"))
     assert (one / "config.json").read_text() == (two / "config.json").read_text()
@@ -133,18 +135,19 @@ def test_sharded_training_of_a_saved_model_matches_a_single_process(tmp_path: Pa
 
 def test_ranks_with_different_models_are_refused(tmp_path: Path) -> None:
     def work(ranks: Ranks) -> None:
-        shard(Models(base(hidden_size=32 + 32 * ranks.rank), ("policy",)), ranks)
+        shard(Models(build_tiny_base(hidden_size=32 + 32 * ranks.rank), ("policy",)), ranks)
 
-    assert all("load the same model on every rank" in error for error in on_ranks(2, tmp_path, work))
+    assert all("load the same model on every rank" in error for error in run_on_ranks(2, tmp_path, work))
 
 
+@pytest.mark.slow
 def test_a_model_in_bfloat16_is_sharded_with_its_head_in_float32(tmp_path: Path) -> None:
     def work(ranks: Ranks) -> float:
         overrides = {**SHARDED, "model.dtype": "bfloat16"}
-        return step("reward", ranks, tmp_path / f"{ranks.size}", overrides)["metrics"]["loss"]
+        return compute_step_gradients("reward", ranks, tmp_path / f"{ranks.size}", overrides)["metrics"]["loss"]
 
-    (alone,) = on_ranks(1, tmp_path / "one", lambda _: work(Ranks()))
-    assert on_ranks(2, tmp_path / "two", work) == pytest.approx([alone, alone], rel=1e-4)
+    (alone,) = run_on_ranks(1, tmp_path / "one", lambda _: work(Ranks()))
+    assert run_on_ranks(2, tmp_path / "two", work) == pytest.approx([alone, alone], rel=1e-4)
 
 
 class DowncastRecorder(TorchDispatchMode):
@@ -168,7 +171,7 @@ def test_weights_are_gathered_in_the_autocast_dtype(tmp_path: Path) -> None:
     """
 
     def work(ranks: Ranks) -> tuple[Any, ...]:
-        role_models = models(("policy",), autocast=torch.bfloat16)
+        role_models = build_tiny_models(("policy",), autocast=torch.bfloat16)
         linear = {tuple(p.shape) for name, p in role_models.trainable.items() if "proj" in name}
         if ranks.size > 1:
             shard(role_models, ranks)
@@ -180,9 +183,9 @@ def test_weights_are_gathered_in_the_autocast_dtype(tmp_path: Path) -> None:
         gradients = {name: gather_full_tensor(p.grad).clone() for name, p in role_models.trainable.items()}
         return metrics, logprobs, gradients, len(cast.shapes & linear), len(linear)
 
-    (alone,) = on_ranks(1, tmp_path / "one", lambda _: work(Ranks()))
+    (alone,) = run_on_ranks(1, tmp_path / "one", lambda _: work(Ranks()))
     assert alone[3] == alone[4] > 0
-    for metrics, logprobs, gradients, casts, _ in on_ranks(2, tmp_path / "two", work):
+    for metrics, logprobs, gradients, casts, _ in run_on_ranks(2, tmp_path / "two", work):
         assert casts == 0
         assert metrics == alone[0] and torch.equal(logprobs, alone[1])
         assert all(torch.equal(gradient, alone[2][name]) for name, gradient in gradients.items())
@@ -192,19 +195,20 @@ def test_activations_of_sharded_weights_can_be_offloaded(tmp_path: Path) -> None
     def work(ranks: Ranks) -> list[float]:
         norms: list[float] = []
         for offloads in (False, True):
-            role_models = models(("policy",), offload_activations=offloads)
+            role_models = build_tiny_models(("policy",), offload_activations=offloads)
             shard(role_models, ranks)
             backward(role_models, sft.passes(sft.Settings()), [token_batch(TREES, packed=True, pad_id=0)], ranks)
             norms.append(sum(float(p.grad.full_tensor().norm()) for p in role_models.trainable.values()))  # pyright: ignore
         return norms
 
-    (plain, offloaded), _ = on_ranks(2, tmp_path, work)
+    (plain, offloaded), _ = run_on_ranks(2, tmp_path, work)
     assert plain == offloaded > 0
 
 
+@pytest.mark.slow
 def test_a_checkpoint_with_two_shards_resumes_on_one_rank_and_on_three(tmp_path: Path) -> None:
     overrides = {"model.dtype": "float64", **SHARDED}
-    started(2, tmp_path / "forks", run("ppo", tmp_path / "two", **overrides))
+    launch_ranks(2, tmp_path / "forks", make_train_fn("ppo", tmp_path / "two", **overrides))
     two = tmp_path / "two" / "ppo"
     assert (two / "checkpoints" / "step-000002" / "optimizer-2-of-2.safetensors").exists()
     for size in (1, 3):
@@ -215,9 +219,9 @@ def test_a_checkpoint_with_two_shards_resumes_on_one_rank_and_on_three(tmp_path:
         (folder / "ppo" / "summary.json").unlink()
         recipe = folder / "ppo" / "recipe.yaml"
         recipe.write_text(recipe.read_text().replace(str(tmp_path / "two"), str(folder)))
-        results = started(size, tmp_path / f"forks-{size}", run("ppo", folder, **overrides))
+        results = launch_ranks(size, tmp_path / f"forks-{size}", make_train_fn("ppo", folder, **overrides))
         assert [each["status"] for each in results] == ["finished"] * size, results
-        for actual, expected in zip(rows(folder / "ppo"), rows(two), strict=True):
+        for actual, expected in zip(read_metrics(folder / "ppo"), read_metrics(two), strict=True):
             assert actual == pytest.approx(expected, rel=1e-7, abs=1e-9, nan_ok=True)
         weights, expected = (load_file(path / "model" / "model.safetensors") for path in (folder / "ppo", two))
         assert max(float((weights[name] - expected[name]).abs().max()) for name in expected) < 1e-7
@@ -235,7 +239,7 @@ def test_row_ranges_can_be_read_from_unsharded_tensors(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_a_resumed_sharded_run_matches_an_uninterrupted_one_bit_for_bit(tmp_path: Path) -> None:
-    started(2, tmp_path / "forks", run("sft", tmp_path / "whole", **SHARDED))
+    launch_ranks(2, tmp_path / "forks", make_train_fn("sft", tmp_path / "whole", **SHARDED))
     first = tmp_path / "again"
     shutil.copytree(tmp_path / "whole", first)
     for name in ("checkpoints/step-000003", "checkpoints/step-000004", "model"):
@@ -243,16 +247,16 @@ def test_a_resumed_sharded_run_matches_an_uninterrupted_one_bit_for_bit(tmp_path
     (first / "sft" / "summary.json").unlink()
     recipe = first / "sft" / "recipe.yaml"
     recipe.write_text(recipe.read_text().replace(str(tmp_path / "whole"), str(first)))
-    started(2, tmp_path / "more", run("sft", first, **SHARDED))
+    launch_ranks(2, tmp_path / "more", make_train_fn("sft", first, **SHARDED))
 
     def shards(path: Path) -> dict[str, bytes]:
         last = max((path / "checkpoints").iterdir())
         return {file.name: file.read_bytes() for file in last.glob("*.safetensors")}
 
     assert shards(tmp_path / "whole" / "sft") == shards(first / "sft")
-    assert json.dumps(rows(tmp_path / "whole" / "sft")) == json.dumps(rows(first / "sft"))
+    assert json.dumps(read_metrics(tmp_path / "whole" / "sft")) == json.dumps(read_metrics(first / "sft"))
 
 
 def test_an_optimizer_that_does_not_support_sharding_is_refused(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"optim\.name=adafactor"):
-        step("sft", Ranks(), tmp_path, {**SHARDED, "optim.name": "adafactor"})
+        compute_step_gradients("sft", Ranks(), tmp_path, {**SHARDED, "optim.name": "adafactor"})

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 import torch
-from tests.tiny import CPU, TREES, Read, base, models, scatter
+from tests.tiny import CPU, TREES, HostSyncCounter, build_tiny_base, build_tiny_models, randomize_weights
 from torch.multiprocessing.reductions import StorageWeakRef
 
 from fairlead.algorithms.shared.likelihood import nll
@@ -23,10 +23,10 @@ from fairlead.types import Mean, Metrics, Outputs, Pace, Pass, Progress, Term, T
 PASSES = (Pass("policy", (Term("nll", "token", nll),), frozenset({"logprobs"})),)
 
 
-def test_a_batch_in_which_every_token_is_masked_is_refused_by_name() -> None:
+def test_a_fully_masked_batch_raises_with_the_step_number() -> None:
     batch = token_batch(TREES, packed=True, pad_id=0)
     masked = replace(batch, loss_mask=torch.zeros_like(batch.loss_mask), counts={**batch.counts, "token": 0.0})
-    role_models = models(("policy",))
+    role_models = build_tiny_models(("policy",))
     with pytest.raises(TrainingError, match=r"step 7: .*no token in the batch contributes to the loss"):
         backward(role_models, PASSES, [masked], step=7)
     assert backward(role_models, PASSES, [masked, batch])["loss"] > 0
@@ -34,14 +34,14 @@ def test_a_batch_in_which_every_token_is_masked_is_refused_by_name() -> None:
 
 def test_the_host_does_not_synchronise_during_a_step() -> None:
     """Metrics are read only at the end of the step, and loss token positions are computed on the host."""
-    role_models, batch = models(("policy",)), token_batch(TREES, packed=True, pad_id=0)
+    role_models, batch = build_tiny_models(("policy",)), token_batch(TREES, packed=True, pad_id=0)
 
     def loss(outputs: Outputs, batch: TokenBatch) -> tuple[torch.Tensor, Metrics]:
         total = (outputs.logprobs**2).sum()
         return total, {"half": Mean(total / 2, torch.tensor(2))}
 
     passes = (Pass("policy", (Term("square", "token", loss),), frozenset({"logprobs"}), same_weight_per_token=False),)
-    with Read() as read:
+    with HostSyncCounter() as read:
         one, four = (backward(role_models, passes, [batch] * number) for number in (1, 4))
     assert read.number <= 5  # The head's backward pass checks whether all tokens have the same weight.
     assert one["half"] == pytest.approx(one["loss/square"] * batch.counts["token"] / 4)
@@ -49,7 +49,7 @@ def test_the_host_does_not_synchronise_during_a_step() -> None:
 
 
 def test_the_inputs_of_a_metric_are_not_kept_alive() -> None:
-    role_models, references = models(("policy",)), list[StorageWeakRef]()
+    role_models, references = build_tiny_models(("policy",)), list[StorageWeakRef]()
 
     def loss(outputs: Outputs, batch: TokenBatch) -> tuple[torch.Tensor, Metrics]:
         assert all(each.expired() for each in references)
@@ -71,7 +71,7 @@ def test_a_nan_loss_raises_and_names_its_forward_pass() -> None:
     batch = token_batch(TREES, packed=True, pad_id=0)
     bad = replace(batch, counts={**batch.counts, "token": 7})
     with pytest.raises(TrainingError, match=r"step 3: forward pass 1 has loss nan: .*loss/odd"):
-        backward(models(("policy",)), passes, [batch, bad, batch], step=3)
+        backward(build_tiny_models(("policy",)), passes, [batch, bad, batch], step=3)
 
 
 def test_loss_token_positions_are_read_from_the_host_copy_of_the_batch() -> None:
@@ -79,7 +79,7 @@ def test_loss_token_positions_are_read_from_the_host_copy_of_the_batch() -> None
     moved = batch.to(CPU)
     assert moved.host is batch and moved.to(CPU).host is batch
     fully_masked = replace(moved, host=replace(batch, loss_mask=torch.zeros_like(batch.loss_mask)))
-    role_models = models(("policy",))
+    role_models = build_tiny_models(("policy",))
     assert role_models(moved, frozenset({"logprobs"})).logprobs.count_nonzero() == batch.counts["token"]
     assert role_models(fully_masked, frozenset({"logprobs"})).logprobs.count_nonzero() == 0
 
@@ -133,27 +133,27 @@ def _train(models: Models, *paces: Pace, rate: float = 0.01) -> Recorder:
     return recorder
 
 
-def test_a_source_has_a_say_in_the_rate_of_a_step_and_in_what_the_optimizer_remembers() -> None:
-    recorder = _train(models(("policy",)), Pace(), Pace(rate=0.5), Pace(rate=0.25, fresh=True), Pace())
+def test_a_source_can_scale_the_learning_rate_and_reset_the_optimizer() -> None:
+    recorder = _train(build_tiny_models(("policy",)), Pace(), Pace(rate=0.5), Pace(rate=0.25, fresh=True), Pace())
     assert recorder.rates == pytest.approx([0.01, 0.005, 0.0025, 0.01])
     assert recorder.counts == [1, 2, 1, 2]
 
 
 def _build_models_with_dropout() -> Models:
-    models = Models(base(), ("policy",), adapter=AdapterSection(rank=4, dropout=0.5), compared=False)
-    scatter(models)
+    models = Models(build_tiny_base(), ("policy",), adapter=AdapterSection(rank=4, dropout=0.5), compared=False)
+    randomize_weights(models)
     return models
 
 
-def test_each_step_has_a_dropout_of_its_own_and_every_run_the_same() -> None:
+def test_dropout_differs_between_steps_but_not_between_runs() -> None:
     """The learning rate is too small to change any weight, so only dropout differs between steps."""
     first, second = (_train(_build_models_with_dropout(), Pace(), Pace(), Pace(), rate=1e-30).losses for _ in range(2))
     assert len(set(first)) == 3 and first == second
 
 
-def test_held_out_losses_are_those_without_dropout() -> None:
+def test_evaluation_runs_without_dropout() -> None:
     batch = [token_batch(TREES, packed=True, pad_id=0)]
     metrics = evaluate(models := _build_models_with_dropout(), PASSES, batch)
-    plain = Models(base(), ("policy",), adapter=AdapterSection(rank=4), compared=False)
-    scatter(plain)
+    plain = Models(build_tiny_base(), ("policy",), adapter=AdapterSection(rank=4), compared=False)
+    randomize_weights(plain)
     assert metrics["loss"] == backward(plain, PASSES, batch)["loss"] and models.training

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 import torch
-from tests.tiny import TREES, base, models
+from tests.tiny import TREES, build_tiny_base, build_tiny_models
 from torch import nn
 
 from fairlead.algorithms import sft
@@ -22,7 +22,7 @@ from fairlead.training.optim import Optimizer
 from fairlead.types import Progress, TokenBatch
 
 
-def test_the_factor_follows_torchs_own_rule() -> None:
+def test_the_scale_matches_torch_grad_scaler() -> None:
     torch.manual_seed(0)
     ours, interval = LossScale(1024.0), 4
     ours.interval = interval
@@ -85,7 +85,7 @@ def train(role_models: Models, num_steps: int, scale: LossScale | None) -> tuple
 
 
 def test_a_run_in_fp16_skips_the_steps_that_overflow_and_recovers() -> None:
-    role_models = models(("policy",), autocast=torch.float16)
+    role_models = build_tiny_models(("policy",), autocast=torch.float16)
     start = {name: p.detach().clone() for name, p in role_models.trainable.items()}
     scale = LossScale(2.0**40)
     record, optimizer = train(role_models, 40, scale)
@@ -106,7 +106,7 @@ def test_a_run_in_fp16_skips_the_steps_that_overflow_and_recovers() -> None:
 
 def test_scaled_losses_give_the_gradients_of_unscaled_ones() -> None:
     """Scaling by a power of two is exact in fp32."""
-    scaled, plain = models(("policy",)), models(("policy",))
+    scaled, plain = build_tiny_models(("policy",)), build_tiny_models(("policy",))
     first, second = train(scaled, 3, LossScale(1024.0))[0], train(plain, 3, None)[0]
     assert [row["grad_norm"] for row in first.rows] == pytest.approx(
         [row["grad_norm"] for row in second.rows], rel=1e-5
@@ -115,9 +115,9 @@ def test_scaled_losses_give_the_gradients_of_unscaled_ones() -> None:
         torch.testing.assert_close(parameter, plain.trainable[name], rtol=1e-4, atol=1e-6)
 
 
-def test_gradients_that_overflow_unscaled_are_an_error() -> None:
+def test_gradients_that_overflow_without_scaling_raise() -> None:
     """No scale can fix an infinite gradient, so the run must not skip steps forever."""
-    models = Models(base(), ("policy",))
+    models = Models(build_tiny_base(), ("policy",))
     name, weight = next(iter(models.trainable.items()))
     weight.register_hook(lambda gradient: gradient * math.inf)
     with pytest.raises(TrainingError, match="the gradient norm is") as caught:

@@ -6,8 +6,7 @@ from typing import Any
 
 import pytest
 import torch
-from tests.numerics import compute_with
-from tests.tiny import CPU, tokenizer
+from tests.tiny import CPU, build_tiny_tokenizer
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from fairlead.algorithms import dpo, ppo, sft
@@ -37,11 +36,11 @@ def test_a_step_never_materialises_the_logits_of_its_rows(algorithm: str, monkey
     from fairlead.models.roles import Models
 
     monkeypatch.setattr(logprobs, "CHUNK_ELEMENTS", 40_000)
-    compute_with(monkeypatch, logit_rows=1)
+    monkeypatch.setattr(logprobs, "MIN_CHUNK_ROWS", 1)
     sizes = ScratchSection(hidden_size=16, num_layers=1, num_heads=2, vocab_size=300, context_length=256)
-    model = build(sizes, tokenizer(), 0, torch.float32)
+    model = build(sizes, build_tiny_tokenizer(), 0, torch.float32)
     model.resize_token_embeddings(5000, mean_resizing=False)
-    models = Models(prepare(model, tokenizer(), None, CPU), ("policy",), compared=False)
+    models = Models(prepare(model, build_tiny_tokenizer(), None, CPU), ("policy",), compared=False)
     trees = [Tree((5, 6, 7), (tuple(range(8, 108)), tuple(range(9, 109))))] * 2
     if algorithm == "sft":
         batch, passes = token_batch(trees, packed=True, pad_id=0), sft.passes(sft.Settings())
@@ -56,13 +55,13 @@ def test_a_step_never_materialises_the_logits_of_its_rows(algorithm: str, monkey
 
 
 def test_measuring_a_rollout_never_materialises_its_full_logits(monkeypatch: pytest.MonkeyPatch) -> None:
-    from tests.tiny import models
+    from tests.tiny import build_tiny_models
 
     from fairlead.rollout.collect import measure_tokens
 
     monkeypatch.setattr(logprobs, "CHUNK_ELEMENTS", 3200)
-    compute_with(monkeypatch, logit_rows=1)
-    role_models = models(("policy", "reference", "value"))
+    monkeypatch.setattr(logprobs, "MIN_CHUNK_ROWS", 1)
+    role_models = build_tiny_models(("policy", "reference", "value"))
     trees = [Tree((5, 6, 7), (tuple(range(8, 108)),))] * 4
     with LargestTensor() as largest:
         measure_tokens(role_models, trees, temperature=ppo.Settings().temperature, budget=4096)

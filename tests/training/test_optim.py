@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 import torch
-from tests.tiny import Read, base
+from tests.tiny import HostSyncCounter, build_tiny_base
 from torch import nn
 
 from fairlead.config import OptimSection
@@ -57,7 +57,9 @@ DOWN = 0.5 * (1 - math.sqrt(0.5))
         ("cosine", 1, 0.0, [1, 1, 0.75, 0.25, 0]),
     ],
 )
-def test_the_learning_rate_of_five_steps(schedule: str, warmup_steps: int, floor: float, factors: list[float]) -> None:
+def test_each_schedule_gives_the_expected_factors_over_five_steps(
+    schedule: str, warmup_steps: int, floor: float, factors: list[float]
+) -> None:
     actual = [
         learning_rate_factor(step, 5, schedule=schedule, warmup_steps=warmup_steps, floor=floor) for step in range(1, 6)
     ]
@@ -91,7 +93,7 @@ def test_warmup_steps_take_precedence_over_warmup_ratio(settings: dict[str, Any]
     assert Optimizer(build_section(**settings), create_parameters(), 20).warmup_steps == warmup_steps
 
 
-def test_a_step_moves_by_the_scheduled_rate_and_drops_the_gradients() -> None:
+def test_a_step_uses_the_scheduled_rate_and_clears_the_gradients() -> None:
     """With plain gradient descent, the update is the learning rate times the gradient."""
     params = create_parameters()
     settings = build_section(name="sgd", learning_rate=0.1, schedule="linear", min_learning_rate_ratio=0.5)
@@ -146,7 +148,7 @@ def test_the_first_step_of_adam_is_the_sign_of_the_gradient_times_the_rate() -> 
 # --- update rules ----------------------------------------------------------------------------------------------------
 
 
-def test_three_steps_of_lion_by_hand() -> None:
+def test_three_lion_steps_match_hand_computed_values() -> None:
     """Follow algorithm 2 of Chen et al. 2023 with rate 0.1, betas 0.9 and 0.5, and decay 0.5 on matrices only.
 
     m: 0, 1, -0.5, ...; c = 0.9 m + 0.1 g: 0.2 -> +, 0.7 -> +, -0.4 -> -.
@@ -209,7 +211,7 @@ def test_muon_matches_torch() -> None:
 
 def test_muon_leaves_embeddings_heads_and_vectors_to_adamw() -> None:
     """Muon's updates of hidden matrices have singular values near one, while AdamW's first update is a sign."""
-    models = Models(base(tie_embeddings=False), ("policy", "value"))
+    models = Models(build_tiny_base(tie_embeddings=False), ("policy", "value"))
     excluded = models.embeddings(), models.output_heads()
     optimizer = Optimizer(
         build_section(name="muon", learning_rate=0.01, schedule="constant"), models.trainable, 1, *excluded
@@ -245,7 +247,7 @@ def test_the_first_adafactor_step_matches_a_hand_computed_value() -> None:
     [({"name": "adamw-8bit"}, 0.05), ({"name": "adamw", "state_dtype": "bfloat16"}, 0.02)],
     ids=str,
 )
-def test_small_states_change_the_path_of_adamw_but_little(settings: dict[str, Any], bound: float) -> None:
+def test_low_precision_states_stay_close_to_fp32_adamw(settings: dict[str, Any], bound: float) -> None:
     """The error against torch's fp32 AdamW is relative to the total update over 20 steps."""
     small, plain = create_parameters(), create_parameters()
     start = plain["wide"].detach().clone()
@@ -291,7 +293,7 @@ def test_optimizer_states_have_the_expected_dtypes_and_sizes() -> None:
 @pytest.mark.parametrize("tied", [True, False])
 def test_embeddings_have_states_in_32_bits(name: str, tied: bool) -> None:
     """A tied head is the embedding. An untied head is treated like any other matrix."""
-    models = Models(base(tie_embeddings=tied, hidden_size=64), ("policy",))
+    models = Models(build_tiny_base(tie_embeddings=tied, hidden_size=64), ("policy",))
     optimizer = Optimizer(build_section(name=name), models.trainable, 1, models.embeddings())
     for parameter in models.trainable.values():
         parameter.grad = torch.ones_like(parameter)
@@ -335,7 +337,7 @@ def test_lion_gives_the_same_result_for_any_bucket_size(monkeypatch: pytest.Monk
     assert all(torch.equal(results[0][key], other[key]) for other in results[1:] for key in other)
 
 
-def test_rounding_at_random_keeps_the_mean() -> None:
+def test_stochastic_rounding_is_unbiased() -> None:
     """1 + 2^-10 is one eighth of the way from 1 to the next bfloat16 value, 1 + 2^-7."""
     torch.manual_seed(0)
     rounded = stochastic_round(torch.full((40_000,), 1 + 2.0**-10)).float()
@@ -386,7 +388,7 @@ def test_bfloat16_states_are_supported_only_by_adamw() -> None:
     ],
     ids=str,
 )
-def test_the_state_goes_out_and_in_bit_for_bit(options: dict[str, str]) -> None:
+def test_the_state_is_saved_and_restored_bit_for_bit(options: dict[str, str]) -> None:
     settings = build_section(**options, learning_rate=0.05, weight_decay=0.1)
     uninterrupted, continued = create_parameters(), create_parameters()
     first = Optimizer(settings, uninterrupted, 6)
@@ -489,7 +491,7 @@ def flatten_gradients(params: dict[str, nn.Parameter]) -> list[float]:
     ("limit", "scaled"),
     [(6.5, [1.5, 2.0, 6.0]), (13.0, [3.0, 4.0, 12.0]), (20.0, [3.0, 4.0, 12.0]), (None, [3.0, 4.0, 12.0])],
 )
-def test_gradients_are_scaled_down_to_the_norm_over_all_parameters(limit: float | None, scaled: list[float]) -> None:
+def test_gradients_are_clipped_by_their_global_norm(limit: float | None, scaled: list[float]) -> None:
     """The norm of (3, 4, 12) is 13."""
     params = create_parameters_with_gradient(3.0, 4.0, 12.0)
     norm = Optimizer(build_section(max_grad_norm=limit), params, 1).clip()
@@ -510,7 +512,7 @@ def test_a_non_finite_norm_leaves_the_gradients_unchanged(bad: float) -> None:
 @pytest.mark.parametrize("limit", [1.0, None])
 def test_clipping_does_not_synchronise_with_the_host(limit: float | None) -> None:
     params = create_parameters_with_gradient(3.0, 4.0, 12.0)
-    with Read() as read:
+    with HostSyncCounter() as read:
         Optimizer(build_section(max_grad_norm=limit), params, 1).clip(loss_scale=8.0)
     assert read.number == 0
 

@@ -151,6 +151,7 @@ def read_or_refuse(rows):
     return records
 
 
+@pytest.mark.sample("preference", "ms-swift", "pku", "arena-conversations", "kto")
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_removing_or_emptying_a_column_never_gives_a_traceback(layout):
     rows = make_rows(layout, 0)
@@ -169,6 +170,7 @@ COLUMNS = sorted(
 VALUES = [None, "", "text", "A", 0, 1, -2.5, True, float("nan"), [], [1, 2], ["x"], [{}], {}, {"text": 1}, [user("q")]]
 
 
+@pytest.mark.sample("ultrainteract", "helpsteer2")
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_adding_a_column_never_gives_a_traceback(layout):
     rng, rows = random.Random(layout), make_rows(layout, 0)[:2]

@@ -67,6 +67,7 @@ _rows = st.dictionaries(
 )
 
 
+@pytest.mark.slow
 @given(_rows, st.sampled_from(list(PLURALS)))
 def test_any_row_is_parsed_or_dropped_or_raises_with_its_location(row: dict[str, Any], kind: Any) -> None:
     try:

@@ -51,14 +51,14 @@ def require_data_folder(name: str) -> Path:
     return folder
 
 
-def hh_file(path: Path, *pairs: tuple[str, str, str]) -> Path:
+def write_hh_file(path: Path, *pairs: tuple[str, str, str]) -> Path:
     lines = [{"chosen": f"{p} {chosen}", "rejected": f"{p} {rejected}"} for p, chosen, rejected in pairs]
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_bytes(gzip.compress("".join(json.dumps(line) + "\n" for line in lines).encode()))
     return path
 
 
-def question(*turns: str) -> str:
+def format_hh_prompt(*turns: str) -> str:
     speakers = ("Human", "Assistant")
     return "".join(f"\n\n{speakers[i % 2]}: {turn}" for i, turn in enumerate(turns)) + "\n\nAssistant:"
 
@@ -66,8 +66,8 @@ def question(*turns: str) -> str:
 def write_hh_conversations(path: Path) -> Path:
     """Write 100 conversations, each with two prompts and two pairs per prompt."""
     prompts = [
-        question(*turns)
+        format_hh_prompt(*turns)
         for number in range(100)
         for turns in ((f"q{number}",), (f"q{number}", "yes?", f"more {number}"))
     ]
-    return hh_file(path, *((p, f"good {i}", f"bad {i}") for p in prompts for i in range(2)))
+    return write_hh_file(path, *((p, f"good {i}", f"bad {i}") for p in prompts for i in range(2)))

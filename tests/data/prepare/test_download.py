@@ -1,7 +1,7 @@
 """Tests for preparing data from URLs, which a local server provides."""
 
 import pytest
-from tests.data.prepare.raw import hh_file, question, read_output
+from tests.data.prepare.raw import format_hh_prompt, read_output, write_hh_file
 from tests.data.prepare.server import QuietHandler, serve_folder
 from typer.testing import CliRunner
 
@@ -20,7 +20,9 @@ def cache(tmp_path, monkeypatch):
 @pytest.fixture
 def site(tmp_path):
     for name in ("harmless", "helpful"):
-        hh_file(tmp_path / "site" / name / "test.jsonl.gz", (question("Which?"), f"The {name} one.", "No."))
+        write_hh_file(
+            tmp_path / "site" / name / "test.jsonl.gz", (format_hh_prompt("Which?"), f"The {name} one.", "No.")
+        )
     return tmp_path / "site"
 
 

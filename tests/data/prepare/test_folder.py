@@ -14,7 +14,13 @@ from typing import Any
 import pyarrow
 import pytest
 from pyarrow import parquet
-from tests.data.prepare.raw import hh_file, question, read_folder_bytes, read_output, write_hh_conversations
+from tests.data.prepare.raw import (
+    format_hh_prompt,
+    read_folder_bytes,
+    read_output,
+    write_hh_conversations,
+    write_hh_file,
+)
 
 from fairlead.data.prepare import KINDS, MANIFEST, Kind, Source, prepare
 from fairlead.data.sources import atomic_write, write_jsonl
@@ -24,7 +30,7 @@ from fairlead.errors import ConfigError, DataError
 def test_extra_text_is_added_to_the_pretraining_data(tmp_path: Path) -> None:
     (tmp_path / "books").mkdir()
     (tmp_path / "books" / "a.txt").write_bytes(b"Once\r\nupon a time.\r\n")
-    path = hh_file(tmp_path / "hh.jsonl.gz", (question("Hi"), "Hello", "Go"))
+    path = write_hh_file(tmp_path / "hh.jsonl.gz", (format_hh_prompt("Hi"), "Hello", "Go"))
     manifest = prepare("hh-rlhf", path, tmp_path / "out", text=tmp_path / "books", heldout=0.0)
     assert read_output(tmp_path / "out", "pretrain") == [
         {"text": "Human: Hi\n\nAssistant: Hello"},
@@ -63,7 +69,7 @@ def test_any_change_to_inputs_options_or_outputs_prepares_the_data_again(tmp_pat
     prepare("hh-rlhf", path, out)
     before = read_folder_bytes(out)
     if change == "input":
-        hh_file(path, (question("Hi"), "Hello", "Go"))
+        write_hh_file(path, (format_hh_prompt("Hi"), "Hello", "Go"))
     elif change == "output":
         (out / "sft.jsonl").write_text("{}")
     elif change == "missing":
@@ -206,6 +212,7 @@ def test_an_interruption_reports_where_the_finished_parts_are_kept(tmp_path: Pat
     assert messages[-1] == f"finished parts are kept in {tmp_path / '.out.partial'}; run the same command to continue"
 
 
+@pytest.mark.sample("rename-False")
 @pytest.mark.parametrize("output_exists", [False, True])
 @pytest.mark.parametrize("call", ["fsync", "link", "rename", "rmtree"])
 def test_a_kill_at_any_step_leaves_the_old_folder_or_the_new(

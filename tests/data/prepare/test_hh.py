@@ -7,11 +7,11 @@ import pytest
 from tests.data.prepare.raw import (
     check_every_row_loads,
     count_output_rows,
-    hh_file,
-    question,
+    format_hh_prompt,
     read_output,
     require_data_folder,
     write_hh_conversations,
+    write_hh_file,
 )
 
 from fairlead.data.prepare import MANIFEST, prepare
@@ -24,11 +24,11 @@ USER = [{"role": "user", "content": "Hi"}]
 
 @pytest.mark.parametrize(("heldout", "prefix"), [(0.0, ""), (1.0, "heldout_")])
 def test_hh_pairs_produce_data_for_every_stage(tmp_path: Path, heldout: float, prefix: str) -> None:
-    path = hh_file(
+    path = write_hh_file(
         tmp_path / "hh.jsonl.gz",
-        (question("Hi"), "Hello", "Go"),
-        (question("Hi"), "Hello", "Away"),
-        (question("Hi"), "", "Go"),
+        (format_hh_prompt("Hi"), "Hello", "Go"),
+        (format_hh_prompt("Hi"), "Hello", "Away"),
+        (format_hh_prompt("Hi"), "", "Go"),
     )
     out = tmp_path / "out"
     manifest = prepare("hh-rlhf", path, out, heldout=heldout)
@@ -75,9 +75,9 @@ def test_no_hh_conversation_is_both_trained_on_and_held_out(tmp_path: Path) -> N
 
 def test_hh_files_of_a_folder_are_read_in_order_without_the_red_team(tmp_path: Path) -> None:
     root = tmp_path / "hh"
-    hh_file(root / "b" / "test.jsonl.gz", (question("two"), "x", "y"))
-    hh_file(root / "a" / "train.jsonl.gz", (question("one"), "x", "y"))
-    hh_file(root / "red-team-attempts" / "red.jsonl.gz", ("", "", ""))
+    write_hh_file(root / "b" / "test.jsonl.gz", (format_hh_prompt("two"), "x", "y"))
+    write_hh_file(root / "a" / "train.jsonl.gz", (format_hh_prompt("one"), "x", "y"))
+    write_hh_file(root / "red-team-attempts" / "red.jsonl.gz", ("", "", ""))
     manifest = prepare("hh-rlhf", root, tmp_path / "out", heldout=0.0)
     assert [row["prompt"][0]["content"] for row in read_output(tmp_path / "out", "sft")] == [
         "one",
@@ -100,6 +100,7 @@ def test_pretraining_on_chosen_responses_can_be_disabled(tmp_path: Path) -> None
     assert count_output_rows(tmp_path / "out") == {"preference": 1, "prompts": 1, "sft": 1}
 
 
+@pytest.mark.slow
 def test_the_published_hh_file_is_prepared_with_the_expected_counts(tmp_path: Path) -> None:
     out = tmp_path / "out"
     manifest = prepare("hh-rlhf", require_data_folder("hh-rlhf"), out)

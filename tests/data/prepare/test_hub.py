@@ -21,6 +21,7 @@ def run_fairlead(*arguments: str, cache: Path) -> subprocess.CompletedProcess[st
     return subprocess.run(command, env=environment, capture_output=True, text=True)
 
 
+@pytest.mark.slow
 def test_a_failed_download_reports_the_licence_and_suggests_a_local_copy(tmp_path: Path) -> None:
     result = run_fairlead("prepare", "imdb", "--out", str(tmp_path / "out"), cache=tmp_path / "cache")
     assert result.returncode == 3
@@ -33,6 +34,7 @@ def test_a_failed_download_reports_the_licence_and_suggests_a_local_copy(tmp_pat
     assert not (tmp_path / "out").exists()
 
 
+@pytest.mark.sample("text-cannot be downloaded")
 @pytest.mark.parametrize(
     ("kind", "message"),
     [
@@ -63,6 +65,7 @@ def write_alpaca_cache(cache: Path) -> Path:
     return home / "blobs" / digest
 
 
+@pytest.mark.slow
 def test_a_cached_dataset_is_prepared_and_the_manifest_records_its_commit(tmp_path: Path) -> None:
     blob = write_alpaca_cache(tmp_path / "cache")
     out = tmp_path / "out"
@@ -82,6 +85,7 @@ def test_a_cached_dataset_is_prepared_and_the_manifest_records_its_commit(tmp_pa
     assert read_output(out, "sft") == [{"prompt": "Say hi.", "response": "Hi."}]
 
 
+@pytest.mark.slow
 def test_a_cached_file_with_a_wrong_checksum_is_rejected(tmp_path: Path) -> None:
     blob = write_alpaca_cache(tmp_path / "cache")
     blob.write_bytes(blob.read_bytes() + b"\0")
@@ -91,6 +95,7 @@ def test_a_cached_file_with_a_wrong_checksum_is_rejected(tmp_path: Path) -> None
     assert f"hint: delete {blob} and " in result.stderr
 
 
+@pytest.mark.slow
 def test_the_list_of_kinds_is_printed_without_torch(tmp_path: Path) -> None:
     code = "import sys; from fairlead.cli import main\ntry: main()\nfinally: print('torch' in sys.modules)"
     command = [sys.executable, "-c", code, "prepare", "--list"]
@@ -103,6 +108,7 @@ def test_the_list_of_kinds_is_printed_without_torch(tmp_path: Path) -> None:
     assert {k: gsm8k["options"][1][k] for k in ("name", "default")} == {"name": "calculations", "default": True}
 
 
+@pytest.mark.slow
 def test_the_source_may_be_positional_or_an_option_but_not_both(tmp_path: Path) -> None:
     path = tmp_path / "train.jsonl"
     path.write_text('{"question": "1 + 1?", "answer": "#### 2"}\n')
@@ -121,6 +127,7 @@ def test_the_source_may_be_positional_or_an_option_but_not_both(tmp_path: Path) 
     assert "fairlead prepare KIND --out DIR" in neither.stderr
 
 
+@pytest.mark.slow
 def test_seed_is_the_only_prepare_argument_accepted_as_a_setting(tmp_path: Path) -> None:
     path = tmp_path / "train.jsonl"
     path.write_text('{"question": "1 + 1?", "answer": "#### 2"}\n')

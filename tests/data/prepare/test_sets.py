@@ -119,6 +119,7 @@ def test_the_gsm8k_final_answer_is_stored_with_the_prompt(tmp_path: Path) -> Non
     assert counts["dropped"] == {"no final answer after ####": 2}
 
 
+@pytest.mark.slow
 def test_published_gsm8k_matches_independent_counts(tmp_path: Path) -> None:
     folder, out = require_data_folder("gsm8k"), tmp_path / "out"
     messages: list[str] = []
@@ -227,6 +228,7 @@ def test_the_hub_parquet_files_and_the_archive_give_the_same_rows(tmp_path: Path
         )
 
 
+@pytest.mark.slow
 def test_published_imdb_matches_an_independent_reader(tmp_path: Path) -> None:
     out = tmp_path / "out"
     path = require_data_folder("imdb") / "aclImdb_v1.tar.gz"
@@ -269,6 +271,7 @@ def take_first_words(text: str) -> str:
     return text[: ends[3]] if len(ends) > 3 else text
 
 
+@pytest.mark.slow
 def test_published_rt_polarity_matches_an_independent_reader(tmp_path: Path) -> None:
     folder, out = require_data_folder("rt-polarity"), tmp_path / "out"
     counts = prepare("rt-polarity", folder, out, say=ignore_message)["counts"]
@@ -374,6 +377,7 @@ def test_every_row_of_the_torchtune_paired_sample_is_kept(tmp_path: Path) -> Non
     assert check_every_row_loads(out)
 
 
+@pytest.mark.slow
 def test_published_alpaca_eval_matches_independent_counts(tmp_path: Path) -> None:
     folder, out = require_data_folder("alpaca_eval"), tmp_path / "out"
     counts = prepare("alpaca-eval", folder, out, say=ignore_message)["counts"]
@@ -390,6 +394,7 @@ def test_published_alpaca_eval_matches_independent_counts(tmp_path: Path) -> Non
 # --- demonstrations
 
 
+@pytest.mark.slow
 def test_published_alpaca_keeps_every_response(tmp_path: Path) -> None:
     folder, out = require_data_folder("alpaca"), tmp_path / "out"
     counts = prepare("alpaca", folder, out, say=ignore_message)["counts"]
@@ -417,6 +422,7 @@ def test_text_is_split_into_documents(tmp_path: Path) -> None:
     assert manifest["counts"]["splits"]["heldout"] == len(read_output(out, "heldout_pretrain")) > 5
 
 
+@pytest.mark.sample("wikipedia")
 @pytest.mark.parametrize("name", ["gutenberg", "tinyshakespeare", "wikitext-2", "tinystories", "wikipedia"])
 def test_published_text_is_kept_almost_completely(tmp_path: Path, name: str) -> None:
     folder, out = require_data_folder("text") / name, tmp_path / "out"

@@ -137,6 +137,7 @@ def test_no_question_is_in_two_splits(tmp_path: Path) -> None:
     assert max(Counter(row["prompt"] for row in read_output(out, "preference")).values()) == 2
 
 
+@pytest.mark.slow
 def test_the_published_dumps_are_prepared_with_the_expected_counts(tmp_path: Path) -> None:
     out = tmp_path / "out"
     manifest = prepare("stack-exchange", require_data_folder("stackexchange"), out)

@@ -41,6 +41,7 @@ values = st.lists(st.one_of(characters, st.sampled_from([*"&<>\"'\n\r\t;", "&amp
 tables = st.lists(st.dictionaries(st.sampled_from(["Id", "Body", "Title", "Tags"]), values, min_size=1), max_size=6)
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(tables, st.integers(1, 400), st.sampled_from(["\n", "\r\n", "", "\n\t "]), st.sampled_from([" ", "\n"]))
 def test_rows_match_elementtree_wherever_the_file_is_split(

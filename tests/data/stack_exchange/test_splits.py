@@ -30,6 +30,7 @@ def read_questions_by_split(out: Path) -> dict[str, set[tuple[str, int, str]]]:
     }
 
 
+@pytest.mark.slow
 def test_transitive_duplicates_share_a_split(tmp_path: Path, small_parts: None) -> None:
     folder = write_many_threads(tmp_path / "site")
     prepare_dump(folder, tmp_path / "before")
@@ -84,6 +85,7 @@ def test_connected_components_match_a_graph_search(graph: tuple[int, list[tuple[
         assert reached == {node for node in range(number) if groups[node] == groups[start]}
 
 
+@pytest.mark.slow
 @settings(max_examples=25, deadline=None)
 @given(
     titles=st.lists(st.integers(0, 12), min_size=1, max_size=16),

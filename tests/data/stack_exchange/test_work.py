@@ -25,6 +25,7 @@ from fairlead.data.prepare.stack_exchange import StackExchangeOptions, posts_fil
 from fairlead.errors import ConfigError, DataError
 
 
+@pytest.mark.slow
 def test_output_does_not_depend_on_the_number_of_workers_or_the_location(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, small_parts: None
 ) -> None:
@@ -63,6 +64,7 @@ KILL_SCRIPT = """
 """
 
 
+@pytest.mark.sample("30")
 @pytest.mark.parametrize("finished", [0, 3, 12, 22, 30])
 def test_a_killed_preparation_resumes_where_it_stopped(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, small_parts: None, finished: int
@@ -113,6 +115,7 @@ def _kill_self(target: Path) -> dict[str, Any]:
     return {}
 
 
+@pytest.mark.slow
 def test_the_error_of_the_first_failing_byte_range_is_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, small_parts: None
 ) -> None:

@@ -216,6 +216,7 @@ def test_sites_are_read_by_name_and_a_question_asked_on_two_is_kept_once(tmp_pat
         assert [row["site"] for row in read_output(tmp_path / str(number), "prompts")] == ["wine"]
 
 
+@pytest.mark.sample("coffee.stackexchange.com-592-dropped1-82-197-129-279")
 @pytest.mark.parametrize(
     ("site", "read", "dropped", "questions", "answers", "pairs", "by_date"),
     [

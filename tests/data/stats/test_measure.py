@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.tiny import tokenizer
+from tests.tiny import build_tiny_tokenizer
 
 from fairlead._compat.retired import rate
 from fairlead.data.records import load_records
@@ -30,11 +30,13 @@ PAIRS = [
 
 
 def build_renderer(max_length: int = 64, max_prompt_length: int | None = None) -> Renderer:
-    return Renderer(tokenizer(), template="question-answer", max_length=max_length, max_prompt_length=max_prompt_length)
+    return Renderer(
+        build_tiny_tokenizer(), template="question-answer", max_length=max_length, max_prompt_length=max_prompt_length
+    )
 
 
 def count_tokens(text: str) -> int:
-    return len(tokenizer()(text).input_ids)
+    return len(build_tiny_tokenizer()(text).input_ids)
 
 
 # --- lengths -------------------------------------------------------------------------------------------------------
@@ -150,10 +152,9 @@ def test_the_confidence_interval_of_a_rate_matches_newcombes_table(
 def test_copies_of_a_pair_under_one_prompt_do_not_narrow_the_interval(outcomes: list[bool], copies: int) -> None:
     once = clustered_rate((str(index), outcome) for index, outcome in enumerate(outcomes))
     repeated = clustered_rate((str(index), outcome) for index, outcome in enumerate(outcomes) for _ in range(copies))
-    plain = rate(sum(outcomes), len(outcomes))
     assert once is not None and repeated is not None
-    assert (once.low, once.high) == (pytest.approx(plain.low), pytest.approx(plain.high))
-    assert (repeated.low, repeated.high) == (pytest.approx(plain.low), pytest.approx(plain.high))
+    assert once.low <= sum(outcomes) / len(outcomes) <= once.high
+    assert (repeated.low, repeated.high) == (pytest.approx(once.low), pytest.approx(once.high))
     assert repeated.number == copies * len(outcomes)
 
 

@@ -8,7 +8,7 @@ from typing import Any
 
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.tiny import tokenizer
+from tests.tiny import build_tiny_tokenizer
 
 from fairlead.data.render import Renderer
 from fairlead.data.stats.measure import measure
@@ -17,12 +17,12 @@ from fairlead.types import Demonstration, Message, Preference, Ranking, Text
 
 
 def make_examples(records: list[Any], number: int = 9, max_length: int = 4096) -> list[Any]:
-    renderer = Renderer(tokenizer(), template="question-answer", max_length=max_length)
+    renderer = Renderer(build_tiny_tokenizer(), template="question-answer", max_length=max_length)
     return build_examples(records, measure(records, renderer, tokenizer="tiny"), renderer, number)
 
 
 def encode(text: str) -> list[int]:
-    return tokenizer()(text).input_ids
+    return build_tiny_tokenizer()(text).input_ids
 
 
 # --- escaping ------------------------------------------------------------------------------------------------------
@@ -52,21 +52,21 @@ def test_the_pieces_concatenate_to_the_decoded_text(text: str, data: st.DataObje
     """The mask changes only between characters, because part of a character cannot be displayed."""
     first, second = encode(text), encode("the lamp")
     mask = [data.draw(st.booleans())] * len(first) + [data.draw(st.booleans())] * len(second)
-    pieces = decode_pieces(tokenizer(), first + second, mask)
-    assert "".join(piece.text for piece in pieces) == tokenizer().decode(first + second)
+    pieces = decode_pieces(build_tiny_tokenizer(), first + second, mask)
+    assert "".join(piece.text for piece in pieces) == build_tiny_tokenizer().decode(first + second)
     assert all(one.is_learned != other.is_learned for one, other in pairwise(pieces))
 
 
 def test_a_character_of_several_tokens_is_shown_whole() -> None:
     smile = encode("🙂")
     assert len(smile) == 4
-    assert decode_pieces(tokenizer(), smile, [True] * 4) == [Piece("🙂", True)]
-    assert decode_pieces(tokenizer(), smile[:2], [True] * 2) == [Piece("\ufffd", True)]
+    assert decode_pieces(build_tiny_tokenizer(), smile, [True] * 4) == [Piece("🙂", True)]
+    assert decode_pieces(build_tiny_tokenizer(), smile[:2], [True] * 2) == [Piece("\ufffd", True)]
 
 
 def test_special_tokens_are_separate_pieces() -> None:
-    end = tokenizer().eos_token_id
-    pieces = decode_pieces(tokenizer(), [*encode("a"), end, *encode("b"), end], [False, False, True, True])
+    end = build_tiny_tokenizer().eos_token_id
+    pieces = decode_pieces(build_tiny_tokenizer(), [*encode("a"), end, *encode("b"), end], [False, False, True, True])
     assert pieces == [
         Piece("a", False),
         Piece("<eos>", False, is_special=True),
@@ -97,7 +97,7 @@ def test_earlier_assistant_turns_are_shown_as_trained_on_with_loss_on_assistant(
         {"role": "user", "content": "So?"},
     ]
     records = [Demonstration(turns, "No.")]
-    renderer = Renderer(tokenizer(), template="question-answer", max_length=4096, loss_on="assistant")
+    renderer = Renderer(build_tiny_tokenizer(), template="question-answer", max_length=4096, loss_on="assistant")
     (example,) = build_examples(records, measure(records, renderer, tokenizer="tiny"), renderer, 1)
     learned = [piece for piece in example.runs[0].pieces if piece.is_learned]
     assert learned == [Piece(" Because.", True), Piece("<eos>", True, is_special=True)]
@@ -125,9 +125,9 @@ def test_the_middle_of_a_long_text_is_omitted_and_counted() -> None:
     size = len(encode(text)) + 1
     gap = next(piece for piece in run.pieces if piece.is_left_out)
     assert gap.text == f" … {size - HEAD - TAIL:,} tokens … "
-    before, after = encode(text)[:HEAD], [*encode(text), tokenizer().eos_token_id][-TAIL:]
+    before, after = encode(text)[:HEAD], [*encode(text), build_tiny_tokenizer().eos_token_id][-TAIL:]
     shown = "".join(piece.text for piece in run.pieces)
-    assert shown == tokenizer().decode(before) + gap.text + tokenizer().decode(after)
+    assert shown == build_tiny_tokenizer().decode(before) + gap.text + build_tiny_tokenizer().decode(after)
 
 
 def test_examples_are_evenly_spaced_starting_with_the_first_record() -> None:

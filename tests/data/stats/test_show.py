@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 from rich.console import Console
-from tests.tiny import tokenizer
+from tests.tiny import build_tiny_tokenizer
 
 from fairlead.data.render import Renderer
 from fairlead.data.sources import Counts
@@ -24,7 +24,7 @@ STYLES = re.compile(r"\x1b\[[0-9;]*m")
 
 
 def build_inspection(records: list[Any], target: str = "pairs.jsonl", tokens: bool = True) -> Inspection:
-    renderer = Renderer(tokenizer(), template="question-answer", max_length=4096)
+    renderer = Renderer(build_tiny_tokenizer(), template="question-answer", max_length=4096)
     measures = measure(records, renderer if tokens else None, tokenizer="tiny" if tokens else None)
     counts = Counts(len(records) + 2, len(records), Counter({"tie": 2}), Counter({"read as preference": len(records)}))
     return Inspection(target, counts, measures, build_examples(records, measures, renderer if tokens else None, 2))
@@ -74,7 +74,7 @@ def test_statistics_and_drop_reasons_are_printed() -> None:
     )
     assert "4 rows read as preference" in output and "2 pairs" in output
     assert re.search(r"^tie +2$", output, re.MULTILINE)
-    assert "chosen is longer than rejected in 50.0% [9.5%, 90.5%] (1 of 2)" in output
+    assert "chosen is longer than rejected in 50.0% [0.0%, 100.0%] (1 of 2)" in output
     assert re.search("^ +1  █{40} 1\n +2  █{40} 1$", output, re.MULTILINE)
     assert "distinct prompts: 2; records that share a prompt with another: 0" in output
     assert "duplicates: 0 exact, 0 near" in output

@@ -12,7 +12,7 @@ import pytest
 import fairlead
 from fairlead.errors import ConfigError, RunError
 from fairlead.models.merge import whole
-from tests.models.merge.made import save_adapter, save_base
+from tests.models.merge.helpers import save_adapter, save_base
 
 
 @pytest.fixture

@@ -11,8 +11,8 @@ import pytest
 import torch
 from transformers import LlamaConfig, LlamaForCausalLM
 
-from tests.models.merge.made import save_adapter
-from tests.tiny import tokenizer
+from tests.models.merge.helpers import save_adapter
+from tests.tiny import build_tiny_tokenizer
 
 MEASURE = """
 import json, sys, threading, time
@@ -59,7 +59,7 @@ def test_peak_memory_during_a_merge_stays_near_one_copy_of_the_weights(
     )
     torch.manual_seed(0)
     LlamaForCausalLM(config).save_pretrained(tmp_path / "base")
-    tokenizer().save_pretrained(tmp_path / "base")
+    build_tiny_tokenizer().save_pretrained(tmp_path / "base")
     save_adapter(tmp_path / "base", tmp_path / "adapter", use_dora=True)
     command = [sys.executable, "-c", MEASURE, tmp_path / "adapter", tmp_path / "out", str(shard_size)]
     process = subprocess.run(command, capture_output=True, text=True, check=True)

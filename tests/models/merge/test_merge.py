@@ -12,7 +12,7 @@ from safetensors.torch import load_file, save_file
 from transformers import AutoTokenizer
 
 from fairlead.models.merge import merge
-from tests.models.merge.made import (
+from tests.models.merge.helpers import (
     EMBEDDING,
     compute_outputs,
     load_plain,
@@ -23,6 +23,7 @@ from tests.models.merge.made import (
 )
 
 
+@pytest.mark.sample("tied-gpt_neox")
 @pytest.mark.parametrize("architecture", ["llama", "gpt2", "opt", "qwen3", "gpt_neox"])
 @pytest.mark.parametrize("tied", [False, True], ids=["", "tied"])
 def test_a_merged_policy_in_transformers_matches_its_adapter_in_peft(
@@ -57,6 +58,7 @@ ADAPTER_VARIANTS: dict[str, dict[str, Any]] = {
 }
 
 
+@pytest.mark.sample("dora on the embedding-tied-llama")
 @pytest.mark.parametrize("architecture", ["llama", "gpt2"])
 @pytest.mark.parametrize("tied", [False, True], ids=["", "tied"])
 @pytest.mark.parametrize("variant", ADAPTER_VARIANTS)
@@ -79,6 +81,7 @@ def test_every_adapter_variant_merges_to_the_same_tensors_as_peft(
     assert loaded.config.tie_word_embeddings == same
 
 
+@pytest.mark.sample("gpt2")
 @pytest.mark.parametrize("architecture", ["llama", "gpt2", "opt"])
 def test_a_merged_reward_is_a_sequence_classifier_with_its_head(tmp_path: Path, architecture: str) -> None:
     base = save_base(tmp_path / "base", architecture)
@@ -110,6 +113,7 @@ def test_every_adapter_in_a_chain_is_merged(tmp_path: Path) -> None:
     assert [Path(entry["path"]) for entry in result["adapters"]] == [first, second]
 
 
+@pytest.mark.sample("bfloat16")
 @pytest.mark.parametrize("dtype", ["bfloat16", "float16"])
 def test_the_weights_are_rounded_once_at_the_end(tmp_path: Path, dtype: str) -> None:
     base = save_base(tmp_path / "base")
@@ -173,6 +177,7 @@ def test_a_base_in_the_published_gpt2_format_can_be_merged(tmp_path: Path) -> No
     assert "h.0.attn.bias" not in load_file(tmp_path / "out" / "model.safetensors")
 
 
+@pytest.mark.sample("")
 @pytest.mark.parametrize("tied", [False, True], ids=["", "tied"])
 def test_embeddings_resized_for_added_tokens_are_preserved(tmp_path: Path, tied: bool) -> None:
     from peft import LoraConfig, get_peft_model

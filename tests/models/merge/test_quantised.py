@@ -18,7 +18,7 @@ from safetensors.torch import load_file
 
 from fairlead.errors import ConfigError
 from fairlead.models.merge import merge
-from tests.models.merge.made import (
+from tests.models.merge.helpers import (
     compute_outputs,
     load_plain,
     load_with_peft,
@@ -57,6 +57,7 @@ def round_trip_8_bits(weight: torch.Tensor, _: dict[str, Any]) -> torch.Tensor:
     return (half / scale).round() * scale
 
 
+@pytest.mark.sample("8bit-llama")
 @pytest.mark.parametrize("architecture", ["llama", "gpt2"])
 @pytest.mark.parametrize(
     ("settings", "round_trip", "exact", "step"),
@@ -95,6 +96,7 @@ def test_merged_weights_are_the_dequantised_weights_plus_the_adapter(
     )
 
 
+@pytest.mark.sample("gpt2")
 @pytest.mark.parametrize("architecture", ["llama", "gpt2"])
 def test_the_merged_model_matches_the_adapter_on_the_quantised_base(tmp_path: Path, architecture: str) -> None:
     from transformers import BitsAndBytesConfig
@@ -118,6 +120,7 @@ def test_the_merged_model_matches_the_adapter_on_the_quantised_base(tmp_path: Pa
     assert float((compute_outputs(load_with_peft(base, adapter)) - trained_on).abs().max()) > 10 * float(gap)
 
 
+@pytest.mark.slow
 def test_merging_into_the_original_weights_reports_the_quantisation_error(tmp_path: Path) -> None:
     base = save_base(tmp_path / "base")
     adapter = save_adapter(base, tmp_path / "adapter")
@@ -134,6 +137,7 @@ def test_merging_into_the_original_weights_reports_the_quantisation_error(tmp_pa
         merge(run, tmp_path / "third", into="half")
 
 
+@pytest.mark.slow
 def test_quantisation_settings_are_read_from_the_adapter_if_there_is_no_run(tmp_path: Path) -> None:
     base = save_base(tmp_path / "base")
     adapter = save_adapter(base, tmp_path / "adapter")
@@ -145,6 +149,7 @@ def test_quantisation_settings_are_read_from_the_adapter_if_there_is_no_run(tmp_
     assert all(torch.equal(stored[name], same[name]) for name in same)
 
 
+@pytest.mark.slow
 def test_a_base_that_is_stored_quantised_is_dequantised(tmp_path: Path) -> None:
     from transformers import BitsAndBytesConfig
 

@@ -23,7 +23,7 @@ from fairlead.models.loading.weights_hash import weights_sha256
 from fairlead.models.merge import merge
 from fairlead.models.merge.deltas import Delta
 from fairlead.models.merge.verify import Bounds, Difference, measure_effect_kept
-from tests.models.merge.made import save_adapter, save_base
+from tests.models.merge.helpers import save_adapter, save_base
 
 
 @pytest.fixture
@@ -117,8 +117,9 @@ def test_an_invalid_dtype_or_device_is_refused(tmp_path: Path, adapter: Path) ->
         merge(adapter, tmp_path / "out", device="abacus")
 
 
+@pytest.mark.sample("100")
 @pytest.mark.parametrize("scale", [100, 1e3])
-def test_a_merge_that_answers_otherwise_leaves_no_folder(
+def test_a_merge_that_fails_verification_leaves_no_folder(
     scale: float, tmp_path: Path, base: Path, adapter: Path
 ) -> None:
     """Large weights lose precision in fp16, and those above 65,504 become infinite."""
@@ -145,6 +146,7 @@ DEFECTS: dict[str, Any] = {
 }
 
 
+@pytest.mark.sample("a scale that is a tenth off-float32")
 @pytest.mark.parametrize("dtype", ["float32", "float16"])
 @pytest.mark.parametrize("defect", DEFECTS)
 def test_a_merge_bug_is_not_mistaken_for_rounding_error(
@@ -155,6 +157,7 @@ def test_a_merge_bug_is_not_mistaken_for_rounding_error(
     assert_falls_back_to_peft(adapter, tmp_path, dtype)
 
 
+@pytest.mark.sample("float16")
 @pytest.mark.parametrize("dtype", ["float32", "float16", "bfloat16"])
 def test_merging_the_wrong_adapter_is_detected(
     dtype: str, tmp_path: Path, base: Path, adapter: Path, monkeypatch: pytest.MonkeyPatch

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 
-def left_behind(run: Path) -> dict[str, bytes]:
+def read_run_files(run: Path) -> dict[str, bytes]:
     """Return the bytes of each file in a run directory. Time fields are removed from JSON files."""
     return {
         str(path.relative_to(run)): _read_without_time(path)
@@ -17,7 +17,7 @@ def left_behind(run: Path) -> dict[str, bytes]:
     }
 
 
-def differing(ours: Mapping[str, bytes], theirs: Mapping[str, bytes]) -> list[str]:
+def find_differing_files(ours: Mapping[str, bytes], theirs: Mapping[str, bytes]) -> list[str]:
     """Return the files that exist on only one side, or that differ."""
     return sorted(name for name in ours.keys() | theirs.keys() if ours.get(name) != theirs.get(name))
 

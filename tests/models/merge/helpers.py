@@ -11,7 +11,7 @@ from peft import LoraConfig, PeftModel, get_peft_model
 from torch import Tensor
 from transformers import AutoModelForCausalLM, AutoModelForSequenceClassification
 
-from tests.tiny import base, tokenizer
+from tests.tiny import build_tiny_base, build_tiny_tokenizer
 
 TEXTS = ["why does the lamp flicker?", "Answer: the fuse is loose, or the bulb is old.", "7 * 6 = 42\n\nso it is"]
 EMBEDDING = {"llama": "embed_tokens", "gpt2": "wte"}
@@ -21,10 +21,10 @@ def save_base(folder: Path, architecture: str = "llama", *, seed: int = 0, **opt
     """Save a sharded base model and its tokenizer. The model is wide enough for bitsandbytes."""
     dtype = options.pop("dtype", torch.float32)
     sizes = {"hidden_size": 64, "tie_embeddings": False} | options
-    model = base(architecture, dtype, seed, **sizes).model
+    model = build_tiny_base(architecture, dtype, seed, **sizes).model
     model.config._attn_implementation = "sdpa"
     model.save_pretrained(folder, max_shard_size="100KB")
-    tokenizer().save_pretrained(folder)
+    build_tiny_tokenizer().save_pretrained(folder)
     assert len(list(folder.glob("model-*.safetensors"))) > 1
     return folder
 
@@ -81,7 +81,7 @@ def compute_outputs(model: Any, *, scores: bool = False) -> Tensor:
     """Return the token log-probabilities of TEXTS, or their scores if ``scores`` is set."""
     outputs: list[Tensor] = []
     for text in TEXTS:
-        ids = tokenizer()(text, return_tensors="pt")["input_ids"].to(model.device)
+        ids = build_tiny_tokenizer()(text, return_tensors="pt")["input_ids"].to(model.device)
         logits = model.eval()(ids).logits.float()
         if scores:
             outputs.append(logits[:, 0])
