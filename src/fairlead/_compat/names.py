@@ -410,6 +410,7 @@ ALIASES: dict[str, str] = {
         "Growth=PhraseGrowth LONGEST_PHRASE=MAX_PHRASE_WORDS SEGMENT=SEGMENT_WORDS grams=iter_ngrams "
         "grown_phrase=find_growing_phrase variety=measure_diversity"
     ),
+    "diagnostics.heldout": "estimate_mean=estimate_effect",
     "diagnostics.meanings": "meaning_of=get_meaning",
     "diagnostics.numbers": "places_for=choose_decimals",
     "diagnostics.plateau": "level=mean_with_margin",
@@ -629,6 +630,7 @@ ALIASES: dict[str, str] = {
     ),
     "run.resolve": "FORM=ADAPTER_SHAPE_SETTINGS as_begun=match_stored_recipe begin=locate_run",
     "run.signals": "STOPPED=STOP_RETURN_CODES asked_to_stop=collect_stop_signals",
+    "run.start": "uncollected=gc_disabled",
     "run.train": "as_begun=match_stored_recipe settings_of=get_settings_class",
     "samples.generate": "SAY_EVERY=PROGRESS_INTERVAL",
     "samples.score": "CHUNK=CHUNK_ROWS GIVEN=EXISTING_COLUMN_PREFIX SAY_EVERY=PROGRESS_INTERVAL",

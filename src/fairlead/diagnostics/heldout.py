@@ -3,19 +3,23 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
+from fairlead.diagnostics import statistics
 from fairlead.diagnostics.runs import Row
-from fairlead.diagnostics.statistics import ALPHA, Estimate, correctness, estimate_mean
+from fairlead.diagnostics.statistics import ALPHA, Estimate, correctness
 
 Array = NDArray[Any]
 MIN_LOGPROB_CHANGE = 0.1
 """Nats per response. A smaller change can rank pairs correctly without affecting what the model generates."""
 MIN_RELATIVE_CHANGE = 0.005
 """A loss that changes by less than this share is unchanged for practical purposes, however narrow the interval."""
+
+estimate_effect = partial(statistics.estimate_mean, neutral=0.0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,7 +39,7 @@ def compare_column(first: Row, last: Row, column: str, metric: str, *, alpha: fl
     """Compare the means of one column, weighted if the rows have weights."""
     before, after = np.array(first[column], float), np.array(last[column], float)
     weights = np.array(last.get("weights", np.ones(len(after))), float)
-    change = estimate_mean(after - before, last["prompts"], weights, neutral=0.0, alpha=alpha)
+    change = estimate_effect(after - before, last["prompts"], weights, alpha=alpha)
     return PairedChange(metric, float(before.sum() / weights.sum()), float(after.sum() / weights.sum()), change)
 
 
@@ -64,7 +68,7 @@ def compare_rows(first: Row, last: Row, *, alpha: float = ALPHA) -> PairedChange
         metric, (before, after) = "accuracy", map(correctness, (before, after))
     prompts, start = last["prompts"], float(before.mean())
     change, above_chance = (
-        estimate_mean(after - base, prompts, neutral=0.0, alpha=alpha, effective_size=rarer) for base in (before, 0.5)
+        estimate_effect(after - base, prompts, alpha=alpha, effective_size=rarer) for base in (before, 0.5)
     )
     limit, is_at_chance = 0.5 if kind.startswith("policy") else 1.0, not above_chance.is_above(0)
     return PairedChange(

@@ -7,9 +7,6 @@ import sys
 
 from fairlead.system import gc_disabled
 
-uncollected = gc_disabled
-"""The released name of `gc_disabled`."""
-
 
 def import_trainer() -> None:
     """Import torch, transformers and the trainer, and exclude their millions of objects from garbage collection."""
