@@ -12,7 +12,7 @@ QUICK = tests/test_architecture.py tests/config/test_resolve.py tests/config/tes
 
 .DEFAULT_GOAL := help
 .PHONY: help environment demo test quick test-changed slow test-devices census selftest lint bench clean \
-	check demo-world demo-seeds test-envs test-newest test-lowest test-vllm fuzz chaos mutants peers \
+	check demo-world demo-seeds test-envs test-model test-newest test-lowest test-vllm fuzz chaos mutants peers \
 	beside near prove parity
 
 help: ## list the main targets
@@ -34,8 +34,8 @@ quick: environment ## run a sample of the tests in about a minute
 test-changed: environment ## run the tests of the files that changed (SINCE=HEAD)
 	.venv/bin/python -m pytest -n 2 $$(.venv/bin/python scripts/changed_tests.py $(SINCE)) $(ARGS)
 
-slow: environment test-envs ## run the slow tests; if interrupted, the same command resumes
-	.venv/bin/python -m pytest -n 2 -m slow --resume=.pytest_cache/slow-passed $(ARGS)
+slow: environment test-envs test-model ## run the slow tests; if interrupted, the same command resumes
+	.venv/bin/python -m pytest -n 2 --dist worksteal -m slow --resume=.pytest_cache/slow-passed $(ARGS)
 
 test-devices: environment ## test simulated GPUs, Macs, Windows and clusters, and compile attention for four GPUs
 	@bash scripts/beside triton triton==3.7.1
@@ -69,6 +69,10 @@ demo-seeds: environment
 test-envs: environment
 	@bash scripts/beside transformers-4 'transformers==4.57.*'
 	@bash scripts/beside lm-eval lm-eval==0.4.13
+
+# The tests run offline, so the chat model that some of them train must be in the cache.
+test-model: environment
+	@.venv/bin/python -c 'from benchmarks.given import real_model; real_model()'
 
 test-newest:
 	@bash scripts/test-versions newest $(ARGS)

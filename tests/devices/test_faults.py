@@ -138,7 +138,8 @@ def test_sampling_scoring_and_evaluation_shrink_their_batches_when_out_of_memory
         heldout = {"data.eval_path": str(folder / "heldout.jsonl"), **SGD, "optim.learning_rate": 0.01}
         reward = str(train("reward", base, folder / "reward", heldout).path)
         train("dpo", base, folder / "dpo", heldout)
-        train("ppo", base, folder / "ppo", heldout | {"ppo.reward": reward, "ppo.max_new_tokens": 3})
+        online = {"ppo.reward": reward, "ppo.max_new_tokens": 3, "ppo.eval_samples": 1}  # A prompt is never split.
+        train("ppo", base, folder / "ppo", heldout | online)
         fairlead.evaluate([folder / "ppo"], prompts=heldout["data.eval_path"], scores={"r": reward}, max_new_tokens=3)
         return [
             json.loads(line)["response"]

@@ -72,7 +72,9 @@ def read_alarms(result):
 def test_the_defaults_improve_the_model(train, algorithm):
     result = train(algorithm)
     verdict = result.summary["verdict"]
-    assert (verdict["result"], verdict["change"]["n"]) == (IMPROVED, 24)
+    # GRPO finds the maximum of `letters`, which repeats the longest token. It must then keep an earlier, better model.
+    kept = verdict.get("overoptimised", verdict) if algorithm == "grpo" else verdict
+    assert (kept["result"], verdict["change"]["n"]) == (IMPROVED, 24)
     assert "not_moving" not in read_alarms(result)
     logged = {"sft": "loss", "reward": "rewards/accuracies", "dpo": "rewards/accuracies", "ppo": "score"}
     if algorithm in logged:

@@ -16,7 +16,7 @@ import pytest
 from fairlead.data.records import load_records
 from fairlead.types import Demonstration
 
-pytestmark = pytest.mark.whole_runs
+pytestmark = [pytest.mark.slow, pytest.mark.whole_runs]
 
 
 def test_a_finished_conversation_is_saved_as_training_data(chat_model: Path, tmp_path: Path) -> None:

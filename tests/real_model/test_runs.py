@@ -22,7 +22,7 @@ import fairlead
 from fairlead.models.merge import merge
 from fairlead.samples.score import score_file
 
-pytestmark = pytest.mark.whole_runs
+pytestmark = [pytest.mark.slow, pytest.mark.whole_runs]
 
 ROWS = [
     {"prompt": "What is the capital of France?", "chosen": "Paris.", "rejected": "It is a city in Europe."},
@@ -170,7 +170,6 @@ def test_ppo_logprobs_match_transformers(
     assert first["policy/ratio"] == pytest.approx(1, abs=TOLERANCE) and first["policy/clip_fraction"] == 0
 
 
-@pytest.mark.slow
 def test_the_first_tokens_that_grpo_samples_follow_the_model_distribution(
     chat_model: Path, plain_model: Any, folder: Path
 ) -> None:
@@ -206,7 +205,6 @@ def test_raft_marks_finished_responses_and_rewards_see_them_without_the_end_toke
     assert sorted(texts) == sorted(scored_texts[: len(texts)])
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_a_resumed_run_ends_with_the_same_bytes_as_an_uninterrupted_one(chat_model, tmp_path):
     """Tiny models have no weight that is large enough for oneDNN."""
@@ -235,7 +233,6 @@ def _length(outputs: list[str], **_: Any) -> list[float]:
     return [float(len(output)) for output in outputs]
 
 
-@pytest.mark.slow
 def test_a_merged_model_in_transformers_matches_its_adapters(dpo: Path, tokenizer: Any, folder: Path) -> None:
     merge(dpo, folder / "merged", dtype="float32")
     models = [
@@ -249,7 +246,6 @@ def test_a_merged_model_in_transformers_matches_its_adapters(dpo: Path, tokenize
         torch.testing.assert_close(merged, adapted, atol=TOLERANCE, rtol=TOLERANCE)
 
 
-@pytest.mark.slow
 def test_a_merge_in_the_dtype_of_the_base_model_passes_its_own_check(dpo: Path, folder: Path) -> None:
     merge(dpo, folder / "bf16")
     assert {tensor.dtype for tensor in load_file(folder / "bf16" / "model.safetensors").values()} == {torch.bfloat16}
