@@ -83,7 +83,7 @@ test-lowest:
 test-vllm: environment
 	@bash scripts/vllm
 	.venv-vllm/bin/python -m pytest -m "" tests/rollout/test_vllm.py tests/real_model/test_vllm.py $(ARGS)
-	.venv/bin/python -m pytest tests/readers -k vllm
+	.venv/bin/python -m pytest -m "" tests/readers -k vllm
 
 fuzz: environment
 	.venv/bin/python -m pytest -n 2 -m slow tests/fuzz $(ARGS)

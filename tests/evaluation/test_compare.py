@@ -99,6 +99,13 @@ def test_compare_and_evaluate_report_the_same_win_rates(runs: Runs, tmp_path: Pa
         assert len({inspect.signature(function).parameters[name].default for function in functions}) == 1, name
 
 
+def test_the_interval_of_a_pass_or_fail_reward_stays_between_0_and_1(runs: Runs, tmp_path: Path) -> None:
+    run = shutil.copytree(runs.policy, tmp_path / "policy")
+    metrics = evaluate(run, prompts=PROMPTS, reward=lambda outputs: [0.0] + [1.0] * (len(outputs) - 1), **SAMPLING)
+    score = metrics["policy"]["score"]
+    assert 0 <= score["low"] < score["mean"] == 0.75 < score["high"] == 1.0
+
+
 def test_scores_of_another_function_with_the_same_name_are_not_reused(runs: Runs, tmp_path: Path) -> None:
     for value in (1.0, 2.0):
         reward = lambda outputs, value=value: [value] * len(outputs)  # noqa: E731

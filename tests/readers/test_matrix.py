@@ -29,6 +29,8 @@ from fairlead.rollout.engines.logits import add_model_end_tokens
 from fairlead.rollout.engines.native import NativeSampler
 from fairlead.types import Prompt, Sampling
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[2]
 CONVERSATIONS = [
     [{"role": "user", "content": "What is the capital of France?"}],
@@ -65,12 +67,6 @@ READERS = {
 FULL_MODELS = ("all weights", "another template", "merged")
 CASES = [(run, reader) for run in KINDS for reader in READERS if (reader == "peft") != (run in FULL_MODELS)]
 """Adapters are loaded with peft, and full models with all other libraries."""
-COMMON_CASES = {("merged", "transformers 4"), ("lora", "peft")}
-
-
-def _create_param(run: str, reader: str) -> Any:
-    rare = (run, reader) not in COMMON_CASES and reader != "vllm"
-    return pytest.param(run, reader, marks=[pytest.mark.slow] if rare else [], id=f"{run}-{reader}")
 
 
 @pytest.fixture(scope="module")
@@ -126,7 +122,7 @@ def get_expected(get_run: Any) -> Any:
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize(("kind", "reader"), [_create_param(*case) for case in CASES])
+@pytest.mark.parametrize(("kind", "reader"), CASES)
 def test_a_saved_model_gives_the_same_outputs_in_other_libraries(
     kind: str, reader: str, get_run: Any, get_expected: Any
 ) -> None:
@@ -145,7 +141,7 @@ def test_a_saved_model_gives_the_same_outputs_in_other_libraries(
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize(("kind", "reader"), [_create_param(run, "llama.cpp") for run in KINDS])
+@pytest.mark.parametrize(("kind", "reader"), [(run, "llama.cpp") for run in KINDS])
 def test_an_exported_model_gives_the_same_responses_in_llama_cpp(
     kind: str, reader: str, get_run: Any, get_expected: Any, tmp_path: Path
 ) -> None:

@@ -221,7 +221,8 @@ def measure_responses(
     columns = _compute_columns(answers, plan, base)
     means = {name: [fmean(group) for group in answers.by_prompt(values)] for name, values in columns.items()}
     metrics = {name: estimate_mean(values) for name, values in means.items()}
-    metrics["finished"] = estimate_proportion(means["finished"])
+    pass_or_fail = [name for name in (*answers.scores, "finished") if set(columns[name]) <= {0, 1}]
+    metrics |= {name: estimate_proportion(means[name]) for name in pass_or_fail}
     texts = answers.by_prompt([rollout.text for rollout in answers.rollouts])
     metrics |= {f"distinct_{n}": distinct_n(texts, n) for n in (1, 2)}
     if base is not None and plan.win_score is not None:
