@@ -25,7 +25,7 @@ demo: environment ## download a small chat model and align it
 	.venv/bin/fairlead demo chat $(ARGS)
 
 # The tests of a file run in one process, because they share fixtures.
-test: environment test-envs ## run the tests, except for the slow ones
+test: environment ## run the tests, except for the slow ones
 	.venv/bin/python -m pytest -n 2 --dist loadfile --no-loadscope-reorder $(ARGS)
 
 quick: environment ## run a sample of the tests in about a minute

@@ -67,6 +67,7 @@ def _make_batch(estimate: Any, packed: bool) -> Any:
     return online_dpo.collate(trees, tokens, packed=packed, pad_id=0)
 
 
+@pytest.mark.sample("True")
 @pytest.mark.parametrize("packed", [True, False])
 def test_the_loss_and_gradient_match_offline_dpo(packed: bool) -> None:
     """The offline batch has the chosen response first, as in a dataset, and the reference differs from the policy."""

@@ -72,6 +72,7 @@ def test_a_batch_coupled_loss_has_the_same_gradient_for_any_micro_batch_split(
     assert split == pytest.approx(whole, abs=1e-12)
 
 
+@pytest.mark.sample("fairlead.algorithms.kto-2")
 @pytest.mark.parametrize("parts", [2, 4])
 @pytest.mark.parametrize("algorithm", [kto, bco])
 def test_the_reference_point_is_computed_over_the_whole_step(algorithm: Any, parts: int) -> None:

@@ -130,6 +130,7 @@ def test_functions_never_see_edited_responses_and_weights_count(train_online, ru
     assert "probes of the reward" not in read_log(train_online("alone", reward=remember))
 
 
+@pytest.mark.slow
 def test_a_weakness_that_the_run_penalises_or_discards_is_not_reported(train_online, runs, monkeypatch):  # noqa: F811
     patch_reward_model(monkeypatch, ends_with_hash)
     penalty = {"rule": "contains", "weight": -12, "arguments": {"texts": ["#"]}}

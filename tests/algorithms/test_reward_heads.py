@@ -358,6 +358,7 @@ def test_unusable_rankings_are_counted_and_raise_if_no_others_remain(tmp_path: P
         )
 
 
+@pytest.mark.slow
 def test_a_run_with_several_heads_trains_and_evaluates_each_head(tmp_path: Path) -> None:
     more = {"reward.attributes": ["kind", "right"], "train.steps": 30, "optim.learning_rate": 1e-2}
     run = train(tmp_path, RATED_ROWS, **more)

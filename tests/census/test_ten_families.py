@@ -63,7 +63,7 @@ def compute_plain_score(folder, ids):
     return float(load_file(folder / "model.safetensors")["score.weight"] @ hidden)
 
 
-@pytest.mark.sample("lfm2")
+@pytest.mark.slow
 def test_a_merged_reward_model_can_be_fully_fine_tuned(family_folder):
     texts = [("Hi", "Hello!"), ("Which bird is small?", "No.")]
     merge(family_folder / "reward", family_folder / "reward-merged")

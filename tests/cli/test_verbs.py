@@ -445,6 +445,7 @@ def test_tensorboard_contains_the_values_of_metrics_jsonl(tmp_path: Path, fairle
     assert {key: logged[key] for key in shared} == pytest.approx({key: expected[key] for key in shared}, rel=1e-6)
 
 
+@pytest.mark.slow
 def test_the_saved_recipe_reproduces_the_run(tmp_path: Path, fairlead_command: Command) -> None:
     fairlead_command("train", write_recipe(tmp_path))
     first = tmp_path / "runs" / "sft"

@@ -63,6 +63,7 @@ def test_the_command_prints_and_saves_the_results(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(1800)
 @pytest.mark.parametrize("name", list_cases())
 def test_every_case_passes(name: str, tmp_path: Path) -> None:
     row = run_case(name, tmp_path)

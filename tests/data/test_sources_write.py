@@ -37,6 +37,7 @@ json_values = st.recursive(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(st.lists(st.dictionaries(st.text(), json_values, max_size=3), min_size=1, max_size=4))
 def test_written_rows_are_read_back_unchanged(tmp_path: Path, rows: list[dict[str, Any]]) -> None:

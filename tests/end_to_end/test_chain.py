@@ -151,7 +151,7 @@ def test_ppo_trains_with_each_value_and_reference_layout_and_saves_the_value_fil
     assert {path.stem for path in (run / "model" / "value").glob("*")} == files
 
 
-@pytest.mark.sample("None")
+@pytest.mark.slow
 @pytest.mark.parametrize("adapter", [None, ADAPTER])
 def test_a_separate_value_model_is_initialised_from_a_full_reward_model(
     adapter: dict[str, Any] | None, tmp_path: Path

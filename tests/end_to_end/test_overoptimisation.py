@@ -104,6 +104,7 @@ def test_a_setting_makes_the_peak_the_final_model(base, tmp_path, peak_weights, 
     assert result.summary.get("ended") == ("the reward was over-optimised after step 2" if steps == 3 else None)
 
 
+@pytest.mark.slow
 def test_an_interrupted_run_keeps_the_same_model(base, run, tmp_path, peak_weights):
     def interrupt(event):
         if event.step == 5:
@@ -167,6 +168,7 @@ def test_a_fork_continues_from_the_peak_or_inherits_it(run, tmp_path, peak_weigh
     assert "overoptimised" not in other_reward.summary["verdict"]
 
 
+@pytest.mark.slow
 def test_the_report_and_the_studio_show_the_overoptimisation(run, tmp_path):
     page = Path(fairlead.build_report(run.path, tmp_path / "report.html")).read_text()
     assert "over-optimised after step 2" in page and 'id="overoptimisation"' in page

@@ -30,6 +30,7 @@ def train(algorithm: str, folder: Path, data: Any, **more: Any) -> Any:
     return fairlead.train({"algorithm": algorithm}, overrides, data=data)
 
 
+@pytest.mark.slow
 def test_a_template_with_added_tokens_trains_with_each_loss_mask_and_is_inherited(tmp_path: Path) -> None:
     runs = {
         loss_on: train("sft", tmp_path / loss_on, CHATS, **CHATML, **{"data.loss_on": loss_on, "data.max_length": 256})
@@ -63,6 +64,7 @@ def test_a_template_whose_tokens_are_missing_is_rejected(tmp_path: Path) -> None
         train("sft", tmp_path, CHATS, **{"data.template": "chatml"})
 
 
+@pytest.mark.sample("wrapped")
 @pytest.mark.parametrize("packing", ["none", "best-fit", "wrapped"])
 def test_pretraining_works_with_every_packing_mode(packing: str, tmp_path: Path) -> None:
     result = train("pretrain", tmp_path, ROWS["pretrain"], **{"data.packing": packing})

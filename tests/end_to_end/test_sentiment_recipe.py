@@ -34,6 +34,7 @@ def load_prompts(*settings):
     return [row.prompt for row in training], [row.prompt for row in heldout]
 
 
+@pytest.mark.slow
 def test_recipe_gets_imdb_from_the_hub_and_trains_the_last_two_layers(tmp_path, hub_cache, monkeypatch):
     write_reviews(hub_cache / "datasets--stanfordnlp--imdb" / "snapshots" / COMMIT)
     monkeypatch.setattr(huggingface_hub.HfApi, "dataset_info", lambda *_, **__: SimpleNamespace(sha=COMMIT))

@@ -213,6 +213,7 @@ def test_a_loaded_model_with_a_trained_adapter_is_rejected(tmp_path: Path) -> No
         )
 
 
+@pytest.mark.slow
 def test_a_reward_that_needs_a_missing_column_is_rejected_before_sampling(tmp_path: Path) -> None:
     overrides = build_run_settings(
         "grpo", tmp_path, **{"model.scratch": SCRATCH, "grpo.reward": "rule:numeric_answer", "data.eval_fraction": 0}

@@ -105,6 +105,7 @@ def test_generation_batch_size_limits_the_responses_sampled_together(runs: Runs,
         evaluate([runs.policy], prompts=PROMPTS, generation_batch_size=0)
 
 
+@pytest.mark.sample("policy")
 @pytest.mark.parametrize("kind", ["policy", "adapted"])
 def test_the_kl_matches_the_log_ratio_from_transformers(kind: str, runs: Runs, monkeypatch: pytest.MonkeyPatch):
     run = getattr(runs, kind)
@@ -362,6 +363,7 @@ def test_a_run_stores_the_responses_of_its_reference(runs: Runs, working_directo
     assert not (runs.policy / "evaluation" / "reference.json").exists()  # The stale file is removed.
 
 
+@pytest.mark.slow
 def test_the_reference_beginning_resolves_to_the_common_starting_model(runs: Runs):
     messages: list[str] = []
     options: dict[str, Any] = {"prompts": PROMPTS, "reference": "beginning", "say": messages.append, **SAMPLING}

@@ -137,6 +137,7 @@ def test_every_dataset_kind_that_parses_files_is_fuzzed() -> None:
     }  # fmt: skip
 
 
+@pytest.mark.sample("few-stack-exchange")
 @pytest.mark.parametrize("kind", RAW)
 def test_any_bytes_of_a_published_dataset_are_prepared_or_rejected(
     kind: str, example_multiplier: int, tmp_path: Path

@@ -58,6 +58,7 @@ def _create_batch(with_support: bool) -> tuple[TokenBatch, list[Tensor]]:
     return batch, list(mask.split(lengths))
 
 
+@pytest.mark.sample("full-False")
 @pytest.mark.parametrize("with_support", [False, True])
 @pytest.mark.parametrize("options", [{"lora": True, "spread": 0.5}, {"reference": "moving"}], ids=["lora", "full"])
 def test_divergence_is_the_kl_between_the_policy_and_the_reference(

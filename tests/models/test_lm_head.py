@@ -33,6 +33,7 @@ def _run_model(model: Any) -> tuple[Tensor, Tensor, Tensor]:
     return captured[0], logits, IDS[0, 1:]
 
 
+@pytest.mark.sample("dtype0-1e-05-phi3")
 @pytest.mark.parametrize("family", sorted(CONFIGS))
 @pytest.mark.parametrize(("dtype", "bound"), [(torch.float32, 1e-5), (torch.float64, 1e-12)])
 def test_chunked_logprobs_and_entropies_match_the_models_own_logits(
@@ -168,6 +169,7 @@ def test_every_family_is_accepted(family: str, dtype: torch.dtype) -> None:
     check_logits(build_plain_model(family, dtype))
 
 
+@pytest.mark.sample("hyperclovax-setting0")
 @pytest.mark.parametrize(
     ("family", "setting"), [("hyperclovax", {"logits_scaling": 2.0}), ("falcon_h1", {"lm_head_multiplier": 2.0})]
 )

@@ -16,6 +16,7 @@ from tests.tiny import TREES, build_tiny_models, collect_gradients, randomize_we
 LOGPROBS = frozenset({"logprobs"})
 
 
+@pytest.mark.sample("False-False")
 @pytest.mark.parametrize("lora", [False, True])
 @pytest.mark.parametrize("checkpointing", [False, True])
 def test_offloading_does_not_change_gradients(lora: bool, checkpointing: bool) -> None:

@@ -40,6 +40,7 @@ def save_tiny_llama(path: Path, file_format: str) -> dict[str, torch.Tensor]:
     return {name: tensor.clone() for name, tensor in model.state_dict().items()}
 
 
+@pytest.mark.sample("dtype0-safetensors-files0")
 @pytest.mark.parametrize(
     ("file_format", "files"),
     [

@@ -106,6 +106,7 @@ def test_logits_match_the_dequantised_weights(folder: Path, quantization: dict[s
     assert float((actual - expected).norm() / expected.norm()) < bound
 
 
+@pytest.mark.sample("{'bits': 8}")
 @pytest.mark.parametrize("quantization", QUANTIZATIONS[:2], ids=str)
 def test_adapter_gradients_match_the_dequantised_weights(folder: Path, quantization: dict[str, Any]) -> None:
     results = []
@@ -143,6 +144,7 @@ def test_logits_do_not_depend_on_other_rows_in_training_or_evaluation_mode(
         torch.testing.assert_close(other, logits[0], atol=1e-5, rtol=0)
 
 
+@pytest.mark.sample("{'bits': 8}")
 @pytest.mark.parametrize("quantization", QUANTIZATIONS[:2], ids=str)
 def test_checkpointing_changes_no_gradient(folder: Path, quantization: dict[str, Any]) -> None:
     """No input requires gradients here, which reentrant checkpointing would need."""

@@ -149,6 +149,7 @@ def test_four_roles_on_one_base_have_the_same_gradients_as_separate_models(saved
         assert relative_error({name: actual[name] for name in expected}, expected) < 1e-6
 
 
+@pytest.mark.sample("value")
 @pytest.mark.parametrize("role", ["policy", "value"])
 def test_training_one_role_does_not_change_the_others_or_the_base(saved_models: Path, role: str) -> None:
     models = build_four_roles(saved_models)
@@ -179,6 +180,7 @@ def test_the_reference_of_a_new_policy_is_the_base_or_a_copy_of_it(saved_models:
         torch.testing.assert_close(_compute_outputs(models, "reference"), start, atol=0, rtol=0)
 
 
+@pytest.mark.sample("True")
 @pytest.mark.parametrize("separate", [False, True])
 def test_a_continued_policy_has_the_adapter_it_started_from_as_its_reference(
     saved_models: Path, separate: bool

@@ -58,6 +58,7 @@ def test_a_reward_model_reads_a_prompt_once_and_scores_as_transformers_does(fami
     assert token_counts == [12, 10, 2 + 4 + 2 + 1 + 2]  # The first two are the check of packing.
 
 
+@pytest.mark.sample("5.0")
 @pytest.mark.parametrize("alpha", [0.0, 5.0])
 def test_with_neftune_each_sequence_keeps_its_own_tokens(alpha, tmp_path, monkeypatch):
     forward, batches = Models.forward, []

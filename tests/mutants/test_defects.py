@@ -23,9 +23,10 @@ def test_there_are_at_least_sixty_defects_and_no_duplicates() -> None:
 @pytest.mark.parametrize("file", sorted({defect.file for defect in ALL_DEFECTS}))
 def test_every_defect_applies_and_changes_the_syntax_tree(file: str) -> None:
     text = (PACKAGE / file).read_text("utf-8")
+    original = ast.dump(ast.parse(text))
     for defect in (defect for defect in ALL_DEFECTS if defect.file == file):
         changed = defect.applied(text)
-        assert ast.dump(ast.parse(changed)) != ast.dump(ast.parse(text)), defect.name
+        assert ast.dump(ast.parse(changed)) != original, defect.name
 
 
 def test_applying_a_defect_fails_if_its_text_is_missing_or_ambiguous() -> None:

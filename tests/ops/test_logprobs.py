@@ -319,6 +319,7 @@ def compute_masked_log_softmax(
     return (logits / temperature).masked_fill(~build_support_mask(), -math.inf).log_softmax(1)
 
 
+@pytest.mark.sample("0-False-None-False-1")
 @pytest.mark.parametrize("chunk", [1, 3 * VOCABULARY, 1 << 20])
 @pytest.mark.parametrize("with_entropy", [False, True])
 @pytest.mark.parametrize("cap", [None, 2.0])

@@ -154,6 +154,7 @@ def sample_rows(logits: Tensor, rows: int, *, key: int = 0) -> tuple[Tensor, Ten
     return sample_tokens(logits.expand(rows, -1), token_uniforms(stream_key(key, "draws"), items // 16, items % 16))
 
 
+@pytest.mark.sample("5", "65")
 @pytest.mark.parametrize("vocabulary", [5, 64, 65, 1000])
 def test_tokens_are_sampled_in_proportion_to_their_probability(vocabulary: int) -> None:
     rows = 20_000

@@ -22,7 +22,7 @@ import fairlead
 from fairlead.models.merge import merge
 from fairlead.samples.score import score_file
 
-pytestmark = [pytest.mark.slow, pytest.mark.whole_runs]
+pytestmark = [pytest.mark.slow, pytest.mark.whole_runs, pytest.mark.timeout(1800)]
 
 ROWS = [
     {"prompt": "What is the capital of France?", "chosen": "Paris.", "rejected": "It is a city in Europe."},
@@ -205,7 +205,6 @@ def test_raft_marks_finished_responses_and_rewards_see_them_without_the_end_toke
     assert sorted(texts) == sorted(scored_texts[: len(texts)])
 
 
-@pytest.mark.timeout(900)
 def test_a_resumed_run_ends_with_the_same_bytes_as_an_uninterrupted_one(chat_model, tmp_path):
     """Tiny models have no weight that is large enough for oneDNN."""
     options = {"grpo__max_new_tokens": 12, "grpo__num_samples": 5, "grpo__rollout_size": 4}

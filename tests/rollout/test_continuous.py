@@ -70,6 +70,7 @@ def test_sampling_options_apply_to_each_row_at_its_own_position(sampling, rows, 
     assert len({len(rollout.response_ids) for rollout in rollouts}) > 2
 
 
+@pytest.mark.sample("mistral")
 @pytest.mark.parametrize("family", ["gemma2", "mistral"])
 def test_the_layout_for_gpus_gives_the_same_responses(family, monkeypatch):
     monkeypatch.setitem(kv_cache.STEPS, "cpu", 16)
@@ -153,6 +154,7 @@ def test_a_network_that_is_too_large_to_copy_is_fused_in_place(monkeypatch):
     compare_with_fixed_batches(models, 1e-4)
 
 
+@pytest.mark.sample("gpt2")
 @pytest.mark.parametrize("family", ["gemma2", "gpt2", "opt"])
 def test_the_check_runs_on_the_first_layers_and_restores_the_others(family, monkeypatch):
     monkeypatch.setattr(generic, "CHECKED_LAYERS", 1)

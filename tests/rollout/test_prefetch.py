@@ -33,6 +33,7 @@ def score_by_length_and_answer(body):
     return 200, json.dumps({"scores": scores}).encode()
 
 
+@pytest.mark.sample("True")
 @pytest.mark.parametrize("is_weighted", [False, True])
 def test_each_response_is_sent_once_with_the_others_of_its_prompt(server, is_weighted):
     server.answer = score_by_length_and_answer

@@ -238,6 +238,7 @@ CHATML = (
 )
 
 
+@pytest.mark.sample("True-<|im_end|>", "False-<|im_end|>")
 @pytest.mark.parametrize("pad", ["<pad>", "<|im_end|>"])
 @pytest.mark.parametrize("has_template", [True, False])
 def test_a_reward_model_in_hub_format_matches_transformers(has_template: bool, pad: str, tmp_path: Path) -> None:

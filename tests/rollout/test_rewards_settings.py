@@ -136,6 +136,7 @@ def test_the_combine_options_match_those_of_multi_head_models() -> None:
     assert get_args(literal) == get_args(Combination)
 
 
+@pytest.mark.sample("settings")
 @pytest.mark.parametrize("module", ["settings", "calls"])
 def test_reward_settings_and_calls_do_not_import_torch(module: str) -> None:
     code = f"import fairlead.rollout.rewards.{module}, sys; print({{'torch', 'transformers'}} & set(sys.modules))"

@@ -52,6 +52,7 @@ def test_generating_in_a_callback_does_not_change_the_run(tmp_path, algorithm):
     torch.testing.assert_close(watched.model.state_dict(), plain.model.state_dict(), rtol=0, atol=0)
 
 
+@pytest.mark.sample("more1")
 @pytest.mark.parametrize("more", [{}, {"train.log_every": 10}, {"train.eval_every": 2, "train.sample_every": 2}])
 def test_a_stopped_run_is_evaluated_sampled_and_saved_once(tmp_path, more):
     result = train(tmp_path, [stop_at(2)], **more)

@@ -142,6 +142,7 @@ def test_a_killed_command_resumes_from_its_chunks(
     assert len(times) >= 2 and not list(tmp_path.glob(".killed.jsonl.*"))
 
 
+@pytest.mark.slow
 def test_best_of_n_matches_generating_and_scoring_separately(
     policy: Path, reward: Path, prompts: Path, fairlead: Command
 ) -> None:
@@ -272,6 +273,7 @@ def test_a_function_receives_prompts_rendered_with_the_model_template(policy: Pa
     assert [row["score"] for row in result.rows] == [float(len("Question: why?\n\nAnswer:"))] * 2
 
 
+@pytest.mark.sample("my_hooks:nan-arguments0-fragments0")
 @pytest.mark.parametrize(
     ("reward", "arguments", "fragments"),
     [
@@ -317,6 +319,7 @@ def _make_scored_rows(scores: list[list[float | None]]) -> list[dict[str, Any]]:
     ]
 
 
+@pytest.mark.sample("arguments4-kept4")
 @pytest.mark.parametrize(
     ("arguments", "kept"),
     [

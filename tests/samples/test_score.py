@@ -90,6 +90,7 @@ def read_jsonl(path: Path) -> list[dict[str, Any]]:
 # --- output --------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.sample("reward")
 @pytest.mark.parametrize("kind", ["reward", "adapter"])
 def test_demonstration_scores_match_transformers(kind: str, runs: Runs, tmp_path: Path, score: Command) -> None:
     run = getattr(runs, kind)

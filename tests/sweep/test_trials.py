@@ -105,6 +105,7 @@ def test_a_grid_tries_every_combination(write_files: Files, stub: Stub) -> None:
     assert result["best"]["number"] == 0
 
 
+@pytest.mark.sample("last-0.125")
 @pytest.mark.parametrize(("aggregate", "value"), [("last", 1 / 8), ("mean", (1 / 7 + 1 / 8) / 2), ("best", 1 / 8)])
 def test_the_metric_is_aggregated_as_configured(write_files: Files, stub: Stub, aggregate: str, value: float) -> None:
     """The loss is 1 / (1 + step) plus an offset, which is 0 at a learning rate of 1e-3."""

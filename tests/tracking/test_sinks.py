@@ -165,6 +165,7 @@ def test_wandb_writes_an_offline_run_and_a_resumed_run_keeps_its_id(tmp_path):
     assert (resumed["_step"], resumed["loss"]) == (30, 0.5)
 
 
+@pytest.mark.slow
 def test_wandb_online_without_a_key_raises_instead_of_prompting(tmp_path):
     message = run_isolated(
         tmp_path,

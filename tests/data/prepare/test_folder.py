@@ -63,6 +63,7 @@ def test_a_second_call_does_nothing(tmp_path: Path) -> None:
     assert (tmp_path / "out").stat().st_ino == inode
 
 
+@pytest.mark.sample("input")
 @pytest.mark.parametrize("change", ["seed", "option", "input", "output", "missing", "manifest"])
 def test_any_change_to_inputs_options_or_outputs_prepares_the_data_again(tmp_path: Path, change: str) -> None:
     path, out = write_hh_conversations(tmp_path / "hh.jsonl.gz"), tmp_path / "out"

@@ -64,7 +64,7 @@ KILL_SCRIPT = """
 """
 
 
-@pytest.mark.sample("30")
+@pytest.mark.slow
 @pytest.mark.parametrize("finished", [0, 3, 12, 22, 30])
 def test_a_killed_preparation_resumes_where_it_stopped(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, small_parts: None, finished: int
@@ -129,6 +129,7 @@ def test_the_error_of_the_first_failing_byte_range_is_reported(
     assert counts["notes"]["broken XML in site/Posts.xml"] == 2
 
 
+@pytest.mark.sample("names0")
 @pytest.mark.parametrize("names", [("site.7z",), ("site-Posts.7z", "site-PostLinks.7z", "site-Votes.7z")])
 def test_archives_are_unpacked_in_the_work_folder(tmp_path: Path, names: tuple[str, ...]) -> None:
     folder = write_many_threads(tmp_path / "plain" / "site")

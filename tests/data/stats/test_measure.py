@@ -177,6 +177,7 @@ def test_the_length_bias_of_rankings_compares_the_best_with_the_worst() -> None:
     assert measures.histograms["margin"] == [Bar(0.0, 0.0, 1), Bar(1.0, 1.0, 1), Bar(2.0, 2.0, 1)]
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(DATA is None, reason="FAIRLEAD_DATA names no folder of real data")
 def test_the_length_bias_of_hh_matches_an_independent_count() -> None:
     folder = Path(str(DATA)) / "hh-rlhf" / "harmless-base"

@@ -127,6 +127,7 @@ def print_encoded(inspection: Inspection, encoding: str, *, is_terminal: bool = 
     return stream.buffer.getvalue().decode(encoding)
 
 
+@pytest.mark.sample("True-gbk")
 @pytest.mark.parametrize("encoding", ["ascii", "cp1252", "cp437", "gbk"])
 @pytest.mark.parametrize("is_terminal", [False, True])
 def test_any_output_encoding_can_print_an_inspection(encoding: str, is_terminal: bool) -> None:
