@@ -170,3 +170,9 @@ def test_hostile_yaml_does_not_crash_or_hang(read, text: str, tmp_path: Path) ->
     file.write_text(text)
     with allow_fairlead_errors():
         read(file)
+
+
+def test_a_model_path_that_no_file_system_allows_is_rejected() -> None:
+    with pytest.raises(ConfigError, match=r"model\.path contains a name of more than 255 characters"):
+        resolve("dpo", {"model.path": "runs/" + "x" * 256})
+    assert resolve("dpo", {"model.path": "\N{CJK UNIFIED IDEOGRAPH-6F22}" * 100}).recipe.model.path

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from pathlib import PureWindowsPath
 from typing import Any, Literal
 
 from pydantic import Field, model_validator
@@ -162,6 +163,8 @@ class ModelSection(Section):
 
     @model_validator(mode="after")
     def _check_combinations(self) -> ModelSection:
+        if self.path is not None and any(len(name) > 255 for name in PureWindowsPath(self.path).parts):
+            raise ValueError("model.path contains a name of more than 255 characters; give a folder or a Hub ID")
         if self.path is not None and self.scratch is not None:
             raise ValueError("model.path and model.scratch are mutually exclusive; set only one of them")
         if self.scratch is not None and self.adapter is not None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import json
+import os
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -42,8 +43,8 @@ def follow_adapter(resolved: ResolvedRecipe) -> ResolvedRecipe:
     """
     resolved = inherit_settings(resolved)
     section, path = resolved.recipe.model, resolved.recipe.model.path
-    folder = Path(path) / "model" if path and (Path(path) / "model").is_dir() else Path(path or "")
-    if section.adapter is None or path is None or not (folder / "adapter_config.json").is_file():
+    folder = Path(path) / "model" if path and os.path.isdir(Path(path) / "model") else Path(path or "")
+    if section.adapter is None or path is None or not os.path.isfile(folder / "adapter_config.json"):
         return resolved
     saved = _read_adapter_settings(folder)
     chosen = {key for key in section.adapter.model_fields_set if resolved.is_chosen(f"model.adapter.{key}")}
