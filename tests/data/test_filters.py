@@ -134,7 +134,9 @@ def test_no_near_duplicate_is_missed(records: list[Demonstration], similarity: f
 
 
 def test_near_duplicates_are_found_where_a_word_or_two_differ() -> None:
-    """Of 18 shingles, an inner word changes five (13 / 23 = 0.57) and the last word one (17 / 19 = 0.89)."""
+    """The story has 18 shingles. Replacing an inner word changes five of them, which gives a Jaccard similarity of
+    13 / 23 = 0.57. Replacing the last word changes one, which gives 17 / 19 = 0.89.
+    """
     inside, last, twice = replace_words(STORY, 10), replace_words(STORY, 20), STORY.upper() + "!"
     texts = [Text(STORY), Text(inside), Text(last), Text(twice)]
     assert find_duplicates(texts, 0.8) == {2: "near duplicate", 3: "near duplicate"}

@@ -389,9 +389,9 @@ def test_roles_without_an_adapter_import_no_peft() -> None:
     code = """
 import sys
 from tests.tiny import build_tiny_models
-made = build_tiny_models(("policy", "reference", "value"))
-with made.use("reference"):
-    assert made.active_network() is not made.causal
+models = build_tiny_models(("policy", "reference", "value"))
+with models.use("reference"):
+    assert models.active_network() is not models.causal
 assert "peft" not in sys.modules
 """
     subprocess.run([sys.executable, "-c", code], check=True, cwd=Path(__file__).parents[2])

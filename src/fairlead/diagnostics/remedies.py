@@ -97,8 +97,8 @@ def suggest_retry(run: Run, changes: Fix) -> str:
         placeholders[f"{run.algorithm}.reward"] = "REWARD"
     if as_mapping(run.recipe.get("model")).get("scratch"):
         del placeholders["model.path"]
-    given = {".".join(key.split(".")[:2]) for key, value in flatten(run.recipe) if value is not None}
-    missing = {key: value for key, value in placeholders.items() if key not in given}
+    recipe_keys = {".".join(key.split(".")[:2]) for key, value in flatten(run.recipe) if value is not None}
+    missing = {key: value for key, value in placeholders.items() if key not in recipe_keys}
     settings = format_settings({"run.name": name, **missing, **changes})
     return f"fairlead train {system.quote(str(run.path / 'recipe.yaml'))} {settings}"
 
