@@ -1,4 +1,4 @@
-"""Trains one row of `benchmarks/defaults` with TRL's default hyperparameters. The argument is the job as JSON."""
+"""Trains one row of `benchmarks/defaults` or `benchmarks/quality` with TRL. The argument is the job as JSON."""
 
 from __future__ import annotations
 
@@ -39,6 +39,7 @@ def build_trainer(job: dict[str, Any], rows: list[dict[str, Any]], **kwargs: Any
         reward = getattr(rewards, job["task"])
         kwargs["reward_funcs"] = lambda prompts, completions, **_: reward(prompts=prompts, outputs=completions)
         options["max_completion_length"] = job["max_new_tokens"]
+    options |= {"learning_rate": job["learning_rate"]} if "learning_rate" in job else {}
     config = getattr(trl, f"{name}Config")(job["out"], **options)
     config.max_steps = math.ceil(job["examples"] / config.per_device_train_batch_size)
     return getattr(trl, f"{name}Trainer")(args=config, train_dataset=Dataset.from_list(rows), **kwargs)

@@ -1,0 +1,1 @@
+"""Whether preference training gives better responses, by judges that training never sees."""

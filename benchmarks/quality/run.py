@@ -1,0 +1,193 @@
+"""Trains each task with the defaults, with the release 5a49e98 and with TRL's DPO, and judges the responses.
+
+    FAIRLEAD_DATA=FOLDER python -m benchmarks.quality [--tasks pleasant] [--arms dpo dpo-release]
+
+Each run uses one thread, and all of them take about 10 CPU hours. The same command resumes, also within a run. The
+figures so far are printed at the end, and the results file is written when every run exists.
+"""
+
+from __future__ import annotations
+
+import argparse
+import io
+import json
+import os
+import subprocess
+import sys
+import tarfile
+from concurrent.futures import ProcessPoolExecutor
+from contextlib import chdir
+from multiprocessing import get_context
+from pathlib import Path
+from typing import Any
+
+from benchmarks.defaults.tasks import read_jsonl
+from benchmarks.quality.scoring import count_agreement, summarise
+from benchmarks.quality.tasks import TASKS, Task, split_task
+
+from benchmarks import results_file
+from fairlead.data.sources.write import write_jsonl
+
+ROOT, RELEASE = results_file.HERE.parent, "5a49e98"
+TRL_RATES = ("1e-4", "3e-4", "1e-3")
+CHECKPOINT_EVERY = 20
+KEEP_CHECKPOINTS = [f"train.{name}={CHECKPOINT_EVERY}" for name in ("eval_every", "save_every")]
+KEEP_CHECKPOINTS += ["train.keep_checkpoints=100"]
+"""These settings let the verdict judge earlier checkpoints. They do not change the training."""
+
+
+def list_arms(task: Task, seed: int) -> list[str]:
+    arms = [name for algorithm in task.algorithms for name in (algorithm, f"{algorithm}-release")]
+    return [*arms, *(f"trl-{rate}" for rate in TRL_RATES if seed == 0)]
+
+
+def call_fairlead(*arguments: str, source: Path = ROOT / "src") -> None:
+    environment = os.environ | {"PYTHONPATH": str(source)}
+    subprocess.run([sys.executable, "-m", "fairlead", *arguments], check=True, env=environment, stdout=sys.stderr)
+
+
+def read_summary(run: str) -> dict[str, Any]:
+    path = Path("runs", run, "summary.json")
+    return json.loads(path.read_text("utf-8")) if path.is_file() else {}
+
+
+def train(name: str, algorithm: str, *settings: str, source: Path = ROOT / "src") -> None:
+    if read_summary(name).get("status") != "finished":
+        call_fairlead("train", algorithm, f"run.name={name}", *settings, source=source)
+
+
+def train_trl(name: str, task: Task) -> None:
+    """TRL starts from the merged SFT model, with an adapter of the same size and as many pairs as Fairlead's DPO."""
+    from benchmarks.quality.judge import load_merged
+    from transformers import AutoTokenizer
+
+    if Path("runs", name, "model").is_dir():
+        return
+    start, adapter = Path("merged").resolve(), json.loads(Path("runs/sft/model/adapter_config.json").read_bytes())
+    load_merged("runs/sft/model").save_pretrained(start)
+    AutoTokenizer.from_pretrained("runs/sft/model").save_pretrained(start)
+    roles = {"prompt": "user", "chosen": "assistant", "rejected": "assistant"}
+    rows = [
+        {key: [{"role": roles[key], "content": row[key]}] for key in roles} for row in read_jsonl(Path("pairs.jsonl"))
+    ]
+    write_jsonl(Path("conversations.jsonl"), rows)
+    job = {
+        "algorithm": "dpo",
+        "model": str(start),
+        "rows": str(Path("conversations.jsonl").resolve()),
+        "out": str(Path("runs", name).resolve()),
+        "examples": task.pairs * (1 if task.pairs >= 1000 else 2),
+        "adapter": {"rank": adapter["r"], "alpha": adapter["lora_alpha"], "dropout": 0.0},
+        "learning_rate": float(name.removeprefix("trl-")),
+    }
+    python = results_file.HERE / "peers" / ".venv" / "bin" / "python"
+    subprocess.run([python, "-m", "benchmarks.peers.defaults", json.dumps(job)], check=True, cwd=ROOT)
+
+
+def judge_run(task: str, run: str) -> list[dict[str, Any]]:
+    """Return the judged responses of a run's model. They are kept in a file, for reading."""
+    from benchmarks.quality.judge import judge_model
+
+    path = Path("judged", f"{run.replace('/', '-')}.jsonl")
+    if not path.is_file():
+        path.parent.mkdir(exist_ok=True)
+        write_jsonl(path, judge_model(task, Path("runs", run, "model"), read_jsonl(Path("tests.jsonl"))))
+    return read_jsonl(path)
+
+
+def describe_run(task: str, run: str) -> dict[str, Any]:
+    verdict = read_summary(run).get("verdict", {}).get("result")
+    return {"verdict": verdict, **summarise(judge_run(task, "sft"), judge_run(task, run))}
+
+
+def judge_checkpoints(task: str, run: str) -> list[dict[str, Any]]:
+    """Give the current verdict on a middle and the last checkpoint of a run, by forking it there."""
+    last = read_summary(run)["steps"]
+    middle = CHECKPOINT_EVERY * max(1, last // (2 * CHECKPOINT_EVERY))
+    checkpoints = []
+    for step in sorted({min(middle, last), last}):
+        name = run if step == last and not run.endswith("-release") else f"{run}-at-{step}"
+        if read_summary(name).get("status") != "finished":
+            call_fairlead("fork", f"runs/{run}", f"at={step}", f"train.steps={step}")
+        judged = summarise(judge_run(task, "sft"), judge_run(task, run if step == last else name))
+        checkpoints.append({"step": step, "verdict": read_summary(name)["verdict"]["result"], **judged})
+    return checkpoints
+
+
+def run_arm(name: str, arm: str, seed: int, release: Path) -> dict[str, Any]:
+    task, algorithm = TASKS[name], arm.removesuffix("-release")
+    if arm.startswith("trl"):
+        train_trl(arm, task)
+        return describe_run(name, arm)
+    common = ["model.path=runs/sft", f"seed={seed}", f"data.cache={Path('cache').resolve()}"]
+    settings = ["data.path=pairs.jsonl"]
+    if algorithm != "dpo":
+        train("reward", "reward", *common, *settings)
+        settings = ["data.path=prompts.jsonl", f"{algorithm}.reward=runs/reward"]
+    train(arm, algorithm, *common, *settings, *KEEP_CHECKPOINTS, source=ROOT / "src" if arm == algorithm else release)
+    kept = {"kept": describe_run(name, f"{arm}/best")} if Path("runs", arm, "best").is_dir() else {}
+    return describe_run(name, arm) | kept | {"checkpoints": judge_checkpoints(name, arm)}
+
+
+def run_task(name: str, seed: int, arms: list[str], work: Path, data: Path) -> None:
+    """Run the missing ``arms`` of one task and seed. All of them start from the same SFT and reward models."""
+    task, home = TASKS[name], work / f"{name}-{seed}"
+    home.mkdir(exist_ok=True)
+    with chdir(home):
+        if not Path("prompts.jsonl").is_file():
+            for part, rows in split_task(task, data, seed).items():
+                write_jsonl(Path(f"{part}.jsonl"), rows)
+        train("sft", "sft", f"model.path={task.model}", "data.path=demonstrations.jsonl", f"seed={seed}")
+        write_jsonl(Path("sft.result"), [describe_run(name, "sft")])
+        for arm in (arm for arm in arms if not Path(f"{arm}.result").is_file()):
+            write_jsonl(Path(f"{arm}.result"), [run_arm(name, arm, seed, work / RELEASE / "src")])
+
+
+def collect_results(work: Path) -> tuple[list[dict[str, Any]], bool]:
+    """Return one case per finished run, and whether every run has finished."""
+    planned = [
+        (name, seed, arm)
+        for name, task in TASKS.items()
+        for seed in range(task.seeds)
+        for arm in ("sft", *list_arms(task, seed))
+    ]
+    cases = [
+        {"task": name, "is_tuned": TASKS[name].is_tuned, "seed": seed, "arm": arm, **read_jsonl(path)[0]}
+        for name, seed, arm in planned
+        if (path := work / f"{name}-{seed}" / f"{arm}.result").is_file()
+    ]
+    return cases, len(cases) == len(planned)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--tasks", nargs="+", choices=TASKS, default=list(TASKS))
+    parser.add_argument("--arms", nargs="+", help="an algorithm, ALGORITHM-release, or trl-RATE")
+    parser.add_argument("--seeds", nargs="+", type=int, help="by default, all seeds of each task")
+    parser.add_argument("--jobs", type=int, default=2, help="runs at a time")
+    parser.add_argument("--work", type=Path, default=Path("runs/bench-quality"))
+    arguments = parser.parse_args()
+    if not os.environ.get("FAIRLEAD_DATA"):
+        parser.error("set FAIRLEAD_DATA to a folder with the data that benchmarks/README.md lists")
+    os.environ["OMP_NUM_THREADS"] = "1"
+    work, data = arguments.work.resolve(), Path(os.environ["FAIRLEAD_DATA"]).resolve()
+    archive = subprocess.run(["git", "archive", RELEASE, "src"], cwd=ROOT, check=True, stdout=subprocess.PIPE)
+    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
+        files.extractall(work / RELEASE, filter="data")
+    with ProcessPoolExecutor(arguments.jobs, get_context("spawn")) as pool:
+        futures = []
+        for name in arguments.tasks:
+            for seed in (seed for seed in range(TASKS[name].seeds) if seed in (arguments.seeds or [seed])):
+                arms = [arm for arm in list_arms(TASKS[name], seed) if arm in (arguments.arms or [arm])]
+                futures.append(pool.submit(run_task, name, seed, arms, work, data))
+        for future in futures:
+            future.result()
+    cases, is_complete = collect_results(work)
+    agreement = count_agreement([checkpoint for case in cases for checkpoint in case.get("checkpoints", ())])
+    for case in cases:
+        figures = ", ".join(f"{name} {case[name]:.2f}" for name in ("good", "relevant", "sound", "most_common"))
+        print(f"{case['task']} {case['seed']} {case['arm']}: {figures}; {case['truth']}; verdict: {case['verdict']}")
+    print(json.dumps(agreement))
+    if is_complete:
+        out, packages = results_file.HERE / "results" / "quality.json", ("torch", "transformers", "peft")
+        results_file.write(out, "make bench NAME=quality", cases, packages, agreement=agreement)

@@ -1,0 +1,36 @@
+"""The parts of the quality benchmark that need no model: the splits, the repetition test and the labels of truth."""
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from benchmarks.quality.judge import is_repetitive
+from benchmarks.quality.scoring import count_agreement, summarise
+from benchmarks.quality.tasks import TASKS, split_task
+
+
+def test_no_prompt_is_in_two_files():
+    rows = [{"prompt": f"prompt {n}", "chosen": "good", "rejected": "bad"} for n in range(1200)]
+    parts = split_task(replace(TASKS["unpleasant"], read=lambda _: list(rows)), Path(), seed=1)
+    assert len({row["prompt"] for part in parts.values() for row in part}) == sum(map(len, parts.values())) == 1200
+    assert [row["response"] for row in parts["demonstrations"]].count("good") == 200
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [("I loved it and I loved it.", True), ("I went to the shop and then to the park.", False), ("so " * 9, True)],
+)
+def test_a_repeated_phrase_or_word_is_repetitive(text, expected):
+    assert is_repetitive(text) is expected
+
+
+def build_judged(wanted, unsound=0):
+    flags = [{"wanted": n < wanted, "relevant": True, "sound": n < 100 - unsound} for n in range(100)]
+    return [{"text": str(n), **each, "good": all(each.values())} for n, each in enumerate(flags)]
+
+
+def test_a_model_is_better_only_if_it_gains_without_damage():
+    models = [build_judged(60), build_judged(60, unsound=10), build_judged(31), build_judged(10)]
+    results = [summarise(build_judged(30), model) | {"verdict": "improved"} for model in models]
+    assert [result["truth"] for result in results] == ["better", "damaged", "unclear", "damaged"]
+    assert count_agreement(results)["damaged"] == {"checkpoints": 2, "improved": 2}
