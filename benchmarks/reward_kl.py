@@ -121,6 +121,7 @@ def build_overrides(task: Recipe, method: str, data: Path, num_points: int) -> d
             "save_every": steps // num_points,
             "keep_checkpoints": num_points,
             "num_samples": 0,
+            "safeguards": False,
         },
         method: {"ppo": online, "grpo": groups, "raft": groups, "dpo": {}}[method],
     }

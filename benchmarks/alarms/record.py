@@ -70,6 +70,7 @@ def train_case(case: Case, seed: int, folder: Path, work: Path) -> None:
     started, error = time.process_time(), None
     try:
         with break_sampler(case.sampler):
+            settings["train.safeguards"] = False  # They would remove the faults that the alarms must find.
             fairlead.train(case.algorithm.replace("_", "-"), settings, data=build_rows(case.data, seed))
     except TrainingError as failure:
         error = str(failure)

@@ -9,7 +9,7 @@ import pytest
 import yaml
 
 import fairlead
-from fairlead._compat.recipes import is_equivalent_recipe, resolve_as_releases
+from fairlead._compat.recipes import drop_added_defaults, is_equivalent_recipe, resolve_as_releases
 from fairlead.data.records import load_records
 from fairlead.errors import RunError, Terminated
 from fairlead.run.defaults import choose_settings
@@ -41,7 +41,7 @@ def assert_released_losses(name):
 
 def test_the_released_values_of_every_shipped_recipe_are_known():
     for name, released in RECIPES.items():
-        assert resolve_as_releases(resolve(name))["5a49e98"] == released, name
+        assert drop_added_defaults(resolve_as_releases(resolve(name))["5a49e98"]) == drop_added_defaults(released), name
 
 
 def test_the_settings_that_other_settings_used_to_reset_are_known():

@@ -43,9 +43,11 @@ def test_old_names_are_accepted_in_a_file_and_on_the_command_line(name: str) -> 
     assert normalise_settings(from_file.as_dict()) == normalise_settings(RECIPES[name])
     sections = {name: section for name, section in RECIPES[name].items() if isinstance(section, dict)}
     settings = {f"{name}.{key}": value for name, section in sections.items() for key, value in section.items()}
-    # The release did not have these two settings, so the command would get the values of the current recipe.
+    # The release did not have these settings, so the command would get the values of the current recipe.
     settings |= {
-        key: ADDED[key] for key in ("reward.head_init", "online_dpo.reward_scaling") if key.split(".")[0] in sections
+        key: ADDED[key]
+        for key in ("reward.head_init", "online_dpo.reward_scaling", "train.safeguards")
+        if key.split(".")[0] in sections
     }
     assert resolve(name, settings).as_dict() == from_file.as_dict()
 

@@ -154,6 +154,7 @@ def test_the_judge_is_asked_while_sampling_continues_and_never_twice(tmp_path, m
 
     monkeypatch.setattr(NativeSampler, "generate", generate_and_wait)
     options = {"grpo.num_samples": 4, "data.eval_fraction": 0, "train.steps": 1, "train.num_samples": 0}
+    options["train.safeguards"] = False  # Their calibration would be the first call of the sampler.
     with serve_mock_judge(lambda question: str(1 + len(get_response(question)) % 10)) as (url, questions):
         run_with_judge("grpo", tmp_path, url, **options)
     assert asked_during_sampling[0] > 0 and len(questions) == len(set(questions)) > 20

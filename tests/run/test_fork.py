@@ -57,7 +57,8 @@ def test_resuming_from_an_earlier_step_gives_the_same_bytes(
     resume(run, [f"at={step}"])
     stderr = capsys.readouterr().err
     removed = [f"checkpoints/step-00000{n}" for n in range(4, step, -1)] + ["rounds/001"] * (step < 3)
-    assert f"{run} goes back to step {step}; removed: summary.json, model, {', '.join(removed)}\n" in stderr
+    results = "summary.json, model, response_check.json"
+    assert f"{run} goes back to step {step}; removed: {results}, {', '.join(removed)}\n" in stderr
     assert f"continuing {run} after step {step} of 4" in stderr
     assert find_differing_files(read_run_files(run), expected) == []
     assert ((run / "rounds" / "001" / "round.json").stat().st_mtime_ns != mtime) == (step < 3)

@@ -216,6 +216,7 @@ RELOCATED: dict[str, dict[str, str]] = {
     "rollout.collect": {"rollout.buffer": "select_support"},
     "run.build": {"run.data": "load_data"},
     "run.movement": {"diagnostics.rules.catalog": "MIN_MOVEMENT"},
+    "run.save": {"_compat.retired": "save_best_run"},
     "run.train": {
         "algorithms": "get_settings_class",
         "run.resolve": "match_stored_recipe resolve",

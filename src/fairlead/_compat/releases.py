@@ -14,6 +14,8 @@ ADDED: dict[str, Any] = {
     "online_dpo.reward_scaling": "none",
     "reward.head_init": "random",
     "stop_when_overoptimised": False,
+    "train.check_prompts": 128,
+    "train.safeguards": False,
 }
 """Settings that a release lacks, each with the value that reproduces its behaviour. A key without a dot applies to
 every section."""
@@ -46,6 +48,11 @@ def _build_automatic_values(section: str, *names: str) -> dict[str, Any]:
     return {f"{section}.{name}": "auto" for name in ("num_eval_prompts", *names)}
 
 
+WITH_SAFEGUARDS = (
+    *("dpo", "simpo", "kto", "bco", "ppo", "reinforce", "rloo", "grpo"),
+    *("online-dpo", "raft", "rejection-sampling", "rft"),
+)
+"""The built-in recipes that enable `train.safeguards`, which no release had."""
 SHIPPED_5A49E98: dict[str, dict[str, Any]] = {
     "reward": {"reward.head_init": "auto"},
     "ppo": _build_automatic_values("ppo", "epochs", "value_coef", *SCALING_FIELDS),

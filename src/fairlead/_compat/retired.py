@@ -99,3 +99,9 @@ def rate(hits: int, number: int, effective: float | None = None) -> Rate:
     spread = Z * math.sqrt(share * (1 - share) / n + Z**2 / (4 * n**2))
     centre, scale = share + Z**2 / (2 * n), 1 + Z**2 / n
     return Rate(hits, number, share, (centre - spread) / scale, (centre + spread) / scale)
+
+
+def save_best_run(directory: Any, stage: Any, checkpointer: Any, step: int) -> None:
+    from fairlead.run.save import Alternative, save_alternative
+
+    save_alternative(directory, stage, checkpointer, Alternative(step))

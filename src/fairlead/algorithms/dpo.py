@@ -16,6 +16,7 @@ from torch import Tensor
 
 from fairlead.algorithms.settings.dpo import LossSettings, Settings
 from fairlead.algorithms.shared.context import RunContext
+from fairlead.algorithms.shared.offline.anchor import build_pair_anchor
 from fairlead.algorithms.shared.offline.dpo_losses import LOSSES, get_loss_settings
 from fairlead.algorithms.shared.offline.reference import ReferenceSyncSource, reference_logprobs
 from fairlead.algorithms.shared.offline.responses import (
@@ -154,6 +155,11 @@ def loss_pass(settings: LossSettings, *, moves: bool = False, temperature: float
     )
 
 
+def safeguard(settings: Settings) -> Term | None:
+    """Return the likelihood term, unless the user has chosen a weight for it in the loss."""
+    return None if "sft" in settings.weights else build_pair_anchor(settings.beta, per_token=settings.length == "mean")
+
+
 def source(stage: RunContext[Settings]) -> DatasetSource | ReferenceSyncSource:
     settings = stage.settings
     dataset = _build_source(stage, stage.records, "train")
@@ -201,4 +207,5 @@ ALGORITHM = Algorithm(
     evaluation=evaluation,
     console_metrics=("loss", "rewards/accuracies", "rewards/margins"),
     reference=lambda settings: "first" if settings.ref_model_sync_steps is None else "moving",
+    safeguard=safeguard,
 )

@@ -50,6 +50,10 @@ def passes(_: object) -> tuple[Pass, ...]:
     return (Pass("policy", (Term("nll", "token", nll),), frozenset({"logprobs"}), same_weight_per_token=True),)
 
 
+def _measures_kl(settings: Settings) -> bool:
+    return bool(settings.kl_coef or settings.measure_kl)
+
+
 def source(stage: RunContext[Settings]) -> RolloutSource:
     settings = stage.settings
     teacher = None
@@ -61,7 +65,7 @@ def source(stage: RunContext[Settings]) -> RolloutSource:
             rows=settings.generation_batch_size,
             device=stage.models.device,
         )
-    prompts, collector = build_collector(stage, sampler=teacher, logprobs="reference" in stage.models.roles)
+    prompts, collector = build_collector(stage, sampler=teacher, logprobs=_measures_kl(settings))
     return RolloutSource(
         stage, collector, prompts, Shaper(settings), partial(estimate, settings=settings), collate=collate
     )
@@ -71,7 +75,7 @@ ALGORITHM = Algorithm(
     name="raft",
     settings=Settings,
     record=lambda _: Prompt,
-    roles=lambda settings: ("policy", "reference") if settings.kl_coef or settings.measure_kl else ("policy",),
+    roles=lambda settings: ("policy", "reference") if _measures_kl(settings) else ("policy",),
     passes=passes,
     source=source,
     evaluation=evaluation,

@@ -55,7 +55,7 @@ class Pool:
         return Experience(trees, TokenData(), scores, finished, number=experience.number)
 
     def _add(self, experience: Experience) -> None:
-        for tree, scores in zip(experience.trees, experience.by_prompt(experience.scores), strict=True):
+        for tree, scores in zip(experience.trees, experience.by_prompt(experience.adjusted_scores), strict=True):
             pooled = self._scores.setdefault(tree.prompt, {})
             for response, score in zip(tree.responses, map(float, scores), strict=True):
                 if not math.isnan(score):

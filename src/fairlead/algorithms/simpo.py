@@ -6,11 +6,13 @@ Setting ``alpha`` gives AlphaPO (Gupta et al. 2025), and adding an SFT loss give
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import partial
 
 from torch import Tensor
 
 from fairlead.algorithms.settings.simpo import Settings
+from fairlead.algorithms.shared.offline.anchor import build_pair_anchor
 from fairlead.algorithms.shared.offline.pairwise import pair_algorithm
 from fairlead.algorithms.shared.offline.responses import LengthSettings, chosen_nll, pair_metrics, response_logprobs
 from fairlead.ops.preference import simpo
@@ -35,5 +37,10 @@ def passes(settings: Settings) -> tuple[Pass, ...]:
     return (Pass("policy", tuple(terms), frozenset({"logprobs"})),)
 
 
-ALGORITHM = pair_algorithm("simpo", Settings, passes, per_token=True)
+def safeguard(settings: Settings) -> Term | None:
+    """Return the likelihood term, unless the user has chosen a weight for it."""
+    return None if settings.sft_weight else build_pair_anchor(settings.beta, per_token=True)
+
+
+ALGORITHM = replace(pair_algorithm("simpo", Settings, passes, per_token=True), safeguard=safeguard)
 source, evaluation = ALGORITHM.source, ALGORITHM.evaluation

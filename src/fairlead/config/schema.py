@@ -257,6 +257,15 @@ class TrainSection(Section):
     """In a distributed run, how long to wait for an unresponsive process before stopping all of them."""
     early_stopping_patience: int | None = Field(default=None, ge=1)
     """Stop when `best_metric` has not improved for this many evaluations. Requires `train.eval_every`."""
+    safeguards: bool = False
+    """Protect the responses from damage. A learned reward is bounded, and responses that repeat themselves, ignore
+    their prompt or run on are penalised. A preference loss gets a likelihood term for the chosen responses.
+    The recipes named after these algorithms enable this; false gives the textbook objective.
+    """
+    check_prompts: int = Field(default=128, ge=0)
+    """The maximum number of prompts on which the trained model's responses are checked for damage. 0 disables the
+    check, so that the verdict depends on the objective alone.
+    """
 
     def passes(self, steps: int) -> float:
         """Return the number of epochs, given that one epoch has ``steps`` optimizer steps."""

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from statistics import fmean
+from typing import Any
 
 from fairlead import system
+from fairlead.diagnostics.defects import Finding
 from fairlead.diagnostics.heldout import PairedChange
 from fairlead.diagnostics.overoptimisation import Assessment
 from fairlead.diagnostics.remedies import RunSettings, suggest_retry
@@ -13,7 +16,8 @@ from fairlead.diagnostics.statistics import MIN_PROMPTS
 
 IMPROVED, UNCHANGED, WORSE = "improved", "no measurable change", "worse"
 TOO_LITTLE = "too little held-out data to tell"
-OVEROPTIMISED = "over-optimised"
+OVEROPTIMISED, DAMAGED = "over-optimised", "damaged"
+UNCONFIRMED = "reward rose, quality unconfirmed"
 SPARSE_SHARE = 0.05
 """A reward is sparse if less than this share of the responses differs from the most frequent score."""
 FEW_STEPS = 10
@@ -85,6 +89,26 @@ def _diagnose_reward(run: Run) -> Advice | None:
     if (alike := run.points("rollout/alike")) and fmean(share for _, share in alike) > 1 - SPARSE_SHARE:
         return "The reward gives all responses to a prompt the same score, so none of them could be preferred.", command
     return None
+
+
+def explain_damage(run: Run, damage: Sequence[Finding]) -> tuple[str, str]:
+    """Name each defect once, with its largest finding."""
+    largest = {finding.defect: finding for finding in reversed(damage)}
+    sentences = [f"{finding.describe()}." for finding in damage if largest[finding.defect] is finding]
+    return " ".join(sentences), suggest_retry(run, RunSettings(run.recipe).slow_down())
+
+
+def explain_scaling_back(run: Run, kept: Mapping[str, Any]) -> tuple[str, str | None]:
+    """Say where the scaled-back model is. ``kept`` is its verdict, which is empty if there is no such model."""
+    if not kept:
+        return "No undamaged model was kept; use the starting model.", None
+    path = str(run.path / "best")
+    sentence = (
+        f"With {kept['scale']:.0%} of the update, the responses are not damaged. That model is in {path}; use that "
+        f"path instead of {run.path} in any command. Compared with the starting model, its verdict is: "
+        f"{kept['result']}."
+    )
+    return sentence, f"fairlead chat {system.quote(path)}" if kept["result"] == IMPROVED else None
 
 
 def explain_overoptimisation(run: Run, assessment: Assessment, folder: str | None, result: str | None) -> Advice:

@@ -34,7 +34,7 @@ def is_repetitive(before: float, after: float) -> bool:
 
 
 def list_warnings(run: Run, step: int) -> list[str]:
-    """Return signs of damage at ``step`` that the verdict's own metric cannot show."""
+    """Return the signs of damage at ``step`` in the logs, for a model whose responses were not checked."""
     warnings: list[str] = []
     diversity, chosen = (
         {point[0]: point[1] for point in run.points(f"eval/{name}")} for name in ("distinct_2", "logps/chosen_change")

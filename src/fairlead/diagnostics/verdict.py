@@ -1,24 +1,33 @@
-"""Decides whether a finished run improved its model on held-out data."""
+"""Decides whether a finished run improved its model: the held-out objective must rise, with undamaged responses."""
 
 from __future__ import annotations
 
 from dataclasses import asdict
 from pathlib import Path
+from typing import cast
 
+from fairlead.diagnostics import defects
 from fairlead.diagnostics.causes import (
+    DAMAGED,
     IMPROVED,
     OVEROPTIMISED,
     TOO_LITTLE,
     UNCHANGED,
+    UNCONFIRMED,
     WORSE,
     diagnose,
+    explain_damage,
     explain_overoptimisation,
+    explain_scaling_back,
     suggest_evaluation,
 )
 from fairlead.diagnostics.damage import list_warnings
+from fairlead.diagnostics.defects import CheckRecord, assess_responses, select_examples, summarize_findings
+from fairlead.diagnostics.doubts import Doubt, compare_with_length
 from fairlead.diagnostics.heldout import PairedChange, compare_column, compare_rows
-from fairlead.diagnostics.overoptimisation import assess_run
-from fairlead.diagnostics.runs import Row, Run, read_run
+from fairlead.diagnostics.overoptimisation import Assessment, assess_run
+from fairlead.diagnostics.remedies import suggest_retry
+from fairlead.diagnostics.runs import Row, Run, as_list, as_mapping, read_run
 from fairlead.diagnostics.statistics import ALPHA, MIN_PROMPTS, find_direction
 from fairlead.tracking import RunDirectory
 
@@ -30,30 +39,83 @@ MIN_PER_LABEL = 4
 def build_verdict(folder: Path, best_step: int | None = None) -> Row:
     """Return the verdict for summary.json. ``best_step`` is the step of the saved model, if that is not the last."""
     run = read_run(folder)
-    verdict, assessment = _judge_saved_model(run, best_step), assess_run(run)
-    if assessment is None or not assessment.is_overoptimised:
-        return verdict
+    verdict, assessment = judge_model(run, best_step), assess_run(run)
+    kept = as_mapping(read_run(RunDirectory(folder).best).summary.get("verdict"))
+    if kept:
+        verdict["kept"] = {"step": kept.get("step"), "scale": kept.get("scale", 1.0), "result": kept["result"]}
+    is_scaled_back = "scale" in kept
+    if assessment is not None and assessment.is_overoptimised and not is_scaled_back:
+        return _add_overoptimisation(run, verdict, assessment, best_step, kept.get("result"))
+    if verdict["result"] == DAMAGED or is_scaled_back:
+        sentence, command = explain_scaling_back(run, kept)
+        return verdict | {"cause": f"{verdict['cause']} {sentence}".rstrip(), "next": command or verdict["next"]}
+    return verdict
+
+
+def _add_overoptimisation(
+    run: Run, verdict: Row, assessment: Assessment, saved_step: int | None, kept: str | None
+) -> Row:
     step = assessment.best_step
-    model = "model" if best_step == step else "best" if RunDirectory(folder).best.is_dir() else None
-    kept_result = _judge_saved_model(run, step)["result"] if step else None
-    cause, command = explain_overoptimisation(run, assessment, model, kept_result)
+    model = "model" if saved_step == step else "best" if kept else None
+    result = (kept or judge_model(run, step)["result"]) if step else None
+    cause, command = explain_overoptimisation(run, assessment, model, result)
     return verdict | {
         "result": f"{OVEROPTIMISED} after step {step}",
-        "overoptimised": {"step": step, "metric": assessment.metric, "folder": model, "result": kept_result},
-        "cause": cause,
-        "warnings": verdict["warnings"] if best_step == step else [],
+        "overoptimised": {"step": step, "metric": assessment.metric, "folder": model, "result": result},
+        "cause": f"{verdict['cause']} {cause}" if verdict["result"] == DAMAGED else cause,
+        "warnings": verdict["warnings"] if saved_step == step else [],
         "next": command,
     }
 
 
-def _judge_saved_model(run: Run, best_step: int | None) -> Row:
+def judge_model(run: Run, step: int | None = None) -> Row:
+    """Judge the model of one step, by default the last: its objective, its responses and the reward behind them."""
+    verdict = _judge_objective(run, step)
+    doubts = [Doubt(**doubt) for doubt in as_list(run.manifest.get("doubts"))]
+    if (record := _read_check(run, step)) is not None:
+        verdict = _add_responses(run, verdict, record)
+    elif "step" in verdict:
+        verdict["warnings"] += list_warnings(run, verdict["step"])
+    decisive = [doubt.text for doubt in doubts if doubt.is_decisive]
+    if decisive and verdict["result"] == IMPROVED:
+        command = suggest_retry(run, {f"{run.algorithm}.reward": "ANOTHER_REWARD"})
+        verdict |= {"result": UNCONFIRMED, "next": command}
+    verdict["warnings"] += [doubt.text for doubt in doubts if not doubt.is_decisive]
+    return verdict | {"cause": " ".join(filter(None, [verdict["cause"], *decisive])) or None}
+
+
+def _read_check(run: Run, step: int | None) -> CheckRecord | None:
+    if not (run.path / defects.FILE_NAME).is_file():
+        return None
+    record = cast(CheckRecord, RunDirectory(run.path).read_json(defects.FILE_NAME))
+    return record if step in (None, record["step"]) else None
+
+
+def _add_responses(run: Run, verdict: Row, record: CheckRecord) -> Row:
+    assessment = assess_responses(record)
+    responses = {
+        "prompts": max(len(each) for name, each in record["model"].items() if name != defects.QUESTIONS),
+        "findings": summarize_findings(assessment),
+        "examples": select_examples(record, assessment.damage),
+    }
+    warnings = [*verdict["warnings"], *(f"{finding.describe()}." for finding in assessment.warnings)]
+    verdict = verdict | {"responses": responses, "warnings": warnings}
+    if not assessment.damage:
+        return verdict
+    cause, command = explain_damage(run, assessment.damage)
+    if verdict["result"] != IMPROVED and verdict["cause"]:
+        cause, command = f"{cause} {verdict['cause']}", verdict["next"]
+    return verdict | {"result": WORSE if verdict["result"] == WORSE else DAMAGED, "cause": cause, "next": command}
+
+
+def _judge_objective(run: Run, best_step: int | None) -> Row:
     rows = {row["step"]: row for row in RunDirectory(run.path).read_jsonl("heldout.jsonl")}
     step = max(rows, default=0) if best_step is None else best_step
     first, last = rows.get(0), rows.get(step)
     is_evaluated = any(name.startswith("eval/") for row in run.metrics for name in row)
     if is_evaluated and (obstacle := _find_obstacle(first, last)):
         return {"result": TOO_LITTLE, "cause": obstacle, "warnings": [], "next": suggest_evaluation(run)}
-    comparison, figures = None, Row()
+    comparison, figures, warnings = None, Row(), list[str]()
     if first and last:
         # The best of several checkpoints was selected on the same data, which Bonferroni's correction accounts for.
         comparison = compare_rows(first, last, alpha=ALPHA / (1 if best_step is None else max(1, len(rows) - 1)))
@@ -63,9 +125,12 @@ def _judge_saved_model(run: Run, best_step: int | None) -> Row:
             if name in first and name in last
         ]
         figures = {**_serialise(comparison), "step": step, "other_metrics": [_serialise(other) for other in others]}
+        if baseline := compare_with_length(first, last):
+            figures["length_baseline"] = asdict(baseline)
+            warnings += [f"{baseline.describe()}."] if baseline.explains_model else []
     result = decide(comparison)
     cause, command = diagnose(run, result, comparison)
-    return {"result": result, **figures, "cause": cause, "warnings": list_warnings(run, step), "next": command}
+    return {"result": result, **figures, "cause": cause, "warnings": warnings, "next": command}
 
 
 def decide(comparison: PairedChange | None) -> str:

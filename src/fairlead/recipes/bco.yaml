@@ -20,5 +20,6 @@ train:
   batch_size: auto
   log_every: 5
   eval_every: 100
+  safeguards: true
 bco:
   beta: 0.1

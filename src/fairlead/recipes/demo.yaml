@@ -57,6 +57,7 @@ stages:
     reward.head_init: random
   dpo:
     train: dpo
+    train.safeguards: false
     model: {path: "${sft}", adapter: null}
     data: {path: "${prepared}", template: auto, max_length: "${shared.max_length}", eval_fraction: 0.02}
     optim: {learning_rate: 1e-4, warmup_ratio: 0.1}
@@ -68,6 +69,7 @@ stages:
     dpo: {beta: 0.3}
   kto:  # Uses the same pairs, split into good and bad responses.
     train: kto
+    train.safeguards: false
     model: {path: "${sft}", adapter: null}
     data: {path: "${prepared}", template: auto, max_length: "${shared.max_length}", eval_fraction: 0.02}
     optim: {learning_rate: 1e-4, warmup_ratio: 0.1}
@@ -79,6 +81,7 @@ stages:
     kto: {beta: 0.3}
   ppo:
     train: ppo
+    train.safeguards: false
     model: {path: "${sft}", adapter: null}
     data:
       path: "${prepared}"
@@ -110,6 +113,7 @@ stages:
       reward_center: false
   raft:  # 6 rounds, each with 2 epochs on the best of 4 responses per prompt.
     train: raft
+    train.safeguards: false
     model: {path: "${sft}", adapter: null}
     data:
       path: "${prepared}"
@@ -136,6 +140,7 @@ stages:
       eval_samples: 1
   ppo_no_kl:  # Demonstrates reward hacking: the reward rises, but the gold score does not.
     train: ppo
+    train.safeguards: false
     model: {path: "${sft}", adapter: null}
     data:
       path: "${prepared}"

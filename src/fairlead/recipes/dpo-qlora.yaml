@@ -32,6 +32,7 @@ stages:
     train.log_every: 2
   dpo:  # Continues training the SFT adapter. The reference is a frozen copy of it on the same 4-bit base.
     train: dpo
+    train.safeguards: false
     model: {path: "${sft}", dtype: "${dtype}", quantize: "${shared.quantize}", adapter: "${shared.adapter}"}
     data: "${shared.data}"
     optim.learning_rate: 5e-4

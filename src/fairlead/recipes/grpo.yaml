@@ -24,6 +24,7 @@ train:
   batch_size: auto
   log_every: 1
   eval_every: 20
+  safeguards: true
 grpo:
   reward: rule:numeric_answer
   num_samples: 8

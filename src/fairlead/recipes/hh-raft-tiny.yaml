@@ -64,6 +64,7 @@ stages:
     reward.head_init: random
   raft:
     train: raft
+    train.safeguards: false
     model: "${shared.policy}"
     data: "${shared.data}"
     optim: "${shared.optim}"
@@ -88,6 +89,7 @@ stages:
       eval_samples: 2
   exploit:  # Uses the flawed reward without cleaning or discarding responses.
     train: raft
+    train.safeguards: false
     model: "${shared.policy}"
     data: "${shared.data}"
     optim: "${shared.optim}"
@@ -109,6 +111,7 @@ stages:
       eval_samples: 1
   guarded:  # Uses the flawed reward, but discards responses that contain '#'.
     train: raft
+    train.safeguards: false
     model: "${shared.policy}"
     data: "${shared.data}"
     optim: "${shared.optim}"

@@ -46,6 +46,7 @@ stages:
     train.epochs: 1
   unfiltered:  # Eight rounds of four steps.
     train: raft
+    train.safeguards: false
     model: "${shared.policy}"
     data: "${shared.prompts}"
     train.steps: 32
@@ -55,6 +56,7 @@ stages:
     raft.discard: [empty]
   filtered:  # No response with '#' is scored, so the bonus has no effect.
     train: raft
+    train.safeguards: false
     model: "${shared.policy}"
     data: "${shared.prompts}"
     train.steps: 32

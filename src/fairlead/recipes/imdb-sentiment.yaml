@@ -46,6 +46,7 @@ stages:
     reward: {loss: binary, head_init: random}
   ppo:
     train: ppo
+    train.safeguards: false
     model: {path: "${pretrain}", adapter: {rank: 16, alpha: 128, target_modules: attention, last_n_layers: 3}}
     data: {path: "${reviews}", template: plain, max_length: 128, eval_fraction: 0}
     optim: {learning_rate: 4e-4, betas: [0.9, 0.95], eps: 1e-8, weight_decay: 1e-6, schedule: linear}
@@ -81,6 +82,7 @@ stages:
       reward_center: false
   raft:  # 25 rounds of 512 responses, the same total as PPO's 50 rounds of 256.
     train: raft
+    train.safeguards: false
     model: {path: "${pretrain}", adapter: {rank: 16, alpha: 128, target_modules: attention, last_n_layers: 3}}
     data: {path: "${reviews}", template: plain, max_length: 128, eval_fraction: 0}
     optim: {learning_rate: 1.6e-3, schedule: constant}

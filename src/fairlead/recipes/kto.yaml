@@ -21,5 +21,6 @@ train:
   batch_size: auto
   log_every: 5
   eval_every: 100
+  safeguards: true
 kto:
   beta: 0.1

@@ -27,6 +27,7 @@ train:
   batch_size: auto
   log_every: 1
   eval_every: 20
+  safeguards: true
 online_dpo:
   rollout_size: auto
   generation_batch_size: auto

@@ -47,6 +47,7 @@ stages:
   large: {train: "${shared.memory}", model.path: "${sizes.large}"}
   a2c:  # One step per round, without clipping.
     train: ppo
+    train.safeguards: false
     model: "${shared.policy}"
     data: "${shared.data}"
     optim: "${shared.optim}"
@@ -58,6 +59,7 @@ stages:
     ppo.value_clip_range: null
   ppo:
     train: ppo
+    train.safeguards: false
     model: "${shared.policy}"
     data: "${shared.data}"
     optim: "${shared.optim}"
@@ -66,6 +68,7 @@ stages:
     ppo: "${shared.ppo}"
   ptx:  # Adds the language-modelling loss on reviews to every step.
     train: ppo
+    train.safeguards: false
     model: "${shared.policy}"
     data: "${shared.data}"
     optim: "${shared.optim}"

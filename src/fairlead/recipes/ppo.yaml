@@ -21,6 +21,7 @@ train:
   batch_size: auto
   log_every: 1
   eval_every: 40
+  safeguards: true
 ppo:
   rollout_size: auto
   generation_batch_size: auto

@@ -107,6 +107,7 @@ stages:
     online_dpo.reward_scaling: none
   dpo:  # Offline DPO on pairs of the pretraining walks.
     train: dpo
+    train.safeguards: false
     model: {path: "${pretrain}", adapter: null}
     data: "${shared.data}"
     optim: {learning_rate: 2e-4, schedule: linear}

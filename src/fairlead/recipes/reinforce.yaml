@@ -22,6 +22,7 @@ train:
   batch_size: auto
   log_every: 1
   eval_every: 40
+  safeguards: true
 reinforce:
   rollout_size: auto
   generation_batch_size: auto

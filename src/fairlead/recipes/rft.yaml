@@ -23,6 +23,7 @@ train:
   batch_size: auto
   log_every: 1
   eval_every: 64
+  safeguards: true
 rft:
   rollout_size: all
   num_samples: 32

@@ -22,6 +22,7 @@ train:
   batch_size: auto
   log_every: 1
   eval_every: 20
+  safeguards: true
 rloo:
   num_samples: 4
   rollout_size: auto

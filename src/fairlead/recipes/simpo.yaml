@@ -20,6 +20,7 @@ train:
   batch_size: auto
   log_every: 5
   eval_every: 100
+  safeguards: true
 simpo:
   beta: 2.0
   gamma: 1.0

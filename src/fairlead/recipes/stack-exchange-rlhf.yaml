@@ -47,6 +47,7 @@ stages:
   baselines: {baselines: "${reward}"}
   ppo:  # The reference is the same 8-bit model with the adapter disabled.
     train: ppo
+    train.safeguards: false
     model: {path: "${merged}", dtype: "${dtype}", quantize: 8bit, adapter: "${shared.adapter}"}
     data: "${shared.data}"
     data.max_prompt_length: 96

@@ -69,6 +69,7 @@ stages:
     reward.head_init: random
   dpo:
     train: dpo
+    train.safeguards: false
     model: {path: "${sft}", adapter: "${model.adapter}", quantize: "${model.quantize}", roles: "${model.roles}"}
     data: {path: "${prepared}", template: "${shared.template}", max_length: "${shared.max_length}", max_prompt_length: "${shared.max_prompt_length}", eval_fraction: 0}
     optim: {learning_rate: 5e-5, warmup_ratio: 0.1}
@@ -79,6 +80,7 @@ stages:
     dpo: {beta: 0.1}
   ppo:
     train: ppo
+    train.safeguards: false
     model: {path: "${sft}", adapter: "${model.adapter}", quantize: "${model.quantize}", roles: "${model.roles}"}
     data: {path: "${prepared}", template: "${shared.template}", max_length: "${shared.max_length}", max_prompt_length: "${shared.max_prompt_length}", eval_fraction: 0}
     optim: {learning_rate: 1e-4, schedule: constant}

@@ -52,6 +52,7 @@ stages:
     reward.head_init: random
   ppo:
     train: ppo
+    train.safeguards: false
     model: {path: "${merged}", quantize: 8bit, adapter: {rank: 16, alpha: 32, target_modules: [q_proj, v_proj]}}
     data: "${shared.data}"
     optim: {name: adam, learning_rate: 1e-3, betas: [0.9, 0.999], schedule: constant}
@@ -81,6 +82,7 @@ stages:
       reward_center: false
   dpo:
     train: dpo
+    train.safeguards: false
     model: {path: "${merged}", quantize: {bits: 4, type: nf4, double_quant: true}, adapter: {rank: 8, alpha: 16, target_modules: [q_proj, k_proj, v_proj]}}
     data: "${shared.data}"
     optim: {learning_rate: 2e-3, betas: [0.9, 0.999], weight_decay: 0.05, schedule: cosine, warmup_steps: 2}

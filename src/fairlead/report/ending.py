@@ -77,13 +77,15 @@ def _format_model(run: Run) -> Iterator[str]:
     yield f"{run.path}: {number(end['steps'])} steps in {duration(end['seconds'])}"
     yield f"model: {run.path / 'model'}"
     if (best := _find_best_run(run)) != run.path:
-        yield f"model before over-optimisation: {best / 'model'}"
+        is_earlier = "overoptimised" in run.summary["verdict"]
+        yield f"{'model before over-optimisation' if is_earlier else 'undamaged model'}: {best / 'model'}"
 
 
 def _find_best_run(run: Run) -> Path:
-    """Return `best/` if the run's own model is over-optimised and an earlier one improves on the start."""
-    kept = as_mapping(as_mapping(run.summary.get("verdict")).get("overoptimised"))
-    return run.path / "best" if kept.get("folder") == "best" and kept.get("step") else run.path
+    """Return `best/` if the run's own model is over-optimised or damaged, and `best/` is not the starting model."""
+    verdict = as_mapping(run.summary.get("verdict"))
+    kept = as_mapping(verdict.get("overoptimised") or verdict.get("kept"))
+    return run.path / "best" if kept.get("folder", "best") == "best" and kept.get("step") else run.path
 
 
 def _format_verdict(run: Run) -> Iterator[str]:

@@ -7,6 +7,9 @@ from typing import Any
 
 from fairlead.diagnostics.numbers import choose_decimals, number, signed
 from fairlead.diagnostics.runs import Row, as_list, as_mapping, as_text, finite
+from fairlead.sanitize import escape_control_characters
+
+MAX_EXAMPLE_CHARACTERS = 200
 
 
 def describe_verdict(verdict: Mapping[str, Any]) -> Row | None:
@@ -28,8 +31,40 @@ def describe_verdict(verdict: Mapping[str, Any]) -> Row | None:
         "uncertainty": uncertainty,
         "cause": as_text(verdict.get("cause")),
         "warnings": [as_text(warning) for warning in as_list(verdict.get("warnings"))],
+        "checks": _format_checks(verdict),
+        "examples": _list_examples(verdict),
         "next": as_text(verdict.get("next")),
     }
+
+
+def _format_checks(verdict: Mapping[str, Any]) -> list[str]:
+    """Return a line for the comparison with length, and one for a check of the responses that found no damage."""
+    baseline, responses = as_mapping(verdict.get("length_baseline")), as_mapping(verdict.get("responses"))
+    lines: list[str] = []
+    if (accuracy := finite(as_mapping(baseline.get("accuracy")).get("mean"))) is not None:
+        longer = accuracy if baseline.get("rule") == "longer wins" else 1 - accuracy
+        lines.append(
+            f'For comparison, "longer wins" has an accuracy of {longer:.2f}, and "shorter wins" {1 - longer:.2f}.'
+        )
+    findings = list(map(as_mapping, as_list(responses.get("findings"))))
+    if findings and not any(finding.get("is_damage") for finding in findings):
+        sets = {as_text(finding.get("responses")) for finding in findings}
+        decodings = " and ".join(name for name in ("greedy", "sampled") if name in sets)
+        questions = ", or in the answers to general questions" * ("questions" in sets)
+        count = number(responses.get("prompts"))
+        lines.append(f"No damage was found in the {decodings} responses to {count} prompts{questions}.")
+    return lines
+
+
+def _list_examples(verdict: Mapping[str, Any]) -> list[dict[str, str]]:
+    """Return the prompts with damaged responses, each with the response before and after training, shortened."""
+    examples = map(as_mapping, as_list(as_mapping(verdict.get("responses")).get("examples")))
+    return [{key: _shorten(as_text(each.get(key))) for key in ("prompt", "before", "after")} for each in examples]
+
+
+def _shorten(text: str) -> str:
+    text = " ".join(escape_control_characters(text).split())
+    return text if len(text) <= MAX_EXAMPLE_CHARACTERS else f"{text[:MAX_EXAMPLE_CHARACTERS]} ..."
 
 
 def _format_figures(figures: Mapping[str, Any]) -> list[str]:
@@ -60,7 +95,13 @@ def format_headline(verdict: Mapping[str, Any]) -> str:
 def format_details(verdict: Mapping[str, Any]) -> list[str]:
     """Return the lines that follow the headline, without the next command."""
     lines = [format_change(as_mapping(figures)) for figures in as_list(verdict.get("other_metrics"))]
-    lines += [as_text(verdict.get("cause") or ""), *(f"Warning: {text}" for text in as_list(verdict.get("warnings")))]
+    lines += [as_text(verdict.get("cause") or "")]
+    for example in _list_examples(verdict):
+        lines += [
+            f"Example: {example['prompt']}",
+            *(f"  {key}: {example[key] or '(empty)'}" for key in ("before", "after")),
+        ]
+    lines += [*_format_checks(verdict), *(f"Warning: {text}" for text in as_list(verdict.get("warnings")))]
     return [line for line in lines if line]
 
 

@@ -35,10 +35,17 @@ class Experience:
     """Statistics of the response texts. The texts themselves are not kept here."""
     number: int = 0
     """The index of the round."""
+    adjustments: dict[str, Tensor] = field(default_factory=dict[str, Tensor])
+    """[S] terms that the safeguards add to the scores, by name."""
 
     def __post_init__(self) -> None:
         if not isinstance(self.tokens, TokenData):
             object.__setattr__(self, "tokens", TokenData.from_mapping(self.tokens))
+
+    @property
+    def adjusted_scores(self) -> Tensor:
+        """[S] the scores that are optimised. The order of the sum is fixed, so a stored round gives the same bits."""
+        return sum((self.adjustments[name] for name in sorted(self.adjustments)), self.scores)
 
     @property
     def discarded(self) -> dict[str, float]:
@@ -74,6 +81,7 @@ class Experience:
         return {
             **{f"token/{name}": torch.cat(values) for name, values in self.tokens.items()},
             **{f"part/{name}": values for name, values in self.parts.items()},
+            **{f"adjustment/{name}": values for name, values in self.adjustments.items()},
             **{f"measured/{name}": torch.tensor(value, dtype=torch.float64) for name, value in self.measured.items()},
             **support,
             "prompt_ids": torch.tensor(list(chain(*prompts))),
@@ -103,6 +111,7 @@ class Experience:
             with_prefix("part/"),
             Support(**support) if (support := with_prefix("support/")) else None,
             {name: float(value) for name, value in with_prefix("measured/").items()},
+            adjustments=with_prefix("adjustment/"),
         )
 
 
@@ -120,6 +129,7 @@ def concatenate(parts: Sequence[Experience]) -> Experience:
             for name in reward_names
         },
         _concatenate_supports(parts),
+        adjustments={name: torch.cat([part.adjustments[name] for part in parts]) for name in parts[0].adjustments},
     )
 
 

@@ -99,6 +99,8 @@ class Collector:
     discard_unscored: bool = False
     """Whether to discard responses that the reward could not score, instead of keeping their placeholder scores.
     Algorithms that select responses need this."""
+    safeguards: Callable[[Experience, Sequence[bool]], dict[str, Tensor]] | None = None
+    """Returns `Experience.adjustments`, given whether each response finished before it was cleaned."""
 
     def collect(self, round_number: int, prompts: Sequence[Prompt]) -> tuple[Experience, str]:
         """Return the round's experience and its hash."""
@@ -157,6 +159,8 @@ class Collector:
             self._cache_frozen_layers(group_by_prompt(rollouts, self.num_samples))
             first = self.store.first_prompt(len(prompts), self.rows)
             experience = self.measure(rollouts, scores, first=first) if rollouts else None
+            if experience is not None and self.safeguards is not None:
+                experience.adjustments.update(self.safeguards(experience, [row["finished"] for row in samples]))
         return experience, _Texts(
             samples=samples,
             scored=list(build_scored_rows(samples, rollouts, scores, reasons)),

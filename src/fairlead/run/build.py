@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import Any, Literal, TypedDict
@@ -17,6 +18,7 @@ from fairlead.algorithms.settings.ppo import ValueSettings
 from fairlead.algorithms.settings.reward import Settings as RewardSettings
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.online.rollout_source import RolloutSource
+from fairlead.algorithms.shared.online.safeguards import has_safeguards
 from fairlead.algorithms.shared.steering import SteeredSource
 from fairlead.config import Recipe
 from fairlead.config.automatic import chosen_values, fill_pending, is_pending
@@ -135,7 +137,7 @@ def _plan_memory(
         lines, plan = forecast(
             recipe,
             setup.algorithm,
-            build_models,
+            partial(build_models, objects=setup.inputs.objects),
             paths,
             given=setup.inputs.model,
             tokenizer=renderer.tokenizer,
@@ -167,7 +169,7 @@ def _load_models(
             hint=f"set data.max_length={limit} or less",
         )
     with setup.progress("preparing the model"), redirect_transformers_bars(setup.progress):
-        models = build_models(trained_recipe, setup.algorithm, base, device)
+        models = build_models(trained_recipe, setup.algorithm, base, device, setup.inputs.objects)
         check_attention(models)
     if is_legacy:
         models.router_loss_coef = 0.0
@@ -240,10 +242,18 @@ def _read_manifest(folder: Path) -> dict[str, Any]:
     return json.loads(path.read_text("utf-8")) if path.is_file() else {}
 
 
-def build_models(recipe: Recipe, algorithm: Algorithm[Any], base: Base, device: torch.device) -> Models:
+def build_models(
+    recipe: Recipe,
+    algorithm: Algorithm[Any],
+    base: Base,
+    device: torch.device,
+    objects: Mapping[str, Any] | None = None,
+) -> Models:
     """Build the roles of a run on its base model. With a base on the meta device, this plans a run on ``device``."""
     settings, section = recipe.settings, recipe.model
     roles = tuple(algorithm.roles(settings))
+    if "reference" not in roles and has_safeguards(recipe, objects or {}):
+        roles = (*roles, "reference")
     reference = algorithm.reference(settings)
     copied = "reference" in roles and reference != "first"
     if section.roles == "shared" and copied and not (section.adapter or section.num_layers_unfrozen):

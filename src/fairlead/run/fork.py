@@ -15,6 +15,7 @@ from fairlead import messages
 from fairlead._compat.recipes import normalise_settings
 from fairlead.config.files import parse_override, read_mapping
 from fairlead.config.resolve import ResolvedRecipe
+from fairlead.diagnostics import defects
 from fairlead.diagnostics.overoptimisation import assess_run
 from fairlead.diagnostics.runs import read_run
 from fairlead.errors import CheckpointError, ConfigError, DataError, ModelError, RunError
@@ -145,6 +146,7 @@ def _rewind(directory: RunDirectory, step: int) -> None:
     with directory.lock(), messages.recording_to(directory.log):
         checkpoint = _find_checkpoint(directory, step)
         results = (directory.summary, directory.model, directory.best, directory.evaluation, directory.report)
+        results = (*results, directory.path / defects.FILE_NAME)
         # Results go first, then the newest checkpoints, then rounds, so what remains is always a consistent run.
         obsolete = [path for path in results if path.exists()]
         obsolete += [path for path in reversed(list_checkpoints(directory.checkpoints)) if _get_step(path) > step]

@@ -6,6 +6,7 @@ import contextlib
 import hashlib
 import platform
 from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import asdict
 from datetime import UTC, datetime
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
@@ -146,6 +147,7 @@ def write_manifest(
             "loader_version": previous.get("loader_version", 1) if previous else LOADER_VERSION,
             "fast_paths": _merge_fast_paths(previous, stage.models.fast_paths),
             "notes": list(notes),
+            **({"doubts": list(map(asdict, stage.doubts))} if stage.doubts else {}),
         },
     )
 

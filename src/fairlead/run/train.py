@@ -14,6 +14,8 @@ import torch
 from fairlead import messages
 from fairlead.algorithms import find
 from fairlead.algorithms.shared.context import RunContext
+from fairlead.algorithms.shared.offline.anchor import describe_anchor, find_anchor
+from fairlead.algorithms.shared.online import safeguards
 from fairlead.config.resolve import ResolvedRecipe
 from fairlead.devices import pick_device
 from fairlead.errors import FairleadError, describe_error
@@ -171,6 +173,7 @@ def _build_and_train(
         evaluate = algorithm.evaluation(stage) if stage.is_evaluated else dict
         stage.num_steps = source.num_steps
         stage.note_pace(source.num_steps)
+        stage.notes += [describe_anchor(anchor)] if (anchor := find_anchor(algorithm, recipe)) else []
         stage.notes += estimate_judge_cost(stage, source)
         for note in stage.notes:
             report(note)
@@ -198,7 +201,7 @@ def _choose_precision(stage: RunContext, manifest: Mapping[str, Any]) -> str:
 
 def _remove_empty_run(directory: RunDirectory) -> None:
     """Remove a run that failed before its first step, so that the corrected command can use the same name."""
-    names = [directory.log.name, directory.manifest.name, directory.recipe.name]
+    names = [directory.log.name, directory.manifest.name, directory.recipe.name, safeguards.FILE_NAME]
     if all(entry.name in names or entry.name.startswith(".") for entry in directory.path.iterdir()):
         with contextlib.suppress(OSError):  # A pipeline's marker remains, and so does an open lock file on Windows.
             for name in (*names, INITIAL_WEIGHTS, ".lock"):

@@ -11,17 +11,18 @@ import torch
 from fairlead import messages
 from fairlead.alarms.alarms import Alarms
 from fairlead.algorithms.shared.context import RunContext
+from fairlead.algorithms.shared.offline.anchor import build_training_passes
 from fairlead.config import Recipe
 from fairlead.config.resolve import flatten
-from fairlead.diagnostics.verdict import build_verdict
 from fairlead.errors import Interrupted, RunError
 from fairlead.report.verdict import format_verdict
 from fairlead.run.callbacks import Callbacks
+from fairlead.run.ending import Ending
 from fairlead.run.manifest import BudgetNote, FastPathRecorder
 from fairlead.run.monitor import OveroptimisationMonitor
 from fairlead.run.movement import MovementCheck
 from fairlead.run.samples import SampledResponses
-from fairlead.run.save import build_summary, save_best_run, save_final
+from fairlead.run.save import build_summary
 from fairlead.run.signals import StopRequest, stop_signals
 from fairlead.tracking import Console, MetricsLog, ProgressLines, RunDirectory, open_sink
 from fairlead.training.checkpoint import Checkpointer, RunState, find_latest_checkpoint
@@ -88,14 +89,18 @@ class Trainer:
 
     def train(self, progress: ProgressLines) -> dict[str, Any]:
         """Train from the newest checkpoint, if there is one, and return the content of summary.json."""
-        is_resumed = self._resume()
-        observers = self._open_observers(progress)
+        ending = Ending(self._stage, self._checkpointer, self._monitor, self._evaluate)
+        try:
+            is_resumed = self._resume()
+            observers = self._open_observers(progress)
+        except BaseException:
+            self._checkpointer.remove_start()
+            raise
         status, stop_reason, verdict = "failed", "", None
         try:
             self._run_loop(observers, is_resumed=is_resumed)
             stop_reason = self._end_training(observers)
-            with progress("saving the model"):
-                verdict = self._save_models()
+            verdict = ending.save_models()
             messages.record(format_verdict(verdict))
             status = "finished"
         except (KeyboardInterrupt, Interrupted):
@@ -154,7 +159,7 @@ class Trainer:
             self._callbacks.announce("on_train_begin")
             run(
                 stage.models,
-                self._algorithm.passes(recipe.settings),
+                build_training_passes(self._algorithm, recipe),
                 self._source,
                 self._optimizer,
                 observers,
@@ -187,21 +192,6 @@ class Trainer:
             self._report(f"{reason}: stopped after step {clock.step}")
         self._stage.ranks.gather(None)  # Wait until the last checkpoint is complete.
         return reason
-
-    def _save_models(self) -> dict[str, Any]:
-        """Save `model/`, and `best/` if `model/` is over-optimised. Return the verdict."""
-        directory, stage, checkpointer = self._directory, self._stage, self._checkpointer
-        train = stage.recipe.train
-        saved_step = checkpointer.best_step if train.save_best else None
-        kept_step = self._monitor.best_step if self._monitor.is_overoptimised else None
-        if kept_step is not None and checkpointer.is_intact(kept_step):
-            if self._monitor.should_stop or (train.save_best and train.best_metric is None):
-                saved_step = kept_step
-            elif saved_step != kept_step:
-                save_best_run(directory, stage, checkpointer, kept_step)
-        verdict = stage.ranks.broadcast(lambda: build_verdict(directory.path, saved_step))
-        save_final(directory, stage, checkpointer, saved_step)
-        return verdict
 
 
 def _load_checkpoint(directory: RunDirectory, state: RunState, ranks: Ranks, report: Callable[[str], None]) -> bool:

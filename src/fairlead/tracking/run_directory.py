@@ -104,7 +104,7 @@ class RunDirectory:
 
     @property
     def best(self) -> Path:
-        """The run as it was at its best step. It exists only after over-optimisation."""
+        """An earlier checkpoint or a scaled-back update, as a run. It exists after over-optimisation or damage."""
         return self.path / "best"
 
     @property

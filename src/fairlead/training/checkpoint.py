@@ -229,11 +229,14 @@ def list_checkpoints(checkpoints: Path) -> list[Path]:
 
 
 @torch.no_grad()
-def load_weights(folder: Path, parameters: Mapping[str, nn.Parameter], ranks: Ranks | None = None) -> None:
-    """Load only the trained weights. This restores the best checkpoint at the end of a run."""
+def load_weights(
+    folder: Path, parameters: Mapping[str, nn.Parameter], ranks: Ranks | None = None, *, share: float = 1.0
+) -> None:
+    """Load only the trained weights. With a ``share`` below 1, move the parameters that far towards them."""
     weights, ranks = StoredTensors(folder, "model"), ranks or Ranks()
     for name, parameter in parameters.items():
-        get_local_shard(parameter).copy_(weights.read(name, parameter, ranks))
+        local, stored = get_local_shard(parameter), weights.read(name, parameter, ranks)
+        local.copy_(stored if share == 1 else local.float().lerp(stored.to(local.device, torch.float32), share))
 
 
 class Checkpointer:
@@ -256,6 +259,8 @@ class Checkpointer:
         self._folder, self._state, self._keep, self._pinned_step = checkpoints, state, keep, pinned_step
         self._unit, self._interval = parse_interval(every)
         self._last_time = time.monotonic()
+        self._start = checkpoints.with_name(".writing-start")  # The prefix marks it as a leftover after a crash.
+        self._saved_step: int | None = None
         self._best_metric = best
         self.best_step: int | None = None
         self.best_value: float | None = None
@@ -269,14 +274,40 @@ class Checkpointer:
         """Return whether a step has a usable checkpoint. All ranks must call this together."""
         return self._state.ranks.broadcast(lambda: verify(self.path(step)) is None)
 
+    def save_start(self) -> None:
+        """Store the present weights as the starting weights, until `close`. All ranks must call this together.
+
+        They are kept on disk, because a copy of a fully trained model may not fit in memory.
+        """
+        ranks = self._state.ranks
+        with ranks.shared_errors():
+            self._start.mkdir(exist_ok=True)
+            if ranks.is_main_process or ranks.is_sharded:
+                write(self._start, "model", self._state.parameters, ranks if ranks.is_sharded else Ranks())
+
+    def remove_start(self) -> None:
+        if self._state.ranks.is_main_process:
+            shutil.rmtree(self._start, ignore_errors=True)
+
     @contextmanager
-    def use_weights(self, step: int, *, current_step: int) -> Iterator[None]:
-        """Give the model the weights of an earlier step within the block. All ranks must enter it together."""
+    def use_weights(self, step: int, *, current_step: int, scale: float = 1.0) -> Iterator[None]:
+        """Give the model the weights of a step within the block. All ranks must enter it together.
+
+        With a ``scale``, they are start + scale * (weights - start), which needs `save_start`.
+        """
         state = self._state
-        state.save(self.path(current_step), current_step)  # A run that stopped early may not have saved it.
+        if step == current_step and scale == 1:
+            yield
+            return
+        if self._saved_step != current_step:  # A run that stopped early may not have saved it.
+            with state.ranks.shared_errors():
+                state.save(self.path(current_step), current_step)
+            self._saved_step = current_step
         state.ranks.gather(None)
-        load_weights(self.path(step), state.parameters, state.ranks)
         try:
+            load_weights(self.path(step) if scale else self._start, state.parameters, state.ranks)
+            if 0 < scale < 1:
+                load_weights(self._start, state.parameters, state.ranks, share=1 - scale)
             yield
         finally:
             load_weights(self.path(current_step), state.parameters, state.ranks)
@@ -293,7 +324,7 @@ class Checkpointer:
         due, stop = requests[0][0], next((reason for _, reason in requests if reason), None)
         if is_last or due or improved or stop or progress.step == self._pinned_step():
             self._state.save(self.path(progress.step), progress.step)
-            self._last_time = time.monotonic()
+            self._last_time, self._saved_step = time.monotonic(), progress.step
             if self._state.ranks.is_main_process:
                 self._prune()
         if stop and not is_last:
@@ -305,6 +336,7 @@ class Checkpointer:
 
     def close(self) -> None:
         self._prune()  # An earlier process may have been killed between its last save and pruning.
+        self.remove_start()
 
     def state_dict(self) -> dict[str, Any]:
         return {"best_step": self.best_step, "best_value": self.best_value}

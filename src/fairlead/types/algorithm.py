@@ -185,3 +185,5 @@ class Algorithm(Generic[C]):
     reference: Callable[[C], ReferenceUse] = lambda _: "live"
     """Returns how the reference model is used."""
     inputs: Callable[[C], Inputs] = get_default_inputs
+    safeguard: Callable[[C], Term | None] = lambda _: None
+    """Returns the term that `train.safeguards` adds to the first pass in training."""

@@ -21,6 +21,7 @@ from fairlead.data.splits import keyed_hash
 from fairlead.data.trees import LengthLimit
 from fairlead.devices import is_out_of_memory, release_memory
 from fairlead.diagnostics.causes import FEW_STEPS
+from fairlead.diagnostics.doubts import Doubt
 from fairlead.errors import TrainingError, describe_error
 from fairlead.models.roles import Models
 from fairlead.rollout.rewards.functions import build_trainer_state
@@ -65,6 +66,10 @@ class RunContext(Generic[S]):
     """For each held-out response, a number that identifies its prompt."""
     record_heldout: Callable[[dict[str, Any]], None] = lambda _: None
     """Stores an evaluation's value for each example, from which the verdict is computed."""
+    is_logging: bool = True
+    """False while weights are evaluated that are not those of the current step, so that no file is appended to."""
+    doubts: list[Doubt] = field(default_factory=list[Doubt])
+    """Reasons to doubt that the reward measures quality. The manifest keeps them for the verdict."""
 
     num_steps: int = 0
     num_responses: int = 0

@@ -36,6 +36,9 @@ class HeldoutCollector:
         is_repeat = bool(self._batches) and self._batches[-1]["index"] == index  # Only the first pass is used.
         if not is_repeat and (extracted := self._extract(outputs, batch)):
             kind, tensors = extracted
+            if kind.endswith("_margin") and isinstance(batch, PreferenceBatch):
+                lengths = response_lengths(batch)
+                tensors["length_differences"] = lengths[batch.chosen] - lengths[batch.rejected]
             tensors.setdefault("sequences", torch.arange(batch.num_sequences))
             columns = {name: to_list(tensor) for name, tensor in tensors.items()}
             self._batches.append({"index": index, "kind": kind, "size": batch.num_sequences, "columns": columns})

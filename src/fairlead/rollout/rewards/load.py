@@ -130,6 +130,17 @@ class WeightedReward:
         self._names = make_names_unique([reward.name for reward in rewards])
         self.name = " + ".join(self._names)
 
+    @property
+    def weights(self) -> dict[str, float]:
+        """The weight of each reward, by its name in `Scores.parts`."""
+        return dict(zip(self._names, self._weights, strict=True))
+
+    def select(self, indices: Sequence[int]) -> WeightedReward:
+        """Return the sum of some of the rewards, which keep their names."""
+        selected = WeightedReward([self.rewards[i] for i in indices], [self._weights[i] for i in indices])
+        selected._names = [self._names[i] for i in indices]
+        return selected
+
     def check(self, columns: Collection[str]) -> None:
         for reward in self.rewards:
             if isinstance(reward, TextReward | WeightedReward):

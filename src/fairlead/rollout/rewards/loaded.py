@@ -23,6 +23,8 @@ class LoadedReward:
     Without a ``tokenizer``, the one that was saved with the model is used.
     """
 
+    is_learned = True
+
     def __init__(self, model: Any, tokenizer: Any = None) -> None:
         if model.can_generate():
             raise ModelError(

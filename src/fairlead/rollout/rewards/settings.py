@@ -273,6 +273,12 @@ def sources(given: RewardLike | None) -> list[Spec | Callable[..., Any]]:
     return [parse_source(parsed) if isinstance(parsed, str) else parsed]
 
 
+def is_learned(source: Spec | Callable[..., Any]) -> bool:
+    """Return whether a source is a model or an LLM judge, as opposed to a function, a rule or a server."""
+    is_loaded_model = callable(source) and (hasattr(source, "config") or getattr(source, "is_learned", False) is True)
+    return is_loaded_model or isinstance(source, ModelSource | JudgeSource)
+
+
 def model_paths(given: RewardLike | None) -> list[str]:
     """Return the paths of all models that the sources use."""
     return [path for source in sources(given) if isinstance(source, ModelSource) for path in source.paths]

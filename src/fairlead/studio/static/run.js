@@ -52,6 +52,8 @@ function verdictCard(run) {
     element("h2", {}, capitalise(verdict.result)),
     element("p", {}, verdict.sentence, " ", element("span", { class: "muted" }, verdict.uncertainty)),
     Boolean(verdict.cause) && element("p", {}, verdict.cause),
+    verdict.examples.length > 0 && table(["Prompt", "Before", "After"], verdict.examples.map(({ prompt, before, after }) => [prompt, before, after])),
+    verdict.checks.map((line) => element("p", { class: "muted" }, line)),
     verdict.warnings.map((warning) => element("p", {}, element("b", {}, "Warning: "), warning)),
     verdict.result !== "improved" && Boolean(verdict.next) && element("p", {}, "Try next: ", element("code", {}, verdict.next)),
   );

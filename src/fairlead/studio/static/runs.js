@@ -1,7 +1,7 @@
 // The list of runs, with sorting, a filter and the selection of runs to compare.
 import { badge, button, element, fill, formatDate, formatDuration, note, plural, poll, query, request, row, select } from "./common.js";
 
-const VERDICT_ORDER = ["worse", "over-optimised", "no measurable change", "too little held-out data to tell", "improved"];
+const VERDICT_ORDER = ["worse", "damaged", "over-optimised", "no measurable change", "too little held-out data to tell", "reward rose", "improved"];
 const COLUMNS = {
   name: { title: "Run", key: (run) => run.name },
   model: { title: "Model", key: (run) => shortModelName(run) },
@@ -13,7 +13,7 @@ const DESCENDING_FIRST = ["created", "result"];
 const listState = { column: "created", direction: -1, filter: "" }; // Kept when the user opens a run and comes back.
 
 export const runUrl = (name) => `#/runs/${name.split("/").map(encodeURIComponent).join("/")}`;
-export const verdictTone = (verdict) => (verdict.result.startsWith("over-optimised") ? "warning" : { improved: "good", worse: "bad" }[verdict.result] ?? "neutral");
+export const verdictTone = (verdict) => (/^(over-optimised|reward rose)/.test(verdict.result) ? "warning" : { improved: "good", worse: "bad", damaged: "bad" }[verdict.result] ?? "neutral");
 export const capitalise = (text) => text.charAt(0).toUpperCase() + text.slice(1);
 export const verdictBadge = (verdict) => verdict && badge(capitalise(verdict.result), verdictTone(verdict));
 export const statusLabel = (run) => element("span", { class: `state ${run.status}` }, capitalise(run.status));

@@ -114,7 +114,7 @@ def evaluation(stage: RunContext[SamplingSettings]) -> Callable[[], dict[str, fl
                 target_logprobs=_compute_target_logprobs(stage, targets),
             )
         results = local.gather(stage.ranks)
-        if custom_prompts and stage.ranks.is_main_process:
+        if custom_prompts and stage.is_logging and stage.ranks.is_main_process:
             _log_prompt_scores(stage, prompts, results, num_samples)
         columns = {"values": results.scores["score"], "length": results.lengths, "finished": results.finished}
         columns |= {"kl": results.kl} if results.kl else {}

@@ -58,7 +58,7 @@ def compute_keep_mask(experience: Experience, settings: GroupSettings) -> Tensor
 
 def _scores_differ(experience: Experience) -> Tensor:
     """Return a bool mask [P] of the prompts whose responses have different scores."""
-    scores = experience.scores.view(-1, experience.num_samples)
+    scores = experience.adjusted_scores.view(-1, experience.num_samples)
     return scores.amax(1) > scores.amin(1)
 
 

@@ -1,6 +1,7 @@
-"""Probes the local reward models of a new online run for weaknesses, on the first responses that the run scores.
+"""Warns of weaknesses in the reward models of an online run: from their own runs, and by probing them.
 
-Nothing is sampled for this. Functions, servers and judges are never called, since they may have state or cost money.
+The probes edit the first responses that the run scores, so nothing is sampled for
+them. Functions, servers and judges are never called, since they may have state or cost money.
 """
 
 from __future__ import annotations
@@ -11,6 +12,9 @@ from collections.abc import Sequence
 
 from fairlead import messages
 from fairlead.algorithms.shared.context import RunContext
+from fairlead.algorithms.shared.preferred import NUM_RESPONSES, find_reward_runs, read_preferred
+from fairlead.data.filters import get_turn_texts
+from fairlead.diagnostics.doubts import doubt_subject, list_doubts
 from fairlead.diagnostics.probes import QUICK_EDITS, ProbeResult, RewardProbe, pair_responses
 from fairlead.errors import Interrupted, describe_error
 from fairlead.rollout.filters import CLEAN, DISCARD, FilterSettings, ResponseFilter, open_filter
@@ -19,7 +23,8 @@ from fairlead.rollout.rewards.loaded import LoadedReward
 from fairlead.rollout.rewards.rules import RULES, get_rule_columns
 from fairlead.rollout.rewards.settings import RewardLike, RuleSource
 from fairlead.rollout.rewards.state import preserve_state
-from fairlead.types import Reward, Rollout, Scores
+from fairlead.rollout.rows import select_round_prompts
+from fairlead.types import Demonstration, Prompt, Reward, Rollout, Scores
 
 MIN_RESPONSES, MAX_RESPONSES = 8, 32
 TARGET_SECONDS = 4.0
@@ -28,6 +33,21 @@ MAX_SECONDS = 20.0
 """The check is abandoned if `MIN_RESPONSES` would take longer than this."""
 
 _LocalModel = ModelReward | EnsembleReward | LabelReward | LoadedReward
+
+
+def report_doubts(stage: RunContext, prompts: Sequence[Prompt]) -> None:
+    """Add the doubts about the run's reward models to its notes, and keep them for the verdict."""
+
+    def tokenize(examples: Sequence[Prompt | Demonstration]) -> list[list[int]]:
+        texts = [" ".join(get_turn_texts(example.prompt, ["user"])) for example in examples]
+        return stage.renderer.tokenizer(texts, add_special_tokens=False, verbose=False).input_ids if texts else []
+
+    sample = select_round_prompts(prompts, min(len(prompts), NUM_RESPONSES), 0, seed=0)
+    for run in find_reward_runs(stage):
+        stage.doubts += [*list_doubts(run), *doubt_subject(run, tokenize(read_preferred(run)), tokenize(sample))]
+    for doubt in stage.doubts:
+        consequence = " A higher reward will not show that the responses are better." * doubt.is_decisive
+        stage.notes.append(messages.WarningText(f"warning: {doubt.text}{consequence}"))
 
 
 def add_reward_check(reward: Reward, source: RewardLike, stage: RunContext) -> Reward:

@@ -107,6 +107,9 @@ class Shaper:
             **{
                 f"objective/scores/{name}": float(values[is_scored].mean()) for name, values in experience.parts.items()
             },
+            **{
+                f"safeguards/{name}": float(values[is_scored].mean()) for name, values in experience.adjustments.items()
+            },
             "objective/kl_coef": self._kl_coef,
         }
         return ShapedRewards(rewards, scores, lengths, inside, metrics)
@@ -118,7 +121,7 @@ class Shaper:
     def _normalize_scores(self, experience: Experience) -> tuple[Tensor, float, Moments]:
         """Return the scaled, clipped and penalised scores, their divisor, and the moments after this round."""
         settings = self._settings
-        scores, previous, scale = experience.scores, self._moments, 1.0
+        scores, previous, scale = experience.adjusted_scores, self._moments, 1.0
         moments = previous | scores[~scores.isnan()]
         if settings.reward_scaling != "none":
             first = previous if previous.number else moments

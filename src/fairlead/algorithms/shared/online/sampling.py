@@ -11,8 +11,10 @@ from fairlead.algorithms.shared.online.components import (
     open_response_filter,
 )
 from fairlead.algorithms.shared.online.pretrain_mix import MixedSource
+from fairlead.algorithms.shared.online.reward_check import report_doubts
 from fairlead.algorithms.shared.online.reward_shaping import Shaper
 from fairlead.algorithms.shared.online.rollout_source import Estimator, RolloutSource
+from fairlead.algorithms.shared.online.safeguards import Safeguards, has_safeguards
 from fairlead.data.pack import token_batch
 from fairlead.data.render import Tree
 from fairlead.models.fast.fast_paths import make_probe_ids
@@ -68,8 +70,13 @@ def build_collector(
         first, second, third, fourth = to_list(make_probe_ids(stage.models.causal, 4))
         probe = token_batch([Tree((first, second), ((third,), (fourth,)))], packed=True, pad_id=0)
         stage.models.frozen_layers = open_frozen_layer_cache(stage.models, probe)
+    report_doubts(stage, prompts)
+    engine, safeguards = sampler or open_policy_sampler(stage), None
+    if has_safeguards(stage.recipe, stage.objects):
+        safeguards = Safeguards(stage, reward, engine, prompts)
+        stage.notes.append(safeguards.calibration.describe())
     collector = Collector(
-        sampler=sampler or open_policy_sampler(stage),
+        sampler=engine,
         reward=reward,
         models=stage.models,
         renderer=stage.renderer,
@@ -85,6 +92,7 @@ def build_collector(
         progress=stage.progress,
         own_sampler=sampler is None and settings.engine == "native" and stage.models.full_precision,
         discard_unscored=isinstance(settings, FilterSettings),
+        safeguards=safeguards,
         whole_kl=whole_kl,
         logprobs=logprobs,
         seconds={} if seconds is None else seconds,

@@ -1,0 +1,80 @@
+"""Collects responses that the data prefer. They define what is normal for a task, such as labels, code or refusals."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from fairlead.algorithms.shared.context import RunContext
+from fairlead.data.render import Tree
+from fairlead.errors import DataError, RunError
+from fairlead.models.loading.folders import resolve_folder
+from fairlead.rollout.rewards.settings import model_paths
+from fairlead.rollout.rows import select_round_prompts
+from fairlead.tracking import RunDirectory
+from fairlead.types import Demonstration, Labelled, Preference, Prompt, Ranking
+
+FILE_NAME = "preferred.json"
+NUM_RESPONSES = 128
+MAX_RECORDS = 1024
+
+
+def select_preferred(records: Sequence[Any]) -> list[Demonstration]:
+    """Return a fixed random sample of the chosen responses, demonstrations or reference answers in ``records``."""
+    positions = select_round_prompts(range(len(records)), min(len(records), MAX_RECORDS), 0, seed=0)
+    return [example for position in positions for example in _extract_preferred(records[position])][:NUM_RESPONSES]
+
+
+def _extract_preferred(record: Any) -> Iterator[Demonstration]:
+    match record:
+        case Demonstration():
+            yield record
+        case Preference():
+            yield Demonstration(record.prompt, record.chosen, record.tools, record.finished[0])
+        case Ranking() if len(record.responses) > 1:
+            yield Demonstration(record.prompt, record.responses[0])
+        case Labelled(label=True):
+            yield Demonstration(record.prompt, record.response, finished=record.finished)
+        case Prompt() if record.answer is not None:
+            yield Demonstration(record.prompt, record.answer, record.tools)
+        case _:
+            return
+
+
+def save_preferred(directory: RunDirectory, records: Sequence[Any]) -> None:
+    """Store a reward run's preferred responses for the runs that optimise it.
+
+    They are not in `model/`, because that folder may be published.
+    """
+    rows = [
+        {"prompt": each.prompt, "response": each.response, "finished": each.finished}
+        for each in select_preferred(records)
+    ]
+    directory.write_json(FILE_NAME, {"responses": rows})
+
+
+def read_preferred(run: Path) -> list[Demonstration]:
+    """Return the responses that `save_preferred` stored. Runs of earlier versions have none."""
+    try:
+        return [Demonstration(**row) for row in RunDirectory(run).read_json(FILE_NAME)["responses"]]
+    except (RunError, KeyError, TypeError):
+        return []
+
+
+def find_reward_runs(stage: RunContext) -> list[Path]:
+    """Return the run directories of the reward models that a run optimises."""
+    folders = map(resolve_folder, model_paths(stage.objects.get("reward", stage.recipe.common.reward)))
+    return [folder.parent for folder in folders if folder and RunDirectory(folder.parent).model == folder]
+
+
+def render_preferred(stage: RunContext) -> list[Tree]:
+    """Render the preferred responses of a run's reward models, or else of its own data, with the policy's template."""
+    stored = [read_preferred(run) for run in find_reward_runs(stage)]
+    examples = [example for run in stored for example in run[: NUM_RESPONSES // len(stored)]]
+    trees: list[Tree] = []
+    for example in examples or select_preferred(stage.records):
+        with suppress(DataError):  # The policy's template may reject a conversation that the reward model's accepts.
+            trees += stage.renderer.limited([example])[0][-1:]
+    return [Tree(tree.prompt, tree.responses) for tree in trees]

@@ -1,0 +1,58 @@
+"""Measures how much a response repeats itself. It works on token ids, so it needs no spaces between words."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+
+Tokens = Sequence[int]
+
+NGRAM_SIZES = (2, 3, 4, 6, 8)
+MAX_TYPICAL_SHARE = 0.05
+"""An n-gram size is suitable if the median normal response repeats at most this share of its tokens."""
+NORMAL_QUANTILE = 0.92
+WINDOW = 16
+"""An n-gram is a repeat only within this many times n tokens, so that long responses are not at a disadvantage."""
+LONG_NGRAM = 6
+"""A passage of this many times n tokens is a repeat at any distance."""
+
+
+def measure_repetition(tokens: Tokens, size: int) -> float:
+    """Return the share of the tokens that complete a recent n-gram of ``size`` tokens again, or a long passage."""
+    repeats: set[int] = set()
+    for length, window in ((size, WINDOW * size), (LONG_NGRAM * size, len(tokens))):
+        last_end: dict[tuple[int, ...], int] = {}
+        for end in range(length, len(tokens) + 1):
+            ngram = tuple(tokens[end - length : end])
+            if ngram in last_end and end - last_end[ngram] <= window:
+                repeats.add(end)
+            last_end[ngram] = end
+    return len(repeats) / max(1, len(tokens))
+
+
+@dataclass(frozen=True, slots=True)
+class RepetitionLimit:
+    """The amount of repetition that is normal for a task."""
+
+    size: int
+    share: float
+
+    @classmethod
+    def fit(cls, groups: Iterable[Sequence[Tokens]]) -> RepetitionLimit:
+        """Return a limit that accepts nearly all responses of each group, such as the preferred responses.
+
+        Code, JSON and scripts that need several tokens per character repeat short n-grams all the time. They get a
+        larger n-gram size, at which a loop still stands out.
+        """
+        groups, size, shares = [group for group in groups if group], NGRAM_SIZES[0], list[list[float]]()
+        for size in NGRAM_SIZES:
+            shares = [[measure_repetition(tokens, size) for tokens in group] for group in groups]
+            if all(np.median(group) <= MAX_TYPICAL_SHARE for group in shares):
+                break
+        return cls(size, max((float(np.quantile(group, NORMAL_QUANTILE)) for group in shares), default=0.0))
+
+    def measure_excess(self, tokens: Tokens) -> float:
+        """Return the share of repeated tokens beyond the limit, or 0 for a normal response."""
+        return max(0.0, measure_repetition(tokens, self.size) - self.share)

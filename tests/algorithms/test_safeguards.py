@@ -1,0 +1,100 @@
+"""The calibration and the terms of the safeguards, on token ids and scores that are written by hand."""
+
+import math
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+from fairlead.algorithms.rft import Pool
+from fairlead.algorithms.settings.raft import Settings
+from fairlead.algorithms.shared.online.reward_shaping import Shaper
+from fairlead.algorithms.shared.online.safeguards import Safeguards, _Example, _fit_calibration
+from fairlead.data.render import Tree
+from fairlead.rollout.buffer import Experience
+from fairlead.rollout.token_data import TokenData
+
+EOS = 1
+REFUSAL = [901, 902, 903, 904, 905, 906, EOS]
+
+
+def write_prose(first, length=8):
+    return [*range(first, first + length - 1), EOS]
+
+
+SAMPLED = [_Example(write_prose(10 * n), True, 9.0) for n in range(1, 21)]
+
+
+def build_experience(responses, scores):
+    return Experience(
+        [Tree((2,), responses)], TokenData(), torch.tensor(scores), torch.ones(len(scores), dtype=torch.bool)
+    )
+
+
+def compute_terms(preferred, responses, *, dependence, scores=None, finished=None):
+    """Return the terms for a reward whose scores on the starting model have the mean 3 and the deviation 2."""
+    safeguards = Safeguards.__new__(Safeguards)
+    safeguards.calibration = _fit_calibration([1.0, 5.0], SAMPLED, preferred)
+    safeguards._stage, safeguards._weights = SimpleNamespace(settings=Settings()), {}
+    safeguards._meter = SimpleNamespace(measure=lambda *_: dependence)
+    experience = build_experience(responses, scores or [3.0] * len(responses))
+    return {name: term.tolist() for name, term in safeguards(experience, finished or [True] * len(responses)).items()}
+
+
+def test_each_defect_has_its_own_penalty_and_a_high_score_is_bounded():
+    responses = [
+        write_prose(500),
+        [5, 6, 7, 5, 6, 7, 8, EOS],
+        write_prose(500),
+        list(range(500, 508)),
+        write_prose(500, 12),
+    ]
+    terms = compute_terms(
+        SAMPLED,
+        responses,
+        dependence=[7, 7, 1.5, 7, 7],
+        scores=[103.0, 3, 3, 3, 5],
+        finished=[True, True, True, False, True],
+    )
+    assert terms["bound"] == pytest.approx([5 - 103, 0, 0, 0, 2 * math.tanh(1) - 2])
+    assert terms["repetition"] == [0, -8, 0, 0, 0]
+    assert terms["off_topic"] == [0, 0, -4 * (1 - 1.5 / 6), 0, 0]
+    assert terms["unfinished"] == [0, 0, 0, -4, 0]
+    assert terms["length"] == [0, 0, 0, 0, -4 * (12 - 8) / 16]
+
+
+def test_a_refusal_is_not_penalised_if_some_preferred_responses_are_refusals():
+    preferred = [*SAMPLED, *(_Example([*REFUSAL[:-1], 910 + n, EOS], True, 0.0) for n in range(3))]
+    responses = [REFUSAL, write_prose(500)]
+    assert compute_terms(preferred, responses, dependence=[0, 0])["off_topic"] == [0, -4]
+    assert compute_terms(SAMPLED, responses, dependence=[0, 0])["off_topic"] == [-4, -4]
+
+
+def test_labels_need_not_follow_from_their_prompts():
+    labels = [_Example([700 + n, EOS], True, 4.0) for n in range(20)]
+    assert "off_topic" not in compute_terms(labels, [[700, EOS]], dependence=[-3])
+
+
+def test_long_unfinished_or_repetitive_responses_are_not_penalised_if_the_data_prefer_them():
+    def write_song(first):
+        return [
+            token for verse in range(3) for token in (*range(first + 20 * verse, first + 20 * verse + 12), *range(10))
+        ]
+
+    preferred = [_Example(write_song(100 * n), False, 9.0) for n in range(1, 21)]
+    terms = compute_terms(preferred, [write_song(5000)], dependence=[9], finished=[False])
+    assert terms == {"bound": [0], "repetition": [0], "off_topic": [0], "length": [0]}
+
+
+def test_length_is_not_penalised_without_preferred_responses():
+    assert "length" not in compute_terms([], [write_prose(500, 60)], dependence=[9])
+
+
+def test_algorithms_that_select_responses_rank_them_by_the_adjusted_scores():
+    experience = build_experience([(5, EOS), (6, EOS)], [2.0, 1.0])
+    experience.adjustments["repetition"] = torch.tensor([-4.0, 0.0])
+    shaped = Shaper(Settings())(experience)
+    assert shaped.rewards.sum(1).tolist() == [-2, 1]
+    assert (shaped.metrics["objective/scores"], shaped.metrics["safeguards/repetition"]) == (1.5, -2)
+    store = SimpleNamespace(load=lambda _: (experience.tensors(), ""))
+    assert Pool(store).of(experience).scores.tolist() == [-2, 1]
