@@ -77,4 +77,4 @@ def render_preferred(stage: RunContext) -> list[Tree]:
     for example in examples or select_preferred(stage.records):
         with suppress(DataError):  # The policy's template may reject a conversation that the reward model's accepts.
             trees += stage.renderer.limited([example])[0][-1:]
-    return [Tree(tree.prompt, tree.responses) for tree in trees]
+    return [Tree(tree.prompt, tree.responses) for tree in trees if tree.responses[0]]
