@@ -268,17 +268,11 @@ def test_a_reward_run_of_an_earlier_version_needs_no_preferred_responses(start, 
 
 @pytest.mark.slow
 def test_one_token_labels_are_not_penalised_or_called_damaged(start, tmp_path):
-    labels = [
-        row
-        | dict(
-            zip(
-                ("chosen", "rejected"),
-                FAULTS[:2] if "home" in row["prompt"] or "sea" in row["prompt"] else FAULTS[1::-1],
-                strict=True,
-            )
-        )
-        for row in PAIRS
-    ]
+    def label(prompt):
+        chosen, rejected = (" fuse", " belt") if prompt.endswith(TOPICS[:4]) else (" belt", " fuse")
+        return {"prompt": prompt, "chosen": chosen, "rejected": rejected}
+
+    labels = [label(row["prompt"]) for row in PAIRS]
     rows = [{"prompt": row["prompt"], "response": row["chosen"]} for row in labels]
     sft = train(
         start, tmp_path, "sft", {"model.adapter": None, "optim.learning_rate": 1e-2, "train.steps": 60}, data=rows
