@@ -66,10 +66,6 @@ class RunContext(Generic[S]):
     """For each held-out response, a number that identifies its prompt."""
     record_heldout: Callable[[dict[str, Any]], None] = lambda _: None
     """Stores an evaluation's value for each example, from which the verdict is computed."""
-    is_logging: bool = True
-    """False while weights are evaluated that are not those of the current step, so that no file is appended to."""
-    doubts: list[Doubt] = field(default_factory=list[Doubt])
-    """Reasons to doubt that the reward measures quality. The manifest keeps them for the verdict."""
 
     num_steps: int = 0
     num_responses: int = 0
@@ -78,6 +74,10 @@ class RunContext(Generic[S]):
     """Whether every response must have an end token. A reward model is read at that token when it scores, so it must
     not be trained at other tokens, or learn to prefer responses that lack one.
     """
+    is_logging: bool = True
+    """False while weights are evaluated that are not those of the current step, so that no file is appended to."""
+    doubts: list[Doubt] = field(default_factory=list[Doubt])
+    """Reasons to doubt that the reward measures quality. The manifest keeps them for the verdict."""
 
     def get_trainer_state(self) -> Any:
         return build_trainer_state(self.step(), self.num_steps, self.ranks.is_main_process)

@@ -40,7 +40,7 @@ PENALTIES = {"repetition": 4.0, "off_topic": 2.0, "unfinished": 2.0, "length": 2
 """The complete penalties in standard deviations of the reward, whose bounded range is 2. Repetition counts double,
 because a policy that repeats itself in many greedy responses does so in only a few sampled ones.
 """
-MIN_DEPENDENCE, MAX_DEPENDENCE = 1.0, 6.0
+MIN_DEPENDENCE_GOAL, MAX_DEPENDENCE_GOAL = 1.0, 6.0
 """Nats. Below the first value, the task's responses do not follow from their prompts. The second is enough for any."""
 LENGTH_RAMP = 4
 """The length penalty is complete at this many times the distance from a median to a long normal response."""
@@ -51,7 +51,7 @@ MIN_STOCK_COVERAGE = 0.6
 
 @dataclass(frozen=True, slots=True)
 class Calibration:
-    """What is normal for the task. This is the content of safeguards.json."""
+    """The bounds and thresholds that were fitted to the task. They are stored in safeguards.json."""
 
     center: float
     spread: float
@@ -191,10 +191,10 @@ def _fit_calibration(
         must_finish=all(fmean(example.finished for example in group) >= MIN_FINISHED_SHARE for group in groups),
         lengths=_fit_lengths(groups) if preferred else None,
     )
-    goal = min(MAX_DEPENDENCE, *(median(example.dependence for example in group) for group in groups))
+    goal = min(MAX_DEPENDENCE_GOAL, *(median(example.dependence for example in group) for group in groups))
     # The starting model cannot tell whether a label fits its prompt. That is what the run has to teach it.
     are_labels = median(len(example.tokens) for example in groups[-1]) <= MAX_LABEL_TOKENS
-    if are_labels or goal < MIN_DEPENDENCE:
+    if are_labels or goal < MIN_DEPENDENCE_GOAL:
         return calibration
     generic = [example.tokens for example in preferred if example.dependence < goal]
     counts = Counter(trigram for tokens in generic for trigram in set(_list_trigrams(tokens)))
