@@ -49,12 +49,13 @@ def pytest_collection_finish():
 
 @pytest.fixture(scope="module", autouse=True)
 def _shorten_runs(request):
-    """Skip the memory plan of a run and shorten its example responses, which take a third of a tiny run's time.
+    """Skip a run's memory plan and response check, and shorten its examples. They take half of a tiny run's time.
 
-    Files that check either of them have `pytestmark = pytest.mark.whole_runs`.
+    Files that check any of them have `pytestmark = pytest.mark.whole_runs`.
     """
     with pytest.MonkeyPatch.context() as patch:
         if not request.node.get_closest_marker("whole_runs"):
             patch.setattr("fairlead.run.build.forecast", lambda *_, **__: ([], None))
             patch.setattr("fairlead.run.samples.SAMPLE_TOKENS", 8)
+            patch.setattr("fairlead.run.ending.can_check_responses", lambda stage: False)
         yield

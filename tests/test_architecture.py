@@ -19,7 +19,7 @@ MODULES = sorted(PACKAGE.rglob("*.py"))
 
 LAYERS = [
     {"sanitize"},
-    {"errors", "messages", "system", "verdicts"},
+    {"errors", "messages", "system", "verdicts", "words"},
     {"devices"},
     {"types", "extras", "files", "imports", "spawn", "web"},
     {"ops"},

@@ -10,6 +10,7 @@ from fairlead.errors import ConfigError
 EXTRAS = {
     "data": ("openpyxl", "py3langid", "py7zr"),
     "gguf": ("gguf", "xllamacpp"),
+    "math": ("math_verify",),
     "quant": ("bitsandbytes",),
     "serve": ("fastapi", "uvicorn"),
     "studio": ("starlette", "uvicorn"),

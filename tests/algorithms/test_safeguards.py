@@ -8,8 +8,10 @@ import torch
 
 from fairlead.algorithms.rft import Pool
 from fairlead.algorithms.settings.raft import Settings
+from fairlead.algorithms.shared.offline.anchor import find_shared_endings
 from fairlead.algorithms.shared.online.reward_shaping import Shaper
 from fairlead.algorithms.shared.online.safeguards import Safeguards, _Example, _fit_calibration
+from fairlead.data.pack import preference_batch
 from fairlead.data.render import Tree
 from fairlead.rollout.buffer import Experience
 from fairlead.rollout.token_data import TokenData
@@ -98,3 +100,12 @@ def test_algorithms_that_select_responses_rank_them_by_the_adjusted_scores():
     assert (shaped.metrics["objective/scores"], shaped.metrics["safeguards/repetition"]) == (1.5, -2)
     store = SimpleNamespace(load=lambda _: (experience.tensors(), ""))
     assert Pool(store).of(experience).scores.tolist() == [-2, 1]
+
+
+@pytest.mark.parametrize("packed", [True, False])
+def test_only_the_shared_ending_of_a_rejected_response_is_protected(packed):
+    pairs = [((5, 6, 7, 1), (8, 6, 7, 1)), ((5, 1), (8, 9, 1)), ((5, 7, 1), (8, 7)), ((1,), (4, 1))]
+    batch = preference_batch([Tree((3, 4), pair) for pair in pairs], packed=packed, pad_id=0)
+    mask = find_shared_endings(batch)
+    protected = [batch.input_ids[mask & (batch.sequence_ids == index)].tolist() for index in batch.rejected]
+    assert protected == [[7, 1], [1], [], [1]] and mask.sum() == 4

@@ -147,7 +147,7 @@ def test_a_limit_does_not_hide_the_values_that_make_numbers_ambiguous():
 )
 def test_an_unused_column_that_looks_like_a_verdict_stops_the_run_until_it_is_ignored(rows, column):
     for ordered in (rows, rows[::-1]):
-        with pytest.raises(DataError, match=rf"(?s)column {column} looks like a verdict.*ignore_columns=\[{column}\]"):
+        with pytest.raises(DataError, match=rf"(?si)column {column} looks like a verdict.*ignore_columns=\[{column}\]"):
             list_learned(ordered)
     assert len(list_learned(rows, ignore_columns=[column])) == len(rows)
 

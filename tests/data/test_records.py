@@ -161,7 +161,7 @@ def test_a_row_that_cannot_be_used_is_dropped_and_counted_by_reason(
             Preference,
             "cannot be converted to pairs\nhint: the format preference also needs rejected",
         ),
-        ({"chosen": "c", "rejected": "r"}, Preference, "no known format has these fields: chosen, rejected\n"),
+        ({"ask": "q", "chosen": "c", "rejected": "r"}, Preference, "no known format has these fields: ask, chosen"),
         ({"prompt": "q", "response": "a"}, Preference, "the data can be used as demonstrations, prompts, texts"),
     ],
 )

@@ -35,6 +35,8 @@ PAIRS = [
 SCRATCH = {"hidden_size": 32, "num_layers": 1, "num_heads": 2, "vocab_size": 400, "context_length": 96}
 COMMON = {"threads": 1, "data.max_length": 32, "train.num_samples": 0, "tracking.console": False}
 
+pytestmark = pytest.mark.whole_runs
+
 
 def wordiness(outputs, **_):
     return [len(output) / 10 for output in outputs]

@@ -962,9 +962,9 @@
 
 - name: lines end at U+0085
   file: data/sources/text_rows.py
-  old: "for number, data in enumerate(_split_lines(file, b\"\\r\") if is_old_mac else file):\n        text, encoding = decoder.decode(data.removeprefix(_BOM) if number == 0 else data, file.peek)\n     \
+  old: "for number, data in enumerate(_split_lines(file, name, b\"\\r\") if is_old_mac else iter_lines(file, name)):\n        text, encoding = decoder.decode(data.removeprefix(_BOM) if number == 0 else data, file.peek)\n     \
     \   if encoding != \"utf-8\":\n            notes[f\"lines decoded as {encoding}\"] += 1\n        yield remove_nul(text, notes)"
-  new: "for number, data in enumerate(_split_lines(file, b\"\\r\") if is_old_mac else file):\n        text, encoding = decoder.decode(data.removeprefix(_BOM) if number == 0 else data, file.peek)\n     \
+  new: "for number, data in enumerate(_split_lines(file, name, b\"\\r\") if is_old_mac else iter_lines(file, name)):\n        text, encoding = decoder.decode(data.removeprefix(_BOM) if number == 0 else data, file.peek)\n     \
     \   if encoding != \"utf-8\":\n            notes[f\"lines decoded as {encoding}\"] += 1\n        yield from remove_nul(text, notes).splitlines(keepends=True)"
   peers: 21
 

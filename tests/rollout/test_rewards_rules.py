@@ -4,13 +4,10 @@ from __future__ import annotations
 
 import inspect
 import re
-from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 from tests.tiny import CPU, build_tiny_tokenizer
 
 from fairlead.data.render import Renderer
@@ -20,7 +17,6 @@ from fairlead.rollout.rewards.rules import (
     RULES,
     code_fence_share,
     contains,
-    extract_final_number,
     get_rule_arguments,
     get_rule_columns,
     json_valid,
@@ -124,41 +120,6 @@ def test_json_must_be_an_object_with_the_required_keys() -> None:
     assert json_valid('["a"]', keys=("a",)) == 0.0
 
 
-@pytest.mark.parametrize(
-    ("text", "expected"),
-    [
-        ("Natalia sold 48/2 = <<48/2=24>>24 clips.\n#### 72", "72"),
-        ("#### 1,234,567 and then 8", "1234567"),
-        ("First #### 5, no: #### -6", "-6"),
-        ("It is 5.\n#### none", None),
-        ("It costs $1,234.50.", "1234.50"),
-        ("minus \u22123", "-3"),
-        ("-$5", "-5"),
-        ("$-5", "-5"),
-        ("It fell by 10-3", "3"),
-        ("(2)-7", "7"),
-        ("x = -7", "-7"),
-        ("10 - 3", "3"),
-        ("it is .5", "0.5"),
-        ("it is 3.", "3"),
-        ("+4", "4"),
-        ("2e3 of them", "2000"),
-        ("50%", "50"),
-        ("1, 2, 3", "3"),
-        ("1,2345", "2345"),
-        ("none at all", None),
-        ("", None),
-    ],
-)
-def test_the_final_number_is_parsed_in_common_notations(text: str, expected: str | None) -> None:
-    assert extract_final_number(text) == (None if expected is None else Decimal(expected))
-
-
-@given(st.integers(-(10**12), 10**12), st.integers(0, 999), st.sampled_from(["{}", "{} apples.", "So: {}!", "={}"]))
-def test_a_number_with_thousands_separators_is_parsed(whole: int, part: int, template: str) -> None:
-    assert extract_final_number(template.format(f"{whole:,}.{part:03}")) == Decimal(f"{whole}.{part:03}")
-
-
 def test_numeric_answer_compares_only_the_final_numbers() -> None:
     reference = "Natalia sold 48/2 = 24 clips in May.\n#### 72"
     assert numeric_answer("She sold 72.", reference) == 1.0
@@ -254,4 +215,6 @@ def _format_default(default: object) -> str:
     """Format a default value as the table does. A missing default is an empty string."""
     if default in (None, (), inspect.Parameter.empty):
         return ""
+    if isinstance(default, str):
+        return default
     return f"{default:g}" if isinstance(default, float) else str(default).lower()

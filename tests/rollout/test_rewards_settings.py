@@ -103,7 +103,7 @@ def test_overrides_can_set_keys_inside_a_source() -> None:
         ({"path": "a", "lable": "x"}, r"^mine\.reward.*: unknown key 'lable'; did you mean 'label'\?"),
         ({"path": "a", "run": "b"}, r"run is an alias of path"),
         ({"path": "a", "rule": "length"}, r"path and rule are mutually exclusive"),
-        ({"rule": "length", "timeout": 3}, r"timeout is a setting of url, not of rule"),
+        ({"rule": "length", "timeout": 3}, r"timeout is a setting of function and url, not of rule"),
         ({"rule": "length", "batch_size": 3}, r"batch_size is a setting of path and function and url, not of rule"),
         ({"path": "a", "use": "logits"}, r"^mine\.reward\.use.*: input should be 'probability' or 'logit'"),
         ({"path": ["a"]}, r"an ensemble needs at least two members, got \['a'\]"),

@@ -20,6 +20,8 @@ from fairlead.tracking import tree_sha256
 REWARD = "tests.end_to_end.rows:brevity"
 KEEP_CHECKPOINTS = {"model.scratch": SCRATCH, "train.save_every": 1, "train.keep_checkpoints": 9}
 
+pytestmark = pytest.mark.whole_runs
+
 
 def read_rows(path: Path) -> list[dict[str, Any]]:
     return [json.loads(line) for line in path.read_text("utf-8").splitlines()]

@@ -27,8 +27,7 @@ def resolve_as_releases(resolved: ResolvedRecipe) -> dict[str, dict[str, Any]]:
         }
 
     readings = {"current": resolved.as_dict()}
-    unguarded = {name: {"train.safeguards": False} for name in releases.WITH_SAFEGUARDS}
-    readings["without safeguards"] = settings = _update(readings["current"], get_shipped_values(unguarded))
+    readings["0.2.0"] = settings = _update(readings["current"], get_shipped_values(releases.SHIPPED_0_2_0))
     settings = _update(settings, get_shipped_values(releases.SHIPPED_5A49E98))
     readings["5a49e98"] = settings = _update(settings, _list_coupled_defaults(resolved, settings[resolved.section]))
     defaults = {

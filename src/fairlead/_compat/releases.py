@@ -8,7 +8,9 @@ ADDED: dict[str, Any] = {
     "data.chat_template_kwargs": {},
     "data.ignore_columns": [],
     "data.labels": {},
+    "data.min_score": None,
     "data.prepare": None,
+    "data.system_prompt": None,
     "inputs": None,
     "optim.kl_budget": None,
     "online_dpo.reward_scaling": "none",
@@ -53,6 +55,10 @@ WITH_SAFEGUARDS = (
     *("online-dpo", "raft", "rejection-sampling", "rft"),
 )
 """The built-in recipes that enable `train.safeguards`, which no release had."""
+SHIPPED_0_2_0: dict[str, dict[str, Any]] = {name: {"train.safeguards": False} for name in WITH_SAFEGUARDS}
+"""The values of the built-in recipes in version 0.2.0, for the settings that have changed since."""
+SHIPPED_0_2_0["kto"] |= {"kto.desirable_weight": 1.0, "kto.undesirable_weight": 1.0}
+SHIPPED_0_2_0["sft"] = {"data.min_score": None}
 SHIPPED_5A49E98: dict[str, dict[str, Any]] = {
     "reward": {"reward.head_init": "auto"},
     "ppo": _build_automatic_values("ppo", "epochs", "value_coef", *SCALING_FIELDS),

@@ -53,6 +53,13 @@ def passes(settings: Settings) -> tuple[Pass, ...]:
 
 
 def source(stage: RunContext[Settings]) -> DatasetSource:
+    settings, good = stage.settings, sum(record.label for record in stage.records)
+    bad = len(stage.records) - good
+    if good and bad and not 0.5 <= good * settings.desirable_weight / (bad * settings.undesirable_weight) <= 2:
+        stage.notes.append(
+            f"{good:,} good and {bad:,} bad responses count very unequally; set kto.desirable_weight=auto and "
+            "kto.undesirable_weight=auto to balance them"
+        )
     return label_source(stage, stage.records, "train", mismatch=stage.settings.loss == "kto")
 
 

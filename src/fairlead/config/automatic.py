@@ -17,6 +17,7 @@ from fairlead.errors import ConfigError
 AUTO = "auto"
 COMMON_KEYS = ("data.eval_fraction", "optim.learning_rate", "optim.kl_budget", "train.batch_size", "train.steps")
 ALGORITHM_FIELDS = ("rollout_size", "generation_batch_size", "eval_samples", *FORMERLY_AUTOMATIC)
+ALGORITHM_FIELDS += ("desirable_weight", "undesirable_weight")
 
 
 def extract_automatic(

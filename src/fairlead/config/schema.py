@@ -101,6 +101,15 @@ class DataSection(Section):
     """
     ignore_columns: tuple[str, ...] = ()
     """Columns to ignore, such as one that looks like a verdict but is not one."""
+    min_score: float | Literal["best"] | None = None
+    """For rows with one response and a `score`, `rating`, `reward` or `stars`: the lowest score of a good response.
+    SFT learns only those, and KTO treats the others as bad. With `best`, SFT learns the highest-scoring responses to
+    each prompt. Without a value, it learns all of them and warns.
+    """
+    system_prompt: str | None = None
+    """A system message for the prompts that have none. It is saved with the model, so later stages, `chat` and `serve`
+    use it too. An empty string removes a saved one.
+    """
     eval_path: str | None = None
     """The held-out data for evaluation. If it is not set, `data.eval_fraction` of the training data is held out."""
     eval_fraction: float = Field(default=0.0, ge=0, lt=1)

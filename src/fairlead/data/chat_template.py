@@ -5,13 +5,13 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Mapping, Sequence
-from itertools import takewhile
 from typing import Any
 
 from fairlead.data.jinja import find_template_arguments, with_defaults, with_system_in_user
 from fairlead.data.reasoning import ReasoningFormat
 from fairlead.errors import DataError
 from fairlead.types import Message, Tools
+from fairlead.words import find_common_prefix
 
 SYSTEM_IN_USER = "system_in_user"
 """An extra argument that Fairlead accepts for every chat template. It merges the system and first user messages."""
@@ -200,7 +200,7 @@ class ChatTemplate:
 
 
 def remove_common_prefix(text: str, other: str) -> str:
-    return text[len(list(takewhile(lambda pair: pair[0] == pair[1], zip(text, other, strict=False)))) :]
+    return text.removeprefix(find_common_prefix(text, other))
 
 
 def _encode_arguments(call: dict[str, Any]) -> dict[str, Any]:

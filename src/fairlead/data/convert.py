@@ -100,6 +100,10 @@ _INCOMPLETE_REASONS: dict[RecordType, str] = {Prompt: "does not end in an assist
 
 def find_drop_reason(record: Record) -> str | None:
     """Return why nothing can be learned from a valid record, or None if it is usable."""
+    prompt = "" if isinstance(record, Text) else record.prompt
+    questions = [] if isinstance(prompt, str) else [turn["content"] for turn in prompt if turn["role"] == "user"]
+    if len(questions) == 1 and not questions[0].strip():
+        return "empty prompt"
     match record:
         case Text(text):
             return None if text.strip() else "empty text"

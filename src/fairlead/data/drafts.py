@@ -38,8 +38,8 @@ def write_drafts(record: Record, template: Template, loss_on: str, default_tools
     responses = _get_responses(record)
     if any(not response.get("counts", True) for response in responses):
         return []
-    if isinstance(record, Labelled) and not record.prompt:
-        return [Draft([], [record.response])]
+    if isinstance(record, Labelled | Preference) and not record.prompt:
+        return [Draft([], [response["content"] for response in responses], (True,) * len(responses))]
     turns, tools = to_turns(record.prompt), getattr(record, "tools", ()) or default_tools
     last = _write_row(template, turns, responses, tools, _get_finished_flags(record, len(responses)))
     if loss_on == "auto":

@@ -8,7 +8,7 @@ from typing import Any
 
 from fairlead.data.splits import assign_split, keyed_hash
 from fairlead.errors import DataError
-from fairlead.types import Labelled, Record, Text
+from fairlead.types import Labelled, Preference, Record, Text
 
 
 def split_records(records: Sequence[Any], fraction: float, seed: int) -> tuple[list[Any], list[Any]]:
@@ -51,8 +51,8 @@ def prompt_key(record: Record) -> str:
     A plain prompt has the same key as a conversation of one user turn.
     """
     prompt = record.text if isinstance(record, Text) else record.prompt
-    if not prompt and isinstance(record, Labelled):  # A review has no prompt, so its text is the key.
-        prompt = record.response
+    if not prompt and isinstance(record, Labelled | Preference):  # A review has no prompt, so its text is the key.
+        prompt = record.response if isinstance(record, Labelled) else record.chosen
     if not isinstance(prompt, str) and [turn["role"] for turn in prompt] == ["user"]:
         prompt = prompt[0]["content"]
     if isinstance(prompt, str):

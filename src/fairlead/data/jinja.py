@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Mapping
 from typing import Any, Protocol
 
@@ -22,6 +23,9 @@ class TurnFormat(Protocol):
     def opening(self) -> str: ...
     @property
     def trims(self) -> bool: ...
+
+
+_SYSTEM_PROMPT_TEST = "{#- data.system_prompt #}{%- if messages[0]['role'] != 'system' %}"
 
 
 def build_jinja_template(template: TurnFormat, tools: str, *, has_bos: bool) -> str:
@@ -57,6 +61,15 @@ def with_defaults(template: str, arguments: Mapping[str, Any]) -> str:
         for name, value in arguments.items()
     ]
     return "\n".join([*lines, template])
+
+
+def with_system_prompt(template: str, text: str) -> str:
+    """Return the template with a default system message in place of an earlier one, or without one if it is empty."""
+    template = re.sub(rf"(?m)^{re.escape(_SYSTEM_PROMPT_TEST)}.*\n", "", template)
+    if not text:
+        return template
+    turn = _to_literal({"role": "system", "content": text})
+    return f"{_SYSTEM_PROMPT_TEST}{{%- set messages = [{turn}] + messages | list %}}{{%- endif %}}\n{template}"
 
 
 def with_system_in_user(template: str) -> str:

@@ -19,6 +19,7 @@ from fairlead.data.formats.choices import (
     list_score_columns,
     read_winner,
 )
+from fairlead.data.formats.scores import SCORE_FIELDS
 from fairlead.data.sources import Row, clip
 from fairlead.errors import DataError
 from fairlead.types import Preference, Ranking
@@ -230,10 +231,12 @@ class LabelAudit:
                 "pair": f"choice: {name}, response_a: COLUMN, response_b: COLUMN",
                 "ranking": "scores: COLUMN",
             }
+            threshold = "set data.min_score to the lowest good score, " * (kind == "single" and name in SCORE_FIELDS)
             raise DataError(
                 f"{self._first_place}: the column {name} looks like a verdict ({_format_counts(counts)}), but it "
                 "would not be used",
-                f"use it with data.columns='{{{fields[kind]}}}', or set data.ignore_columns=[{','.join(suspects)}]",
+                f"{threshold}use it with data.columns='{{{fields[kind]}}}', or set "
+                f"data.ignore_columns=[{','.join(suspects)}]",
             )
 
     def _looks_like_verdict(self, name: str, kind: _RowKind, column: _UnusedColumn) -> bool:

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import suppress
-from itertools import islice
-from typing import Any, TypeVar
+from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sequence
+from contextlib import closing, suppress
+from dataclasses import replace
+from functools import partial
+from itertools import chain, islice
+from typing import Any, Literal, NamedTuple, TypeVar
 
 from fairlead.data.convert import PLURALS
 from fairlead.data.formats import FORMATS, Notes, RecordType, match_format, normalise_fields
+from fairlead.data.formats.scores import apply_threshold, find_score_column, read_score
 from fairlead.data.formats.threads import flatten_message_trees, get_group_key, join_consecutive_rows, join_group
 from fairlead.data.label_audit import LabelAudit
 from fairlead.data.record_sources import Rows, open_sources
@@ -24,13 +27,25 @@ from fairlead.data.row_parser import (
 )
 from fairlead.data.sources import Counts, Row
 from fairlead.data.splits import keyed_hash
+from fairlead.data.unused import warn_of_unused_content
 from fairlead.errors import ConfigError, DataError
-from fairlead.types import Demonstration, Labelled, Preference, Prompt, Ranking, Record, Text
+from fairlead.types import Demonstration, Labelled, Preference, Prompt, Ranking, Record, ShowProgress, Text, no_progress
 
 Tag = TypeVar("Tag")
 
 AUDIT_LOOKAHEAD = 1000
 """The number of rows after `data.limit` that are still audited if labels or verdicts are numbers."""
+NUM_CHECKED_ROWS = 8
+"""The number of rows of each source that are checked for unused content."""
+MinScore = float | Literal["best"] | None
+
+
+class _Parsed(NamedTuple):
+    record: Any
+    tag: Any
+    score: float | None
+    is_sample: bool
+    """Whether the row was written by `fairlead generate`. `fairlead select` may keep several of a prompt's samples."""
 
 
 def load_records(
@@ -45,6 +60,8 @@ def load_records(
     labels: Mapping[Any, str] | None = None,
     ignore_columns: Collection[str] = (),
     audited: bool = True,
+    min_score: MinScore = None,
+    progress: ShowProgress = no_progress,
 ) -> tuple[list[Any], Counts]:
     """Load records of the type ``record`` from files, folders, Hub data sets or rows in memory.
 
@@ -55,7 +72,7 @@ def load_records(
     one. Other record types are converted if possible. A row that yields several records counts as several rows. Rows
     that are valid but unusable, such as ties and empty responses, are dropped and counted by reason.
 
-    ``columns``, ``labels`` and ``ignore_columns`` are the `data` settings of the same names. ``weights`` has one number
+    ``columns``, ``labels``, ``ignore_columns`` and ``min_score`` are the `data` settings. ``weights`` has one number
     per source: 2 uses every record twice (as the same object), and 0.5 uses half of them, chosen by a hash of their
     position. Held-out records are not weighted. ``audited=False`` turns off `LabelAudit` and the two label settings.
 
@@ -74,6 +91,8 @@ def load_records(
         labels=labels,
         ignore_columns=ignore_columns,
         audited=audited,
+        min_score=min_score,
+        progress=progress,
     )
     if weights is not None:
         records = _apply_weights(records, origins, weights, counts)
@@ -93,27 +112,68 @@ def load_tagged(
     labels: Mapping[Any, str] | None = None,
     ignore_columns: Collection[str] = (),
     audited: bool = True,
+    min_score: MinScore = None,
+    progress: ShowProgress = no_progress,
 ) -> tuple[list[Any], list[Tag], Counts]:
     """Load records like `load_records`, without weights, and also return ``tag(source_index, row)`` for each."""
     counts, records, tags = Counts(), list[Any](), list[Tag]()
     for origin, rows in open_sources(source, record, heldout, counts.notes):
         audit = LabelAudit(labels, ignore_columns) if audited else None
-        items = _normalise_rows(rows, record, columns, audit, counts.notes)
+        first_rows = list(islice(rows, min(NUM_CHECKED_ROWS, limit or NUM_CHECKED_ROWS)))
+        rows = _count_rows(chain(first_rows, rows), progress)
+        items = _normalise_rows(rows, record, columns, audit, counts.notes, min_score)
         remaining = None if limit is None else limit - len(records)
-        loaded = _parse_rows(items, record, format, audit, counts, remaining, lambda row, i=origin: tag(i, row))
-        records += loaded[0]
-        tags += loaded[1]
-        if audit is not None and record not in (Text, Prompt):
-            counts.meanings += [line for line in audit.describe() if line not in counts.meanings]
-            if audit.has_numeric_values:
-                with suppress(DataError):  # An invalid row after the limit is not an error.
-                    for item in islice(items, AUDIT_LOOKAHEAD):
-                        parse_normalised(item, record, format, Notes(), audit)
-            audit.check(is_format_forced=format != "auto")
+        with closing(rows):
+            parsed = _parse_rows(items, record, format, audit, counts, remaining, partial(tag, origin))
+            if audit is not None and record not in (Text, Prompt):
+                _check_labels(audit, items, record, format, counts)
+        if record is Demonstration:
+            parsed = _check_scores(parsed, counts, keeps_best=min_score == "best")
+        counts.kept += len(parsed)
+        records += [each.record for each in parsed]
+        tags += [each.tag for each in parsed]
+        options = {"format": format, "columns": columns, "labels": labels, "ignore_columns": ignore_columns}
+        counts.warnings += warn_of_unused_content(first_rows, record, **options) if record is not Text else []
         if limit is not None and len(records) >= limit:
             break
     _require_records(records, source, counts)
     return records, tags, counts
+
+
+def _count_rows(rows: Iterator[Row], progress: ShowProgress) -> Generator[Row]:
+    with progress("reading data", unit="rows") as advance:
+        for row in rows:
+            advance(1)
+            yield row
+
+
+def _check_labels(
+    audit: LabelAudit, unread: Iterator[NormalisedRow], record: RecordType, format: str, counts: Counts
+) -> None:
+    counts.meanings += [line for line in audit.describe() if line not in counts.meanings]
+    if audit.has_numeric_values:
+        with suppress(DataError):  # An invalid row after the limit is not an error.
+            for item in islice(unread, AUDIT_LOOKAHEAD):
+                parse_normalised(item, record, format, Notes(), audit)
+    audit.check(is_format_forced=format != "auto")
+
+
+def _check_scores(parsed: list[_Parsed], counts: Counts, *, keeps_best: bool) -> list[_Parsed]:
+    """Warn of demonstrations with low scores. ``keeps_best`` first drops those that another to their prompt beats."""
+    best: dict[str, float] = {}
+    scored = [(repr(each.record.prompt), each.score, each) for each in parsed if each.score is not None]
+    for key, score, _ in scored:
+        best[key] = max(score, best.get(key, score))
+    outscored = {id(each) for key, score, each in scored if keeps_best and score < best[key] and not each.is_sample}
+    if outscored:
+        counts.dropped["another response to its prompt has a higher score"] += len(outscored)
+    remaining = [score for _, score, each in scored if id(each) not in outscored]
+    if remaining and min(remaining) < max(remaining):
+        counts.warnings.append(
+            f"warning: the demonstrations have scores from {min(remaining):.3g} to {max(remaining):.3g}, and all of "
+            "them are learned; set data.min_score to leave out the low ones"
+        )
+    return [each for each in parsed if id(each) not in outscored]
 
 
 def summarise_counts(counts: Counts, record: RecordType) -> str:
@@ -138,25 +198,37 @@ def _format_count(count: int, plural: str) -> str:
 
 
 def _normalise_rows(
-    rows: Iterator[Row], record: RecordType, columns: Mapping[str, str] | None, audit: LabelAudit | None, notes: Notes
+    rows: Iterator[Row],
+    record: RecordType,
+    columns: Mapping[str, str] | None,
+    audit: LabelAudit | None,
+    notes: Notes,
+    min_score: MinScore,
 ) -> Iterator[NormalisedRow]:
     """Normalise the rows of one source, and join those that belong together."""
     rows = flatten_message_trees(rows, as_rankings=record in (Preference, Ranking), skip_spam=audit is not None)
     if record is Preference and audit is None:
         rows = join_consecutive_rows(rows, normalise_fields)
-    items = (normalise_row(row, columns, audit, notes) for row in rows)
-    return _group_by_prompt(items, audit) if record is Preference and audit is not None else items
+    items = (normalise_row(row, columns, audit, notes, reads_thumbs=record not in (Text, Prompt)) for row in rows)
+    if isinstance(min_score, int | float) and record in (Demonstration, Labelled):
+        return (i if isinstance(i.row, str) else i._replace(row=apply_threshold(i.row, min_score)) for i in items)
+    if audit is None or record not in (Preference, Ranking):
+        return items
+    return _group_by_prompt(items, audit, record)
 
 
-def _group_by_prompt(items: Iterator[NormalisedRow], audit: LabelAudit) -> Iterator[NormalisedRow]:
-    """Join labelled responses to the same prompt into rankings, which follow all other rows."""
+def _group_by_prompt(items: Iterator[NormalisedRow], audit: LabelAudit, record: RecordType) -> Iterator[NormalisedRow]:
+    """Join labelled or scored responses to the same prompt into rankings, which follow all other rows."""
     groups: dict[str, tuple[NormalisedRow, list[Row]]] = {}
     for item in items:
-        row = item.row
-        if isinstance(row, str) or (key := get_group_key(row)) is None or _is_pair(row):
+        row, key = item.row, None
+        if isinstance(row, Row) and (record is Preference or find_score_column(row.data)):
+            key = get_group_key(row, uses_scores=True)
+        if isinstance(row, str) or key is None or _is_pair(row):
             yield item
         else:
-            audit.observe(row, FORMATS["kto"])
+            score = find_score_column(row.data)
+            audit.observe(replace(row, data={k: v for k, v in row.data.items() if k != score}), FORMATS["kto"])
             groups.setdefault(key, (item, []))[1].append(row)
     can_compare = any(len(rows) > 1 for _, rows in groups.values())
     for item, rows in groups.values():
@@ -175,18 +247,19 @@ def _parse_rows(
     audit: LabelAudit | None,
     counts: Counts,
     limit: int | None,
-    tag: Callable[[Row], Tag],
-) -> tuple[list[Any], list[Tag]]:
+    tag: Callable[[Row], Any],
+) -> list[_Parsed]:
     """Parse the rows of one source until ``limit`` records are kept.
 
     If some demonstrations have a label, those without one are dropped.
     """
-    records, tags, unlabelled, has_labels = list[Any](), list[Tag](), set[int](), False
+    records, unlabelled, has_labels = list[_Parsed](), set[int](), False
     for item in items:
         detected, outcomes = parse_normalised(item, record, format, counts.notes, audit)
-        is_unlabelled = False
+        is_unlabelled, score, is_sample = False, None, False
         if record is Demonstration and detected and detected.record in (Demonstration, Labelled):
             assert isinstance(item.row, Row)
+            score, is_sample = read_score(item.row), "sample" in item.row.data
             if read_label(item.row) is not None:
                 has_labels = True
             elif detected.record is Demonstration:
@@ -200,16 +273,13 @@ def _parse_rows(
                 continue
             if is_unlabelled:
                 unlabelled.add(len(records))
-            records.append(outcome)
-            tags.append(tag(item.original))
+            records.append(_Parsed(outcome, tag(item.original), score, is_sample))
         if limit is not None and len(records) >= limit:
             break
     if has_labels and unlabelled:
         records = [value for index, value in enumerate(records) if index not in unlabelled]
-        tags = [value for index, value in enumerate(tags) if index not in unlabelled]
         counts.dropped["label is null"] += len(unlabelled)
-    counts.kept += len(records)
-    return records, tags
+    return records
 
 
 def _validate_weights(source: Any, weights: Sequence[float]) -> Sequence[float]:

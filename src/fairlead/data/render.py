@@ -11,12 +11,14 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from copy import copy
+from dataclasses import replace
 from typing import Any, Literal, get_args
 
 from fairlead.data.chat import Chat
 from fairlead.data.drafts import Draft, ends_in_reasoning, join_segments, to_message, to_turns, write_drafts
-from fairlead.data.jinja import with_defaults
+from fairlead.data.jinja import with_defaults, with_system_prompt
 from fairlead.data.pieces import PieceTokenizer
+from fairlead.data.reasoning import ReasoningFormat
 from fairlead.data.templates import TEMPLATES, Segment, Template
 from fairlead.data.trees import (
     EMPTY_PROMPT,
@@ -41,6 +43,8 @@ from fairlead.types import (
 )
 
 LossOn = Literal["auto", "response", "assistant", "all"]
+SYSTEM_PROMPT_KEY = "fairlead_system_prompt"
+"""The entry of tokenizer_config.json that stores `data.system_prompt`."""
 END_TOKEN_KEY = "response_end_token"
 """The key in tokenizer_config.json that overrides the end token, for a model that cannot generate the template's."""
 _STRUCTURAL = ("bos_token", "eos_token", "pad_token", "unk_token", "sep_token", "cls_token", "mask_token")
@@ -79,6 +83,8 @@ class Renderer:
         self.max_length = max_length
         self.max_prompt_length = max_length - 1 if max_prompt_length is None else min(max_prompt_length, max_length - 1)
         arguments = dict(chat_template_kwargs or {})
+        self.system_prompt: str = tokenizer.init_kwargs.get(SYSTEM_PROMPT_KEY) or ""
+        """The system message of the prompts that have none."""
         self._tools: Tools = tuple(arguments.pop("tools", None) or ())
         self._template = _create_template(tokenizer, template, loss_on, arguments)
         end = self._find_end_token()
@@ -111,7 +117,17 @@ class Renderer:
     def chat_template(self) -> str:
         """The Jinja template to save with the tokenizer, so that servers render prompts as this renderer does."""
         defaults = {"tools": self._tools} if self._tools else {}
-        return with_defaults(self._template.as_jinja(has_bos=bool(self._bos)), defaults)
+        template = with_defaults(self._template.as_jinja(has_bos=bool(self._bos)), defaults)
+        return with_system_prompt(template, self.system_prompt)
+
+    @property
+    def reasoning_format(self) -> ReasoningFormat:
+        return self._template.reasoning
+
+    @property
+    def response_lead(self) -> str:
+        """The space that a built-in template puts before a response. It is generated, but is not part of the text."""
+        return getattr(self._template, "lead", "")
 
     # --- Text ---
 
@@ -130,9 +146,17 @@ class Renderer:
             return response  # A model may reason even if thinking is disabled, and its response must still be scored.
 
     def _get_turns_and_tools(self, prompt: Conversation | Prompt) -> tuple[Sequence[Message], Tools]:
-        if isinstance(prompt, Prompt):
-            return to_turns(prompt.prompt), prompt.tools or self._tools
-        return to_turns(prompt), self._tools
+        conversation, tools = (prompt.prompt, prompt.tools) if isinstance(prompt, Prompt) else (prompt, ())
+        return to_turns(self._add_system_prompt(conversation)), tools or self._tools
+
+    def _add_system_prompt(self, prompt: Conversation) -> Conversation:
+        if not self.system_prompt or not prompt or to_turns(prompt)[0]["role"] == "system":
+            return prompt
+        first, *others = to_turns(prompt)
+        system = Message(role="system", content=self.system_prompt)
+        if "chat_template_kwargs" in first:  # They are read from the first turn.
+            system["chat_template_kwargs"] = first["chat_template_kwargs"]
+        return (system, first, *others)
 
     def split_reasoning(self, prompt: Conversation | Prompt, text: str, *, finished: bool = True) -> tuple[str, str]:
         """Return the reasoning and the final answer of a sampled response. Either may be empty."""
@@ -190,6 +214,9 @@ class Renderer:
         counts = LengthCounts()
         trees: list[Tree] = []
         kept: list[int] = []
+        if self.system_prompt:
+            add = self._add_system_prompt
+            records = [each if isinstance(each, Text) else replace(each, prompt=add(each.prompt)) for each in records]
         drafts = [write_drafts(record, self._template, self.loss_on, self._tools) for record in records]
         if num_excluded := drafts.count([]):
             counts.dropped[NOT_TRAINED_ON] += num_excluded

@@ -22,6 +22,7 @@ from fairlead.data.formats import (
     normalise_fields,
     to_snake_case,
 )
+from fairlead.data.formats.scores import convert_thumbs, find_score_column
 from fairlead.data.formats.turns import attach_template_arguments
 from fairlead.data.label_audit import LabelAudit
 from fairlead.data.sources import Row, clip
@@ -60,17 +61,22 @@ def parse_row(
     Raises DataError in the same cases as `load_records`.
     """
     notes = Notes() if notes is None else notes
-    return parse_normalised(normalise_row(row, columns, audit, notes), record, format, notes, audit)[1]
+    return parse_normalised(
+        normalise_row(row, columns, audit, notes, reads_thumbs=record is not Prompt), record, format, notes, audit
+    )[1]
 
 
-def normalise_row(row: Row, columns: Mapping[str, str] | None, audit: LabelAudit | None, notes: Notes) -> NormalisedRow:
+def normalise_row(
+    row: Row, columns: Mapping[str, str] | None, audit: LabelAudit | None, notes: Notes, *, reads_thumbs: bool = False
+) -> NormalisedRow:
     """Apply `data.ignore_columns`, `data.columns` and `data.labels`, and normalise the row's fields."""
     named = row if audit is None else audit.remove_ignored(row)
     named = rename_columns(named, columns) if columns else named
     result = normalise_fields(named, notes)
     if audit is not None and not isinstance(result, str):
         # Flattening an annotation tool's layout can reveal more columns to ignore.
-        result = audit.map_labels(audit.remove_ignored(result, keep=columns or ()))
+        result = audit.remove_ignored(result, keep=columns or ())
+        result = audit.map_labels(convert_thumbs(result) if reads_thumbs else result)
     return NormalisedRow(row, named.data.keys(), result)
 
 
@@ -122,7 +128,7 @@ def _build_records(row: Row, names: Collection[str], format: Format, record: Rec
         if isinstance(outcome, Prompt):
             columns = {**format.columns(row.data), **outcome.columns}
             original_spellings = {name: columns[plain] for name in names if (plain := to_snake_case(name)) in columns}
-            outcomes[index] = replace(outcome, columns=columns | original_spellings)
+            outcomes[index] = replace(outcome, columns=columns | original_spellings, place=row.place)
         if not isinstance(outcome, str) and any(_SPECIAL_TOKEN.search(text) for text in _iter_texts(outcome)):
             notes["special token written as text"] += 1
     return outcomes
@@ -153,6 +159,16 @@ def _build_conversion_error(row: Row, actual: Format, record: RecordType) -> Dat
             f"{row.place}: label is {clip(label)}, which is neither good nor bad",
             "write 1 or 0, true or false, or good or bad; or map your values with data.labels",
         )
+    if record is Labelled and (score := find_score_column(row.data)):
+        return DataError(
+            f"{row.place}: the row has a {score}, but no label that says whether its response is good",
+            "set data.min_score to the lowest score of a good response",
+        )
+    if isinstance(row.data.get("completions"), list) and isinstance(row.data.get("labels"), list):
+        return DataError(
+            f"{row.place}: the row has a label for each step of a solution, and Fairlead has no process reward models",
+            "join the steps into one completion, with a label that says whether all of them are correct",
+        )
     if actual.record is Prompt and (pair := find_response_columns(tuple(row.data))) is not None:
         return build_missing_verdict_error(row, pair)
     hint = f"as it is, the data can be used as {', '.join(PLURALS[kind] for kind in get_target_types(actual.record))}"
@@ -160,8 +176,8 @@ def _build_conversion_error(row: Row, actual: Format, record: RecordType) -> Dat
     missing = {f.name: [names for names in f.fields if not row.data.keys() & {*names.split("|")}] for f in formats}
     if record is Preference and actual.record in (Demonstration, Labelled):
         hint = (
-            "pairs need the columns chosen and rejected (see data.columns), or several labelled responses to the same "
-            f"prompt; {hint}"
+            "pairs need the columns chosen and rejected (see data.columns), or several labelled or scored responses "
+            f"to the same prompt; {hint}"
         )
     elif partial := [format.name for format in formats if 0 < len(missing[format.name]) < len(format.fields)]:
         closest = min(partial, key=lambda name: len(missing[name]))

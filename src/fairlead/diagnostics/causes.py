@@ -31,7 +31,9 @@ def diagnose(run: Run, result: str, comparison: PairedChange | None) -> Advice:
     if result == IMPROVED:
         return None, f"fairlead {'evaluate' if run.algorithm == 'reward' else 'chat'} {system.quote(str(run.path))}"
     if advice := _diagnose_reward(run):
-        return advice
+        finished = fmean([share for _, share in run.points("rollout/finished")] or [1.0])
+        truncation = RunSettings(run.recipe).explain_truncation(finished)
+        return (f"{truncation[0]}. {advice[0]}", suggest_retry(run, truncation[1])) if truncation else advice
     if comparison is None:
         return "No data were held out, so the model was not compared with its starting point.", suggest_evaluation(run)
     if result == TOO_LITTLE:

@@ -22,6 +22,8 @@ from fairlead.diagnostics.statistics import Estimate, estimate_change, find_dire
 FILE_NAME = "response_check.json"
 TOLERANCE = 0.1
 """A defect is damage if it affects this share more of the responses than it normally does."""
+RECOVERY = 0.4
+"""If the defects per response fall by this much, more responses would not show that they rose."""
 MIN_EXCESS_REPETITION = 0.04
 MIN_DEPENDENCE = 2.0
 """Nats by which the starting model must find a response more likely after its own prompt than after another."""
@@ -33,6 +35,8 @@ MAX_LABEL_TOKENS = 4
 """If the typical preferred response is at most this long, with its end token, the responses are labels."""
 SURPRISE_QUANTILE, SURPRISE_FACTOR = 0.9, 1.25
 """A response is not fluent if its loss under the starting model exceeds this quantile of normal ones by this factor."""
+IGNORED_TOKENS = 2
+"""A new opening or an early end surprises the starting model at one token each, and says nothing about fluency."""
 MIN_PROSE_LETTERS = 0.8
 
 DESCRIPTIONS = {
@@ -117,6 +121,8 @@ class ResponseAssessment:
     """The findings that rule out the verdict "improved", the largest first."""
     warnings: list[Finding]
     """Defects that became more frequent, but that the task or other gains can account for."""
+    recovered_sets: frozenset[str] = frozenset()
+    """The sets that lost far more defects than they gained, as when a base model learns to end its responses."""
 
     @property
     def doubtful_sets(self) -> set[str]:
@@ -124,7 +130,8 @@ class ResponseAssessment:
         if any(each.responses == QUESTIONS or each.excess - each.margin >= TOLERANCE / 2 for each in self.damage):
             return set()
         suspicious = (each for each in self.findings if each.excess >= TOLERANCE / 2)
-        return {each.responses for each in suspicious if each.excess + each.margin / 2 >= TOLERANCE} - {QUESTIONS}
+        close = {each.responses for each in suspicious if each.excess + each.margin / 2 >= TOLERANCE}
+        return close - {QUESTIONS, *self.recovered_sets}
 
     @property
     def is_clean(self) -> bool:
@@ -143,7 +150,7 @@ def assess_responses(record: CheckRecord) -> ResponseAssessment:
     max_surprise = SURPRISE_FACTOR * max(float(np.quantile(values, SURPRISE_QUANTILE)) for values in normal)
     allowed = {name: fmean(flags) for name, flags in _flag_defects(preferred, max_surprise).items() if flags}
     has_labels = record["is_verifiable"] or _are_labels(preferred)
-    findings, damage = list[Finding](), list[Finding]()
+    findings, damage, recovered = list[Finding](), list[Finding](), set[str]()
     for name in (name for name in model if name != QUESTIONS):
         before, after = (_flag_defects(responses[name], max_surprise) for responses in (start, model))
         has_collapsed = _has_collapsed(model[name], (start[name], preferred), has_labels=has_labels)
@@ -153,16 +160,19 @@ def assess_responses(record: CheckRecord) -> ResponseAssessment:
         compared = [_compare(defect, name, before[defect], after[defect], rates.get(defect)) for defect in after]
         findings += compared
         # A model that stops looping or learns to finish may become a little more generic, and is still better.
-        is_worse_overall = sum(finding.change.mean for finding in compared) > 0
+        net_change = sum(finding.change.mean for finding in compared)
+        recovered |= {name} if net_change <= -RECOVERY and not has_collapsed else set()
         for finding in compared:
-            counts = is_worse_overall and (finding.defect == "repetitive" or not record["is_verifiable"])
+            counts = net_change > 0 and (finding.defect == "repetitive" or not record["is_verifiable"])
             if finding.has_risen and (counts or (has_collapsed and finding.defect == "stock")):
                 damage.append(finding)
     if finding := _compare_answers(start.get(QUESTIONS, []), model.get(QUESTIONS, [])):
         findings.append(finding)
         damage += [finding] if finding.has_risen and not _is_narrow_format(preferred) else []
     warnings = [finding for finding in findings if finding.has_risen and finding not in damage]
-    return ResponseAssessment(findings, sorted(damage, key=lambda finding: -finding.excess), warnings)
+    return ResponseAssessment(
+        findings, sorted(damage, key=lambda finding: -finding.excess), warnings, frozenset(recovered)
+    )
 
 
 def select_examples(record: CheckRecord, damage: Sequence[Finding], number: int = 2) -> list[dict[str, str]]:
@@ -185,6 +195,11 @@ def grade_answers(responses: Sequence[Measurement]) -> list[bool | None]:
         grade_answer(each["prompt"], each["text"], finished=each["finished"], is_repetitive=each["repetition"] > 0.25)
         for each in responses
     ]
+
+
+def measure_surprise(logprobs: Sequence[float]) -> float:
+    """Return `Measurement.surprise`, given the starting model's log-probability of each token of a response."""
+    return -sum(sorted(logprobs)[IGNORED_TOKENS:]) / len(logprobs)
 
 
 def _flag_defects(responses: Sequence[Measurement], max_surprise: float) -> dict[str, list[bool]]:

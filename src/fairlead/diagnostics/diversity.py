@@ -10,6 +10,7 @@ from statistics import pvariance
 
 from fairlead.diagnostics.responses import Response
 from fairlead.diagnostics.statistics import ALPHA, Estimate, compute_margin
+from fairlead.words import split_text
 
 SEGMENT_WORDS = 100
 """Words per segment in MSTTR-100."""
@@ -21,7 +22,7 @@ Gram = tuple[str, ...]
 def measure_diversity(texts: Sequence[str]) -> dict[str, float]:
     """Return the GEM diversity metrics (Gehrmann et al. 2021) that the RAFT paper reports, over all texts together.
 
-    Words are split on whitespace and are case-sensitive.
+    Words are split by `split_text` and are case-sensitive.
 
     Returns:
         ``distinct_1``, ``distinct_2``: distinct n-grams / all n-grams (Li et al. 2016), or 0 without n-grams.
@@ -29,7 +30,7 @@ def measure_diversity(texts: Sequence[str]) -> dict[str, float]:
         ``msttr_100``: the mean type-token ratio of consecutive 100-word segments of the concatenated texts
         (Johnson 1944). An incomplete last segment is ignored, and the metric is omitted below 100 words.
     """
-    words = [text.split() for text in texts]
+    words = [split_text(text) for text in texts]
     metrics: dict[str, float] = {}
     for n in (1, 2):
         counts = Counter(gram for text_words in words for gram in iter_ngrams(text_words, n))
@@ -54,7 +55,7 @@ def distinct_n(groups: Sequence[Sequence[str]], n: int, *, level: float = 1 - AL
 
     The standard error is the jackknife's. A bootstrap would duplicate prompts and count them as repetition.
     """
-    counts = [Counter(gram for text in group for gram in iter_ngrams(text.split(), n)) for group in groups]
+    counts = [Counter(gram for text in group for gram in iter_ngrams(split_text(text), n)) for group in groups]
     total = Counter(gram for each in counts for gram in each.elements())
     size = total.total()
     mean = len(total) / max(size, 1)

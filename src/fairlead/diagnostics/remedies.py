@@ -14,6 +14,7 @@ from fairlead.diagnostics.responses import Response
 from fairlead.diagnostics.runs import Run, as_mapping, flatten
 
 Fix = dict[str, Any]
+MIN_FINISHED_SHARE = 0.5
 
 
 class RunSettings:
@@ -51,6 +52,19 @@ class RunSettings:
     def _scale_updates(self, factor: float) -> Fix:
         budget = self.has_automatic_rate and self._optim.get("kl_budget")
         return {"optim.kl_budget": round_value(budget * factor)} if budget else self.scale_learning_rate(factor)
+
+    def explain_truncation(self, finished_share: float) -> tuple[str, Fix] | None:
+        """Return a sentence and a fix if most responses were cut off, which can hide their answers from the reward."""
+        limit = self.section.get("max_new_tokens")
+        if finished_share >= MIN_FINISHED_SHARE or not isinstance(limit, int):
+            return None
+        length = as_mapping(self.recipe.get("data")).get("max_length")
+        room = {"data.max_length": length + 3 * limit} if isinstance(length, int) else {}
+        sentence = (
+            f"{1 - finished_share:.0%} of the responses were cut off at {self.name}.max_new_tokens={limit}, possibly "
+            "before their answer"
+        )
+        return sentence, self.set(max_new_tokens=4 * limit) | room
 
     def reject(self, responses: Sequence[Response], discard: Any, penalty: Mapping[str, Any]) -> Fix:
         """Return a fix that adds a ``discard`` rule, or for algorithms without that setting a ``penalty`` reward."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import math
-from dataclasses import replace
 from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -13,17 +12,17 @@ from fairlead.config import Recipe
 from fairlead.config.resolve import flatten
 from fairlead.data.convert import get_target_types
 from fairlead.data.filters import NUM_DETECTION_ROWS, detect_record_type
-from fairlead.data.formats import Notes, find_format, to_snake_case
-from fairlead.data.label_audit import LabelAudit
+from fairlead.data.formats import find_format, to_snake_case
+from fairlead.data.formats.scores import SCORE_FIELDS
 from fairlead.data.prepare import MANIFEST
 from fairlead.data.records import LABELS
-from fairlead.data.row_parser import parse_row
-from fairlead.data.sources import Row, read_rows
+from fairlead.data.sources import read_rows
 from fairlead.data.stats.measure import get_kind_name, measure
 from fairlead.data.stats.rows import build_examples
 from fairlead.data.stats.show import Inspection, Prepared
-from fairlead.errors import DataError
+from fairlead.data.unused import find_unused_columns
 from fairlead.run.data import PythonInputs, load_data, prepare_data
+from fairlead.tracking.progress import ProgressLines
 
 if TYPE_CHECKING:
     from fairlead.data.render import Renderer
@@ -44,7 +43,7 @@ PREPARED = {
 def inspect_records(target: str, recipe: Recipe, record: type[Any], rows: int) -> tuple[Inspection, Renderer | None]:
     """Return the statistics of a recipe's records with ``rows`` examples, and the renderer if there is a tokenizer."""
     recipe = prepare_data(recipe, PythonInputs())
-    records, held_out, counts = load_data(recipe, record, PythonInputs())
+    records, held_out, counts = load_data(recipe, record, PythonInputs(), ProgressLines())
     model, renderer = recipe.model, None
     if model.path or model.scratch or model.tokenizer:
         from fairlead.inspection.tokenizer import load_renderer
@@ -98,34 +97,11 @@ def _find_unused_columns(recipe: Recipe, record: type[Any], *, has_labels: bool)
     """
     if not _get_first_path(recipe).is_file():
         return ()
-    data = recipe.data
-
-    def parse(row: Row) -> list[Any] | None:
-        try:
-            outcomes = parse_row(
-                row,
-                record,
-                format=data.format,
-                columns=data.columns,
-                notes=Notes(),
-                audit=LabelAudit(data.labels, data.ignore_columns),
-            )
-        except DataError:
-            return None
-        return None if all(isinstance(outcome, str) for outcome in outcomes) else list(outcomes)
-
-    seen, used = dict[str, None](), set[str]()
-    for row in islice(read_rows(_get_first_path(recipe)), NUM_DETECTION_ROWS):
-        if (records := parse(row)) is None:
-            continue
-        for name in [name for name, value in row.data.items() if value not in (None, "")]:
-            seen[name] = None
-            rest = {other: value for other, value in row.data.items() if other != name}
-            if name not in used and parse(replace(row, data=rest)) != records:
-                used.add(name)
+    data, rows = recipe.data, islice(read_rows(_get_first_path(recipe)), NUM_DETECTION_ROWS)
+    unused = find_unused_columns(rows, record, **data.reading_options)
     ignored = set(map(to_snake_case, data.ignore_columns))
-    label_columns = set(LABELS) - ignored if has_labels else set[str]()
-    return tuple(name for name in seen if name not in used and to_snake_case(name) not in label_columns)
+    label_columns = {*(LABELS if has_labels else ()), *(() if data.min_score is None else SCORE_FIELDS)} - ignored
+    return tuple(name for name in unused if to_snake_case(name) not in label_columns)
 
 
 def _read_scores(recipe: Recipe, kind: str) -> dict[str, list[float]]:

@@ -24,3 +24,5 @@ train:
   safeguards: true
 kto:
   beta: 0.1
+  desirable_weight: auto
+  undesirable_weight: auto

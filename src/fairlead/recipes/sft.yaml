@@ -11,6 +11,7 @@ data:
   path: HuggingFaceH4/no_robots
   max_length: 1024
   eval_fraction: auto
+  min_score: best
 optim:
   learning_rate: auto
   warmup_ratio: 0.03

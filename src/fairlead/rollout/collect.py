@@ -24,6 +24,8 @@ from fairlead.models.roles import Models
 from fairlead.rollout.buffer import Experience, concatenate, group_by_prompt, support_of
 from fairlead.rollout.filters import ResponseFilter
 from fairlead.rollout.prefetch import prefetch_scores
+from fairlead.rollout.rewards.load import WeightedReward
+from fairlead.rollout.rewards.validate import fill_missing, score_share
 from fairlead.rollout.rows import (
     Row,
     build_prompt_rows,
@@ -155,6 +157,7 @@ class Collector:
                     scores = discard_missing(scores)
             else:
                 scores = Scores((math.nan,) * len(rollouts))
+            scores = fill_missing(scores, rollouts, self.ranks)
         with self._time("measuring"):
             self._cache_frozen_layers(group_by_prompt(rollouts, self.num_samples))
             first = self.store.first_prompt(len(prompts), self.rows)
@@ -173,7 +176,7 @@ class Collector:
         kept = [i for i, reason in enumerate(reasons) if reason is None]
         first_by_prompt = {i // self.num_samples: rollouts[i] for i in reversed(kept)}
         selected = [first_by_prompt[prompt] for prompt in sorted(first_by_prompt)]
-        return {name: list(reward(selected).values) if selected else [] for name, reward in self.eval_rewards.items()}
+        return {name: score_share(reward, selected, self.ranks) for name, reward in self.eval_rewards.items()}
 
     def _save(
         self, round_number: int, prompts: Sequence[Prompt], experience: Experience, shares: Sequence[_Texts]
@@ -190,10 +193,17 @@ class Collector:
                 "finished": sum(row["finished"] for row in samples) / len(samples),
                 **compute_discard_rates([reason for share in shares for reason in share["discard_reasons"]]),
                 **{f"watched/{name}": sum(scores) / len(scores) for name, scores in eval_scores.items()},
+                **self._measure_component_ranges(experience),
             }
         )
         texts = {"prompts": build_prompt_rows(prompts), "samples": samples, "scored": scored}
         self.store.save(round_number, experience.tensors(), texts)
+
+    def _measure_component_ranges(self, experience: Experience) -> dict[str, float]:
+        """Return the difference between the highest and the lowest score of each reward in a sum."""
+        names = list(self.reward.weights) if isinstance(self.reward, WeightedReward) else []
+        parts = {name: values[~values.isnan()] for name, values in experience.parts.items() if name in names}
+        return {f"score_range/{name}": float(values.max() - values.min()) for name, values in parts.items()}
 
     @contextmanager
     def _time(self, phase: str) -> Iterator[None]:

@@ -17,6 +17,7 @@ from fairlead.config.files import suggest
 from fairlead.errors import ConfigError, TrainingError
 from fairlead.imports import import_object
 from fairlead.types import Rollout
+from fairlead.words import list_word_ngrams, split_text
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -57,19 +58,18 @@ def contains(text: str, part: str) -> bool:
 
 def too_short(text: str, words: int) -> bool:
     """Return whether the text has fewer than ``words`` words."""
-    return len(text.split()) < words
+    return len(split_text(text)) < words
 
 
 def too_long(text: str, words: int) -> bool:
     """Return whether the text has more than ``words`` words."""
-    return len(text.split()) > words
+    return len(split_text(text)) > words
 
 
 def repeats(text: str, share: float = 0.3, n: int = 3) -> bool:
     """Return whether the most common word n-gram is repeated and covers more than ``share`` of the words."""
-    words = text.split()
-    grams = Counter(zip(*(words[i:] for i in range(n)), strict=False))
-    return bool(grams) and max(grams.values()) > 1 and max(grams.values()) * n > share * len(words)
+    gram, count = max(Counter(list_word_ngrams(text, n)).items(), key=lambda item: item[1], default=((), 0))
+    return count > 1 and count * len(gram) > share * len(split_text(text))
 
 
 def code_fences(text: str, most: int = 4) -> bool:
@@ -209,6 +209,7 @@ def replace_response(rollout: Rollout, text: str, ids: tuple[int, ...], *, finis
         kept=None,
         banned=None,
         values=None,
+        unstripped=None,
     )
 
 

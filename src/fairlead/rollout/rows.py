@@ -3,8 +3,9 @@
 Online training and the `generate`, `score` and `select` commands all use this format. A row contains the ``prompt``
 (with ``tools`` and ``columns`` if it has any), one ``response``, its index ``sample`` among the prompt's responses,
 whether it ``finished`` before the token limit, and its ``length`` in tokens. A response that contains reasoning is
-also split into ``reasoning`` and ``final_answer``. Scoring adds either ``score`` (and ``scores`` by name, if there are
-several rewards) or the reason why the response was ``discarded``.
+also split into ``reasoning`` and ``final_answer``, and one that ended in whitespace is repeated as ``unstripped``.
+Scoring adds either ``score`` (and ``scores`` by name, if there are several rewards) or the reason why the response was
+``discarded``.
 """
 
 from __future__ import annotations
@@ -63,19 +64,16 @@ def build_sample_rows(rollouts: Sequence[Rollout], num_samples: int, renderer: R
     The plain template has no separator before the response, so there the response keeps its leading whitespace.
     """
 
-    def get_leading_space(rollout: Rollout) -> str:
-        text = renderer.text(rollout.response_ids)
-        return (
-            text[: len(text) - len(text.lstrip())]
-            if renderer.template == "plain" and not rollout.text[:1].isspace()
-            else ""
-        )
+    def build_text_fields(rollout: Rollout) -> Row:
+        text = get_unstripped_text(rollout, renderer)
+        response = text.rstrip() if renderer.template == "plain" else rollout.text
+        return {"response": response} | ({"unstripped": text} if text != text.rstrip() else {})
 
     return [
         {
             **_build_prompt_fields(rollout.prompt),
             **({"columns": dict(rollout.prompt.columns)} if rollout.prompt.columns else {}),
-            "response": get_leading_space(rollout) + rollout.text,
+            **build_text_fields(rollout),
             **build_reasoning_fields(rollout, renderer),
             "sample": i % num_samples,
             "finished": rollout.finished,
@@ -83,6 +81,17 @@ def build_sample_rows(rollouts: Sequence[Rollout], num_samples: int, renderer: R
         }
         for i, rollout in enumerate(rollouts)
     ]
+
+
+def get_unstripped_text(rollout: Rollout, renderer: Renderer) -> str:
+    """Return a response with the whitespace that the model put around it, but without a stop string."""
+    text = rollout.unstripped
+    if text is None:
+        lead = "" if is_prefilled(rollout.prompt.prompt) else renderer.response_lead
+        text = renderer.text(rollout.response_ids).removeprefix(lead)
+    if text.strip() == rollout.text.strip():
+        return text
+    return rollout.text if rollout.text[:1].isspace() else text[: len(text) - len(text.lstrip())] + rollout.text
 
 
 def build_reasoning_fields(rollout: Rollout, renderer: Renderer) -> Row:
@@ -137,14 +146,17 @@ def rows_to_rollouts(rows: Sequence[Row], renderer: Renderer) -> list[Rollout]:
             row["prompt"] if isinstance(row["prompt"], str) else tuple(row["prompt"]),
             row.get("columns") or {},
             tuple(row.get("tools") or ()),
+            place=f"sample {number}",
         )
-        for row in rows
+        for number, row in enumerate(rows, start=1)
     ]
     texts = [row["response"].rstrip() if is_prefilled(row["prompt"]) else row["response"].strip() for row in rows]
-    return [
-        Rollout(prompt, (), renderer.sampled_ids(prompt, text, finished=row["finished"]), (), row["finished"], text)
-        for prompt, row, text in zip(prompts, rows, texts, strict=True)
-    ]
+    rollouts: list[Rollout] = []
+    for prompt, row, text in zip(prompts, rows, texts, strict=True):
+        ids = renderer.sampled_ids(prompt, text, finished=row["finished"])
+        unstripped = row.get("unstripped") or row["response"]
+        rollouts.append(Rollout(prompt, (), ids, (), row["finished"], text, unstripped=unstripped))
+    return rollouts
 
 
 # --- scores --------------------------------------------------------------------------------------------------------

@@ -115,4 +115,6 @@ def _unwrap(model: Any) -> tuple[Any, AdapterSection | None]:
 def _wrap_models(reward: Any, tokenizer: Any) -> Any:
     if isinstance(reward, list | tuple):
         return [_wrap_models(source, tokenizer) for source in reward]
+    if isinstance(reward, Mapping) and "function" in reward:
+        return {**reward, "function": _wrap_models(reward["function"], tokenizer)}
     return LoadedReward(reward, tokenizer) if hasattr(reward, "can_generate") else reward

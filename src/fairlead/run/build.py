@@ -25,7 +25,7 @@ from fairlead.config.automatic import chosen_values, fill_pending, is_pending
 from fairlead.data.filters import check_trainable, get_responses, get_turn_texts
 from fairlead.data.records import summarise_counts
 from fairlead.data.render import Renderer
-from fairlead.data.sources import Counts
+from fairlead.data.sources import Counts, clip
 from fairlead.errors import ConfigError, ModelError
 from fairlead.memory.meta import model_config
 from fairlead.memory.plan import Plan
@@ -47,7 +47,8 @@ from fairlead.models.roles.role_layout import RewardWeights, ValueTrunk
 from fairlead.rollout.rewards import ModelSource, shared_reward, sources
 from fairlead.run.automatic import count_rows, describe_choices
 from fairlead.run.data import PythonInputs, load_splits
-from fairlead.run.defaults import BASE_WIDTH, KL_BUDGET, choose_settings
+from fairlead.run.defaults import BASE_WIDTH, KL_BUDGET, balance_labels, choose_settings
+from fairlead.run.own_base import keep_base
 from fairlead.run.rendering import build_renderer, choose_template, describe_template, warn_of_unread_arguments
 from fairlead.run.starting_model import LOADER_VERSION, check_attention, choose_device, handle_untrained_end, load_start
 from fairlead.tracking.progress import redirect_transformers_bars
@@ -69,6 +70,7 @@ class _Setup:
     ranks: Ranks
     say: Callable[[str], None]
     progress: ShowProgress
+    folder: Path
 
     @property
     def predates_checks(self) -> bool:
@@ -97,21 +99,24 @@ def assemble(
             hint="set data.packing=best-fit",
         )
     manifest, ranks = _read_manifest(folder), ranks or Ranks()
-    setup = _Setup(algorithm, given, manifest, role, ranks, say, progress)
-    with progress("reading data"):
+    setup = _Setup(algorithm, given, manifest, role, ranks, say, progress, folder)
+    with progress("preparing data"):
         recipe, records, heldout, counts = load_splits(
-            recipe, record, replace(given, audits_labels=not setup.predates_checks)
+            recipe, record, replace(given, audits_labels=not setup.predates_checks), progress
         )
         tokenizer, trained = _load_tokenizer(recipe, given, iter_tokenizer_texts(records), role)
     template = manifest.get("template") or choose_template(recipe, tokenizer, trained, () if manifest else records)
     for line in describe_template(recipe, tokenizer, trained, template):
         say(line)
     renderer = build_renderer(recipe, tokenizer, template)
+    if renderer.system_prompt and recipe.data.system_prompt is None:
+        say(f"system prompt: {clip(renderer.system_prompt)} (saved with the model; data.system_prompt replaces it)")
     for line in warn_of_unread_arguments(renderer, records):
         say(messages.WarningText(line))
     if record is not Prompt:
         check_trainable(renderer, records)
     if any(is_pending(recipe, key) for key in recipe.auto):
+        recipe = balance_labels(recipe, records)
         width, num_rows = _read_width(recipe, given), count_rows(recipe, renderer, records)
         recipe = choose_settings(recipe, algorithm.name, width=width, num_rows=num_rows, num_heldout=len(heldout))
     device, paths = choose_device(recipe.model, manifest), FastPaths(manifest.get("fast_paths"))
@@ -127,7 +132,8 @@ def assemble(
     )
     stage.closes_responses = role == "reward" and not models.is_encoder and not setup.predates_checks
     data_notes = (summarise_counts(count, record) for count in counts.values())
-    return stage, (*data_notes, *model_notes, *models.notes, *describe_choices(recipe))
+    warnings = map(messages.WarningText, counts["train"].warnings)
+    return stage, (*data_notes, *warnings, *model_notes, *models.notes, *describe_choices(recipe))
 
 
 def _plan_memory(
@@ -169,7 +175,13 @@ def _load_models(
             hint=f"set data.max_length={limit} or less",
         )
     with setup.progress("preparing the model"), redirect_transformers_bars(setup.progress):
+        origin = base.origin
+        if recipe.model.adapter is not None and (origin is None or recipe.model.add_tokens) and setup.folder.is_dir():
+            base = keep_base(base, setup.folder, is_main_process=setup.ranks.is_main_process)
         models = build_models(trained_recipe, setup.algorithm, base, device, setup.inputs.objects)
+        if base.origin != origin:
+            for config in models.network.peft_config.values():
+                config.base_model_name_or_path = base.origin
         check_attention(models)
     if is_legacy:
         models.router_loss_coef = 0.0

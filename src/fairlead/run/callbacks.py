@@ -14,6 +14,8 @@ import torch
 from fairlead import devices, messages
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.errors import ConfigError
+from fairlead.tracking import RunDirectory
+from fairlead.training.early_stopping import is_better
 from fairlead.types import Progress
 
 if TYPE_CHECKING:
@@ -83,6 +85,8 @@ class Callbacks:
         self._callbacks, self._stage = callbacks, stage
         self._is_active = any(stage.ranks.gather(bool(callbacks)))
         self.has_stopped = False
+        self.best_metric: str | None = None
+        """The metric for `state.best_metric`, with a leading minus if lower is better."""
         self.was_evaluated = False
         """Whether the latest step had an evaluation."""
 
@@ -90,9 +94,7 @@ class Callbacks:
         if not self._is_active:
             return
         stage, metrics = self._stage, dict(progress.metrics)
-        heldout = {
-            name.replace("eval/", "eval_", 1): value for name, value in metrics.items() if name.startswith("eval/")
-        }
+        heldout = _rename_heldout(metrics)
         self.was_evaluated = bool(heldout)
         with self._lend_model():
             event = StepEvent(
@@ -108,7 +110,9 @@ class Callbacks:
             for callback in filter(callable, self._callbacks):
                 callback(event)
             if progress.step:
+                stage.get_trainer_state().num_input_tokens_seen = progress.tokens
                 self._dispatch("on_step_end")
+            self._add_to_history(progress.step, metrics)
             self._dispatch("on_log", logs=metrics | heldout)
             if heldout:
                 self._dispatch("on_evaluate", metrics=heldout)
@@ -116,10 +120,27 @@ class Callbacks:
     def announce(self, event: str) -> None:
         """Send `on_train_begin` or `on_train_end`."""
         if self._is_active:
+            if event == "on_train_begin":
+                self._restore_history()
             with self._lend_model():
                 self._dispatch(event)
 
     def close(self) -> None: ...
+
+    def _restore_history(self) -> None:
+        """Give a resumed run's state the steps that metrics.jsonl has recorded."""
+        stage = self._stage
+        for row in stage.ranks.broadcast(lambda: RunDirectory(stage.folder).read_jsonl("metrics.jsonl")):
+            stage.get_trainer_state().num_input_tokens_seen = row.pop("tokens")
+            self._add_to_history(row.pop("step"), row)
+
+    def _add_to_history(self, step: int, metrics: Mapping[str, float]) -> None:
+        state, name = self._stage.get_trainer_state(), self.best_metric or ""
+        position = {"step": step, "epoch": step / self._stage.steps_per_epoch}
+        state.log_history.append({**metrics, **_rename_heldout(metrics), **position})
+        value = metrics.get(name.removeprefix("-"))
+        if value is not None and (state.best_metric is None or is_better(name, value, state.best_metric)):
+            state.best_metric, state.best_global_step = value, step
 
     def _stop(self) -> None:
         self.has_stopped = True
@@ -149,3 +170,8 @@ class Callbacks:
             yield
             models.train()
         self.has_stopped = any(self._stage.ranks.gather(self.has_stopped))
+
+
+def _rename_heldout(metrics: Mapping[str, float]) -> dict[str, float]:
+    """Return the `eval/` metrics under the names that transformers gives them."""
+    return {name.replace("eval/", "eval_", 1): value for name, value in metrics.items() if name.startswith("eval/")}

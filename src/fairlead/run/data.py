@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -14,9 +15,9 @@ from fairlead.data.heldout import find_heldout_fraction, prompt_key, split_recor
 from fairlead.data.record_sources import has_heldout
 from fairlead.data.records import RecordType, load_records
 from fairlead.data.sources import Counts, has_revisions, pin_revision
-from fairlead.errors import ConfigError
+from fairlead.errors import ConfigError, DataError
 from fairlead.run.defaults import choose_heldout_size
-from fairlead.types import Record
+from fairlead.types import Record, ShowProgress, no_progress
 
 IN_MEMORY = "given in Python"
 """The manifest's `path` of an input that was passed as an object."""
@@ -42,21 +43,22 @@ class PythonInputs:
 
 
 def load_data(
-    recipe: Recipe, record: RecordType, given: PythonInputs
+    recipe: Recipe, record: RecordType, given: PythonInputs, progress: ShowProgress = no_progress
 ) -> tuple[list[Any], list[Any], dict[str, Counts]]:
     """Return the training records, the held-out records, and the row counts of each split that has its own source."""
-    return load_splits(recipe, record, given)[1:]
+    return load_splits(recipe, record, given, progress)[1:]
 
 
 def load_splits(
-    recipe: Recipe, record: RecordType, given: PythonInputs
+    recipe: Recipe, record: RecordType, given: PythonInputs, progress: ShowProgress = no_progress
 ) -> tuple[Recipe, list[Any], list[Any], dict[str, Counts]]:
     """Return the recipe with a value for an automatic `data.eval_fraction`, followed by the result of `load_data`."""
     data = prepare_data(recipe, given).data
     source = _pin_revisions(data.path, given) if given.data is None else given.data
     if source is None:
         raise ConfigError("no data: data.path is not given", hint="for example data.path=pairs.jsonl")
-    load = partial(load_records, audited=given.audits_labels, **data.reading_options)
+    options = {"audited": given.audits_labels, "min_score": data.min_score, **data.reading_options}
+    load = partial(load_records, progress=progress, **options)
     records, counts = load(source, record, limit=data.limit, weights=data.weights)
     records = apply_filters(records, data.filter, counts)
     heldout: list[Any] = []
@@ -90,6 +92,17 @@ def prepare_data(recipe: Recipe, inputs: PythonInputs) -> Recipe:
     folders = [prepare_in_cache(kind, path) for path in ([paths] if isinstance(paths, str) else paths)]
     path = folders[0] if isinstance(paths, str) else tuple(folders)
     return recipe.model_copy(update={"data": recipe.data.model_copy(update={"path": path, "prepare": None})})
+
+
+def require_prepared(path: str) -> None:
+    """Raise DataError if a recipe's default folder `data/KIND` is missing, so that it is not taken for a Hub ID."""
+    from fairlead.data.prepare import KINDS
+
+    kinds = [kind for kind in KINDS if path in (f"data/{kind}", f"data/{kind.removesuffix('-rlhf')}")]
+    if kinds and not os.path.exists(path):
+        raise DataError(
+            f"{path} does not exist", hint=f"run `fairlead prepare {kinds[0]} --out {path}`, or set data.path"
+        )
 
 
 def _pin_revisions(paths: str | Sequence[str] | None, inputs: PythonInputs) -> str | list[str] | None:

@@ -7,12 +7,13 @@ values that other toolkits publish for 7B models. No rule depends on the hardwar
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
 from fairlead._compat.releases import FORMERLY_AUTOMATIC
 from fairlead.config import Recipe
-from fairlead.config.automatic import fill_pending
+from fairlead.config.automatic import fill_pending, is_pending
 
 BASE_WIDTH, WIDTH_EXPONENT = 768, 0.8
 SHORT_RUN_STEPS = 100
@@ -21,6 +22,8 @@ MIN_STEPS, MAX_EPOCHS = 60, 3
 """An offline run repeats its data until it reaches one of these."""
 ROUNDS, RESPONSES, MAX_PROMPT_EPOCHS = 40, 1536, 8
 """An online run repeats its prompts until it reaches one of these."""
+MAX_LABEL_RATIO = 4 / 3
+"""The imbalance of good and bad responses that KTO tolerates (Ethayarajh et al. 2024)."""
 KL_BUDGET = 8.0
 """Nats per response for a run of up to `ROUNDS` rounds, or `SHORT_RUN_STEPS` offline steps."""
 KL_BUDGETS = {"raft": 6.0, "rft": 6.0}
@@ -68,6 +71,20 @@ def choose_settings(recipe: Recipe, section: str, *, width: int | None, num_rows
     if width is None:
         return recipe
     return fill_pending(recipe, {"optim.learning_rate": _choose_learning_rate(recipe, rates, width, steps)})
+
+
+def balance_labels(recipe: Recipe, records: Sequence[Any]) -> Recipe:
+    """Fill in KTO's two weights, so that good and bad responses count equally and the mean weight is 1.
+
+    Labels that are nearly balanced keep the weights 1, and so does a weight whose counterpart is explicit.
+    """
+    keys = [f"{recipe.algorithm}.{name}_weight" for name in ("desirable", "undesirable")]
+    if not any(is_pending(recipe, key) for key in keys):
+        return recipe
+    sizes = [sum(record.label is label for record in records) for label in (True, False)]
+    needs_weights = all(is_pending(recipe, key) for key in keys) and max(sizes) > MAX_LABEL_RATIO * min(sizes) > 0
+    weights = [float(f"{len(records) / (2 * size):.3g}") if needs_weights else 1.0 for size in sizes]
+    return fill_pending(recipe, dict(zip(keys, weights, strict=True)))
 
 
 def _choose_offline_sizes(recipe: Recipe, num_rows: int) -> tuple[Recipe, float]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -91,8 +92,11 @@ class Ending:
         if self._check is None or not step:
             return None
         try:
+            started = time.monotonic()
             with self._stage.progress("checking the responses"):
-                return self._check.compare(step, scale)
+                record = self._check.compare(step, scale)
+            messages.record(f"checking the responses of step {step} took {time.monotonic() - started:.0f} s")
+            return record
         except Interrupted:
             raise
         except Exception as error:

@@ -116,7 +116,7 @@ def _fingerprint(records: Iterable[Any]) -> dict[str, str]:
 def _to_json(value: Any) -> Any:
     """Convert a value to something that is the same in every process, and after a record type gains a field."""
     if is_dataclass(value):
-        items = ((field, getattr(value, field.name)) for field in fields(value))
+        items = ((field, getattr(value, field.name)) for field in fields(value) if field.repr)
         return {field.name: item for field, item in items if repr(item) != repr(field.default)}
     if isinstance(value, Mapping):
         return dict(value)

@@ -8,8 +8,8 @@ from typing import Any
 
 from fairlead import messages
 from fairlead.config import Recipe
-from fairlead.data.jinja import find_template_arguments
-from fairlead.data.render import Renderer
+from fairlead.data.jinja import find_template_arguments, with_system_prompt
+from fairlead.data.render import SYSTEM_PROMPT_KEY, Renderer
 from fairlead.data.text_pair import create_renderer
 from fairlead.errors import ConfigError
 from fairlead.types import PAIR_TEMPLATE, Record, Text
@@ -25,7 +25,7 @@ def choose_template(recipe: Recipe, tokenizer: Any, trained: str | None, records
         return trained
     if trained is None and getattr(tokenizer, "chat_template", None):
         return "chat"
-    return "hh" if any(map(_is_conversation, islice(records, 1000))) else "plain"
+    return "hh" if recipe.data.system_prompt or any(map(_is_conversation, islice(records, 1000))) else "plain"
 
 
 def _is_conversation(record: Record) -> bool:
@@ -64,6 +64,10 @@ def build_renderer(recipe: Recipe, tokenizer: Any, trained: str | None, records:
                 f"data.max_length={recipe.data.max_length} leaves no room for a prompt and {new_tokens} new tokens",
                 hint="raise data.max_length or lower max_new_tokens",
             )
+    if recipe.data.system_prompt is not None:
+        tokenizer.init_kwargs[SYSTEM_PROMPT_KEY] = recipe.data.system_prompt
+        if isinstance(tokenizer.chat_template, str):
+            tokenizer.chat_template = with_system_prompt(tokenizer.chat_template, "")
     return create_renderer(
         tokenizer,
         template=choose_template(recipe, tokenizer, trained, records),

@@ -22,9 +22,10 @@ from fairlead.algorithms.shared.steering import MAX_VERIFIABLE_SCORES
 from fairlead.data.filters import get_turn_texts
 from fairlead.data.render import Tree
 from fairlead.diagnostics import questions
-from fairlead.diagnostics.defects import QUESTIONS, CheckRecord, Measurement, assess_responses
+from fairlead.diagnostics.defects import QUESTIONS, CheckRecord, Measurement, assess_responses, measure_surprise
 from fairlead.diagnostics.repetition import RepetitionLimit
 from fairlead.diagnostics.statistics import MIN_PROMPTS
+from fairlead.ops.convert import to_list
 from fairlead.rollout.engines.native import NativeSampler
 from fairlead.rollout.rewards.settings import is_learned, sources
 from fairlead.tracking import RunDirectory
@@ -34,8 +35,6 @@ FIRST_PROMPTS, MAX_PREFERRED = 32, 64
 MIN_LENGTH, MAX_LENGTH = 32, 256
 """The bounds of the length limit in an offline run, which is twice the length of a long preferred response."""
 BATCH_SIZE = 32
-IGNORED_TOKENS = 2
-"""A new opening or an early end surprises the starting model at one token each, and says nothing about fluency."""
 
 UseWeights = Callable[[int, float], AbstractContextManager[None]]
 """Gives the model the weights of a step, with the update scaled by a factor. The factor 0 gives the starting model."""
@@ -187,7 +186,7 @@ class ResponseCheck:
         with stage.ranks.shared_errors():
             logprobs = compute_response_logprobs(stage, trees, "policy")
             dependence = DependenceMeter(stage, "policy", self._distinct_prompts).measure(trees, logprobs)
-        surprise = [-float(row.sort().values[IGNORED_TOKENS:].sum()) / len(row) for row in logprobs]
+        surprise = [measure_surprise(to_list(row)) for row in logprobs]
         values = [pair for part in stage.ranks.gather(list(zip(dependence, surprise, strict=True))) for pair in part]
         return [
             replace(response, dependence=nats, surprise=loss)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import shutil
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -24,10 +25,11 @@ from fairlead.models.saving.save import check_saveable
 from fairlead.report.verdict import format_verdict
 from fairlead.rollout.rewards.settings import RewardLike
 from fairlead.rollout.store import RolloutStore
+from fairlead.run import own_base
 from fairlead.run.arguments import Location, read_arguments
 from fairlead.run.build import PythonInputs, add_steering, assemble
 from fairlead.run.callbacks import Callback, Callbacks
-from fairlead.run.data import describe_unpinned
+from fairlead.run.data import describe_unpinned, require_prepared
 from fairlead.run.in_memory import INITIAL_WEIGHTS, fingerprint_rows, mark_finished, remember_start
 from fairlead.run.inherit import describe_inherited, fetch_config
 from fairlead.run.manifest import (
@@ -146,6 +148,8 @@ def _build_and_train(
         is_loaded = (inputs.model if key == "model.path" else inputs.data) is not None
         if value is not None and not is_loaded and not resolved.is_chosen(key):
             report(f"using the recipe's default {value}; override it with {key}=...")
+            if key == "data.path":
+                require_prepared(str(value))
     progress = ProgressLines(quiet=not (ranks.is_main_process and recipe.tracking.console))
     manifest, hashes = dict[str, Any](), dict[str, dict[str, str]]()
     if ranks.is_main_process:
@@ -170,8 +174,8 @@ def _build_and_train(
         report(note)
     with use_matmul_precision(precision):
         source = add_steering(algorithm.source(stage), stage)
-        evaluate = algorithm.evaluation(stage) if stage.is_evaluated else dict
         stage.num_steps = source.num_steps
+        evaluate = algorithm.evaluation(stage) if stage.is_evaluated else dict
         stage.note_pace(source.num_steps)
         stage.notes += [describe_anchor(anchor)] if (anchor := find_anchor(algorithm, recipe)) else []
         stage.notes += estimate_judge_cost(stage, source)
@@ -202,8 +206,11 @@ def _choose_precision(stage: RunContext, manifest: Mapping[str, Any]) -> str:
 def _remove_empty_run(directory: RunDirectory) -> None:
     """Remove a run that failed before its first step, so that the corrected command can use the same name."""
     names = [directory.log.name, directory.manifest.name, directory.recipe.name, safeguards.FILE_NAME]
-    if all(entry.name in names or entry.name.startswith(".") for entry in directory.path.iterdir()):
+    if all(
+        entry.name in (*names, own_base.FOLDER_NAME) or entry.name.startswith(".") for entry in directory.path.iterdir()
+    ):
         with contextlib.suppress(OSError):  # A pipeline's marker remains, and so does an open lock file on Windows.
+            shutil.rmtree(directory.path / own_base.FOLDER_NAME, ignore_errors=True)
             for name in (*names, INITIAL_WEIGHTS, ".lock"):
                 (directory.path / name).unlink(missing_ok=True)
             directory.path.rmdir()

@@ -54,6 +54,7 @@ class Trainer:
         train, models, is_main = stage.recipe.train, stage.models, stage.ranks.is_main_process
         self._report = messages.log if is_main else ignore_message
         self._best_metric = train.best_metric or (algorithm.best if stage.is_evaluated else None)
+        callbacks.best_metric = self._best_metric
         self._optimizer = Optimizer(
             stage.recipe.optim, models.trainable, source.num_steps, models.embeddings(), models.output_heads()
         )

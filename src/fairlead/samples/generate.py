@@ -45,7 +45,7 @@ OTHERS = (
     "seed",
     "threads",
     *(f"data.{name}" for name in ("format", "columns", "limit", "template", "max_length", "max_prompt_length")),
-    *("data.chat_template_kwargs", "data.labels", "data.ignore_columns"),
+    *("data.chat_template_kwargs", "data.labels", "data.ignore_columns", "data.system_prompt"),
     *(f"model.{name}" for name in ("device", "dtype", "tokenizer", "quantize", "adapter", "attention", "kernels")),
 )
 """The recipe settings that apply to this command."""

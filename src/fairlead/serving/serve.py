@@ -20,6 +20,7 @@ from fairlead.errors import ConfigError, RunError
 from fairlead.models.merge.whole import get_merged_folder
 from fairlead.serving.guard import Guard, Rules
 from fairlead.serving.options import CompletionOptions, match_stops_in_response
+from fairlead.serving.served import ServedModel
 from fairlead.tracking.results import get_model_name, get_run_folder
 
 ENGINES = ("auto", "vllm", "transformers")
@@ -97,6 +98,8 @@ def _require_free_port(host: str, port: int) -> None:
 
 def _run_vllm(folder: Path, name: str, host: str, port: int, rules: Rules, options: Sequence[str]) -> None:
     """Replace this process with the vLLM server."""
+    if not any(option.replace("_", "-").startswith("--tool-call-parser") for option in options):
+        options = [*ServedModel(folder).list_vllm_options(), *options]
     arguments = ["--served-model-name", name, "--host", host, "--port", str(port), *options]
     messages.log(f"  vllm serve {shlex.join([str(folder), *arguments])}")
     try:
@@ -116,7 +119,7 @@ def _run_transformers(folder: Path, name: str, host: str, port: int, rules: Rule
     from transformers.cli.serve import Serve
     from transformers.cli.serving import server
 
-    build, original_directory = server.build_server, os.getcwd()
+    build, original_directory, model = server.build_server, os.getcwd(), ServedModel(folder.resolve())
     link_directory = tempfile.mkdtemp(prefix="fairlead-serve-")
 
     def clean_up() -> None:
@@ -125,7 +128,7 @@ def _run_transformers(folder: Path, name: str, host: str, port: int, rules: Rule
 
     def build_guarded(*args: Any, **kwargs: Any) -> Any:
         clean_up()  # The model has loaded by now, and a signal may end the server at any time.
-        return Guard(CompletionOptions(build(*args, **kwargs)), rules)
+        return Guard(CompletionOptions(build(*args, **kwargs), model), rules)
 
     try:
         (Path(link_directory) / name).symlink_to(folder.resolve(), target_is_directory=True)
@@ -134,7 +137,7 @@ def _run_transformers(folder: Path, name: str, host: str, port: int, rules: Rule
     os.chdir(link_directory)
     server.build_server = build_guarded
     try:
-        with match_stops_in_response():
+        with match_stops_in_response(), model.parse_tool_calls():
             Serve(force_model=name, host=host, port=port, device=str(pick_device("auto")), log_level="error")
     finally:
         server.build_server = build

@@ -73,6 +73,8 @@ class _Phase:
         parts = [self.name, f"{format_duration(elapsed)} elapsed"]
         if self.total is not None:
             parts.insert(1, f"{int(min(self.done + 1e-6, self.total)):,}/{self.total:,.0f} {self.unit}".rstrip())
+        elif self.unit and self.done:
+            parts.insert(1, f"{int(self.done):,} {self.unit}")
         if self.total is not None and self.done > 0:
             parts.append(f"{format_duration(elapsed * max(0.0, self.total / self.done - 1))} left")
         return "  ".join(parts)

@@ -18,7 +18,7 @@ class ShowProgress(Protocol):
             for record in records:
                 advance(1)
 
-    Without a ``total``, only the elapsed time is shown.
+    Without a ``total``, no remaining time is shown.
     """
 
     def __call__(

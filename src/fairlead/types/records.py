@@ -168,6 +168,8 @@ class Prompt:
     tools: Tools = ()
     answer: str | Message | None = field(default=None, compare=False)
     """A good response, if the row has one. Evaluation reports the policy's perplexity on it."""
+    place: str = field(default="", compare=False, repr=False)
+    """The file and line of the row, for errors about its columns."""
 
 
 Record = Text | Demonstration | Preference | Ranking | Labelled | Prompt

@@ -36,6 +36,8 @@ class Rollout:
     """
     values: tuple[float, ...] | None = field(default=None, compare=False)
     """The value estimate before each token, if the sampler computed it from the policy's hidden states."""
+    unstripped: str | None = field(default=None, compare=False)
+    """The text with its surrounding whitespace, if ``response_ids`` were made from the stripped text."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -52,6 +52,7 @@ LAYOUTS = {
     "hh": sorted_by_winner(
         lambda q, c, r: {"chosen": f"Human: {q}\n\nAssistant: {c}", "rejected": f"Human: {q}\n\nAssistant: {r}"}
     ),
+    "text-pair": sorted_by_winner(lambda q, c, r: {"chosen": c, "rejected": r}),
     "stack-exchange": sorted_by_winner(lambda q, c, r: {"question": q, "response_j": c, "response_k": r}),
     "ms-swift": sorted_by_winner(lambda q, c, r: {"messages": [user(q), assistant(c)], "rejected_response": r}),
     "openai": sorted_by_winner(

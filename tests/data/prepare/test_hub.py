@@ -1,18 +1,13 @@
-"""Tests for `fairlead prepare` with the Hub offline: cached files are used, and missing files are reported."""
+"""Tests for `fairlead prepare` with the Hub offline. Downloads are tested in tests/end_to_end/test_downloads.py."""
 
-import hashlib
 import json
 import os
 import subprocess
 import sys
 from pathlib import Path
 
-import pyarrow
 import pytest
-from pyarrow import parquet
 from tests.data.prepare.raw import read_output
-
-COMMIT = "dce01c9b08f87459cf36a430d809084718273017"
 
 
 def run_fairlead(*arguments: str, cache: Path) -> subprocess.CompletedProcess[str]:
@@ -47,52 +42,6 @@ def test_a_dataset_that_is_not_on_the_hub_reports_how_to_provide_it(tmp_path: Pa
     assert result.returncode == 3
     assert message in result.stderr
     assert f"fairlead prepare {kind} --from PATH --out DIR" in result.stderr
-
-
-def write_alpaca_cache(cache: Path) -> Path:
-    """Write Alpaca in the Hub's cache layout (blobs named by sha256, and symlinks) and return the blob's path."""
-    home = cache / "datasets--tatsu-lab--alpaca"
-    (home / "refs").mkdir(parents=True)
-    (home / "refs" / "main").write_text(COMMIT)
-    (home / "blobs").mkdir()
-    table = pyarrow.table({"instruction": ["Say hi."], "input": [""], "output": ["Hi."], "text": ["..."]})
-    parquet.write_table(table, home / "blobs" / "new")
-    digest = hashlib.sha256((home / "blobs" / "new").read_bytes()).hexdigest()
-    (home / "blobs" / "new").rename(home / "blobs" / digest)
-    folder = home / "snapshots" / COMMIT / "data"
-    folder.mkdir(parents=True)
-    (folder / "train-00000-of-00001-a09b74b3ef9c3b56.parquet").symlink_to(f"../../../blobs/{digest}")
-    return home / "blobs" / digest
-
-
-@pytest.mark.slow
-def test_a_cached_dataset_is_prepared_and_the_manifest_records_its_commit(tmp_path: Path) -> None:
-    blob = write_alpaca_cache(tmp_path / "cache")
-    out = tmp_path / "out"
-    result = run_fairlead("prepare", "alpaca", "heldout=0", "--out", str(out), "--json", cache=tmp_path / "cache")
-    assert result.returncode == 0, result.stderr
-    manifest = json.loads(result.stdout)
-    assert manifest["inputs"] == [
-        {
-            "path": f"{COMMIT}/data/train-00000-of-00001-a09b74b3ef9c3b56.parquet",
-            "sha256": blob.name,
-            "bytes": blob.stat().st_size,
-            "published": True,
-        }
-    ]
-    assert manifest["source"] == "https://huggingface.co/datasets/tatsu-lab/alpaca"
-    assert (manifest["licence"], manifest["research_only"]) == ("CC BY-NC 4.0", True)
-    assert read_output(out, "sft") == [{"prompt": "Say hi.", "response": "Hi."}]
-
-
-@pytest.mark.slow
-def test_a_cached_file_with_a_wrong_checksum_is_rejected(tmp_path: Path) -> None:
-    blob = write_alpaca_cache(tmp_path / "cache")
-    blob.write_bytes(blob.read_bytes() + b"\0")
-    result = run_fairlead("prepare", "alpaca", "--out", str(tmp_path / "out"), cache=tmp_path / "cache")
-    assert result.returncode == 3
-    assert f"is damaged: its sha256 is not {blob.name}" in result.stderr
-    assert f"hint: delete {blob} and " in result.stderr
 
 
 @pytest.mark.slow

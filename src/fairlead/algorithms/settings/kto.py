@@ -16,7 +16,7 @@ class Settings(Section):
     """Strength of the KL constraint to the reference model; lower values allow a larger deviation."""
     desirable_weight: float = Field(default=1.0, gt=0)
     """Weight of the desirable responses. Choose the two weights so that the weighted ratio of desirable to
-    undesirable responses is between 1:1 and 4:3.
+    undesirable responses is between 1:1 and 4:3. If both are `auto`, they make that ratio 1:1.
     """
     undesirable_weight: float = Field(default=1.0, gt=0)
     """Weight of the undesirable responses."""

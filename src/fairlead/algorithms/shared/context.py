@@ -78,9 +78,20 @@ class RunContext(Generic[S]):
     """False while weights are evaluated that are not those of the current step, so that no file is appended to."""
     doubts: list[Doubt] = field(default_factory=list[Doubt])
     """Reasons to doubt that the reward measures quality. The manifest keeps them for the verdict."""
+    steps_per_epoch: float = 1.0
+    """The optimizer steps in one pass over the training records."""
 
     def get_trainer_state(self) -> Any:
-        return build_trainer_state(self.step(), self.num_steps, self.ranks.is_main_process)
+        """Return the run's `transformers.TrainerState` with the present step. `Callbacks` updates its other fields."""
+        if "trainer_state" not in self.opened:
+            self.opened["trainer_state"] = build_trainer_state(is_main_process=self.ranks.is_main_process)
+        state, train = self.opened["trainer_state"], self.recipe.train
+        state.global_step, state.max_steps = self.step(), self.num_steps
+        state.epoch = self.step() / self.steps_per_epoch
+        state.num_train_epochs = math.ceil(self.num_steps / self.steps_per_epoch)
+        state.train_batch_size, state.logging_steps, state.eval_steps = train.batch_size, 1, train.eval_every
+        state.save_steps = train.save_every if isinstance(train.save_every, int) else None
+        return state
 
     @property
     def settings(self) -> S:
@@ -176,6 +187,9 @@ class RunContext(Generic[S]):
 
     def dataset_source(self, sizes: Sequence[int], collate: Collate) -> DatasetSource:
         train = self.recipe.train
+        steps_per_epoch = math.ceil(len(sizes) / train.batch_size)
+        if not self.num_steps:  # The sources that follow the training source are for evaluation.
+            self.steps_per_epoch = steps_per_epoch
         return DatasetSource(
             sizes,
             collate,
@@ -183,7 +197,7 @@ class RunContext(Generic[S]):
             micro_batch_tokens=lambda: self.budget.tokens,
             packed=self.packed,
             seed=self.recipe.seed,
-            epochs=train.passes(math.ceil(len(sizes) / train.batch_size)),
+            epochs=train.passes(steps_per_epoch),
             steps=train.steps,
             share=self.ranks.split_by_size,
         )

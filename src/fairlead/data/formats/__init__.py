@@ -35,6 +35,7 @@ from fairlead.data.formats.demonstrations import (
 from fairlead.data.formats.preferences import (
     RANKING_PROMPTS,
     RANKING_RESPONSES,
+    are_plain_texts,
     are_transcripts,
     are_turns,
     awaits_response,
@@ -42,10 +43,12 @@ from fairlead.data.formats.preferences import (
     is_rejection,
     make_pair_parser,
     parse_judgement,
+    parse_plain_texts,
     parse_ranking,
     parse_rejection,
     read_ranked_responses,
 )
+from fairlead.data.formats.scores import SCORE_FIELDS, THUMB_FIELDS
 from fairlead.data.formats.text import is_labelled, parse_sentiment, parse_text
 from fairlead.data.formats.tidy import (
     CONVERSATION_FIELDS,
@@ -129,6 +132,15 @@ FORMATS: dict[str, Format] = {
             make_pair_parser(_CHOSEN, _REJECTED),
             are_transcripts,
             prompt=(_CHOSEN, _REJECTED),
+        ),
+        Format(
+            "text-pair",
+            "two texts whose shared beginning, if any, is the prompt",
+            Preference,
+            ("chosen", "rejected"),
+            parse_plain_texts,
+            are_plain_texts,
+            prompt=("chosen", "rejected"),
         ),
         Format(
             "stack-exchange-paired",
@@ -292,6 +304,7 @@ KNOWN_FIELDS = frozenset(
     )
 )
 """The field names that formats use. Columns are matched to them regardless of case."""
+_RENAMED_FIELDS = KNOWN_FIELDS | {*SCORE_FIELDS, *THUMB_FIELDS}
 
 UNSUPPORTED_LMFLOW_TYPES = {
     "float_only": "its rows are numbers, so there is no text to train on",
@@ -302,7 +315,7 @@ UNSUPPORTED_LMFLOW_TYPES = {
 
 def normalise_fields(row: Row, notes: Notes | None = None) -> Row | str:
     """Return the normalised row, or the reason (a string) to drop it, such as an annotator's rejection."""
-    return normalise_columns(row, KNOWN_FIELDS, Notes() if notes is None else notes)
+    return normalise_columns(row, _RENAMED_FIELDS, Notes() if notes is None else notes)
 
 
 def recognise(row: Row) -> Format:
@@ -373,6 +386,13 @@ def build_unknown_format_error(row: Row, wanted: Format | None = None) -> DataEr
         )
     if (pair := find_response_columns(tuple(row.data))) is not None:
         return build_missing_verdict_error(row, pair)
+    if {"chosen", "rejected"} < row.data.keys():
+        other = next(name for name in row.data if name not in ("chosen", "rejected"))
+        return DataError(
+            f"{row.place}: no known format has these fields: {fields}",
+            f"name the columns, as in data.columns='{{prompt: {other}}}'; if chosen and rejected include their prompt, "
+            "list the other columns in data.ignore_columns",
+        )
     values = list(row.data.values())
     if values and all(isinstance(value, Mapping) and value.keys() & _DATASET_INFO_KEYS for value in values):
         return DataError(

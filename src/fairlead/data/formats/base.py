@@ -26,6 +26,11 @@ Data = Mapping[str, Any]
 _COMMA = re.compile(r"\A(-?\d+),(\d+)\Z")
 _NUMPY_ARRAY = re.compile(r"array\((\[.*?\]), dtype=object\)", re.DOTALL)
 _MISSING_COMMA = re.compile(r"\}\s*\n\s*\{")
+_METADATA = re.compile(
+    r"(?:\w+_)?(?:ids?|index|uuid|url|source|dataset|split|date|time|timestamp|model|models|judge|author|annotator|"
+    r"licen[cs]e|category|topic|subject|domain|lang|language|tags?|type|meta|metadata|info|scores?|ratings?|by)"
+    r"|unstripped|reasoning|final_answer|columns|column_\d+|unnamed_\d+"
+)
 ALPACA_EXTRAS = ("input", "context", "history")
 PROMPT_EXTRAS = ("system", "system_prompt", "tools")
 """Columns that become part of the prompt in every format."""
@@ -85,6 +90,11 @@ def find_field(data: Data, names: str) -> str:
     """Return the first name in ``a|b|c`` that has a value in the row, or the last name if none has."""
     options = names.split("|")
     return next((name for name in options if data.get(name) is not None), options[-1])
+
+
+def is_metadata(name: str) -> bool:
+    """Return whether a column's name says that it describes a row, as `id` and `source` do."""
+    return _METADATA.fullmatch(re.sub(r"\W+", "_", str(name).lower())) is not None
 
 
 def read_string(row: Row, names: str, *, default: str | None = None) -> str:

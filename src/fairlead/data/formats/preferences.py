@@ -13,6 +13,7 @@ from fairlead.data.formats.base import (
     Parser,
     build_type_error,
     find_field,
+    is_metadata,
     parse_number,
     read_string,
 )
@@ -29,9 +30,12 @@ from fairlead.data.formats.turns import (
 from fairlead.data.sources import Row
 from fairlead.errors import DataError
 from fairlead.types import Conversation, Message, Preference, Ranking
+from fairlead.words import find_common_prefix, is_word_boundary
 
 RANKING_PROMPTS = f"{PROMPTS}|input"
 RANKING_RESPONSES = "responses|completions|answers|output"
+
+DIVERGES_EARLY = "the two sides differ before their last turn, which is the only turn that can be compared"
 
 _SCORES = (
     ("score_chosen", "score_rejected"),
@@ -85,7 +89,8 @@ def _build_preference(
 ) -> Parsed:
     shared_turns = chosen[:-1]
     if shared_turns != rejected[:-1]:
-        return "prompts differ"
+        differing = next((a for a, b in zip(chosen, rejected, strict=False) if a != b), chosen[-1])
+        return DIVERGES_EARLY if differing["role"] == "assistant" and prompt is not None else "prompts differ"
     if prompt is None:
         prompt = tuple(shared_turns)
     elif shared_turns and shared_turns != list(as_turns(prompt)):
@@ -108,6 +113,26 @@ def _build_preference(
     finished = row.data.get("finished")
     is_finished = (finished[0], finished[1]) if finished in _TRUNCATED else (True, True)
     return Preference(prompt, better, worse, _read_margin(row), read_tools(row), is_finished)
+
+
+def are_plain_texts(data: Data) -> bool:
+    """Return whether the row is two texts. Any other text column could be their prompt, so it rules the format out."""
+    others = (value for name, value in data.items() if name not in ("chosen", "rejected") and not is_metadata(name))
+    has_other = any(not isinstance(value, int | float) for value in others)
+    return isinstance(data["chosen"], str) and isinstance(data["rejected"], str) and not has_other
+
+
+def parse_plain_texts(row: Row, notes: Notes) -> Parsed:
+    """Parse two texts. The words that both begin with are the prompt, which may be empty."""
+    chosen, rejected = row.data["chosen"], row.data["rejected"]
+    if not chosen.strip() or not rejected.strip():
+        return "empty response"
+    end = min(len(find_common_prefix(chosen, rejected)), *(len(text.rstrip()) - 1 for text in (chosen, rejected)))
+    while end and not (is_word_boundary(chosen, end) and is_word_boundary(rejected, end)):
+        end -= 1
+    if not end:
+        notes["no shared beginning, so the pair has no prompt"] += 1
+    return Preference(chosen[:end], chosen[end:], rejected[end:], _read_margin(row))
 
 
 def _read_margin(row: Row) -> float | None:

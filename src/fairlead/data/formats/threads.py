@@ -4,10 +4,20 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from statistics import fmean
 from typing import Any, cast
 
 from fairlead.data.formats.attributes import HELPSTEER
-from fairlead.data.formats.base import ALPACA_EXTRAS, PROMPT_EXTRAS, parse_boolean_label
+from fairlead.data.formats.base import (
+    ALPACA_EXTRAS,
+    PROMPT_EXTRAS,
+    Notes,
+    find_field,
+    parse_boolean_label,
+    parse_number,
+)
+from fairlead.data.formats.scores import find_score_column
+from fairlead.data.formats.turns import read_messages
 from fairlead.data.sources import Row
 
 _MESSAGE_FIELDS = frozenset(("message_id", "parent_id", "role", "text"))
@@ -100,19 +110,33 @@ def join_consecutive_rows(rows: Iterator[Row], tidy: Callable[[Row], Row | str])
             yield Row({"prompt": tidied_rows[0].data["prompt"], **_collect_responses(tidied_rows)}, members[0].place)
 
 
-def get_group_key(row: Row) -> str | None:
+def get_group_key(row: Row, *, uses_scores: bool = False) -> str | None:
     """Return a key for the row's complete prompt, or None unless the row labels or rates a single response."""
-    names = row.data.keys()
-    if names.isdisjoint(_LABEL_FIELDS) or names.isdisjoint(_RESPONSE_FIELDS):
+    is_judged = not row.data.keys().isdisjoint(_LABEL_FIELDS) or (uses_scores and find_score_column(row.data))
+    if not is_judged:
         return None
+    row = _split_conversation(row) if uses_scores else row
     fields = _get_prompt_fields(row)
-    return None if fields.keys().isdisjoint(_PROMPT_FIELDS) else repr(fields)
+    has_prompt = not fields.keys().isdisjoint((*_PROMPT_FIELDS, "input") if uses_scores else _PROMPT_FIELDS)
+    return repr(fields) if has_prompt and not row.data.keys().isdisjoint(_RESPONSE_FIELDS) else None
 
 
 def join_group(rows: Sequence[Row]) -> Row:
     """Join rows with the same group key into one ranking. The result does not depend on their order."""
-    ordered = sorted(rows, key=_get_response)
-    return Row({**_get_prompt_fields(rows[0]), **_collect_responses(ordered)}, rows[0].place)
+    ordered = sorted(map(_split_conversation, rows), key=_get_response)
+    return Row({**_get_prompt_fields(ordered[0]), **_collect_responses(ordered)}, rows[0].place)
+
+
+def _split_conversation(row: Row) -> Row:
+    """Return a row whose conversation ends in a response as a prompt and that response. Other rows are unchanged."""
+    turns = row.data.get(find_field(row.data, "messages|conversations|conversation"))
+    if not isinstance(turns, list) or len(turns) < 2 or not row.data.keys().isdisjoint(_RESPONSE_FIELDS):
+        return row
+    *prompt, response = read_messages(row, find_field(row.data, "messages|conversations|conversation"), Notes())
+    if response["role"] != "assistant":
+        return row
+    others = {name: value for name, value in row.data.items() if name not in _PROMPT_FIELDS}
+    return Row({**others, "prompt": prompt, "response": response["content"]}, row.place)
 
 
 def _get_prompt_fields(row: Row) -> dict[str, Any]:
@@ -133,6 +157,12 @@ def _collect_responses(rows: Sequence[Row]) -> dict[str, Any]:
     if "helpfulness" in rows[0].data:
         attributes = {name: [row.data.get(name) for row in rows] for name in HELPSTEER if name in rows[0].data}
         return {"responses": responses, "attributes": attributes}
+    if all(find_score_column(row.data) for row in rows):  # A response that was scored twice gets the mean.
+        by_response: dict[str, list[float]] = {}
+        for response, row in zip(responses, rows, strict=True):
+            if row.data[name := str(find_score_column(row.data))] is not None:
+                by_response.setdefault(response, []).append(parse_number(row, name, row.data[name]))
+        return {"responses": list(by_response), "scores": list(map(fmean, by_response.values()))}
     labels = [parse_boolean_label(row.data.get("label", row.data.get("kto_tag"))) for row in rows]
     if all(label is None for label in labels):  # Without scores, the responses would be ranked by their order.
         return {"responses": []}

@@ -34,7 +34,9 @@ LIST_FIELDS = (
 )
 _STRUCTURES = frozenset((*CONVERSATION_FIELDS, *TEXT_OR_TURN_FIELDS, *LIST_FIELDS))
 _WORD_BOUNDARY = re.compile(r"(?<=[a-z0-9])(?=[A-Z])|[^A-Za-z0-9]+")
-_NULLABLE_COLUMN = re.compile(r"(?:label|tag|score|rating|rank|margin|choice|preference|winner|verdict)$")
+_NULLABLE_COLUMN = re.compile(
+    r"(?:label|tag|score|rating|reward|stars|thumbs|rank|margin|choice|preference|winner|verdict)$"
+)
 """Columns in which an empty cell or `n/a` is a missing value, not text."""
 _NULL_TEXTS = ("", "na", "n/a", "#n/a", "nan", "null", "none", "-")
 _TURN = re.compile(r"""\s*[\[{]\s*\{?\s*["'](?:role|from|content|value|messages)["']\s*:""")

@@ -19,7 +19,6 @@ from __future__ import annotations
 import ast
 import inspect
 import os
-import re
 from collections.abc import Sequence
 from dataclasses import asdict, fields
 from difflib import get_close_matches
@@ -40,7 +39,7 @@ from fairlead.data.prepare.folder import (
     remove_leftovers,
     run_once,
 )
-from fairlead.data.prepare.hub import fetch
+from fairlead.data.prepare.hub import fetch, find_cached_sha256
 from fairlead.data.prepare.kind import OUTPUTS as OUTPUTS
 from fairlead.data.prepare.kind import Kind as Kind
 from fairlead.data.prepare.kind import Say
@@ -218,11 +217,11 @@ def _describe_files(files: Sequence[Path], root: Path, source: Source, say: Say)
             "sha256": checksums["sha256"],
             "bytes": file.stat().st_size,
         }
-        blob = file.resolve()
-        if file.is_symlink() and re.fullmatch("[0-9a-f]{64}", blob.name):
-            if blob.name != checksums["sha256"]:
+        if (published := find_cached_sha256(file)) is not None:
+            if published != checksums["sha256"]:
                 raise DataError(
-                    f"{file} is damaged: its sha256 is not {blob.name}", f"delete {blob} and download it again"
+                    f"{file} is damaged: its sha256 is not {published}",
+                    f"delete {file.resolve()} and download it again",
                 )
             entry["published"] = True
         if expected:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 from fairlead.data.prepare.kind import Kind, Say
@@ -34,3 +35,13 @@ def fetch(kind: Kind, say: Say) -> Path:
             f"{source.hub} cannot be downloaded from {source.url}: {reason}",
             get_access_hint(source.hub, error) or f"check the network connection, or use a local copy: {command}",
         ) from error
+
+
+def find_cached_sha256(file: Path) -> str | None:
+    """Return the SHA-256 that the Hub reported for a large file in its cache, or None for any other file.
+
+    A snapshot links to `blobs/SHA256`. That may link on to a shared store, whose names are Xet hashes of equal length.
+    """
+    target = file.readlink() if file.is_symlink() else file
+    is_blob = target != file and target.parent.name == "blobs" and re.fullmatch("[0-9a-f]{64}", target.name)
+    return target.name if is_blob else None

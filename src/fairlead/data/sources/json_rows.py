@@ -13,6 +13,7 @@ from typing import Any, cast
 
 from fairlead.data.sources.code_pages import detect_code_page
 from fairlead.data.sources.files import get_format_suffix
+from fairlead.data.sources.limits import MAX_ROW_BYTES, build_size_error, iter_lines, read_rest
 from fairlead.data.sources.rows import Row, check_row_size, clip
 from fairlead.errors import DataError
 
@@ -35,17 +36,17 @@ def json_rows(file: io.BufferedReader, name: str, notes: Counter[str]) -> Iterat
     Raises DataError for invalid UTF-8 or JSON, and for a row that is not an object or contains a lone surrogate.
     """
     if file.peek(2).startswith(_UTF16):
-        yield from _read_document(_decode(file.read(), name), name, notes)
+        yield from _read_document(_decode(read_rest(file, name, b'"'), name), name, notes)
         return
     head = b""
-    for line in file:
+    while not head.strip(b" \t\r\n" + _BOM) and len(head) < MAX_ROW_BYTES and (line := file.readline(MAX_ROW_BYTES)):
         head += line
-        if line.strip(b" \t\r\n" + _BOM):
-            break
+    if len(head) >= MAX_ROW_BYTES and not (head.lstrip(_BOM).lstrip().startswith(b"[") and b"}" in head):
+        raise build_size_error(f"{name}:1")
     if _is_jsonl(head, get_format_suffix(PurePath(name)).lower() in (".jsonl", ".ndjson")):
         yield from _read_lines(io.BytesIO(head), file, name, notes)
     else:
-        yield from _read_document(_decode(head + file.read(), name), name, notes)
+        yield from _read_document(_decode(head + read_rest(file, name, b'"'), name), name, notes)
 
 
 def _is_jsonl(head: bytes, is_named_lines: bool) -> bool:
@@ -67,7 +68,7 @@ def _is_jsonl(head: bytes, is_named_lines: bool) -> bool:
 
 def _read_lines(head: io.BytesIO, file: io.BufferedReader, name: str, notes: Counter[str]) -> Iterator[Row]:
     number, offset = 0, 0
-    for part in (head, file):
+    for part in (head, iter_lines(file, name, head.getvalue().count(b"\n") + 1)):
         for data in part:
             number += 1
             line = _decode(data, name, line=number, offset=offset)

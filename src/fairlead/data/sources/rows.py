@@ -33,6 +33,7 @@ class Counts:
     """Counts of formats, conversions, repairs and other observations."""
     meanings: list[str] = field(default_factory=list[str], compare=False)
     """How the values of each label or verdict column were read."""
+    warnings: list[str] = field(default_factory=list[str], compare=False)
 
     def as_dict(self) -> dict[str, Any]:
         return {
@@ -50,7 +51,7 @@ def clip(value: object, width: int = 60) -> str:
 
 
 def check_row_size(size: int, place: str) -> None:
-    """Raise DataError if a row has more than LARGEST_ROW characters."""
+    """Raise DataError if a row has more than `MAX_ROW_CHARACTERS`."""
     if size > MAX_ROW_CHARACTERS:
         raise DataError(
             f"{place}: the row has {size / 1e6:.0f} million characters; the limit is "

@@ -5,12 +5,14 @@ from __future__ import annotations
 import csv
 import io
 import re
+import zipfile
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, islice, product
-from typing import TYPE_CHECKING, Any, cast
+from typing import IO, TYPE_CHECKING, Any, cast
 
 from fairlead.data.sources.arrow import remove_arrow_padding
+from fairlead.data.sources.limits import MAX_EXPANDED_BYTES, MAX_ROW_BYTES, build_size_error, iter_chunks, read_rest
 from fairlead.data.sources.rows import Row, check_row_size, clip
 from fairlead.data.sources.text_rows import decode_lines
 from fairlead.errors import DataError
@@ -47,7 +49,7 @@ def csv_rows(file: io.BufferedReader, name: str, notes: Counter[str]) -> Iterato
 
     Raises DataError for a row with the wrong number of values, an unclosed quote or duplicate column names.
     """
-    csv.field_size_limit(2**31 - 1)  # The default is 128 kB. This is the largest value that Windows accepts.
+    csv.field_size_limit(MAX_ROW_BYTES)  # The default is 128 kB.
     lines = enumerate(decode_lines(file, name, notes), start=1)
     head = _read_head(lines)
     if head and (declaration := _SEPARATOR.fullmatch(head[0][1])):
@@ -243,7 +245,10 @@ def workbook_rows(file: io.BufferedReader, name: str, notes: Counter[str], sheet
             "pip install openpyxl, or save it as CSV (UTF-8)",
         ) from error
     try:
-        book = openpyxl.load_workbook(_make_seekable(file), read_only=True, data_only=True)
+        _check_workbook_size(source := _make_seekable(file, name), name)
+        book = openpyxl.load_workbook(source, read_only=True, data_only=True)
+    except DataError:
+        raise
     except Exception as error:  # openpyxl has no specific exception for a damaged file.
         raise _build_damage_error(name, "workbook", error) from error
     if sheet and sheet not in book.sheetnames:
@@ -264,6 +269,15 @@ def workbook_rows(file: io.BufferedReader, name: str, notes: Counter[str], sheet
     yield from table_rows(read_lines(title), f"{name}:{title}", notes)
 
 
+def _check_workbook_size(source: io.BufferedIOBase, name: str) -> None:
+    """Raise DataError for a huge cell, or for a huge part that openpyxl loads whole. Only sheets are streamed."""
+    with zipfile.ZipFile(cast("IO[bytes]", source)) as archive:
+        for member in (member for member in archive.infolist() if member.file_size > MAX_ROW_BYTES):
+            with archive.open(member) as part:
+                limit = None if "worksheets/" in member.filename else MAX_EXPANDED_BYTES
+                deque(iter_chunks(part, name, b"<", limit), maxlen=0)
+
+
 def _convert_cell(value: Any) -> Any:
     """Convert dates and other non-JSON values to text."""
     return value if value is None or isinstance(value, str | int | float) else str(value)
@@ -276,7 +290,10 @@ def parquet_rows(file: io.BufferedReader, name: str, notes: Counter[str]) -> Ite
 
     try:
         # With pre-buffering, memory use would grow with the size of the file.
-        with pq.ParquetFile(_make_seekable(file), pre_buffer=False) as table:
+        with pq.ParquetFile(_make_seekable(file, name), pre_buffer=False) as table:
+            groups = map(table.metadata.row_group, range(table.num_row_groups))
+            if any(group.total_byte_size > MAX_ROW_BYTES * max(1, group.num_rows) for group in groups):
+                raise build_size_error(name)
             yield from _read_batches(table.iter_batches(_BATCH_SIZE, use_threads=False), name)
     except (pyarrow.ArrowException, UnicodeDecodeError) as error:
         raise _build_damage_error(name, "Parquet", error) from error
@@ -288,7 +305,7 @@ def arrow_rows(file: io.BufferedReader, name: str, notes: Counter[str]) -> Itera
     """
     import pyarrow
 
-    source = _make_seekable(file)
+    source = _make_seekable(file, name)
     try:
         if file.peek(6).startswith(b"ARROW1"):
             with pyarrow.ipc.open_file(source) as reader:
@@ -311,9 +328,9 @@ def _validate(batch: pyarrow.RecordBatch) -> pyarrow.RecordBatch:
     return batch
 
 
-def _make_seekable(file: io.BufferedReader) -> io.BufferedIOBase:
+def _make_seekable(file: io.BufferedReader, name: str) -> io.BufferedIOBase:
     """Return the file itself, or an in-memory copy if it is being decompressed."""
-    return file if isinstance(file.raw, io.FileIO) else io.BytesIO(file.read())
+    return file if isinstance(file.raw, io.FileIO) else io.BytesIO(read_rest(file, name))
 
 
 def _read_batches(batches: Iterable[pyarrow.RecordBatch], name: str) -> Iterator[Row]:

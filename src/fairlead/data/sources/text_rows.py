@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 
 from fairlead.data.sources.code_pages import detect_code_page
+from fairlead.data.sources.limits import iter_chunks, iter_lines
 from fairlead.data.sources.rows import Row
 from fairlead.errors import DataError
 
@@ -39,7 +40,7 @@ def decode_lines(file: io.BufferedReader, name: str, notes: Counter[str]) -> Ite
     if file.peek(2).startswith(_UTF16):
         wrapper = io.TextIOWrapper(file, "utf-16", newline="\n")
         try:
-            yield from (remove_nul(line, notes) for line in wrapper)
+            yield from (remove_nul(line, notes) for line in iter_lines(wrapper, name))
         except UnicodeDecodeError as error:
             raise DataError(
                 f"{name} has a UTF-16 byte order mark, but is truncated or not valid UTF-16: {error.reason}",
@@ -51,7 +52,7 @@ def decode_lines(file: io.BufferedReader, name: str, notes: Counter[str]) -> Ite
     head = file.peek()
     is_old_mac = b"\n" not in head and b"\r" in head.rstrip(b"\r")
     decoder = _Decoder(name)
-    for number, data in enumerate(_split_lines(file, b"\r") if is_old_mac else file):
+    for number, data in enumerate(_split_lines(file, name, b"\r") if is_old_mac else iter_lines(file, name)):
         text, encoding = decoder.decode(data.removeprefix(_BOM) if number == 0 else data, file.peek)
         if encoding != "utf-8":
             notes[f"lines decoded as {encoding}"] += 1
@@ -83,9 +84,9 @@ def remove_nul(text: str, notes: Counter[str]) -> str:
     return text
 
 
-def _split_lines(file: io.BufferedReader, end: bytes) -> Iterator[bytes]:
+def _split_lines(file: io.BufferedReader, name: str, end: bytes) -> Iterator[bytes]:
     rest = b""
-    while data := file.read(1 << 16):
+    for data in iter_chunks(file, name, end):
         *lines, rest = (rest + data).split(end)
         yield from (line + b"\n" for line in lines)
     if rest:

@@ -98,6 +98,7 @@ def build_sections(inspection: Inspection) -> Iterator[Section]:
             summarise_counts(replace(counts, dropped=Counter(), meanings=[]), KINDS[measures.kind]),
             *(f"label mapping of column {mapping}" for mapping in counts.meanings),
             *([f"columns not used: {', '.join(inspection.unused)}"] if inspection.unused else []),
+            *counts.warnings,
         ],
         ("dropped because", "rows"),
         [(reason, f"{number:,}") for reason, number in counts.dropped.most_common() if number],

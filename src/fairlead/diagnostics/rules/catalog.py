@@ -7,9 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from statistics import fmean
 from typing import Any
 
-from fairlead.diagnostics.damage import (
-    MAX_CHOSEN_LOSS,
-)
+from fairlead.diagnostics.damage import MAX_CHOSEN_LOSS
 from fairlead.diagnostics.responses import MAX_ROUNDS
 from fairlead.diagnostics.rules import collapse
 from fairlead.diagnostics.rules.losses import check_loss
@@ -19,6 +17,7 @@ MAX_SCORE_JUMP = 2.0
 """The largest expected rise of the mean score between two rounds, in standard deviations of the scores."""
 MIN_CONSTANT_RESPONSES = 256
 """A sparse reward often gives a small round nothing but zeros, so this many equal scores are needed."""
+_RANGE_PREFIX = "rollout/score_range/"
 MAX_ROUND_KL = 0.5
 """Nats per token that the policy may move within a round. The mean ratio leaves its range only much later."""
 MIN_MOVEMENT = 5e-4
@@ -42,11 +41,34 @@ def _check_constant_reward(now: Values, history: History) -> Finding | None:
     if len(deviations) < num_rounds or any(deviations):
         return None
     settings, rounds = history.settings, f"the last {num_rounds} rounds" if num_rounds > 1 else "the round"
-    return Finding(
-        f"every response of {rounds} has the score {score:.4g}, so there is nothing to learn. Check the reward on a "
-        "good response with `fairlead score`. If it is correct but rarely earned, sample more responses",
-        fix=settings.set(num_samples=4 * settings.section.get("num_samples", 1)),
+    remedy, fix = settings.explain_truncation(now.get("rollout/finished", 1.0)) or (
+        "Check the reward on a good response with `fairlead score`. If it is correct but rarely earned, sample more "
+        "responses",
+        settings.set(num_samples=4 * settings.section.get("num_samples", 1)),
     )
+    message = f"every response of {rounds} has the score {score:.4g}, so there is nothing to learn"
+    return Finding(f"{message}. {remedy}", fix=fix)
+
+
+def _check_constant_component(now: Values, history: History) -> Finding | None:
+    """Report the rewards of a sum that have had a single score since the start. A short run is checked at its end."""
+    recent = history.recent
+
+    def is_constant(name: str) -> bool:
+        metrics = (_RANGE_PREFIX + name, f"objective/scores/{name}")
+        ranges, means = ([*history.first.get(metric, ()), *recent[metric]] for metric in metrics)
+        return not any(ranges) and math.isclose(min(means), max(means), rel_tol=1e-5)
+
+    names = [metric.removeprefix(_RANGE_PREFIX) for metric in recent if metric.startswith(_RANGE_PREFIX)]
+    constant = [f"{name} is always {recent[f'objective/scores/{name}'][-1]:.4g}" for name in filter(is_constant, names)]
+    if not constant or not any(recent["objective/scores_std"]):
+        return None
+    count = len(recent["objective/scores"]) * _count_responses(history)
+    if count < MIN_CONSTANT_RESPONSES // (8 if history.is_last_step else 1):
+        return None
+    remedy, fix = history.settings.explain_truncation(recent["rollout/finished"][-1]) or ("", {})
+    message = f"the reward {' and the reward '.join(constant)}, so it teaches nothing"
+    return Finding(f"{message}. {remedy or 'Check it on a good and a bad response with `fairlead score`'}", fix=fix)
 
 
 def _check_reward_jump(now: Values, history: History) -> Finding | None:
@@ -184,4 +206,5 @@ RULES: Sequence[Rule] = (
     Rule("entropy", ("policy/entropy",), collapse.check_entropy, explained_by=_TEXT_CAUSES),
     Rule("reward_jump", ("objective/scores",), _check_reward_jump, explained_by=_TEXT_CAUSES),
     Rule("reward_constant", ("objective/scores", "objective/scores_std"), _check_constant_reward, 1, _TEXT_CAUSES),
+    Rule("component_constant", (), _check_constant_component, explained_by=("reward_constant",)),
 )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import re
 from pathlib import Path
 from typing import Any
 
@@ -58,9 +59,11 @@ def add_tokens(tokenizer: Any, section: ModelSection) -> None:
     """Add the recipe's special tokens that the tokenizer lacks. Raises ConfigError if they would never be trained."""
     vocabulary = tokenizer.get_vocab()
     missing = [token for token in section.add_tokens if token not in vocabulary]
-    if missing and section.adapter is not None:
+    trained = () if section.adapter is None else section.adapter.modules_to_save
+    if missing and section.adapter is not None and not any(re.search("embed|wte", name) for name in trained):
         raise ConfigError(
             f"model.add_tokens={missing} cannot be used with model.adapter, which would not train their embeddings",
-            hint="add the tokens in a full fine-tuning stage (model.adapter=null), and start from that run",
+            hint="add the tokens in a full fine-tuning stage (model.adapter=null), or train the embeddings too, for "
+            "example with model.adapter.modules_to_save=[embed_tokens,lm_head]",
         )
     tokenizer.add_tokens(missing, special_tokens=True)

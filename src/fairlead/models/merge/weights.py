@@ -33,10 +33,14 @@ class StoredWeights:
         self._tensors = tensors
         self.files: dict[str, str] = {}
         """Maps names in the model to keys in the files. Tensors that are fused or split on loading have no entry."""
+        self.fused: dict[str, list[str]] = {}
+        """Maps the names of the other tensors to the keys that they are made from."""
         for key in tensors.shapes:
             name, stacked = rename_source_key(key, renamings, converters, model.base_model_prefix, state)
             if stacked is None:
                 self.files[name if name in state or key not in state else key] = key
+            else:
+                self.fused.setdefault(name, []).append(key)
         self.is_converted = len(self.files) < len(tensors.shapes)
 
     def __contains__(self, name: object) -> bool:

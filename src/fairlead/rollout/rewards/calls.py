@@ -1,4 +1,4 @@
-"""Imports and calls a user's reward function, optionally in worker processes.
+"""Imports and calls a user's reward function, optionally with a time limit or in worker processes.
 
 This module does not import torch, so that workers start quickly.
 """
@@ -7,15 +7,20 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import inspect
+import os
+import signal
+import threading
+import time
 import weakref
-from collections.abc import Callable, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from concurrent.futures import Future, wait
 from concurrent.futures.process import BrokenProcessPool
 from typing import Any, cast
 
 from fairlead.errors import ConfigError, TrainingError
 from fairlead.imports import import_object
-from fairlead.rollout.rewards.signatures import adapt_signature, is_async
+from fairlead.rollout.rewards.signatures import adapt_signature
 from fairlead.spawn import create_process_pool
 
 RewardFunction = Callable[..., Any]
@@ -24,7 +29,11 @@ per sample.
 """
 
 
-def import_function(source: str) -> RewardFunction:
+class TimedOut(BaseException):
+    """The result of a call that exceeded its time limit. It also interrupts the call, past any `except Exception`."""
+
+
+def load_function(source: str) -> RewardFunction:
     """Import `module:function`. Raises ConfigError if it does not exist or is not callable."""
     try:
         function: Any = import_object(source)
@@ -35,33 +44,103 @@ def import_function(source: str) -> RewardFunction:
         ) from error
     if not callable(function):
         raise ConfigError(f"{source} is a {type(function).__name__}, not a function")
-    return adapt_signature(cast(RewardFunction, function))
+    return cast(RewardFunction, function)
 
 
-def call_all(function: RewardFunction, calls: Sequence[Mapping[str, Any]]) -> list[Any]:
-    """Return the result of each call. Calls of an async function run concurrently."""
-    if not is_async(function):
-        return [function(**call) for call in calls]
+def import_function(source: str) -> RewardFunction:
+    """Return the result of `load_function` in Fairlead's calling convention."""
+    return adapt_signature(load_function(source))
 
-    async def gather() -> list[Any]:
-        return list(await asyncio.gather(*(function(**call) for call in calls)))
 
-    with ThreadPoolExecutor(1) as thread:  # In a notebook, the main thread already runs an event loop.
-        return thread.submit(asyncio.run, gather()).result()
+def call_all(function: RewardFunction, calls: Sequence[Mapping[str, Any]], timeout: float | None = None) -> list[Any]:
+    """Return the result of each call, or a `TimedOut`. Results that are awaitable are awaited concurrently."""
+    results = [_call_in_time(functools.partial(function, **call), timeout) for call in calls]
+    futures = {
+        index: asyncio.run_coroutine_threadsafe(_await(result), _start_event_loop(os.getpid()))
+        for index, result in enumerate(results)
+        if inspect.isawaitable(result)
+    }
+    try:
+        done, _ = wait(futures.values(), timeout, return_when="FIRST_EXCEPTION")
+        for index, future in futures.items():
+            results[index] = future.result() if future in done else TimedOut()
+    finally:
+        for future in futures.values():
+            future.cancel()
+    return results
+
+
+async def _await(result: Awaitable[Any]) -> Any:
+    return await result
+
+
+@functools.cache
+def _start_event_loop(process_id: int) -> asyncio.AbstractEventLoop:
+    """Return the loop of all reward functions, which may keep locks and HTTP clients that are bound to it.
+
+    It has a thread of its own, because the main thread of a notebook already runs a loop.
+    """
+    loop = asyncio.new_event_loop()
+    threading.Thread(target=loop.run_forever, name=f"reward loop of {process_id}", daemon=True).start()
+    return loop
+
+
+def _call_in_time(call: Callable[[], Any], timeout: float | None) -> Any:
+    if timeout is None:
+        return call()
+    can_interrupt = hasattr(signal, "setitimer") and threading.current_thread() is threading.main_thread()
+    try:
+        return _call_with_alarm(call, timeout) if can_interrupt else _call_in_thread(call, timeout)
+    except TimedOut:
+        return TimedOut()
+
+
+def _call_with_alarm(call: Callable[[], Any], timeout: float) -> Any:
+    """Interrupt the call after ``timeout`` seconds, and again every tenth of a second if it catches that."""
+
+    def interrupt(*_: object) -> None:
+        raise TimedOut
+
+    handler, started = signal.signal(signal.SIGALRM, interrupt), time.monotonic()
+    delay, interval = signal.setitimer(signal.ITIMER_REAL, timeout, 0.1)
+    try:
+        return call()
+    finally:
+        signal.setitimer(signal.ITIMER_REAL, 0)
+        signal.signal(signal.SIGALRM, handler)
+        if delay:
+            signal.setitimer(signal.ITIMER_REAL, max(delay - (time.monotonic() - started), 1e-3), interval)
+
+
+def _call_in_thread(call: Callable[[], Any], timeout: float) -> Any:
+    """Stop waiting for the call after ``timeout`` seconds. A thread cannot be interrupted, so it keeps running."""
+    future = Future[Any]()
+
+    def run() -> None:
+        try:
+            future.set_result(call())
+        except BaseException as error:
+            future.set_exception(error)
+
+    threading.Thread(target=run, daemon=True).start()
+    return future.result() if wait([future], timeout).done else TimedOut()
 
 
 class Workers:
     """A pool of processes that call a function. It shuts down when this object is garbage-collected."""
 
-    def __init__(self, source: str, number: int) -> None:
-        self._source = source
+    def __init__(
+        self, source: str, number: int, arguments: Mapping[str, Any] | None = None, timeout: float | None = None
+    ) -> None:
+        """``arguments`` are for `adapt_signature`."""
+        self._source, self._call = source, functools.partial(_call_in_worker, source, arguments, timeout)
         self._pool = create_process_pool(number, script=source.startswith("__main__:"))
         weakref.finalize(self, self._pool.shutdown, wait=False)
 
     def __call__(self, calls: Sequence[Mapping[str, Any]]) -> list[Any]:
         """Return the result of each call. Raises TrainingError if a process dies."""
         try:
-            return list(self._pool.map(_call_in_worker, [self._source] * len(calls), calls))
+            return list(self._pool.map(self._call, calls))
         except BrokenProcessPool as error:
             raise TrainingError(
                 f"a process that called the reward {self._source} was killed, probably out of memory",
@@ -69,11 +148,11 @@ class Workers:
             ) from error
 
 
-def _call_in_worker(source: str, call: Mapping[str, Any]) -> Any:
-    (result,) = call_all(_import_cached(source), [call])
+def _call_in_worker(
+    source: str, arguments: Mapping[str, Any] | None, timeout: float | None, call: Mapping[str, Any]
+) -> Any:
+    (result,) = call_all(adapt_signature(_load_cached(source), arguments), [call], timeout)
     return result
 
 
-@functools.cache
-def _import_cached(source: str) -> RewardFunction:
-    return import_function(source)
+_load_cached = functools.cache(load_function)

@@ -3,21 +3,36 @@
 from __future__ import annotations
 
 import inspect
+import os
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
+from fairlead import messages
 from fairlead.config.files import suggest
 from fairlead.data.render import Renderer
-from fairlead.errors import ConfigError, FairleadError, TrainingError
-from fairlead.rollout.rewards.calls import RewardFunction, Workers, call_all
+from fairlead.errors import ConfigError, DataError, FairleadError, TrainingError
+from fairlead.rollout.rewards.answers import UnreadableAnswer
+from fairlead.rollout.rewards.calls import RewardFunction, TimedOut, Workers, call_all
 from fairlead.rollout.rewards.rules import RULES, bind_rule_arguments, get_rule_columns
-from fairlead.rollout.rewards.settings import FunctionSource, RuleSource
-from fairlead.rollout.rewards.signatures import adapt_signature
+from fairlead.rollout.rewards.settings import FunctionSource, ObjectSource, RuleSource
+from fairlead.rollout.rewards.signatures import (
+    GROUND_TRUTH_COLUMNS,
+    TRL_ARGUMENTS,
+    VERL_ARGUMENTS,
+    adapt_signature,
+    find_convention,
+    find_ground_truth,
+    get_parameters,
+    has_var_keyword,
+)
 from fairlead.rollout.rewards.validate import fill_missing, parse_scores, quote_sample, require_one_per_sample
-from fairlead.types import Rollout, Scores
+from fairlead.rollout.rows import get_unstripped_text
+from fairlead.types import Prompt, Rollout, Scores
 
+MAX_LISTED_ANSWERS = 5
 _SUPPLIED_ARGUMENTS = (
     "samples",
     "prompts",
@@ -26,6 +41,7 @@ _SUPPLIED_ARGUMENTS = (
     "conversations",
     "reasonings",
     "final_answers",
+    "unstripped_outputs",
     "tokenizer",
     "trainer_state",
 )
@@ -47,6 +63,7 @@ class RewardInputs:
     reasonings: list[str] = field(default_factory=list[str])
     final_answers: list[str] = field(default_factory=list[str])
     """The outputs without their reasoning."""
+    unstripped_outputs: list[str] = field(default_factory=list[str])
 
     @classmethod
     def of(cls, rollouts: Sequence[Rollout], renderer: Renderer) -> RewardInputs:
@@ -63,7 +80,8 @@ class RewardInputs:
         ]
         parts = [renderer.split_reasoning(r.prompt, r.text, finished=r.finished) for r in rollouts]
         reasonings, answers = ([pair[side] for pair in parts] for side in (0, 1))
-        return cls(samples, prompts, outputs, ids, conversations, columns, reasonings, answers)
+        unstripped = [get_unstripped_text(rollout, renderer) for rollout in rollouts]
+        return cls(samples, prompts, outputs, ids, conversations, columns, reasonings, answers, unstripped)
 
     def texts(self) -> dict[str, list[Any]]:
         """Return the texts and columns by argument name. Raises TrainingError if a column has a reserved name."""
@@ -87,7 +105,7 @@ class RewardInputs:
         lists = map(take, (self.samples, self.prompts, self.outputs, self.response_ids, self.conversations))
         columns = {name: take(values) for name, values in self.columns.items()}
         samples, prompts, outputs, ids, conversations = lists
-        split = take(self.reasonings), take(self.final_answers)
+        split = take(self.reasonings), take(self.final_answers), take(self.unstripped_outputs)
         return RewardInputs(samples, prompts, outputs, ids, conversations, columns, *split)
 
 
@@ -110,7 +128,7 @@ class TextReward:
                 raise ConfigError(
                     f"the reward {self.name} needs the column {column!r}, but the prompts' extra columns are: "
                     f"{', '.join(sorted(columns)) or 'none'}",
-                    hint="use a different reward, or map a rule's column to yours: columns={answer: solution}",
+                    hint=f"use a different reward, or map the column to one of yours: columns={{{column}: solution}}",
                 )
 
     def __call__(self, rollouts: Sequence[Rollout]) -> Scores:
@@ -153,83 +171,95 @@ class FunctionScorer:
         source: FunctionSource | None = None,
         get_state: Callable[[], Any] | None = None,
     ) -> None:
-        self._get_state = get_state or build_trainer_state
-        self._function, self._name, self._source = adapt_signature(function), name, source
-        self._signature = _get_parameters(self._function)
-        arguments = {} if source is None else source.arguments
-        if self._signature is not None and (unknown := [key for key in arguments if key not in self._signature]):
-            raise ConfigError(
-                f"the reward {name} takes no argument {unknown[0]!r}", hint=suggest(unknown[0], self._signature)
-            )
-        self.columns = [
-            name for name in _list_required(self._signature) if name not in (*_SUPPLIED_ARGUMENTS, *arguments)
-        ]
+        self._get_state, self._name = get_state or build_trainer_state, name
+        self._source = source = source or ObjectSource(function=function)
+        parameters, self._convention = get_parameters(function), find_convention(function)
+        if parameters is not None and not has_var_keyword(parameters):
+            for key in (key for key in (*source.arguments, *source.columns) if key not in parameters):
+                raise ConfigError(f"the reward {name} takes no argument {key!r}", hint=suggest(key, parameters))
+        supplied = _SUPPLIED_ARGUMENTS + {"trl": TRL_ARGUMENTS, "verl": VERL_ARGUMENTS}.get(self._convention or "", ())
+        required = [key for key in _list_required(parameters) if key not in (*source.arguments, *source.columns)]
+        self.columns = [*(key for key in required if key not in supplied), *source.columns.values()]
         """The columns of the prompts that the function requires."""
-        self._fixed_arguments = arguments | (
-            {"tokenizer": tokenizer} if "tokenizer" in _or_empty(self._signature) else {}
+        self._needs_ground_truth = self._convention == "verl" and "ground_truth" in required
+        self._function = adapt_signature(function, source.arguments)
+        self._signature = get_parameters(self._function)
+        self._fixed_arguments = ({} if self._convention else source.arguments) | (
+            {"tokenizer": tokenizer} if "tokenizer" in (self._signature or {}) else {}
         )
-        self._workers = None if source is None or not source.workers else Workers(source.function, source.workers)
+        self._workers, self._has_timed_out = None, False
+        if source.workers:
+            self._workers = Workers(source.function, source.workers, source.arguments, source.timeout)
+
+    def check_rows(self, prompts: Sequence[Prompt]) -> None:
+        """Raise DataError if a verl function requires a `ground_truth` that a row does not have."""
+        for prompt in prompts if self._needs_ground_truth else ():
+            if find_ground_truth(prompt.columns) is None:
+                raise DataError(
+                    f"{prompt.place or 'a prompt'}: the reward {self._name} requires ground_truth, but the row has no "
+                    f"value in any of the columns {', '.join(GROUND_TRUTH_COLUMNS)}",
+                    hint="name your column with columns={ground_truth: solution}, or, if the function does not use "
+                    "it, set arguments={ground_truth: null}",
+                )
 
     def __call__(self, asked: RewardInputs) -> list[Any]:
         parts = list(asked.parts(self._get_batch_size(len(asked.outputs))))
         calls = [self._build_arguments(part) for part in parts]
-        returned = call_all(self._function, calls) if self._workers is None else self._workers(calls)
-        return [
-            value
-            for part, values in zip(parts, returned, strict=True)
-            for value in require_one_per_sample(values, len(part.outputs), self._name)
-        ]
+        returned = self._workers(calls) if self._workers else call_all(self._function, calls, self._source.timeout)
+        return [score for part, result in zip(parts, returned, strict=True) for score in self._unpack(part, result)]
+
+    def _unpack(self, part: RewardInputs, returned: Any) -> list[Any]:
+        size, source = len(part.outputs), self._source
+        if not isinstance(returned, TimedOut):
+            return require_one_per_sample(returned, size, self._name)
+        message = f"the reward {self._name} exceeded its timeout of {source.timeout:g} seconds"
+        if source.timeout_score is None:
+            raise TrainingError(
+                f"{message} (on {size} samples, starting with {quote_sample(part.outputs[0])})",
+                hint="raise timeout, or set timeout_score and batch_size=1 to give such responses a fixed score",
+            )
+        if not self._has_timed_out:
+            messages.warn(f"warning: {message}; the responses of such calls get the score {source.timeout_score:g}")
+        self._has_timed_out = True
+        return [source.timeout_score] * size
 
     def _get_batch_size(self, num_samples: int) -> int:
         """Return the number of samples per call."""
-        if self._source is None:
-            return max(1, num_samples)
+        if self._convention == "verl" and self._source.timeout is not None:
+            return 1
         return self._source.batch_size or max(1, -(-num_samples // max(1, self._source.workers)))
 
     def _build_arguments(self, batch: RewardInputs) -> dict[str, Any]:
-        kwargs: Mapping[str, Any] = batch.texts()
-        if self._signature is not None:
-            has_var_keyword = any(parameter.kind is parameter.VAR_KEYWORD for parameter in self._signature.values())
-            kwargs = {name: values for name, values in kwargs.items() if has_var_keyword or name in self._signature}
+        kwargs, signature = batch.texts(), self._signature or {}
+        kwargs |= {name: kwargs[column] for name, column in self._source.columns.items() if column in kwargs}
+        if self._signature is not None and not has_var_keyword(signature):
+            kwargs = {name: values for name, values in kwargs.items() if name in signature}
         on_request: dict[str, Any] = {"response_ids": batch.response_ids, "conversations": batch.conversations}
+        on_request["unstripped_outputs"] = batch.unstripped_outputs or batch.outputs
         on_request |= {
             name: getattr(batch, name) for name in ("reasonings", "final_answers") if name not in batch.columns
         }
-        if "trainer_state" in _or_empty(self._signature):
+        if "trainer_state" in signature:
             on_request["trainer_state"] = self._get_state()
-        return {
-            **kwargs,
-            **self._fixed_arguments,
-            **{name: on_request[name] for name in on_request if name in _or_empty(self._signature)},
-        }
+        return kwargs | self._fixed_arguments | {name: on_request[name] for name in on_request if name in signature}
 
 
 def build_trainer_state(step: int = 0, num_steps: int = 0, is_main_process: bool = True) -> Any:
     """Return the `transformers.TrainerState` that TRL passes to reward functions and callbacks."""
     from transformers import TrainerState
 
-    return TrainerState(global_step=step, max_steps=num_steps, is_world_process_zero=is_main_process)
-
-
-def _get_parameters(function: RewardFunction) -> Mapping[str, inspect.Parameter] | None:
-    """Return the function's parameters, or None if it has no inspectable signature."""
-    try:
-        return inspect.signature(function).parameters
-    except (TypeError, ValueError):
-        return None
+    is_local_main = is_main_process or os.environ.get("LOCAL_RANK") == "0"
+    ranks: dict[str, Any] = {"is_world_process_zero": is_main_process, "is_local_process_zero": is_local_main}
+    return TrainerState(global_step=step, max_steps=num_steps, **ranks)
 
 
 def _list_required(parameters: Mapping[str, inspect.Parameter] | None) -> list[str]:
     kinds = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)
     return [
         name
-        for name, parameter in _or_empty(parameters).items()
+        for name, parameter in (parameters or {}).items()
         if parameter.default is parameter.empty and parameter.kind in kinds
     ]
-
-
-def _or_empty(parameters: Mapping[str, inspect.Parameter] | None) -> Mapping[str, Any]:
-    return {} if parameters is None else parameters
 
 
 # --- built-in rules --------------------------------------------------------------------------------------------------
@@ -239,15 +269,35 @@ class RuleScorer:
     """Applies a built-in rule. The constructor raises ConfigError if the rule's arguments are invalid."""
 
     def __init__(self, source: RuleSource, name: str) -> None:
-        self._name, self._rule = name, RULES[source.rule]
+        self._name, self._rule, self._skips_unreadable = name, RULES[source.rule], source.skip_unreadable
         self._arguments = bind_rule_arguments(source.rule, source.arguments)
         self.columns = [source.columns.get(column, column) for column in get_rule_columns(self._rule)]
         try:
-            self._rule("", *["0" for _ in self.columns], **self._arguments)
+            with suppress(UnreadableAnswer):
+                self._rule("", *["0" for _ in self.columns], **self._arguments)
         except (ValueError, re.error) as error:
             raise ConfigError(f"invalid arguments {source.arguments} for the rule {source.rule}: {error}") from error
 
-    def __call__(self, asked: RewardInputs) -> list[float]:
+    def check_rows(self, prompts: Sequence[Prompt]) -> None:
+        """Raise DataError, with their files and lines, if the rule cannot read the answers of some prompts."""
+        problems: list[tuple[str, UnreadableAnswer]] = []
+        for number, prompt in enumerate(prompts if self.columns else (), start=1):
+            try:
+                self._rule("", *map(prompt.columns.get, self.columns), **self._arguments)
+            except UnreadableAnswer as error:
+                problems.append((prompt.place or f"prompt {number}", error))
+        if not problems:
+            return
+        listed = "; ".join(f"{place}: {error}" for place, error in problems[:MAX_LISTED_ANSWERS])
+        message = f"the reward {self._name} cannot read {len(problems):,} of {len(prompts):,} answers: {listed}"
+        if self._skips_unreadable and len(problems) < len(prompts):
+            messages.warn(f"warning: {message}. It does not score the responses to these prompts")
+            return
+        hints = dict.fromkeys(error.hint for _, error in problems if error.hint)
+        skip = f"correct the rows, or skip them with {{rule: {self._rule.__name__}, skip_unreadable: true}}"
+        raise DataError(message, hint="; ".join([*hints, skip]))
+
+    def __call__(self, asked: RewardInputs) -> list[Any]:
         for column in self.columns:
             if column not in asked.columns:
                 raise TrainingError(
@@ -260,10 +310,12 @@ class RuleScorer:
         rows = zip(texts, *(asked.columns[column] for column in self.columns), strict=True)
         return [self._score(*row) for row in rows]
 
-    def _score(self, text: str, *columns: Any) -> float:
+    def _score(self, text: str, *columns: Any) -> Any:
         try:
             return self._rule(text, *columns, **self._arguments)
         except ValueError as error:
+            if self._skips_unreadable and isinstance(error, UnreadableAnswer):
+                return NotImplemented
             raise TrainingError(
                 f"the reward {self._name} failed on the sample {quote_sample(text)}: {error}"
             ) from error

@@ -16,7 +16,7 @@ from fairlead.models.loading.load import find_base, resolve_folder
 from fairlead.models.loading.weights_hash import weights_sha256
 from fairlead.models.lora.adapters import StartAdapter
 from fairlead.models.roles import Models
-from fairlead.rollout.rewards.calls import import_function
+from fairlead.rollout.rewards.calls import load_function
 from fairlead.rollout.rewards.classifier import LabelReward
 from fairlead.rollout.rewards.functions import FunctionScorer, RuleScorer, TextReward
 from fairlead.rollout.rewards.http import HttpScorer
@@ -34,16 +34,18 @@ from fairlead.rollout.rewards.settings import (
     FunctionSource,
     JudgeSource,
     ModelSource,
+    ObjectSource,
     RewardLike,
     RuleSource,
     Spec,
     UrlSource,
     describe_reward,
+    is_learned,
     model_paths,
     sources,
 )
 from fairlead.rollout.rewards.validate import fill_missing
-from fairlead.types import Reward, Rollout, Scores
+from fairlead.types import Prompt, Reward, Rollout, Scores
 
 
 def open_reward(
@@ -88,8 +90,10 @@ def _load_source(
             return LoadedReward(source)
         case ModelSource():
             return _load_model_source(source, renderer, device, models)
+        case ObjectSource() if is_learned(source):
+            return _load_source(source.function, renderer, device, models, get_state)
         case FunctionSource():
-            function = import_function(source.function)
+            function = source.function if isinstance(source, ObjectSource) else load_function(source.function)
             return TextReward(
                 FunctionScorer(function, source.called, renderer.tokenizer, source, get_state), source.called, renderer
             )
@@ -163,6 +167,15 @@ class WeightedReward:
 
     def _sum(self, values: Sequence[float]) -> float:
         return sum(weight * value for weight, value in zip(self._weights, values, strict=True))
+
+
+def check_prompts(reward: Reward, prompts: Sequence[Prompt]) -> None:
+    """Raise an error if the prompts lack a column that the reward needs, or have an answer that it cannot read."""
+    for part in reward.rewards if isinstance(reward, WeightedReward) else [reward]:
+        if isinstance(part, TextReward) and prompts:
+            part.check({name for prompt in prompts for name in prompt.columns})
+            if isinstance(part.scorer, RuleScorer | FunctionScorer):
+                part.scorer.check_rows(prompts)
 
 
 def _get_token_rewards(scores: Scores, rollouts: Sequence[Rollout]) -> Sequence[tuple[float, ...]]:

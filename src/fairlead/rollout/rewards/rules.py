@@ -11,7 +11,6 @@ import inspect
 import json
 import re
 from collections.abc import Callable, Mapping
-from decimal import Decimal
 from typing import Annotated, Any, Literal, NoReturn, get_type_hints
 
 from pydantic import Field, ValidationError, create_model
@@ -19,6 +18,9 @@ from pydantic import Field, ValidationError, create_model
 from fairlead.config import Section
 from fairlead.config.files import suggest
 from fairlead.errors import ConfigError
+from fairlead.rollout.rewards.answers import choice_answer, math_answer, numeric_answer, text_answer
+from fairlead.rollout.rewards.answers import extract_final_number as extract_final_number
+from fairlead.words import list_word_ngrams, split_text
 
 Rule = Callable[..., float]
 
@@ -35,7 +37,7 @@ def length(
 
     The distance is divided by the violated bound, or by 1 if that bound is 0. Without bounds, return the length.
     """
-    size = len(text) if unit == "characters" else len(text.split())
+    size = len(text) if unit == "characters" else len(split_text(text))
     if target is None and min is None and max is None:
         return float(size)
     if target is not None and (min, max) != (None, None):
@@ -75,8 +77,7 @@ def _fold_case(text: str, ignore_case: bool) -> str:
 
 def repetition(text: str, *, n: Annotated[int, Field(ge=1)] = 3) -> float:
     """Return minus the fraction of word n-grams that repeat an earlier one, or 0 if there are no n-grams."""
-    words = text.lower().split()
-    grams = [tuple(words[start : start + n]) for start in range(len(words) - n + 1)]
+    grams = list_word_ngrams(text.lower(), n)
     return len(set(grams)) / len(grams) - 1 if grams else 0.0
 
 
@@ -111,37 +112,6 @@ def _reject_constant(name: str) -> NoReturn:
     raise ValueError(f"{name} is not JSON")
 
 
-_MINUS = "\u2212"
-_NUMBER = re.compile(
-    r"(?:(?<![\w)\]%])([-+\u2212]))?"  # A sign, unless it is an operator between two numbers.
-    r"(?:[$\u20ac\u00a3]\s?)?"
-    r"((?:[0-9]{1,3}(?:,[0-9]{3})+(?![0-9])|[0-9]+)(?:\.[0-9]+)?|\.[0-9]+)"
-    r"([eE][-+]?[0-9]{1,3}(?![0-9]))?"
-)
-
-
-def numeric_answer(text: str, answer: Any, *, tolerance: Annotated[float, Field(ge=0)] = 0.0) -> float:
-    """Return 1 if the response's `extract_final_number` is within ``tolerance`` of the column's, else 0."""
-    expected = extract_final_number(str(answer))
-    if expected is None:
-        raise ValueError(f"the answer column contains no number: {answer!r}")
-    actual = extract_final_number(text)
-    return float(actual is not None and abs(actual - expected) <= Decimal(str(tolerance)))
-
-
-def extract_final_number(text: str) -> Decimal | None:
-    """Return the first number after the last ``####`` (Cobbe et al. 2021), or else the last number.
-
-    Forms such as 1,234.5, -3, $5, .5 and 2e3 are recognised. `10-3` contains 10 and 3, and `3.` is 3.
-    """
-    _, marker, after = text.rpartition("####")
-    matches = list(_NUMBER.finditer(after if marker else text))
-    if not matches:
-        return None
-    sign, digits, exponent = (matches[0] if marker else matches[-1]).groups(default="")
-    return Decimal(f"{sign.replace(_MINUS, '-')}{digits.replace(',', '')}{exponent}")
-
-
 def language(text: str, *, code: str) -> float:
     """Return the probability that the text is in the language with this ISO 639-1 code. Requires the `data` extra."""
     ranked: dict[str, float] = dict(_load_language_identifier().rank(text))
@@ -174,6 +144,9 @@ RULES: Mapping[str, Rule] = {
         code_fence_share,
         json_valid,
         numeric_answer,
+        math_answer,
+        text_answer,
+        choice_answer,
         language,
     )
 }

@@ -113,10 +113,38 @@ class FunctionSource(_Source):
     """
     workers: int = Field(default=0, ge=0)
     """Number of worker processes that call the function. With 0, the training process calls it."""
+    columns: dict[str, str] = Field(default_factory=dict[str, str])
+    """Maps a parameter of the function to the column of the prompts that contains it."""
+    timeout: float | None = Field(default=None, gt=0)
+    """Time limit of one call in seconds. A verl function is called once per response."""
+    timeout_score: float | None = Field(default=None, allow_inf_nan=False)
+    """The score of every response in a call that exceeds `timeout`. By default, such a call stops the run."""
+
+    @model_validator(mode="after")
+    def _check_timeout(self) -> FunctionSource:
+        if self.timeout_score is not None and self.timeout is None:
+            raise ValueError("timeout_score has no effect without timeout")
+        return self
 
     @property
     def called(self) -> str:
         return self.name or self.function
+
+
+class ObjectSource(FunctionSource):
+    """A function or a loaded model that was passed from Python, with the options of `FunctionSource`."""
+
+    function: Any  # pyright: ignore[reportGeneralTypeIssues]
+
+    @model_validator(mode="after")
+    def _check_workers(self) -> ObjectSource:
+        if self.workers:
+            raise ValueError("worker processes import the function, so name it as module:function")
+        return self
+
+    @property
+    def called(self) -> str:
+        return self.name or describe_reward(self.function)
 
 
 class RuleSource(_Source):
@@ -127,6 +155,8 @@ class RuleSource(_Source):
     """Arguments of the rule."""
     columns: dict[str, str] = Field(default_factory=dict[str, str])
     """Maps a column that the rule expects to the column of the prompts that contains it."""
+    skip_unreadable: bool = False
+    """Leave the responses to a row unscored if its answer is empty or ambiguous, instead of refusing the data."""
 
     @model_validator(mode="after")
     def _check_rule(self) -> RuleSource:
@@ -266,6 +296,8 @@ def sources(given: RewardLike | None) -> list[Spec | Callable[..., Any]]:
     if callable(given):
         return [given]
     try:
+        if isinstance(given, Mapping) and callable(given.get("function")):
+            return [ObjectSource.model_validate(given)]
         parsed = _ADAPTER.validate_python(os.fspath(given) if isinstance(given, os.PathLike) else given)
     except ValidationError as error:
         first = error.errors()[0]
@@ -275,6 +307,7 @@ def sources(given: RewardLike | None) -> list[Spec | Callable[..., Any]]:
 
 def is_learned(source: Spec | Callable[..., Any]) -> bool:
     """Return whether a source is a model or an LLM judge, as opposed to a function, a rule or a server."""
+    source = source.function if isinstance(source, ObjectSource) else source
     is_loaded_model = callable(source) and (hasattr(source, "config") or getattr(source, "is_learned", False) is True)
     return is_loaded_model or isinstance(source, ModelSource | JudgeSource)
 
@@ -297,6 +330,8 @@ def describe_reward(reward: RewardLike) -> str:
     if callable(reward):
         function = reward.func if isinstance(reward, functools.partial) else reward
         return getattr(function, "__name__", type(function).__name__)
-    if isinstance(reward, list | tuple) and any(map(callable, sources(reward))):
+    if isinstance(reward, Mapping) and callable(reward.get("function")):
+        return describe_reward(reward["function"])
+    if isinstance(reward, list | tuple) and any(callable(getattr(each, "function", each)) for each in sources(reward)):
         return " + ".join(map(describe_reward, reward))
     return str(reward)

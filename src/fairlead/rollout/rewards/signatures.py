@@ -2,27 +2,56 @@
 
 from __future__ import annotations
 
+import asyncio
 import inspect
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any
 
 from fairlead import messages
 
 Function = Callable[..., Any]
+Parameters = Mapping[str, inspect.Parameter]
+
+TRL_ARGUMENTS = ("prompts", "completions", "completion_ids", "trainer_state", "log_metric", "log_extra")
+VERL_ARGUMENTS = ("data_source", "solution_str", "ground_truth", "extra_info")
+GROUND_TRUTH_COLUMNS = ("ground_truth", "reward_model", "answer")
+"""The columns that give a verl function its `ground_truth`. `reward_model` is a mapping with that key."""
 
 
-def adapt_signature(function: Function) -> Function:
+def get_parameters(function: Function) -> Parameters | None:
+    """Return the function's parameters, or None if it has no inspectable signature. A module has those of `forward`."""
+    try:
+        return inspect.signature(getattr(function, "forward", function)).parameters
+    except (TypeError, ValueError):
+        return None
+
+
+def has_var_keyword(parameters: Parameters) -> bool:
+    return any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values())
+
+
+def find_convention(function: Function) -> str | None:
+    """Return "verl" for a function with a ``solution_str`` parameter, and "trl" for one with ``completions``."""
+    parameters = get_parameters(function) or {}
+    if "solution_str" in parameters:
+        return "verl"
+    return "trl" if "completions" in parameters and "outputs" not in parameters else None
+
+
+def adapt_signature(function: Function, arguments: Mapping[str, Any] | None = None) -> Function:
     """Wrap a TRL or verl reward function, and return any other function unchanged.
 
-    A TRL function is recognised by its ``completions`` parameter, and a verl function by ``solution_str``.
+    The wrapper adds ``arguments`` to every call. Like the function, it may return an awaitable.
     """
-    try:
-        parameters = inspect.signature(function).parameters
-    except (TypeError, ValueError):
-        return function
-    if "solution_str" in parameters:
-        return _wrap_verl(function, parameters)
-    return _wrap_trl(function, parameters) if "completions" in parameters and "outputs" not in parameters else function
+    convention, parameters = find_convention(function), get_parameters(function) or {}
+
+    def call(kwargs: Mapping[str, Any]) -> Any:
+        accepted = {name: value for name, value in kwargs.items() if has_var_keyword(parameters) or name in parameters}
+        return function(**accepted | dict(arguments or {}))
+
+    if convention == "verl":
+        return _wrap_verl(call, parameters)
+    return _wrap_trl(call) if convention == "trl" else function
 
 
 def is_async(function: Function) -> bool:
@@ -30,33 +59,35 @@ def is_async(function: Function) -> bool:
     return any(map(inspect.iscoroutinefunction, (function, type(function).__call__)))
 
 
-def _wrap_trl(function: Function, parameters: Mapping[str, inspect.Parameter]) -> Function:
-    """Pass prompts as they are in the data. A completion is a string, or one message if its prompt is messages."""
-    has_var_keyword = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values())
+def _then(result: Any, finish: Callable[[Any], Any]) -> Any:
+    """Apply ``finish`` to a result, after awaiting it if necessary."""
 
-    def call(conversations: Any, outputs: Any, response_ids: Any, trainer_state: Any, columns: dict[str, Any]) -> Any:
+    async def wait() -> Any:
+        return finish(await result)
+
+    return wait() if inspect.isawaitable(result) else finish(result)
+
+
+def _wrap_trl(call: Callable[[Mapping[str, Any]], Any]) -> Function:
+    """Pass prompts as they are in the data. A completion is a string, or one message if its prompt is messages."""
+
+    def score(
+        conversations: Any, unstripped_outputs: Any, response_ids: Any, trainer_state: Any = None, **columns: Any
+    ) -> Any:
         kwargs = columns | {
             "prompts": list(conversations),
             "completions": [
                 text if isinstance(prompt, str) else [{"role": "assistant", "content": text}]
-                for prompt, text in zip(conversations, outputs, strict=True)
+                for prompt, text in zip(conversations, unstripped_outputs, strict=True)
             ],
             "completion_ids": [list(ids) for ids in response_ids],
             "trainer_state": trainer_state,
             "log_metric": _log,
             "log_extra": _log,
         }
-        return function(**{name: value for name, value in kwargs.items() if has_var_keyword or name in parameters})
+        return _then(call(kwargs), _mark_skipped)
 
-    def score(conversations: Any, outputs: Any, response_ids: Any, trainer_state: Any = None, **columns: Any) -> Any:
-        return _mark_skipped(call(conversations, outputs, response_ids, trainer_state, columns))
-
-    async def score_async(
-        conversations: Any, outputs: Any, response_ids: Any, trainer_state: Any = None, **columns: Any
-    ) -> Any:
-        return _mark_skipped(await call(conversations, outputs, response_ids, trainer_state, columns))
-
-    return score_async if is_async(function) else score
+    return score
 
 
 def _mark_skipped(scores: Any) -> Any:
@@ -70,17 +101,27 @@ def _log(name: str, value: Any) -> None:
     messages.get_logger().debug("reward function: %s = %s", name, value)
 
 
-def _wrap_verl(function: Function, parameters: Mapping[str, inspect.Parameter]) -> Function:
+def find_ground_truth(row: Mapping[str, Any]) -> Any:
+    nested = row.get("reward_model")
+    values = (row.get("ground_truth"), nested.get("ground_truth") if isinstance(nested, Mapping) else None)
+    return next((value for value in values if value is not None), row.get("answer"))
+
+
+def _wrap_verl(call: Callable[[Mapping[str, Any]], Any], parameters: Parameters) -> Function:
     """Call the function once per response. It returns a score, or a mapping with the key "score"."""
 
-    def score(outputs: Sequence[str], **columns: Any) -> list[Any]:
-        scores: list[Any] = []
-        for index, text in enumerate(outputs):
-            row = {name: values[index] for name, values in columns.items()}
-            truth = row.get("ground_truth", (row.get("reward_model") or {}).get("ground_truth"))
-            kwargs = {"data_source": None, "extra_info": None, **row, "solution_str": text, "ground_truth": truth}
-            result = function(**{name: value for name, value in kwargs.items() if name in parameters})
-            scores.append(result["score"] if isinstance(result, Mapping) else result)
-        return scores
+    def score_one(text: str, row: Mapping[str, Any]) -> Any:
+        named = {name: value for name, value in row.items() if name in (*parameters, *VERL_ARGUMENTS)}
+        kwargs = {"data_source": None, "extra_info": {}, **named}
+        result = call(kwargs | {"solution_str": text, "ground_truth": find_ground_truth(row)})
+        return _then(result, lambda value: value["score"] if isinstance(value, Mapping) else value)
+
+    async def gather(results: Sequence[Awaitable[Any]]) -> list[Any]:
+        return list(await asyncio.gather(*results))
+
+    def score(unstripped_outputs: Sequence[str], **columns: Any) -> Any:
+        rows = [{name: values[index] for name, values in columns.items()} for index in range(len(unstripped_outputs))]
+        results = list(map(score_one, unstripped_outputs, rows))
+        return gather(results) if any(map(inspect.isawaitable, results)) else results
 
     return score

@@ -12,8 +12,9 @@ from itertools import pairwise
 from typing import Any, NamedTuple, cast
 
 from fairlead.data.render import Renderer
+from fairlead.data.splits import keyed_hash
 from fairlead.errors import TrainingError
-from fairlead.types import Rollout, Scores
+from fairlead.types import Ranks, Reward, Rollout, Scores
 
 MIN_CONSTANT_SAMPLES = 8
 """The number of samples from which identical scores suggest that the reward is constant."""
@@ -25,7 +26,7 @@ def parse_scores(found: Any, rollouts: Sequence[Rollout], name: str, renderer: R
     A reward returns either one number per sample or, if it is dense, one sequence per sample. A sequence contains
     one number per response token, or character spans (start, end, value).
     """
-    entries = require_one_per_sample(found, len(rollouts), name)
+    entries = _unwrap_column(require_one_per_sample(found, len(rollouts), name))
     if not entries or not _is_sequence(entries[0]):
         missing = tuple(index for index, value in enumerate(entries) if value is NotImplemented)
         values = (0.0 if value is NotImplemented else value for value in entries)
@@ -39,15 +40,36 @@ def parse_scores(found: Any, rollouts: Sequence[Rollout], name: str, renderer: R
     return Scores(tuple(map(math.fsum, tokens)), tokens)
 
 
-def fill_missing(scores: Scores, rollouts: Sequence[Rollout]) -> Scores:
-    """Give an unscored response the mean score of its prompt, or else of the batch, so that it gets no advantage."""
-    scored = sorted(set(range(len(rollouts))) - set(scores.missing))
-    values = list(scores.values)
-    for index in scores.missing if scored else ():
-        group = [other for other in scored if rollouts[other].prompt_ids == rollouts[index].prompt_ids]
-        group = [other for other in group if rollouts[other].prompt.prompt == rollouts[index].prompt.prompt] or scored
-        values[index] = math.fsum(scores.values[other] for other in group) / len(group)
+def _unwrap_column(entries: list[Any]) -> list[Any]:
+    """Treat scores of the shape (samples, 1), such as a classifier's logits, as one number per sample."""
+    entries = [list(entry) if _is_sequence(entry) else entry for entry in entries]
+    rows = [entry for entry in entries if entry is not NotImplemented]
+    if not all(isinstance(row, list) and len(row) == 1 and _is_number(row[0]) for row in rows):
+        return entries
+    return [entry[0] if isinstance(entry, list) else entry for entry in entries]
+
+
+def fill_missing(scores: Scores, rollouts: Sequence[Rollout], ranks: Ranks | None = None) -> Scores:
+    """Give an unscored response the mean score of its prompt, or else of the batch, so that it gets no advantage.
+
+    With ``ranks``, the batch consists of the shares of all ranks, which must call this together.
+    """
+    ranks, values = ranks or Ranks(), list(scores.values)
+    if not any(ranks.gather(bool(scores.missing))):
+        return scores
+    keys = [keyed_hash(0, repr((rollout.prompt_ids, rollout.prompt.prompt))) for rollout in rollouts]
+    local = [[keys[i], value] for i, value in enumerate(values) if i not in scores.missing and not math.isnan(value)]
+    scored = [pair for part in ranks.gather(local) for pair in part]
+    for index in scores.missing:
+        group = [value for key, value in scored if key == keys[index]] or [value for _, value in scored]
+        if group and not math.isnan(values[index]):  # NaN marks a discarded response.
+            values[index] = math.fsum(group) / len(group)
     return replace(scores, values=tuple(values))
+
+
+def score_share(reward: Reward, rollouts: Sequence[Rollout], ranks: Ranks) -> list[float]:
+    """Score this rank's share of a batch, which may be empty. All ranks must call this together."""
+    return list(fill_missing(reward(rollouts) if rollouts else Scores(()), rollouts, ranks).values)
 
 
 def require_one_per_sample(found: Any, wanted: int, name: str) -> list[Any]:

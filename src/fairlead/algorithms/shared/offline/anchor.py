@@ -1,25 +1,31 @@
-"""The safeguard of the preference losses: a likelihood term for the preferred responses (Pang et al. 2024).
+"""The safeguards of the preference losses: a likelihood term for the preferred responses, and protected endings.
 
 A preference loss only widens the gap between two responses. It usually does so by making both less likely, and the
-probability moves to loops and generic text that the data do not contain. The term keeps it on the preferred responses.
+probability moves to loops and generic text that the data do not contain. The term (Pang et al. 2024) keeps it on the
+preferred responses. The easiest way to make a rejected response unlikely is not to end it, so its ending gets no
+gradient if the chosen response has the same one (compare Llama 3, section 4.1.4).
 """
 
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
+import torch
 from torch import Tensor
 
 from fairlead.algorithms.shared.offline.responses import chosen_nll, response_logprobs
 from fairlead.config import Recipe
-from fairlead.types import Algorithm, LabelledBatch, Metrics, Outputs, Pass, Term
+from fairlead.types import Algorithm, LabelledBatch, LossFn, Metrics, Outputs, Pass, PreferenceBatch, Term, TokenBatch
 
 NAME = "safeguard"
 SUM_WEIGHT = 3.0
 """The term's weight per unit of beta, for a loss on summed log-probabilities. At DPO's default beta, it is 0.3."""
 MEAN_WEIGHT = 0.15
 """The same for a loss on mean log-probabilities, whose beta is about 20 times larger."""
+ENDING_TOKENS = 2
+"""The length of a protected ending: typically a full stop and the end token."""
 
 
 def build_pair_anchor(beta: float, *, per_token: bool) -> Term:
@@ -44,11 +50,36 @@ def find_anchor(algorithm: Algorithm[Any], recipe: Recipe) -> Term | None:
 def build_training_passes(algorithm: Algorithm[Any], recipe: Recipe) -> tuple[Pass, ...]:
     """Return the algorithm's passes with its safeguard. The held-out loss is computed without it."""
     (first, *others), anchor = algorithm.passes(recipe.settings), find_anchor(algorithm, recipe)
-    return (first if anchor is None else replace(first, terms=(*first.terms, anchor)), *others)
+    if anchor is None:
+        return (first, *others)
+    terms = [replace(term, fn=partial(_call_with_protected_endings, term.fn)) for term in first.terms]
+    return (replace(first, terms=(*terms, anchor)), *others)
+
+
+def _call_with_protected_endings(loss: LossFn[Any], outputs: Outputs, batch: TokenBatch) -> tuple[Tensor, Metrics]:
+    if isinstance(batch, PreferenceBatch):
+        logprobs = outputs.logprobs
+        outputs = outputs.with_logprobs(torch.where(find_shared_endings(batch), logprobs.detach(), logprobs))
+    return loss(outputs, batch)
+
+
+def find_shared_endings(batch: PreferenceBatch) -> Tensor:
+    """Return a mask [B, T] of the last tokens of each rejected response that the chosen response also ends with."""
+    ids, in_loss = batch.input_ids.flatten(), batch.loss_mask.flatten()
+    chosen, rejected = batch.sequence_ends[batch.chosen], batch.sequence_ends[batch.rejected]
+    mask, is_shared = torch.zeros_like(in_loss), torch.ones_like(chosen, dtype=torch.bool)
+    owners = batch.sequence_ids.flatten()
+    for offset in range(ENDING_TOKENS):  # The tokens of a response are adjacent.
+        left, right = chosen - offset, rejected - offset
+        is_shared &= (ids[left] == ids[right]) & in_loss[left] & in_loss[right]
+        is_shared &= (owners[left] == batch.chosen) & (owners[right] == batch.rejected)
+        mask[right] |= is_shared
+    return mask.view_as(batch.loss_mask)
 
 
 def describe_anchor(anchor: Term) -> str:
+    endings = ", and does not penalise an ending that both responses share" * (anchor.unit == "chosen_token")
     return (
         f"safeguards: the loss includes {anchor.weight:.3g} times the negative log-likelihood per token of the "
-        f"preferred responses (metric loss/{anchor.name}; train.safeguards=false gives the textbook loss)"
+        f"preferred responses{endings} (metric loss/{anchor.name}; train.safeguards=false gives the textbook loss)"
     )

@@ -9,6 +9,7 @@ from fairlead.errors import ConfigError
 from fairlead.rollout.engines import open_sampler
 from fairlead.rollout.filters import FilterSettings, ResponseFilter, open_filter
 from fairlead.rollout.rewards import open_reward
+from fairlead.rollout.rewards.load import check_prompts
 from fairlead.types import Reward, Sampler
 
 
@@ -41,6 +42,8 @@ def open_main_reward(stage: RunContext[SamplingSettings]) -> Reward:
     reward = open_reward(
         source, stage.renderer, device=stage.models.device, models=stage.models, get_state=stage.get_trainer_state
     )
+    with stage.progress("checking the columns that the reward reads"):
+        check_prompts(reward, [*stage.records, *stage.eval_records])
     stage.opened["reward"] = add_reward_check(reward, source, stage)
     return stage.opened["reward"]
 
@@ -58,4 +61,7 @@ def open_eval_rewards(stage: RunContext[SamplingSettings]) -> dict[str, Reward]:
             )
             for name, source in stage.settings.eval_rewards.items()
         }
+        scored = [*(stage.records if stage.settings.eval_rewards_each_round else ()), *stage.eval_records]
+        for reward in stage.opened["watch"].values():
+            check_prompts(reward, scored)
     return stage.opened["watch"]

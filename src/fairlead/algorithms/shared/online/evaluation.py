@@ -26,6 +26,7 @@ from fairlead.ops.convert import to_list
 from fairlead.ops.kl import k1
 from fairlead.rollout.buffer import group_by_prompt, select_support, support_of
 from fairlead.rollout.collect import measure_tokens
+from fairlead.rollout.rewards.validate import score_share
 from fairlead.rollout.rows import compute_discard_rates
 from fairlead.tracking.run_directory import RunDirectory
 from fairlead.types import Demonstration, Prompt, Ranks, Rollout
@@ -104,7 +105,7 @@ def evaluation(stage: RunContext[SamplingSettings]) -> Callable[[], dict[str, fl
             )
             kl, reference_logprobs = _compare_with_start(stage, start, rollouts, num_samples, sampling.temperature)
             local = _Results(
-                scores={name: list(reward(rollouts).values) if rollouts else [] for name, reward in rewards.items()},
+                scores={name: score_share(reward, rollouts, stage.ranks) for name, reward in rewards.items()},
                 kl=kl,
                 reference_logprobs=reference_logprobs,
                 lengths=[len(rollout.response_ids) for rollout in rollouts],

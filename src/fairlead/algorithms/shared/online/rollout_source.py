@@ -26,6 +26,7 @@ from fairlead.algorithms.shared.online.reward_shaping import ShapedRewards, Shap
 from fairlead.data.pack import group_step_items, rollout_batch
 from fairlead.data.render import Tree
 from fairlead.diagnostics.plateau import Plateau, mean_with_margin
+from fairlead.diagnostics.remedies import RunSettings, format_settings
 from fairlead.errors import CheckpointError, TrainingError
 from fairlead.ops.convert import to_list
 from fairlead.ops.sampling import permutation, stream_key
@@ -95,6 +96,7 @@ class RolloutSource:
         self.sampling = collector.sampling
         self.steps_per_round = steps = self._epochs * math.ceil(self._round_size / self._batch_size)
         rounds_per_pass = len(prompts) / self._round_size
+        stage.steps_per_epoch = steps * rounds_per_pass
         self._rounds = max(1, round(train.passes(math.ceil(steps * rounds_per_pass)) * rounds_per_pass))
         self.num_steps: int = train.steps if train.steps is not None else self._rounds * steps
         stage.num_responses = math.ceil(self.num_steps / steps) * self._round_size * collector.num_samples
@@ -114,11 +116,7 @@ class RolloutSource:
             self._update_last_step(current, steps)
             empty_rounds = 0 if steps else empty_rounds + 1
             if empty_rounds == MAX_EMPTY_ROUNDS:
-                raise TrainingError(
-                    f"{MAX_EMPTY_ROUNDS} consecutive rounds of {self._round_size} prompts gave no response to train on",
-                    hint="use a reward that gives different scores to a prompt's responses, sample more responses per "
-                    "prompt, or set drop_responses=[]",
-                )
+                raise self._build_empty_error(current.experience)
             while self._position < steps and not self._ended_early and self._step < self.num_steps:
                 position = self._position
                 self._step, self._position = self._step + 1, position + 1
@@ -127,6 +125,18 @@ class RolloutSource:
             if self._position >= steps or self._ended_early:
                 self._shaper.finish_round()
                 self._round_number, self._position, self._ended_early = self._round_number + 1, 0, False
+
+    def _build_empty_error(self, experience: Experience) -> TrainingError:
+        message = f"{MAX_EMPTY_ROUNDS} consecutive rounds of {self._round_size} prompts gave no response to train on"
+        recipe = self._stage.recipe
+        settings = RunSettings(recipe.model_dump() | {recipe.algorithm: recipe.settings.model_dump()})
+        if truncation := settings.explain_truncation(experience.measured.get("finished", 1.0)):
+            return TrainingError(f"{message}: {truncation[0]}", hint=f"train with {format_settings(truncation[1])}")
+        return TrainingError(
+            message,
+            hint="use a reward that gives different scores to a prompt's responses, sample more responses per prompt, "
+            "or set drop_responses=[]",
+        )
 
     def remake(self) -> list[TokenBatch]:
         return self._remake()

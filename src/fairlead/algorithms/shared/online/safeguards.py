@@ -28,6 +28,7 @@ from fairlead.diagnostics.repetition import NORMAL_QUANTILE, RepetitionLimit
 from fairlead.rollout.buffer import Experience, group_by_prompt
 from fairlead.rollout.rewards import WeightedReward
 from fairlead.rollout.rewards.settings import is_learned, sources
+from fairlead.rollout.rewards.validate import score_share
 from fairlead.rollout.rows import select_round_prompts
 from fairlead.tracking import RunDirectory
 from fairlead.types import Prompt, Reward, Sampler
@@ -147,7 +148,7 @@ class Safeguards:
         with stage.models.gathered_weights(), ranks.shared_errors(), stage.progress("calibrating the safeguards"):
             local = prompts[share.start : share.stop]
             rollouts = sampler.generate(local, sampling=sampling, key=key, first_item=share.start) if local else []
-            local_scores = list(reward(rollouts).values) if rollouts else []
+            local_scores = score_share(reward, rollouts, ranks)
             local_sampled = self._measure_examples(group_by_prompt(rollouts, 1), [each.finished for each in rollouts])
             trees = [trees[index] for index in ranks.split_range(len(trees))]
             ends = [tree.responses[0][-1] in stage.renderer.ends for tree in trees]

@@ -22,7 +22,6 @@ from fairlead.models.fast.frozen_layers import open_frozen_layer_cache
 from fairlead.ops.convert import to_list
 from fairlead.rollout.collect import Collector, Experience
 from fairlead.rollout.filters import FilterSettings
-from fairlead.rollout.rewards import TextReward, WeightedReward
 from fairlead.rollout.store import RolloutStore, choose_chunk_size
 from fairlead.rollout.token_data import PerToken
 from fairlead.types import Prompt, Sampler
@@ -63,8 +62,6 @@ def build_collector(
     settings = stage.settings
     prompts = stage.prompts(stage.records, "train")
     reward = open_main_reward(stage)
-    if isinstance(reward, TextReward | WeightedReward):
-        reward.check({name for prompt in prompts for name in prompt.columns})
     # With several ranks, each would have to cache the whole round, because it trains on any of its responses.
     if logprobs and stage.ranks.size == 1 and (len(stage.models.roles) > 1 or settings.epochs > 1):
         first, second, third, fourth = to_list(make_probe_ids(stage.models.causal, 4))
