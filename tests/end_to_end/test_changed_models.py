@@ -118,6 +118,17 @@ def test_only_a_changed_model_is_copied(loader):
     assert (fairlead.train("sft", SETTINGS | {"run.name": "changed"}, model=changed, data=ROWS).path / "base").exists()
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("change", [lambda model: model, resize], ids=["unchanged", "resized"])
+def test_a_model_that_was_quantised_while_loading_is_loaded_quantised(change):
+    result = fairlead.train("sft", SETTINGS, model=change(LOADERS["4-bit"]()), data=ROWS)
+    merge(str(result.path), Path("merged"))
+    with torch.no_grad():
+        expected = result.model.eval()(IDS).logits
+        for path in (result, "merged"):
+            torch.testing.assert_close(fairlead.load(path).model(IDS).logits, expected, atol=5e-3, rtol=0)
+
+
 def test_a_trainer_callback_reads_the_true_state():
     states = []
 

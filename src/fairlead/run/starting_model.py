@@ -11,7 +11,7 @@ import torch
 
 from fairlead import devices
 from fairlead.algorithms.settings.reward import Settings as RewardSettings
-from fairlead.config import ModelSection, Recipe
+from fairlead.config import ModelSection, QuantizeSection, Recipe
 from fairlead.data.pack import token_batch
 from fairlead.data.render import END_TOKEN_KEY, Renderer, Tree
 from fairlead.devices import pick_device
@@ -105,6 +105,7 @@ def load_start(
         place=ShardTarget(device, model.dtype) if in_shards else None,
         fast_paths=paths,
     )
+    base = replace(base, quantize=QuantizeSection.from_checkpoint(model.config.to_dict().get("quantization_config")))
     return replace(base, score=model.score.requires_grad_(False).weight) if hasattr(model, "score") else base
 
 

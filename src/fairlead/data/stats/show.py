@@ -69,6 +69,7 @@ class Inspection:
         """The first line of the output, which names the record type and the alternatives to it."""
         kind, number = self.measures.kind, self.measures.records
         headline = f"{self.target}: {number:,} {PLURALS[KINDS[kind]].removesuffix('s' * (number == 1))} ({kind})"
+        headline += f", dropped {dropped:,}" if (dropped := self.counts.dropped.total()) else ""
         return f"{headline}; can also be read with --as {'|'.join(self.others)}" if self.others else headline
 
     def as_dict(self) -> dict[str, Any]:
