@@ -35,7 +35,7 @@ _REWRITES = [
         (r"\^\{?\\circ\}?|\\degree", "\u00b0"),
         (r"\\(?:mathbf|boldsymbol|textbf|bm)\{([^{}]*)\}", r"\1"),
         (r"\\(?:text|textrm|textit|mathrm|mbox)\{([^{}]*)\}", r" \1"),
-        (r"\b([kcdm]?m|ft|in|yd|mi|s|[A-Za-z]{3,}) ?\^\{?[23]\}?(?!\d)", r"\1"),  # Square and cubic units.
+        (r"(?<![A-Za-z\\])([kcdm]?m|ft|in|yd|mi|s|[A-Za-z]{3,}) ?\^\{?[23]\}?(?!\d)", r"\1"),  # Square and cubic units.
         (rf"(?<=\d) ?(?=\\[dtc]?frac\s*{_OPERAND})", " "),
         (rf"\\[dtc]?frac\s*{_OPERAND}\s*{_OPERAND}", r"\1\2/\3\4"),
         (r"(?<=\d) ?(?:\\times|\\cdot|[x*\u00d7\u00b7]) ?10 ?\^(?:\{([-+]?\d+)\}|([-+]?\d+))", r"e\1\2"),
