@@ -15,31 +15,50 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from fairlead.algorithms.shared.offline.responses import chosen_nll, response_logprobs
+from fairlead.algorithms.shared.offline.responses import response_lengths, response_logprobs, response_sums
 from fairlead.config import Recipe
 from fairlead.types import Algorithm, LabelledBatch, LossFn, Metrics, Outputs, Pass, PreferenceBatch, Term, TokenBatch
 
 NAME = "safeguard"
-SUM_WEIGHT = 3.0
-"""The term's weight per unit of beta, for a loss on summed log-probabilities. At DPO's default beta, it is 0.3."""
-MEAN_WEIGHT = 0.15
+SUM_WEIGHT = 7.0
+"""The term's weight per unit of beta, for a loss on summed log-probabilities. At DPO's default beta, the term then
+starts at 0.7, as the DPO loss does."""
+MEAN_WEIGHT = 0.35
 """The same for a loss on mean log-probabilities, whose beta is about 20 times larger."""
+MIN_LOSS, MAX_LOSS = 0.7, 3.5
+"""The bounds on the nats per token by which a response's loss is divided. At DPO's default beta, they keep its weight
+between the published values 1 and 0.2."""
 ENDING_TOKENS = 2
 """The length of a protected ending: typically a full stop and the end token."""
 
 
 def build_pair_anchor(beta: float, *, per_token: bool) -> Term:
-    """Return the mean negative log-likelihood per token of the chosen responses, weighted in proportion to beta."""
-    return Term(NAME, "chosen_token", chosen_nll, beta * (MEAN_WEIGHT if per_token else SUM_WEIGHT))
+    """Return the relative loss per token of the chosen responses, weighted in proportion to beta."""
+    return Term(NAME, "chosen_token", _chosen_loss, beta * (MEAN_WEIGHT if per_token else SUM_WEIGHT))
 
 
 def build_label_anchor(beta: float) -> Term:
     """Return the term for labelled responses. It is divided by all tokens, since a step may have no good response."""
-    return Term(NAME, "token", _good_nll, beta * SUM_WEIGHT)
+    return Term(NAME, "token", _good_loss, beta * SUM_WEIGHT)
 
 
-def _good_nll(outputs: Outputs, batch: LabelledBatch) -> tuple[Tensor, Metrics]:
-    return -response_logprobs(outputs, batch)[batch.label].sum(), {}
+def _chosen_loss(outputs: Outputs, batch: PreferenceBatch) -> tuple[Tensor, Metrics]:
+    return _compute_relative_losses(outputs, batch)[batch.chosen].sum(), {}
+
+
+def _good_loss(outputs: Outputs, batch: LabelledBatch) -> tuple[Tensor, Metrics]:
+    return _compute_relative_losses(outputs, batch)[batch.label].sum(), {}
+
+
+def _compute_relative_losses(outputs: Outputs, batch: PreferenceBatch | LabelledBatch) -> Tensor:
+    """Return each response's negative log-likelihood [S], divided by its mean per token under the reference.
+
+    A predictable response is held firmly. An open-ended one is only one of many, and imitating it would drown the
+    preference. Without a reference, the policy takes its place.
+    """
+    reference = outputs.logprobs.detach() if batch.reference_logprobs is None else batch.reference_logprobs
+    scales = -response_sums(reference, batch) / response_lengths(batch)
+    return -response_logprobs(outputs, batch) / scales.clamp(MIN_LOSS, MAX_LOSS)
 
 
 def find_anchor(algorithm: Algorithm[Any], recipe: Recipe) -> Term | None:
@@ -80,6 +99,7 @@ def find_shared_endings(batch: PreferenceBatch) -> Tensor:
 def describe_anchor(anchor: Term) -> str:
     endings = ", and does not penalise an ending that both responses share" * (anchor.unit == "chosen_token")
     return (
-        f"safeguards: the loss includes {anchor.weight:.3g} times the negative log-likelihood per token of the "
-        f"preferred responses{endings} (metric loss/{anchor.name}; train.safeguards=false gives the textbook loss)"
+        f"safeguards: the loss includes {anchor.weight:.3g} times the negative log-likelihood of the preferred "
+        f"responses relative to its start{endings} (metric loss/{anchor.name}; train.safeguards=false gives the "
+        "textbook loss)"
     )
