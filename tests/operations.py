@@ -69,7 +69,7 @@ def _to_meta_tensors(tree: Any) -> tuple[Tensor, ...]:
 @contextmanager
 def record_fp32_matmuls() -> Iterator[Operations]:
     """Record operations, and let half-precision matmuls on the CPU return fp32, as they can on a GPU."""
-    with patch.object(half_precision, "supports_fp32_output", lambda _: True), Operations(FP32_MATMULS) as operations:
+    with patch.object(half_precision, "supports_fp32_output", lambda *_: True), Operations(FP32_MATMULS) as operations:
         yield operations
 
 

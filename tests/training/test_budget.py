@@ -21,7 +21,8 @@ from fairlead.run.build import build_models
 from fairlead.run.resolve import resolve
 from fairlead.training.budget import TokenBudget
 from fairlead.training.early_stopping import EarlyStopping
-from fairlead.types import Progress
+from fairlead.training.loop import _accumulate_within_memory
+from fairlead.types import Progress, Ranks
 
 pytestmark = pytest.mark.whole_runs
 
@@ -78,6 +79,18 @@ def test_a_forward_pass_that_cannot_be_split_further_raises(tmp_path: Path, monk
     limit_forward_tokens(monkeypatch, 3, ERRORS[0])
     with pytest.raises(TrainingError, match=r"step 1: out of memory in a forward pass of \d+ tokens, which cannot be"):
         train_dpo(tmp_path)
+
+
+def test_a_sharded_step_is_not_repeated_because_the_other_ranks_are_inside_it():
+    attempts, ranks = [], type("Sharded", (Ranks,), {"is_sharded": True, "rank": 1})()
+
+    def accumulate(batches):
+        attempts.append(batches)
+        raise ERRORS[0]
+
+    with pytest.raises(TrainingError, match=r"(?s)rank 1 ran out of memory.*train.micro_batch_tokens=128"):
+        _accumulate_within_memory(accumulate, [], None, None, TokenBudget(256), 1, ranks)
+    assert len(attempts) == 1
 
 
 @pytest.mark.parametrize(

@@ -16,14 +16,14 @@ def at_least_fp32(dtype: torch.dtype) -> torch.dtype:
 def matmul_fp32(one: Tensor, other: Tensor) -> Tensor:
     """Return ``one @ other`` in at least fp32."""
     out_dtype = at_least_fp32(one.dtype)
-    if one.dtype != out_dtype and supports_fp32_output(one.device.type):
+    if one.dtype != out_dtype and supports_fp32_output(one.device.type, one.dtype):
         return torch.mm(one, other, out_dtype=out_dtype)
     return torch.mm(one, other).to(out_dtype)
 
 
 def add_matmul(total: Tensor, one: Tensor, other: Tensor) -> None:
     """Add ``one @ other`` to ``total`` in place."""
-    if one.dtype != total.dtype and supports_fp32_output(one.device.type):
+    if one.dtype != total.dtype and supports_fp32_output(one.device.type, one.dtype):
         _accumulate_in_fp32(total, one, other)
     else:
         total.addmm_(one.to(total.dtype), other.to(total.dtype))
@@ -35,9 +35,9 @@ def _accumulate_in_fp32(total: Tensor, left: Tensor, right: Tensor) -> None:
 
 
 @functools.cache
-def supports_fp32_output(device: str) -> bool:
-    """Test whether a device type can return and accumulate half-precision matmuls in fp32. GPUs can."""
-    half, total = (torch.ones(1, 1, dtype=out_dtype, device=device) for out_dtype in (torch.bfloat16, torch.float32))
+def supports_fp32_output(device: str, dtype: torch.dtype = torch.bfloat16) -> bool:
+    """Test whether a device type can return and accumulate matmuls of ``dtype`` in fp32. A T4 can for float16 only."""
+    half, total = (torch.ones(1, 1, dtype=each, device=device) for each in (dtype, torch.float32))
     try:
         _accumulate_in_fp32(total, half, half)
         return float(total + torch.mm(half, half, out_dtype=torch.float32)) == 3.0

@@ -135,6 +135,12 @@ def _accumulate_within_memory(
             if budget is None or not is_out_of_memory(error):
                 raise
             message, largest = str(error).splitlines()[0], max((batch.num_tokens for batch in micro_batches), default=0)
+        if ranks.is_sharded:  # The other ranks wait inside a forward pass, and cannot be told to repeat the step.
+            raise TrainingError(
+                f"step {step}: rank {ranks.rank} ran out of memory in a pass of {largest:,} tokens: {message}",
+                hint=f"start a new run with train.micro_batch_tokens={max(1, budget.tokens // 2)} or "
+                "model.gradient_checkpointing=true; with train.shard=full, a step cannot be repeated",
+            )
         optimizer.skip()  # Drop the gradients of the failed attempt.
         devices.release_memory()
         before = after = _count_micro_batches(micro_batches, ranks)

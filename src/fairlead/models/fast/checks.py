@@ -121,9 +121,9 @@ class _Probe:
     def _select_attention(self, *, packed: bool) -> Any:
         if not attention.can_pack(self._model.config):
             return nullcontext()
-        return attention.use_implementation(
-            self._model, attention.NAME if packed else "eager"
-        )  # SDPA ignores Gemma 2's soft cap.
+        # Eager attention overflows in float16 on models with large scores, such as Qwen2.5-1.5B.
+        name = attention.NAME if packed else attention.get_plain_name(self._model.config)
+        return attention.use_implementation(self._model, name)
 
     def _run_plain(self) -> Tensor:
         if self._has_logits:

@@ -72,8 +72,13 @@ class StepGraphs:
 
 
 def can_capture(network: Any, device: torch.device) -> bool:
-    """Return whether graphs are worth trying. A replay would skip hooks, with which FSDP gathers weights."""
-    return has_streams(device) and not any(module._forward_pre_hooks for module in network.modules())
+    """Return whether graphs are worth trying.
+
+    A replay skips the Python code of hooks, with which FSDP gathers weights. Fairlead's own hooks only cast tensors,
+    which a graph records.
+    """
+    hooks = (hook for module in network.modules() for hook in module._forward_pre_hooks.values())
+    return has_streams(device) and all(getattr(hook, "__module__", "").startswith("fairlead.models.") for hook in hooks)
 
 
 @contextmanager

@@ -145,6 +145,8 @@ def allows_continuous_batching(models: Models, network: Any) -> bool:
 def allows_cuda_graphs(models: Models, network: Any) -> bool:
     """Return whether `SlotDecoder` replays its steps. Call this inside `decoding`, with the layers that it prepares."""
     if not cuda_graphs.can_capture(network, models.device):
+        if cuda_graphs.has_streams(models.device) and models.fast_paths.allows(cuda_graphs.PATH):
+            models.fast_paths.disable(cuda_graphs.PATH, "the model is sharded or has hooks, which a replay would skip")
         return False
     return models.fast_paths.check(cuda_graphs.PATH, partial(_check_graphs, models, network))
 
