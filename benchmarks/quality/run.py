@@ -29,7 +29,8 @@ from benchmarks import results_file
 from fairlead.data.sources.write import write_jsonl
 
 ROOT, RELEASE = results_file.HERE.parent, "5a49e98"
-TRL_RATES = ("1e-4", "3e-4", "1e-3")
+TRL_RATES = ("3e-5", "1e-4", "3e-4")
+"""TRL's rate is tuned on the cheapest task, because one of its runs takes up to 30 minutes."""
 CHECKPOINT_EVERY = 20
 KEEP_CHECKPOINTS = [f"train.{name}={CHECKPOINT_EVERY}" for name in ("eval_every", "save_every")]
 KEEP_CHECKPOINTS += ["train.keep_checkpoints=100"]
@@ -37,8 +38,20 @@ KEEP_CHECKPOINTS += ["train.keep_checkpoints=100"]
 
 
 def list_arms(task: Task, seed: int) -> list[str]:
+    """Return the runs of a task and seed. `trl` uses the best of `TRL_RATES` on the task that has several seeds."""
     arms = [name for algorithm in task.algorithms for name in (algorithm, f"{algorithm}-release")]
-    return [*arms, *(f"trl-{rate}" for rate in TRL_RATES if seed == 0)]
+    return [*arms, *(f"trl-{rate}" for rate in TRL_RATES if seed == 0)] if task.seeds > 1 else [*arms, "trl"]
+
+
+def find_trl_rate(arm: str) -> float | None:
+    """Return the learning rate of a TRL arm, or None while the runs that tune it are unfinished."""
+    if arm != "trl":
+        return float(arm.removeprefix("trl-"))
+    cheapest = next(name for name, task in TASKS.items() if task.seeds > 1)
+    results = {rate: Path("..", f"{cheapest}-0", f"trl-{rate}.result") for rate in TRL_RATES}
+    if not all(path.is_file() for path in results.values()):
+        return None
+    return float(max(results, key=lambda rate: read_jsonl(results[rate])[0]["good"]))
 
 
 def call_fairlead(*arguments: str, source: Path = ROOT / "src") -> None:
@@ -78,7 +91,7 @@ def train_trl(name: str, task: Task) -> None:
         "out": str(Path("runs", name).resolve()),
         "examples": task.pairs * (1 if task.pairs >= 1000 else 2),
         "adapter": {"rank": adapter["r"], "alpha": adapter["lora_alpha"], "dropout": 0.0},
-        "learning_rate": float(name.removeprefix("trl-")),
+        "learning_rate": find_trl_rate(name),
     }
     python = results_file.HERE / "peers" / ".venv" / "bin" / "python"
     subprocess.run([python, "-m", "benchmarks.peers.defaults", json.dumps(job)], check=True, cwd=ROOT)
@@ -140,6 +153,9 @@ def run_task(name: str, seed: int, arms: list[str], work: Path, data: Path) -> N
         train("sft", "sft", f"model.path={task.model}", "data.path=demonstrations.jsonl", f"seed={seed}")
         write_jsonl(Path("sft.result"), [describe_run(name, "sft")])
         for arm in (arm for arm in arms if not Path(f"{arm}.result").is_file()):
+            if arm == "trl" and find_trl_rate(arm) is None:
+                print(f"{name}: TRL's rate is not tuned yet; run the command again afterwards", file=sys.stderr)
+                continue
             write_jsonl(Path(f"{arm}.result"), [run_arm(name, arm, seed, work / RELEASE / "src")])
 
 

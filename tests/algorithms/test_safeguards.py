@@ -10,7 +10,13 @@ from fairlead.algorithms.rft import Pool
 from fairlead.algorithms.settings.raft import Settings
 from fairlead.algorithms.shared.offline.anchor import find_shared_endings
 from fairlead.algorithms.shared.online.reward_shaping import Shaper
-from fairlead.algorithms.shared.online.safeguards import Safeguards, _Example, _fit_calibration
+from fairlead.algorithms.shared.online.safeguards import (
+    Calibration,
+    Safeguards,
+    _center_on_goal,
+    _Example,
+    _fit_calibration,
+)
 from fairlead.data.pack import preference_batch
 from fairlead.data.render import Tree
 from fairlead.rollout.buffer import Experience
@@ -109,3 +115,9 @@ def test_only_the_shared_ending_of_a_rejected_response_is_protected(packed):
     mask = find_shared_endings(batch)
     protected = [batch.input_ids[mask & (batch.sequence_ids == index)].tolist() for index in batch.rejected]
     assert protected == [[7, 1], [1], [], [1]] and mask.sum() == 4
+
+
+@pytest.mark.parametrize(("goals", "center"), [([], 1.0), ([0.0], 1.0), ([2.0, 3.0, 90.0], 3.0), ([90.0], 5.0)])
+def test_the_bound_is_centred_on_the_preferred_responses_within_reach_of_the_start(goals, center):
+    calibration = Calibration(1.0, 2.0, 2, 0.0, None, [], must_finish=True, lengths=None)
+    assert _center_on_goal(calibration, goals).center == center

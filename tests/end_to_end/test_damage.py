@@ -212,11 +212,12 @@ def test_the_safeguards_do_not_depend_on_the_number_of_processes(start, reward_m
     assert one and launch_ranks(2, tmp_path / "two-ranks", lambda: run("two"))[0] == pytest.approx(one, abs=1e-3)
 
 
-@pytest.mark.sample("dpo-0.3")
-@pytest.mark.parametrize(("algorithm", "weight"), [("dpo", 0.3), ("simpo", 0.3), ("kto", 0.15), ("bco", 0.3)])
+@pytest.mark.sample("dpo-0.7")
+@pytest.mark.parametrize(("algorithm", "weight"), [("dpo", 0.7), ("simpo", 0.7), ("kto", 0.35), ("bco", 0.7)])
 def test_a_preference_loss_gets_a_likelihood_term_in_training_only(start, tmp_path, capsys, algorithm, weight):
     result = train(start, tmp_path, algorithm, {"train.steps": 1, "train.check_prompts": 0})
-    assert f"the loss includes {weight} times the negative log-likelihood" in capsys.readouterr().err
+    weight /= json.loads((result.path / "safeguards.json").read_text())["start_loss"]
+    assert f"the loss includes {weight:.3g} times the negative log-likelihood" in capsys.readouterr().err
     last = read_metrics(result.path)[-1]
     own = last["loss/sigmoid" if algorithm == "dpo" else f"loss/{algorithm}"]
     assert last["loss"] == pytest.approx(own + weight * last["loss/safeguard"]) and last["loss/safeguard"] > 0

@@ -177,7 +177,7 @@ def _build_and_train(
         stage.num_steps = source.num_steps
         evaluate = algorithm.evaluation(stage) if stage.is_evaluated else dict
         stage.note_pace(source.num_steps)
-        stage.notes += [describe_anchor(anchor)] if (anchor := find_anchor(algorithm, recipe)) else []
+        stage.notes += [describe_anchor(anchor)] if (anchor := find_anchor(algorithm, stage)) else []
         stage.notes += estimate_judge_cost(stage, source)
         for note in stage.notes:
             report(note)

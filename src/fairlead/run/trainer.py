@@ -160,7 +160,7 @@ class Trainer:
             self._callbacks.announce("on_train_begin")
             run(
                 stage.models,
-                build_training_passes(self._algorithm, recipe),
+                build_training_passes(self._algorithm, stage),
                 self._source,
                 self._optimizer,
                 observers,

@@ -69,12 +69,17 @@ def find_reward_runs(stage: RunContext) -> list[Path]:
     return [folder.parent for folder in folders if folder and RunDirectory(folder.parent).model == folder]
 
 
-def render_preferred(stage: RunContext) -> list[Tree]:
-    """Render the preferred responses of a run's reward models, or else of its own data, with the policy's template."""
+def list_preferred(stage: RunContext) -> list[Demonstration]:
+    """Return the preferred responses of a run's reward models, or else of its own data."""
     stored = [read_preferred(run) for run in find_reward_runs(stage)]
     examples = [example for run in stored for example in run[: NUM_RESPONSES // len(stored)]]
+    return examples or select_preferred(stage.records)
+
+
+def render_preferred(stage: RunContext) -> list[Tree]:
+    """Render the result of `list_preferred` with the policy's template."""
     trees: list[Tree] = []
-    for example in examples or select_preferred(stage.records):
+    for example in list_preferred(stage):
         with suppress(DataError):  # The policy's template may reject a conversation that the reward model's accepts.
             trees += stage.renderer.limited([example])[0][-1:]
     return [Tree(tree.prompt, tree.responses) for tree in trees if tree.responses[0]]

@@ -15,60 +15,77 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from fairlead.algorithms.shared.offline.responses import response_lengths, response_logprobs, response_sums
-from fairlead.config import Recipe
+from fairlead.algorithms.shared.context import RunContext
+from fairlead.algorithms.shared.dependence import compute_response_logprobs
+from fairlead.algorithms.shared.offline.responses import chosen_nll, response_logprobs
+from fairlead.algorithms.shared.online.safeguards import FILE_NAME
+from fairlead.algorithms.shared.preferred import render_preferred
+from fairlead.tracking import RunDirectory
 from fairlead.types import Algorithm, LabelledBatch, LossFn, Metrics, Outputs, Pass, PreferenceBatch, Term, TokenBatch
 
 NAME = "safeguard"
 SUM_WEIGHT = 7.0
-"""The term's weight per unit of beta, for a loss on summed log-probabilities. At DPO's default beta, the term then
-starts at 0.7, as the DPO loss does."""
+"""The term's weight per unit of beta, for a loss on summed log-probabilities, before it is divided by the loss of the
+starting model. At DPO's default beta, the term then starts at 0.7, as the DPO loss does."""
 MEAN_WEIGHT = 0.35
 """The same for a loss on mean log-probabilities, whose beta is about 20 times larger."""
-MIN_LOSS, MAX_LOSS = 0.7, 3.5
-"""The bounds on the nats per token by which a response's loss is divided. At DPO's default beta, they keep its weight
-between the published values 1 and 0.2."""
+MIN_START_LOSS, MAX_START_LOSS = 0.7, 3.5
+"""The bounds on that divisor. At DPO's default beta, they keep the weight between the published values 1 and 0.2."""
+NUM_RESPONSES = 64
 ENDING_TOKENS = 2
 """The length of a protected ending: typically a full stop and the end token."""
 
 
 def build_pair_anchor(beta: float, *, per_token: bool) -> Term:
-    """Return the relative loss per token of the chosen responses, weighted in proportion to beta."""
-    return Term(NAME, "chosen_token", _chosen_loss, beta * (MEAN_WEIGHT if per_token else SUM_WEIGHT))
+    """Return the mean negative log-likelihood per token of the chosen responses, weighted in proportion to beta."""
+    return Term(NAME, "chosen_token", chosen_nll, beta * (MEAN_WEIGHT if per_token else SUM_WEIGHT))
 
 
 def build_label_anchor(beta: float) -> Term:
     """Return the term for labelled responses. It is divided by all tokens, since a step may have no good response."""
-    return Term(NAME, "token", _good_loss, beta * SUM_WEIGHT)
+    return Term(NAME, "token", _good_nll, beta * SUM_WEIGHT)
 
 
-def _chosen_loss(outputs: Outputs, batch: PreferenceBatch) -> tuple[Tensor, Metrics]:
-    return _compute_relative_losses(outputs, batch)[batch.chosen].sum(), {}
+def _good_nll(outputs: Outputs, batch: LabelledBatch) -> tuple[Tensor, Metrics]:
+    return -response_logprobs(outputs, batch)[batch.label].sum(), {}
 
 
-def _good_loss(outputs: Outputs, batch: LabelledBatch) -> tuple[Tensor, Metrics]:
-    return _compute_relative_losses(outputs, batch)[batch.label].sum(), {}
+def find_anchor(algorithm: Algorithm[Any], stage: RunContext) -> Term | None:
+    """Return the term that `train.safeguards` adds to a run's loss, if any.
 
-
-def _compute_relative_losses(outputs: Outputs, batch: PreferenceBatch | LabelledBatch) -> Tensor:
-    """Return each response's negative log-likelihood [S], divided by its mean per token under the reference.
-
-    A predictable response is held firmly. An open-ended one is only one of many, and imitating it would drown the
-    preference. Without a reference, the policy takes its place.
+    All ranks must make the first call together, while the model has its starting weights.
     """
-    reference = outputs.logprobs.detach() if batch.reference_logprobs is None else batch.reference_logprobs
-    scales = -response_sums(reference, batch) / response_lengths(batch)
-    return -response_logprobs(outputs, batch) / scales.clamp(MIN_LOSS, MAX_LOSS)
+    recipe = stage.recipe
+    anchor = algorithm.safeguard(recipe.settings) if recipe.train.safeguards else None
+    if anchor is None:
+        return None
+    if "start_loss" not in stage.opened:
+        stage.opened["start_loss"] = _find_start_loss(stage)
+    return replace(anchor, weight=anchor.weight / stage.opened["start_loss"])
 
 
-def find_anchor(algorithm: Algorithm[Any], recipe: Recipe) -> Term | None:
-    """Return the term that `train.safeguards` adds to a run's loss, if any."""
-    return algorithm.safeguard(recipe.settings) if recipe.train.safeguards else None
+def _find_start_loss(stage: RunContext) -> float:
+    """Return the starting model's nats per token on preferred responses. A resumed run reads the stored value.
+
+    Predictable responses are held firmly. An open-ended one is only one of many, and imitating it would drown the
+    preference.
+    """
+    directory, ranks = RunDirectory(stage.folder), stage.ranks
+    if stored := ranks.broadcast(lambda: (stage.folder / FILE_NAME).is_file() and directory.read_json(FILE_NAME)):
+        return stored["start_loss"]
+    trees = render_preferred(stage)[:NUM_RESPONSES]
+    with stage.models.gathered_weights(), ranks.shared_errors(), stage.progress("calibrating the safeguards"):
+        rows = compute_response_logprobs(stage, [trees[index] for index in ranks.split_range(len(trees))], "policy")
+    sums = ranks.sums({"loss": -sum(float(row.sum()) for row in rows), "tokens": sum(map(len, rows))})
+    loss = round(min(max(sums["loss"] / max(1, sums["tokens"]), MIN_START_LOSS), MAX_START_LOSS), 2)
+    if ranks.is_main_process and stage.folder.is_dir():
+        directory.write_json(FILE_NAME, {"start_loss": loss})
+    return loss
 
 
-def build_training_passes(algorithm: Algorithm[Any], recipe: Recipe) -> tuple[Pass, ...]:
-    """Return the algorithm's passes with its safeguard. The held-out loss is computed without it."""
-    (first, *others), anchor = algorithm.passes(recipe.settings), find_anchor(algorithm, recipe)
+def build_training_passes(algorithm: Algorithm[Any], stage: RunContext) -> tuple[Pass, ...]:
+    """Return the algorithm's passes with its safeguards. The held-out loss is computed without them."""
+    (first, *others), anchor = algorithm.passes(stage.settings), find_anchor(algorithm, stage)
     if anchor is None:
         return (first, *others)
     terms = [replace(term, fn=partial(_call_with_protected_endings, term.fn)) for term in first.terms]
@@ -99,7 +116,6 @@ def find_shared_endings(batch: PreferenceBatch) -> Tensor:
 def describe_anchor(anchor: Term) -> str:
     endings = ", and does not penalise an ending that both responses share" * (anchor.unit == "chosen_token")
     return (
-        f"safeguards: the loss includes {anchor.weight:.3g} times the negative log-likelihood of the preferred "
-        f"responses relative to its start{endings} (metric loss/{anchor.name}; train.safeguards=false gives the "
-        "textbook loss)"
+        f"safeguards: the loss includes {anchor.weight:.3g} times the negative log-likelihood per token of the "
+        f"preferred responses{endings} (metric loss/{anchor.name}; train.safeguards=false gives the textbook loss)"
     )

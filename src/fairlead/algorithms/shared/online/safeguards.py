@@ -9,7 +9,9 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
+from itertools import chain
 from statistics import fmean, median, pstdev
 from typing import Any
 
@@ -20,23 +22,29 @@ from torch import Tensor
 from fairlead.algorithms.settings.online import SamplingSettings
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.dependence import NUM_OTHER_PROMPTS, DependenceMeter
-from fairlead.algorithms.shared.preferred import render_preferred
+from fairlead.algorithms.shared.preferred import list_preferred, render_preferred
 from fairlead.config import Recipe
 from fairlead.data.render import Tree
 from fairlead.diagnostics.defects import MAX_LABEL_TOKENS, MIN_SHARING_PROMPTS
 from fairlead.diagnostics.repetition import NORMAL_QUANTILE, RepetitionLimit
+from fairlead.errors import DataError
 from fairlead.rollout.buffer import Experience, group_by_prompt
 from fairlead.rollout.rewards import WeightedReward
 from fairlead.rollout.rewards.settings import is_learned, sources
 from fairlead.rollout.rewards.validate import score_share
 from fairlead.rollout.rows import select_round_prompts
 from fairlead.tracking import RunDirectory
-from fairlead.types import Prompt, Reward, Sampler
+from fairlead.types import Prompt, Reward, Rollout, Sampler
 
 FILE_NAME = "safeguards.json"
 NUM_SAMPLES = 48
 REPETITION_RAMP = 0.05
 """The penalty is complete when this share of the tokens is repeated beyond the limit."""
+RELATIVE_REPETITION_RAMP = 3.0
+"""If normal responses repeat some tokens, the penalty is complete at this many times the limit beyond it. A steeper
+one would hit harmless responses at random, and drown the reward."""
+MAX_CENTER_SHIFT = 2.0
+"""The bound is centred on the preferred responses' score, but at most this many standard deviations above the start."""
 PENALTIES = {"repetition": 4.0, "off_topic": 2.0, "unfinished": 2.0, "length": 2.0}
 """The complete penalties in standard deviations of the reward, whose bounded range is 2. Repetition counts double,
 because a policy that repeats itself in many greedy responses does so in only a few sampled ones.
@@ -56,7 +64,7 @@ class Calibration:
 
     center: float
     spread: float
-    """The mean and the standard deviation of the learned reward on the starting model's responses."""
+    """The score of the preferred responses, and the standard deviation of the starting model's scores."""
     ngram_size: int
     repetition: float
     dependence: float | None
@@ -118,7 +126,8 @@ class Safeguards:
             ).sum(0)
         limit = RepetitionLimit(calibration.ngram_size, calibration.repetition)
         responses = [response for tree in experience.trees for response in tree.responses]
-        defects = {"repetition": [limit.measure_excess(response) / REPETITION_RAMP for response in responses]}
+        ramp = max(REPETITION_RAMP, RELATIVE_REPETITION_RAMP * limit.share)
+        defects = {"repetition": [limit.measure_excess(response) / ramp for response in responses]}
         if calibration.dependence:
             defects["off_topic"] = self._measure_off_topic(experience, responses, calibration.dependence)
         if calibration.must_finish:
@@ -149,16 +158,29 @@ class Safeguards:
             local = prompts[share.start : share.stop]
             rollouts = sampler.generate(local, sampling=sampling, key=key, first_item=share.start) if local else []
             local_scores = score_share(reward, rollouts, ranks)
+            local_goals = score_share(reward, self._build_preferred_rollouts(), ranks)
             local_sampled = self._measure_examples(group_by_prompt(rollouts, 1), [each.finished for each in rollouts])
             trees = [trees[index] for index in ranks.split_range(len(trees))]
             ends = [tree.responses[0][-1] in stage.renderer.ends for tree in trees]
             local_preferred = self._measure_examples(trees, ends)
-        scores = [score for part in ranks.gather(local_scores) for score in part]
+        scores, goals = (list(chain.from_iterable(ranks.gather(each))) for each in (local_scores, local_goals))
         sampled, preferred = (
             [_Example(**example) for part in ranks.gather(list(map(asdict, examples))) for example in part]
             for examples in (local_sampled, local_preferred)
         )
-        return _fit_calibration(scores, sampled, preferred)
+        return _center_on_goal(_fit_calibration(scores, sampled, preferred), goals)
+
+    def _build_preferred_rollouts(self) -> list[Rollout]:
+        """Return this rank's share of the preferred responses, in the form that a reward scores."""
+        stage, rollouts = self._stage, list[Rollout]()
+        examples = list_preferred(stage)[:NUM_SAMPLES]
+        for example in (examples[index] for index in stage.ranks.split_range(len(examples))):
+            prompt, text = Prompt(example.prompt, tools=example.tools), example.response
+            if isinstance(text, str):
+                with suppress(DataError):  # The policy's template may reject the conversation.
+                    ids = stage.renderer.sampled_ids(prompt, text, finished=example.finished)
+                    rollouts.append(Rollout(prompt, (), ids, (), example.finished, text.strip()))
+        return rollouts
 
     def _measure_examples(self, trees: Sequence[Tree], finished: Sequence[bool]) -> list[_Example]:
         rows = zip(trees, finished, self._meter.measure(trees), strict=True)
@@ -201,6 +223,12 @@ def _fit_calibration(
     counts = Counter(trigram for tokens in generic for trigram in set(_list_trigrams(tokens)))
     stock = sorted(list(trigram) for trigram, count in counts.items() if count >= MIN_SHARING_PROMPTS)
     return replace(calibration, dependence=goal, stock_trigrams=stock)
+
+
+def _center_on_goal(calibration: Calibration, goals: Sequence[float]) -> Calibration:
+    """Move the bound up to the preferred responses' scores, which it would otherwise make as good as mediocre ones."""
+    shift = median(goals) - calibration.center if goals else 0.0
+    return replace(calibration, center=calibration.center + min(max(shift, 0.0), MAX_CENTER_SHIFT * calibration.spread))
 
 
 def _fit_lengths(groups: Sequence[Sequence[_Example]]) -> list[float]:
