@@ -106,6 +106,7 @@ class CompletionOptions:
         try:
             request = _parse_request(b"".join(part.get("body", b"") for part in parts))
             request = request if self._model is None else self._model.adapt_request(request)
+            request = request if is_completion else {"stream": False, **request}  # The server's default is true.
             if request.get("tools") and request.get("stream") and not is_completion:
                 raise ValueError("tool calls cannot be streamed from /v1/responses; use /v1/chat/completions")
         except (ValueError, TypeError, KeyError, AttributeError) as error:
