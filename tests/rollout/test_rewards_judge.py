@@ -119,6 +119,7 @@ def run_with_judge(algorithm, folder, url, **overrides):
 @pytest.mark.slow
 def test_a_run_estimates_its_requests_and_trains_on_the_scores(tmp_path, capsys):
     options = {"grpo.num_samples": 4, "grpo.eval_samples": 1, "grpo.epochs": 1, "data.eval_fraction": 0}
+    options["train.safeguards"] = False  # Their calibration would send its own requests first.
     with serve_mock_judge(lambda question: str(1 + len(get_response(question)) % 10)) as (url, questions):
         run = run_with_judge("grpo", tmp_path, url, **options, **{"tracking.console": True})
     # Four steps of three prompts are two rounds of six prompts, with four responses each.
