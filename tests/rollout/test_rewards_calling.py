@@ -27,7 +27,7 @@ from fairlead.types import Prompt, Ranks, Rollout, Scores
 
 PEER_PYTHON = Path(__file__).parents[2] / "benchmarks" / "peers" / ".venv" / "bin" / "python"
 TRL_SCORES = [[54.25, 10.75], [51.25, 7.75]]
-"""What TRL 1.20 computes from `peer_functions`, for texts and for conversations."""
+"""The scores that TRL 1.20 computes from `peer_functions`, for texts and for conversations."""
 SCRATCH = {"architecture": "llama", "hidden_size": 16, "num_layers": 1, "num_heads": 2, "vocab_size": 300}
 QUICK = {"model.scratch": SCRATCH, "model.path": None, "grpo.max_new_tokens": 4, "data.max_length": 64}
 QUICK |= {"data.eval_fraction": 0, "train.num_samples": 0, "tracking.console": False, "train.batch_size": 4}

@@ -16,7 +16,7 @@ import torch
 from safetensors import SafetensorError
 from torch import Tensor
 
-from fairlead.errors import RunError
+from fairlead.errors import RunError, describe_error
 from fairlead.files import move
 from fairlead.models.loading.folders import read_base_config
 from fairlead.models.loading.load import Base
@@ -58,8 +58,8 @@ def _find_difference(base: Base) -> str | None:
         stored, loaded = read_base_config(str(folder)).get_text_config(), model.config.get_text_config()
         changed = [name for name in _SETTINGS if getattr(stored, name, None) != getattr(loaded, name, None)]
         name = next(iter(changed), None) or _find_changed_weight(model, Tensors(folder))
-    except Exception:  # Each family and each file format fails in its own way, and a copy is always correct.
-        return f"it cannot be compared with {source}"
+    except Exception as error:  # Each family and file format fails in its own way, and a copy is always correct.
+        return f"it cannot be compared with {source} ({describe_error(error)})"
     return name and f"its {name} is not that of {source}"
 
 

@@ -34,7 +34,7 @@ _VLLM_PARSERS = {
 
 
 class ServedModel:
-    """What the server needs to know about the model in ``folder``. No weights are loaded."""
+    """Reads the tokenizer and the configuration of the model in ``folder``, but not its weights."""
 
     def __init__(self, folder: Path) -> None:
         self._folder, self._tokenizer, self._config = folder, load_tokenizer(str(folder)), read_config(str(folder))

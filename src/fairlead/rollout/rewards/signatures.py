@@ -112,7 +112,7 @@ def _wrap_verl(call: Callable[[Mapping[str, Any]], Any], parameters: Parameters)
 
     def score_one(text: str, row: Mapping[str, Any]) -> Any:
         named = {name: value for name, value in row.items() if name in (*parameters, *VERL_ARGUMENTS)}
-        kwargs = {"data_source": None, "extra_info": {}, **named}
+        kwargs = {"data_source": None, "extra_info": None, **named}
         result = call(kwargs | {"solution_str": text, "ground_truth": find_ground_truth(row)})
         return _then(result, lambda value: value["score"] if isinstance(value, Mapping) else value)
 
