@@ -23,7 +23,7 @@ from typing import Any
 
 from benchmarks.defaults.tasks import read_jsonl
 from benchmarks.quality.scoring import count_agreement, summarise
-from benchmarks.quality.tasks import TASKS, Task, split_task
+from benchmarks.quality.tasks import GPT2, TASKS, Task, split_task
 
 from benchmarks import results_file
 from fairlead.data.sources.write import write_jsonl
@@ -113,10 +113,11 @@ def describe_run(task: str, run: str) -> dict[str, Any]:
     return {"verdict": verdict, **summarise(judge_run(task, "sft"), judge_run(task, run))}
 
 
-def judge_checkpoints(task: str, run: str) -> list[dict[str, Any]]:
-    """Give the current verdict on a middle and the last checkpoint of a run, by forking it there."""
-    last = read_summary(run)["steps"]
-    middle = CHECKPOINT_EVERY * max(1, last // (2 * CHECKPOINT_EVERY))
+def judge_checkpoints(task: str, run: str, seed: int) -> list[dict[str, Any]]:
+    """Give the current verdict on a run's last checkpoint, and on a middle one where that is cheap, by forking it."""
+    last = middle = read_summary(run)["steps"]
+    if seed == 0 and TASKS[task].model == GPT2:
+        middle = CHECKPOINT_EVERY * max(1, last // (2 * CHECKPOINT_EVERY))
     checkpoints = []
     for step in sorted({min(middle, last), last}):
         name = run if step == last and not run.endswith("-release") else f"{run}-at-{step}"
@@ -139,7 +140,7 @@ def run_arm(name: str, arm: str, seed: int, release: Path) -> dict[str, Any]:
         settings = ["data.path=prompts.jsonl", f"{algorithm}.reward=runs/reward"]
     train(arm, algorithm, *common, *settings, *KEEP_CHECKPOINTS, source=ROOT / "src" if arm == algorithm else release)
     kept = {"kept": describe_run(name, f"{arm}/best")} if Path("runs", arm, "best").is_dir() else {}
-    return describe_run(name, arm) | kept | {"checkpoints": judge_checkpoints(name, arm)}
+    return describe_run(name, arm) | kept | {"checkpoints": judge_checkpoints(name, arm, seed)}
 
 
 def run_task(name: str, seed: int, arms: list[str], work: Path, data: Path) -> None:
