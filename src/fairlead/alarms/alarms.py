@@ -11,7 +11,7 @@ import yaml
 
 from fairlead.diagnostics.remedies import format_fix
 from fairlead.diagnostics.responses import RoundReader
-from fairlead.diagnostics.rules.catalog import RULES, build_mismatch_rule
+from fairlead.diagnostics.rules.catalog import MAX_MISMATCH, RULES, build_mismatch_rule
 from fairlead.diagnostics.rules.phrases import build_phrase_rule
 from fairlead.diagnostics.rules.rule import Finding, History, Rule, Values
 from fairlead.errors import describe_error
@@ -29,9 +29,20 @@ class Alarms:
     fails is switched off with one message, and the run continues.
     """
 
-    def __init__(self, directory: RunDirectory, say: Callable[[str], None], *, rules: Sequence[Rule] = RULES) -> None:
+    def __init__(
+        self,
+        directory: RunDirectory,
+        say: Callable[[str], None],
+        *,
+        rules: Sequence[Rule] = RULES,
+        max_mismatch: float = MAX_MISMATCH,
+    ) -> None:
         self._directory, self._print = directory, say
-        self._rules = [build_mismatch_rule(self._read_recipe), build_phrase_rule(directory.rounds), *rules]
+        self._rules = [
+            build_mismatch_rule(self._read_recipe, max_mismatch),
+            build_phrase_rule(directory.rounds),
+            *rules,
+        ]
         self._history = History(RoundReader(directory.rounds), self._read_recipe, _is_handwritten)
 
     def _read_recipe(self) -> Mapping[str, Any]:

@@ -86,10 +86,14 @@ def chosen_values(recipe: Recipe) -> dict[str, Any]:
 
 def fill_pending(recipe: Recipe, values: Mapping[str, Any]) -> Recipe:
     """Return the recipe with ``values`` for its pending settings. All other settings keep their values."""
+    return replace_chosen(recipe, {key: value for key, value in values.items() if is_pending(recipe, key)})
+
+
+def replace_chosen(recipe: Recipe, values: Mapping[str, Any]) -> Recipe:
+    """Return the recipe with new ``values`` for some automatic settings, which stay automatic."""
     for key, value in values.items():
-        if is_pending(recipe, key):
-            attribute, name = _split_key(key)
-            section: Section = getattr(recipe, attribute)
-            update = {attribute: section.model_copy(update={name: value}), "auto": {**recipe.auto, key: value}}
-            recipe = recipe.model_copy(update=update)
+        attribute, name = _split_key(key)
+        section: Section = getattr(recipe, attribute)
+        update = {attribute: section.model_copy(update={name: value}), "auto": {**recipe.auto, key: value}}
+        recipe = recipe.model_copy(update=update)
     return recipe

@@ -186,8 +186,8 @@ class OptimSection(Section):
     """
     kl_budget: float | None = Field(default=None, gt=0)
     """How far the model may move from its starting point, as a KL divergence in nats per response. Requires
-    `optim.learning_rate=auto`. `auto` is 6 to 8, and more for long runs. With null, offline algorithms do not adjust
-    the learning rate, and online algorithms use a budget of 8.
+    `optim.learning_rate=auto`. `auto` is 6 to 8, and more for long runs or responses. With null, offline algorithms
+    do not adjust the learning rate, and online algorithms use a budget of 8.
     """
     betas: tuple[float, float] = (0.9, 0.95)
     """The decay rates of the optimizer's moving averages (beta1 and beta2 in Adam)."""

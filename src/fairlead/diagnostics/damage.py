@@ -17,8 +17,10 @@ is comparable between predictable and open-ended text.
 """
 MIN_DIVERSITY_RATIO, COLLAPSED_DIVERSITY_RATIO = 0.75, 0.4
 """Distinct-2 relative to the start. Below the first value it confirms a high KL; below the second it suffices alone."""
-MAX_CHOSEN_LOSS = 5.0
-"""Nats that a preferred response may lose. Beyond that, the probability has gone to text outside the pairs."""
+MAX_CHOSEN_LOSS, MAX_RELATIVE_CHOSEN_LOSS = 5.0, 0.025
+"""The nats that a preferred response may lose, and the share of its log-probability that a long one may lose. Beyond
+that, the probability has gone to text outside the pairs.
+"""
 MIN_SHARING_PROMPTS, MIN_SHARED_CHARACTERS = 3, 20
 """How many prompts must share a response, and its length, for a warning. Labels and short answers are often shared."""
 
@@ -26,6 +28,11 @@ MIN_SHARING_PROMPTS, MIN_SHARED_CHARACTERS = 3, 20
 def is_far_from_start(kl: float, length: float, min_kl: float = MAX_TRUSTED_KL) -> bool:
     """Return whether a KL in nats per response is high for responses of ``length`` tokens."""
     return kl > max(min_kl, MAX_TRUSTED_KL_PER_TOKEN * length)
+
+
+def compute_chosen_limit(logprob: float) -> float:
+    """Return the nats that preferred responses with this mean log-probability may lose."""
+    return max(MAX_CHOSEN_LOSS, MAX_RELATIVE_CHOSEN_LOSS * -logprob)
 
 
 def is_repetitive(before: float, after: float) -> bool:
@@ -36,8 +43,9 @@ def is_repetitive(before: float, after: float) -> bool:
 def list_warnings(run: Run, step: int) -> list[str]:
     """Return the signs of damage at ``step`` in the logs, for a model whose responses were not checked."""
     warnings: list[str] = []
-    diversity, chosen = (
-        {point[0]: point[1] for point in run.points(f"eval/{name}")} for name in ("distinct_2", "logps/chosen_change")
+    diversity, chosen, logprobs = (
+        {point[0]: point[1] for point in run.points(f"eval/{name}")}
+        for name in ("distinct_2", "logps/chosen_change", "logps/chosen")
     )
     if is_repetitive(diversity.get(0, 0.0), diversity.get(step, 1.0)):
         warnings.append("the responses became repetitive, so the model may be exploiting the reward. Read them")
@@ -46,7 +54,7 @@ def list_warnings(run: Run, step: int) -> list[str]:
             f"greedy decoding now gives the same response to {count} different prompts, so the model may ignore its "
             f"prompt. Read {run.path / 'samples.jsonl'}"
         )
-    if chosen.get(step, 0.0) < -MAX_CHOSEN_LOSS:
+    if chosen.get(step, 0.0) < -compute_chosen_limit(logprobs.get(step, 0.0)):
         warnings.append("the preferred responses became much less likely too. Read the model's responses")
     fix = format_settings(RunSettings(run.recipe).slow_down())
     return [f"{warning} before you use it, or train again with {fix}." for warning in warnings]

@@ -17,11 +17,9 @@ from fairlead import messages
 from fairlead.algorithms.settings.ppo import ValueSettings
 from fairlead.algorithms.settings.reward import Settings as RewardSettings
 from fairlead.algorithms.shared.context import RunContext
-from fairlead.algorithms.shared.online.rollout_source import RolloutSource
 from fairlead.algorithms.shared.online.safeguards import has_safeguards
-from fairlead.algorithms.shared.steering import SteeredSource
 from fairlead.config import Recipe
-from fairlead.config.automatic import chosen_values, fill_pending, is_pending
+from fairlead.config.automatic import fill_pending, is_pending
 from fairlead.data.filters import check_trainable, get_responses, get_turn_texts
 from fairlead.data.records import summarise_counts
 from fairlead.data.render import Renderer
@@ -47,13 +45,13 @@ from fairlead.models.roles.role_layout import RewardWeights, ValueTrunk
 from fairlead.rollout.rewards import ModelSource, shared_reward, sources
 from fairlead.run.automatic import count_rows, describe_choices
 from fairlead.run.data import PythonInputs, load_splits
-from fairlead.run.defaults import BASE_WIDTH, KL_BUDGET, balance_labels, choose_settings
+from fairlead.run.defaults import BASE_WIDTH, balance_labels, choose_settings
 from fairlead.run.own_base import keep_base
 from fairlead.run.rendering import build_renderer, choose_template, describe_template, warn_of_unread_arguments
 from fairlead.run.starting_model import LOADER_VERSION, check_attention, choose_device, handle_untrained_end, load_start
 from fairlead.tracking.progress import redirect_transformers_bars
 from fairlead.training.budget import TokenBudget
-from fairlead.types import PAIR_TEMPLATE, Algorithm, Prompt, Ranks, Record, ShowProgress, Source, Text, no_progress
+from fairlead.types import PAIR_TEMPLATE, Algorithm, Prompt, Ranks, Record, ShowProgress, Text, no_progress
 
 TOKENIZER_TEXTS = 200_000
 """The maximum number of records on which a new tokenizer is trained."""
@@ -212,24 +210,6 @@ def _read_width(recipe: Recipe, inputs: PythonInputs) -> int:
         return recipe.model.scratch.hidden_size
     config = model_config(recipe.model.path or "") if inputs.model is None else inputs.model.config
     return getattr(config.get_text_config(), "hidden_size", BASE_WIDTH)
-
-
-def add_steering(source: Source, stage: RunContext) -> Source:
-    """Steer an automatic learning rate by KL: always in online runs, and in offline runs that have a budget."""
-    automatic, budget = chosen_values(stage.recipe), stage.recipe.optim.kl_budget
-    if "optim.learning_rate" not in automatic or (budget is None and not isinstance(source, RolloutSource)):
-        return source
-    if "policy" not in stage.models.roles or isinstance(stage.records[0], Text):
-        raise ConfigError(
-            f"optim.kl_budget={budget} limits how much a model's responses to prompts change, which does not apply to "
-            f"{stage.recipe.algorithm}",
-            hint="remove optim.kl_budget",
-        )
-    is_strict, budget = budget is not None and "optim.kl_budget" not in automatic, budget or KL_BUDGET
-    stage.notes.append(
-        f"the learning rate adapts to move the model by up to {budget:g} nats per response (optim.kl_budget)"
-    )
-    return SteeredSource(source, stage, budget, is_strict=is_strict)
 
 
 def _distribute(recipe: Recipe, models: Models, ranks: Ranks) -> None:

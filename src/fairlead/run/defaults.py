@@ -28,6 +28,8 @@ KL_BUDGET = 8.0
 """Nats per response for a run of up to `ROUNDS` rounds, or `SHORT_RUN_STEPS` offline steps."""
 KL_BUDGETS = {"raft": 6.0, "rft": 6.0}
 """Imitating the best responses costs more diversity per nat than a policy gradient does."""
+BASE_LENGTH = 32
+"""The budgets and the steered learning rates are for responses of up to this many tokens."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,6 +73,21 @@ def choose_settings(recipe: Recipe, section: str, *, width: int | None, num_rows
     if width is None:
         return recipe
     return fill_pending(recipe, {"optim.learning_rate": _choose_learning_rate(recipe, rates, width, steps)})
+
+
+def scale_for_length(recipe: Recipe, length: float) -> dict[str, float]:
+    """Return the KL budget and the initial learning rate of a steered run whose responses have ``length`` tokens.
+
+    The budget grows with the square root of the length, so the budget per token falls. A step's KL is proportional to
+    the length and to the square of the rate, so the rate falls until the first step takes its usual share.
+    """
+    ratio, optim = max(1.0, length / BASE_LENGTH), recipe.optim
+    if optim.kl_budget is None or "optim.kl_budget" not in recipe.auto:
+        return {"optim.learning_rate": float(f"{optim.learning_rate / math.sqrt(ratio):.2g}")}
+    return {
+        "optim.learning_rate": float(f"{optim.learning_rate / ratio**0.25:.2g}"),
+        "optim.kl_budget": round(optim.kl_budget * math.sqrt(ratio), 1),
+    }
 
 
 def balance_labels(recipe: Recipe, records: Sequence[Any]) -> Recipe:

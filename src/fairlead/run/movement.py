@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from fairlead.algorithms.shared.context import RunContext
-from fairlead.algorithms.shared.probe import compute_logprobs, sum_kl
+from fairlead.algorithms.shared.probe import compute_logprobs, measure_noise, sum_kl
 from fairlead.data.render import Tree
 from fairlead.diagnostics.rules.catalog import check_movement
 from fairlead.types import Progress, Prompt
@@ -20,7 +20,7 @@ MIN_STEPS = 4
 class MovementCheck:
     """An observer that compares the log-probabilities of a few training texts with their initial values, once.
 
-    It costs two small forward passes per run and needs neither sampling nor a reference model. All ranks take part.
+    It costs up to three small forward passes and needs neither sampling nor a reference model. All ranks take part.
     """
 
     def __init__(self, stage: RunContext, warn: Callable[[int, str, str], None]) -> None:
@@ -34,7 +34,9 @@ class MovementCheck:
     def after_step(self, progress: Progress) -> None:
         if not self._initial or progress.step < math.ceil(progress.num_steps / 3):
             return
-        movement = sum_kl(self._initial, self._compute_logprobs()) / len(self._initial)
+        logprobs = self._compute_logprobs()
+        noise = measure_noise(self._stage, self._compute_logprobs, logprobs)
+        movement = max(sum_kl(self._initial, logprobs) - noise, 0.0) / len(logprobs)
         self._initial = []
         is_automatic = "optim.learning_rate" in self._stage.recipe.auto
         finding = check_movement(movement, progress.metrics, has_automatic_rate=is_automatic)

@@ -17,6 +17,7 @@ from fairlead.algorithms import find
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.offline.anchor import describe_anchor, find_anchor
 from fairlead.algorithms.shared.online import safeguards
+from fairlead.config.automatic import is_pending
 from fairlead.config.resolve import ResolvedRecipe
 from fairlead.devices import pick_device
 from fairlead.errors import FairleadError, describe_error
@@ -27,7 +28,7 @@ from fairlead.rollout.rewards.settings import RewardLike
 from fairlead.rollout.store import RolloutStore
 from fairlead.run import own_base
 from fairlead.run.arguments import Location, read_arguments
-from fairlead.run.build import PythonInputs, add_steering, assemble
+from fairlead.run.build import PythonInputs, assemble
 from fairlead.run.callbacks import Callback, Callbacks
 from fairlead.run.data import describe_unpinned, require_prepared
 from fairlead.run.in_memory import INITIAL_WEIGHTS, fingerprint_rows, mark_finished, remember_start
@@ -42,6 +43,7 @@ from fairlead.run.manifest import (
 )
 from fairlead.run.preflight import estimate_judge_cost, require_packages
 from fairlead.run.resolve import follow_adapter, locate_run, refuse_finished
+from fairlead.run.steering import add_steering
 from fairlead.run.trainer import Trainer, ignore_message
 from fairlead.system import gc_disabled
 from fairlead.tracking import ProgressLines, RunDirectory
@@ -173,7 +175,8 @@ def _build_and_train(
     for note in notes:
         report(note)
     with use_matmul_precision(precision):
-        source = add_steering(algorithm.source(stage), stage)
+        fresh = [key for key in recipe.auto if is_pending(recipe, key)]
+        source = add_steering(algorithm.source(stage), stage, fresh)
         stage.num_steps = source.num_steps
         evaluate = algorithm.evaluation(stage) if stage.is_evaluated else dict
         stage.note_pace(source.num_steps)

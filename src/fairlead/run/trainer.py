@@ -14,6 +14,7 @@ from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.offline.anchor import build_training_passes
 from fairlead.config import Recipe
 from fairlead.config.resolve import flatten
+from fairlead.diagnostics.rules.catalog import MAX_BFLOAT16_MISMATCH, MAX_MISMATCH
 from fairlead.errors import Interrupted, RunError
 from fairlead.report.verdict import format_verdict
 from fairlead.run.callbacks import Callbacks
@@ -62,7 +63,12 @@ class Trainer:
         stage.step = lambda: self._clock.step
         self._log = MetricsLog(directory, log_every=train.log_every, device=models.device.type)
         self._patience = EarlyStopping(self._best_metric, train.early_stopping_patience)
-        self._alarms = Alarms(directory, messages.warn if is_main else ignore_message)
+        is_precise = models.full_precision or (models.multiplies_in or models.causal.dtype) == torch.float16
+        self._alarms = Alarms(
+            directory,
+            messages.warn if is_main else ignore_message,
+            max_mismatch=MAX_MISMATCH if is_precise else MAX_BFLOAT16_MISMATCH,
+        )
         self._movement = MovementCheck(stage, self._alarms.raise_alarm)
         self._monitor = OveroptimisationMonitor(directory, stage, self._report)
         self._samples = SampledResponses(directory, stage)

@@ -2,8 +2,8 @@
 
 KL grows with the square of a small change of the weights, so the controller works with the distance sqrt(KL). It
 estimates the distance that recent steps covered per unit of learning rate, and chooses the rate at which the remaining
-steps cover the remaining distance. Using the distance from the start, rather than that of a single step, keeps the
-estimate above the rounding noise of half precision.
+steps cover the remaining distance. The distance from the start is less affected by the rounding noise of half precision
+than that of a single step.
 """
 
 from __future__ import annotations

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import torch
+from torch import Tensor
 
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.data.render import Tree
@@ -14,6 +15,8 @@ from fairlead.rollout.collect import measure_tokens
 
 MAX_LOG_RATIO = 3.0
 """k3 is exponential in the log-ratio. Without a cap, one token that became likely could dominate the estimate."""
+PERTURBATION, PERTURBED_EVERY = 2**-7, 32
+"""The last bit of bfloat16, in a few features. That is negligible, but it changes how later results are rounded."""
 
 
 def compute_logprobs(stage: RunContext, trees: Sequence[Tree], temperature: float = 1.0) -> list[float]:
@@ -29,3 +32,19 @@ def sum_kl(before: Sequence[float], after: Sequence[float]) -> float:
     """Sum the k3 estimate of KL(before || after) over tokens, in nats."""
     old, new = torch.tensor(before, dtype=torch.float64), torch.tensor(after, dtype=torch.float64)
     return float(k3(old, torch.minimum(new, old + MAX_LOG_RATIO)).sum())
+
+
+def measure_noise(stage: RunContext, compute: Callable[[], list[float]], logprobs: Sequence[float]) -> float:
+    """Return the `sum_kl` that rounding alone causes in ``logprobs``, which ``compute`` returned.
+
+    The same pass would give the same bits, so it is repeated with slightly changed token embeddings.
+    """
+    if stage.models.full_precision:
+        return 0.0
+
+    def perturb(_module: object, _inputs: object, embeddings: Tensor) -> Tensor:
+        is_perturbed = torch.arange(embeddings.shape[-1], device=embeddings.device) % PERTURBED_EVERY == 0
+        return embeddings + embeddings * is_perturbed * PERTURBATION
+
+    with stage.models.causal.get_input_embeddings().register_forward_hook(perturb):
+        return sum_kl(logprobs, compute())

@@ -16,7 +16,7 @@ from typing import Any
 
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.online.rollout_source import RolloutSource
-from fairlead.algorithms.shared.probe import compute_logprobs, sum_kl
+from fairlead.algorithms.shared.probe import compute_logprobs, measure_noise, sum_kl
 from fairlead.data.render import Tree
 from fairlead.rollout.engines.native import NativeSampler
 from fairlead.rollout.rows import select_round_prompts
@@ -51,6 +51,8 @@ class Probe:
     latest_logprobs: list[float]
     num_responses: float | None = None
     """If some responses were left out: the number of responses of average length to which the others amount."""
+    noise: float = 0.0
+    """The KL over all tokens that rounding alone causes. It is subtracted from each measurement."""
 
 
 class SteeredSource:
@@ -60,7 +62,7 @@ class SteeredSource:
     """
 
     def __init__(self, source: Source, stage: RunContext, budget: float, *, is_strict: bool) -> None:
-        self._source, self._stage, self._budget, self._is_strict = source, stage, budget, is_strict
+        self._source, self._stage, self.budget, self._is_strict = source, stage, budget, is_strict
         self._interval = min(math.ceil(source.num_steps / OFFLINE_MEASUREMENTS), MAX_OFFLINE_INTERVAL)
         if isinstance(source, RolloutSource):
             self._interval = min(math.ceil(source.num_steps / MEASUREMENTS), source.steps_per_round)
@@ -84,6 +86,11 @@ class SteeredSource:
         pace = self._source.pace if isinstance(self._source, Rounds) else Pace()
         return replace(pace, rate=pace.rate * self._controller.factor)
 
+    def measure_length(self) -> float:
+        """Return the mean number of tokens in a probe response. All ranks must call this together."""
+        probe = self._probe = self._probe or self._sample_probe()
+        return len(probe.initial_logprobs) / (probe.num_responses or len(probe.texts))
+
     def __iter__(self) -> Iterator[list[TokenBatch]]:
         self._probe = self._probe or self._sample_probe()
         return iter(self._source)
@@ -106,7 +113,7 @@ class SteeredSource:
         movement = self._measure()
         self._controller.update(
             movement,
-            budget=self._budget,
+            budget=self.budget,
             steps_taken=self._schedule[step] - self._schedule[max(0, step - self._interval)],
             steps_left=self._schedule[-1] - self._schedule[step],
             may_grow=may_grow,
@@ -144,7 +151,8 @@ class SteeredSource:
         if size < len(texts) and isinstance(self._source, RolloutSource):
             texts, num_responses = texts[:size], len(texts) * totals[size - 1] / totals[-1]
         logprobs = self._compute_logprobs(texts)
-        return Probe(texts, logprobs, logprobs, num_responses)
+        noise = measure_noise(stage, lambda: self._compute_logprobs(texts), logprobs)
+        return Probe(texts, logprobs, logprobs, num_responses, noise)
 
     def _plan_probe(self) -> tuple[list[Prompt], Sampling]:
         stage, seed = self._stage, self._stage.recipe.seed + 1
@@ -172,10 +180,11 @@ class SteeredSource:
         probe = self._probe
         assert probe is not None
         previous, probe.latest_logprobs = probe.latest_logprobs, self._compute_logprobs(probe.texts)
-        return Movement(
-            kl=sum_kl(probe.initial_logprobs, probe.latest_logprobs) / (probe.num_responses or len(probe.texts)),
-            round_kl=sum_kl(previous, probe.latest_logprobs) / len(previous),
+        total, step = (
+            max(sum_kl(before, probe.latest_logprobs) - probe.noise, 0.0)
+            for before in (probe.initial_logprobs, previous)
         )
+        return Movement(kl=total / (probe.num_responses or len(probe.texts)), round_kl=step / len(previous))
 
     def state_dict(self) -> dict[str, Any]:
         probe = self._probe and asdict(self._probe)

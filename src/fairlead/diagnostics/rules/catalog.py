@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from statistics import fmean
 from typing import Any
 
-from fairlead.diagnostics.damage import MAX_CHOSEN_LOSS
+from fairlead.diagnostics.damage import compute_chosen_limit
 from fairlead.diagnostics.responses import MAX_ROUNDS
 from fairlead.diagnostics.rules import collapse
 from fairlead.diagnostics.rules.losses import check_loss
@@ -22,6 +22,8 @@ MAX_ROUND_KL = 0.5
 """Nats per token that the policy may move within a round. The mean ratio leaves its range only much later."""
 MIN_MOVEMENT = 5e-4
 """The mean k3 per token below which the policy counts as unchanged: about 3 % in each token's probability."""
+MAX_MISMATCH, MAX_BFLOAT16_MISMATCH = 0.02, 0.08
+"""Nats per token between sampler and trainer. With equal weights, rounding to bfloat16 alone causes about 0.025."""
 MIN_TOTAL_KL = -8.0
 """For responses sampled from the policy, E[exp(-k1)] = 1. By Markov's inequality, the sum of their k1 estimates is
 therefore below this value with a probability of at most exp(-8), however many there are.
@@ -91,7 +93,10 @@ def _check_reward_jump(now: Values, history: History) -> Finding | None:
 def _check_negative_kl(now: Values, history: History) -> Finding | None:
     values, size = history.recent["objective/kl"][-history.count_pooled_rounds() :], _count_responses(history)
     kl = min(now["objective/kl"], fmean(values))
-    is_significant = size * min(now["objective/kl"], sum(values)) < MIN_TOTAL_KL
+    # Rounding errors have both signs, so their sum grows with the square root of the number of tokens.
+    tokens = size * len(values) * now.get("rollout/length", 0.0)
+    rounding = 5 * min(now.get("rollout/sampler_difference_mean", 0.0), MAX_BFLOAT16_MISMATCH) * math.sqrt(tokens)
+    is_significant = size * min(now["objective/kl"], sum(values)) < MIN_TOTAL_KL - rounding
     if kl >= -0.1 or (size and not is_significant and "kl_negative" not in history.active):
         return None
     settings = history.settings
@@ -109,12 +114,12 @@ def _check_negative_kl(now: Values, history: History) -> Finding | None:
     )
 
 
-def build_mismatch_rule(recipe: Callable[[], Mapping[str, Any]]) -> Rule:
+def build_mismatch_rule(recipe: Callable[[], Mapping[str, Any]], limit: float = MAX_MISMATCH) -> Rule:
     """Return the rule that detects a sampler whose log-probabilities differ from the trainer's."""
 
     def check(now: Values, _: Values) -> Finding | None:
         difference = now["rollout/sampler_difference_mean"]
-        if difference <= 0.02:
+        if difference <= limit:
             return None
         explanation, fix = _explain_mismatch(recipe())
         message = f"the sampler's log-probabilities differ from the trainer's by {difference:.3f} nats per token"
@@ -165,7 +170,7 @@ def _check_stuck_rewards(now: Values, history: History) -> Finding | None:
 
 
 def _check_chosen_likelihood(now: Values, history: History) -> Finding | None:
-    limit = MAX_CHOSEN_LOSS * (0.5 if "chosen_falls" in history.active else 1.0)
+    limit = compute_chosen_limit(now.get("logps/chosen", 0.0)) * (0.5 if "chosen_falls" in history.active else 1.0)
     # One batch is noisier than the held-out data, so it must be confirmed by the steps before it or be twice as low.
     loss, mean_loss = -now["logps/chosen_change"], -fmean(history.recent["logps/chosen_change"][-4:])
     if min(loss, max(mean_loss, loss / 2)) <= limit:
