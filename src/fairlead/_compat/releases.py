@@ -11,11 +11,16 @@ ADDED: dict[str, Any] = {
     "data.min_score": None,
     "data.prepare": None,
     "data.system_prompt": None,
+    "environment_factory": None,
     "inputs": None,
+    "max_turns": None,
     "optim.kl_budget": None,
     "online_dpo.reward_scaling": "none",
     "reward.head_init": "random",
     "stop_when_overoptimised": False,
+    "tool_timeout": 30.0,
+    "tools": [],
+    "ppo.group_baseline": False,
     "train.check_prompts": 128,
     "train.safeguards": False,
 }
@@ -58,6 +63,8 @@ WITH_SAFEGUARDS = (
 SHIPPED_0_2_0: dict[str, dict[str, Any]] = {name: {"train.safeguards": False} for name in WITH_SAFEGUARDS}
 """The values of the built-in recipes in version 0.2.0, for the settings that have changed since."""
 SHIPPED_0_2_0["kto"] |= {"kto.desirable_weight": 1.0, "kto.undesirable_weight": 1.0}
+SHIPPED_0_2_0["ppo"] |= {"ppo.num_samples": 1, "ppo.group_baseline": False}
+SHIPPED_0_2_0["reinforce"] |= {"reinforce.num_samples": 1, "reinforce.group_baseline": False}
 SHIPPED_0_2_0["sft"] = {"data.min_score": None}
 SHIPPED_5A49E98: dict[str, dict[str, Any]] = {
     "reward": {"reward.head_init": "auto"},

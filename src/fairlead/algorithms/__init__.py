@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 REGISTRY = {
     "bco": "fairlead.algorithms.bco:ALGORITHM",
     "cpo": "fairlead.algorithms.cpo:ALGORITHM",
+    "distill": "fairlead.algorithms.distill:ALGORITHM",
     "dpo": "fairlead.algorithms.dpo:ALGORITHM",
     "grpo": "fairlead.algorithms.grpo:ALGORITHM",
     "kto": "fairlead.algorithms.kto:ALGORITHM",

@@ -54,6 +54,8 @@ def estimate(experience: Experience, shaped: ShapedRewards, *, settings: Setting
     assert experience.tokens.value_estimates is not None
     values = pad_responses(experience.tokens.value_estimates)
     inside, rewards = shaped.inside, shaped.rewards
+    if settings.group_baseline:
+        rewards = shaped.subtract_group_means(experience.num_samples)
     if settings.whiten_rewards:
         rewards = whiten(rewards, inside, center=False)
     advantages, returns = gae(rewards, values, shaped.lengths, gamma=settings.gamma, gae_lambda=settings.gae_lambda)

@@ -17,6 +17,7 @@ from fairlead.algorithms.shared.online.rollout_source import Estimate, RolloutSo
 from fairlead.algorithms.shared.online.sampling import build_collector
 from fairlead.data.pack import token_batch
 from fairlead.data.render import Tree
+from fairlead.errors import ConfigError
 from fairlead.rollout.collect import Experience
 from fairlead.rollout.engines.teacher import open_teacher
 from fairlead.rollout.select import select
@@ -58,6 +59,8 @@ def source(stage: RunContext[Settings]) -> RolloutSource:
     settings = stage.settings
     teacher = None
     if settings.teacher is not None:
+        if stage.toolbox is not None:
+            raise ConfigError("raft.teacher cannot use tools or an environment", hint="use `fairlead train distill`")
         teacher = open_teacher(
             settings.teacher,
             stage.renderer,

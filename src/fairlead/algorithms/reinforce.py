@@ -7,18 +7,13 @@ from fairlead.algorithms.shared.online.group_baseline import compute_keep_mask, 
 from fairlead.algorithms.shared.online.reward_shaping import ShapedRewards
 from fairlead.algorithms.shared.online.rollout_source import Estimate
 from fairlead.ops.masked import whiten
-from fairlead.ops.returns import group_advantages, rewards_to_go
+from fairlead.ops.returns import rewards_to_go
 from fairlead.rollout.collect import Experience
 
 
 def estimate(experience: Experience, shaped: ShapedRewards, *, settings: Settings) -> Estimate:
     """Use each token's reward-to-go, including the KL penalty and whitened over the round, as its advantage."""
-    rewards = shaped.rewards
-    if settings.group_baseline:
-        scores = shaped.scores.view(-1, experience.num_samples)
-        rewards = rewards.clone()
-        last = shaped.lengths - 1
-        rewards[range(len(last)), last] += (group_advantages(scores, scale=False) - scores).flatten()
+    rewards = shaped.subtract_group_means(experience.num_samples) if settings.group_baseline else shaped.rewards
     advantages = whiten(rewards_to_go(rewards, gamma=settings.gamma), shaped.inside)
     tokens = {"advantages": shaped.ragged(advantages), **loss_inputs(experience, settings)}
     return Estimate(tokens, {}, compute_keep_mask(experience, settings))

@@ -4,19 +4,25 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Generator, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
 from typing import Any, Self
 
 import torch
 
+from fairlead.diagnostics.responses import format_episode
 from fairlead.errors import ModelError
 from fairlead.evaluation.opening import load_policy, open_model
 from fairlead.models.architecture import get_max_positions
 from fairlead.models.saving.save import SAMPLING
 from fairlead.rollout.engines.logits import add_model_end_tokens
 from fairlead.rollout.engines.native import NativeSampler, decoding
+from fairlead.rollout.episodes.toolbox import Toolbox
+from fairlead.rollout.episodes.turn_format import TurnFormat, build_tool_message
 from fairlead.types import Message, Prompt, Rollout, Sampling
+
+MAX_TURNS = 10
+"""The most turns that a model gets for one message, if it keeps calling tools."""
 
 
 @dataclass(slots=True)
@@ -32,6 +38,8 @@ class ChatResponse:
     first: float | None = None
     """The time to the first token, in seconds."""
     seconds: float = 0.0
+    transcript: str = ""
+    """The tool calls and their results that came before this turn."""
 
     @property
     def speed(self) -> float:
@@ -45,7 +53,7 @@ class ChatResponse:
 class ChatSession:
     """A loaded policy and its conversation. Raises ModelError if ``path`` is not a policy."""
 
-    def __init__(self, path: str, device: torch.device) -> None:
+    def __init__(self, path: str, device: torch.device, toolbox: Toolbox | None = None) -> None:
         run = open_model(path)
         if run.role != "policy":
             raise ModelError(
@@ -61,6 +69,8 @@ class ChatSession:
         self.renderer = add_model_end_tokens(self._models, run.renderer())
         self._sampler = NativeSampler(self._models, self.renderer, rows=1)
         self._network: Any = None
+        self._toolbox, self.tools = toolbox, toolbox.schemas[None] if toolbox else ()
+        self._format = TurnFormat(self.renderer, self.tools)
 
     @contextmanager
     def ready(self) -> Iterator[Self]:
@@ -88,8 +98,25 @@ class ChatSession:
         """Yield the response after each token. It is added to the conversation when it ends or is interrupted.
 
         ``longest`` is the maximum number of new tokens. If the conversation is too long, the prompt omits its oldest
-        turns.
+        turns. If the response calls tools, their results are added and the model responds again.
         """
+        start = len(self.turns)
+        for number in range(1, MAX_TURNS + 1):
+            response, transcript = None, format_episode(self.turns[start:])
+            with closing(self._stream_turn(given, longest, seed)) as stream:
+                for response in stream:
+                    response.transcript = transcript and f"{transcript}\n"
+                    yield response
+            if response is None or self._toolbox is None or number == MAX_TURNS:
+                return
+            message, calls = self._format.read_turn(response.prompt, response.ids, response.finished)
+            if not calls:
+                return
+            self.turns[-1] = message
+            results = self._toolbox.run_calls(response.prompt, calls)
+            self.turns += [build_tool_message(call, result.text) for call, result in zip(calls, results, strict=True)]
+
+    def _stream_turn(self, given: Mapping[str, Any], longest: int, seed: int) -> Generator[ChatResponse]:
         prompt, ids = self._fit_prompt(longest)
         longest = min(longest, self._context_length - len(ids))
         response = ChatResponse(prompt, ids)
@@ -117,18 +144,18 @@ class ChatSession:
         """Return the prompt and its token ids, after dropping the oldest exchanges until a response fits."""
         turns, max_length = list(self.turns), max(self._context_length - max_new_tokens, self._context_length // 2)
         while True:
-            prompt = Prompt(tuple(turns))
+            prompt = Prompt(tuple(turns), tools=self.tools)
             ids = self.renderer.prompt_ids([prompt])[0]
-            first = int(turns[0]["role"] == "system")
+            questions = [index for index, turn in enumerate(turns) if turn["role"] == "user"]
             if len(ids) <= max_length:
                 return prompt, ids
-            if len(turns) <= first + 1:
+            if len(questions) <= 1:
                 raise ModelError(
                     f"the message has {len(ids):,} tokens, but {self.name} has room for only {max_length:,} "
                     "in addition to its response",
                     hint="shorten it, or lower max_new_tokens",
                 )
-            del turns[first : first + 2]
+            del turns[questions[0] : questions[1]]
 
 
 def load_scorer(source: str, speaker: ChatSession, device: torch.device) -> Callable[[ChatResponse], float]:

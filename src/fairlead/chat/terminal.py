@@ -15,6 +15,8 @@ from fairlead.devices import pick_device
 from fairlead.errors import ConfigError, FairleadError
 from fairlead.extras import require_extra
 from fairlead.models.loading.inference import read_run_settings
+from fairlead.rollout.episodes.toolbox import Toolbox
+from fairlead.rollout.settings import TOOL_TIMEOUT
 from fairlead.sanitize import escape_control_characters
 from fairlead.types import Message
 
@@ -44,6 +46,7 @@ def chat(
     system: str | None = None,
     settings: Mapping[str, Any] = {},
     device: str = "auto",
+    tools: Sequence[Callable[..., Any] | str] = (),
 ) -> None:
     """Chat with one model, or with two side by side. If stdin is not a terminal, each line is one message.
 
@@ -54,13 +57,15 @@ def chat(
         system: the system prompt.
         settings: temperature, top_p, top_k, max_new_tokens and seed. Sampling defaults to the generation config.
         device: the device to run on.
+        tools: functions that the models may call, or their names as `module:function`.
     """
     sampling, torch_device = _parse_settings(settings), pick_device(device)
     paths = [path for path in (model, against) if path is not None]
     for path in paths:  # Report a missing package before any model is loaded.
         if read_run_settings(path, torch_device).quantize is not None:
             require_extra("quant", f"loading the quantised model {path}")
-    speakers = [ChatSession(path, torch_device) for path in paths]
+    toolbox = Toolbox(tools, timeout=TOOL_TIMEOUT) if tools else None
+    speakers = [ChatSession(path, torch_device, toolbox) for path in paths]
     with ExitStack() as stack:
         for speaker in speakers:
             stack.enter_context(speaker.ready())
@@ -172,9 +177,9 @@ class _Conversation:
         """Remove the last message and its responses, and return the message."""
         question = None
         for speaker in self._speakers:
-            if len(speaker.turns) >= 2 and speaker.turns[-2]["role"] == "user":
-                question = speaker.turns[-2]["content"]
-                del speaker.turns[-2:]
+            if (index := _find_last_question(speaker.turns)) is not None:
+                question = speaker.turns[index]["content"]
+                del speaker.turns[index:]
         return question
 
     def _respond(self, question: str) -> None:
@@ -190,7 +195,7 @@ class _Conversation:
                 with suppress(KeyboardInterrupt):
                     for index, response in _interleave(streams):
                         responses[index] = response
-                        columns.show(index, escape_control_characters(response.text))
+                        columns.show(index, escape_control_characters(response.transcript + response.text))
                 for stream in streams:
                     stream.close()
                 columns.end([self._describe(response) for response in responses])
@@ -212,13 +217,15 @@ class _Conversation:
         for speaker in self._speakers:
             unfinished = {id(turn) for turn in speaker.cut}
             cut = next((index for index, turn in enumerate(speaker.turns) if id(turn) in unfinished), None)
-            turns = speaker.turns if cut is None else speaker.turns[: cut - 1]
+            turns = speaker.turns if cut is None else speaker.turns[: _find_last_question(speaker.turns[:cut])]
             if cut is not None:
+                number = sum(turn["role"] == "user" for turn in speaker.turns[:cut])
                 _print_status(
-                    f"{speaker.name}: response {(cut + 1) // 2} was not finished, so it and later turns are not saved"
+                    f"{speaker.name}: response {number} was not finished, so it and later turns are not saved"
                 )
             if any(turn["role"] == "assistant" for turn in turns):
-                rows.append(json.dumps({"messages": turns, "model": speaker.name}, ensure_ascii=False) + "\n")
+                tools = {"tools": speaker.tools} if speaker.tools else {}
+                rows.append(json.dumps({"messages": turns, **tools, "model": speaker.name}, ensure_ascii=False) + "\n")
         try:
             if rows:
                 with path.open("a", encoding="utf-8") as file:
@@ -226,6 +233,10 @@ class _Conversation:
             _print_status(f"{len(rows)} {'row' if len(rows) == 1 else 'rows'} added to {path}")
         except OSError as error:
             _print_status(f"error: cannot write {path}: {error.strerror}")
+
+
+def _find_last_question(turns: Sequence[Message]) -> int | None:
+    return max((index for index, turn in enumerate(turns) if turn["role"] == "user"), default=None)
 
 
 def _print_status(text: str) -> None:

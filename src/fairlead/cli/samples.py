@@ -176,6 +176,14 @@ def evaluate(
         str | None,
         typer.Option(help="The label to use as the score, for a classifier or reward model that has several."),
     ] = None,
+    tool: Annotated[
+        list[str] | None,
+        typer.Option(metavar="MODULE:FUNCTION", help="A tool that the models may call. May be repeated."),
+    ] = None,
+    environment: Annotated[
+        str | None, typer.Option(metavar="MODULE:CLASS", help="An environment in which the models play episodes.")
+    ] = None,
+    max_turns: Annotated[int | None, typer.Option(min=1, help="The most turns of a model in an episode.")] = None,
 ) -> None:
     """Evaluate models on held-out data, and probe reward models.
 
@@ -201,6 +209,9 @@ def evaluate(
         tasks=[name for argument in tasks or [] for name in argument.split(",")],
         task_limit=task_limit,
         label=label,
+        tools=tool or (),
+        environment_factory=environment,
+        max_turns=max_turns,
         generation_batch_size=generation_batch_size,
         device=device,
         out=out,

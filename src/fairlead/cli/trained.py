@@ -35,6 +35,10 @@ def chat(
     reward: Annotated[str | None, typer.Option(help="A reward run or rule:NAME that scores each response.")] = None,
     system: Annotated[str | None, typer.Option(help="System prompt.")] = None,
     device: Device = "auto",
+    tool: Annotated[
+        list[str] | None,
+        typer.Option(metavar="MODULE:FUNCTION", help="A tool that the model may call. May be repeated."),
+    ] = None,
 ) -> None:
     """Chat with a model in the terminal.
 
@@ -44,7 +48,7 @@ def chat(
     from fairlead.config.files import parse_override
 
     overrides = dict(map(parse_override, settings or []))
-    run(model, against=against, reward=reward, system=system, settings=overrides, device=device)
+    run(model, against=against, reward=reward, system=system, settings=overrides, device=device, tools=tool or ())
 
 
 def serve(

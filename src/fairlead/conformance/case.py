@@ -39,6 +39,9 @@ class Case:
     """A description of the optimum."""
     reward: Callable[..., list[float]] | None = None
     """The reward function that the trainer optimises."""
+    environment: Callable[[], Any] | None = None
+    teacher_seed: int | None = None
+    """The seed of the random model that is the teacher."""
 
 
 def prompts(task: Task, copies: int = 1) -> Rows:

@@ -33,8 +33,16 @@ def converge(case: Case, folder: Path) -> dict[str, Any]:
         "data.max_length": case.task.max_length,
         **case.settings,
     }
+    if case.teacher_seed is not None:
+        settings[f"{case.algorithm}.teacher"] = str(case.task.save(folder / "teacher", seed=case.teacher_seed))
     start_time = time.process_time()
-    result = train({"algorithm": case.algorithm}, settings, data=case.rows, reward=case.reward)
+    result = train(
+        {"algorithm": case.algorithm},
+        settings,
+        data=case.rows,
+        reward=case.reward,
+        environment_factory=case.environment,
+    )
     seconds = time.process_time() - start_time
     return evaluate_case(case, folder, result.path / "model") | {
         "steps": result.summary["steps"],

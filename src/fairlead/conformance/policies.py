@@ -14,11 +14,12 @@ import torch
 from torch import Tensor
 
 from fairlead.conformance import optimum
-from fairlead.conformance.case import Case, Outcome, prompts
-from fairlead.conformance.tasks import Task
+from fairlead.conformance.case import KL, Case, Outcome, prompts
+from fairlead.conformance.tasks import Dialogue, Partner, Task
 
 TREE = Task("abcd", 2, ("a b", "b c", "c d"), seed=2)
 DEEP = replace(TREE, layers=2)
+DIALOGUE = Dialogue("ab", 4, ("a b",), layers=2, init_std=0.1)
 BETA = 1.0
 """The KL coefficient."""
 GAIN = "fraction of the gain missed"
@@ -64,6 +65,41 @@ def _build_settings(algorithm: str, copies: int, rate: float, steps: int, **over
 def policy_cases() -> Iterable[Case]:
     yield from _policy_gradient_cases()
     yield from _best_sample_cases()
+    yield _build_dialogue_case()
+    yield _build_distillation_case()
+
+
+def _build_dialogue_case() -> Case:
+    """The partner's reply follows from the first turn, so the optimum is that of a single response."""
+    options = {"kl_coef": BETA, "loss_agg_mode": "seq-mean-token-sum-norm", "num_samples": 8}
+    settings = _build_settings("rloo", 8, 2e-3, 200, **options, max_new_tokens=DIALOGUE.length)
+    description, rows = "ref exp(r / beta) over episodes", prompts(DIALOGUE, 8)
+    return Case(
+        "two-turns", "rloo", DIALOGUE, settings, rows, missed_gain, GAIN, 3e-2, description, DIALOGUE.score, Partner
+    )
+
+
+def _build_distillation_case(seed: int = 1) -> Case:
+    """The teacher is another random model of the student's shape, so the student can match it exactly."""
+    task = replace(TREE, init_std=0.2)
+
+    def measure_distance(outcome: Outcome) -> float:
+        return optimum.kl(outcome.after, task.enumerated(task.model(seed=seed).double().eval()).detach())
+
+    settings = {"optim.learning_rate": 3e-3, "train.steps": 300, "train.batch_size": 48}
+    settings["distill.max_new_tokens"] = task.length
+    return Case(
+        "distill",
+        "distill",
+        task,
+        settings,
+        prompts(task, 16),
+        measure_distance,
+        KL,
+        1e-2,
+        "the teacher",
+        teacher_seed=seed,
+    )
 
 
 def _policy_gradient_cases() -> Iterator[Case]:

@@ -35,6 +35,7 @@ class Task:
     seed: int = 0
     layers: int = 1
     """The number of model layers. One layer sees which words precede a token; two also see their order."""
+    init_std: float = INIT_STD
 
     @cached_property
     def responses(self) -> list[tuple[int, ...]]:
@@ -52,6 +53,11 @@ class Task:
     def lengths(self) -> Tensor:
         """The length of each response in tokens [N]."""
         return torch.tensor([len(ids) for ids in self.responses])
+
+    @cached_property
+    def sampled(self) -> Tensor:
+        """The mask of the tokens that the policy chooses [N, length]."""
+        return torch.arange(self.length) < self.lengths[:, None]
 
     @cached_property
     def rewards(self) -> Tensor:
@@ -106,8 +112,13 @@ class Task:
         from transformers import AutoConfig, AutoModelForCausalLM
 
         sizes = {
-            "llama": {"num_key_value_heads": 2, "head_dim": 16, "intermediate_size": 64, "initializer_range": INIT_STD},
-            "opt": {"ffn_dim": 64, "word_embed_proj_dim": 32, "dropout": 0.0, "init_std": INIT_STD},
+            "llama": {
+                "num_key_value_heads": 2,
+                "head_dim": 16,
+                "intermediate_size": 64,
+                "initializer_range": self.init_std,
+            },
+            "opt": {"ffn_dim": 64, "word_embed_proj_dim": 32, "dropout": 0.0, "init_std": self.init_std},
         }[family]
         config = AutoConfig.for_model(
             family,
@@ -149,12 +160,11 @@ class Task:
         original_attention = model.config._attn_implementation
         model.set_attn_implementation("eager")
         ids, rows = _pad_responses(self.responses, self.length), list[Tensor]()
-        mask = torch.arange(self.length) < self.lengths[:, None]
         for prompt in self._prompt_ids():
             input_ids = torch.cat([prompt.expand(len(ids), -1), ids], 1)
             logits = model(input_ids=input_ids, attention_mask=torch.ones_like(input_ids)).logits.double()
             token_logprobs = logits[:, len(prompt) - 1 : -1].log_softmax(-1).gather(2, ids[..., None])[..., 0]
-            rows.append(torch.where(mask, token_logprobs, 0.0).sum(1))
+            rows.append(torch.where(self.sampled, token_logprobs, 0.0).sum(1))
         model.set_attn_implementation(original_attention)
         return torch.stack(rows)
 
@@ -177,6 +187,57 @@ class Task:
 
     def _prompt_ids(self) -> list[Tensor]:
         return [torch.tensor([self.words.index(word) + 1 for word in prompt.split()]) for prompt in self.prompts]
+
+
+class Partner:
+    """An environment that replies to the first turn with the word b if it contains a, and with a otherwise."""
+
+    def reset(self, **_: object) -> None:
+        self._has_replied = False
+
+    def __call__(self, text: str) -> str | None:
+        reply, self._has_replied = None if self._has_replied else "b" if "a" in text else "a", True
+        return reply
+
+
+@dataclass(frozen=True)
+class Dialogue(Task):
+    """A task whose responses are episodes of two turns with `Partner`. ``length`` includes its reply."""
+
+    @cached_property
+    def _episodes(self) -> list[tuple[tuple[int, ...], int | None]]:
+        """Every episode's tokens, and the position of the reply among them."""
+        episodes: list[tuple[tuple[int, ...], int | None]] = []
+        for first in Task(self.words, self.length, self.prompts).responses:
+            if (room := self.length - len(first) - 1) < 1:
+                episodes.append((first, None))
+                continue
+            reply = 1 + self.words.index("b" if 1 + self.words.index("a") in first else "a")
+            episodes += [((*first, reply, *second), len(first)) for second in Task(self.words, room, ()).responses]
+        return episodes
+
+    @cached_property
+    def responses(self) -> list[tuple[int, ...]]:
+        return [ids for ids, _ in self._episodes]
+
+    @cached_property
+    def sampled(self) -> Tensor:
+        rows = [[i < len(ids) and i != reply for i in range(self.length)] for ids, reply in self._episodes]
+        return torch.tensor(rows)
+
+    @cached_property
+    def rewards(self) -> Tensor:
+        """An episode earns 2 if its second turn begins with the partner's word, and 0.5 if it begins with b."""
+        b = 1 + self.words.index("b")
+        values = [2.0 * (at is not None and ids[at] == ids[at + 1]) + 0.5 * (ids[0] == b) for ids, at in self._episodes]
+        return torch.tensor(values, dtype=torch.float64).expand(len(self.prompts), -1)
+
+    def score(
+        self, prompts: Sequence[str], completions: object, completion_ids: Sequence[Sequence[int]]
+    ) -> list[float]:
+        """Look up the rewards of episodes. The signature is that of a TRL reward function."""
+        pairs = zip(prompts, map(tuple, completion_ids), strict=True)
+        return [float(self.rewards[self.prompts.index(prompt), self.responses.index(ids)]) for prompt, ids in pairs]
 
 
 def _pad_responses(responses: Sequence[tuple[int, ...]], length: int) -> Tensor:

@@ -14,7 +14,7 @@ from torch import Tensor
 from fairlead.data.prefixes import compute_prompt_positions
 from fairlead.data.render import Tree
 from fairlead.ops.scores import attribute_pairs
-from fairlead.types import LabelledBatch, PreferenceBatch, RankingBatch, RolloutBatch, Support, TokenBatch
+from fairlead.types import LabelledBatch, PreferenceBatch, RankingBatch, RolloutBatch, Support, TokenBatch, interleave
 
 PADDING_BATCH_SIZE = 32
 """The batch size that `packing_report` assumes for padding. It is the default of `train.batch_size`."""
@@ -169,16 +169,17 @@ def token_fields(trees: Sequence[Tree], *, packed: bool, pad_id: int, share_pref
             loss_mask[b, root] = prompt_mask or False
             loss_mask[b, root[:1]] = False
             sequence_ids[b, root] = np.where(root < start, -1, len(ends) if len(responses) == 1 else -1)
-            offset = end - sum(map(len, responses))
-            for response in responses:
+            offset = end - (tree.num_tokens - size)
+            for sampled, inserts in zip(responses, tree.inserts, strict=True):
+                response, is_sampled = interleave(sampled, inserts) if inserts else (sampled, True)
                 span = slice(offset, offset + len(response))
                 input_ids[b, span] = response
                 position_ids[b, span] = np.arange(size, size + len(response))
                 subtree_end[b, span] = span.stop
                 previous[b, span] = np.arange(offset - 1, span.stop - 1)
                 previous[b, offset] = root[-1] if size else -1
-                loss_mask[b, span] = True
-                loss_mask[b, offset] = size > 0
+                loss_mask[b, span] = is_sampled
+                loss_mask[b, offset] &= size > 0
                 sequence_ids[b, span] = len(ends)
                 ends.append(b * width + span.stop - 1)
                 offset = span.stop
@@ -198,9 +199,9 @@ def token_fields(trees: Sequence[Tree], *, packed: bool, pad_id: int, share_pref
 def split_responses(trees: Sequence[Tree]) -> list[Tree]:
     """Split trees so that each response has its own copy of the prompt."""
     return [
-        tree if len(tree.responses) == 1 else Tree(tree.prompt, (response,))
+        tree if len(tree.responses) == 1 else tree.select([index])
         for tree in trees
-        for response in tree.responses
+        for index in range(len(tree.responses))
     ]
 
 

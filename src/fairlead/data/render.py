@@ -100,7 +100,8 @@ class Renderer:
         self.structural = frozenset([*marks, *self.ends])
         """The ids that begin, end, pad or separate turns. Unlike tags such as <think>, they are not decoded as text."""
         bos = tokenizer.bos_token_id
-        self._piece_ids: Callable[[Sequence[tuple[str, str]]], list[list[int]]] = PieceTokenizer(tokenizer)
+        self.piece_ids: Callable[[Sequence[tuple[str, str]]], list[list[int]]] = PieceTokenizer(tokenizer)
+        """Tokenises each (text, preceding text) as a continuation."""
         self._bos = () if bos is None or tokenizer("a").input_ids[:1] != [bos] else (int(bos),)
 
     def _find_end_token(self) -> str:
@@ -131,8 +132,10 @@ class Renderer:
 
     # --- Text ---
 
-    def prompt_text(self, prompt: Conversation | Prompt) -> str:
-        return join_segments(self._template.prompt(*self._get_turns_and_tools(prompt)), self._template.end)
+    def prompt_text(self, prompt: Conversation | Prompt, *, with_end_tokens: bool = False) -> str:
+        """``with_end_tokens`` also shows the EOS token after earlier responses, if the template has no end token."""
+        end = self._find_end_token() if with_end_tokens else self._template.end
+        return join_segments(self._template.prompt(*self._get_turns_and_tools(prompt)), end)
 
     def response_text(self, prompt: Conversation | Prompt, response: str | Message) -> str:
         """Return the response as the template renders it, without the end token."""
@@ -188,12 +191,12 @@ class Renderer:
     def response_ids(self, pairs: Sequence[tuple[Conversation | Prompt, str | Message]]) -> list[tuple[int, ...]]:
         """Render and tokenise responses with their end token, as in `trees`. No length limit is applied."""
         texts = [(self.response_text(prompt, response), self.prompt_text(prompt)) for prompt, response in pairs]
-        return [self._append_end(ids) for ids in self._piece_ids(texts)]
+        return [self._append_end(ids) for ids in self.piece_ids(texts)]
 
     def sampled_ids(self, prompt: Prompt, text: str, *, finished: bool) -> tuple[int, ...]:
         """Tokenise a sampled response again. A truncated one gets no end token, and its reasoning is left open."""
         if not finished and ends_in_reasoning(self._template.reasoning, prompt_text := self.prompt_text(prompt), text):
-            return tuple(self._piece_ids([(text, prompt_text)])[0])
+            return tuple(self.piece_ids([(text, prompt_text)])[0])
         ids = self.response_ids([(prompt, text)])[0]
         return ids if finished else ids[:-1]
 
@@ -333,7 +336,7 @@ class Renderer:
     def _tokenize_drafts(self, drafts: Sequence[Draft]) -> Iterator[list[int]]:
         """Return the token ids of all pieces of the drafts, in order."""
         end = self._template.end or self.tokenizer.eos_token
-        return iter(self._piece_ids([piece for draft in drafts for piece in draft.pieces(end)]))
+        return iter(self.piece_ids([piece for draft in drafts for piece in draft.pieces(end)]))
 
     def _append_end(self, ids: Sequence[int], end: int | None = None) -> tuple[int, ...]:
         """Return the ids with exactly one end token, even if the text already ended with one."""

@@ -41,7 +41,7 @@ class PairRenderer(Renderer):
         super().__init__(tokenizer, template="plain", max_length=min(max_length, tokenizer.model_max_length), **options)
         self.template, self._template, self._bos = PAIR_TEMPLATE, _JoinedTurns(), self._opening
         self.max_prompt_length = min(self.max_prompt_length, self.max_length - len(self._closing) - 1)
-        self._piece_ids = self._tokenize_separately
+        self.piece_ids = self._tokenize_separately
 
     def truncate_start(self, ids: tuple[int, ...]) -> tuple[int, ...]:
         return self._opening + ids[len(self._opening) :][len(self._opening) - self.max_length :]

@@ -48,11 +48,14 @@ class CallSyntax:
     """The texts after the name, a key, a value and the last value, if the arguments are not JSON."""
     quote: str = ""
     """The text around a string value."""
+    is_shared: bool = False
+    """Whether an answer has the same opening, as in `to=user`. Only the name of a tool then begins a call."""
 
     def parse(self, text: str, tools: Tools) -> tuple[str, list[ToolCall]]:
         """Return the text before the calls, and the calls. A text with a malformed call is returned whole."""
         schemas = {each["name"]: each for tool in tools for each in [tool.get("function", tool)]}
-        start = re.search(_to_pattern(self.opening) + (r"\s*(?=\{)" if self.json_keys else r"\s*(?=\w)"), text)
+        name = rf"(?:{'|'.join(map(re.escape, schemas))})(?![\w.-])" if self.is_shared else r"\w"
+        start = re.search(_to_pattern(self.opening) + (r"\s*(?=\{)" if self.json_keys else rf"\s*(?={name})"), text)
         if start is None:
             return text, []
         try:
@@ -62,6 +65,11 @@ class CallSyntax:
         # Without a marker, only the name of a tool tells a call from an answer in JSON.
         is_call = bool(calls) and (bool(re.search(r"\w", self.opening)) or all(call.name in schemas for call in calls))
         return (text[: start.start()], calls) if is_call else (text, [])
+
+    def has_marker(self, text: str) -> bool:
+        """Return whether a text begins a call, in a template that marks its calls."""
+        marker = next(iter(self.opening.split()), "")
+        return not self.is_shared and bool(re.search(r"\w", marker) and re.search(_to_pattern(marker), text))
 
     def _read_objects(self, text: str, position: int, _: Mapping[str, Any]) -> Iterator[ToolCall]:
         name, arguments = self.json_keys or ("", "")
@@ -154,6 +162,9 @@ def find_call_syntax(renderer: Renderer) -> CallSyntax | None:
 
     with suppress(DataError, ValueError):
         syntax, call = _infer_syntax(render), ToolCall("get_weather", example)
+        syntax = replace(
+            syntax, is_shared=syntax.has_marker(renderer.response_text(Prompt("Which?", tools=tools), "A"))
+        )
         return syntax if syntax.parse(render(call), tools)[1] == [call] else None
     return None
 

@@ -8,6 +8,8 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
 
+from fairlead.types import Inserts
+
 # These drop reasons are stored as keys in run manifests, so their text must not change.
 NOT_TRAINED_ON = "the response is marked as not to be trained on"
 EMPTY_PROMPT = "the prompt has no tokens"
@@ -29,16 +31,22 @@ class Tree:
     """The token ids of a prompt and of the responses that continue it.
 
     The loss covers all response tokens, and the prompt tokens that ``prompt_mask`` marks. An empty mask marks none.
+    In episodes, each response has ``inserts``: tokens between its own that are read but are not in the loss.
     The ids are stored as 32-bit arrays to save memory, and each property access converts them to a new tuple.
     """
 
-    __slots__ = ("_mask", "_prompt", "_responses")
+    __slots__ = ("_inserts", "_mask", "_prompt", "_responses")
 
     def __init__(
-        self, prompt: Sequence[int], responses: Iterable[Sequence[int]], prompt_mask: Sequence[bool] = ()
+        self,
+        prompt: Sequence[int],
+        responses: Iterable[Sequence[int]],
+        prompt_mask: Sequence[bool] = (),
+        inserts: Sequence[Inserts] = (),
     ) -> None:
         self._prompt, self._mask = array("i", prompt), bytes(prompt_mask)
         self._responses = tuple(array("i", ids) for ids in responses)
+        self._inserts = tuple(inserts) if any(inserts) else ()
 
     @property
     def prompt(self) -> tuple[int, ...]:
@@ -53,8 +61,17 @@ class Tree:
         return tuple(map(bool, self._mask))
 
     @property
+    def inserts(self) -> tuple[Inserts, ...]:
+        return self._inserts or ((),) * len(self._responses)
+
+    @property
     def num_tokens(self) -> int:
-        return len(self._prompt) + sum(map(len, self._responses))
+        inserted = sum(len(ids) for inserts in self._inserts for _, ids in inserts) if self._inserts else 0
+        return len(self._prompt) + sum(map(len, self._responses)) + inserted
+
+    def select(self, indices: Sequence[int]) -> Tree:
+        """Return a tree with the same prompt and some of the responses."""
+        return Tree(self._prompt, [self._responses[i] for i in indices], inserts=[self.inserts[i] for i in indices])
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Tree) and all(getattr(self, name) == getattr(other, name) for name in Tree.__slots__)
@@ -63,7 +80,8 @@ class Tree:
         return hash((self._prompt.tobytes(), *(ids.tobytes() for ids in self._responses)))
 
     def __repr__(self) -> str:
-        return f"Tree({self.prompt}, {self.responses}, {self.prompt_mask})"
+        inserts = f", {self._inserts}" if self._inserts else ""
+        return f"Tree({self.prompt}, {self.responses}, {self.prompt_mask}{inserts})"
 
 
 @dataclass(slots=True)

@@ -18,6 +18,7 @@ MIN_LOGPROB_CHANGE = 0.1
 """Nats per response. A smaller change can rank pairs correctly without affecting what the model generates."""
 MIN_RELATIVE_CHANGE = 0.005
 """A loss that changes by less than this share is unchanged for practical purposes, however narrow the interval."""
+LOSS_NAMES = {"nll": "loss", "squared_error": "squared error", "divergence": "divergence from the teacher"}
 
 estimate_effect = partial(statistics.estimate_mean, neutral=0.0)
 
@@ -50,8 +51,8 @@ def compare_rows(first: Row, last: Row, *, alpha: float = ALPHA) -> PairedChange
     if kind == "score":
         result = compare_column(first, last, "values", "reward", alpha=alpha)
         return replace(result, is_negligible=bool(np.abs(after - before).mean() <= 1e-3 * before.std()))
-    if kind in ("nll", "squared_error"):
-        result = compare_column(first, last, "values", "loss" if kind == "nll" else "squared error", alpha=alpha)
+    if kind in LOSS_NAMES:
+        result = compare_column(first, last, "values", LOSS_NAMES[kind], alpha=alpha)
         largest = max(abs(result.change.mean), abs(result.change.low or 0), abs(result.change.high or 0))
         return replace(result, higher_is_better=False, is_negligible=largest < MIN_RELATIVE_CHANGE * result.before)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
 import numpy as np
@@ -19,15 +19,24 @@ LONG_NGRAM = 6
 """A passage of this many times n tokens is a repeat at any distance."""
 
 
-def measure_repetition(tokens: Tokens, size: int) -> float:
-    """Return the share of the tokens that complete a recent n-gram of ``size`` tokens again, or a long passage."""
+def measure_repetition(
+    tokens: Tokens, size: int, prompt: Tokens = (), is_word: Callable[[int], bool] = lambda _: True
+) -> float:
+    """Return the share of the tokens that complete a recent n-gram of ``size`` tokens again, or a long passage.
+
+    An n-gram counts only if all its tokens are words, and one that occurs in ``prompt`` may be used twice.
+    """
     repeats: set[int] = set()
+    quoted = {tuple(prompt[start : start + size]) for start in range(len(prompt))}
     for length, window in ((size, WINDOW * size), (LONG_NGRAM * size, len(tokens))):
         last_end: dict[tuple[int, ...], int] = {}
         for end in range(length, len(tokens) + 1):
             ngram = tuple(tokens[end - length : end])
             if ngram in last_end and end - last_end[ngram] <= window:
-                repeats.add(end)
+                if ngram in quoted:
+                    quoted.remove(ngram)
+                elif length > size or all(map(is_word, ngram)):
+                    repeats.add(end)
             last_end[ngram] = end
     return len(repeats) / max(1, len(tokens))
 

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
+from typing import Any
 
 MIN_RESPONSES, MIN_PROMPTS, MAX_ROUNDS = 64, 16, 8
 """Small rounds are pooled until they have this many responses and prompts, or until there are `MAX_ROUNDS` of them."""
@@ -97,3 +98,16 @@ def _pool(rounds: Iterable[Sequence[Response]]) -> list[Response]:
 
 def count_prompts(responses: Iterable[Response]) -> int:
     return len({response.prompt for response in responses})
+
+
+def format_episode(messages: Iterable[Mapping[str, Any]]) -> str:
+    """Return the turns of an episode as plain text, with a line for each call, result and reply."""
+    lines: list[str] = []
+    for message in messages:
+        if message.get("role") != "assistant":
+            lines.append(f"[{message.get('name') or message.get('role')}] {message.get('content')}")
+            continue
+        lines += filter(None, [message.get("reasoning_content"), message.get("content")])
+        for call in (each["function"] for each in message.get("tool_calls", ())):
+            lines.append(f"[call] {call['name']}({json.dumps(call['arguments'], ensure_ascii=False)})")
+    return "\n".join(lines)

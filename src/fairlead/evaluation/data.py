@@ -31,6 +31,8 @@ class HeldOut:
 
     run: str
     records: Sequence[Record]
+    are_problems: bool = False
+    """Whether they are the rows of an environment, whose prompts may be empty or equal."""
 
 
 Data = str | Path | Sequence[str | Path] | Sequence[Mapping[str, Any]] | HeldOut
@@ -73,19 +75,21 @@ def load_held_out(runs: Sequence[Run]) -> HeldOut:
     """Return the held-out records of the first run that has any. Raises ConfigError if none has."""
     for run in runs:
         data = run.recipe.data
-        if run.is_run and data.path is not None:
+        manifest = run.directory.read_json("manifest.json") if run.is_run else {}
+        has_environment = run.recipe.common.environment_factory or "environment_factory" in manifest.get("inputs", {})
+        if run.is_run and (data.path is not None or (has_environment and "data" not in manifest["inputs"])):
             paths = [data.path] if isinstance(data.path, str) else data.path
-            located = {"path": tuple(resolve_recipe_path(run.place, path) for path in paths)}
+            located = {"path": paths and tuple(resolve_recipe_path(run.place, path) for path in paths)}
             located |= {"eval_path": data.eval_path and resolve_recipe_path(run.place, data.eval_path)}
             recipe = run.recipe.model_copy(update={"data": data.model_copy(update=located)})
-            manifest = run.directory.read_json("manifest.json")
             inputs = PythonInputs(  # Read the data exactly as the run did, so that the same records are held out.
+                objects={"environment_factory": None} if has_environment else {},
                 revisions=get_revisions(manifest.get("inputs") or {}),
                 audits_labels=manifest.get("loader_version", 1) >= LOADER_VERSION,
             )
             kind = find(recipe.algorithm).record(recipe.settings)
             if records := load_data(recipe, kind, inputs)[1]:
-                return HeldOut(run.name, records)
+                return HeldOut(run.name, records, bool(has_environment))
     names = ", ".join(run.name for run in runs)
     raise ConfigError(
         f"no data to evaluate {names} on: none was given, and no run has held-out data",
@@ -108,7 +112,7 @@ def load(
     if data is None:
         return []
     if isinstance(data, HeldOut):
-        converted = convert(data.records, record)
+        converted = data.records if data.are_problems else convert(data.records, record)
         dropped = Counter(item for item in converted if isinstance(item, str))
         counts[name] = {
             "read": len(converted),

@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
@@ -49,7 +50,10 @@ from fairlead.evaluation.reward_models import evaluate_reward_model, select_labe
 from fairlead.evaluation.tasks import find_harness, run_tasks
 from fairlead.models.merge.whole import get_merged_folder
 from fairlead.rollout.collect import measure_tokens
-from fairlead.run.arguments import Location
+from fairlead.rollout.episodes.toolbox import Toolbox
+from fairlead.rollout.rewards.environment import find_environment_rewards
+from fairlead.rollout.settings import TOOL_TIMEOUT
+from fairlead.run.arguments import EnvironmentFactory, Location
 from fairlead.tracking import ProgressLines
 from fairlead.tracking.results import identify_model
 from fairlead.types import Record, Sampling
@@ -102,6 +106,10 @@ def evaluate(
     tasks: str | Sequence[str] = (),
     task_limit: int | None = None,
     label: str | None = None,
+    tools: Sequence[Callable[..., Any] | str] = (),
+    environment_factory: EnvironmentFactory | Mapping[str, EnvironmentFactory] | None = None,
+    max_turns: int | None = None,
+    tool_timeout: float | None = TOOL_TIMEOUT,
     generation_batch_size: int = 64,
     device: str = "auto",
     out: str | Path | None = None,
@@ -129,6 +137,8 @@ def evaluate(
         judge: the URL of an LLM judge, or a `Judge`, that compares the responses with the reference's.
         tasks: lm-evaluation-harness tasks, with at most ``task_limit`` examples each.
         label: the label or attribute to use of each reward and evaluated reward model that has several.
+        tools, environment_factory, max_turns, tool_timeout: let the policies play episodes, as in training. The
+            environment's own reward is measured too. Those of a run are not used unless they are passed here.
         out: the folder for the results of models that are not runs. The default is `runs/evaluated`.
 
     Raises:
@@ -137,6 +147,8 @@ def evaluate(
         ConfigError: if there is no data to evaluate on.
     """
     scores = ({} if reward is None else {"score": reward}) | dict(scores)
+    toolbox = Toolbox(tools, environment_factory, tool_timeout) if tools or environment_factory else None
+    scores |= {each.name: each for each in find_environment_rewards(toolbox.environment_types if toolbox else ())}
     num_samples = draws if num_samples is None else num_samples
     _check_reward_names(scores, win_score=win_score, best_by=best_by)
     sizes = {"num_samples": num_samples, "num_prompts": num_prompts, "max_new_tokens": max_new_tokens}
@@ -168,8 +180,11 @@ def evaluate(
         generation_batch_size=generation_batch_size,
         label=label,
         num_probed=num_prompts,
+        toolbox=toolbox,
+        max_turns=max_turns,
     )
-    return _evaluate_all(opened, reference_run, plan, best_of, best_by, say)
+    with toolbox or nullcontext():
+        return _evaluate_all(opened, reference_run, plan, best_of, best_by, say)
 
 
 def _evaluate_all(

@@ -15,7 +15,7 @@ from typing import Any, Literal
 import torch
 
 from fairlead.config import Recipe
-from fairlead.data.render import Renderer, Tree
+from fairlead.data.render import Renderer
 from fairlead.data.text_pair import create_renderer
 from fairlead.diagnostics.diversity import distinct_n
 from fairlead.diagnostics.statistics import (
@@ -28,11 +28,14 @@ from fairlead.errors import ConfigError
 from fairlead.evaluation.judge import Judge
 from fairlead.models.roles import Models
 from fairlead.ops.kl import k1
+from fairlead.rollout.buffer import group_by_prompt
 from fairlead.rollout.collect import measure_tokens
 from fairlead.rollout.engines.native import NativeSampler
+from fairlead.rollout.episodes.sampler import EpisodeSampler
+from fairlead.rollout.episodes.toolbox import Toolbox
 from fairlead.rollout.rewards import EnsembleReward, ModelReward, open_reward
 from fairlead.rollout.rewards.settings import RewardLike
-from fairlead.rollout.rows import build_reasoning_fields
+from fairlead.rollout.rows import build_episode_fields, build_reasoning_fields
 from fairlead.tracking import RunDirectory
 from fairlead.tracking.results import get_model_name
 from fairlead.types import (
@@ -136,6 +139,8 @@ class Plan:
     """The label or attribute to evaluate, for a reward model that has several."""
     num_probed: int = 64
     """The number of responses on which a reward model is probed."""
+    toolbox: Toolbox | None = None
+    max_turns: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,6 +174,8 @@ def sample_responses(run: Run, plan: Plan, models: Models, *, draws: int, purpos
     sampler = NativeSampler(
         models, renderer, rows=plan.generation_batch_size, progress=partial(_start_phase, plan.progress, run.name)
     )
+    if plan.toolbox is not None:
+        sampler = EpisodeSampler(sampler, plan.toolbox, plan.max_turns)
     by_sample = [
         sampler.generate(plan.prompts, sampling=plan.sampling, key=(plan.seed, purpose, sample))
         for sample in range(draws)
@@ -239,10 +246,12 @@ def _compute_columns(sampled: SampledRun, plan: Plan, base: SampledRun | None) -
         "length": [float(len(rollout.response_ids)) for rollout in sampled.rollouts],
         "finished": [float(rollout.finished) for rollout in sampled.rollouts],
     }
+    if episodes := [rollout.episode for rollout in sampled.rollouts if rollout.episode]:
+        columns["tool_calls"] = [float(episode.counts.get("calls", 0)) for episode in episodes]
     if sampled is base:
         columns["kl"] = [0.0] * len(sampled.rollouts)
     elif base is not None and sampled.models is not base.models and have_same_vocabulary(sampled.run, base.run):
-        trees = [Tree(rollout.prompt_ids, (rollout.response_ids,)) for rollout in sampled.rollouts]
+        trees = group_by_prompt(sampled.rollouts, 1)
         temperature, budget = plan.sampling.temperature, sampled.run.recipe.train.tokens_or_default
         ours, theirs = (
             measure_tokens(models, trees, temperature=temperature, budget=budget, progress=plan.progress)
@@ -269,6 +278,7 @@ def write_responses(
                 "prompt": as_text(rollout.prompt.prompt),
                 "draw": index % answers.draws,
                 "response": rollout.text,
+                **build_episode_fields(rollout),
                 **build_reasoning_fields(rollout, renderer),
                 "length": len(rollout.response_ids),
                 "finished": rollout.finished,

@@ -61,7 +61,7 @@ def training_peaks(models: Models, each: Pass, batch: TokenBatch, *, on_gpu: boo
                     per_layer = np.array(astuple(_trace_pass(models, each, batch))) - baseline
                 # With few layers, the embedding gradient can dominate, so temporaries may appear to decrease.
                 peaks += num_remaining * np.maximum(per_layer, 0)
-    if on_gpu and each.needs & {"logprobs", "entropy"}:
+    if on_gpu and each.needs & {"logprobs", "entropy", "divergence"}:
         peaks[1] += _count_gpu_chunk_bytes(models, batch)
     return Peaks(*peaks.tolist())
 
@@ -167,7 +167,7 @@ def _compute_dummy_loss(models: Models, network: Any, hidden: Tensor, forward_pa
     counted = (
         flat[torch.zeros(int(batch.loss_mask.sum()), dtype=torch.long)] if forward_pass.needs - {"scores"} else flat
     )
-    if forward_pass.needs & {"logprobs", "entropy"}:
+    if forward_pass.needs & {"logprobs", "entropy", "divergence"}:
         traced = counted[: CHUNKS * rows_per_chunk(network.get_output_embeddings().weight.shape[0])]
         targets = torch.zeros(traced.shape[0], dtype=torch.long)
         logprobs, entropy = head_logprobs(network, traced, targets, with_entropy="entropy" in forward_pass.needs)

@@ -127,7 +127,7 @@ GRPO = {
     "use_adaptive_entropy": Rule(note="grpo.entropy_coef is constant", silent=(False,)),
     "off_policy_mask_threshold": Rule(note="use grpo.ratio_threshold, which masks individual tokens"),
     "cast_lm_head_to_fp32": Rule(),
-    "max_tool_calling_iterations": Rule(note="rollouts do not execute tools"),
+    "max_tool_calling_iterations": Rule(note="max_turns limits the turns of an episode; set it to this number plus 1"),
     **dict.fromkeys(
         ("vllm_importance_sampling_clip_max", "vllm_importance_sampling_cap"),
         Rule(

@@ -24,6 +24,8 @@ train:
   eval_every: 40
   safeguards: true
 reinforce:
+  num_samples: auto
+  group_baseline: true
   rollout_size: auto
   generation_batch_size: auto
   epochs: 1

@@ -12,7 +12,7 @@ from torch import Tensor
 
 from fairlead.data.render import Tree
 from fairlead.rollout.token_data import TokenData
-from fairlead.types import Rollout, Support
+from fairlead.types import Inserts, Rollout, Support
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,6 +84,7 @@ class Experience:
             **{f"adjustment/{name}": values for name, values in self.adjustments.items()},
             **{f"measured/{name}": torch.tensor(value, dtype=torch.float64) for name, value in self.measured.items()},
             **support,
+            **_flatten_inserts([inserts for tree in self.trees for inserts in tree.inserts]),
             "prompt_ids": torch.tensor(list(chain(*prompts))),
             "prompt_lengths": torch.tensor([len(ids) for ids in prompts]),
             "response_ids": torch.tensor(list(chain(*responses))),
@@ -102,9 +103,13 @@ class Experience:
         prompt_lengths, lengths = tensors["prompt_lengths"].tolist(), tensors["response_lengths"].tolist()
         prompts = [tuple(ids.tolist()) for ids in tensors["prompt_ids"].split(prompt_lengths)]
         responses = [tuple(ids.tolist()) for ids in tensors["response_ids"].split(lengths)]
-        size = len(responses) // len(prompts)
+        size, inserts = len(responses) // len(prompts), _split_inserts(tensors, len(responses))
+        groups = [slice(start, start + size) for start in range(0, len(responses), size)]
         return cls(
-            [Tree(prompt, tuple(responses[i * size : (i + 1) * size])) for i, prompt in enumerate(prompts)],
+            [
+                Tree(prompt, responses[part], inserts=inserts[part])
+                for prompt, part in zip(prompts, groups, strict=True)
+            ],
             TokenData.from_mapping({name: list(flat.split(lengths)) for name, flat in with_prefix("token/").items()}),
             tensors["scores"],
             tensors["finished"],
@@ -113,6 +118,23 @@ class Experience:
             {name: float(value) for name, value in with_prefix("measured/").items()},
             adjustments=with_prefix("adjustment/"),
         )
+
+
+def _flatten_inserts(inserts: Sequence[Inserts]) -> dict[str, Tensor]:
+    """Return the inserted tokens, and the (response, position, length) of each run of them."""
+    runs = [(response, position, ids) for response, each in enumerate(inserts) for position, ids in each]
+    places = torch.tensor([(response, position, len(ids)) for response, position, ids in runs])
+    ids = torch.tensor([token for *_, ids in runs for token in ids], dtype=torch.long)
+    return {"insert_places": places, "insert_ids": ids} if runs else {}
+
+
+def _split_inserts(tensors: dict[str, Tensor], num_responses: int) -> list[Inserts]:
+    inserts: list[Inserts] = [()] * num_responses
+    if (places := tensors.get("insert_places")) is not None:
+        runs = tensors["insert_ids"].split(places[:, 2].tolist())
+        for (response, position, _), ids in zip(places.tolist(), runs, strict=True):
+            inserts[response] += ((position, tuple(ids.tolist())),)
+    return inserts
 
 
 def concatenate(parts: Sequence[Experience]) -> Experience:
@@ -154,7 +176,16 @@ def _build_full_support(num_tokens: int, like: Support) -> Support:
 def group_by_prompt(rollouts: Sequence[Rollout], num_samples: int) -> list[Tree]:
     """Group consecutive rollouts into one tree per prompt."""
     groups = [rollouts[start : start + num_samples] for start in range(0, len(rollouts), num_samples)]
-    return [Tree(group[0].prompt_ids, tuple(rollout.response_ids for rollout in group)) for group in groups]
+    return list(map(_build_tree, groups))
+
+
+def _build_tree(group: Sequence[Rollout]) -> Tree:
+    """An environment may add different text to each prompt of a group. That text then begins the response's inserts."""
+    prompts = {rollout.prompt_ids for rollout in group}
+    first, last = min(prompts), max(prompts)
+    size = next((index for index, (a, b) in enumerate(zip(first, last, strict=False)) if a != b), len(first))
+    inserts = [((0, each.prompt_ids[size:]),) * (len(each.prompt_ids) > size) + each.inserts for each in group]
+    return Tree(first[:size], [rollout.response_ids for rollout in group], inserts=inserts)
 
 
 def support_of(rollouts: Sequence[Rollout]) -> Support | None:

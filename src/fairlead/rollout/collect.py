@@ -22,6 +22,7 @@ from fairlead.data.render import Renderer, Tree
 from fairlead.diagnostics.diversity import measure_diversity
 from fairlead.models.roles import Models
 from fairlead.rollout.buffer import Experience, concatenate, group_by_prompt, support_of
+from fairlead.rollout.episodes.metrics import measure_episodes
 from fairlead.rollout.filters import ResponseFilter
 from fairlead.rollout.prefetch import prefetch_scores
 from fairlead.rollout.rewards.load import WeightedReward
@@ -194,6 +195,7 @@ class Collector:
                 **compute_discard_rates([reason for share in shares for reason in share["discard_reasons"]]),
                 **{f"watched/{name}": sum(scores) / len(scores) for name, scores in eval_scores.items()},
                 **self._measure_component_ranges(experience),
+                **measure_episodes(samples),
             }
         )
         texts = {"prompts": build_prompt_rows(prompts), "samples": samples, "scored": scored}

@@ -181,7 +181,8 @@ def open_filter(renderer: Renderer, clean: Sequence[Rule], discard: Sequence[Rul
     cleaners, find_reason = [_load_rule(rule, CLEAN) for rule in clean], open_discard_rules(discard)
 
     def apply(rollouts: Sequence[Rollout]) -> tuple[list[Rollout], list[str | None]]:
-        texts = [_clean(i, rollout.text, cleaners) for i, rollout in enumerate(rollouts)]
+        # An episode keeps its sampled tokens, because the tools replied to those.
+        texts = [each.text if each.episode else _clean(i, each.text, cleaners) for i, each in enumerate(rollouts)]
         changed = [i for i, rollout in enumerate(rollouts) if texts[i] != rollout.text]
         ids = renderer.response_ids([(rollouts[i].prompt, texts[i]) for i in changed])
         cleaned = list(rollouts)

@@ -5,7 +5,7 @@ Online training and the `generate`, `score` and `select` commands all use this f
 whether it ``finished`` before the token limit, and its ``length`` in tokens. A response that contains reasoning is
 also split into ``reasoning`` and ``final_answer``, and one that ended in whitespace is repeated as ``unstripped``.
 Scoring adds either ``score`` (and ``scores`` by name, if there are several rewards) or the reason why the response was
-``discarded``.
+``discarded``. With tools or an environment, the ``response`` is the last turn, and ``episode`` has all of them.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from fairlead.data.sources import clip, read_rows
 from fairlead.data.templates import is_prefilled
 from fairlead.errors import DataError, TrainingError
 from fairlead.ops.sampling import permutation, stream_key
-from fairlead.types import Prompt, Reward, Rollout, Scores
+from fairlead.types import Episode, Prompt, Reward, Rollout, Scores
 
 Row = dict[str, Any]
 T = TypeVar("T")
@@ -75,6 +75,7 @@ def build_sample_rows(rollouts: Sequence[Rollout], num_samples: int, renderer: R
             **({"columns": dict(rollout.prompt.columns)} if rollout.prompt.columns else {}),
             **build_text_fields(rollout),
             **build_reasoning_fields(rollout, renderer),
+            **build_episode_fields(rollout),
             "sample": i % num_samples,
             "finished": rollout.finished,
             "length": len(rollout.response_ids),
@@ -98,6 +99,14 @@ def build_reasoning_fields(rollout: Rollout, renderer: Renderer) -> Row:
     """Return the fields ``reasoning`` and ``final_answer``, or no fields if the response contains no reasoning."""
     reasoning, answer = renderer.split_reasoning(rollout.prompt, rollout.text, finished=rollout.finished)
     return {} if answer == rollout.text else {"reasoning": reasoning, "final_answer": answer}
+
+
+def build_episode_fields(rollout: Rollout) -> Row:
+    """Return the field ``episode``, or no field for a response without tools or an environment."""
+    if (episode := rollout.episode) is None:
+        return {}
+    counts = {name: episode.counts.get(name, 0) for name in ("calls", "failures")} if rollout.prompt.tools else {}
+    return {"episode": {"messages": list(episode.messages), "ending": episode.ending, **counts}}
 
 
 def is_sample(row: Mapping[str, Any]) -> bool:
@@ -155,7 +164,8 @@ def rows_to_rollouts(rows: Sequence[Row], renderer: Renderer) -> list[Rollout]:
     for prompt, row, text in zip(prompts, rows, texts, strict=True):
         ids = renderer.sampled_ids(prompt, text, finished=row["finished"])
         unstripped = row.get("unstripped") or row["response"]
-        rollouts.append(Rollout(prompt, (), ids, (), row["finished"], text, unstripped=unstripped))
+        episode = row.get("episode") and Episode(tuple(row["episode"]["messages"]), row["episode"]["ending"], {})
+        rollouts.append(Rollout(prompt, (), ids, (), row["finished"], text, unstripped=unstripped, episode=episode))
     return rollouts
 
 

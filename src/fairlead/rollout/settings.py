@@ -10,6 +10,8 @@ from fairlead.config import Section
 from fairlead.rollout.filters import FilterSettings
 from fairlead.types import Sampling
 
+TOOL_TIMEOUT = 30.0
+
 
 class GenerationSettings(Section):
     generation_batch_size: int = Field(default=64, ge=1)
@@ -62,6 +64,21 @@ class GenerationSettings(Section):
             self.min_response_limit,
             self.stop,
         )
+
+
+class EpisodeSettings(Section):
+    tools: tuple[str, ...] = ()
+    """Functions that the policy may call, each as `module:function`. They need type hints and a docstring."""
+    environment_factory: str | dict[str, str] | None = None
+    """A class or function, as `module:name`, that creates an environment for each episode. Its public methods are
+    tools. With a mapping, each row names its environment in the column `environment`.
+    """
+    max_turns: int | None = Field(default=None, ge=1)
+    """The most turns that the policy gets in an episode. max_new_tokens always limits the whole episode, including the
+    results of its calls.
+    """
+    tool_timeout: float | None = Field(default=TOOL_TIMEOUT, gt=0)
+    """The seconds that a tool call or an environment's reply may take. A call that takes longer ends its episode."""
 
 
 class SelectSettings(FilterSettings):

@@ -56,9 +56,10 @@ class RolloutStore:
         if rows is not None:
             return [Rollout(prompt, **_lists_to_tuples(row)) for prompt, row in zip(prompts, rows, strict=True)]
         rollouts = sample()
-        rows = [
-            {f.name: getattr(rollout, f.name) for f in fields(rollout) if f.name != "prompt"} for rollout in rollouts
-        ]
+        if any(rollout.episode for rollout in rollouts):  # A reward may need their environments, which cannot be saved.
+            return rollouts
+        names = [each.name for each in fields(Rollout) if each.name not in ("prompt", "inserts", "episode")]
+        rows = [{name: getattr(rollout, name) for name in names} for rollout in rollouts]
         _write(path, _prepend_checksum(json.dumps(rows).encode()))
         return rollouts
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -11,16 +11,17 @@ from typing import Any
 from fairlead.config import AdapterSection
 from fairlead.config.files import parse_override
 from fairlead.config.resolve import ResolvedRecipe
-from fairlead.errors import DataError, ModelError
+from fairlead.errors import ConfigError, DataError, ModelError
 from fairlead.models.lora.adapters import remove_untrained_adapter
 from fairlead.rollout.rewards.loaded import LoadedReward
 from fairlead.run.callbacks import create_callbacks
 from fairlead.run.data import PythonInputs
 from fairlead.run.in_memory import get_finished, get_unfinished, restore_start
-from fairlead.run.resolve import resolve
+from fairlead.run.resolve import list_example_task, resolve
 
 Location = str | os.PathLike[str]
 """A path, a Hub ID, or the `RunResult` of an earlier stage."""
+EnvironmentFactory = Callable[[], Any] | str
 KEYS = {"model": "model.path", "tokenizer": "model.tokenizer", "data": "data.path", "eval_data": "data.eval_path"}
 """The setting that each argument replaces."""
 _UNWRAPPED = "_fairlead_unwrapped"
@@ -33,8 +34,12 @@ def read_arguments(
     reward: Any,
     reward_tokenizer: Any,
     callbacks: Any,
+    episodes: Mapping[str, Any] = {},
 ) -> tuple[ResolvedRecipe, PythonInputs]:
-    """Return the resolved recipe and the loaded objects. ``inputs`` has a value or None for each of `KEYS`."""
+    """Return the resolved recipe and the loaded objects. ``inputs`` has a value or None for each of `KEYS`.
+
+    ``episodes`` has the arguments ``tools`` and ``environment_factory``.
+    """
     callbacks = create_callbacks(callbacks)
     overrides, objects = read_settings(settings), dict[str, Any]()
     for name, value in inputs.items():
@@ -49,10 +54,17 @@ def read_arguments(
         objects["model"], adapter = _unwrap(objects["model"])
         overrides = ({"model.adapter": adapter.model_dump()} if adapter else {}) | overrides
     resolved, reward = resolve(recipe, overrides), convert_paths(reward)
+    objects["objects"] = {name: value for name, value in episodes.items() if value}
+    for name in objects["objects"].keys() - type(resolved.recipe.settings).model_fields:
+        raise ConfigError(
+            f"{resolved.section} cannot use {name}", hint="use grpo, rloo, reinforce, ppo, raft or distill"
+        )
+    if "environment_factory" in objects["objects"]:
+        resolved = resolve(recipe, overrides := overrides | list_example_task(resolved))
     if isinstance(reward, str):
         resolved = resolve(recipe, overrides | {f"{resolved.section}.reward": reward})
     elif reward is not None:
-        objects["objects"] = {"reward": _wrap_models(reward, reward_tokenizer)}
+        objects["objects"]["reward"] = _wrap_models(reward, reward_tokenizer)
         if "reward" not in type(resolved.recipe.settings).model_fields:
             warning = f"reward= has no effect: {resolved.section} does not use a reward"
             resolved = replace(resolved, warnings=(*resolved.warnings, warning))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -15,6 +15,7 @@ from fairlead.config.automatic import chosen_values, is_pending
 from fairlead.config.resolve import ResolvedRecipe
 from fairlead.errors import FairleadError
 from fairlead.models.loading.location import locate_base
+from fairlead.rollout.rewards.settings import is_learned, sources
 from fairlead.run.data import PythonInputs, load_splits
 from fairlead.run.defaults import choose_settings
 from fairlead.types import Demonstration, Labelled, Preference, Prompt, Ranking, Text
@@ -38,6 +39,10 @@ def count_rows(recipe: Recipe, renderer: Renderer, records: Sequence[Any]) -> in
     else:
         rows = len(renderer.limited(sample)[0])
     return max(1, round(rows * len(records) / len(sample)))
+
+
+def has_learned_reward(recipe: Recipe, objects: Mapping[str, Any]) -> bool:
+    return any(map(is_learned, sources(objects.get("reward", recipe.common.reward))))
 
 
 def describe_choices(recipe: Recipe) -> list[str]:
@@ -68,7 +73,14 @@ def preview_settings(resolved: ResolvedRecipe) -> ResolvedRecipe:
         return replace(resolved, warnings=(*resolved.warnings, f"the data cannot be read: {error.message}"))
     if record is not Text:  # The number of packed rows depends on the tokenizer.
         width = _read_local_width(recipe.model)
-        recipe = choose_settings(recipe, resolved.section, width=width, num_rows=len(records), num_heldout=len(heldout))
+        recipe = choose_settings(
+            recipe,
+            resolved.section,
+            width=width,
+            num_rows=len(records),
+            num_heldout=len(heldout),
+            is_reward_learned=has_learned_reward(recipe, {}),
+        )
     origins = {**resolved.origins, **dict.fromkeys(chosen_values(recipe), "automatic")}
     return replace(resolved, recipe=recipe, origins=origins)
 
@@ -81,7 +93,9 @@ def _find_record_type(resolved: ResolvedRecipe) -> type[Any] | None:
     if name == "reward":
         return Labelled if settings.loss == "binary" else Ranking if settings.takes_rankings else Preference
     pairs = dict.fromkeys(("dpo", "cpo", "orpo", "simpo"), Preference)
-    return {"pretrain": Text, "sft": Demonstration, "kto": Labelled, "bco": Labelled, **pairs}.get(name)
+    return {"pretrain": Text, "sft": Demonstration, "distill": Prompt, "kto": Labelled, "bco": Labelled, **pairs}.get(
+        name
+    )
 
 
 def _read_local_width(model: ModelSection) -> int | None:

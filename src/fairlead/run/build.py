@@ -17,6 +17,7 @@ from fairlead import messages
 from fairlead.algorithms.settings.ppo import ValueSettings
 from fairlead.algorithms.settings.reward import Settings as RewardSettings
 from fairlead.algorithms.shared.context import RunContext
+from fairlead.algorithms.shared.episodes import create_toolbox
 from fairlead.algorithms.shared.online.safeguards import has_safeguards
 from fairlead.config import Recipe
 from fairlead.config.automatic import fill_pending, is_pending
@@ -43,7 +44,7 @@ from fairlead.models.precision import choose_autocast_dtype, describe_precision_
 from fairlead.models.roles import Models
 from fairlead.models.roles.role_layout import RewardWeights, ValueTrunk
 from fairlead.rollout.rewards import ModelSource, shared_reward, sources
-from fairlead.run.automatic import count_rows, describe_choices
+from fairlead.run.automatic import count_rows, describe_choices, has_learned_reward
 from fairlead.run.data import PythonInputs, load_splits
 from fairlead.run.defaults import BASE_WIDTH, balance_labels, choose_settings
 from fairlead.run.own_base import keep_base
@@ -96,6 +97,7 @@ def assemble(
             f"data.packing=wrapped splits records at any token, so it is only for plain text, not for {algorithm.name}",
             hint="set data.packing=best-fit",
         )
+    toolbox = create_toolbox(recipe, given.objects)
     manifest, ranks = _read_manifest(folder), ranks or Ranks()
     setup = _Setup(algorithm, given, manifest, role, ranks, say, progress, folder)
     with progress("preparing data"):
@@ -116,7 +118,14 @@ def assemble(
     if any(is_pending(recipe, key) for key in recipe.auto):
         recipe = balance_labels(recipe, records)
         width, num_rows = _read_width(recipe, given), count_rows(recipe, renderer, records)
-        recipe = choose_settings(recipe, algorithm.name, width=width, num_rows=num_rows, num_heldout=len(heldout))
+        recipe = choose_settings(
+            recipe,
+            algorithm.name,
+            width=width,
+            num_rows=num_rows,
+            num_heldout=len(heldout),
+            is_reward_learned=has_learned_reward(recipe, given.objects),
+        )
     device, paths = choose_device(recipe.model, manifest), FastPaths(manifest.get("fast_paths"))
     paths.notify = lambda notice: say(messages.WarningText(notice))
     plan = _plan_memory(recipe, setup, paths, renderer, records)
@@ -128,8 +137,11 @@ def assemble(
     stage = RunContext(
         recipe, models, renderer, records, heldout, folder, budget, given.objects, rows, ranks=ranks, progress=progress
     )
+    stage.toolbox = toolbox
     stage.closes_responses = role == "reward" and not models.is_encoder and not setup.predates_checks
     data_notes = (summarise_counts(count, record) for count in counts.values())
+    if given.data is None and recipe.data.path is None:
+        data_notes = ("no data is given, so the environment creates the problems",)
     warnings = map(messages.WarningText, counts["train"].warnings)
     return stage, (*data_notes, *warnings, *model_notes, *models.notes, *describe_choices(recipe))
 
@@ -369,15 +381,18 @@ def iter_tokenizer_texts(records: Sequence[Record]) -> Iterator[str]:
         yield from get_responses(record)
 
 
+def as_prompt(record: Any) -> Prompt:
+    """Return the prompt of any record except plain text."""
+    return record if isinstance(record, Prompt) else Prompt(record.prompt, tools=getattr(record, "tools", ()))
+
+
 def choose_preview_prompts(stage: RunContext, number: int) -> list[Prompt]:
     """Return the prompts for sample previews: the first held-out prompts that fit, or else the first training
     prompts.
     """
     records = list(stage.eval_records) or list(stage.records)
     prompts = [
-        Prompt(record.text[:60])
-        if isinstance(record, Text)
-        else Prompt(record.prompt, tools=getattr(record, "tools", ()))
+        Prompt(record.text[:60]) if isinstance(record, Text) else as_prompt(record)
         for record in islice(records, 16 * number)
     ]
     if not prompts:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import json
 import os
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import cycle, islice
 from typing import Any
 
 from fairlead.config import Recipe
@@ -15,12 +17,16 @@ from fairlead.data.heldout import find_heldout_fraction, prompt_key, split_recor
 from fairlead.data.record_sources import has_heldout
 from fairlead.data.records import RecordType, load_records
 from fairlead.data.sources import Counts, has_revisions, pin_revision
+from fairlead.data.splits import keyed_hash
 from fairlead.errors import ConfigError, DataError
 from fairlead.run.defaults import choose_heldout_size
-from fairlead.types import Record, ShowProgress, no_progress
+from fairlead.types import Message, Prompt, Record, ShowProgress, no_progress
 
 IN_MEMORY = "given in Python"
 """The manifest's `path` of an input that was passed as an object."""
+ENVIRONMENT_ROWS = 512
+"""The number of empty prompts for an environment that is given no data."""
+MIN_PROBLEMS, FRESH_PROBLEMS = 10, 128
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,17 +61,24 @@ def load_splits(
     """Return the recipe with a value for an automatic `data.eval_fraction`, followed by the result of `load_data`."""
     data = prepare_data(recipe, given).data
     source = _pin_revisions(data.path, given) if given.data is None else given.data
-    if source is None:
+    has_environment = "environment_factory" in given.objects or bool(recipe.common.environment_factory)
+    if source is None and not has_environment:
         raise ConfigError("no data: data.path is not given", hint="for example data.path=pairs.jsonl")
     options = {"audited": given.audits_labels, "min_score": data.min_score, **data.reading_options}
     load = partial(load_records, progress=progress, **options)
-    records, counts = load(source, record, limit=data.limit, weights=data.weights)
-    records = apply_filters(records, data.filter, counts)
+    if source is None:
+        records: list[Any] = [Prompt((Message(role="user", content=""),))] * ENVIRONMENT_ROWS
+        counts = Counts(read=ENVIRONMENT_ROWS, kept=ENVIRONMENT_ROWS)
+    else:
+        records, counts = load(source, record, limit=data.limit, weights=data.weights)
+        records = apply_filters(records, data.filter, counts)
     heldout: list[Any] = []
     eval_counts: Counts | None = None
     eval_source = _pin_revisions(data.eval_path, given) if given.eval_data is None else given.eval_data
     paths = [data.path] if isinstance(data.path, str) else data.path or ()
     prepared = [path for path in paths if given.data is None and has_heldout(path, record)]
+    if has_environment and eval_source is None and not prepared:
+        return *_split_problems(recipe, records), {"train": counts}
     if is_pending(recipe, "data.eval_fraction"):
         fraction = 0.0
         if eval_source is None and not prepared and not recipe.common.eval_prompts:
@@ -78,8 +91,25 @@ def load_splits(
         records, heldout = split_records(records, recipe.data.eval_fraction, recipe.seed)
     elif prepared:
         heldout, eval_counts = load(prepared, record, heldout=True)
-    _refuse_leakage(records, heldout)
+    if not has_environment:
+        _refuse_leakage(records, heldout)
     return recipe, records, heldout, {"train": counts} | ({"eval": eval_counts} if eval_counts else {})
+
+
+def _split_problems(recipe: Recipe, rows: list[Prompt]) -> tuple[Recipe, list[Prompt], list[Prompt]]:
+    """Split the rows of an environment by their prompt and columns, from which `reset` makes the problem.
+
+    If hardly any rows differ, `reset` must create the problems itself, and evaluation calls it with other seeds.
+    """
+    keys = [json.dumps([row.prompt, row.columns], sort_keys=True, default=str) for row in rows]
+    distinct = sorted(set(keys), key=partial(keyed_hash, recipe.seed))
+    size = len(distinct) if len(distinct) >= MIN_PROBLEMS else len(rows)
+    recipe = fill_pending(recipe, {"data.eval_fraction": round(max(1, choose_heldout_size(size)) / max(2, size), 4)})
+    if len(distinct) < MIN_PROBLEMS:
+        return recipe, rows, list(islice(cycle(rows), FRESH_PROBLEMS if recipe.data.eval_fraction else 0))
+    heldout = set(distinct[: round(recipe.data.eval_fraction * size)])
+    training, held = ([row for row, key in zip(rows, keys, strict=True) if (key in heldout) == side] for side in (0, 1))
+    return recipe, training, held
 
 
 def prepare_data(recipe: Recipe, inputs: PythonInputs) -> Recipe:

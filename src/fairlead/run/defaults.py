@@ -28,6 +28,7 @@ KL_BUDGET = 8.0
 """Nats per response for a run of up to `ROUNDS` rounds, or `SHORT_RUN_STEPS` offline steps."""
 KL_BUDGETS = {"raft": 6.0, "rft": 6.0}
 """Imitating the best responses costs more diversity per nat than a policy gradient does."""
+GROUP_SIZE = 4
 BASE_LENGTH = 32
 """The budgets and the steered learning rates are for responses of up to this many tokens."""
 
@@ -58,11 +59,14 @@ def choose_heldout_size(num_prompts: int) -> int:
     return max(1, min(round(num_prompts / 5), _clamp(num_prompts // 50, 128, 1000)))
 
 
-def choose_settings(recipe: Recipe, section: str, *, width: int | None, num_rows: int, num_heldout: int) -> Recipe:
+def choose_settings(
+    recipe: Recipe, section: str, *, width: int | None, num_rows: int, num_heldout: int, is_reward_learned: bool = False
+) -> Recipe:
     """Fill in the pending settings. Explicit settings are kept, and the other rules take them into account.
 
     ``section`` is the name of the algorithm's section. Without a ``width``, the learning rate remains pending.
     """
+    recipe = _choose_group_size(recipe, section, is_reward_learned=is_reward_learned)
     recipe = fill_pending(recipe, {f"{section}.{name}": value for name, value in FORMERLY_AUTOMATIC.items()})
     if recipe.common.rollout_size is not None:
         recipe, steps = _choose_online_sizes(recipe, section, num_rows, num_heldout)
@@ -102,6 +106,20 @@ def balance_labels(recipe: Recipe, records: Sequence[Any]) -> Recipe:
     needs_weights = all(is_pending(recipe, key) for key in keys) and max(sizes) > MAX_LABEL_RATIO * min(sizes) > 0
     weights = [float(f"{len(records) / (2 * size):.3g}") if needs_weights else 1.0 for size in sizes]
     return fill_pending(recipe, dict(zip(keys, weights, strict=True)))
+
+
+def _choose_group_size(recipe: Recipe, section: str, *, is_reward_learned: bool) -> Recipe:
+    """Fill in `num_samples` for the algorithms that can do with one response per prompt.
+
+    Most of the variance of a learned reward can be between prompts, and only a group's mean removes that in a short
+    run. If the user gave the size of a round or of a step, a group would multiply its cost.
+    """
+    if section not in ("ppo", "reinforce"):
+        return recipe
+    has_automatic_sizes = {f"{section}.rollout_size", "train.batch_size"} <= recipe.auto.keys()
+    return fill_pending(
+        recipe, {f"{section}.num_samples": GROUP_SIZE if is_reward_learned and has_automatic_sizes else 1}
+    )
 
 
 def _choose_offline_sizes(recipe: Recipe, num_rows: int) -> tuple[Recipe, float]:

@@ -17,7 +17,7 @@ from typing import Any
 from fairlead._compat.recipes import is_equivalent_recipe, normalise_settings, resolve_as_releases
 from fairlead.algorithms import get_settings_class
 from fairlead.config import AdapterSection
-from fairlead.config.files import read_mapping
+from fairlead.config.files import parse_override, read_mapping
 from fairlead.config.resolve import ResolvedRecipe, find_changed_keys, load_recipe
 from fairlead.errors import ConfigError, RunError
 from fairlead.run.inherit import inherit_settings
@@ -29,7 +29,17 @@ def resolve(
     source: str | Path | Mapping[str, Any], overrides: Sequence[str] | Mapping[str, Any] = ()
 ) -> ResolvedRecipe:
     """Load a recipe, apply ``overrides``, and adapt it to the starting model with `follow_adapter`."""
-    return follow_adapter(load_recipe(source, overrides, settings_of=get_settings_class))
+    resolved = load_recipe(source, overrides, settings_of=get_settings_class)
+    if resolved.recipe.common.environment_factory and (example := list_example_task(resolved)):
+        given = overrides if isinstance(overrides, Mapping) else dict(map(parse_override, overrides))
+        resolved = load_recipe(source, {**given, **example}, settings_of=get_settings_class)
+    return follow_adapter(resolved)
+
+
+def list_example_task(resolved: ResolvedRecipe) -> dict[str, None]:
+    """Return the overrides that remove a built-in recipe's own data and reward. An environment replaces them."""
+    values = {"data.path": resolved.recipe.data.path, f"{resolved.section}.reward": resolved.recipe.common.reward}
+    return {key: None for key, value in values.items() if value is not None and not resolved.is_chosen(key)}
 
 
 ADAPTER_SHAPE_SETTINGS = ("method", "rank", "alpha", "target_modules", "layers", "last_n_layers", "modules_to_save")

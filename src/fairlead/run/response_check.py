@@ -17,6 +17,7 @@ import numpy as np
 from fairlead.algorithms.settings.online import SamplingSettings
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.dependence import DependenceMeter, compute_response_logprobs
+from fairlead.algorithms.shared.episodes import add_episodes
 from fairlead.algorithms.shared.preferred import render_preferred
 from fairlead.algorithms.shared.steering import MAX_VERIFIABLE_SCORES
 from fairlead.data.filters import get_turn_texts
@@ -28,8 +29,10 @@ from fairlead.diagnostics.statistics import MIN_PROMPTS
 from fairlead.ops.convert import to_list
 from fairlead.rollout.engines.native import NativeSampler
 from fairlead.rollout.rewards.settings import is_learned, sources
+from fairlead.rollout.settings import GenerationSettings
+from fairlead.run.build import as_prompt
 from fairlead.tracking import RunDirectory
-from fairlead.types import Prompt, Sampling, Text
+from fairlead.types import Prompt, Rollout, Sampling, Text, interleave
 
 FIRST_PROMPTS, MAX_PREFERRED = 32, 64
 MIN_LENGTH, MAX_LENGTH = 32, 256
@@ -58,6 +61,13 @@ def can_check_responses(stage: RunContext) -> bool:
     """Return whether a run trains a policy to respond to prompts, and has held-out data for a verdict."""
     is_policy = "policy" in stage.models.roles and not isinstance(stage.records[0], Text)
     return is_policy and stage.is_evaluated and stage.recipe.train.check_prompts > 0
+
+
+def _split_last_turn(rollout: Rollout) -> tuple[list[int], list[int]]:
+    """Return the tokens before a response's last turn, and those of that turn. It is what the user reads."""
+    ids = [*rollout.prompt_ids, *interleave(rollout.response_ids, rollout.inserts)[0]]
+    size = len(rollout.response_ids) - (rollout.inserts[-1][0] if rollout.inserts else 0)
+    return ids[:-size], ids[-size:]
 
 
 class ResponseCheck:
@@ -105,7 +115,7 @@ class ResponseCheck:
     @cached_property
     def _sampling(self) -> Sampling:
         settings = self._stage.settings
-        if isinstance(settings, SamplingSettings):
+        if isinstance(settings, GenerationSettings):
             return replace(settings.sampling, shortest_limit=None)
         lengths = [len(tree.responses[0]) for tree in self._preferred_trees] or [MIN_LENGTH]
         length = int(np.clip(2 * np.quantile(lengths, 0.9), MIN_LENGTH, MAX_LENGTH))
@@ -117,7 +127,7 @@ class ResponseCheck:
         stage, number = self._stage, self._stage.recipe.train.check_prompts
         records = chain(islice(stage.eval_records, 8 * number), islice(stage.records, 8 * number))
         # Unconditional texts, such as labelled reviews, have an empty prompt, from which nothing can be sampled.
-        prompts = [Prompt(record.prompt or "\n", tools=getattr(record, "tools", ())) for record in records]
+        prompts = [replace(as_prompt(record), prompt=record.prompt or "\n") for record in records]
         room = min(stage.renderer.max_prompt_length, stage.renderer.max_length - self._sampling.max_new_tokens)
         by_ids = dict(zip(stage.renderer.prompt_ids(prompts), prompts, strict=True))
         fitting = [(ids, prompt) for ids, prompt in by_ids.items() if 0 < len(ids) <= room]
@@ -144,7 +154,7 @@ class ResponseCheck:
     def _generate(self, existing: _Sets, sizes: Mapping[str, int]) -> _Sets:
         """Return the responses that the ``existing`` sets lack to reach their ``sizes``."""
         return {
-            name: self._sample(prompts[first : sizes[name]], sampling, first)
+            name: self._sample(prompts[first : sizes[name]], sampling, first, is_task=name != QUESTIONS)
             for name, (prompts, sampling) in self._tasks.items()
             if (first := len(existing.get(name, ()))) < sizes[name]
         }
@@ -157,20 +167,20 @@ class ResponseCheck:
         longest = max(map(len, renderer.prompt_ids(prompts)))
         return prompts if longest + questions.MAX_ANSWER_TOKENS <= renderer.max_length else []
 
-    def _sample(self, prompts: Sequence[Prompt], sampling: Sampling, first: int) -> list[_Response]:
+    def _sample(self, prompts: Sequence[Prompt], sampling: Sampling, first: int, *, is_task: bool) -> list[_Response]:
         """Sample with the same random numbers for every model, so that the comparison is paired."""
         stage, share = self._stage, self._stage.ranks.split_range(len(prompts))
         rows = stage.recipe.common.generation_batch_size or BATCH_SIZE
         sampler = NativeSampler(stage.models, stage.renderer, rows=rows)
         with stage.ranks.shared_errors():
-            rollouts = sampler.generate(
+            rollouts = (add_episodes(stage, sampler) if is_task else sampler).generate(
                 prompts[share.start : share.stop],
                 sampling=sampling,
                 key=(stage.recipe.seed, "response check"),
                 first_item=first + share.start,
             )
         local = [
-            (get_turn_texts(each.prompt.prompt)[-1], each.prompt_ids, each.response_ids, each.text, each.finished)
+            (get_turn_texts(each.prompt.prompt)[-1], *_split_last_turn(each), each.text, each.finished)
             for each in rollouts
         ]
         return [_Response(*fields) for part in stage.ranks.gather(local) for fields in part]

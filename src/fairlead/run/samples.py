@@ -6,6 +6,8 @@ from typing import Any
 
 from fairlead import messages
 from fairlead.algorithms.shared.context import RunContext
+from fairlead.algorithms.shared.episodes import add_episodes
+from fairlead.diagnostics.responses import format_episode
 from fairlead.errors import describe_error
 from fairlead.memory.decoding import SAMPLE_TOKENS
 from fairlead.rollout.engines.native import NativeSampler
@@ -37,7 +39,7 @@ class SampledResponses:
         stage, self._last_step = self._stage, step
         if not self._prompts:
             return
-        sampler = NativeSampler(stage.models, stage.renderer, progress=stage.progress)
+        sampler = add_episodes(stage, NativeSampler(stage.models, stage.renderer, progress=stage.progress))
         sampling = Sampling(stage.recipe.common.max_new_tokens or SAMPLE_TOKENS, top_k=1)
         with stage.models.gathered_weights():
             try:
@@ -54,7 +56,7 @@ class SampledResponses:
                 "step": step,
                 "prompt": stage.renderer.prompt_text(rollout.prompt),
                 "conversation": rollout.prompt.prompt,
-                "response": rollout.text,
+                "response": format_episode(rollout.episode.messages) if rollout.episode else rollout.text,
                 "finished": rollout.finished,
             }
             for rollout in rollouts

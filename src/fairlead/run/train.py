@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import shutil
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -27,7 +27,7 @@ from fairlead.report.verdict import format_verdict
 from fairlead.rollout.rewards.settings import RewardLike
 from fairlead.rollout.store import RolloutStore
 from fairlead.run import own_base
-from fairlead.run.arguments import Location, read_arguments
+from fairlead.run.arguments import EnvironmentFactory, Location, read_arguments
 from fairlead.run.build import PythonInputs, assemble
 from fairlead.run.callbacks import Callback, Callbacks
 from fairlead.run.data import describe_unpinned, require_prepared
@@ -81,6 +81,8 @@ def train(
     eval_data: Location | Iterable[Any] | None = None,
     reward: Location | RewardLike | None = None,
     reward_tokenizer: PreTrainedTokenizerBase | None = None,
+    tools: Sequence[Callable[..., Any] | str] = (),
+    environment_factory: EnvironmentFactory | Mapping[str, EnvironmentFactory] | None = None,
     callbacks: Callback | Sequence[Callback] = (),
 ) -> RunResult:
     """Train one stage and return the result. An unfinished run with the same name and settings is resumed.
@@ -97,13 +99,16 @@ def train(
         eval_data: held-out data, in the same forms as `data`.
         reward: for online algorithms, a reward run, a function, a loaded sequence classifier, or a list of these.
         reward_tokenizer: the tokenizer of a loaded reward model, if none was saved with it.
+        tools: functions that the policy may call while it responds, as in TRL.
+        environment_factory: creates an environment for each episode, as in TRL. It can replace `data` and `reward`.
         callbacks: functions that receive a `StepEvent` after each step, or `transformers.TrainerCallback`s.
 
     Raises:
         FairleadError: for any problem that the user can fix. The message says how.
     """
     sources = {"model": model, "tokenizer": tokenizer, "data": data, "eval_data": eval_data}
-    resolved, inputs = read_arguments(recipe, settings, sources, reward, reward_tokenizer, callbacks)
+    episodes = {"tools": tools, "environment_factory": environment_factory}
+    resolved, inputs = read_arguments(recipe, settings, sources, reward, reward_tokenizer, callbacks, episodes)
     result = run_stage(resolved, inputs)
     if resolved.recipe.tracking.console and os.environ.get("RANK", "0") == "0":
         messages.log(format_verdict(result.summary["verdict"]))
@@ -174,7 +179,7 @@ def _build_and_train(
         notes = (*notes, "matmuls round their inputs to bfloat16 (model.matmul_precision=medium)")
     for note in notes:
         report(note)
-    with use_matmul_precision(precision):
+    with use_matmul_precision(precision), stage.toolbox or contextlib.nullcontext():
         fresh = [key for key in recipe.auto if is_pending(recipe, key)]
         source = add_steering(algorithm.source(stage), stage, fresh)
         stage.num_steps = source.num_steps

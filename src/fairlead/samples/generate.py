@@ -15,6 +15,7 @@ import torch
 from pydantic import Field, model_validator
 
 from fairlead import messages
+from fairlead.algorithms.shared.episodes import create_toolbox
 from fairlead.config import Recipe
 from fairlead.data.records import load_records
 from fairlead.data.render import Renderer
@@ -28,12 +29,14 @@ from fairlead.models.loading.load import load_recipe_tokenizer, resolve_folder
 from fairlead.models.loading.weights_hash import weights_sha256
 from fairlead.rollout.engines import open_sampler
 from fairlead.rollout.engines.native import NativeSampler
+from fairlead.rollout.episodes.sampler import EpisodeSampler
+from fairlead.rollout.episodes.toolbox import Toolbox
 from fairlead.rollout.policy import load_policy, require_policy
 from fairlead.rollout.rewards import open_reward
 from fairlead.rollout.rewards.settings import RewardSource
 from fairlead.rollout.rows import build_prompt_rows, build_sample_rows, build_scored_rows, select_round_prompts
 from fairlead.rollout.select import mask_top_k
-from fairlead.rollout.settings import GenerationSettings
+from fairlead.rollout.settings import EpisodeSettings, GenerationSettings
 from fairlead.rollout.store import RolloutStore, choose_chunk_size
 from fairlead.run.build import build_renderer
 from fairlead.run.preflight import require_packages
@@ -53,7 +56,7 @@ PROGRESS_INTERVAL = 10.0
 """Seconds between progress messages."""
 
 
-class GenerateSettings(GenerationSettings):
+class GenerateSettings(EpisodeSettings, GenerationSettings):
     rollout_size: Annotated[int, Field(ge=1)] | Literal["all"] | None = None
     """Use the prompts of one round of an online algorithm, in its shuffled order: this many, or all. The default is
     all prompts in their original order.
@@ -84,6 +87,7 @@ def generate(
     out: str | Path,
     prompts_out: str | Path | None = None,
     say: Callable[[str], None] = messages.log,
+    objects: Mapping[str, Any] = {},
 ) -> dict[str, Any]:
     """Sample responses and write one row per response to ``out``, in the format of `fairlead.rollout.rows`.
 
@@ -95,6 +99,7 @@ def generate(
         prompts: a file, a prepared folder or a Hub ID.
         settings: the fields of `GenerateSettings` and the keys in `OTHERS`.
         prompts_out: a file to which the sampled prompts are also written.
+        objects: functions and classes that replace the settings `tools` and `environment_factory`.
 
     Returns:
         The prompt counts and, with a reward, the mean scores of the ``best`` responses and of ``all``.
@@ -110,7 +115,7 @@ def generate(
         torch.set_num_threads(recipe.threads)
     records, counts = load_records(str(prompts), Prompt, limit=recipe.data.limit, **recipe.data.reading_options)
     num_samples = options.best_of or options.num_samples
-    rollouts, renderer, dropped = _sample(recipe, records, num_samples, out, say)
+    rollouts, renderer, dropped = _sample(recipe, records, num_samples, out, say, create_toolbox(recipe, objects))
     gc.collect()  # Modules form reference cycles, so the policy would otherwise stay loaded with the reward.
     rows, scores = build_sample_rows(rollouts, num_samples, renderer), {}
     if options.reward is not None:
@@ -165,7 +170,12 @@ def _build_recipe(model: str, settings: Settings) -> Recipe:
 
 
 def _sample(
-    recipe: Recipe, records: list[Prompt], num_samples: int, out: Path, say: Callable[[str], None]
+    recipe: Recipe,
+    records: list[Prompt],
+    num_samples: int,
+    out: Path,
+    say: Callable[[str], None],
+    toolbox: Toolbox | None,
 ) -> tuple[list[Rollout], Renderer, dict[str, int]]:
     """Return ``num_samples`` rollouts for each prompt that fits, the renderer, and the dropped prompts by reason."""
     options, path = recipe.settings, str(recipe.model.path)
@@ -196,7 +206,7 @@ def _sample(
     if isinstance(sampler, NativeSampler):
         sampler.on_finished = progress.add
     rollouts = RolloutStore(out.parent / f".{out.name}.{_hash_inputs(recipe, prompts, chunk_size)}").sample(
-        sampler,
+        sampler if toolbox is None else EpisodeSampler(sampler, toolbox, options.max_turns),
         options.round,
         prompts,
         sampling=options.sampling,

@@ -6,7 +6,8 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
-from fairlead.diagnostics.runs import Row, as_text, finite
+from fairlead.diagnostics.responses import format_episode
+from fairlead.diagnostics.runs import Row, as_list, as_mapping, as_text, finite
 from fairlead.errors import ConfigError
 from fairlead.report.samples import extract_prompts
 from fairlead.sanitize import escape_control_characters
@@ -63,8 +64,9 @@ def _group_by_step(path: Path) -> dict[int, list[Row]]:
 
 
 def _describe(row: Row) -> Row:
+    messages = as_list(as_mapping(row.get("episode")).get("messages"))
     return {
-        "response": escape_control_characters(as_text(row.get("response"))),
+        "response": escape_control_characters(format_episode(messages) or as_text(row.get("response"))),
         "finished": row.get("finished") is not False,
         "score": finite(row.get("score")),
     }

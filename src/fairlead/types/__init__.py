@@ -35,6 +35,7 @@ if TYPE_CHECKING:
         Term,
     )
     from fairlead.types.batches import (
+        DistillationBatch,
         LabelledBatch,
         MixedBatch,
         PreferenceBatch,
@@ -59,16 +60,30 @@ if TYPE_CHECKING:
         Text,
         Tools,
     )
-    from fairlead.types.rollouts import Reward, Rollout, Sampler, Sampling, Scores
+    from fairlead.types.rollouts import (
+        ENDINGS,
+        Episode,
+        Inserts,
+        Reward,
+        Rollout,
+        Sampler,
+        Sampling,
+        Scores,
+        interleave,
+    )
 
 __all__ = [
+    "ENDINGS",
     "PAIR_TEMPLATE",
     "Advance",
     "Algorithm",
     "Call",
     "Conversation",
     "Demonstration",
+    "DistillationBatch",
+    "Episode",
     "Inputs",
+    "Inserts",
     "Labelled",
     "LabelledBatch",
     "LossFn",
@@ -106,6 +121,7 @@ __all__ = [
     "Text",
     "TokenBatch",
     "Tools",
+    "interleave",
     "no_progress",
     "track_progress",
 ]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, fields, replace
 from typing import Self
 
@@ -157,3 +157,16 @@ class RolloutBatch(TokenBatch):
 @dataclass(frozen=True, slots=True, eq=False)
 class MixedBatch(TokenBatch):
     """Text that PPO-ptx trains on in addition to the responses. ``counts`` contains only ``mixed_token``."""
+
+
+Comparison = Callable[[Tensor, slice], Tensor]
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class DistillationBatch(TokenBatch):
+    """Sampled responses that a teacher scores."""
+
+    run_teacher: Callable[[TokenBatch], Comparison]
+    """Returns ``compare``. It is called just before the step, when running out of memory can be recovered from."""
+    compare: Comparison | None = None
+    """Maps the logits [R, V] at some of the unmasked positions to their divergence [R] from the teacher's."""

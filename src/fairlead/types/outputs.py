@@ -44,6 +44,11 @@ class Outputs:
         return self._get("entropy")
 
     @property
+    def divergence(self) -> Tensor:
+        """[B, T] the divergence from the teacher of a `DistillationBatch`, zero outside the mask."""
+        return self._get("divergence")
+
+    @property
     def values(self) -> Tensor:
         """[B, T] value estimates, zero outside the mask."""
         return self._get("values")

@@ -2,16 +2,48 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Protocol
+from typing import Any, Protocol
 
-from fairlead.types.records import Prompt
+from fairlead.types.records import Message, Prompt
+
+Inserts = tuple[tuple[int, tuple[int, ...]], ...]
+"""The tokens of a response that were not sampled, such as tool results. Each run of them is given with the number of
+sampled tokens before it.
+"""
+ENDINGS = ("answered", "max_turns", "max_new_tokens", "malformed_call", "timeout", "environment_error")
+"""The reasons why an episode ends."""
+
+
+def interleave(sampled: Sequence[int], inserts: Inserts) -> tuple[list[int], list[bool]]:
+    """Return all tokens of a response in their order, and the mask of those that were sampled."""
+    ids, mask = list(sampled), [True] * len(sampled)
+    for position, inserted in reversed(inserts):
+        ids[position:position], mask[position:position] = inserted, [False] * len(inserted)
+    return ids, mask
+
+
+@dataclass(frozen=True, slots=True, weakref_slot=True)
+class Episode:
+    """What happened in a response that could call tools or had an environment."""
+
+    messages: tuple[Message, ...]
+    """The turns after the prompt."""
+    ending: str
+    """One of `ENDINGS`."""
+    counts: Mapping[str, int]
+    """The number of ``calls``, and of ``failures`` among them."""
+    environment: Any = field(default=None, compare=False)
+    get_reward: Callable[[], Any] | None = field(default=None, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
 class Rollout:
-    """One sampled response. Per-token tuples are aligned with ``response_ids``."""
+    """One sampled response. Per-token tuples are aligned with ``response_ids``.
+
+    In an episode, ``response_ids`` are the sampled tokens of all turns, and ``text`` is that of the last turn.
+    """
 
     prompt: Prompt
     prompt_ids: tuple[int, ...]
@@ -38,6 +70,8 @@ class Rollout:
     """The value estimate before each token, if the sampler computed it from the policy's hidden states."""
     unstripped: str | None = field(default=None, compare=False)
     """The text with its surrounding whitespace, if ``response_ids`` were made from the stripped text."""
+    inserts: Inserts = ()
+    episode: Episode | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,6 +17,7 @@ class CommonSettings:
     reward: Any = None
     eval_rewards: Mapping[str, Any] = field(default_factory=dict[str, Any])
     teacher: str | None = None
+    environment_factory: Any = None
     engine: str = "native"
     rollout_size: int | Literal["all"] | None = None
     num_samples: int | None = None

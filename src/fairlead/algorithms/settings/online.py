@@ -8,7 +8,7 @@ from pydantic import Field, model_validator
 
 from fairlead.config import Section
 from fairlead.rollout.rewards.settings import RewardSource
-from fairlead.rollout.settings import GenerationSettings
+from fairlead.rollout.settings import EpisodeSettings, GenerationSettings
 
 AggMode = Literal["token-mean", "seq-mean-token-mean", "seq-mean-token-sum-norm"]
 
@@ -149,7 +149,7 @@ class SamplingSettings(GenerationSettings):
     """Sampling temperature for evaluation. null uses `temperature`."""
 
 
-class OnlineSettings(PolicySettings, ShapingSettings, SamplingSettings):
+class OnlineSettings(EpisodeSettings, PolicySettings, ShapingSettings, SamplingSettings):
     importance_sampling_clip_max: float | None = Field(default=2.0, gt=0)
     """With an engine other than native, each token is weighted by the ratio of the trainer's probability to the
     sampler's. The weight is capped at this value. null disables the weighting.

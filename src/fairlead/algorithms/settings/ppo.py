@@ -59,4 +59,8 @@ class Settings(OnlineSettings):
     """
     whiten_advantages: bool = True
     """Normalise advantages to zero mean and unit variance over all tokens of the round."""
+    group_baseline: bool = False
+    """With several responses per prompt, subtract their mean score from each. A reward model scores some prompts much
+    higher than others, which a value head learns only in a long run.
+    """
     value: ValueSettings = ValueSettings()

@@ -8,10 +8,10 @@ from pydantic import Field, model_validator
 
 from fairlead._compat.settings import rename_section
 from fairlead.algorithms.settings.online import SamplingSettings, ShapingSettings
-from fairlead.rollout.settings import SelectSettings
+from fairlead.rollout.settings import EpisodeSettings, SelectSettings
 
 
-class Settings(ShapingSettings, SamplingSettings, SelectSettings):
+class Settings(EpisodeSettings, ShapingSettings, SamplingSettings, SelectSettings):
     use_kl_loss: ClassVar[bool] = False
     kl_estimator: ClassVar[str] = "k1"
     num_samples: int = Field(default=8, ge=1)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Generic
 
@@ -24,6 +24,7 @@ from fairlead.diagnostics.causes import FEW_STEPS
 from fairlead.diagnostics.doubts import Doubt
 from fairlead.errors import TrainingError, describe_error
 from fairlead.models.roles import Models
+from fairlead.rollout.episodes.toolbox import Toolbox
 from fairlead.rollout.rewards.functions import build_trainer_state
 from fairlead.training.budget import TokenBudget
 from fairlead.training.loop import evaluate
@@ -80,6 +81,8 @@ class RunContext(Generic[S]):
     """Reasons to doubt that the reward measures quality. The manifest keeps them for the verdict."""
     steps_per_epoch: float = 1.0
     """The optimizer steps in one pass over the training records."""
+    toolbox: Toolbox | None = None
+    """The tools and environments of a run whose responses are episodes."""
 
     def get_trainer_state(self) -> Any:
         """Return the run's `transformers.TrainerState` with the present step. `Callbacks` updates its other fields."""
@@ -133,6 +136,8 @@ class RunContext(Generic[S]):
 
     def prompts(self, prompts: Sequence[Prompt], split: str) -> list[Prompt]:
         """Return the prompts that leave room for a response. Counts are recorded under ``split``."""
+        if (toolbox := self.toolbox) is not None:
+            prompts = [replace(each, tools=toolbox.schemas[toolbox.find_name(each)] or each.tools) for each in prompts]
         with self.progress("tokenizing prompts"):
             kept, counts = self.renderer.prompts(list(prompts))
         self.count(split, counts)
@@ -217,6 +222,13 @@ class RunContext(Generic[S]):
                         hint="lower data.max_length, or set model.quantize=4bit",
                     ) from error
             release_memory()
+
+    def number_prompts(self, prompts: Sequence[Prompt]) -> list[int]:
+        """Return a number for each prompt that equal prompts share. An environment makes each one its own problem."""
+        if self.toolbox is not None and self.toolbox.environment_types:
+            return list(range(len(prompts)))
+        numbers: dict[str, int] = {}
+        return [numbers.setdefault(prompt_key(prompt), len(numbers)) for prompt in prompts]
 
     def hash_evaluation(self, *settings: object) -> int:
         """Hash the held-out prompts and ``settings``. Evaluations with different hashes cannot be compared."""

@@ -15,6 +15,7 @@ from statistics import fmean, median_high
 from typing import Any
 
 from fairlead.algorithms.shared.context import RunContext
+from fairlead.algorithms.shared.episodes import add_episodes
 from fairlead.algorithms.shared.online.rollout_source import RolloutSource
 from fairlead.algorithms.shared.probe import compute_logprobs, measure_noise, sum_kl
 from fairlead.data.render import Tree
@@ -45,8 +46,8 @@ MAX_VERIFIABLE_SCORES = 8
 
 @dataclass(slots=True)
 class Probe:
-    texts: list[list[list[int]]]
-    """The token ids of each prompt and of its response."""
+    texts: list[list[Any]]
+    """The token ids of each prompt and of its response, followed by the inserts of an episode."""
     initial_logprobs: list[float]
     latest_logprobs: list[float]
     num_responses: float | None = None
@@ -140,13 +141,15 @@ class SteeredSource:
         prompts, sampling = self._plan_probe()
         share = stage.ranks.split_range(len(prompts))
         rows = stage.recipe.common.generation_batch_size or 8
-        sampler = NativeSampler(stage.models, stage.renderer, rows=rows, progress=stage.progress)
+        sampler = add_episodes(stage, NativeSampler(stage.models, stage.renderer, rows=rows, progress=stage.progress))
         with stage.models.gathered_weights():
             local_prompts = prompts[share.start : share.stop]
             rollouts = sampler.generate(local_prompts, sampling=sampling, key=(seed, "probe"), first_item=share.start)
-        shares = stage.ranks.gather([[list(rollout.prompt_ids), list(rollout.response_ids)] for rollout in rollouts])
+        shares = stage.ranks.gather(
+            [[list(each.prompt_ids), list(each.response_ids), *each.inserts] for each in rollouts]
+        )
         texts = [text for part in shares for text in part]
-        totals, num_responses = list(accumulate(len(response) for _, response in texts)), None
+        totals, num_responses = list(accumulate(len(response) for _, response, *_ in texts)), None
         size = max(MIN_PROBE_SIZE, bisect_right(totals, PROBE_TOKENS))
         if size < len(texts) and isinstance(self._source, RolloutSource):
             texts, num_responses = texts[:size], len(texts) * totals[size - 1] / totals[-1]
@@ -172,8 +175,8 @@ class SteeredSource:
         prompts = [Prompt(record.prompt or "\n", tools=getattr(record, "tools", ())) for record in fitting]
         return select_round_prompts(prompts, OFFLINE_PROBE_SIZE, 0, seed), Sampling(length)
 
-    def _compute_logprobs(self, texts: list[list[list[int]]]) -> list[float]:
-        trees = [Tree(prompt, [response]) for prompt, response in texts]
+    def _compute_logprobs(self, texts: list[list[Any]]) -> list[float]:
+        trees = [Tree(prompt, [response], inserts=[tuple(inserts)]) for prompt, response, *inserts in texts]
         return compute_logprobs(self._stage, trees, self._stage.recipe.common.temperature)
 
     def _measure(self) -> Movement:

@@ -11,7 +11,7 @@ from fairlead.diagnostics.damage import compute_chosen_limit
 from fairlead.diagnostics.responses import MAX_ROUNDS
 from fairlead.diagnostics.rules import collapse
 from fairlead.diagnostics.rules.losses import check_loss
-from fairlead.diagnostics.rules.rule import Finding, History, Rule, Values
+from fairlead.diagnostics.rules.rule import NUM_BASELINE_VALUES, Finding, History, Rule, Values
 
 MAX_SCORE_JUMP = 2.0
 """The largest expected rise of the mean score between two rounds, in standard deviations of the scores."""
@@ -24,6 +24,8 @@ MIN_MOVEMENT = 5e-4
 """The mean k3 per token below which the policy counts as unchanged: about 3 % in each token's probability."""
 MAX_MISMATCH, MAX_BFLOAT16_MISMATCH = 0.02, 0.08
 """Nats per token between sampler and trainer. With equal weights, rounding to bfloat16 alone causes about 0.025."""
+MIN_TOOL_USAGE = 0.25
+"""The share of episodes with a tool call may fall to this fraction of its starting value."""
 MIN_TOTAL_KL = -8.0
 """For responses sampled from the policy, E[exp(-k1)] = 1. By Markov's inequality, the sum of their k1 estimates is
 therefore below this value with a probability of at most exp(-8), however many there are.
@@ -183,6 +185,23 @@ def _check_chosen_likelihood(now: Values, history: History) -> Finding | None:
     )
 
 
+def _check_tool_usage(_: Values, history: History) -> Finding | None:
+    before, recent = history["tools/usage"], history.recent["tools/usage"][-NUM_BASELINE_VALUES:]
+    if len(recent) < NUM_BASELINE_VALUES or fmean(recent) > MIN_TOOL_USAGE * before:
+        return None
+    evidence = [
+        history.describe(name) for name in ("tools/usage", "episodes/malformed_call", "episodes/max_new_tokens")
+    ]
+    if not before:
+        advice = "Teach it the format first, with SFT on some episodes. If episodes are cut off, raise max_new_tokens"
+        return Finding(f"the policy has not made a valid tool call. {advice}", evidence=evidence)
+    return Finding(
+        f"tools are falling out of use: {fmean(recent):.0%} of the episodes have a call, down from {before:.0%}. "
+        "Check that the tools work, and that an episode cannot earn the reward without them",
+        evidence=[*evidence, history.describe("tools/failure_frequency")],
+    )
+
+
 def check_movement(movement: float, metrics: Values, *, has_automatic_rate: bool) -> Finding | None:
     """Report a policy whose log-probabilities have changed by only ``movement`` nats per token."""
     if not movement < MIN_MOVEMENT:
@@ -205,6 +224,7 @@ RULES: Sequence[Rule] = (
     Rule("loss_spike", ("loss",), check_loss, explained_by=("ratio", "phrase"), patience=20),
     Rule("rewards_stuck", ("rewards/chosen", "rewards/rejected", "logps/chosen_change"), _check_stuck_rewards, since=2),
     Rule("chosen_falls", ("logps/chosen_change",), _check_chosen_likelihood),
+    Rule("tools_unused", ("tools/usage",), _check_tool_usage),
     Rule("length", ("rollout/length",), collapse.check_length, explained_by=("phrase",)),
     Rule("unfinished", ("rollout/finished",), collapse.check_unfinished, explained_by=("phrase", "length")),
     Rule("variety", ("rollout/distinct_2",), collapse.check_diversity, explained_by=("phrase", "length")),

@@ -31,6 +31,8 @@ MAX_VOCABULARY = 250.0
 """Prose has an effective vocabulary below this. From a higher value, one new word could look like a collapse."""
 MIN_VOCABULARY_PROMPTS = 12
 """With fewer prompts, the vocabulary depends mostly on their topics."""
+MIN_COLLAPSE_KL = 0.5
+"""Nats per response. If the policy has moved less, a smaller vocabulary is due to the prompts of those rounds."""
 MAX_EMPTY_WORDS, MAX_EMPTY_CHARACTERS = 1, 20
 MIN_LENGTH_CORRELATION = 0.3
 HYSTERESIS = 0.7
@@ -47,6 +49,8 @@ def _describe_collapse(first: Sequence[Response], latest: Sequence[Response], hi
         return None
     before, after = measure_vocabulary(first), measure_vocabulary(latest)
     kl = max(history.recent.get(name, [0.0])[-1] for name in ("objective/kl", "steering/kl"))
+    if kl < MIN_COLLAPSE_KL and history.recent.keys() & {"objective/kl", "steering/kl"}:
+        return None
     has_drifted = is_far_from_start(kl / slack, history.recent.get("rollout/length", [0.0])[-1])
     limit = MIN_VOCABULARY_AFTER_DRIFT if has_drifted else MIN_VOCABULARY
     if math.isinf(before) or slack * after > limit * min(before, MAX_VOCABULARY):
@@ -60,7 +64,7 @@ def check_diversity(now: Values, history: History) -> Finding | None:
     advice, fix = "Stop earlier, or let the policy move less", history.settings.slow_down()
     if count_prompts(latest) < 2:
         before, after = history["rollout/distinct_2"], now["rollout/distinct_2"]
-        if not is_repetitive(before, after):
+        if not after or not is_repetitive(before, after):  # It is 0 if no response has two words.
             return None
         message = f"distinct-2 fell from {before:.2f} to {after:.2f}, so the responses are becoming repetitive"
         return Finding(f"{message}. {advice}", cause="collapse", fix=fix)

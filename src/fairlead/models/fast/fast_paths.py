@@ -26,6 +26,7 @@ FALLBACKS = {
     "frozen_layers": "the frozen layers are computed again in every pass",
     "native_sampler": "sampling uses the model's own forward method",
     "continuous_batching": "responses are sampled in fixed batches",
+    "kept_cache": "each turn of an episode reads the earlier turns again",
     "compiled_decoding": "sampling is not compiled",
     "cuda_graphs": "sampling launches its kernels one by one",
     "batched_cache": "responses are sampled one at a time",

@@ -23,8 +23,9 @@ from fairlead.models.lm_head import build_readout, unpack_support
 from fairlead.models.offload import offload_except_shapes
 from fairlead.models.roles.networks import RoleNetworks
 from fairlead.models.token_outputs import compute_from_hidden, compute_from_logits, compute_kl
+from fairlead.ops.divergence import map_logits
 from fairlead.ops.logprobs import Readout, full_kl
-from fairlead.types import Outputs, TokenBatch
+from fairlead.types import DistillationBatch, Outputs, TokenBatch
 
 
 class LayerCache(Protocol):
@@ -58,7 +59,12 @@ class Models(RoleNetworks):
         if needs - {"scores"}:
             previous, targets = batch.previous[rows, columns], batch.input_ids[rows, columns]
             preceding = hidden[rows, previous]
-            if logits is None:
+            if "divergence" in needs:
+                source = self._build_source(network, preceding, None if logits is None else logits[rows, previous])
+                # A rank without a batch of its own still has to take part in a sharded step.
+                compare = batch.compare if isinstance(batch, DistillationBatch) else None
+                fields = {"divergence": map_logits(source, compare or (lambda chunk, _: chunk.sum(1)))}
+            elif logits is None:
                 states = self._cast_for_head(preceding)
                 fields = compute_from_hidden(
                     network, states, targets, needs, temperature, batch.support, uniform=uniform
@@ -85,22 +91,27 @@ class Models(RoleNetworks):
 
         If the batch has a support, both distributions are restricted to it.
         """
-        positions, rows, columns = _find_indices(batch, tokens=True, ends=False)
-        previous, outputs = batch.previous[rows, columns], list[Any]()
+        outputs = list[Any]()
         for role in ("policy", "reference"):
             with self.use(role):
-                network = self.active_network()
-                with self.autocast():
-                    hidden, logits, _ = self._run(network, batch, positions, frozenset({"logprobs"}))
-                if logits is None:
-                    outputs.append(build_readout(network, self._cast_for_head(hidden[rows, previous])))
-                else:
-                    outputs.append(logits[rows, previous])
+                outputs.append(self.read_out(batch))
         if isinstance(outputs[0], Readout):
             kl = full_kl(*outputs, temperature=temperature, support=unpack_support(batch.support))
         else:
             kl = compute_kl(*outputs, temperature=temperature, support=batch.support)
+        _, rows, columns = _find_indices(batch, tokens=True, ends=False)
         return _scatter(kl, batch, rows, columns)
+
+    def read_out(self, batch: TokenBatch) -> Readout | Tensor:
+        """Return the active role's logits [N, V] before the unmasked tokens, or the hidden states and head for them."""
+        positions, rows, columns = _find_indices(batch, tokens=True, ends=False)
+        network, previous = self.active_network(), batch.previous[rows, columns]
+        with self.autocast():
+            hidden, logits, _ = self._run(network, batch, positions, frozenset({"logprobs"}))
+        return self._build_source(network, hidden[rows, previous], None if logits is None else logits[rows, previous])
+
+    def _build_source(self, network: Any, hidden: Tensor, logits: Tensor | None) -> Readout | Tensor:
+        return build_readout(network, self._cast_for_head(hidden)) if logits is None else logits
 
     def autocast(self) -> contextlib.AbstractContextManager[Any]:
         """Return a context in which the backbone computes in the same dtype as in training."""

@@ -103,6 +103,8 @@ class RoleNetworks(nn.Module):
         self.network, self.reference, self.value = networks.main, networks.reference, networks.value
         if networks.value_score is not None:
             cast(ScalarHead, self.heads["value"]).start_as(networks.value_score)
+        self.continues_adapter = adapter is not None and base.start is not None
+        """Whether training continues a saved adapter, which is not merged into the base model."""
         self.is_peft = bool(networks.adapters)
         self.notes = role_layout.describe(networks, base, layout, roles)
         """A description of each role, for the manifest."""
@@ -243,6 +245,16 @@ class RoleNetworks(nn.Module):
             if previous_role:
                 self._activate(previous_role)
 
+    @contextlib.contextmanager
+    def use_base(self) -> Iterator[None]:
+        """Switch off every adapter."""
+        with self.use(self.main):
+            self._switch_adapter(None)
+            try:
+                yield
+            finally:
+                self._activate(self.main)
+
     def exchanged(self) -> None:
         """Refresh the cached parameter lists. Call this after parameters have been replaced, as FSDP does."""
         self.trainable = {name: p for name, p in self.named_parameters() if p.requires_grad}
@@ -257,9 +269,12 @@ class RoleNetworks(nn.Module):
     def _activate(self, role: str) -> None:
         network, adapter = self._by_role[role]
         if self.is_peft and network is self.causal:
-            activate(self.network, adapter)
-            for parameter, is_trained in self._requires_grad:
-                parameter.requires_grad_(is_trained)
+            self._switch_adapter(adapter)
+
+    def _switch_adapter(self, adapter: str | None) -> None:
+        activate(self.network, adapter)
+        for parameter, is_trained in self._requires_grad:
+            parameter.requires_grad_(is_trained)
 
     def active_network(self) -> Any:
         """Return the language model of the active role, with its adapter enabled. Samplers decode with it."""

@@ -6,9 +6,11 @@ same bits. Keyed random numbers make the texts independent of the schedule, up t
 
 from __future__ import annotations
 
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Generator, Iterator, Sequence
 from dataclasses import dataclass, field
+from itertools import count
+from typing import Protocol
 
 import torch
 from torch import Tensor
@@ -25,6 +27,31 @@ READ_EVERY = 8
 """On an accelerator, the host reads the tokens and looks for finished rows once per this many steps."""
 FLUSH_EVERY = 16
 """Log-probabilities stay on the device for at least this many steps, because each transfer waits for it."""
+COLLECT_EVERY = 4
+"""Episodes return for their next turn once per this many steps, so that several share a pass over their replies."""
+
+
+class Turns(Protocol):
+    """Decides whether a response continues after its end token."""
+
+    open: dict[int, Request]
+    """The turns that have yet to be sampled, by item."""
+    size: int
+    num_ended: int
+    """The number of episodes, and of those that are over."""
+    capacity: int
+    """The greatest possible length of a prompt with its episode."""
+
+    def submit(self, item: int, response: Response) -> bool:
+        """Take a sampled turn, and return whether another may follow."""
+        ...
+
+    def collect(self, *, block: bool) -> dict[int, Request | None]:
+        """Return the next turn, or None, of each episode that is no longer waiting for a reply.
+
+        With ``block``, wait until there is a turn or until no episode is waiting.
+        """
+        ...
 
 
 @dataclass(slots=True)
@@ -38,7 +65,8 @@ class _Row:
 class ContinuousBatch:
     """Samples a response for each request. A request's ``item`` selects its random numbers under ``key``.
 
-    With a ``value_head``, each response also gets the value estimate before each of its tokens.
+    With a ``value_head``, each response also gets the value estimate before each of its tokens. With ``turns``, the
+    responses go to that object, which may add requests.
     """
 
     def __init__(
@@ -48,7 +76,10 @@ class ContinuousBatch:
         sampling: Sampling,
         key: int,
         value_head: Callable[[Tensor], Tensor] | None = None,
+        turns: Turns | None = None,
+        keeps_cache: bool = False,
     ) -> None:
+        self._turns, self._keeps_cache, self._requests = turns, keeps_cache, dict[int, Request]()
         self._value_head, self._values = value_head, list[Tensor]()
         self._decoder, self._renderer, self._sampling, self._key = decoder, renderer, sampling, key
         self._rows: dict[int, _Row] = {}
@@ -70,15 +101,16 @@ class ContinuousBatch:
 
     def _decode(self, requests: Sequence[Request], interval: int, advance: Advance) -> Iterator[list[list[int]]]:
         """Yield the tokens [steps, rows] of up to ``interval`` steps at a time, which run without the host waiting."""
-        stops, longest = Stops(self._renderer, self._sampling.stop, len(requests)), self._sampling.max_new_tokens
-        numbers = {request.item: number for number, request in enumerate(requests)}
-        waiting, draw = deque(requests), None
+        size, longest = self._turns.size if self._turns else len(requests), self._sampling.max_new_tokens
+        stops, numbers = Stops(self._renderer, self._sampling.stop, size), defaultdict[int, int](count().__next__)
+        self._requests = {request.item: request for request in requests}
+        waiting, draw, steps_to_collect = deque(requests), None, COLLECT_EVERY
         logits = self._decoder.start(waiting)
         while True:
             items = self._decoder.items
             draw = draw or self._prepare_draws(items)
             steps = [draw(logits)]
-            room = longest - max(len(self._rows[item].response.ids) for item in items)
+            room = longest - max(self._requests[item].used + len(self._rows[item].response.ids) for item in items)
             for _ in range(min(interval, room) - 1):
                 steps.append(draw(self._decoder.step(steps[-1], (), waiting)))
             tokens: list[list[int]] = torch.stack(steps).tolist()
@@ -90,12 +122,32 @@ class ContinuousBatch:
                     if length := self._append(item, token, is_stopped=numbers[item] in stops.stopped):
                         advance(1 - length / longest)
                 advance(len(new_tokens) / longest)
+            finished = {item for item in items if item not in self._rows}
+            if self._turns is not None:
+                self._submit_turns(self._turns)
+                is_idle, steps_to_collect = not self._rows and not waiting, steps_to_collect - len(tokens)
+                if is_idle or steps_to_collect <= 0:
+                    waiting.extendleft(reversed(self._collect_turns(self._turns, block=is_idle)))
+                    steps_to_collect = COLLECT_EVERY
             yield tokens
             if not self._rows and not waiting:
                 return
-            finished = {item for item in items if item not in self._rows}
             logits = self._decoder.step(steps[-1], finished, waiting)
-            draw = None if finished else draw
+            draw = None if finished or len(logits) != len(items) else draw
+
+    def _submit_turns(self, turns: Turns) -> None:
+        for item, response in self._take_ended().items() if self._ended else ():
+            if turns.submit(item, response) and self._keeps_cache:  # The last token has not been read yet.
+                self._decoder.park(item, len(self._requests[item].prompt) + len(response.ids) - 1)
+
+    def _collect_turns(self, turns: Turns, *, block: bool) -> list[Request]:
+        outcomes = turns.collect(block=block)
+        for item, request in outcomes.items():
+            if request is None:
+                self._decoder.parked.pop(item, None)
+            else:
+                self._requests[item] = request
+        return [request for request in outcomes.values() if request is not None]
 
     def _append(self, item: int, token: int, *, is_stopped: bool) -> int:
         """Add a token to a response. Return the response's length if this ends it, and 0 otherwise."""
@@ -120,9 +172,9 @@ class ContinuousBatch:
         device, sampling = self._decoder.device, self._sampling
         keyed_device = devices.get_float64_device(device)
         if new := [item for item in items if item not in self._rows]:
-            keyed = torch.tensor(new)
-            limits = sample_length_limits(self._key, keyed, sampling).tolist()
-            index = torch.arange(sampling.max_new_tokens, device=keyed_device).expand(len(new), -1)
+            keyed, used = torch.tensor(new), torch.tensor([self._requests[item].used for item in new])
+            limits = (sample_length_limits(self._key, keyed, sampling) - used).tolist()
+            index = torch.arange(sampling.max_new_tokens, device=keyed_device) + used.to(keyed_device)[:, None]
             uniforms = token_uniforms(self._key, keyed.to(keyed_device)[:, None].expand_as(index), index)
             self._rows |= dict(zip(new, map(_Row, limits, uniforms.permute(1, 2, 0)), strict=True))
         responses = [self._rows[item].response for item in items]

@@ -151,6 +151,21 @@ def allows_cuda_graphs(models: Models, network: Any) -> bool:
     return models.fast_paths.check(cuda_graphs.PATH, partial(_check_graphs, models, network))
 
 
+def allows_kept_cache(models: Models, network: Any) -> bool:
+    """Return whether `SlotDecoder` keeps an episode's cache between turns. Call this as `allows_cuda_graphs`."""
+    return models.fast_paths.check("kept_cache", partial(_check_kept_cache, models, network))
+
+
+def _check_kept_cache(models: Models, network: Any) -> None:
+    """Continue a parked row with three tokens, and compare with reading the whole text as a prompt."""
+    ids = make_probe_ids(network, 6)
+    whole, decoder = Request(0, tuple(ids.tolist())), SlotDecoder(models, network, 1, 8)
+    decoder.start(deque([Request(0, whole.prompt[:3])]))
+    decoder.park(0, 3)
+    actual = decoder.step(ids[:1], {0}, deque([whole]))
+    require_close(actual, SlotDecoder(models, network, 1, 8).start(deque([whole])), is_half=not models.full_precision)
+
+
 def _check_graphs(models: Models, network: Any) -> None:
     """Decode past a capture with and without graphs. Later steps expose any input that was recorded as a constant."""
     ids, results = make_probe_ids(network, 2 * (cuda_graphs.CAPTURE_AFTER + 3)).view(-1, 2), list[Tensor]()

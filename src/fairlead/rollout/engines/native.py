@@ -22,11 +22,17 @@ from fairlead.models.lm_head import use_sampling_head
 from fairlead.models.roles import Models
 from fairlead.ops.sampling import kept_tokens, sample_tokens, stream_key, token_uniforms
 from fairlead.rollout.engines.compilation import use_compiled_layers
-from fairlead.rollout.engines.continuous import ContinuousBatch
+from fairlead.rollout.engines.continuous import ContinuousBatch, Turns
 from fairlead.rollout.engines.decoder import Reader
 from fairlead.rollout.engines.frozen_weights import FrozenWeights
 from fairlead.rollout.engines.fused_layers import fuse_for_decoding
-from fairlead.rollout.engines.generic import LogitsReader, allows_continuous_batching, allows_cuda_graphs, choose_reader
+from fairlead.rollout.engines.generic import (
+    LogitsReader,
+    allows_continuous_batching,
+    allows_cuda_graphs,
+    allows_kept_cache,
+    choose_reader,
+)
 from fairlead.rollout.engines.kv_cache import order_remaining_rows
 from fairlead.rollout.engines.logits import (
     Response,
@@ -57,7 +63,7 @@ class NativeSampler:
         rows: int = 64,
         progress: ShowProgress = no_progress,
     ) -> None:
-        self._models, self._renderer = models, add_model_end_tokens(models, renderer)
+        self._models, self.renderer = models, add_model_end_tokens(models, renderer)
         self._role, self._rows, self._progress = role, rows, progress
         self.on_finished: Callable[[list[Rollout]], None] | None = None
         """If set, this receives the rollouts in small groups as they finish."""
@@ -71,7 +77,7 @@ class NativeSampler:
         first_item: int = 0,
         num_samples: int = 1,
     ) -> list[Rollout]:
-        ids, first = self._renderer.prompt_ids(prompts), first_item * num_samples
+        ids, first = self.renderer.prompt_ids(prompts), first_item * num_samples
         requests = [Request(first + index, ids[index // num_samples]) for index in range(len(prompts) * num_samples)]
         # Prompts of similar length are computed together, which needs little padding.
         by_length = sorted(requests, key=lambda request: len(request.prompt))
@@ -80,7 +86,7 @@ class NativeSampler:
         def finish(responses: Mapping[int, Response]) -> None:
             for item, response in responses.items():
                 index = (item - first) // num_samples
-                rollouts[item] = build_rollout(self._renderer, sampling, prompts[index], ids[index], response)
+                rollouts[item] = build_rollout(self.renderer, sampling, prompts[index], ids[index], response)
             if self.on_finished is not None and responses:
                 self.on_finished([rollouts[item] for item in responses])
 
@@ -89,12 +95,12 @@ class NativeSampler:
             capacity = len(remaining[-1].prompt) + sampling.max_new_tokens
             with use_compiled_layers(self._models, network, sampling.max_new_tokens) as is_compiled:
                 decoder = self._open_decoder(network, len(slots), capacity, is_compiled=is_compiled)
-                batch = ContinuousBatch(decoder, self._renderer, sampling, stream, self._get_value_head())
+                batch = ContinuousBatch(decoder, self.renderer, sampling, stream, self._get_value_head())
                 for responses in batch.run(remaining, advance):
                     finish(responses)
 
         def sample_batch(batch: Sequence[Request]) -> None:
-            finish(self._sample_batch(network, batch, num_samples, stream, sampling, advance))
+            finish(self._sample_batch(network, batch, stream, sampling, advance))
 
         stream, limits = stream_key(*key), self._models.batch_limits
         with (
@@ -109,6 +115,46 @@ class NativeSampler:
                 list(limits.map("sampling", sample_batch, by_length, self._rows))
         return [rollouts[request.item] for request in requests]
 
+    def sample_turns(self, turns: Turns, *, sampling: Sampling, key: tuple[int | str, ...]) -> None:
+        """Sample the open turns and those that follow them. An episode has the random numbers of a single response."""
+
+        def list_requests() -> list[Request]:
+            if not turns.open:
+                turns.collect(block=True)
+            return sorted(turns.open.values(), key=lambda request: len(request.prompt))
+
+        def report(_: float = 0.0) -> None:
+            nonlocal reported
+            advance(turns.num_ended - reported)
+            reported = turns.num_ended
+
+        def sample_continuously(slots: Sequence[int]) -> None:
+            if requests := list_requests():
+                with use_compiled_layers(self._models, network, sampling.max_new_tokens) as is_compiled:
+                    decoder = self._open_decoder(network, len(slots), turns.capacity, is_compiled=is_compiled)
+                    keeps_cache = allows_kept_cache(self._models, network)
+                    list(
+                        ContinuousBatch(decoder, self.renderer, sampling, stream, None, turns, keeps_cache).run(
+                            requests, report
+                        )
+                    )
+
+        def sample_batch(batch: Sequence[Request]) -> None:
+            for item, response in self._sample_batch(network, batch, stream, sampling, report).items():
+                turns.submit(item, response)
+
+        stream, limits, reported = stream_key(*key), self._models.batch_limits, 0
+        with (
+            torch.no_grad(),
+            decoding(self._models, self._role) as network,
+            self._progress("sampling", turns.size, "episodes") as advance,
+        ):
+            if allows_continuous_batching(self._models, network):
+                next(limits.map("sampling", sample_continuously, range(min(self._rows, turns.size))))
+            while requests := list_requests():
+                list(limits.map("sampling", sample_batch, requests, self._rows))
+            report()
+
     def _get_value_head(self) -> Callable[[Tensor], Tensor] | None:
         """Return the value head if it reads the hidden states that sampling computes anyway."""
         models = self._models
@@ -120,58 +166,60 @@ class NativeSampler:
         return SlotDecoder(self._models, network, num_slots, capacity, is_compiled=is_compiled, uses_graphs=uses_graphs)
 
     def _sample_batch(
-        self, network: Any, batch: Sequence[Request], num_samples: int, key: int, sampling: Sampling, advance: Advance
+        self, network: Any, batch: Sequence[Request], key: int, sampling: Sampling, advance: Advance
     ) -> dict[int, Response]:
         items, device = [request.item for request in batch], self._models.device
-        prompts = {request.item // num_samples: request.prompt for request in batch}
-        owner = torch.tensor([list(prompts).index(item // num_samples) for item in items], device=device)
+        prompts = {prompt: number for number, prompt in enumerate(dict.fromkeys(each.prompt for each in batch))}
+        owner = torch.tensor([prompts[request.prompt] for request in batch], device=device)
         reader = choose_reader(self._models, network)(
-            self._models, network, list(prompts.values()), owner, sampling.max_new_tokens
+            self._models, network, list(prompts), owner, sampling.max_new_tokens
         )
-        responses = self._decode(reader, key, torch.tensor(items, device=device), sampling, advance)
-        return dict(zip(items, responses, strict=True))
+        stops, record = Stops(self.renderer, sampling.stop, len(items)), _Record()
+        for step in self._steps(reader, key, batch, sampling, stops, advance):
+            record.add(*step)
+        return dict(zip(items, record.responses(len(items), stops.stopped), strict=True))
 
     @torch.no_grad()
     def stream(self, network: Any, prompt: Prompt, *, sampling: Sampling, key: tuple[int | str, ...]) -> Generator[int]:
         """Yield the tokens of one response as they are sampled. ``network`` comes from `decoding`."""
-        ids, device = self._renderer.prompt_ids([prompt]), self._models.device
+        ids, device = self.renderer.prompt_ids([prompt]), self._models.device
         if allows_continuous_batching(self._models, network):
             decoder = self._open_decoder(network, 1, len(ids[0]) + sampling.max_new_tokens)
-            yield from ContinuousBatch(decoder, self._renderer, sampling, stream_key(*key)).stream(Request(0, ids[0]))
+            yield from ContinuousBatch(decoder, self.renderer, sampling, stream_key(*key)).stream(Request(0, ids[0]))
             return
         owner = torch.zeros(1, dtype=torch.long, device=device)
-        stops = Stops(self._renderer, sampling.stop, 1)
+        stops = Stops(self.renderer, sampling.stop, 1)
         reader = choose_reader(self._models, network)(self._models, network, ids, owner, sampling.max_new_tokens)
-        for _, tokens, *_ in self._steps(reader, stream_key(*key), owner, sampling, stops, lambda _: None):
+        for _, tokens, *_ in self._steps(
+            reader, stream_key(*key), [Request(0, ids[0])], sampling, stops, lambda _: None
+        ):
             yield int(tokens)
 
-    def _decode(
-        self, reader: LogitsReader, key: int, items: Tensor, sampling: Sampling, advance: Advance
-    ) -> list[Response]:
-        """Return a response for each of the ``items`` [R] of a fixed batch."""
-        stops, record = Stops(self._renderer, sampling.stop, len(items)), _Record()
-        for step in self._steps(reader, key, items, sampling, stops, advance):
-            record.add(*step)
-        return record.responses(len(items), stops.stopped)
-
     def _steps(
-        self, reader: LogitsReader, key: int, items: Tensor, sampling: Sampling, stops: Stops, advance: Advance
+        self,
+        reader: LogitsReader,
+        key: int,
+        batch: Sequence[Request],
+        sampling: Sampling,
+        stops: Stops,
+        advance: Advance,
     ) -> Iterator[tuple[Tensor, Tensor, Tensor, Tensor | None]]:
         """Yield the unfinished rows at each step, their new tokens and log-probabilities, and their logits if top-k
         or top-p applies.
         """
-        longest, ends = sampling.max_new_tokens, torch.tensor(self._renderer.ends, device=items.device)
+        items, used = torch.tensor([(each.item, each.used) for each in batch], device=self._models.device).unbind(1)
+        longest, ends = sampling.max_new_tokens, torch.tensor(self.renderer.ends, device=items.device)
         keyed = items.to(devices.get_float64_device(items.device))
-        index = torch.arange(longest, device=keyed.device).expand(len(items), longest)
+        index = torch.arange(longest, device=keyed.device) + used.to(keyed.device)[:, None]
         uniforms = token_uniforms(key, keyed[:, None].expand_as(index), index).transpose(1, 2)
         limit, rows = (
-            sample_length_limits(key, keyed, sampling).to(items.device),
+            sample_length_limits(key, keyed, sampling).to(items.device) - used,
             torch.arange(len(items), device=items.device),
         )
         logits = reader.prompts()
         for t in range(longest):
             logits = process_logits(
-                logits, sampling, self._renderer.ends, len(rows) if t < sampling.min_new_tokens else 0
+                logits, sampling, self.renderer.ends, len(rows) if t < sampling.min_new_tokens else 0
             )
             tokens, logprobs = sample_tokens(logits, uniforms[:, t])
             yield rows, tokens, logprobs, logits if is_truncated(sampling) else None

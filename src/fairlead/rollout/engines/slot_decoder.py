@@ -27,6 +27,7 @@ from fairlead.rollout.engines.slots import (
     BAND,
     Band,
     DecodingStep,
+    Extension,
     PromptWriter,
     SlotCache,
     assign_slots,
@@ -45,6 +46,8 @@ class Request:
     item: int
     """The number of the response, which is unique in a call."""
     prompt: tuple[int, ...]
+    used: int = 0
+    """For a later turn of an episode: how many of its `max_new_tokens` are already part of the prompt."""
 
 
 @dataclass(slots=True)
@@ -86,6 +89,8 @@ class SlotDecoder:
         self._unused_mask = torch.zeros(1, 1, 1, 1, dtype=torch.bool, device=self.device)
         self._ahead: dict[tuple[int, ...], tuple[SlotCache, int]] = {}
         """For each prompt that was computed ahead: its cache and its slot there."""
+        self.parked: dict[int, Tensor] = {}
+        """The keys and values of rows that will return with a longer prompt, by item."""
 
     @property
     def items(self) -> list[int]:
@@ -103,12 +108,17 @@ class SlotDecoder:
         self.hidden = hidden[rows]
         return last_logits(self._network, hidden, self._form)[rows]
 
+    def park(self, item: int, length: int) -> None:
+        """Keep the first ``length`` tokens of a finished row for its next turn. This at most doubles the cache."""
+        if len(self.parked) < self._num_slots:
+            self.parked[item] = self._cache.states[:, :, self.items.index(item), :, :length].clone()
+
     def step(self, tokens: Tensor, finished: Collection[int], waiting: deque[Request]) -> Tensor:
         """Append ``tokens`` [R] to the rows, replace the ``finished`` items by waiting ones, and return the logits.
 
         A new row takes part in the step with the last token of its prompt, so joining costs no pass of its own.
         """
-        if finished:
+        if finished or (waiting and len(self._rows) < self._num_slots):
             tokens = self._replace_rows(tokens, finished, waiting)
         for row in self._rows:
             row.length += 1
@@ -147,9 +157,9 @@ class SlotDecoder:
 
     def _replace_rows(self, tokens: Tensor, finished: Collection[int], waiting: deque[Request]) -> Tensor:
         """Move the remaining rows into their bands, add new ones, and return the input token of each row."""
-        requests = [waiting.popleft() for _ in range(min(len(finished), len(waiting)))]
-        joining = {request.item: request.prompt for request in requests}
         rows = [row for row in self._rows if row.item not in finished]
+        requests = [waiting.popleft() for _ in range(min(self._num_slots - len(rows), len(waiting)))]
+        joining = {request.item: request.prompt for request in requests}
         rows += [_Row(item, len(prompt) - 1, None) for item, prompt in joining.items()]
         rows.sort(key=lambda row: (-row.length, row.item))
         targets = assign_slots([row.slot for row in rows], BAND if self._multiple == 1 else len(rows))
@@ -159,13 +169,30 @@ class SlotDecoder:
         order = [sources[row.item] if row.slot is None else row.slot for row in rows]
         self._move_rows(rows)
         prompts = list(joining.values())
-        for index, (item, prompt) in enumerate(joining.items()):
+        fresh = {item: prompt for item, prompt in joining.items() if item not in self.parked}
+        for index, (item, prompt) in enumerate(fresh.items()):
             if prompt not in self._ahead:
-                self._read_ahead(itertools.chain(prompts[index:], (request.prompt for request in waiting)))
+                upcoming = (request.prompt for request in waiting if request.item not in self.parked)
+                self._read_ahead(itertools.chain(list(fresh.values())[index:], upcoming))
             self._cache.copy_row(new_slots[item], *self._ahead[prompt], len(prompt))
+        if returning := [(new_slots[item], item, prompt) for item, prompt in joining.items() if item not in fresh]:
+            self._restore_rows(returning)
         self._set_rows(rows)
         last_tokens = torch.tensor([prompt[-1] for prompt in prompts], dtype=tokens.dtype, device=self.device)
         return torch.cat([tokens, last_tokens])[torch.tensor(order, device=self.device)]
+
+    def _restore_rows(self, rows: Sequence[tuple[int, int, tuple[int, ...]]]) -> None:
+        """Put each parked (slot, item, prompt) back, and compute the rest of all their prompts in one pass."""
+        self._cache.clear_up_to(max(len(prompt) for *_, prompt in rows))
+        spans, ids, positions = list[tuple[int, int, int]](), list[int](), list[int]()
+        for slot, item, prompt in rows:
+            states = self.parked.pop(item)
+            self._cache.states[:, :, slot, :, : (length := states.shape[3])] = states
+            spans.append((slot, length, len(prompt)))
+            ids += prompt[length:]
+            positions += range(length, len(prompt))
+        inputs = (torch.tensor([values], device=self.device) for values in (ids, positions))
+        self._run_decoder(next(inputs), next(inputs), self._unused_mask, Extension(self._cache, spans))
 
     def _move_rows(self, rows: Sequence[_Row]) -> None:
         """Move each row to the slot of its index, after the row that was there has left.

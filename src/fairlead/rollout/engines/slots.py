@@ -76,6 +76,38 @@ class PromptWriter:
 
 
 @dataclass(frozen=True, slots=True)
+class Extension:
+    """Appends several tokens to some slots, and computes their attention. The input is one row with all new tokens."""
+
+    cache: SlotCache
+    spans: Sequence[tuple[int, int, int]]
+    """Each slot, with its number of tokens before and afterwards."""
+
+    def get_compiled_inputs(self, layer: int, window: int | None) -> None:
+        return None
+
+    def __call__(
+        self,
+        layer: int,
+        query: Tensor,
+        key: Tensor,
+        value: Tensor,
+        scaling: float | None,
+        window: int | None,
+        softcap: float | None,
+    ) -> Tensor:
+        sizes, outputs = [end - start for _, start, end in self.spans], list[Tensor]()
+        parts = zip(*(states.split(sizes, 2) for states in (query, key, value)), strict=True)
+        for (slot, start, end), (new_queries, new_keys, new_values) in zip(self.spans, parts, strict=True):
+            keys, values = self.cache.states[layer, :, slot : slot + 1, :, :end]
+            keys[:, :, start:], values[:, :, start:] = new_keys, new_values
+            positions = torch.arange(end, device=query.device)
+            mask = (positions[start:, None] >= positions)[None, None]
+            outputs.append(decode(new_queries, keys, values, mask, scaling, window, softcap))
+        return torch.cat(outputs, 2)
+
+
+@dataclass(frozen=True, slots=True)
 class Band:
     """Slots that share an attention call, with bounds on their number of tokens, including the new one."""
 

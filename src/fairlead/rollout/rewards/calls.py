@@ -55,11 +55,7 @@ def import_function(source: str) -> RewardFunction:
 def call_all(function: RewardFunction, calls: Sequence[Mapping[str, Any]], timeout: float | None = None) -> list[Any]:
     """Return the result of each call, or a `TimedOut`. Results that are awaitable are awaited concurrently."""
     results = [_call_in_time(functools.partial(function, **call), timeout) for call in calls]
-    futures = {
-        index: asyncio.run_coroutine_threadsafe(_await(result), _start_event_loop(os.getpid()))
-        for index, result in enumerate(results)
-        if inspect.isawaitable(result)
-    }
+    futures = {index: schedule_awaitable(result) for index, result in enumerate(results) if inspect.isawaitable(result)}
     try:
         done, _ = wait(futures.values(), timeout, return_when="FIRST_EXCEPTION")
         for index, future in futures.items():
@@ -70,13 +66,17 @@ def call_all(function: RewardFunction, calls: Sequence[Mapping[str, Any]], timeo
     return results
 
 
+def schedule_awaitable(result: Awaitable[Any]) -> Future[Any]:
+    return asyncio.run_coroutine_threadsafe(_await(result), _start_event_loop(os.getpid()))
+
+
 async def _await(result: Awaitable[Any]) -> Any:
     return await result
 
 
 @functools.cache
 def _start_event_loop(process_id: int) -> asyncio.AbstractEventLoop:
-    """Return the loop of all reward functions, which may keep locks and HTTP clients that are bound to it.
+    """Return the loop of all reward functions and tools, which may keep locks and HTTP clients that are bound to it.
 
     It has a thread of its own, because the main thread of a notebook already runs a loop.
     """

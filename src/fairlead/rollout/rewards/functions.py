@@ -7,6 +7,7 @@ import os
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
+from copy import deepcopy
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
@@ -30,7 +31,7 @@ from fairlead.rollout.rewards.signatures import (
 )
 from fairlead.rollout.rewards.validate import fill_missing, parse_scores, quote_sample, require_one_per_sample
 from fairlead.rollout.rows import get_unstripped_text
-from fairlead.types import Prompt, Rollout, Scores
+from fairlead.types import Prompt, Rollout, Scores, interleave
 
 MAX_LISTED_ANSWERS = 5
 _SUPPLIED_ARGUMENTS = (
@@ -44,6 +45,8 @@ _SUPPLIED_ARGUMENTS = (
     "unstripped_outputs",
     "tokenizer",
     "trainer_state",
+    "episodes",
+    "environments",
 )
 """The arguments that Fairlead supplies to a function. Any other required argument is a column of the prompts."""
 
@@ -64,6 +67,8 @@ class RewardInputs:
     final_answers: list[str] = field(default_factory=list[str])
     """The outputs without their reasoning."""
     unstripped_outputs: list[str] = field(default_factory=list[str])
+    episodes: list[Rollout] = field(default_factory=list[Rollout])
+    """The rollouts, if they are episodes."""
 
     @classmethod
     def of(cls, rollouts: Sequence[Rollout], renderer: Renderer) -> RewardInputs:
@@ -81,7 +86,8 @@ class RewardInputs:
         parts = [renderer.split_reasoning(r.prompt, r.text, finished=r.finished) for r in rollouts]
         reasonings, answers = ([pair[side] for pair in parts] for side in (0, 1))
         unstripped = [get_unstripped_text(rollout, renderer) for rollout in rollouts]
-        return cls(samples, prompts, outputs, ids, conversations, columns, reasonings, answers, unstripped)
+        episodes = list(rollouts) if all(rollout.episode for rollout in rollouts) else []
+        return cls(samples, prompts, outputs, ids, conversations, columns, reasonings, answers, unstripped, episodes)
 
     def texts(self) -> dict[str, list[Any]]:
         """Return the texts and columns by argument name. Raises TrainingError if a column has a reserved name."""
@@ -105,7 +111,7 @@ class RewardInputs:
         lists = map(take, (self.samples, self.prompts, self.outputs, self.response_ids, self.conversations))
         columns = {name: take(values) for name, values in self.columns.items()}
         samples, prompts, outputs, ids, conversations = lists
-        split = take(self.reasonings), take(self.final_answers), take(self.unstripped_outputs)
+        split = take(self.reasonings), take(self.final_answers), take(self.unstripped_outputs), take(self.episodes)
         return RewardInputs(samples, prompts, outputs, ids, conversations, columns, *split)
 
 
@@ -239,6 +245,15 @@ class FunctionScorer:
         on_request |= {
             name: getattr(batch, name) for name in ("reasonings", "final_answers") if name not in batch.columns
         }
+        if episodes := [rollout.episode for rollout in batch.episodes if rollout.episode]:
+            on_request["episodes"] = [deepcopy(list(episode.messages)) for episode in episodes]
+            environments = {"environments": [episode.environment for episode in episodes]}
+            on_request |= environments
+            on_request["trl_arguments"] = {
+                "completions": on_request["episodes"],
+                "completion_ids": [interleave(each.response_ids, each.inserts)[0] for each in batch.episodes],
+                **(environments if any(episode.environment is not None for episode in episodes) else {}),
+            }
         if "trainer_state" in signature:
             on_request["trainer_state"] = self._get_state()
         return kwargs | self._fixed_arguments | {name: on_request[name] for name in on_request if name in signature}

@@ -18,6 +18,7 @@ from fairlead.models.lora.adapters import StartAdapter
 from fairlead.models.roles import Models
 from fairlead.rollout.rewards.calls import load_function
 from fairlead.rollout.rewards.classifier import LabelReward
+from fairlead.rollout.rewards.environment import EnvironmentReward
 from fairlead.rollout.rewards.functions import FunctionScorer, RuleScorer, TextReward
 from fairlead.rollout.rewards.http import HttpScorer
 from fairlead.rollout.rewards.judge import JudgeReward
@@ -84,7 +85,7 @@ def _load_source(
     match source:
         case JudgeSource():
             return JudgeReward(source, renderer)
-        case LoadedReward():
+        case LoadedReward() | EnvironmentReward():
             return source
         case torch.nn.Module() if hasattr(source, "config"):
             return LoadedReward(source)

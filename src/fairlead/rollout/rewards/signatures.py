@@ -69,10 +69,18 @@ def _then(result: Any, finish: Callable[[Any], Any]) -> Any:
 
 
 def _wrap_trl(call: Callable[[Mapping[str, Any]], Any]) -> Function:
-    """Pass prompts as they are in the data. A completion is a string, or one message if its prompt is messages."""
+    """Pass prompts as they are in the data. A completion is a string, or one message if its prompt is messages.
+
+    For episodes, ``trl_arguments`` has the arguments that differ.
+    """
 
     def score(
-        conversations: Any, unstripped_outputs: Any, response_ids: Any, trainer_state: Any = None, **columns: Any
+        conversations: Any,
+        unstripped_outputs: Any,
+        response_ids: Any,
+        trainer_state: Any = None,
+        trl_arguments: Any = None,
+        **columns: Any,
     ) -> Any:
         kwargs = columns | {
             "prompts": list(conversations),
@@ -85,7 +93,7 @@ def _wrap_trl(call: Callable[[Mapping[str, Any]], Any]) -> Function:
             "log_metric": _log,
             "log_extra": _log,
         }
-        return _then(call(kwargs), _mark_skipped)
+        return _then(call(kwargs | (trl_arguments or {})), _mark_skipped)
 
     return score
 

@@ -4,20 +4,24 @@ from __future__ import annotations
 
 from fairlead.algorithms.settings.online import SamplingSettings
 from fairlead.algorithms.shared.context import RunContext
+from fairlead.algorithms.shared.episodes import add_episodes
 from fairlead.algorithms.shared.online.reward_check import add_reward_check
 from fairlead.errors import ConfigError
 from fairlead.rollout.engines import open_sampler
 from fairlead.rollout.filters import FilterSettings, ResponseFilter, open_filter
-from fairlead.rollout.rewards import open_reward
+from fairlead.rollout.rewards import open_reward, sources
+from fairlead.rollout.rewards.environment import find_environment_rewards
 from fairlead.rollout.rewards.load import check_prompts
+from fairlead.rollout.settings import GenerationSettings
 from fairlead.types import Reward, Sampler
 
 
-def open_policy_sampler(stage: RunContext[SamplingSettings]) -> Sampler:
+def open_policy_sampler(stage: RunContext[GenerationSettings]) -> Sampler:
     """Return a sampler of the policy that uses the configured engine."""
     settings = stage.settings
-    return open_sampler(
-        settings.engine, stage.models, stage.renderer, rows=settings.generation_batch_size, progress=stage.progress
+    rows = settings.generation_batch_size
+    return add_episodes(
+        stage, open_sampler(settings.engine, stage.models, stage.renderer, rows=rows, progress=stage.progress)
     )
 
 
@@ -34,6 +38,8 @@ def open_main_reward(stage: RunContext[SamplingSettings]) -> Reward:
     if "reward" in stage.opened:
         return stage.opened["reward"]
     source = stage.objects.get("reward", stage.settings.reward)
+    if own_rewards := find_environment_rewards(stage.toolbox.environment_types if stage.toolbox else ()):
+        source = [*sources(source), *own_rewards]
     if source is None:
         setting = f"{stage.recipe.algorithm}.reward"
         raise ConfigError(

@@ -6,6 +6,7 @@ import math
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, replace
 from functools import partial
+from itertools import chain
 
 import torch
 
@@ -17,7 +18,6 @@ from fairlead.algorithms.shared.online.components import (
     open_policy_sampler,
     open_response_filter,
 )
-from fairlead.data.heldout import prompt_key
 from fairlead.data.render import Tree
 from fairlead.diagnostics.diversity import measure_diversity
 from fairlead.diagnostics.plateau import mean_with_margin
@@ -26,8 +26,9 @@ from fairlead.ops.convert import to_list
 from fairlead.ops.kl import k1
 from fairlead.rollout.buffer import group_by_prompt, select_support, support_of
 from fairlead.rollout.collect import measure_tokens
+from fairlead.rollout.episodes.metrics import measure_episodes
 from fairlead.rollout.rewards.validate import score_share
-from fairlead.rollout.rows import compute_discard_rates
+from fairlead.rollout.rows import build_episode_fields, compute_discard_rates
 from fairlead.tracking.run_directory import RunDirectory
 from fairlead.types import Demonstration, Prompt, Ranks, Rollout
 
@@ -83,8 +84,7 @@ def evaluation(stage: RunContext[SamplingSettings]) -> Callable[[], dict[str, fl
     sampling, num_samples = settings.sampling, settings.eval_samples
     if settings.eval_temperature is not None:
         sampling = replace(sampling, temperature=settings.eval_temperature)
-    ids: dict[str, int] = {}
-    prompt_ids = [ids.setdefault(prompt_key(prompt), len(ids)) for prompt in prompts for _ in range(num_samples)]
+    prompt_ids = [number for number in stage.number_prompts(prompts) for _ in range(num_samples)]
     # This runs before a checkpoint is loaded, so the adapter still has its starting weights.
     has_reference = "reference" in stage.models.roles
     can_restore = stage.recipe.model.adapter is not None and not stage.ranks.is_sharded
@@ -120,7 +120,9 @@ def evaluation(stage: RunContext[SamplingSettings]) -> Callable[[], dict[str, fl
         columns = {"values": results.scores["score"], "length": results.lengths, "finished": results.finished}
         columns |= {"kl": results.kl} if results.kl else {}
         stage.record_heldout({"kind": "score", "setup": setup, "prompts": prompt_ids, **columns})
-        return {f"eval/{name}": value for name, value in _summarize(results, num_samples).items()}
+        episodes = chain.from_iterable(stage.ranks.gather(list(map(build_episode_fields, rollouts))))
+        metrics = _summarize(results, num_samples) | measure_episodes(list(episodes))
+        return {f"eval/{name}": value for name, value in metrics.items()}
 
     return measure
 

@@ -8,6 +8,8 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
+from fairlead.types import Inserts
+
 
 @dataclass(frozen=True, slots=True)
 class Reduction:
@@ -20,7 +22,10 @@ class Reduction:
 
 
 def remove_redundant(
-    groups: Sequence[Sequence[int]], responses: Sequence[tuple[int, ...]], advantages: Sequence[Tensor]
+    groups: Sequence[Sequence[int]],
+    responses: Sequence[tuple[int, ...]],
+    advantages: Sequence[Tensor],
+    inserts: Sequence[Inserts] = (),
 ) -> Reduction:
     """Drop the responses whose advantages are all zero, and merge identical responses to a prompt.
 
@@ -29,10 +34,11 @@ def remove_redundant(
     only if the loss has no other term. At least one response remains, because the optimizer still takes its step.
     """
     summed, remaining = list(advantages), list[list[int]]()
+    contents = list(zip(responses, inserts or [()] * len(responses), strict=True))
     for group in groups:
         kept: list[int] = []
         for index in (index for index in group if bool(advantages[index].any())):
-            twins = (other for other in kept if responses[other] == responses[index])
+            twins = (other for other in kept if contents[other] == contents[index])
             twin = next((other for other in twins if torch.equal(advantages[other], advantages[index])), None)
             if twin is None:
                 kept.append(index)

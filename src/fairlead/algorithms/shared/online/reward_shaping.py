@@ -14,7 +14,7 @@ from fairlead.algorithms.settings.online import OnlineSettings, ShapingSettings
 from fairlead.algorithms.settings.raft import Settings as RaftSettings
 from fairlead.ops.convert import to_list
 from fairlead.ops.kl import abs_k1, k1, k2
-from fairlead.ops.returns import shaped_rewards
+from fairlead.ops.returns import group_advantages, shaped_rewards
 from fairlead.rollout.collect import Experience
 
 
@@ -63,6 +63,17 @@ class ShapedRewards:
     inside: Tensor
     """[S, T] bool mask of the positions that belong to a response."""
     metrics: dict[str, float]
+
+    def subtract_group_means(self, num_samples: int) -> Tensor:
+        """Return the rewards [S, T] with each prompt's mean score subtracted at the last token of its responses.
+
+        With one response per prompt, they are unchanged.
+        """
+        if num_samples == 1:
+            return self.rewards
+        scores, rewards = self.scores.view(-1, num_samples), self.rewards.clone()
+        rewards[range(len(rewards)), self.lengths - 1] += (group_advantages(scores, scale=False) - scores).flatten()
+        return rewards
 
     def ragged(self, values: Tensor) -> list[Tensor]:
         """Split padded ``values`` [S, T] into one tensor [length] per response."""

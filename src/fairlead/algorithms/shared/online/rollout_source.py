@@ -195,19 +195,22 @@ class RolloutSource:
         order = permutation(stream_key(seed, "minibatch", current.number, epoch), len(prompts))
         batch_prompts = [prompts[i] for i in order[index * self._batch_size : (index + 1) * self._batch_size]]
         all_responses = [response for tree in experience.trees for response in tree.responses]
+        all_inserts = [inserts for tree in experience.trees for inserts in tree.inserts]
         owners = {response: prompt for prompt in batch_prompts for response in responses_by_prompt[prompt]}
         selected, tokens = [responses_by_prompt[prompt] for prompt in batch_prompts], current.estimate.tokens
         if self.is_warming_up:
             tokens = {**tokens, "advantages": [torch.zeros_like(row) for row in tokens["advantages"]]}
         removed_counts: Mapping[str, float] = {}
         if self._skips_redundant:
-            reduction = remove_redundant(selected, all_responses, tokens["advantages"])
+            reduction = remove_redundant(selected, all_responses, tokens["advantages"], all_inserts)
             selected, removed_counts = reduction.groups, reduction.removed_counts
             tokens = {**tokens, "advantages": reduction.advantages}
-        parts = [
-            (Tree(experience.trees[owners[responses[0]]].prompt, tuple(all_responses[i] for i in responses)), responses)
-            for responses in selected
-        ]
+
+        def build_tree(indices: Sequence[int]) -> Tree:
+            prompt = experience.trees[owners[indices[0]]].prompt
+            return Tree(prompt, [all_responses[i] for i in indices], inserts=[all_inserts[i] for i in indices])
+
+        parts = [(build_tree(responses), responses) for responses in selected]
         sizes, packed, budget = [tree.num_tokens for tree, _ in parts], self._stage.packed, self._stage.budget.tokens
         groups = group_step_items(sizes, budget, packed=packed, share=self._stage.ranks.split_by_size)
         batches: list[TokenBatch] = []
@@ -275,7 +278,10 @@ def compute_rollout_metrics(experience: Experience) -> dict[str, float]:
     metrics = {
         "rollout/length": sum(lengths) / len(lengths),
         "rollout/finished": float(experience.finished.float().mean()),
-        **{f"rollout/{name}": value for name, value in experience.measured.items()},
+        **{
+            name if name.startswith(("episodes/", "tools/")) else f"rollout/{name}": value
+            for name, value in experience.measured.items()
+        },
     }
     if tokens.behaviour_logprobs is None:
         return metrics

@@ -19,14 +19,14 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fairlead.algorithms.settings.online import SamplingSettings
+from fairlead.algorithms.settings.online import OnlineSettings, SamplingSettings
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.dependence import NUM_OTHER_PROMPTS, DependenceMeter
 from fairlead.algorithms.shared.preferred import list_preferred, render_preferred
 from fairlead.config import Recipe
 from fairlead.data.render import Tree
 from fairlead.diagnostics.defects import MAX_LABEL_TOKENS, MIN_SHARING_PROMPTS
-from fairlead.diagnostics.repetition import NORMAL_QUANTILE, RepetitionLimit
+from fairlead.diagnostics.repetition import NORMAL_QUANTILE, RepetitionLimit, measure_repetition
 from fairlead.errors import DataError
 from fairlead.rollout.buffer import Experience, group_by_prompt
 from fairlead.rollout.rewards import WeightedReward
@@ -124,10 +124,12 @@ class Safeguards:
             scores = torch.stack(
                 [weight * experience.parts.get(name, scores) for name, weight in self._weights.items()]
             ).sum(0)
-        limit = RepetitionLimit(calibration.ngram_size, calibration.repetition)
         responses = [response for tree in experience.trees for response in tree.responses]
-        ramp = max(REPETITION_RAMP, RELATIVE_REPETITION_RAMP * limit.share)
-        defects = {"repetition": [limit.measure_excess(response) / ramp for response in responses]}
+        defects = {
+            "repetition": [
+                self._measure_repetition(tree.prompt, ids) for tree in experience.trees for ids in tree.responses
+            ]
+        }
         if calibration.dependence:
             defects["off_topic"] = self._measure_off_topic(experience, responses, calibration.dependence)
         if calibration.must_finish:
@@ -140,6 +142,21 @@ class Safeguards:
             for name, each in defects.items()
         }
         return {"bound": bound_scores(scores, calibration.center, calibration.spread) - scores, **penalties}
+
+    def _measure_repetition(self, prompt: Sequence[int], response: Sequence[int]) -> float:
+        """If normal responses repeat some tokens, then numbers, punctuation and quotes of the prompt are not counted.
+
+        Otherwise correct answers such as "10 meters is 1000 centimeters" would lose more than the reward can give.
+        """
+        size, normal = self.calibration.ngram_size, self.calibration.repetition
+        share = (
+            measure_repetition(response, size, prompt, self._is_word) if normal else measure_repetition(response, size)
+        )
+        return (share - normal) / max(REPETITION_RAMP, RELATIVE_REPETITION_RAMP * normal)
+
+    def _is_word(self, token: int) -> bool:
+        """A token that is only a part of a character decodes to U+FFFD."""
+        return any(each.isalpha() or each == "\ufffd" for each in self._stage.renderer.tokenizer.decode([token]))
 
     def _measure_off_topic(
         self, experience: Experience, responses: Sequence[Sequence[int]], goal: float
@@ -168,7 +185,10 @@ class Safeguards:
             [_Example(**example) for part in ranks.gather(list(map(asdict, examples))) for example in part]
             for examples in (local_sampled, local_preferred)
         )
-        return _center_on_goal(_fit_calibration(scores, sampled, preferred), goals)
+        ranks_responses = not isinstance(stage.settings, OnlineSettings)
+        calibration = _center_on_goal(_fit_calibration(scores, sampled, preferred, ranks_responses), goals)
+        # The turns of an episode follow from the replies between them, and not only from the prompt.
+        return calibration if stage.toolbox is None else replace(calibration, dependence=None)
 
     def _build_preferred_rollouts(self) -> list[Rollout]:
         """Return this rank's share of the preferred responses, in the form that a reward scores."""
@@ -200,7 +220,7 @@ class _Example:
 
 
 def _fit_calibration(
-    scores: Sequence[float], sampled: Sequence[_Example], preferred: Sequence[_Example]
+    scores: Sequence[float], sampled: Sequence[_Example], preferred: Sequence[_Example], ranks_responses: bool = True
 ) -> Calibration:
     groups = [group for group in (sampled, preferred) if group]
     limit = RepetitionLimit.fit([example.tokens for example in group] for group in groups)
@@ -212,7 +232,7 @@ def _fit_calibration(
         dependence=None,
         stock_trigrams=[],
         must_finish=all(fmean(example.finished for example in group) >= MIN_FINISHED_SHARE for group in groups),
-        lengths=_fit_lengths(groups) if preferred else None,
+        lengths=_fit_lengths(groups, ranks_responses) if preferred else None,
     )
     goal = min(MAX_DEPENDENCE_GOAL, *(median(example.dependence for example in group) for group in groups))
     # The starting model cannot tell whether a label fits its prompt. That is what the run has to teach it.
@@ -231,15 +251,16 @@ def _center_on_goal(calibration: Calibration, goals: Sequence[float]) -> Calibra
     return replace(calibration, center=calibration.center + min(max(shift, 0.0), MAX_CENTER_SHIFT * calibration.spread))
 
 
-def _fit_lengths(groups: Sequence[Sequence[_Example]]) -> list[float]:
+def _fit_lengths(groups: Sequence[Sequence[_Example]], ranks_responses: bool) -> list[float]:
     """Return `Calibration.lengths`.
 
     Adding clauses is the easiest way to raise a score, and a policy that learns to go on loops under greedy decoding.
-    The bound cannot prevent this in algorithms that only rank responses, because it keeps their order.
+    The bound cannot prevent this in algorithms that only rank responses, because it keeps their order. Their penalty
+    therefore begins at the median. A policy gradient may reach any normal length, which the preference may need.
     """
     quantiles = [np.quantile([len(each.tokens) for each in group], [0.5, NORMAL_QUANTILE]) for group in groups]
     typical, long = map(float, np.max(quantiles, axis=0))
-    return [typical, typical + LENGTH_RAMP * max(long - typical, typical / 2)]
+    return [typical if ranks_responses else long, typical + LENGTH_RAMP * max(long - typical, typical / 2)]
 
 
 def _list_trigrams(tokens: Sequence[int]) -> list[tuple[int, ...]]:

@@ -21,6 +21,7 @@ from fairlead.models.fast.fast_paths import make_probe_ids
 from fairlead.models.fast.frozen_layers import open_frozen_layer_cache
 from fairlead.ops.convert import to_list
 from fairlead.rollout.collect import Collector, Experience
+from fairlead.rollout.engines.native import NativeSampler
 from fairlead.rollout.filters import FilterSettings
 from fairlead.rollout.store import RolloutStore, choose_chunk_size
 from fairlead.rollout.token_data import PerToken
@@ -87,7 +88,8 @@ def build_collector(
         budget=lambda: stage.budget.tokens,
         ranks=stage.ranks,
         progress=stage.progress,
-        own_sampler=sampler is None and settings.engine == "native" and stage.models.full_precision,
+        # The batches of episodes depend on how long their tools take, and so does the rounding of the sampler.
+        own_sampler=isinstance(engine, NativeSampler) and sampler is None and stage.models.full_precision,
         discard_unscored=isinstance(settings, FilterSettings),
         safeguards=safeguards,
         whole_kl=whole_kl,

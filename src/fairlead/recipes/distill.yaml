@@ -1,0 +1,25 @@
+# On-policy distillation: the student samples responses, and learns the teacher's distribution at each of their tokens.
+#
+#   fairlead train distill model.path=STUDENT distill.teacher=TEACHER data.path=prompts.jsonl
+#
+# distill.teacher is required, and needs the student's vocabulary. The default model needs a GPU; smaller models also
+# train on a CPU.
+algorithm: distill
+model:
+  path: Qwen/Qwen2.5-0.5B-Instruct
+  adapter: {rank: 16, alpha: 32}
+data:
+  path: HuggingFaceH4/no_robots
+  max_length: 1024
+  eval_fraction: auto
+optim:
+  learning_rate: auto
+  warmup_ratio: 0.03
+train:
+  steps: auto
+  batch_size: 16
+  log_every: 1
+  eval_every: 100
+distill:
+  generation_batch_size: auto
+  max_new_tokens: 256

@@ -1,0 +1,24 @@
+"""The metrics of episodes: their turns, their tool calls and why they ended."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from statistics import fmean
+from typing import Any
+
+from fairlead.types import ENDINGS
+
+
+def measure_episodes(rows: Sequence[Mapping[str, Any]]) -> dict[str, float]:
+    """Return the metrics of the `episode` fields of some rows. There are none for responses of a single turn."""
+    episodes = [row["episode"] for row in rows if "episode" in row]
+    if not episodes:
+        return {}
+    turns = [sum(message["role"] == "assistant" for message in episode["messages"]) for episode in episodes]
+    metrics = {f"episodes/{ending}": fmean(episode["ending"] == ending for episode in episodes) for ending in ENDINGS}
+    metrics["episodes/turns"] = fmean(turns)
+    if with_tools := [episode for episode in episodes if "calls" in episode]:
+        calls = [episode["calls"] for episode in with_tools]
+        metrics["tools/call_frequency"], metrics["tools/usage"] = fmean(calls), fmean(map(bool, calls))
+        metrics["tools/failure_frequency"] = sum(episode["failures"] for episode in with_tools) / max(1, sum(calls))
+    return metrics

@@ -1,0 +1,224 @@
+"""Samples episodes: it alternates between the policy's turns and the replies of tools or of an environment."""
+
+from __future__ import annotations
+
+import time
+import weakref
+from collections import Counter
+from collections.abc import Sequence
+from concurrent.futures import FIRST_COMPLETED, Future, wait
+from dataclasses import dataclass, field, replace
+from functools import partial
+from itertools import chain
+from typing import Any
+
+import torch
+
+from fairlead.data.drafts import to_turns
+from fairlead.data.render import Renderer
+from fairlead.data.tool_calls import ToolCall
+from fairlead.errors import ConfigError, DataError
+from fairlead.ops.sampling import stream_key
+from fairlead.rollout.engines.logits import Response, build_rollout, sample_length_limits
+from fairlead.rollout.engines.native import NativeSampler
+from fairlead.rollout.engines.slot_decoder import Request
+from fairlead.rollout.episodes.toolbox import Result, Toolbox, Worker
+from fairlead.rollout.episodes.turn_format import TurnFormat, build_tool_message
+from fairlead.rollout.rows import get_unstripped_text
+from fairlead.types import Episode, Message, Prompt, Rollout, Sampler, Sampling
+
+PATIENCE, PATIENCE_SHARE = 0.25, 0.05
+"""Sampling waits for running calls up to these seconds in total, plus this share of its time. With quick tools, the
+batches therefore do not depend on timing.
+"""
+MAX_CHARACTERS_PER_TOKEN = 64
+"""A reply that would not fit even at this rate is not tokenised."""
+
+
+class EpisodeSampler:
+    """A `Sampler` whose rollouts are episodes. ``max_turns`` limits the policy's turns.
+
+    Raises ConfigError if the engine cannot continue a response, or if the template does not support the tools.
+    """
+
+    def __init__(self, engine: Sampler, toolbox: Toolbox, max_turns: int | None = None) -> None:
+        if not isinstance(engine, NativeSampler):
+            raise ConfigError("tools and environments need the native engine", hint="set engine=native")
+        self.engine, self.toolbox, self.max_turns = engine, toolbox, max_turns
+        self.format = TurnFormat(engine.renderer, tuple(chain.from_iterable(toolbox.schemas.values())))
+
+    def generate(
+        self,
+        prompts: Sequence[Prompt],
+        *,
+        sampling: Sampling,
+        key: tuple[int | str, ...],
+        first_item: int = 0,
+        num_samples: int = 1,
+    ) -> list[Rollout]:
+        items = range(first_item * num_samples, (first_item + len(prompts)) * num_samples)
+        limits = sample_length_limits(stream_key(*key), torch.tensor(items, dtype=torch.long), sampling).tolist()
+        states: dict[int, _State] = {}
+        for item, limit in zip(items, limits, strict=True):
+            prompt, seed = prompts[item // num_samples - first_item], stream_key(*key, "reset", item // num_samples)
+            states[item] = self._start(item, prompt, seed, limit)
+        if states:
+            self.engine.sample_turns(_Turns(self, states, sampling), sampling=sampling, key=key)
+        return [self._finish(state) for state in states.values()]
+
+    def _start(self, item: int, prompt: Prompt, seed: int, limit: int) -> _State:
+        worker, renderer = self.toolbox.acquire(prompt), self.engine.renderer
+        observation = self.toolbox.reset(worker, prompt, seed)
+        prompt = replace(_append_text(prompt, observation), tools=self.toolbox.schemas[worker.name] or prompt.tools)
+        ids = renderer.prompt_ids([prompt])[0]
+        if not 0 < len(ids) < renderer.max_length:
+            raise DataError(
+                f"{prompt.place or 'a prompt'} has {len(ids):,} tokens with its tools and the text from reset, and "
+                f"data.max_length is {renderer.max_length}",
+                hint="raise data.max_length" if ids else "give a prompt in the data, or return one from reset",
+            )
+        return _State(prompt, worker, Request(item, ids, used=max(0, len(ids) + limit - renderer.max_length)), limit)
+
+    def _finish(self, state: _State) -> Rollout:
+        """Join an episode's turns. Its environment is not reused while the rollout exists, so a reward can read it."""
+        turns, worker = state.turns, state.worker
+
+        def join(name: str) -> Any:
+            parts = [getattr(turn, name) for turn in turns]
+            return None if None in parts else tuple(chain.from_iterable(parts))
+
+        get_reward = None if worker.is_stuck else getattr(worker.environment, "get_reward", None)
+        get_reward = get_reward and partial(worker.call, f"{type(worker.environment).__name__}.get_reward", get_reward)
+        episode = Episode(tuple(state.messages), state.ending, dict(state.counts), worker.environment, get_reward)
+        if worker.environment is None:
+            self.toolbox.release(worker)
+        else:
+            weakref.finalize(episode, self.toolbox.release, worker)
+        return replace(
+            turns[-1],
+            **{name: join(name) for name in ("response_ids", "behaviour_logprobs", "kept", "banned", "values")},
+            prompt_ids=turns[0].prompt_ids,
+            finished=state.ending != "max_new_tokens",
+            unstripped=get_unstripped_text(turns[-1], self.engine.renderer),
+            inserts=tuple(state.inserts),
+            episode=episode,
+        )
+
+
+@dataclass(slots=True)
+class _State:
+    """An episode so far. ``request`` is that of its latest turn, and ``limit`` is its number of tokens."""
+
+    prompt: Prompt
+    worker: Worker
+    request: Request
+    limit: int
+    turns: list[Rollout] = field(default_factory=list[Rollout])
+    inserts: list[tuple[int, tuple[int, ...]]] = field(default_factory=list[tuple[int, tuple[int, ...]]])
+    messages: list[Message] = field(default_factory=list[Message])
+    calls: list[ToolCall] = field(default_factory=list[ToolCall])
+    """The calls of the latest turn."""
+    counts: Counter[str] = field(default_factory=Counter[str])
+    ending: str = ""
+
+
+class _Turns:
+    """Implements `continuous.Turns` for the episodes of one call."""
+
+    def __init__(self, sampler: EpisodeSampler, states: dict[int, _State], sampling: Sampling) -> None:
+        self._sampler, self._states, self._sampling = sampler, states, sampling
+        self.open = {item: state.request for item, state in states.items()}
+        self.size, self.num_ended = len(states), 0
+        self.capacity = max(len(each.prompt) - each.used for each in self.open.values()) + sampling.max_new_tokens
+        self._running: dict[int, Future[list[Result]]] = {}
+        self._started, self._waited = time.monotonic(), 0.0
+
+    @property
+    def _renderer(self) -> Renderer:
+        return self._sampler.engine.renderer
+
+    def submit(self, item: int, response: Response) -> bool:
+        state, toolbox = self._states[item], self._sampler.toolbox
+        turn = build_rollout(self._renderer, self._sampling, state.prompt, self.open.pop(item).prompt, response)
+        message, calls = self._sampler.format.read_turn(state.prompt, response.ids, turn.finished)
+        state.turns.append(turn)
+        state.messages.append(Message(role="assistant", content=turn.text) if response.stopped else message)
+        if not turn.finished:
+            return self._end(state, "max_new_tokens")
+        if response.stopped:
+            return self._end(state, "answered")
+        if calls is None:
+            return self._end(state, "malformed_call")
+        if not calls and not callable(state.worker.environment):
+            return self._end(state, "answered")
+        if calls and len(state.turns) == self._sampler.max_turns:
+            return self._end(state, "max_turns")
+        state.calls = calls
+        state.counts["calls"] += len(calls)
+        worker = state.worker
+        self._running[item] = (
+            toolbox.start_calls(worker, calls) if calls else toolbox.start_reply(worker, message["content"])
+        )
+        return True
+
+    def collect(self, *, block: bool) -> dict[int, Request | None]:
+        started = time.monotonic()
+        wait(self._running.values(), max(0.0, PATIENCE + PATIENCE_SHARE * (started - self._started) - self._waited))
+        self._waited += time.monotonic() - started
+        outcomes: dict[int, Request | None] = {}
+        while True:
+            for item, future in list(self._running.items()):
+                state = self._states[item]
+                if future.done() or time.monotonic() > state.worker.deadline:
+                    del self._running[item]
+                    state.worker.is_stuck |= not future.done()
+                    if not state.worker.is_stuck and self._continue(state, future.result()):
+                        self.open[item] = state.request
+                    elif state.worker.is_stuck:
+                        state.counts["failures"] += bool(state.calls)
+                        self._end(state, "timeout")
+                    outcomes[item] = self.open.get(item)
+            if not block or not self._running or any(outcomes.values()):
+                return outcomes
+            deadline = min(self._states[item].worker.deadline for item in self._running)
+            wait(self._running.values(), min(max(deadline - time.monotonic(), 0.0), 1.0), FIRST_COMPLETED)
+
+    def _continue(self, state: _State, results: Sequence[Result]) -> bool:
+        """Append the replies to an episode, and return whether the policy has another turn."""
+        if state.calls:
+            state.counts["failures"] += sum(result.has_failed for result in results)
+            replies = [build_tool_message(call, result.text) for call, result in zip(state.calls, results, strict=True)]
+        elif not results or results[0].has_failed:
+            return self._end(state, "environment_error" if results else "answered")
+        elif len(state.turns) == self._sampler.max_turns:
+            return self._end(state, "max_turns")
+        else:
+            replies = [Message(role="user", content=results[0].text)]
+        request, sampled = state.request, state.turns[-1].response_ids
+        room = state.limit - request.used - len(sampled)
+        if sum(len(result.text) for result in results) > MAX_CHARACTERS_PER_TOKEN * room:
+            return self._end(state, "max_new_tokens")
+        try:
+            ids = self._sampler.format.write_replies(state.prompt, state.calls, replies)
+        except DataError:
+            if not state.calls:
+                raise
+            return self._end(state, "malformed_call")  # Some templates allow only one call per turn.
+        if len(ids) >= room:
+            return self._end(state, "max_new_tokens")
+        state.messages += replies
+        state.inserts.append((sum(len(turn.response_ids) for turn in state.turns), ids))
+        state.request = Request(request.item, request.prompt + sampled + ids, request.used + len(sampled) + len(ids))
+        return True
+
+    def _end(self, state: _State, ending: str) -> bool:
+        state.ending = ending
+        self.num_ended += 1
+        return False
+
+
+def _append_text(prompt: Prompt, text: str) -> Prompt:
+    if not text or isinstance(prompt.prompt, str):
+        return replace(prompt, prompt=f"{prompt.prompt}{text}") if text else prompt
+    *earlier, last = to_turns(prompt.prompt)
+    return replace(prompt, prompt=(*earlier, last | {"content": last["content"] + text}))

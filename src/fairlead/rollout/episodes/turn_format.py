@@ -1,0 +1,105 @@
+"""Reads a sampled turn as a message, and writes the tokens between that turn and the next one.
+
+Earlier turns are never rendered or tokenised again. The text that follows a turn is found by rendering the replies
+after a short stand-in for the conversation.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from itertools import pairwise
+
+from fairlead.data.drafts import to_turns
+from fairlead.data.render import Renderer
+from fairlead.data.tool_calls import ToolCall, find_call_syntax
+from fairlead.errors import ConfigError, DataError
+from fairlead.types import Message, Prompt, Tools
+
+_MARKER = "Xylophonequartz"
+"""Shows where the stand-in for the assistant's turn is in the rendered text."""
+_BREAK = "\ue001"
+"""Separates pieces of text that are tokenised separately."""
+
+
+class TurnFormat:
+    """The turns of one template. With ``tools``, raises ConfigError unless a call and its result can be written."""
+
+    def __init__(self, renderer: Renderer, tools: Tools) -> None:
+        self._renderer, tokenizer = renderer, renderer.tokenizer
+        self._syntax = find_call_syntax(renderer) if tools else None
+        self._ends, self._marks = (
+            re.compile("|".join(map(re.escape, tokenizer.convert_ids_to_tokens(sorted(ids)))))
+            for ids in (renderer.ends, renderer.structural)
+        )
+        added = [text for text in map(str, tokenizer.added_tokens_decoder.values()) if len(text.strip()) > 1]
+        self._control = re.compile(rf"(?=(?:{'|'.join(re.escape(text.strip()) for text in added) or '(?!)'})).", re.S)
+        if tools and not (self._syntax and self._can_write_results(tools)):
+            raise ConfigError(
+                f"the template ({renderer.template}) cannot write a tool call and its result in a form that can be "
+                "read back",
+                hint="use a model whose chat template supports tools, or teach this one a template that does, with SFT "
+                "on some tool calls and data.template=chatml",
+            )
+
+    def _can_write_results(self, tools: Tools) -> bool:
+        call = ToolCall(tools[0]["function"]["name"], {})
+        try:
+            ids = self.write_replies(Prompt("", tools=tools), [call], [build_tool_message(call, "Walnut")])
+        except DataError:
+            return False
+        return "Walnut" in self._renderer.tokenizer.decode(ids)
+
+    def read_turn(self, prompt: Prompt, ids: Sequence[int], finished: bool) -> tuple[Message, list[ToolCall] | None]:
+        """Return a turn as a message, and its calls. They are None if the turn tries to call a tool and fails."""
+        renderer, text = self._renderer, self._renderer.decode(ids)
+        calls: list[ToolCall] | None = []
+        if self._syntax is not None and prompt.tools and finished:
+            raw = renderer.tokenizer.decode([token for token in ids if token != renderer.eos])
+            *reasoning, answer = raw.rpartition(renderer.reasoning_format.tags[1])
+            before, calls = self._syntax.parse(answer, prompt.tools)
+            if calls:
+                text = renderer.decode(
+                    renderer.tokenizer.encode("".join([*reasoning, before]), add_special_tokens=False)
+                )
+            elif self._syntax.has_marker(answer):
+                calls = None
+        thoughts, content = renderer.split_reasoning(prompt, text, finished=finished)
+        message = Message(role="assistant", content=content)
+        if thoughts:
+            message["reasoning_content"] = thoughts
+        if calls:
+            message["tool_calls"] = [{"type": "function", "function": call._asdict()} for call in calls]
+        return message, calls
+
+    def write_replies(self, prompt: Prompt, calls: Sequence[ToolCall], replies: Sequence[Message]) -> tuple[int, ...]:
+        """Return the tokens after a turn's end token: the replies, and the header of the assistant's next turn.
+
+        Control tokens inside a reply become ordinary text. Raises DataError if the template rejects the replies.
+        """
+        question, turn = Message(role="user", content="?"), Message(role="assistant", content=_MARKER)
+        if arguments := to_turns(prompt.prompt)[0].get("chat_template_kwargs"):
+            question["chat_template_kwargs"] = arguments
+        replies = [reply | {"content": self._escape(reply["content"])} for reply in replies]
+        if calls:
+            turn["content"], turn["tool_calls"] = "", []
+            for number, (call, reply) in enumerate(zip(calls, replies, strict=True), 1):
+                reply["name"], reply["tool_call_id"] = self._escape(call.name), f"call{number:05d}"
+                stand_in = ToolCall(reply["name"], {"key": _MARKER if number == len(calls) else ""})
+                turn["tool_calls"].append(stand_in.as_message_field(reply["tool_call_id"]))
+        conversation = Prompt((question, turn, *replies), tools=prompt.tools if calls else ())
+        text = self._renderer.prompt_text(conversation, with_end_tokens=True).partition(_MARKER)[2]
+        # Some templates end only the last turn with the token at which sampling stops.
+        if (end := self._ends.search(text) or self._marks.search(text)) is None:
+            raise DataError("the template does not end the assistant's turn with a special token")
+        pieces = [end[0], *text[end.end() :].split(_BREAK)]
+        encoded = self._renderer.piece_ids([(piece, before) for before, piece in pairwise(pieces)])
+        return tuple(token for ids in encoded for token in ids)
+
+    def _escape(self, text: str) -> str:
+        """Split every added token after its first character, and replace what the tokenizer cannot encode."""
+        return self._control.sub(rf"\g<0>{_BREAK}", text.encode("utf-8", "replace").decode())
+
+
+def build_tool_message(call: ToolCall, text: str) -> Message:
+    return Message(role="tool", name=call.name, content=text)
