@@ -83,6 +83,14 @@ def test_a_tied_head_is_exported_untied_so_that_vllm_can_pack_it_on_a_cpu(tmp_pa
     assert json.loads((tmp_path / "config.json").read_text())["tie_word_embeddings"] is False
 
 
+def test_adapters_are_merged_one_layer_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    merged, merge = list[str](), vllm._merge_layer
+    monkeypatch.setattr(vllm, "_merge_layer", lambda name, module: merged.append(name) or merge(name, module))
+    for name, _ in vllm.iter_policy_weights(build_tiny_models(("policy",), lora=True)):
+        assert ".layers.0." not in name or (merged and all(".layers.0." in each for each in merged))
+    assert any(".layers.1." in each for each in merged)
+
+
 def test_process_state_that_vllm_changes_is_restored() -> None:
     set_threads, threads, affinity = torch.set_num_threads, torch.get_num_threads(), os.sched_getaffinity(0)
     torch.manual_seed(3)

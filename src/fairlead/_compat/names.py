@@ -214,6 +214,7 @@ RELOCATED: dict[str, dict[str, str]] = {
     "report.verdict": {"diagnostics.verdict": "CONCLUSIVE_PROMPTS MIN_PER_LABEL build_verdict decide"},
     "report.views": {"report.overoptimisation_view": "check_overoptimisation"},
     "rollout.collect": {"rollout.buffer": "select_support"},
+    "rollout.engines.vllm": {"rollout.settings": "GPU_SHARE"},
     "run.build": {"run.data": "load_data", "run.steering": "add_steering"},
     "run.movement": {"diagnostics.rules.catalog": "MIN_MOVEMENT"},
     "run.save": {"_compat.retired": "save_best_run"},

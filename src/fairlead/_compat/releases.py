@@ -13,7 +13,9 @@ ADDED: dict[str, Any] = {
     "data.system_prompt": None,
     "environment_factory": None,
     "inputs": None,
+    "max_refills": 0,
     "max_turns": None,
+    "vllm_memory_share": None,
     "optim.kl_budget": None,
     "online_dpo.reward_scaling": "none",
     "reward.head_init": "random",
@@ -65,6 +67,7 @@ SHIPPED_0_2_0: dict[str, dict[str, Any]] = {name: {"train.safeguards": False} fo
 SHIPPED_0_2_0["kto"] |= {"kto.desirable_weight": 1.0, "kto.undesirable_weight": 1.0}
 SHIPPED_0_2_0["ppo"] |= {"ppo.num_samples": 1, "ppo.group_baseline": False}
 SHIPPED_0_2_0["reinforce"] |= {"reinforce.num_samples": 1, "reinforce.group_baseline": False}
+SHIPPED_0_2_0["dpo-qlora-llama2"] = {"data.limit": None}
 SHIPPED_0_2_0["sft"] = {"data.min_score": None}
 SHIPPED_5A49E98: dict[str, dict[str, Any]] = {
     "reward": {"reward.head_init": "auto"},

@@ -1,7 +1,7 @@
 """Group relative policy optimisation (Shao et al., "DeepSeekMath", 2024) and its variants.
 
 - Dr. GRPO (Liu et al. 2025): ``scale=none loss_agg_mode=seq-mean-token-sum-norm``
-- DAPO (Yu et al. 2025): ``clip_range_high=0.28 loss_agg_mode=token-mean drop_responses=[zero_std, truncated]``
+- DAPO (Yu et al. 2025): ``clip_range_high=0.28 loss_agg_mode=token-mean drop_responses=[truncated] max_refills=3``
 - GSPO (Zheng et al. 2025): ``importance_sampling_level=sequence clip_range=3e-4 clip_range_high=4e-4``
 
 These settings are in the ``grpo`` section.

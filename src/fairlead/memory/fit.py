@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from fairlead.config import Recipe
 from fairlead.errors import ConfigError, ModelError
-from fairlead.memory.plan import MAX_MEMORY_FRACTION, Plan, Trial
+from fairlead.memory.plan import MAX_MEMORY_FRACTION, VLLM, Plan, Trial
 from fairlead.memory.sizes import total
 
 
@@ -36,6 +36,8 @@ def _suggest_settings(recipe: Recipe, plan: Plan) -> list[str]:
     For each part, a setting that does not change the results is preferred.
     """
     model, totals, options = recipe.model, total(plan.parts), list[tuple[int, str]]()
+    if VLLM in plan.others:
+        options.append((plan.worst if plan.held > plan.free else plan.others[VLLM], f"{plan.algorithm}.engine=native"))
     if model.adapter is None and model.scratch is None and model.num_layers_unfrozen is None:
         saved = totals["optimizer"] * 3 // 4
         fits_in_8bit = plan.held + totals["gradients"] - saved <= MAX_MEMORY_FRACTION * plan.free

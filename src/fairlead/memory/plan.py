@@ -6,6 +6,7 @@ run.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
@@ -32,10 +33,14 @@ from fairlead.memory.tree import Node, build_tree
 from fairlead.models.architecture import get_classifier_class, is_encoder
 from fairlead.models.loading.load import Base, read_meta, resolve_folder
 from fairlead.models.lora.adapters import read_adapter_settings
+from fairlead.models.lora.targets import find_decoder_layers
 from fairlead.models.roles import Models
 from fairlead.rollout.rewards import classifier_dtype, model_paths
+from fairlead.rollout.settings import choose_vllm_share
 from fairlead.types import Algorithm, Inputs, RoundSizes, TokenBatch
 
+VLLM = "vLLM"
+"""The name of vLLM's share in `Plan.others`."""
 MAX_PASS_TOKENS = 65536
 """The maximum number of tokens per forward pass. Larger passes are not faster."""
 MAX_MEMORY_FRACTION = 0.8
@@ -108,12 +113,17 @@ class Plan:
     """Defaults that were changed to fit an accelerator. They affect speed, and results only by rounding."""
     generation_batch_size: int | None = None
     """The value for this setting, if it is `auto`."""
+    gathered: int = 0
+    """With sharded weights: the whole models, which each rank gathers for sampling, evaluation and saving. `parts`
+    then describes one rank's shards.
+    """
 
     @property
     def inference(self) -> int:
         """The minimum memory for `evaluate` and `chat`, with a shared base model and one prompt per batch."""
         row = self.decoding.bytes // max(1, self.decoding.rows) if self.decoding else 0
-        return memory.total(self.parts)["weights"] + self.buffers + sum(self.others.values()) + row
+        others = sum(size for name, size in self.others.items() if name != VLLM)
+        return memory.total(self.parts)["weights"] + self.buffers + others + row
 
     @property
     def held(self) -> int:
@@ -125,7 +135,7 @@ class Plan:
     @property
     def worst(self) -> int:
         """The peak memory, which occurs either in a training step or during generation."""
-        return self.held + max(self._training_bytes, self.decoding.bytes if self.decoding else 0)
+        return self.held + max(self._training_bytes, self.gathered + (self.decoding.bytes if self.decoding else 0))
 
     @property
     def _training_bytes(self) -> int:
@@ -167,13 +177,14 @@ def plan_run(
     tokenizer: Any = None,
     texts: Sequence[Tree] = (),
     gpu: int | None = None,
+    num_ranks: int = 1,
 ) -> Plan:
     """Return the memory plan of a recipe.
 
     ``given`` is a model passed through the Python API. ``tokenizer`` determines the size of resized embeddings. With
     ``texts``, the run's tokenised records, the plan is a forecast, and without them it is an upper bound. ``gpu`` is
-    the memory in bytes of a GPU to plan for instead of this machine. Raises the same ModelError and ConfigError as
-    training.
+    the memory in bytes of a GPU to plan for instead of this machine. The plan is that of one of ``num_ranks``
+    processes. Raises the same ModelError and ConfigError as training.
     """
     device = pick_device(recipe.model.device) if gpu is None else META
     inputs = algorithm.inputs(recipe.settings)
@@ -181,6 +192,9 @@ def plan_run(
     with META:
         models = build_models(recipe, algorithm, base, device)
     parts = tuple(memory.measure_roles(models, recipe.optim))
+    num_shards = num_ranks if recipe.train.shard == "full" else 1
+    gathered = memory.total(parts)["weights"] + _count_autocast_bytes(models) if num_shards > 1 else 0
+    parts = tuple(part.shard(num_shards) for part in parts)
     roles = nn.ModuleDict(dict(sorted(models.named_children(), key=lambda child: child[0] != "network")))
     modules = build_tree(roles, models.trainable.values(), memory.parameter_sizes(models), "models")
     buffers = sum(buffer.nbytes for buffer in models.buffers())
@@ -197,7 +211,8 @@ def plan_run(
         parameters=sum(part.parameters for part in parts if part.role != "reference"),
         trainable=sum(part.trainable for part in parts),
         buffers=buffers,
-        others=_count_other_model_bytes(inputs, models, device),
+        gathered=gathered,
+        others=_count_other_model_bytes(inputs, models, device) | _count_vllm_bytes(recipe, models, device, size),
         rollouts=0 if inputs.sampling is None else _count_rollout_bytes(recipe, inputs.sampling),
         checkpointing=recipe.model.gradient_checkpointing,
         step=None,
@@ -214,8 +229,10 @@ def plan_run(
         if "policy" in models.roles:
             plan = replace(plan, decoding=plan_decoding(recipe, inputs.sampling, models, texts, device))
         if inputs.sampling is not None and plan.decoding and is_pending(recipe, rows_setting):
-            plan = _fit_generation_batch(plan, plan.decoding, inputs.sampling, device)
-        copies = _apply_autocast(models)
+            plan = _fit_generation_batch(plan, plan.decoding, inputs.sampling, device, num_ranks)
+        copies = _count_unsharded_bytes(models) if num_shards > 1 else _count_autocast_bytes(models)
+        if models.multiplies_in is not None:
+            models.to(models.multiplies_in)
 
         def plan_step(recipe: Recipe, texts: Sequence[Tree]) -> Step:
             return _plan_training_step(recipe, algorithm, models, texts, device, copies)
@@ -235,9 +252,11 @@ def plan_run(
         return replace(plan, untraced=reason)
 
 
-def _fit_generation_batch(plan: Plan, decoding: Decoding, sizes: RoundSizes, device: torch.device) -> Plan:
-    num_responses = None if sizes.prompts == "all" else sizes.prompts * sizes.num_samples
-    rows = choose_rows(decoding, MAX_MEMORY_FRACTION * (plan.free - plan.held), num_responses, device)
+def _fit_generation_batch(
+    plan: Plan, decoding: Decoding, sizes: RoundSizes, device: torch.device, num_ranks: int = 1
+) -> Plan:
+    num_responses = None if sizes.prompts == "all" else math.ceil(sizes.prompts / num_ranks) * sizes.num_samples
+    rows = choose_rows(decoding, MAX_MEMORY_FRACTION * (plan.free - plan.held - plan.gathered), num_responses, device)
     return replace(plan, decoding=decoding.with_rows(min(rows, num_responses or rows)), generation_batch_size=rows)
 
 
@@ -260,6 +279,7 @@ def adjust_defaults(plan: Plan, recipe: Recipe, models: Models, step_of: Callabl
         while step.bytes > step_room and tokens > shortest:
             tokens = adjusted["train.micro_batch_tokens"] = max(shortest, tokens // 2)
             step = step_of(tokens)
+    room -= MAX_MEMORY_FRACTION * plan.gathered
     if (decoding := plan.decoding) and decoding.bytes > room and decoding.rows > 1:
         rows = adjusted[decoding.setting] = max(1, int(decoding.rows * room / decoding.bytes))
         decoding = decoding.with_rows(rows)
@@ -295,15 +315,29 @@ def with_budget(recipe: Recipe, tokens: int) -> Recipe:
 # --- Working memory ------------------------------------------------------------------------------------------------
 
 
-def _apply_autocast(models: Models) -> int:
-    """Cast the models to the autocast dtype, and return the bytes of the weight copies that autocast makes."""
+def _count_autocast_bytes(models: Models) -> int:
+    """Return the bytes of the weight copies that autocast makes."""
     autocast = models.multiplies_in
     if autocast is None:
         return 0
     linear_layers = [module for module in models.network.modules() if type(module).__name__ in ("Linear", "Conv1D")]
-    copies = sum(m.weight.numel() * autocast.itemsize for m in linear_layers if m.weight.dtype == torch.float32)
-    models.to(autocast)
-    return copies
+    return sum(m.weight.numel() * autocast.itemsize for m in linear_layers if m.weight.dtype == torch.float32)
+
+
+def _count_unsharded_bytes(models: Models) -> int:
+    """Return what a sharded step holds whole, with its gradients: two decoder layers and everything outside them."""
+    layers = models.causal.get_submodule(find_decoder_layers(models.causal)[0])
+    outside = _count_weight_bytes(models.causal) - _count_weight_bytes(layers)
+    return 2 * (outside + 2 * max(map(_count_weight_bytes, layers)))
+
+
+def _count_vllm_bytes(recipe: Recipe, models: Models, device: torch.device, device_bytes: int) -> dict[str, int]:
+    if recipe.common.engine != "vllm":
+        return {}
+    dtype = models.multiplies_in or models.causal.dtype
+    weights = sum(weight.numel() for weight in models.causal.parameters()) * dtype.itemsize
+    share = choose_vllm_share(recipe.common.vllm_memory_share, weights, device_bytes)
+    return {VLLM: weights if device.type == "cpu" else round(share * device_bytes)}
 
 
 def _plan_training_step(

@@ -11,7 +11,7 @@ from typing import Any
 from fairlead.config import Recipe
 from fairlead.data.render import Renderer
 from fairlead.data.stats.show import Section
-from fairlead.memory.plan import MAX_MEMORY_FRACTION, BuildModels, Plan, plan_run
+from fairlead.memory.plan import MAX_MEMORY_FRACTION, VLLM, BuildModels, Plan, plan_run
 from fairlead.memory.sizes import total
 from fairlead.memory.texts import tokenize_sample
 from fairlead.memory.tree import Node, iter_tree_lines
@@ -32,7 +32,7 @@ def summary(plan: Plan) -> list[str]:
     peak = f"{'at most' if _is_upper_bound(plan) else 'about'} {format_bytes(plan.worst)}"
     messages = [
         f"model: {plan.architecture}, {plan.layers} layers, {base.parameters:,} parameters "
-        f"({format_bytes(base.weights)})",
+        f"({format_bytes(base.weights)}{' on each rank' * bool(plan.gathered)})",
         f"trainable: {plan.trainable:,} of {plan.parameters:,} parameters ({plan.share:.4%}; {trained_roles})",
         f"memory: {peak} at the peak, {format_bytes(plan.free)} free on {device}",
     ]
@@ -78,11 +78,13 @@ def largest_part(plan: Plan) -> tuple[str, int, str]:
         "the optimizer state": (totals["optimizer"], "set model.adapter=lora, or optim.name=adamw-8bit"),
         "the rollouts": (plan.rollouts, f"lower {plan.algorithm}.rollout_size"),
         "the other models": (
-            sum(plan.others.values()),
+            sum(size for name, size in plan.others.items() if name != VLLM),
             "use smaller models, or a reward model trained with model.adapter on the same base model",
         ),
+        "vLLM's copy of the model": (plan.others.get(VLLM, 0), f"set {plan.algorithm}.engine=native"),
+        "the gathered weights": (plan.gathered, "set train.shard=none and model.adapter=lora"),
     }
-    if decoding is not None and plan.held + decoding.bytes >= plan.worst:
+    if decoding is not None and plan.held + plan.gathered + decoding.bytes >= plan.worst:
         fewer = f"lower {decoding.setting} ({decoding.rows:,})"
         parts["the KV cache"] = decoding.cache, fewer
         parts["the prompt prefill"] = decoding.prompts, fewer
@@ -187,6 +189,8 @@ def _describe_roles(plan: Plan) -> Section:
     ]
     blank = [""] * (1 + len(fields))
     rows += [(f"other model: {name}", "", format_bytes(num_bytes), *blank) for name, num_bytes in plan.others.items()]
+    if plan.gathered:
+        rows.append(("gathered for sampling and evaluation", "", format_bytes(plan.gathered), *blank))
     if plan.buffers:
         rows.append(("buffers", "", format_bytes(plan.buffers), *blank))
     return Section("Memory by role (exact)", (), ("role", "parameters", "weights", "gradients", *fields), rows)

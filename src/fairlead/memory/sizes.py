@@ -9,7 +9,7 @@ import math
 import os
 import platform
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
@@ -48,6 +48,11 @@ class Part:
     """Gradients are allocated from the first backward pass of a step until the step ends."""
     states: Mapping[str, int]
     """The bytes of each field of the optimizer state."""
+
+    def shard(self, count: int) -> Part:
+        """Return the part with the bytes of one of ``count`` shards."""
+        states = {name: size // count for name, size in self.states.items()}
+        return replace(self, weights=self.weights // count, gradients=self.gradients // count, states=states)
 
 
 def measure_roles(models: Models, optim: OptimSection) -> list[Part]:

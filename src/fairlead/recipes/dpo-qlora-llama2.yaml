@@ -22,6 +22,7 @@ data:
   template: question-answer
   max_length: 1024
   max_prompt_length: 512
+  limit: 20000  # The data set has over ten million rows, and the run uses 16,000.
   eval_fraction: 0.005
 optim:
   learning_rate: 1e-4

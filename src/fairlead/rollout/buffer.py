@@ -57,6 +57,12 @@ class Experience:
         """The number of tokens in each response."""
         return [len(response) for tree in self.trees for response in tree.responses]
 
+    @property
+    def scores_differ(self) -> Tensor:
+        """[P] bool mask of the prompts whose responses have different scores."""
+        scores = self.adjusted_scores.view(-1, self.num_samples)
+        return scores.amax(1) > scores.amin(1)
+
     def by_prompt(self, values: Tensor) -> list[Tensor]:
         """Split per-response ``values`` [S] into one tensor per prompt."""
         return list(torch.split(values, [len(tree.responses) for tree in self.trees]))

@@ -54,6 +54,8 @@ from fairlead.types import (
 
 SPOT_CHECK_EVERY = 8
 """When the sampler's log-probabilities replace the trainer's, the trainer still checks one prompt in this many."""
+Refill = Callable[[Experience, int], Sequence[Prompt]]
+"""Returns more prompts for a round, given its experience so far and how often it has sampled."""
 
 
 class _Texts(TypedDict):
@@ -105,21 +107,27 @@ class Collector:
     safeguards: Callable[[Experience, Sequence[bool]], dict[str, Tensor]] | None = None
     """Returns `Experience.adjustments`, given whether each response finished before it was cleaned."""
 
-    def collect(self, round_number: int, prompts: Sequence[Prompt]) -> tuple[Experience, str]:
+    def collect(
+        self, round_number: int, prompts: Sequence[Prompt], refill: Refill = lambda *_: ()
+    ) -> tuple[Experience, str]:
         """Return the round's experience and its hash."""
         self.seconds.clear()
-        is_stored = self.store.has(round_number)
+        is_stored, num_parts = self.store.has(round_number), 0
         if not is_stored:
-            with self.models.gathered_weights(), self.ranks.shared_errors():
-                share, texts = self._collect_share(round_number, prompts)
-            parts = self.ranks.gather_tensors({} if share is None else share.tensors())
-            experience = concatenate([Experience.from_tensors(part) for part in parts if part])
-            all_texts: list[_Texts] = self.ranks.gather(texts)
+            shares, all_texts, all_prompts = list[Experience](), list[_Texts](), list[Prompt]()
+            while prompts:
+                with self.models.gathered_weights(), self.ranks.shared_errors():
+                    share, texts = self._collect_share(round_number, prompts, len(all_prompts))
+                parts = self.ranks.gather_tensors({} if share is None else share.tensors())
+                shares += [Experience.from_tensors(part) for part in parts if part]
+                all_texts += self.ranks.gather(texts)
+                all_prompts, num_parts = [*all_prompts, *prompts], num_parts + 1
+                prompts = refill(concatenate(shares), num_parts)
             if self.ranks.is_main_process:
-                self._save(round_number, prompts, experience, all_texts)
+                self._save(round_number, all_prompts, concatenate(shares), all_texts)
         tensors, digest = self.store.load(round_number)
         experience = replace(Experience.from_tensors(tensors), number=round_number)
-        if is_stored:  # The same batches as in the interrupted run give the same bits.
+        if is_stored or num_parts > 1:  # The same batches as in the interrupted run give the same bits.
             self._cache_frozen_layers(experience.trees)
         return experience, digest
 
@@ -130,8 +138,13 @@ class Collector:
             batches = (token_batch([trees[i] for i in group], packed=True, pad_id=0) for group in groups)
             cache.fill(self.models, batches, sum(sizes))
 
-    def _collect_share(self, round_number: int, prompts: Sequence[Prompt]) -> tuple[Experience | None, _Texts]:
-        """Sample, score and measure this rank's share of a round. The experience is None if it has no prompts."""
+    def _collect_share(
+        self, round_number: int, prompts: Sequence[Prompt], offset: int = 0
+    ) -> tuple[Experience | None, _Texts]:
+        """Sample, score and measure this rank's share of the prompts that follow the first ``offset`` of a round.
+
+        The experience is None if the share is empty.
+        """
         # A filter may change or discard a response, so its text is final only without one.
         prefetch = prefetch_scores(self.sampler, self.reward, self.num_samples)
         with self._time("sampling"), prefetch if self.screen is None else nullcontext():
@@ -144,6 +157,7 @@ class Collector:
                 seed=self.seed,
                 rows=self.rows,
                 progress=self.progress,
+                offset=offset,
             )
         samples = build_sample_rows(rollouts, self.num_samples, self.renderer)
         reasons: list[str | None] = [None] * len(rollouts)
@@ -211,7 +225,7 @@ class Collector:
     def _time(self, phase: str) -> Iterator[None]:
         started = time.monotonic()
         yield
-        self.seconds[phase] = time.monotonic() - started
+        self.seconds[phase] = self.seconds.get(phase, 0.0) + time.monotonic() - started
 
     def measure(self, rollouts: Sequence[Rollout], scores: Scores, *, first: int = 0) -> Experience:
         """Compute log-probabilities, entropy and values, with at most one forward pass per backbone.

@@ -11,6 +11,12 @@ from fairlead.rollout.filters import FilterSettings
 from fairlead.types import Sampling
 
 TOOL_TIMEOUT = 30.0
+GPU_SHARE, MIN_CACHE_SHARE, MAX_GPU_SHARE = 0.4, 0.12, 0.9
+"""The shares of a GPU's memory that vLLM gets by default, in addition to its weights, and at most."""
+
+
+def choose_vllm_share(given: float | None, weight_bytes: int, device_bytes: int) -> float:
+    return given or min(max(GPU_SHARE, weight_bytes / device_bytes + MIN_CACHE_SHARE), MAX_GPU_SHARE)
 
 
 class GenerationSettings(Section):
@@ -22,6 +28,10 @@ class GenerationSettings(Section):
     """Responses per prompt."""
     engine: Literal["native", "generate", "vllm"] = "native"
     """Sampling engine: Fairlead's own, transformers' generate (slow, for comparison) or vLLM."""
+    vllm_memory_share: float | None = Field(default=None, gt=0, lt=1)
+    """The share of the GPU's memory that engine=vllm uses for its copy of the weights and its cache. null gives it 0.4,
+    or more if the weights need that.
+    """
     max_new_tokens: int = Field(default=64, ge=1)
     min_response_limit: int | None = Field(default=None, ge=1)
     """Sample each response's length limit uniformly between this value and max_new_tokens (TRL's LengthSampler)."""

@@ -75,11 +75,12 @@ class RolloutStore:
         rows: int,
         after_chunk: Callable[[int], None] = lambda _: None,
         progress: ShowProgress = no_progress,
+        offset: int = 0,
     ) -> list[Rollout]:
         """Return this rank's rollouts for a round, loading the chunks that are already stored.
 
         A chunk has ``rows`` prompts, or fewer if a rank would otherwise get none. ``after_chunk`` is called with the
-        number of rollouts so far.
+        number of rollouts so far. ``offset`` is the number of prompts that the round already has.
         """
         rollouts: list[Rollout] = []
         key = (seed, "rollout", round_number)
@@ -91,11 +92,11 @@ class RolloutStore:
 
                 def sample(chunk_prompts: Sequence[Prompt] = chunk_prompts, start: int = start) -> list[Rollout]:
                     return sampler.generate(
-                        chunk_prompts, sampling=sampling, key=key, first_item=start, num_samples=num_samples
+                        chunk_prompts, sampling=sampling, key=key, first_item=offset + start, num_samples=num_samples
                     )
 
                 repeated = [prompt for prompt in chunk_prompts for _ in range(num_samples)]
-                rollouts += self.chunk(round_number, number, repeated, sample)
+                rollouts += self.chunk(round_number, offset + number, repeated, sample)
                 after_chunk(len(rollouts))
                 advance(1)
         return rollouts

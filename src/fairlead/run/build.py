@@ -159,6 +159,7 @@ def _plan_memory(
             tokenizer=renderer.tokenizer,
             renderer=renderer,
             records=records,
+            num_ranks=setup.ranks.size,
         )
     for line in lines:
         setup.say(line)

@@ -201,7 +201,13 @@ def _sample(
             hint="lower max_new_tokens" + (f", or set data.max_prompt_length={room}" if room > 0 else ""),
         )
     models.planned_responses = num_samples * len(prompts)
-    sampler = open_sampler(options.engine, models, renderer, rows=options.generation_batch_size)
+    sampler = open_sampler(
+        options.engine,
+        models,
+        renderer,
+        rows=options.generation_batch_size,
+        vllm_memory_share=options.vllm_memory_share,
+    )
     chunk_size, progress = choose_chunk_size(options, num_samples), _Progress(models.planned_responses, say)
     if isinstance(sampler, NativeSampler):
         sampler.on_finished = progress.add

@@ -19,6 +19,7 @@ class CommonSettings:
     teacher: str | None = None
     environment_factory: Any = None
     engine: str = "native"
+    vllm_memory_share: float | None = None
     rollout_size: int | Literal["all"] | None = None
     num_samples: int | None = None
     max_new_tokens: int | None = None

@@ -171,3 +171,13 @@ class GroupSettings(OnlineSettings):
     """Responses to exclude from training (DAPO). zero_std drops prompts whose responses all have the same score.
     truncated drops responses that were cut off at their length limit.
     """
+    max_refills: int = Field(default=0, ge=0)
+    """Replace the prompts whose responses all have the same score by sampling for others, up to this many times per
+    round (DAPO's dynamic sampling). Such prompts are then not trained on.
+    """
+
+    @model_validator(mode="after")
+    def _check_refills(self) -> GroupSettings:
+        if self.max_refills and self.rollout_size == "all":
+            raise ValueError("max_refills has no other prompts to sample with rollout_size=all; give a number")
+        return self

@@ -12,7 +12,13 @@ Engine = Literal["native", "generate", "vllm"]
 
 
 def open_sampler(
-    engine: Engine, models: Models, renderer: Renderer, *, rows: int = 64, progress: ShowProgress = no_progress
+    engine: Engine,
+    models: Models,
+    renderer: Renderer,
+    *,
+    rows: int = 64,
+    progress: ShowProgress = no_progress,
+    vllm_memory_share: float | None = None,
 ) -> Sampler:
     """Return a sampler of the policy that decodes up to ``rows`` responses together.
 
@@ -29,4 +35,4 @@ def open_sampler(
         return GenerateSampler(models, renderer, rows=rows)
     from fairlead.rollout.engines.vllm import VllmSampler
 
-    return VllmSampler(models, renderer, rows=rows)
+    return VllmSampler(models, renderer, rows=rows, memory_share=vllm_memory_share)

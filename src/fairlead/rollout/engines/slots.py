@@ -154,8 +154,11 @@ class DecodingStep:
         """Return the attention output [R, heads, 1, D] for the new tokens."""
         keys, values = self._states[layer].unbind()
         size = keys.shape[-1]
-        keys.view(-1, size).index_copy_(0, self._places, key.reshape(-1, size))
-        values.view(-1, size).index_copy_(0, self._places, value.reshape(-1, size))
+        for cached, new in ((keys, key), (values, value)):
+            if cached.device.type == "mps":  # In older versions of torch, index_copy_ scans the whole cache there.
+                cached.view(-1, size)[self._places] = new.reshape(-1, size)
+            else:
+                cached.view(-1, size).index_copy_(0, self._places, new.reshape(-1, size))
         outputs = [
             decode(query[rows], keys[rows, :, span], values[rows, :, span], mask, scaling, None, softcap)
             for rows, span, mask in self._plan(window, is_additive=softcap is None)

@@ -12,6 +12,7 @@ import importlib.util
 import math
 import os
 import random
+import re
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -23,6 +24,7 @@ import numpy
 import torch
 from torch import Tensor
 
+from fairlead import devices
 from fairlead.data.render import Renderer
 from fairlead.errors import ConfigError
 from fairlead.models.architecture import get_max_positions
@@ -37,10 +39,9 @@ from fairlead.rollout.engines.logits import (
     sample_length_limits,
     truncate_at_stop,
 )
+from fairlead.rollout.settings import choose_vllm_share
 from fairlead.types import Prompt, Rollout, Sampling
 
-GPU_SHARE = 0.4
-"""The share of the GPU's memory that vLLM uses for its weights and cache. Training uses the rest."""
 BLOCK = 128
 """The largest number of tokens in a block of vLLM's cache."""
 MAX_TEMPERATURE = 2.0
@@ -53,12 +54,15 @@ class VllmSampler:
     Raises ConfigError if vLLM is not installed or the base model is quantised.
     """
 
-    def __init__(self, models: Models, renderer: Renderer, *, rows: int = 64) -> None:
+    def __init__(
+        self, models: Models, renderer: Renderer, *, rows: int = 64, memory_share: float | None = None
+    ) -> None:
         if importlib.util.find_spec("vllm") is None:
             raise ConfigError("engine=vllm: vLLM is not installed", hint="pip install vllm, or set engine=native")
         if models.quantize is not None:
             raise ConfigError("engine=vllm does not support a quantised base model", hint="set engine=native")
         self._models, self._renderer, self._rows = models, add_model_end_tokens(models, renderer), rows
+        self._memory_share = memory_share
 
     def generate(
         self,
@@ -108,7 +112,7 @@ class VllmSampler:
         has_masks = is_truncated(sampling) and not self._cuts_by_logprobs(sampling)
         if engine is None or engine.has_masks != has_masks or engine.rows < self._rows or engine.length < length:
             engine = None  # Release the old engine's memory first.
-            engine = _Engine(self._models, self._rows, length, has_masks=has_masks)
+            engine = _Engine(self._models, self._rows, length, has_masks=has_masks, memory_share=self._memory_share)
         _ENGINES[self._models] = engine
         return engine
 
@@ -146,7 +150,9 @@ class _Engine:
     signals reach only the trainer.
     """
 
-    def __init__(self, models: Models, rows: int, length: int, *, has_masks: bool) -> None:
+    def __init__(
+        self, models: Models, rows: int, length: int, *, has_masks: bool, memory_share: float | None = None
+    ) -> None:
         from vllm import LLM  # pyright: ignore
 
         self.rows, self.length, self.has_masks = rows, length, has_masks
@@ -155,6 +161,8 @@ class _Engine:
         options: dict[str, Any] = {}
         if device.type == "cpu":
             options["kv_cache_memory_bytes"] = _cache_size(models.causal.config, rows, length, dtype)
+        weight_bytes = sum(weight.numel() for weight in models.causal.parameters()) * dtype.itemsize
+        share = choose_vllm_share(memory_share, weight_bytes, devices.read_memory(device)[1])
         is_rank = int(os.environ.get("WORLD_SIZE", "1")) > 1
         if is_rank:  # Each rank has its own engine on its own device.
             options["distributed_executor_backend"] = "external_launcher"
@@ -168,7 +176,7 @@ class _Engine:
                 dtype=str(dtype).removeprefix("torch."),
                 max_model_len=length,
                 max_num_seqs=rows,
-                gpu_memory_utilization=GPU_SHARE,
+                gpu_memory_utilization=share,
                 enable_prefix_caching=True,
                 logprobs_mode="processed_logprobs",
                 return_sampling_mask=has_masks,
@@ -182,7 +190,7 @@ class _Engine:
     def ask(self, models: Models, prompts: Sequence[Any], parameters: Sequence[Any]) -> Sequence[Any]:
         with _preserve_process_state():
             if self._loaded != _get_weights_version(models):
-                weights = iter(merge_policy_weights(models).items())
+                weights = iter_policy_weights(models)
                 self._llm.collective_rpc("reload_weights", kwargs={"weights_iterator": weights})
                 self._llm.reset_prefix_cache()
                 self._loaded = _get_weights_version(models)
@@ -245,23 +253,39 @@ def _needs_separate_head(models: Models) -> bool:
         return hasattr(models.active_network().get_output_embeddings(), "lora_A") or models.device.type == "cpu"
 
 
-@torch.no_grad()
 def merge_policy_weights(models: Models) -> dict[str, Tensor]:
-    """Return the policy's weights with the adapters merged in, under the names used in published checkpoints."""
+    return dict(iter_policy_weights(models))
+
+
+@torch.no_grad()
+def iter_policy_weights(models: Models) -> Iterator[tuple[str, Tensor]]:
+    """Yield the policy's weights with the adapters merged in, under the names used in published checkpoints.
+
+    They are merged one decoder layer at a time, so that no further copy of the model is in memory.
+    """
     from transformers.core_model_loading import revert_weight_conversion
 
     with models.use("policy"):
         network = models.active_network()
-        weights = network.state_dict()
-        for name, module in network.named_modules():
-            if hasattr(module, "modules_to_save") or hasattr(module, "lora_A"):
-                weights = {key: value for key, value in weights.items() if not key.startswith(f"{name}.")}
-                weights |= {f"{name}.{key}": value for key, value in _merge_layer(name, module).items()}
-        head = network.get_output_embeddings()
-        name = next(name for name, module in network.named_modules() if module is head)
-        if not _needs_separate_head(models) and head.weight is network.get_input_embeddings().weight:
-            del weights[f"{name}.weight"]
-        return revert_weight_conversion(network, weights)
+        modules, head = dict(network.named_modules()), network.get_output_embeddings()
+        adapted = [
+            name for name, each in modules.items() if hasattr(each, "modules_to_save") or hasattr(each, "lora_A")
+        ]
+        prefixes = tuple(f"{name}." for name in adapted)
+        plain = {key: value for key, value in network.state_dict().items() if not key.startswith(prefixes)}
+        is_tied = not _needs_separate_head(models) and head.weight is network.get_input_embeddings().weight
+        tied_key = next(f"{name}.weight" for name, module in modules.items() if module is head) if is_tied else None
+        for layer in dict.fromkeys(map(_get_layer_name, [*plain, *adapted])):
+            weights = {key: value for key, value in plain.items() if _get_layer_name(key) == layer}
+            for name in (name for name in adapted if _get_layer_name(name) == layer):
+                weights |= {f"{name}.{key}": value for key, value in _merge_layer(name, modules[name]).items()}
+            weights.pop(tied_key, None)
+            yield from revert_weight_conversion(network, weights).items()
+
+
+def _get_layer_name(name: str) -> str:
+    """Return the part of a name up to its first index, or an empty string outside the decoder layers."""
+    return match[0] if (match := re.match(r".*?\.\d+\.", name)) else ""
 
 
 def save_merged(models: Models, folder: Path) -> None:

@@ -19,10 +19,15 @@ from fairlead.types import Reward, Sampler
 def open_policy_sampler(stage: RunContext[GenerationSettings]) -> Sampler:
     """Return a sampler of the policy that uses the configured engine."""
     settings = stage.settings
-    rows = settings.generation_batch_size
-    return add_episodes(
-        stage, open_sampler(settings.engine, stage.models, stage.renderer, rows=rows, progress=stage.progress)
+    engine = open_sampler(
+        settings.engine,
+        stage.models,
+        stage.renderer,
+        rows=settings.generation_batch_size,
+        progress=stage.progress,
+        vllm_memory_share=settings.vllm_memory_share,
     )
+    return add_episodes(stage, engine)
 
 
 def open_response_filter(stage: RunContext[SamplingSettings]) -> ResponseFilter | None:

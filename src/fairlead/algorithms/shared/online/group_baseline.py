@@ -38,7 +38,7 @@ def spread_advantages(advantages: Tensor, experience: Experience, settings: Grou
     """Repeat each response's advantage [S] at all of its tokens."""
     rows = [advantage.repeat(length) for advantage, length in zip(advantages, experience.lengths, strict=True)]
     keep = compute_keep_mask(experience, settings)
-    all_equal = ~_scores_differ(experience)
+    all_equal = ~experience.scores_differ
     metrics = {
         "rollout/alike": float(all_equal.float().mean()),
         **({} if keep is None else {"rollout/dropped": 1 - float(keep.float().mean())}),
@@ -49,17 +49,14 @@ def spread_advantages(advantages: Tensor, experience: Experience, settings: Grou
 def compute_keep_mask(experience: Experience, settings: GroupSettings) -> Tensor | None:
     """Return a bool mask [S] of the responses to train on, or None if all are kept."""
     keep = torch.ones(len(experience.scores), dtype=torch.bool)
-    if "zero_std" in settings.drop_responses:
-        keep &= _scores_differ(experience).repeat_interleave(experience.num_samples)
+    if "zero_std" in settings.drop_responses or settings.max_refills:
+        is_useful = experience.scores_differ
+        if settings.max_refills and settings.rollout_size != "all":  # The last refill may find more than were missing.
+            is_useful &= is_useful.cumsum(0) <= settings.rollout_size
+        keep &= is_useful.repeat_interleave(experience.num_samples)
     if "truncated" in settings.drop_responses:
         keep &= experience.finished
     return None if bool(keep.all()) else keep
-
-
-def _scores_differ(experience: Experience) -> Tensor:
-    """Return a bool mask [P] of the prompts whose responses have different scores."""
-    scores = experience.adjusted_scores.view(-1, experience.num_samples)
-    return scores.amax(1) > scores.amin(1)
 
 
 def group_algorithm(

@@ -18,7 +18,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from fairlead.algorithms.settings.online import SamplingSettings
+from fairlead.algorithms.settings.online import GroupSettings, SamplingSettings
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.online.pretrain_mix import MixedSource
 from fairlead.algorithms.shared.online.redundancy import remove_redundant
@@ -135,7 +135,7 @@ class RolloutSource:
         return TrainingError(
             message,
             hint="use a reward that gives different scores to a prompt's responses, sample more responses per prompt, "
-            "or set drop_responses=[]",
+            "or set drop_responses=[] and max_refills=0",
         )
 
     def remake(self) -> list[TokenBatch]:
@@ -143,7 +143,7 @@ class RolloutSource:
 
     def _start_round(self, number: int) -> _Round:
         prompts = select_round_prompts(self.prompts, self._round_size, number, self._stage.recipe.seed)
-        experience, digest = self._collector.collect(number, prompts)
+        experience, digest = self._collector.collect(number, prompts, partial(self._choose_refill, number))
         if self._position and digest != self._digest:
             raise CheckpointError(
                 f"the stored rollouts of round {number} differ from those that the checkpoint was trained on",
@@ -165,6 +165,16 @@ class RolloutSource:
         return _Round(
             number, training_data, estimate, _group_kept_responses(training_data, estimate.keep, self._epochs)
         )
+
+    def _choose_refill(self, number: int, experience: Experience, attempts: int) -> list[Prompt]:
+        """Return as many other prompts as should replace those that teach nothing, at the share found so far."""
+        settings = self._stage.settings
+        if not isinstance(settings, GroupSettings) or attempts > settings.max_refills:
+            return []
+        num_sampled, num_useful = len(experience.trees), int(experience.scores_differ.sum())
+        needed = math.ceil((self._round_size - num_useful) * num_sampled / max(1, num_useful))
+        seed = stream_key(self._stage.recipe.seed, "refill", attempts)
+        return select_round_prompts(self.prompts, self._round_size, number, seed)[: max(0, needed)]
 
     def _count_steps(self, current: _Round) -> list[int]:
         """Return the number of optimizer steps in each epoch of the round."""
