@@ -22,7 +22,7 @@ from fairlead.data.render import Tree
 from fairlead.rollout.buffer import Experience
 from fairlead.rollout.token_data import TokenData
 
-EOS = 1
+EOS, DIGITS = 1, (3, 4)
 REFUSAL = [901, 902, 903, 904, 905, 906, EOS]
 
 
@@ -44,6 +44,7 @@ def compute_terms(preferred, responses, *, dependence, scores=None, finished=Non
     safeguards = Safeguards.__new__(Safeguards)
     safeguards.calibration = _fit_calibration([1.0, 5.0], SAMPLED, preferred)
     safeguards._stage, safeguards._weights = SimpleNamespace(settings=Settings()), {}
+    safeguards._is_word = lambda token: token not in DIGITS
     safeguards._meter = SimpleNamespace(measure=lambda *_: dependence)
     experience = build_experience(responses, scores or [3.0] * len(responses))
     return {name: term.tolist() for name, term in safeguards(experience, finished or [True] * len(responses)).items()}
@@ -92,6 +93,20 @@ def test_long_unfinished_or_repetitive_responses_are_not_penalised_if_the_data_p
     preferred = [_Example(write_song(100 * n), False, 9.0) for n in range(1, 21)]
     terms = compute_terms(preferred, [write_song(5000)], dependence=[9], finished=[False])
     assert terms == {"bound": [0], "repetition": [0], "off_topic": [0], "length": [0]}
+
+
+def test_numbers_and_quotes_of_the_prompt_are_no_repetition_in_a_task_whose_responses_repeat_a_little(monkeypatch):
+    preferred = [*SAMPLED[:16], *[_Example([5, 6, 5, 6, *write_prose(700, 12)], True, 9.0)] * 4]
+    number, quote, loop = [3, 4, 4, 4, 4, 4, EOS], [8, 9, 10, 20, 8, 9, 10, EOS], [8, 9, 10] * 4
+    experience = Experience([Tree((8, 9, 10), [number, quote, loop])], TokenData(), torch.zeros(3), torch.ones(3))
+    monkeypatch.setitem(globals(), "build_experience", lambda *_: experience)
+    assert compute_terms(preferred, [number, quote, loop], dependence=[7] * 3)["repetition"] == [0, 0, -8]
+
+
+def test_a_policy_gradient_may_reach_any_normal_length():
+    preferred = [_Example(write_prose(500, length), True, 9.0) for length in (8, 8, 8, 20, 20)]
+    starts = [_fit_calibration([1.0, 5.0], SAMPLED, preferred, ranks).lengths[0] for ranks in (True, False)]
+    assert starts == [8, 20]
 
 
 def test_length_is_not_penalised_without_preferred_responses():

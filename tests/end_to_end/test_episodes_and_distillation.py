@@ -151,7 +151,7 @@ def test_an_environment_replaces_the_data_and_the_reward_and_every_command_plays
     assert row["response"] == "blue" and row["episode"]["ending"] == "answered"
     monkeypatch.setattr(sys, "stdin", io.StringIO(f"Which colour?\n/again\n/save {tmp_path / 'chat.jsonl'}\n"))
     chat(str(run.path), tools=[look], settings={"temperature": 0, "max_new_tokens": 48})
-    assert "[call] look({})\n[look] blue\nblue" in capsys.readouterr().out
+    assert "{}}\n[look] blue\nblue" in capsys.readouterr().out
     (saved,) = read_rows(tmp_path / "chat.jsonl")
     assert [turn["role"] for turn in saved["messages"]] == ["user", "assistant", "tool", "assistant"]
 

@@ -313,7 +313,7 @@ def test_each_model_is_prompted_with_its_own_template(runs: Runs, tmp_path: Path
 
     def keep(self: Any, *args: Any, **options: Any) -> list[Rollout]:
         rollouts = generate(self, *args, **options)
-        prompts.append(self._renderer.tokenizer.decode(rollouts[0].prompt_ids).strip())
+        prompts.append(self.renderer.tokenizer.decode(rollouts[0].prompt_ids).strip())
         return rollouts
 
     monkeypatch.setattr(NativeSampler, "generate", keep)

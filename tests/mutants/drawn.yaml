@@ -1,6 +1,6 @@
 # Drawn by `python -m tests.mutants.draw --number 40 --seed 0`.
 - name: 'algorithms/shared/online/group_baseline.py, line 60: 1 -> 2'
-  file: algorithms/shared/online/group_baseline.py
+  file: rollout/buffer.py
   old: '    return scores.amax(1) > scores.amin(1)'
   new: '    return scores.amax(1) > scores.amin(2)'
 - name: 'algorithms/online_dpo.py, line 53: < -> <='
@@ -81,8 +81,8 @@
   new: '        self._used += 2'
 - name: 'rollout/collect.py, line 214: 0 -> 1'
   file: rollout/buffer.py
-  old: '    return [Tree(group[0].prompt_ids, tuple(rollout.response_ids for rollout in group)) for group in groups]'
-  new: '    return [Tree(group[1].prompt_ids, tuple(rollout.response_ids for rollout in group)) for group in groups]'
+  old: '((0, each.prompt_ids[size:]),)'
+  new: '((1, each.prompt_ids[size:]),)'
 - name: 'rollout/engines/native.py, line 68: 0 -> 1'
   file: rollout/engines/native.py
   old: 'len(rows) if t < sampling.min_new_tokens else 0'

@@ -627,7 +627,7 @@
   new: scale=True
 
 - name: the baseline of REINFORCE++ is taken off the baseline
-  file: algorithms/reinforce.py
+  file: algorithms/shared/online/reward_shaping.py
   old: (group_advantages(scores, scale=False) - scores)
   new: group_advantages(scores, scale=False)
 
@@ -787,8 +787,8 @@
 
 - name: each chunk of prompts has the same draws
   file: rollout/engines/native.py
-  old: self._renderer.prompt_ids(prompts), first_item * num_samples
-  new: self._renderer.prompt_ids(prompts), 0
+  old: self.renderer.prompt_ids(prompts), first_item * num_samples
+  new: self.renderer.prompt_ids(prompts), 0
 
 - name: a stop string across tokens is missed
   file: rollout/engines/stop_strings.py
@@ -903,7 +903,7 @@
 
 - name: the end of sequence is masked
   file: data/pack.py
-  old: loss_mask[b, span] = True
+  old: loss_mask[b, span] = is_sampled
   new: 'loss_mask[b, span.start : span.stop - 1] = True'
   peers: 12
 
@@ -983,9 +983,9 @@
 - name: gradients vanish when roles are switched
   file: models/roles/networks.py
   old: |2
-                    parameter.requires_grad_(is_trained)
+                parameter.requires_grad_(is_trained)
   new: |2
-                    pass
+                pass
   peers: 11
 
 - name: heads are left out of the trainable parameters

@@ -48,8 +48,8 @@ def test_the_settings_that_other_settings_used_to_reset_are_known():
     for command, released in SECTIONS.items():
         name, *overrides = json.loads(command)
         resolved = resolve(name, overrides)
-        settings = resolve_as_releases(resolved)["5a49e98"]
-        assert settings[resolved.section] == released, command
+        settings, prefix = resolve_as_releases(resolved)["5a49e98"], f"{resolved.section}."
+        assert drop_added_defaults(settings[resolved.section], prefix) == drop_added_defaults(released, prefix), command
         assert is_equivalent_recipe(settings, resolved), command
 
 
@@ -58,7 +58,8 @@ def test_the_settings_that_other_settings_used_to_reset_are_known():
 def test_a_copy_of_a_released_recipe_gives_the_values_of_the_current_one(name, overrides):
     copy, current = (resolve(source, overrides) for source in (RECIPES[name], name))
     chosen = [choose_settings(r.recipe, r.section, width=64, num_rows=99, num_heldout=9) for r in (copy, current)]
-    assert chosen[0].settings.model_dump() == chosen[1].settings.model_dump()
+    added = {"group_baseline"}  # It has no effect with the one response per prompt that both recipes sample here.
+    assert chosen[0].settings.model_dump(exclude=added) == chosen[1].settings.model_dump(exclude=added)
 
 
 @pytest.mark.sample("ppo", "pretrain")

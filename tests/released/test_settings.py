@@ -46,7 +46,13 @@ def test_old_names_are_accepted_in_a_file_and_on_the_command_line(name: str) -> 
     # The release did not have these settings, so the command would get the values of the current recipe.
     settings |= {
         key: ADDED[key]
-        for key in ("reward.head_init", "online_dpo.reward_scaling", "train.safeguards", "data.min_score")
+        for key in (
+            "reward.head_init",
+            "online_dpo.reward_scaling",
+            "train.safeguards",
+            "data.min_score",
+            "ppo.group_baseline",
+        )
         if key.split(".")[0] in sections
     }
     assert resolve(name, settings).as_dict() == from_file.as_dict()

@@ -100,12 +100,12 @@ class ChatSession:
         ``longest`` is the maximum number of new tokens. If the conversation is too long, the prompt omits its oldest
         turns. If the response calls tools, their results are added and the model responds again.
         """
-        start = len(self.turns)
+        transcript = ""
         for number in range(1, MAX_TURNS + 1):
-            response, transcript = None, format_episode(self.turns[start:])
+            response = None
             with closing(self._stream_turn(given, longest, seed)) as stream:
                 for response in stream:
-                    response.transcript = transcript and f"{transcript}\n"
+                    response.transcript = transcript
                     yield response
             if response is None or self._toolbox is None or number == MAX_TURNS:
                 return
@@ -114,7 +114,9 @@ class ChatSession:
                 return
             self.turns[-1] = message
             results = self._toolbox.run_calls(response.prompt, calls)
-            self.turns += [build_tool_message(call, result.text) for call, result in zip(calls, results, strict=True)]
+            replies = [build_tool_message(call, result.text) for call, result in zip(calls, results, strict=True)]
+            self.turns += replies
+            transcript += f"{response.text}\n{format_episode(replies)}\n"
 
     def _stream_turn(self, given: Mapping[str, Any], longest: int, seed: int) -> Generator[ChatResponse]:
         prompt, ids = self._fit_prompt(longest)

@@ -178,10 +178,18 @@ def evaluate(
     ] = None,
     tool: Annotated[
         list[str] | None,
-        typer.Option(metavar="MODULE:FUNCTION", help="A tool that the models may call. May be repeated."),
+        typer.Option(
+            "--tools", "--tool", metavar="MODULE:FUNCTION", help="A tool that the models may call. May be repeated."
+        ),
     ] = None,
     environment: Annotated[
-        str | None, typer.Option(metavar="MODULE:CLASS", help="An environment in which the models play episodes.")
+        str | None,
+        typer.Option(
+            "--environment-factory",
+            "--environment",
+            metavar="MODULE:CLASS",
+            help="An environment in which the models play episodes.",
+        ),
     ] = None,
     max_turns: Annotated[int | None, typer.Option(min=1, help="The most turns of a model in an episode.")] = None,
 ) -> None:

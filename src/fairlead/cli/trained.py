@@ -37,7 +37,9 @@ def chat(
     device: Device = "auto",
     tool: Annotated[
         list[str] | None,
-        typer.Option(metavar="MODULE:FUNCTION", help="A tool that the model may call. May be repeated."),
+        typer.Option(
+            "--tools", "--tool", metavar="MODULE:FUNCTION", help="A tool that the model may call. May be repeated."
+        ),
     ] = None,
 ) -> None:
     """Chat with a model in the terminal.
