@@ -43,9 +43,12 @@ def test_a_narrower_vocabulary_is_reported_earlier_when_the_kl_is_high(tmp_path)
 
     rounds = [write(seed, num_words) for seed, num_words in enumerate((200, 200, 90, 50))]
     for kl, step in ((5.0, 4), (8.0, 3)):
-        (row,) = run_rounds(create_run(tmp_path / str(kl)), rounds, [{"objective/kl": kl}] * 4)
+        (row,) = run_rounds(create_run(tmp_path / str(kl)), rounds, [{"objective/kl": kl}] * 4, group_size=2)
         assert (row["step"], row["cause"]) == (step, "collapse")
     assert "words at a KL of 8 nats per response" in row["message"]
+    # With only 16 prompts per round, one narrow round among normal ones is noise.
+    rounds = [write(seed, num_words) for seed, num_words in enumerate((200,) * 5 + (60, 200))]
+    assert not run_rounds(create_run(tmp_path / "noise"), rounds, [{"objective/kl": 5.0}] * 7)
 
 
 @pytest.mark.slow

@@ -7,6 +7,7 @@ import pytest
 import torch
 
 from fairlead.algorithms.rft import Pool
+from fairlead.algorithms.settings.online import OnlineSettings
 from fairlead.algorithms.settings.raft import Settings
 from fairlead.algorithms.shared.offline.anchor import find_shared_endings
 from fairlead.algorithms.shared.online.reward_shaping import Shaper
@@ -103,10 +104,14 @@ def test_numbers_and_quotes_of_the_prompt_are_no_repetition_in_a_task_whose_resp
     assert compute_terms(preferred, [number, quote, loop], dependence=[7] * 3)["repetition"] == [0, 0, -8]
 
 
-def test_a_policy_gradient_may_reach_any_normal_length():
-    preferred = [_Example(write_prose(500, length), True, 9.0) for length in (8, 8, 8, 20, 20)]
-    starts = [_fit_calibration([1.0, 5.0], SAMPLED, preferred, ranks).lengths[0] for ranks in (True, False)]
-    assert starts == [8, 20]
+def test_a_policy_gradient_that_follows_the_preferred_responses_may_reach_their_lengths():
+    preferred = [_Example(write_prose(500, length), True, 9.0, 1.7 * length) for length in (8, 8, 8, 20, 20)]
+    start, safeguards = _fit_calibration([1.0, 5.0], SAMPLED, preferred), Safeguards.__new__(Safeguards)
+    results = []
+    for settings in (OnlineSettings(), Settings()):
+        safeguards._stage = SimpleNamespace(settings=settings, toolbox=None, doubts=[])
+        results.append(safeguards._follow_preferred(start, SAMPLED, preferred))
+    assert [(each.lengths[0], each.likelihood) for each in results] == [(20, 0.5), (8, 0.0)]
 
 
 def test_length_is_not_penalised_without_preferred_responses():

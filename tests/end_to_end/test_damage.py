@@ -166,6 +166,8 @@ def test_a_learned_reward_gets_safeguards_that_are_printed_and_logged(start, rew
     guarded = train(start, tmp_path, algorithm, settings, reward=reward_model)
     assert "safeguards: the learned reward is bounded to [" in capsys.readouterr().err
     assert all(read_series(guarded, f"safeguards/{name}")[0] <= 0 for name in ("repetition", "off_topic", "length"))
+    weight = json.loads((guarded.path / "safeguards.json").read_text())["likelihood"]
+    assert bool(read_series(guarded, "loss/safeguard")) == bool(weight)
     textbook = train(start, tmp_path / "b", algorithm, settings | {"train.safeguards": False}, reward=reward_model)
     assert "safeguards" not in capsys.readouterr().err and not read_series(textbook, "safeguards/bound")
     assert read_series(guarded, "objective/scores")[0] == read_series(textbook, "objective/scores")[0]

@@ -53,15 +53,17 @@ class RoundReader:
         """Return the responses of one round that the policy is trained on."""
         return self._read_file(number, "selected") or self.read_scored(number)
 
-    def read_first(self, current: int) -> list[Response]:
+    def read_first(self, current: int, min_prompts: int = MIN_PROMPTS) -> list[Response]:
         """Return the responses of the first rounds, which show what the starting model writes."""
         numbers = range(max(1, min((current + 1) // 2, MAX_ROUNDS)))
-        return _pool(self.read_scored(number) or self._read_file(number, "samples") for number in numbers)
+        return _pool(
+            (self.read_scored(number) or self._read_file(number, "samples") for number in numbers), min_prompts
+        )
 
-    def read_latest(self, current: int, *, trained: bool = False) -> list[Response]:
+    def read_latest(self, current: int, *, trained: bool = False, min_prompts: int = MIN_PROMPTS) -> list[Response]:
         """Return the responses of the latest rounds, newest first. They are all from the second half of the run."""
         numbers = range(current, max((current + 1) // 2 - 1, current - MAX_ROUNDS), -1)
-        return _pool(map(self.read_trained if trained else self.read_scored, numbers))
+        return _pool(map(self.read_trained if trained else self.read_scored, numbers), min_prompts)
 
     def read_extremes(self, number: int) -> Sequence[Response]:
         """Return the lowest-scoring and the highest-scoring response of a whole round."""
@@ -87,11 +89,11 @@ class RoundReader:
         ]
 
 
-def _pool(rounds: Iterable[Sequence[Response]]) -> list[Response]:
+def _pool(rounds: Iterable[Sequence[Response]], min_prompts: int = MIN_PROMPTS) -> list[Response]:
     pooled: list[Response] = []
     for responses in rounds:
         pooled += responses
-        if len(pooled) >= MIN_RESPONSES and count_prompts(pooled) >= MIN_PROMPTS:
+        if len(pooled) >= MIN_RESPONSES and count_prompts(pooled) >= min_prompts:
             break
     return pooled
 

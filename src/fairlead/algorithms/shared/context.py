@@ -81,6 +81,8 @@ class RunContext(Generic[S]):
     """Reasons to doubt that the reward measures quality. The manifest keeps them for the verdict."""
     steps_per_epoch: float = 1.0
     """The optimizer steps in one pass over the training records."""
+    added_passes: tuple[Pass, ...] = ()
+    """Passes that the safeguards of an online run add to the algorithm's."""
     toolbox: Toolbox | None = None
     """The tools and environments of a run whose responses are episodes."""
 

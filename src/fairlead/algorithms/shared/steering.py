@@ -33,7 +33,7 @@ OFFLINE_PROBE_SIZE, OFFLINE_MEASUREMENTS, OFFLINE_PROBE_LENGTH = 16, 20, 128
 """Offline steps are cheap compared with a measurement, so the probe is smaller and is used less often."""
 MAX_OFFLINE_INTERVAL = 25
 MAX_OFFLINE_FACTOR = 2.0
-"""The rate of an offline run stops growing here: with noisy labels, a larger rate only memorises them."""
+"""The rate stops growing here if the loss is on fixed responses, which a larger rate would only memorise."""
 FITTED_LOSS = 0.3
 """Below this fraction of the first loss, the offline rate falls with the square of the loss. Adam would otherwise
 keep taking full steps on pairs that are already separated, which lowers the likelihood of both responses.
@@ -109,7 +109,7 @@ class SteeredSource:
         if isinstance(source, RolloutSource):
             may_grow = may_grow and len(source.distinct_scores) > 1 and not source.is_warming_up
             self._scores = sorted({*self._scores, *source.distinct_scores})[: MAX_VERIFIABLE_SCORES + 1]
-        else:
+        if not isinstance(source, RolloutSource) or self._stage.added_passes:
             may_grow = may_grow and self._controller.factor < MAX_OFFLINE_FACTOR
         movement = self._measure()
         self._controller.update(

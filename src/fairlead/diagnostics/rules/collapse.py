@@ -31,6 +31,8 @@ MAX_VOCABULARY = 250.0
 """Prose has an effective vocabulary below this. From a higher value, one new word could look like a collapse."""
 MIN_VOCABULARY_PROMPTS = 12
 """With fewer prompts, the vocabulary depends mostly on their topics."""
+CONFIRMING_PROMPTS = 32
+"""On 16 prompts, the vocabulary of an unchanged policy varies by a factor of 5, so a fall is confirmed on more."""
 MIN_COLLAPSE_KL = 0.5
 """Nats per response. If the policy has moved less, a smaller vocabulary is due to the prompts of those rounds."""
 MAX_EMPTY_WORDS, MAX_EMPTY_CHARACTERS = 1, 20
@@ -54,6 +56,13 @@ def _describe_collapse(first: Sequence[Response], latest: Sequence[Response], hi
     has_drifted = is_far_from_start(kl / slack, history.recent.get("rollout/length", [0.0])[-1])
     limit = MIN_VOCABULARY_AFTER_DRIFT if has_drifted else MIN_VOCABULARY
     if math.isinf(before) or slack * after > limit * min(before, MAX_VOCABULARY):
+        return None
+    reader, number = history.reader, history.round_number
+    wide = reader.read_first(number, CONFIRMING_PROMPTS), reader.read_latest(number, min_prompts=CONFIRMING_PROMPTS)
+    has_more_prompts = count_prompts(wide[1]) > count_prompts(latest)
+    if has_more_prompts and slack * measure_vocabulary(wide[1]) > MIN_VOCABULARY_AFTER_DRIFT * measure_vocabulary(
+        wide[0]
+    ):
         return None
     at_kl = f" at a KL of {kl:.0f} nats per response" if has_drifted else ""
     return f"the effective vocabulary fell from {before:.0f} to {after:.0f} words{at_kl}"

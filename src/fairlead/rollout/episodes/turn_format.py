@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from itertools import pairwise
+from typing import Any
 
 from fairlead.data.drafts import to_turns
 from fairlead.data.render import Renderer
@@ -80,14 +81,16 @@ class TurnFormat:
         question, turn = Message(role="user", content="?"), Message(role="assistant", content=_MARKER)
         if arguments := to_turns(prompt.prompt)[0].get("chat_template_kwargs"):
             question["chat_template_kwargs"] = arguments
-        replies = [reply | {"content": self._escape(reply["content"])} for reply in replies]
+        escaped, stand_ins = [reply.copy() for reply in replies], list[dict[str, Any]]()
+        for reply in escaped:
+            reply["content"] = self._escape(reply["content"])
+        for number, (call, reply) in enumerate(zip(calls, escaped, strict=False), 1):
+            name, identifier = self._escape(call.name), f"call{number:05d}"
+            reply["name"], reply["tool_call_id"] = name, identifier
+            stand_ins.append(ToolCall(name, {"key": _MARKER * (number == len(calls))}).as_message_field(identifier))
         if calls:
-            turn["content"], turn["tool_calls"] = "", []
-            for number, (call, reply) in enumerate(zip(calls, replies, strict=True), 1):
-                reply["name"], reply["tool_call_id"] = self._escape(call.name), f"call{number:05d}"
-                stand_in = ToolCall(reply["name"], {"key": _MARKER if number == len(calls) else ""})
-                turn["tool_calls"].append(stand_in.as_message_field(reply["tool_call_id"]))
-        conversation = Prompt((question, turn, *replies), tools=prompt.tools if calls else ())
+            turn["content"], turn["tool_calls"] = "", stand_ins
+        conversation = Prompt((question, turn, *escaped), tools=prompt.tools if calls else ())
         text = self._renderer.prompt_text(conversation, with_end_tokens=True).partition(_MARKER)[2]
         # Some templates end only the last turn with the token at which sampling stops.
         if (end := self._ends.search(text) or self._marks.search(text)) is None:

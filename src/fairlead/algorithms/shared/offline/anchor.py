@@ -18,7 +18,7 @@ from torch import Tensor
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.dependence import compute_response_logprobs
 from fairlead.algorithms.shared.offline.responses import chosen_nll, response_logprobs
-from fairlead.algorithms.shared.online.safeguards import FILE_NAME
+from fairlead.algorithms.shared.online.safeguards import FILE_NAME, MAX_START_LOSS, MIN_START_LOSS
 from fairlead.algorithms.shared.preferred import render_preferred
 from fairlead.tracking import RunDirectory
 from fairlead.types import Algorithm, LabelledBatch, LossFn, Metrics, Outputs, Pass, PreferenceBatch, Term, TokenBatch
@@ -29,8 +29,6 @@ SUM_WEIGHT = 7.0
 starting model. At DPO's default beta, the term then starts at 0.7, as the DPO loss does."""
 MEAN_WEIGHT = 0.35
 """The same for a loss on mean log-probabilities, whose beta is about 20 times larger."""
-MIN_START_LOSS, MAX_START_LOSS = 0.7, 3.5
-"""The bounds on that divisor. At DPO's default beta, they keep the weight between the published values 1 and 0.2."""
 NUM_RESPONSES = 64
 ENDING_TOKENS = 2
 """The length of a protected ending: typically a full stop and the end token."""
@@ -87,7 +85,7 @@ def build_training_passes(algorithm: Algorithm[Any], stage: RunContext) -> tuple
     """Return the algorithm's passes with its safeguards. The held-out loss is computed without them."""
     (first, *others), anchor = algorithm.passes(stage.settings), find_anchor(algorithm, stage)
     if anchor is None:
-        return (first, *others)
+        return (first, *others, *stage.added_passes)
     terms = [replace(term, fn=partial(_call_with_protected_endings, term.fn)) for term in first.terms]
     return (replace(first, terms=(*terms, anchor)), *others)
 

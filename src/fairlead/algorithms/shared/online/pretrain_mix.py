@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from fairlead.algorithms.settings.online import MixedSettings
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.likelihood import nll
@@ -13,23 +15,19 @@ from fairlead.types import Demonstration, MixedBatch, Pass, Term, Text, TokenBat
 
 
 def mixed_pass(settings: MixedSettings) -> Pass:
-    term = Term("mixed", "mixed_token", nll, settings.coef)
+    return build_likelihood_pass("mixed", settings.coef)
+
+
+def build_likelihood_pass(name: str, weight: float) -> Pass:
+    term = Term(name, "mixed_token", nll, weight)
     return Pass("policy", (term,), frozenset({"logprobs"}), same_weight_per_token=True, batch=MixedBatch)
 
 
-class MixedSource:
-    """Iterates over the mixed-in text in a seeded order. A step's batches depend only on the step number."""
+class TextSource:
+    """Iterates over texts in a seeded order. A step's batches depend only on the step number."""
 
-    def __init__(self, stage: RunContext, settings: MixedSettings) -> None:
-        record = Text if settings.kind == "text" else Demonstration
-        source = settings.path if isinstance(settings.path, str) else list(settings.path)
-        data = stage.recipe.data
-        records, _ = load_records(
-            source, record, limit=settings.limit, labels=data.labels, ignore_columns=data.ignore_columns
-        )
-        trees, _ = stage.trees(records, "mixed")
-        self._trees: list[Tree] = split_texts(trees, data.max_length) if record is Text else trees
-        self._stage, self._batch_size = stage, settings.batch_size
+    def __init__(self, stage: RunContext, trees: Sequence[Tree], batch_size: int) -> None:
+        self._stage, self._trees, self._batch_size = stage, trees, batch_size
 
     def batches(self, step: int) -> list[TokenBatch]:
         count, trees = len(self._trees), list[Tree]()
@@ -50,3 +48,17 @@ class MixedSource:
         fields = token_fields(trees, packed=packed, pad_id=self._stage.pad_id)
         fields["counts"] = {"mixed_token": fields["counts"]["token"]}
         return MixedBatch(**fields)
+
+
+class MixedSource(TextSource):
+    """The texts that the setting `ptx` names."""
+
+    def __init__(self, stage: RunContext, settings: MixedSettings) -> None:
+        record = Text if settings.kind == "text" else Demonstration
+        source = settings.path if isinstance(settings.path, str) else list(settings.path)
+        data = stage.recipe.data
+        records, _ = load_records(
+            source, record, limit=settings.limit, labels=data.labels, ignore_columns=data.ignore_columns
+        )
+        trees, _ = stage.trees(records, "mixed")
+        super().__init__(stage, split_texts(trees, data.max_length) if record is Text else trees, settings.batch_size)

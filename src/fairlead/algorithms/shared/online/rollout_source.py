@@ -20,7 +20,7 @@ from torch import Tensor
 
 from fairlead.algorithms.settings.online import GroupSettings, SamplingSettings
 from fairlead.algorithms.shared.context import RunContext
-from fairlead.algorithms.shared.online.pretrain_mix import MixedSource
+from fairlead.algorithms.shared.online.pretrain_mix import TextSource
 from fairlead.algorithms.shared.online.redundancy import remove_redundant
 from fairlead.algorithms.shared.online.reward_shaping import ShapedRewards, Shaper
 from fairlead.data.pack import group_step_items, rollout_batch
@@ -76,7 +76,7 @@ class RolloutSource:
         shaper: Shaper,
         estimate: Estimator,
         *,
-        mixed: MixedSource | None = None,
+        mixed: TextSource | None = None,
         warm_up: int = 0,
         collate: Collate = rollout_batch,
         skips_redundant: bool = False,
@@ -87,7 +87,7 @@ class RolloutSource:
         """
         settings, train = stage.settings, stage.recipe.train
         self._stage, self._collector, self.prompts = stage, collector, prompts
-        self._shaper, self._estimate, self._mixed, self._warm_up = shaper, estimate, mixed, warm_up
+        self._shaper, self._estimate, self.mixed, self._warm_up = shaper, estimate, mixed, warm_up
         self._round_size = len(prompts) if settings.rollout_size == "all" else min(settings.rollout_size, len(prompts))
         self._batch_size, self._epochs = train.batch_size, settings.epochs
         self._collate, self._skips_redundant = collate, skips_redundant
@@ -238,7 +238,7 @@ class RolloutSource:
             if 0 in group:  # Exactly one micro-batch of one rank accounts for the removed responses.
                 for unit, count in removed_counts.items():
                     batches[-1].counts[unit] += count
-        return batches + (self._mixed.batches(self._step - 1) if self._mixed is not None else [])
+        return batches + (self.mixed.batches(self._step - 1) if self.mixed is not None else [])
 
     def after_step(self, metrics: Mapping[str, float]) -> dict[str, float]:
         exceeds_kl = self._target_kl is not None and metrics["policy/approx_kl"] > self._target_kl

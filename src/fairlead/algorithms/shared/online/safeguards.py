@@ -21,7 +21,7 @@ from torch import Tensor
 
 from fairlead.algorithms.settings.online import OnlineSettings, SamplingSettings
 from fairlead.algorithms.shared.context import RunContext
-from fairlead.algorithms.shared.dependence import NUM_OTHER_PROMPTS, DependenceMeter
+from fairlead.algorithms.shared.dependence import NUM_OTHER_PROMPTS, DependenceMeter, compute_response_logprobs
 from fairlead.algorithms.shared.preferred import list_preferred, render_preferred
 from fairlead.config import Recipe
 from fairlead.data.render import Tree
@@ -53,6 +53,14 @@ MIN_DEPENDENCE_GOAL, MAX_DEPENDENCE_GOAL = 1.0, 6.0
 """Nats. Below the first value, the task's responses do not follow from their prompts. The second is enough for any."""
 LENGTH_RAMP = 4
 """The length penalty is complete at this many times the distance from a median to a long normal response."""
+MIN_LEAD = 0.4
+"""The preferred responses are imitated only if they score this many standard deviations above the starting model's
+samples, which is twice the standard error. Otherwise imitating them would hold the policy back.
+"""
+LIKELIHOOD_WEIGHT = 0.85
+"""The weight of the likelihood term, before it is divided by the starting model's loss on the preferred responses."""
+MIN_START_LOSS, MAX_START_LOSS = 0.7, 3.5
+"""The bounds on that divisor. At DPO's default beta, they keep its weight between the published values 1 and 0.2."""
 MIN_FINISHED_SHARE = 0.75
 MIN_STOCK_COVERAGE = 0.6
 """A response counts as one of the data's stock responses if this share of its trigrams occurs in them."""
@@ -74,6 +82,8 @@ class Calibration:
     must_finish: bool
     lengths: list[float] | None
     """The lengths at which the length penalty begins and is complete. None if the preferred lengths are unknown."""
+    likelihood: float = 0.0
+    """The weight of the preferred responses' likelihood in the loss of a policy gradient."""
 
     def describe(self) -> str:
         defects = {
@@ -185,8 +195,9 @@ class Safeguards:
             [_Example(**example) for part in ranks.gather(list(map(asdict, examples))) for example in part]
             for examples in (local_sampled, local_preferred)
         )
-        ranks_responses = not isinstance(stage.settings, OnlineSettings)
-        calibration = _center_on_goal(_fit_calibration(scores, sampled, preferred, ranks_responses), goals)
+        calibration = _center_on_goal(_fit_calibration(scores, sampled, preferred), goals)
+        if preferred and calibration.center - fmean(scores) >= MIN_LEAD * calibration.spread:
+            calibration = self._follow_preferred(calibration, sampled, preferred)
         # The turns of an episode follow from the replies between them, and not only from the prompt.
         return calibration if stage.toolbox is None else replace(calibration, dependence=None)
 
@@ -203,8 +214,25 @@ class Safeguards:
         return rollouts
 
     def _measure_examples(self, trees: Sequence[Tree], finished: Sequence[bool]) -> list[_Example]:
-        rows = zip(trees, finished, self._meter.measure(trees), strict=True)
-        return [_Example(list(tree.responses[0]), flag, nats) for tree, flag, nats in rows]
+        logprobs = compute_response_logprobs(self._stage, trees, "reference")
+        rows = zip(trees, finished, self._meter.measure(trees, logprobs), logprobs, strict=True)
+        return [_Example(list(tree.responses[0]), flag, nats, -float(row.sum())) for tree, flag, nats, row in rows]
+
+    def _follow_preferred(
+        self, calibration: Calibration, sampled: Sequence[_Example], preferred: Sequence[_Example]
+    ) -> Calibration:
+        """Let a policy gradient imitate the preferred responses, and reach their lengths without a penalty.
+
+        The likelihood term needs a loss per token that is comparable with its own, and a reward that suits the prompts.
+        """
+        stage, settings = self._stage, self._stage.settings
+        if not isinstance(settings, OnlineSettings) or settings.loss_agg_mode == "seq-mean-token-sum-norm":
+            return calibration
+        if settings.ptx or stage.toolbox or any(doubt.is_decisive for doubt in stage.doubts):
+            return calibration
+        loss = sum(example.loss for example in preferred) / sum(len(example.tokens) for example in preferred)
+        weight = round(LIKELIHOOD_WEIGHT / min(max(loss, MIN_START_LOSS), MAX_START_LOSS), 2)
+        return replace(calibration, likelihood=weight, lengths=_fit_lengths([sampled, preferred], is_lenient=True))
 
 
 def bound_scores(scores: Tensor, center: float, spread: float) -> Tensor:
@@ -217,10 +245,12 @@ class _Example:
     tokens: list[int]
     finished: bool
     dependence: float
+    loss: float = 0.0
+    """The starting model's negative log-likelihood of all its tokens."""
 
 
 def _fit_calibration(
-    scores: Sequence[float], sampled: Sequence[_Example], preferred: Sequence[_Example], ranks_responses: bool = True
+    scores: Sequence[float], sampled: Sequence[_Example], preferred: Sequence[_Example]
 ) -> Calibration:
     groups = [group for group in (sampled, preferred) if group]
     limit = RepetitionLimit.fit([example.tokens for example in group] for group in groups)
@@ -232,7 +262,7 @@ def _fit_calibration(
         dependence=None,
         stock_trigrams=[],
         must_finish=all(fmean(example.finished for example in group) >= MIN_FINISHED_SHARE for group in groups),
-        lengths=_fit_lengths(groups, ranks_responses) if preferred else None,
+        lengths=_fit_lengths(groups) if preferred else None,
     )
     goal = min(MAX_DEPENDENCE_GOAL, *(median(example.dependence for example in group) for group in groups))
     # The starting model cannot tell whether a label fits its prompt. That is what the run has to teach it.
@@ -251,16 +281,16 @@ def _center_on_goal(calibration: Calibration, goals: Sequence[float]) -> Calibra
     return replace(calibration, center=calibration.center + min(max(shift, 0.0), MAX_CENTER_SHIFT * calibration.spread))
 
 
-def _fit_lengths(groups: Sequence[Sequence[_Example]], ranks_responses: bool) -> list[float]:
+def _fit_lengths(groups: Sequence[Sequence[_Example]], *, is_lenient: bool = False) -> list[float]:
     """Return `Calibration.lengths`.
 
     Adding clauses is the easiest way to raise a score, and a policy that learns to go on loops under greedy decoding.
-    The bound cannot prevent this in algorithms that only rank responses, because it keeps their order. Their penalty
-    therefore begins at the median. A policy gradient may reach any normal length, which the preference may need.
+    The bound cannot prevent this in algorithms that only rank responses, because it keeps their order. The penalty
+    therefore begins at the median, or at a long normal response if it ``is_lenient``.
     """
     quantiles = [np.quantile([len(each.tokens) for each in group], [0.5, NORMAL_QUANTILE]) for group in groups]
     typical, long = map(float, np.max(quantiles, axis=0))
-    return [typical if ranks_responses else long, typical + LENGTH_RAMP * max(long - typical, typical / 2)]
+    return [long if is_lenient else typical, typical + LENGTH_RAMP * max(long - typical, typical / 2)]
 
 
 def _list_trigrams(tokens: Sequence[int]) -> list[tuple[int, ...]]:

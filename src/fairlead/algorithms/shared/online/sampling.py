@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from fairlead.algorithms.settings.online import GroupSettings, OnlineSettings, SamplingSettings
 from fairlead.algorithms.shared.context import RunContext
+from fairlead.algorithms.shared.online.anchor import build_online_anchor
 from fairlead.algorithms.shared.online.components import (
     open_eval_rewards,
     open_main_reward,
@@ -34,9 +35,13 @@ def rollout_source(stage: RunContext[OnlineSettings], estimate: Estimator, *, wa
     prompts, collector = build_collector(stage, whole_kl=settings.kl_estimator == "full")
     mixed = MixedSource(stage, settings.ptx) if settings.ptx is not None else None
     skips = _depends_only_on_surrogate(stage)
-    return RolloutSource(
+    source = RolloutSource(
         stage, collector, prompts, Shaper(settings), estimate, mixed=mixed, warm_up=warm_up, skips_redundant=skips
     )
+    weight = collector.safeguards.calibration.likelihood if isinstance(collector.safeguards, Safeguards) else 0.0
+    if mixed is None and (anchor := build_online_anchor(stage, weight, source.num_steps)):
+        source.mixed, stage.added_passes = anchor.source, (anchor.model_pass,)
+    return source
 
 
 def _depends_only_on_surrogate(stage: RunContext[SamplingSettings]) -> bool:
