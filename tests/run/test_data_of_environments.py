@@ -9,9 +9,9 @@ from fairlead.types import Prompt
 EMPTY = ({"role": "user", "content": ""},)
 
 
-def split(rows):
+def split(rows, *settings):
     inputs = PythonInputs(data=rows, objects={"environment_factory": dict})
-    return load_splits(resolve("grpo").recipe, Prompt, inputs)[1:3]
+    return load_splits(resolve("grpo", settings).recipe, Prompt, inputs)[1:3]
 
 
 @pytest.mark.parametrize("row", [{}, {"prompt": ""}, {"prompt": list(EMPTY)}])
@@ -24,3 +24,7 @@ def test_rows_without_a_prompt_are_held_out_by_their_columns(row):
 def test_a_single_row_is_repeated_for_training_and_for_evaluation():
     training, heldout = split([{"question": "Find it."}])
     assert (len(training), len(heldout), training[0].prompt) == (512, 128, "Find it.")
+
+
+def test_rows_are_not_repeated_if_a_round_takes_all_of_them():
+    assert len(split([{"prompt": "Find it."}] * 8, "grpo.rollout_size=all")[0]) == 8

@@ -129,7 +129,9 @@ def _split_problems(recipe: Recipe, rows: list[Prompt]) -> tuple[Recipe, list[Pr
     size = len(distinct) if len(distinct) >= MIN_PROBLEMS else len(rows)
     recipe = fill_pending(recipe, {"data.eval_fraction": round(max(1, choose_heldout_size(size)) / max(2, size), 4)})
     if len(distinct) < MIN_PROBLEMS:
-        training = list(islice(cycle(rows), max(len(rows), ENVIRONMENT_ROWS)))
+        # With rollout_size=all, repeating the rows would change the size of a round.
+        count = len(rows) if recipe.common.rollout_size == "all" else max(len(rows), ENVIRONMENT_ROWS)
+        training = list(islice(cycle(rows), count))
         return recipe, training, list(islice(cycle(rows), FRESH_PROBLEMS if recipe.data.eval_fraction else 0))
     heldout = set(distinct[: round(recipe.data.eval_fraction * size)])
     training, held = ([row for row, key in zip(rows, keys, strict=True) if (key in heldout) == side] for side in (0, 1))
