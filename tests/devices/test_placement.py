@@ -85,6 +85,9 @@ def test_a_step_never_mixes_cpu_and_device_tensors(case: str, tmp_path: Path, mo
     }
     if name in ONLINE:
         settings |= {f"{name}.rollout_size": 4, f"{name}.max_new_tokens": 5}
+    if name == "distill":  # The base model is the only teacher that moves to the fake device with the student.
+        overrides = ADAPTER | {"distill.teacher": "base", "distill.max_new_tokens": 5}
+        monkeypatch.setattr("fairlead.algorithms.shared.teacher._check_base", lambda _: None)
     if "model.adapter.rank" in overrides:
         settings["model.scratch"] = None
         inputs |= {"model": build_tiny_base(num_layers=1).model, "tokenizer": build_tiny_base().tokenizer}

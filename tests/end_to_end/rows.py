@@ -43,6 +43,7 @@ ROWS: dict[str, list[dict[str, Any]]] = {
     "raft": PROMPTS,
     "rft": PROMPTS,
     "online_dpo": PROMPTS,
+    "distill": PROMPTS,
 }
 ONLINE = ("ppo", "rloo", "grpo", "reinforce", "raft", "rft", "online_dpo")
 """The algorithms that sample responses and need a reward."""

@@ -52,6 +52,8 @@ def train(tmp_path, monkeypatch):
         common = {"data.max_length": 32, "run.name": name, "train.num_samples": 0, "tracking.console": False}
         if algorithm in ONLINE:
             common[f"{algorithm}.max_new_tokens"] = 4
+        if algorithm == "distill":  # The teacher is a model that has learned the chosen responses.
+            common |= {"distill.teacher": str(train("sft", name="teacher").path), "distill.max_new_tokens": 4}
         inputs = {"model": "model", "data": data, "reward": reward if algorithm in ONLINE else None}
         return fairlead.train(algorithm.replace("_", "-"), common | dict(settings), **inputs)
 

@@ -31,6 +31,10 @@ def test_each_algorithm_trains_from_loaded_objects(algorithm: str, lora: bool, t
     model = build_tiny_base("llama", hidden_size=16, num_layers=1, num_heads=2, context_length=64).model
     before = copy.deepcopy(model.state_dict())
     more = {"model.adapter": {"rank": 2}} if lora else {}
+    if algorithm == "distill":
+        for part in (build_tiny_base(seed=1).model, build_tiny_tokenizer()):
+            part.save_pretrained(tmp_path / "teacher")
+        more |= {"distill.teacher": str(tmp_path / "teacher"), "distill.max_new_tokens": 4}
     result = fairlead.train(
         {"algorithm": algorithm},
         build_run_settings(algorithm, tmp_path, **more),

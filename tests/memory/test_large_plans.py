@@ -5,7 +5,8 @@ import pytest
 from fairlead.algorithms import find
 from fairlead.config.files import list_builtin_files
 from fairlead.inspection.plans import inspect_recipe
-from fairlead.memory.plan import VLLM, plan_run
+from fairlead.memory.other_models import VLLM
+from fairlead.memory.plan import plan_run
 from fairlead.memory.show import largest_part
 from fairlead.run.build import build_models
 from fairlead.run.resolve import resolve

@@ -79,6 +79,9 @@ def source(stage: RunContext[Settings]) -> RolloutSource:
     if settings.value.init_from == "reward" and settings.reward_scaling != "none":
         warning = "the value model starts from unscaled scores; set ppo.reward_scaling=none to match them"
         stage.notes.append(WarningText(f"warning: {warning}"))
+    if settings.value.init_from == "reward" and settings.group_baseline and settings.num_samples > 1:
+        warning = "the value model starts from scores with their prompt's mean; set ppo.group_baseline=false to match"
+        stage.notes.append(WarningText(f"warning: {warning}"))
     return rollout_source(stage, partial(estimate, settings=settings), warm_up=settings.value.warm_up_steps)
 
 

@@ -70,7 +70,7 @@ class ChatSession:
         self._sampler = NativeSampler(self._models, self.renderer, rows=1)
         self._network: Any = None
         self._toolbox, self.tools = toolbox, toolbox.schemas[None] if toolbox else ()
-        self._format = TurnFormat(self.renderer, self.tools)
+        self._format = TurnFormat(self.renderer, self.tools) if toolbox else None
 
     @contextmanager
     def ready(self) -> Iterator[Self]:
@@ -107,14 +107,16 @@ class ChatSession:
                 for response in stream:
                     response.transcript = transcript
                     yield response
-            if response is None or self._toolbox is None or number == MAX_TURNS:
+            if response is None or self._toolbox is None or self._format is None or number == MAX_TURNS:
                 return
             message, calls = self._format.read_turn(response.prompt, response.ids, response.finished)
             if not calls:
                 return
             self.turns[-1] = message
             results = self._toolbox.run_calls(response.prompt, calls)
-            replies = [build_tool_message(call, result.text) for call, result in zip(calls, results, strict=True)]
+            # The conversation is rendered again for each turn, so a zero-width space keeps control tokens out of it.
+            texts = [self._format.escape(result.text, "\u200b") for result in results]
+            replies = list(map(build_tool_message, calls, texts))
             self.turns += replies
             transcript += f"{response.text}\n{format_episode(replies)}\n"
 

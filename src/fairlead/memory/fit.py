@@ -8,7 +8,8 @@ from dataclasses import replace
 
 from fairlead.config import Recipe
 from fairlead.errors import ConfigError, ModelError
-from fairlead.memory.plan import MAX_MEMORY_FRACTION, VLLM, Plan, Trial
+from fairlead.memory.other_models import VLLM
+from fairlead.memory.plan import MAX_MEMORY_FRACTION, Plan, Trial
 from fairlead.memory.sizes import total
 
 

@@ -14,7 +14,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from fairlead.config import ModelSection, Recipe
+from fairlead.config import Recipe
 from fairlead.config.automatic import is_pending
 from fairlead.config.schema import DEFAULT_TOKENS
 from fairlead.data.pack import token_batch
@@ -25,22 +25,17 @@ from fairlead.memory import sizes as memory
 from fairlead.memory import trace
 from fairlead.memory.decoding import Decoding, choose_rows, get_position_limit, plan_decoding
 from fairlead.memory.gpu import CUDA_OVERHEAD_BYTES
-from fairlead.memory.meta import META, build_meta_base, model_config
+from fairlead.memory.meta import META, build_meta_base
+from fairlead.memory.other_models import VLLM, count_other_model_bytes, count_vllm_bytes, count_weight_bytes
 from fairlead.memory.sizes import Part
 from fairlead.memory.texts import largest_batch
 from fairlead.memory.trace import Peaks
 from fairlead.memory.tree import Node, build_tree
-from fairlead.models.architecture import get_classifier_class, is_encoder
-from fairlead.models.loading.load import Base, read_meta, resolve_folder
-from fairlead.models.lora.adapters import read_adapter_settings
+from fairlead.models.loading.load import Base
 from fairlead.models.lora.targets import find_decoder_layers
 from fairlead.models.roles import Models
-from fairlead.rollout.rewards import classifier_dtype, model_paths
-from fairlead.rollout.settings import choose_vllm_share
-from fairlead.types import Algorithm, Inputs, RoundSizes, TokenBatch
+from fairlead.types import Algorithm, RoundSizes, TokenBatch
 
-VLLM = "vLLM"
-"""The name of vLLM's share in `Plan.others`."""
 MAX_PASS_TOKENS = 65536
 """The maximum number of tokens per forward pass. Larger passes are not faster."""
 MAX_MEMORY_FRACTION = 0.8
@@ -212,7 +207,7 @@ def plan_run(
         trainable=sum(part.trainable for part in parts),
         buffers=buffers,
         gathered=gathered,
-        others=_count_other_model_bytes(inputs, models, device) | _count_vllm_bytes(recipe, models, device, size),
+        others=count_other_model_bytes(inputs, models, device) | count_vllm_bytes(recipe, models, device, size),
         rollouts=0 if inputs.sampling is None else _count_rollout_bytes(recipe, inputs.sampling),
         checkpointing=recipe.model.gradient_checkpointing,
         step=None,
@@ -327,17 +322,8 @@ def _count_autocast_bytes(models: Models) -> int:
 def _count_unsharded_bytes(models: Models) -> int:
     """Return what a sharded step holds whole, with its gradients: two decoder layers and everything outside them."""
     layers = models.causal.get_submodule(find_decoder_layers(models.causal)[0])
-    outside = _count_weight_bytes(models.causal) - _count_weight_bytes(layers)
-    return 2 * (outside + 2 * max(map(_count_weight_bytes, layers)))
-
-
-def _count_vllm_bytes(recipe: Recipe, models: Models, device: torch.device, device_bytes: int) -> dict[str, int]:
-    if recipe.common.engine != "vllm":
-        return {}
-    dtype = models.multiplies_in or models.causal.dtype
-    weights = sum(weight.numel() for weight in models.causal.parameters()) * dtype.itemsize
-    share = choose_vllm_share(recipe.common.vllm_memory_share, weights, device_bytes)
-    return {VLLM: weights if device.type == "cpu" else round(share * device_bytes)}
+    outside = count_weight_bytes(models.causal) - count_weight_bytes(layers)
+    return 2 * (outside + 2 * max(map(count_weight_bytes, layers)))
 
 
 def _plan_training_step(
@@ -385,43 +371,3 @@ def _count_rollout_bytes(recipe: Recipe, sampling: RoundSizes) -> int:
     prompt_length = recipe.data.max_prompt_length or recipe.data.max_length - new_tokens
     num_prompts = (recipe.data.limit or 0) if sampling.prompts == "all" else sampling.prompts
     return num_prompts * (8 * prompt_length + sampling.num_samples * (8 + 7 * 4) * new_tokens)
-
-
-def _count_other_model_bytes(inputs: Inputs, models: Models, device: torch.device) -> dict[str, int]:
-    """Return the weight bytes of the reward models and other models that are loaded in addition to ``models``."""
-    shared = models.shared_reward and models.shared_reward.path
-    reward_paths = {
-        name: [path for path in model_paths(source) if shared is None or resolve_folder(path) != shared]
-        for name, source in inputs.rewards.items()
-    }
-    reward_bytes = {
-        name: sum(_count_reward_bytes(path, device) for path in paths) for name, paths in reward_paths.items() if paths
-    }
-    return reward_bytes | {
-        name: _count_weight_bytes(build_meta_base(ModelSection(path=path), device).model)
-        for name, path in inputs.models.items()
-    }
-
-
-def _count_reward_bytes(path: str, device: torch.device) -> int:
-    """Return the weight bytes of a reward model.
-
-    An adapter is loaded with its own base model. A classifier is loaded in its saved dtype, or in fp32 on a CPU.
-    """
-    folder = resolve_folder(path)
-    if folder is not None and (folder / "adapter_config.json").is_file() and not is_encoder(model_config(path)):
-        quantize = read_meta(folder).get("base", {}).get("quantize")
-        base = build_meta_base(
-            ModelSection(path=path, adapter=read_adapter_settings(folder), quantize=quantize), device
-        )
-        with META:
-            model: nn.Module = Models(base, (), reward=base.start)
-    else:
-        config = model_config(path)
-        with META:
-            model = get_classifier_class(config).from_config(config, dtype=classifier_dtype(config, device))
-    return _count_weight_bytes(model)
-
-
-def _count_weight_bytes(model: nn.Module) -> int:
-    return sum(size for _, size in memory.parameter_sizes(model).values())

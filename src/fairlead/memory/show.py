@@ -11,7 +11,8 @@ from typing import Any
 from fairlead.config import Recipe
 from fairlead.data.render import Renderer
 from fairlead.data.stats.show import Section
-from fairlead.memory.plan import MAX_MEMORY_FRACTION, VLLM, BuildModels, Plan, plan_run
+from fairlead.memory.other_models import VLLM
+from fairlead.memory.plan import MAX_MEMORY_FRACTION, BuildModels, Plan, plan_run
 from fairlead.memory.sizes import total
 from fairlead.memory.texts import tokenize_sample
 from fairlead.memory.tree import Node, iter_tree_lines

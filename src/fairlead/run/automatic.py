@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -15,7 +15,7 @@ from fairlead.config.automatic import chosen_values, is_pending
 from fairlead.config.resolve import ResolvedRecipe
 from fairlead.errors import FairleadError
 from fairlead.models.loading.location import locate_base
-from fairlead.rollout.rewards.settings import is_learned, sources
+from fairlead.rollout.rewards.settings import has_learned_reward
 from fairlead.run.data import PythonInputs, load_splits
 from fairlead.run.defaults import choose_settings
 from fairlead.types import Demonstration, Labelled, Preference, Prompt, Ranking, Text
@@ -39,10 +39,6 @@ def count_rows(recipe: Recipe, renderer: Renderer, records: Sequence[Any]) -> in
     else:
         rows = len(renderer.limited(sample)[0])
     return max(1, round(rows * len(records) / len(sample)))
-
-
-def has_learned_reward(recipe: Recipe, objects: Mapping[str, Any]) -> bool:
-    return any(map(is_learned, sources(objects.get("reward", recipe.common.reward))))
 
 
 def describe_choices(recipe: Recipe) -> list[str]:
@@ -93,9 +89,8 @@ def _find_record_type(resolved: ResolvedRecipe) -> type[Any] | None:
     if name == "reward":
         return Labelled if settings.loss == "binary" else Ranking if settings.takes_rankings else Preference
     pairs = dict.fromkeys(("dpo", "cpo", "orpo", "simpo"), Preference)
-    return {"pretrain": Text, "sft": Demonstration, "distill": Prompt, "kto": Labelled, "bco": Labelled, **pairs}.get(
-        name
-    )
+    others = {"pretrain": Text, "sft": Demonstration, "distill": Prompt, "kto": Labelled, "bco": Labelled}
+    return (pairs | others).get(name)
 
 
 def _read_local_width(model: ModelSection) -> int | None:

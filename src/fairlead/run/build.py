@@ -44,7 +44,8 @@ from fairlead.models.precision import choose_autocast_dtype, describe_precision_
 from fairlead.models.roles import Models
 from fairlead.models.roles.role_layout import RewardWeights, ValueTrunk
 from fairlead.rollout.rewards import ModelSource, shared_reward, sources
-from fairlead.run.automatic import count_rows, describe_choices, has_learned_reward
+from fairlead.rollout.rewards.settings import has_learned_reward
+from fairlead.run.automatic import count_rows, describe_choices
 from fairlead.run.data import PythonInputs, load_splits
 from fairlead.run.defaults import BASE_WIDTH, balance_labels, choose_settings
 from fairlead.run.own_base import keep_base

@@ -2,35 +2,26 @@
 
 from __future__ import annotations
 
-import json
 import os
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import partial
-from itertools import cycle, islice
 from typing import Any
 
 from fairlead.config import Recipe
 from fairlead.config.automatic import fill_pending, is_pending
-from fairlead.data.drafts import to_turns
 from fairlead.data.filters import apply_filters
-from fairlead.data.formats import match_format
 from fairlead.data.heldout import find_heldout_fraction, prompt_key, split_records
 from fairlead.data.record_sources import has_heldout
 from fairlead.data.records import RecordType, load_records
-from fairlead.data.sources import Counts, Row, has_revisions, pin_revision
-from fairlead.data.splits import keyed_hash
+from fairlead.data.sources import Counts, has_revisions, pin_revision
 from fairlead.errors import ConfigError, DataError
 from fairlead.run.defaults import choose_heldout_size
+from fairlead.run.environment_rows import ENVIRONMENT_ROWS, mark_empty_prompt, remove_mark, split_problems
 from fairlead.types import Message, Prompt, Record, ShowProgress, no_progress
 
 IN_MEMORY = "given in Python"
 """The manifest's `path` of an input that was passed as an object."""
-ENVIRONMENT_ROWS = 512
-"""The number of empty prompts for an environment that is given no data."""
-_MARK = "\ue000"
-MIN_PROBLEMS, FRESH_PROBLEMS = 10, 128
-"""With fewer different rows than the first number, the rows are repeated, and evaluation has the second number."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,8 +65,8 @@ def load_splits(
         records: list[Any] = [Prompt((Message(role="user", content=""),))] * ENVIRONMENT_ROWS
         counts = Counts(read=ENVIRONMENT_ROWS, kept=ENVIRONMENT_ROWS)
     elif has_environment and given.data is not None:
-        records, counts = load(map(_mark_empty_prompt, given.data), record, limit=data.limit)
-        records = [_remove_mark(each) for each in apply_filters(records, data.filter, counts)]
+        records, counts = load(map(mark_empty_prompt, given.data), record, limit=data.limit, weights=data.weights)
+        records = [remove_mark(each) for each in apply_filters(records, data.filter, counts)]
     else:
         records, counts = load(source, record, limit=data.limit, weights=data.weights)
         records = apply_filters(records, data.filter, counts)
@@ -85,7 +76,7 @@ def load_splits(
     paths = [data.path] if isinstance(data.path, str) else data.path or ()
     prepared = [path for path in paths if given.data is None and has_heldout(path, record)]
     if has_environment and eval_source is None and not prepared:
-        return *_split_problems(recipe, records), {"train": counts}
+        return *split_problems(recipe, records), {"train": counts}
     if is_pending(recipe, "data.eval_fraction"):
         fraction = 0.0
         if eval_source is None and not prepared and not recipe.common.eval_prompts:
@@ -101,41 +92,6 @@ def load_splits(
     if not has_environment:
         _refuse_leakage(records, heldout)
     return recipe, records, heldout, {"train": counts} | ({"eval": eval_counts} if eval_counts else {})
-
-
-def _mark_empty_prompt(row: Any) -> Any:
-    """Keep a row whose prompt is missing or empty from being dropped, because `reset` writes its prompt."""
-    if not isinstance(row, Mapping) or ("prompt" not in row and match_format(Row(dict(row), "")) is not None):
-        return row
-    if isinstance(prompt := row.get("prompt") or _MARK, str):
-        return {**row, "prompt": prompt}
-    *earlier, last = prompt
-    is_empty = isinstance(last, Mapping) and last.get("content") == ""
-    return {**row, "prompt": [*earlier, {**last, "content": _MARK}]} if is_empty else row
-
-
-def _remove_mark(row: Prompt) -> Prompt:
-    *earlier, last = to_turns(row.prompt)
-    return replace(row, prompt=(*earlier, last | {"content": ""})) if last["content"] == _MARK else row
-
-
-def _split_problems(recipe: Recipe, rows: list[Prompt]) -> tuple[Recipe, list[Prompt], list[Prompt]]:
-    """Split the rows of an environment by their prompt and columns, from which `reset` makes the problem.
-
-    If hardly any rows differ, `reset` must create the problems itself, and evaluation calls it with other seeds.
-    """
-    keys = [json.dumps([row.prompt, row.columns], sort_keys=True, default=str) for row in rows]
-    distinct = sorted(set(keys), key=partial(keyed_hash, recipe.seed))
-    size = len(distinct) if len(distinct) >= MIN_PROBLEMS else len(rows)
-    recipe = fill_pending(recipe, {"data.eval_fraction": round(max(1, choose_heldout_size(size)) / max(2, size), 4)})
-    if len(distinct) < MIN_PROBLEMS:
-        # With rollout_size=all, repeating the rows would change the size of a round.
-        count = len(rows) if recipe.common.rollout_size == "all" else max(len(rows), ENVIRONMENT_ROWS)
-        training = list(islice(cycle(rows), count))
-        return recipe, training, list(islice(cycle(rows), FRESH_PROBLEMS if recipe.data.eval_fraction else 0))
-    heldout = set(distinct[: round(recipe.data.eval_fraction * size)])
-    training, held = ([row for row, key in zip(rows, keys, strict=True) if (key in heldout) == side] for side in (0, 1))
-    return recipe, training, held
 
 
 def prepare_data(recipe: Recipe, inputs: PythonInputs) -> Recipe:

@@ -28,7 +28,7 @@ from fairlead.diagnostics.repetition import RepetitionLimit
 from fairlead.diagnostics.statistics import MIN_PROMPTS
 from fairlead.ops.convert import to_list
 from fairlead.rollout.engines.native import NativeSampler
-from fairlead.rollout.rewards.settings import is_learned, sources
+from fairlead.rollout.rewards.settings import has_learned_reward
 from fairlead.rollout.settings import GenerationSettings
 from fairlead.run.build import as_prompt
 from fairlead.tracking import RunDirectory
@@ -233,8 +233,7 @@ class ResponseCheck:
     @cached_property
     def _is_verifiable(self) -> bool:
         stage = self._stage
-        rewards = sources(stage.objects.get("reward", stage.recipe.common.reward))
-        if not isinstance(stage.settings, SamplingSettings) or any(map(is_learned, rewards)):
+        if not isinstance(stage.settings, SamplingSettings) or has_learned_reward(stage.recipe, stage.objects):
             return False
 
         def count_scores() -> int:

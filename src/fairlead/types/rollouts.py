@@ -26,7 +26,7 @@ def interleave(sampled: Sequence[int], inserts: Inserts) -> tuple[list[int], lis
 
 @dataclass(frozen=True, slots=True, weakref_slot=True)
 class Episode:
-    """What happened in a response that could call tools or had an environment."""
+    """The messages, the ending and the environment of a response with several turns."""
 
     messages: tuple[Message, ...]
     """The turns after the prompt."""

@@ -83,9 +83,9 @@ class TurnFormat:
             question["chat_template_kwargs"] = arguments
         escaped, stand_ins = [reply.copy() for reply in replies], list[dict[str, Any]]()
         for reply in escaped:
-            reply["content"] = self._escape(reply["content"])
+            reply["content"] = self.escape(reply["content"])
         for number, (call, reply) in enumerate(zip(calls, escaped, strict=False), 1):
-            name, identifier = self._escape(call.name), f"call{number:05d}"
+            name, identifier = self.escape(call.name), f"call{number:05d}"
             reply["name"], reply["tool_call_id"] = name, identifier
             stand_ins.append(ToolCall(name, {"key": _MARKER * (number == len(calls))}).as_message_field(identifier))
         if calls:
@@ -99,9 +99,9 @@ class TurnFormat:
         encoded = self._renderer.piece_ids([(piece, before) for before, piece in pairwise(pieces)])
         return tuple(token for ids in encoded for token in ids)
 
-    def _escape(self, text: str) -> str:
-        """Split every added token after its first character, and replace what the tokenizer cannot encode."""
-        return self._control.sub(rf"\g<0>{_BREAK}", text.encode("utf-8", "replace").decode())
+    def escape(self, text: str, separator: str = _BREAK) -> str:
+        """Put ``separator`` after the first character of every added token, and replace what cannot be encoded."""
+        return self._control.sub(rf"\g<0>{separator}", text.encode("utf-8", "replace").decode())
 
 
 def build_tool_message(call: ToolCall, text: str) -> Message:

@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 
 from pydantic import AfterValidator, Discriminator, Field, Tag, TypeAdapter, ValidationError, model_validator
 
-from fairlead.config import Section
+from fairlead.config import Recipe, Section
 from fairlead.config.files import suggest
 from fairlead.errors import ConfigError
 from fairlead.imports import is_object_reference
@@ -310,6 +310,11 @@ def is_learned(source: Spec | Callable[..., Any]) -> bool:
     source = source.function if isinstance(source, ObjectSource) else source
     is_loaded_model = callable(source) and (hasattr(source, "config") or getattr(source, "is_learned", False) is True)
     return is_loaded_model or isinstance(source, ModelSource | JudgeSource)
+
+
+def has_learned_reward(recipe: Recipe, objects: Mapping[str, Any]) -> bool:
+    """Return whether any part of a run's reward is learned. ``objects`` were passed through the Python API."""
+    return any(map(is_learned, sources(objects.get("reward", recipe.common.reward))))
 
 
 def model_paths(given: RewardLike | None) -> list[str]:

@@ -30,7 +30,7 @@ from fairlead.diagnostics.repetition import NORMAL_QUANTILE, RepetitionLimit, me
 from fairlead.errors import DataError
 from fairlead.rollout.buffer import Experience, group_by_prompt
 from fairlead.rollout.rewards import WeightedReward
-from fairlead.rollout.rewards.settings import is_learned, sources
+from fairlead.rollout.rewards.settings import has_learned_reward, is_learned, sources
 from fairlead.rollout.rewards.validate import score_share
 from fairlead.rollout.rows import select_round_prompts
 from fairlead.tracking import RunDirectory
@@ -104,7 +104,7 @@ def has_safeguards(recipe: Recipe, objects: Mapping[str, Any]) -> bool:
     """Return whether a run's reward gets safeguards. ``objects`` were passed through the Python API."""
     if not recipe.train.safeguards or not isinstance(recipe.settings, SamplingSettings):
         return False
-    return any(map(is_learned, sources(objects.get("reward", recipe.common.reward))))
+    return has_learned_reward(recipe, objects)
 
 
 class Safeguards:
@@ -226,13 +226,14 @@ class Safeguards:
         The likelihood term needs a loss per token that is comparable with its own, and a reward that suits the prompts.
         """
         stage, settings = self._stage, self._stage.settings
-        if not isinstance(settings, OnlineSettings) or settings.loss_agg_mode == "seq-mean-token-sum-norm":
+        if not isinstance(settings, OnlineSettings) or any(doubt.is_decisive for doubt in stage.doubts):
             return calibration
-        if settings.ptx or stage.toolbox or any(doubt.is_decisive for doubt in stage.doubts):
+        calibration = replace(calibration, lengths=_fit_lengths([sampled, preferred], is_lenient=True))
+        if stage.toolbox or settings.loss_agg_mode == "seq-mean-token-sum-norm":
             return calibration
         loss = sum(example.loss for example in preferred) / sum(len(example.tokens) for example in preferred)
         weight = round(LIKELIHOOD_WEIGHT / min(max(loss, MIN_START_LOSS), MAX_START_LOSS), 2)
-        return replace(calibration, likelihood=weight, lengths=_fit_lengths([sampled, preferred], is_lenient=True))
+        return replace(calibration, likelihood=weight)
 
 
 def bound_scores(scores: Tensor, center: float, spread: float) -> Tensor:
