@@ -110,8 +110,7 @@ def _find_model_path(target: str) -> str | None:
         return target if any(candidate.is_file() for candidate in configs) else None
     if path.exists():
         return None
-    from fairlead.memory.meta import list_bundled_configs
-    from fairlead.memory.plan import model_config
+    from fairlead.memory.meta import list_bundled_configs, model_config
 
     if target in list_bundled_configs():
         return target
