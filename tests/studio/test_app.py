@@ -26,11 +26,10 @@ from fairlead.run.build import PythonInputs
 from fairlead.run.data import load_data
 from fairlead.run.manifest import fingerprint_inputs
 from fairlead.run.train import train
-from fairlead.studio import app as module
 from fairlead.studio import auth, chat, uploads
 from fairlead.studio.app import create_app, encode_server_sent_events
 from fairlead.studio.labels import Labels
-from fairlead.studio.processes import find_process
+from fairlead.studio.processes import Commands, find_process
 from fairlead.studio.runs import list_runs, read_details
 from fairlead.types import Preference
 
@@ -87,9 +86,7 @@ def test_labels_are_collected_exported_and_turned_into_a_training_command(
     assert client.post("/api/export", json=person).json()["files"] == {"mine.jsonl": 3}
     started: list[list[str]] = []
     process = SimpleNamespace(pid=1)
-    monkeypatch.setattr(
-        module.Commands, "begin", lambda _, name, arguments: started.append([name, *arguments]) or process
-    )
+    monkeypatch.setattr(Commands, "begin", lambda _, name, arguments: started.append([name, *arguments]) or process)
     command = client.post("/api/runs", json=body).json()["command"]
     folder = tmp_path / "runs"
     assert command == (
@@ -98,7 +95,7 @@ def test_labels_are_collected_exported_and_turned_into_a_training_command(
     )
     assert started == [] and client.post("/api/runs", json=body | {"start": True}).json()["process"] == 1
     assert started[0][:3] == ["dpo-mine", "train", "dpo"]
-    monkeypatch.setattr(module.Commands, "states", lambda _: ({"dpo-mine"}, {}))
+    monkeypatch.setattr(Commands, "states", lambda _: ({"dpo-mine"}, {}))
     listed = client.get("/api/runs").json()["runs"]
     assert [(run["name"], run["status"]) for run in listed] == [("dpo-mine", "starting"), ("policy", "finished")]
     assert "run.name=dpo-mine-2 " in client.post("/api/runs", json=body).json()["command"]
@@ -221,9 +218,7 @@ def test_a_pipeline_is_listed_with_its_stages_and_can_be_resumed(
     assert (chain["status"], chain["step"], chain["steps"], chain["stage"]) == ("stopped", 1, 2, "dpo")
     started: list[list[str]] = []
     process = SimpleNamespace(pid=1)
-    monkeypatch.setattr(
-        module.Commands, "begin", lambda _, name, arguments: started.append([name, *arguments]) or process
-    )
+    monkeypatch.setattr(Commands, "begin", lambda _, name, arguments: started.append([name, *arguments]) or process)
     client.post("/api/run/resume", json={"name": "chain"})
     assert started == [["chain", "pipeline", f"{home}/pipeline.yaml", f"directory={tmp_path}/runs", "name=chain"]]
 

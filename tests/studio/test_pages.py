@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import socket
 import threading
 
@@ -13,7 +14,9 @@ from tests.report.run_directories import write_run
 from tests.studio.browsing import browser as browser
 from tests.studio.browsing import needs_browser
 
+from fairlead.data.sources.labels import FILE
 from fairlead.studio import app, chat
+from fairlead.studio.labels import Labels
 
 pytestmark = needs_browser
 expect.set_options(timeout=30_000)
@@ -192,3 +195,26 @@ def test_the_chat_sends_its_system_prompt_and_keeps_the_conversation(page, url, 
     page.reload()
     expect(page.get_by_label("System prompt")).to_have_value("Be brief.")
     expect(page.locator(".answer")).to_have_count(0)
+
+
+def test_the_results_name_the_winner_and_a_task_can_be_renamed_deleted_and_restored(page, url, tmp_path):
+    labels = Labels(tmp_path / FILE)
+    labels.begin("tea")
+    labels.add("tea", [(f"q{n}", [{"text": "a", "model": "alpha"}, {"text": "b", "model": "beta"}]) for n in range(10)])
+    for item in range(1, 11):
+        labels.vote(item, "me", int(item > 3), [0, 1])
+    page.goto(f"{url}/#/label/tea")
+    page.click("text=See the results")
+    expect(page.locator(".verdict")).to_contain_text(re.compile(r"beta wins 70 % \(95 % interval.*more prompts will"))
+    assert_fits_a_phone(page)
+    page.click(".tabs >> text=Label")
+    page.click("text=Rename or delete")
+    page.get_by_label("New name").fill("chai")
+    page.get_by_role("button", name="Rename").click()
+    expect(page.locator("h1")).to_have_text("chai")
+    page.on("dialog", lambda dialog: dialog.accept())
+    page.click("text=Rename or delete")
+    page.click("text=Delete this task")
+    page.click("text=Deleted tasks")
+    page.click("text=Restore")
+    expect(page.locator("tbody")).to_contain_text("chai10 of 10")

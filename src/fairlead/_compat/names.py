@@ -200,6 +200,8 @@ RELOCATED: dict[str, dict[str, str]] = {
     "evaluation": {"samples.score": "score_file"},
     "evaluation.crossval": {"diagnostics.baselines": "describe_verdict"},
     "evaluation.evaluate": {"evaluation.opening": "open_finished_run"},
+    "data.tokenize": {"data.cache": "UNUSED_DAYS"},
+    "studio.app": {"studio.workspace": "TRAINABLE_ALGORITHMS"},
     "evaluation.reward_quality": {"diagnostics.statistics": "RESAMPLES"},
     "evaluation.tasks": {"_compat.retired": "Z"},
     "inspection.plans": {"inspection.tokenizer": "load_renderer"},

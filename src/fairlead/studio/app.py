@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import itertools
 import json
 import os
-import random
 import time
-from collections.abc import AsyncIterator, Generator, Mapping, Sequence
-from dataclasses import asdict
+from collections.abc import AsyncIterator, Generator, Iterable, Sequence
 from importlib import resources
 from pathlib import Path
 from typing import Any
@@ -21,24 +18,21 @@ from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 
 from fairlead import system
-from fairlead.data.comparisons import build_answer, read_items
-from fairlead.data.sources import read_source
-from fairlead.data.sources.labels import FILE, PREFIX, WRITTEN
-from fairlead.errors import ConfigError, FairleadError, RunError
-from fairlead.studio import outcome, runs, sampling
-from fairlead.studio.accounts import Accounts, validate_name
+from fairlead.data.comparisons import build_answer
+from fairlead.errors import FairleadError, RunError
+from fairlead.studio import runs
+from fairlead.studio.accounts import Accounts
 from fairlead.studio.auth import AuthMiddleware
 from fairlead.studio.chat import ChatWorker
 from fairlead.studio.dashboard import plan_charts
-from fairlead.studio.labels import Labels
 from fairlead.studio.markup import render_markdown
-from fairlead.studio.processes import Commands, stop
+from fairlead.studio.processes import stop
 from fairlead.studio.responses import read_responses
-from fairlead.studio.uploads import MAX_UPLOAD_BYTES, SUFFIXES, save_upload
+from fairlead.studio.task_routes import TaskRoutes, get_person
+from fairlead.studio.uploads import MAX_UPLOAD_BYTES, SUFFIXES
+from fairlead.studio.workspace import Workspace
 
 STATIC = Path(__file__).with_name("static")
-TRAINABLE_ALGORITHMS = ("dpo", "reward", "simpo", "sft")
-"""The algorithms that can be trained on labels from the page."""
 PIPELINE = "pipeline.yaml"
 
 
@@ -48,7 +42,8 @@ def create_app(folder: Path, token: str, hosts: Sequence[str], *, device: str = 
     ``hosts`` lists the accepted values of the Host header. If it is empty, any host is accepted.
     """
     people = Accounts(folder / ".studio" / "people.json", token)
-    studio = _Studio(folder, device, people)
+    workspace = Workspace(folder)
+    studio = _Studio(workspace, device, people)
     routes = [
         Route("/", studio.page),
         Route("/style.css", studio.style),
@@ -65,17 +60,7 @@ def create_app(folder: Path, token: str, hosts: Sequence[str], *, device: str = 
         Route("/api/run/resume", studio.resume, methods=["POST"]),
         Route("/api/dashboard", studio.dashboard),
         Route("/report", studio.report),
-        Route("/api/tasks", studio.list_tasks),
-        Route("/api/tasks", studio.create_task, methods=["POST"]),
-        Route("/api/upload", studio.upload, methods=["POST"]),
-        Route("/api/order", studio.order, methods=["POST"]),
-        Route("/api/next", studio.next, methods=["POST"]),
-        Route("/api/vote", studio.vote, methods=["POST"]),
-        Route("/api/undo", studio.undo, methods=["POST"]),
-        Route("/api/history", studio.history),
-        Route("/api/quality", studio.quality),
-        Route("/api/export", studio.export, methods=["POST"]),
-        Route("/api/backup", studio.backup),
+        *TaskRoutes(workspace).list_routes(),
         Route("/api/answer", studio.respond, methods=["POST"]),
         Route("/api/markdown", studio.markdown, methods=["POST"]),
         Route("/api/prefer", studio.prefer, methods=["POST"]),
@@ -94,10 +79,9 @@ async def _report_error(_: Request, error: Exception) -> JSONResponse:
 
 
 class _Studio:
-    def __init__(self, folder: Path, device: str, people: Accounts) -> None:
-        self._folder = Path(os.path.abspath(folder))
-        self._labels_folder, self._commands = (self._folder / FILE).parent, Commands(self._folder / ".studio")
-        self.labels, self._chat, self._rng = Labels(self._folder / FILE), ChatWorker(device), random.Random()
+    def __init__(self, workspace: Workspace, device: str, people: Accounts) -> None:
+        self._workspace, self._chat = workspace, ChatWorker(device)
+        self._folder, self._commands, self.labels = workspace.folder, workspace.commands, workspace.labels
         self._people = people
         self._launched: dict[str, dict[str, Any]] = {}
         """List entries that represent runs started from the page until they have created their directories."""
@@ -158,7 +142,13 @@ class _Studio:
             if name not in entries or entries[name]["status"] == "not started":
                 entries.pop(name, None)
                 starting.append(self._launched[name])
+        self._name_tasks(entries.values())
         return JSONResponse({"folder": str(self._folder), "runs": [*starting, *entries.values()], "failed": failed})
+
+    def _name_tasks(self, entries: Iterable[dict[str, Any]]) -> None:
+        """Give the labelling task of each run its present name."""
+        for entry in entries:
+            entry["task"] = entry["task"] and self.labels.find_present_name(entry["task"])
 
     async def get_run(self, request: Request) -> JSONResponse:
         return JSONResponse(await run_in_threadpool(runs.read_details, self._find_run(request.query_params["name"])))
@@ -167,6 +157,7 @@ class _Studio:
         """Return one or more runs together with the charts in which they are drawn."""
         paths = [self._find_run(name) for name in request.query_params.getlist("name")]
         entries = [runs.summarise_run(path, self._folder) | runs.read_details(path) for path in paths]
+        self._name_tasks(entries)
         return JSONResponse({"runs": entries, "charts": plan_charts([entry["curves"] for entry in entries])})
 
     def get_samples(self, request: Request) -> JSONResponse:
@@ -196,7 +187,7 @@ class _Studio:
     async def train(self, request: Request) -> JSONResponse:
         """Return the command that trains on a task's labels, and run it if the request sets ``start``."""
         body = await request.json()
-        name, arguments = self._build_train_command(body)
+        name, arguments = self._workspace.build_train_command(body)
         result: dict[str, Any] = {"command": system.join_command(["fairlead", *arguments])}
         if body.get("start"):
             result["process"] = self._commands.begin(name, arguments).pid
@@ -204,125 +195,12 @@ class _Studio:
             self._launched[name] = entry
         return JSONResponse(result)
 
-    def _build_train_command(self, body: Mapping[str, Any]) -> tuple[str, list[str]]:
-        """Return the name of the new run and the command-line arguments that start it."""
-        algorithm, task = body["stage"], body["task"]
-        if algorithm not in TRAINABLE_ALGORITHMS:
-            raise ConfigError(
-                f"cannot train {algorithm!r} on labels", hint=f"choose one of {', '.join(TRAINABLE_ALGORITHMS)}"
-            )
-        source = f"{PREFIX}{self._folder}/{task}"
-        read_source(source, prefer=(WRITTEN,) if algorithm == "sft" else ())  # Raises if there are no usable labels.
-        arguments = ["train", algorithm, f"model.path={self._resolve_model(body['model'])}", f"data.path={source}"]
-        arguments += [f"run.directory={self._folder}", f"run.name={self._pick_free_name(f'{algorithm}-{task}')}"]
-        arguments += system.split_command(body.get("settings") or "")
-        names = [argument.removeprefix("run.name=") for argument in arguments if argument.startswith("run.name=")]
-        return names[-1], arguments
-
-    def _pick_free_name(self, name: str) -> str:
-        running = self._commands.states()[0]
-        candidates = itertools.chain([name], (f"{name}-{number}" for number in itertools.count(2)))
-        return next(name for name in candidates if name not in running and not (self._folder / name).exists())
-
-    def _resolve_model(self, name: str) -> str:
-        """Turn the name of a run into its path. Other paths and Hub IDs are returned unchanged."""
-        return str(self._folder / name) if name and (self._folder / name / "recipe.yaml").is_file() else name
-
-    # --- labels ---
-
-    async def list_tasks(self, request: Request) -> JSONResponse:
-        person = request.scope["person"] or request.query_params.get("person", "")
-        running, failed = self._commands.states()
-        tasks = await run_in_threadpool(self.labels.tasks, person)
-        for task in tasks:
-            job = sampling.get_job_name(task["name"])
-            task |= {"is_busy": job in running, "problem": failed.get(job)}
-        return JSONResponse(tasks)
-
-    async def create_task(self, request: Request) -> JSONResponse:
-        """Create a task or extend one, with comparisons from a file or with new responses to a file's prompts."""
-        body = await request.json()
-        name, source = body["name"].strip(), (body.get("file") or "").strip()
-        models = _split_names(body.get("models"))
-        if models and not source:
-            raise ConfigError("the models have no prompts to respond to", hint="upload a file or enter its path")
-        if len(set(models)) != len(models) or len(models) > 2:
-            raise ConfigError(f"expected one or two different models, got {', '.join(models)}")
-        items = await run_in_threadpool(lambda: list(read_items(source)) if source and not models else [])
-        self.labels.begin(name, body.get("guidelines"))
-        num_added, num_ignored = await run_in_threadpool(self.labels.add, name, items)
-        if models:
-            paths = {model: self._resolve_model(model) for model in models}
-            settings = system.split_command(body.get("settings") or "")
-            out = self._labels_folder / "samples"
-            sampling.sample(self._commands, self.labels, name, paths, source, settings, folder=out)
-        return JSONResponse({"new": num_added, "old": num_ignored, "is_busy": bool(models)})
-
-    async def upload(self, request: Request) -> JSONResponse:
-        """Store the request's body as a data file, and return the path to pass to `create_task`."""
-        path = await save_upload(self._labels_folder / "uploads", request.query_params["name"], request.stream())
-        return JSONResponse({"file": str(path)})
-
-    async def order(self, request: Request) -> JSONResponse:
-        """Order a task by the disagreement of reward models, or randomly if the request names none."""
-        body = await request.json()
-        rewards = {name: self._resolve_model(name) for name in _split_names(body.get("rewards"))}
-        if rewards:
-            out = self._labels_folder / "samples"
-            sampling.put_disputed_first(self._commands, self.labels, body["task"], rewards, folder=out)
-        else:
-            self.labels.put_first(body["task"], {})
-        return JSONResponse({"is_busy": bool(rewards)})
-
-    async def next(self, request: Request) -> JSONResponse:
-        body = await request.json()
-        item = self.labels.next(body["task"], _get_person(request, body), self._rng)
-        return JSONResponse(None if item is None else _present_item(asdict(item)))
-
-    async def vote(self, request: Request) -> JSONResponse:
-        """Store a label and return the next comparison. With ``replace``, the person's earlier label is withdrawn."""
-        body = await request.json()
-        self.labels.vote(
-            body["item"],
-            _get_person(request, body),
-            body["choice"],
-            body["order"],
-            edited=body.get("edited"),
-            reason=body.get("reason"),
-            seconds=body.get("seconds"),
-            replace=bool(body.get("replace")),
-        )
-        return await self.next(request)
-
-    async def undo(self, request: Request) -> JSONResponse:
-        body = await request.json()
-        return JSONResponse({"item": self.labels.undo(body["task"], _get_person(request, body))})
-
-    def history(self, request: Request) -> JSONResponse:
-        query = request.query_params
-        person, offset = _get_person(request, query), int(query.get("offset", 0))
-        total, items = self.labels.list_history(query["task"], person, only_skipped="skipped" in query, offset=offset)
-        return JSONResponse({"total": total, "items": [_present_item(item) for item in items]})
-
-    def quality(self, request: Request) -> JSONResponse:
-        return JSONResponse(outcome.measure_quality(self.labels, request.query_params["task"]))
-
-    async def export(self, request: Request) -> JSONResponse:
-        task = (await request.json())["task"]
-        counts = await run_in_threadpool(outcome.export, self.labels, task, self._labels_folder)
-        files = {name: count for name, count in counts.items() if count}
-        return JSONResponse({"folder": str(self._labels_folder), "files": files})
-
-    def backup(self, _: Request) -> Response:
-        headers = {"Content-Disposition": f'attachment; filename="{FILE.name}"', "Cache-Control": "no-store"}
-        return Response(self.labels.serialize(), media_type="application/vnd.sqlite3", headers=headers)
-
     # --- chat ---
 
     async def respond(self, request: Request) -> StreamingResponse:
         body = await request.json()
-        models = [self._resolve_model(name) for name in body["models"]]
-        reward = self._resolve_model(body.get("reward") or "")
+        models = [self._workspace.resolve_model(name) for name in body["models"]]
+        reward = self._workspace.resolve_model(body.get("reward") or "")
         events = encode_server_sent_events(self._chat.answer(models, body["turns"], body.get("settings") or {}, reward))
         return StreamingResponse(events, media_type="text/event-stream", headers={"Cache-Control": "no-store"})
 
@@ -333,10 +211,13 @@ class _Studio:
         """Store the choice between two chat responses as a label of the task `chat`."""
         body = await request.json()
         responses = [build_answer(row["text"], row.get("finished"), model=row["model"]) for row in body["answers"]]
-        self.labels.begin("chat", "Responses to your own messages on the Chat page.")
-        self.labels.add("chat", [(body["turns"], responses)])
-        item, order = self.labels.find("chat", body["turns"], [response["text"] for response in responses])
-        self.labels.vote(item, _get_person(request, body), body["choice"], order)
+        task = self.labels.find_present_name("chat") or "chat"
+        if self.labels.read_note(task, "is_deleted", False):
+            self.labels.write_note(task, "is_deleted", False)
+        self.labels.begin(task, "Responses to your own messages on the Chat page.")
+        self.labels.add(task, [(body["turns"], responses)])
+        item, order = self.labels.find(task, body["turns"], [response["text"] for response in responses])
+        self.labels.vote(item, get_person(request, body), body["choice"], order)
         return JSONResponse({})
 
 
@@ -347,24 +228,3 @@ async def encode_server_sent_events(events: Generator[dict[str, Any]]) -> AsyncI
             yield f"data: {json.dumps(event)}\n\n"
     finally:
         events.close()
-
-
-def _get_person(request: Request, fields: Mapping[str, Any]) -> str:
-    """Return the labeller's name. Only the owner can choose a name; everyone else uses that of their account."""
-    return request.scope["person"] or validate_name(fields.get("person"))
-
-
-def _split_names(names: str | None) -> list[str]:
-    return [name.strip() for name in (names or "").split(",") if name.strip()]
-
-
-def _present_item(item: dict[str, Any]) -> dict[str, Any]:
-    """Add a comparison's rendered Markdown, and remove the model names, which would bias the labeller."""
-    prompt = item["prompt"]
-    turns = [prompt] if isinstance(prompt, str) else [turn.get("content") or "" for turn in prompt]
-    responses = [build_answer(response["text"], response.get("finished")) for response in item["answers"]]
-    html = {
-        "prompt": [render_markdown(turn) for turn in turns],
-        "answers": [render_markdown(response["text"]) for response in responses],
-    }
-    return item | {"answers": responses, "html": html}

@@ -47,6 +47,8 @@ create table if not exists votes (
     undone integer not null default 0
 );
 create table if not exists disputes (item integer primary key, task text not null, nats real not null);
+create table if not exists notes (task text not null, key text not null, value text not null, primary key (task, key));
+create table if not exists former_names (name text primary key, task text not null);
 create index if not exists disputes_of_a_task on disputes (task, nats);
 create index if not exists items_of_a_task on items (task, id);
 create index if not exists votes_of_a_person on votes (task, person, id);
@@ -102,14 +104,56 @@ class Labels:
 
     def begin(self, name: str, guidelines: str | None = None) -> None:
         """Create a task, or update its guidelines. Raises ConfigError if the name is not usable as a file name."""
-        if not re.fullmatch(r"[\w-][\w.-]{0,79}", name):
-            raise ConfigError(
-                f"invalid task name {name!r}", hint="use up to 80 letters, digits, hyphens and underscores"
-            )
+        self._check_name(name)
         self._query(
             "insert into tasks values (?, ?, ?) on conflict (name) do update set guidelines = coalesce(?, guidelines)",
             name, guidelines or "", time.time(), guidelines,
         )  # fmt: skip
+
+    def _check_name(self, name: str, owner: str | None = None) -> None:
+        """``owner`` is the task that takes the name, if it is not the task of that name."""
+        if not re.fullmatch(r"[\w-][\w.-]{0,79}", name):
+            raise ConfigError(
+                f"invalid task name {name!r}", hint="use up to 80 letters, digits, hyphens and underscores"
+            )
+        if self.read_note(name, "is_deleted", False):
+            raise ConfigError(
+                f"{name} is a deleted task, whose labels are kept", hint="restore it, or use another name"
+            )
+        if (task := self.find_present_name(name)) not in (None, owner or name):
+            meaning = "another task" if task == name else f"the former name of {task}, which its runs still use"
+            raise ConfigError(f"{name} is {meaning}", hint="use another name")
+
+    def find_present_name(self, name: str) -> str | None:
+        """Return the name of the task that has or had ``name``, or None if there is none."""
+        rows = self._query(
+            "select name from tasks where name = ? union select task from former_names where name = ?", name, name
+        )
+        return rows[0][0] if rows else None
+
+    def rename(self, task: str, name: str) -> None:
+        """Rename a task. Its former name keeps working as a data source, so that its runs can still be resumed."""
+        with self._transaction():
+            self._require_task(task)
+            self._check_name(name, task)
+            self._query("insert into former_names values (?, ?)", task, task)
+            self._query("delete from former_names where name = ?", name)
+            self._query("update tasks set name = ? where name = ?", name, task)
+            for table in ("items", "votes", "disputes", "notes", "former_names"):
+                self._query(f"update {table} set task = ? where task = ?", name, task)
+
+    def _require_task(self, task: str) -> None:
+        if self.find_present_name(task) != task:
+            raise ConfigError(f"there is no task named {task!r}", hint="choose one on the Label page")
+
+    def read_note(self, task: str, key: str, default: Any) -> Any:
+        """Return what the studio has noted about a task, such as its unfinished job or that it is deleted."""
+        rows = self._query("select value from notes where task = ? and key = ?", task, key)
+        return json.loads(rows[0][0]) if rows else default
+
+    def write_note(self, task: str, key: str, value: Any) -> None:
+        self._require_task(task)
+        self._query("insert or replace into notes values (?, ?, ?)", task, key, _to_json(value))
 
     def add(self, task: str, rows: Iterable[tuple[Any, Sequence[Mapping[str, Any]]]]) -> tuple[int, int]:
         """Add prompts with two to four responses each, and return the numbers of added and ignored rows.
@@ -140,7 +184,9 @@ class Labels:
         return int(rows[0][0]), [stored.index(text) for text in texts]
 
     def items(self, task: str) -> Iterator[tuple[int, Any, list[dict[str, Any]]]]:
-        for item_id, prompt, answers in self._query("select id, prompt, answers from items where task = ?", task):
+        for item_id, prompt, answers in self._query(
+            "select id, prompt, answers from items where task = ? order by id", task
+        ):
             yield item_id, json.loads(prompt), json.loads(answers)
 
     def put_first(self, task: str, disputes: Mapping[int, float]) -> None:
@@ -157,11 +203,10 @@ class Labels:
 
         This is the most disputed unlabelled comparison, or a random one. Occasionally it is a repetition.
         """
-        repeat = self._pick_repeat(task, person, draw) if draw.random() < REPEAT_PROBABILITY else None
-        row = repeat or self._pick_disputed(task, person) or self._pick_unseen(task, person, draw)
-        if row is None:
+        if (row := self._pick_disputed(task, person) or self._pick_unseen(task, person, draw)) is None:
             return None
-        item_id, prompt, stored = row
+        repeat = self._pick_repeat(task, person, draw) if draw.random() < REPEAT_PROBABILITY else None
+        item_id, prompt, stored = repeat or row
         answers = json.loads(stored)
         order = draw.sample(range(len(answers)), len(answers))
         return Item(item_id, json.loads(prompt), [answers[i] for i in order], order, repeat is not None)

@@ -9,7 +9,7 @@ import signal
 import subprocess
 import sys
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -32,10 +32,13 @@ class Commands:
     def begin(self, name: str, words: Sequence[str]) -> subprocess.Popen[bytes]:
         """Start `fairlead` with the arguments ``words``. Raises RunError if a command with this name is running."""
         with self._lock:
-            if name in self.states()[0]:
-                raise RunError(f"{name} is already running", hint="wait for it to finish")
-            self._failed.pop(name, None)
+            self.require_free(name)
             return self._start(name, words)
+
+    def require_free(self, name: str) -> None:
+        if name in self.states()[0]:
+            raise RunError(f"{name} is already running", hint="wait for it to finish")
+        self._failed.pop(name, None)
 
     def _start(self, name: str, arguments: Sequence[str]) -> subprocess.Popen[bytes]:
         self._folder.mkdir(parents=True, exist_ok=True)
@@ -47,22 +50,22 @@ class Commands:
         self._running[name] = process
         return process
 
-    def follow(self, name: str, orders: Sequence[Sequence[str]], end: Callable[[], object]) -> None:
+    def follow(self, name: str, orders: Iterable[Sequence[str]], end: Callable[[], object]) -> None:
         """Run several commands in sequence, and call ``end`` if all succeed. Raises RunError like `begin`."""
         with self._lock:
-            first = self.begin(name, orders[0])
+            self.require_free(name)
             self._sequences.add(name)
 
-        def run_remaining() -> None:
+        def run_all() -> None:
             try:
-                if not first.wait() and not any(self._start(name, words).wait() for words in orders[1:]):
+                if not any(self._start(name, words).wait() for words in orders):
                     end()
             except FairleadError as error:
                 self._failed[name] = str(error)
             finally:
                 self._sequences.discard(name)
 
-        threading.Thread(target=run_remaining, name=name, daemon=True).start()
+        threading.Thread(target=run_all, name=name, daemon=True).start()
 
     def states(self) -> tuple[set[str], dict[str, str]]:
         """Return the names of the running commands, and the error message of each command whose last attempt failed."""
@@ -83,6 +86,15 @@ class Commands:
         return (
             message if is_error else "\n".join(output.splitlines()[-3:]) or f"the command failed with exit code {code}"
         )
+
+
+def wait_for_command(arguments: Sequence[str]) -> None:
+    """Wait for a `fairlead` command that an earlier studio started, if it is still running."""
+    import psutil
+
+    tail = ["fairlead", *arguments]
+    processes = psutil.process_iter(["cmdline"])
+    psutil.wait_procs([each for each in processes if (each.info["cmdline"] or [])[-len(tail) :] == tail])
 
 
 def find_process(run: Path) -> int | None:

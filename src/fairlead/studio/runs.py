@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from datetime import datetime
 from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
+from fairlead.data.sources.labels import Task, is_labels
 from fairlead.diagnostics.numbers import number
 from fairlead.diagnostics.runs import Row, as_mapping, as_text, finite, flatten
-from fairlead.errors import FairleadError
+from fairlead.errors import DataError, FairleadError
 from fairlead.report.alarm_rows import get_alarm_details, get_alarm_title
 from fairlead.report.page import format_setting
 from fairlead.report.samples import extract_prompts
@@ -40,11 +42,19 @@ TAIL_BYTES = 1 << 17
 
 
 def list_runs(folder: Path) -> list[dict[str, Any]]:
-    """List the runs and pipelines in a folder, most recently changed first. Stages follow their pipeline."""
+    """List the runs, pipelines and sweeps in a folder, most recently changed first. Stages and trials follow theirs."""
     pipelines = [path.parent for path in folder.glob("*/pipeline.yaml")]
     runs = {path.parent for depth in ("*", "*/*") for path in folder.glob(f"{depth}/recipe.yaml")}
     runs |= {path.parent for pipeline in pipelines for path in pipeline.glob("*/[0-9]*/*/recipe.yaml")}
-    entries = [_summarise_pipeline(pipeline) for pipeline in pipelines] + [summarise_run(run, folder) for run in runs]
+    sweeps = [path.parent for path in folder.glob("*/plan.json") if (path.parent / "base.yaml").is_file()]
+    runs |= {path.parent for sweep in sweeps for path in sweep.glob("trials/*/recipe.yaml")}
+    entries = [summarise_run(run, folder) for run in runs]
+
+    def list_children(parent: Path) -> list[Row]:
+        return [entry for entry in entries if entry["name"].startswith(f"{parent.name}/")]
+
+    entries += [_summarise_pipeline(pipeline) | _find_last_verdict(list_children(pipeline)) for pipeline in pipelines]
+    entries += [_summarise_sweep(sweep, list_children(sweep)) for sweep in sweeps]
     last_change: dict[str, float] = {}
     for entry in entries:
         parent = entry["name"].partition("/")[0]
@@ -59,7 +69,7 @@ def list_runs(folder: Path) -> list[dict[str, Any]]:
 
 def build_entry(name: str, algorithm: str, status: str, changed: float, **fields: Any) -> Row:
     """Return an entry for the list of runs. ``model`` is the role of the saved model: "policy" or "reward"."""
-    defaults = dict.fromkeys(("steps", "model", "base_model", "verdict", "result"))
+    defaults = dict.fromkeys(("steps", "model", "base_model", "verdict", "result", "task"))
     defaults |= {"step": 0, "numbers": {}, "created": changed}
     return {"name": name, "algorithm": algorithm, "status": status, "changed": changed, **defaults, **fields}
 
@@ -82,6 +92,39 @@ def _summarise_pipeline(folder: Path) -> Row:
         steps=len(stages),
         stage=unfinished[0] if unfinished else None,
     )
+
+
+def _find_last_verdict(stages: Iterable[Row]) -> Row:
+    """Return the verdict and the result of the stage that was judged last, which stand for its pipeline."""
+    last = max((stage for stage in stages if stage["verdict"]), key=lambda stage: stage["changed"], default=None)
+    return {"verdict": last["verdict"], "result": f"{last['name'].partition('/')[2]}: {last['result']}"} if last else {}
+
+
+def _summarise_sweep(folder: Path, trials: Sequence[Row]) -> Row:
+    summary, created = read_json(folder / "sweep.json"), (folder / "plan.json").stat().st_mtime
+    best, planned = summary.get("best"), summary.get("planned")
+    num_ended = sum(trial["state"] in ("finished", "pruned", "failed") for trial in summary.get("trials", ()))
+    is_running = any(trial["status"] == "running" for trial in trials)
+    return build_entry(
+        folder.name,
+        "sweep",
+        "running" if is_running else "finished" if planned and num_ended >= planned else "stopped",
+        max([created, *(trial["changed"] for trial in trials)]),
+        created=created,
+        step=num_ended,
+        steps=planned,
+        result=best and f"best: {best['run']}, {summary['metric']} {number(best['value'])}",
+    )
+
+
+def _find_task(recipe: Row, folder: Path) -> str | None:
+    """Return the labelling task of this folder that a run trains on, under the name that it had then."""
+    paths = as_mapping(recipe.get("data")).get("path")
+    for path in paths if isinstance(paths, list) else [paths]:
+        with suppress(DataError):
+            if isinstance(path, str) and is_labels(path) and (task := Task.parse(path)).folder.name == folder.name:
+                return task.name
+    return None
 
 
 @lru_cache(maxsize=64)
@@ -118,6 +161,7 @@ def summarise_run(run: Path, folder: Path) -> Row:
         numbers=dict(list(numbers.items())[:3]),
         model=("reward" if algorithm == "reward" else "policy") if (run / "model").is_dir() else None,
         base_model=as_mapping(read_recipe(run).get("model")).get("path"),
+        task=_find_task(read_recipe(run), folder),
         verdict=verdict,
         result=(verdict and verdict["short"]) or latest_result,
     )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +14,10 @@ from fairlead.data.comparisons import read_items
 from fairlead.data.sources import read_rows, write_jsonl
 from fairlead.errors import ConfigError
 from fairlead.studio.labels import Labels
-from fairlead.studio.processes import Commands
+from fairlead.studio.processes import Commands, wait_for_command
+
+Step = tuple[Sequence[str], str]
+"""The arguments of a command, and the path that exists once it has succeeded."""
 
 
 def sample(
@@ -26,23 +29,50 @@ def sample(
     settings: Sequence[str],
     *,
     folder: Path,
+    first: Sequence[Step] = (),
 ) -> None:
     """Generate two responses per prompt and add them to a task. One model responds twice, or two models once each.
 
     ``models`` maps the name that is recorded in the labels to the model's path. ``settings`` are passed to `fairlead
-    generate`.
+    generate`, and the ``first`` steps run before it. The job is stored, so that a restarted studio continues it.
     """
     now = int(time.time())
     files = [folder / f"{task}-{now}-{index}.jsonl" for index, _ in enumerate(models, 1)]
     options = ["--num-samples", str(2 // len(models)), f"seed={now}", *settings]
-    commands_to_run = [
-        ["generate", path, prompts, "--out", str(out), *options]
+    steps = [
+        (["generate", path, prompts, "--out", str(out), *options], str(out))
         for out, path in zip(files, models.values(), strict=True)
     ]
-    source = ",".join(map(str, files))
-    commands.follow(
-        get_job_name(task), commands_to_run, lambda: labels.add(task, read_items(source, models=list(models)))
-    )
+    _run_job(commands, labels, task, {"steps": [*first, *steps], "models": list(models)})
+
+
+def resume_jobs(commands: Commands, labels: Labels) -> None:
+    """Continue the jobs that were unfinished when the studio was stopped."""
+    for task in labels.tasks():
+        if job := labels.read_note(task["name"], "job", None):
+            _run_job(commands, labels, task["name"], job)
+
+
+def _run_job(commands: Commands, labels: Labels, task: str, job: Mapping[str, Any]) -> None:
+    def list_missing() -> Iterator[Sequence[str]]:
+        for arguments, result in job["steps"]:
+            wait_for_command(arguments)
+            if not Path(result).exists():
+                yield arguments
+
+    def add_responses() -> None:
+        files = [result for _, result in job["steps"][-len(job["models"]) :]]
+        items, identical = list(read_items(",".join(files), job["models"])), labels.read_note(task, "identical", [])
+        labels.add(task, items)
+        for prompt, responses in items:
+            if len({response["text"] for response in responses}) == 1 and [prompt, job["models"]] not in identical:
+                identical.append([prompt, job["models"]])
+        labels.write_note(task, "identical", identical)
+        labels.write_note(task, "job", None)
+
+    commands.require_free(get_job_name(task))
+    labels.write_note(task, "job", job)
+    commands.follow(get_job_name(task), list_missing(), add_responses)
 
 
 def put_disputed_first(

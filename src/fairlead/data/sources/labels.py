@@ -57,8 +57,8 @@ def pin_labels(source: str, last: str) -> str:
 
 def get_labels_revision(source: str) -> str:
     """Return the ID of the newest vote that the source currently includes."""
-    task = Task.parse(source)
-    with closing(_open_database(task)) as connection:
+    connection, task = _open_database(Task.parse(source))
+    with closing(connection):
         newest = connection.execute("select max(id) from votes where task = ?", (task.name,)).fetchone()[0]
     return str(min(newest or 0, task.last))
 
@@ -68,8 +68,8 @@ def label_rows(source: str, prefer: Collection[str] = ()) -> Iterator[Row]:
 
     Raises DataError if there are none.
     """
-    task, is_written = Task.parse(source), WRITTEN in prefer
-    with closing(_open_database(task)) as connection:
+    (connection, task), is_written = _open_database(Task.parse(source)), WRITTEN in prefer
+    with closing(connection):
         votes = read_votes(connection, task.name, task.last)
         rows = list((iter_written_responses if is_written else iter_pairs)(votes))
     if not rows:
@@ -117,17 +117,20 @@ def _get_metadata(vote: Mapping[str, Any]) -> dict[str, Any]:
     return metadata | ({"reason": vote["reason"]} if vote["reason"] else {})
 
 
-def _open_database(task: Task) -> sqlite3.Connection:
-    """Open the database read-only. Raises DataError if the task does not exist."""
+def _open_database(task: Task) -> tuple[sqlite3.Connection, Task]:
+    """Open the database read-only, and give the task its present name. Raises DataError if the task does not exist."""
     file = task.folder / FILE
     if not file.is_file():
         raise DataError(f"there are no labels in {task.folder}", f"add labels with `fairlead studio {task.folder}`")
     try:
         connection = sqlite3.connect(f"{file.resolve().as_uri()}?mode=ro", uri=True, timeout=30)
         names = [name for (name,) in connection.execute("select name from tasks order by created")]
+        if connection.execute("select 1 from sqlite_master where name = 'former_names'").fetchone():
+            present_names = dict(connection.execute("select name, task from former_names"))
+            task = task._replace(name=present_names.get(task.name, task.name))
     except sqlite3.Error as error:
         raise DataError(f"{file} cannot be read: {error}") from error
     if task.name not in names:
         connection.close()
         raise DataError(f"{task.folder} has no task {task.name!r}", f"its tasks are: {', '.join(names) or 'none'}")
-    return connection
+    return connection, task

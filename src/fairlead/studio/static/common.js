@@ -146,6 +146,8 @@ export function formatDate(seconds) {
   return date.toLocaleString("en", { year, month: "short", day: "numeric", hour: "2-digit", minute: "2-digit", hourCycle: "h23" });
 }
 
+export const taskUrl = (name) => `#/label/${encodeURIComponent(name)}`;
+export const percent = (share) => (share === null ? "" : `${Math.round(100 * share)} %`);
 export const plural = (count, noun) => `${count.toLocaleString("en")} ${noun}${count === 1 ? "" : "s"}`;
 
 // The result of /api/me. `name` is that of a signed-in labeller, or null for the studio's owner.

@@ -1,7 +1,7 @@
 // The page on which a task is labelled, by keyboard or with buttons.
-import { button, element, fill, formatNumber, guarded, isTyping, labeller, note, plural, query, request, row, section, table, user } from "./common.js";
+import { button, element, fill, formatNumber, guarded, isTyping, labeller, note, percent, plural, query, request, row, section, table, taskUrl, user } from "./common.js";
 import { SHORTCUTS, comparisonForm, withKey } from "./comparison.js";
-import { exportSection, orderingForm, taskForm, taskUrl, trainingSection } from "./tasks.js";
+import { exportSection, orderingForm, renameSection, taskForm, trainingSection } from "./tasks.js";
 
 const MAX_SECONDS_PER_LABEL = 300; // A longer time means that the labeller took a break.
 
@@ -22,7 +22,7 @@ export function taskHeader(task, activeTab, onRename) {
   return [
     element("div", { class: "page-header" }, element("h1", {}, task.name), element("label", { class: "switch small" }, "Labelling as", name)),
     Boolean(task.guidelines) && element("p", { class: "guidelines" }, task.guidelines),
-    element("nav", { class: "tabs", "aria-label": "Task" }, tab("Label", ""), tab("Review", "/review")),
+    element("nav", { class: "tabs", "aria-label": "Task" }, tab("Label", ""), tab("Review", "/review"), !user.name && tab("Results", "/results")),
   ];
 }
 
@@ -43,6 +43,7 @@ export async function showLabelling(view, name, signal) {
       section("Add comparisons", taskForm(name, reload)),
       section("Order of comparisons", orderingForm(name, () => fetchTask(name), reload)),
       exportSection(name),
+      renameSection(name),
     ],
     section("Agreement between labellers", agreement, () => showAgreement(agreement, name)),
   );
@@ -62,16 +63,18 @@ export async function showLabelling(view, name, signal) {
 
   function show(item) {
     const pace = session.labels >= 5 ? ` (${Math.round((3600 * session.labels) / session.seconds)} per hour)` : "";
-    counter.textContent = `${task.done} of ${plural(task.items, "comparison")} done${pace}, ${plural(task.labels, "label")} in total`;
+    const identical = task.identical ? `. The responses to ${plural(task.identical, "prompt")} were identical and are not shown` : "";
+    counter.textContent = `${task.done} of ${plural(task.items, "comparison")} done${pace}, ${plural(task.labels, "label")} in total${identical}`;
     Object.assign(progress, { max: task.items || 1, value: task.done });
     clearTimeout(retryTimer);
     const undoButton = button(withKey("u", "Undo"), undo);
     if (!item) {
       current = null;
       const idle = task.items ? "You have labelled every comparison." : "This task has no comparisons yet. Add some below.";
-      const message = task.problem ?? (task.is_busy ? "The models are generating responses, which will appear here." : idle);
+      const message = task.problem ?? (task.is_busy ? "The models are training or generating responses. New comparisons will appear here." : idle);
       if (content.querySelector(".notice p")?.textContent !== message) {
-        fill(content, element("div", { class: "notice card" }, element("p", {}, message), task.done > 0 && row(undoButton)));
+        const results = !user.name && element("a", { class: "button", href: `${taskUrl(name)}/results` }, "See the results");
+        fill(content, element("div", { class: "notice card" }, element("p", {}, message), task.done > 0 && row(results, undoButton)));
       }
       retryTimer = setTimeout(() => signal.aborted || reload().catch(() => show(null)), 1000); // More may be added.
       return;
@@ -109,7 +112,6 @@ export async function showLabelling(view, name, signal) {
 
 async function showAgreement(container, task) {
   const { people, alpha } = await request(`/api/quality?${query({ task })}`);
-  const percent = (share) => (share === null ? "" : `${Math.round(100 * share)} %`);
   const rows = Object.entries(people).map(([name, stats]) => [
     name, stats.labels, stats.hourly && Math.round(stats.hourly), formatNumber(stats.seconds), percent(stats.longest),
     stats.repeats ? `${percent(stats.same_again)} of ${stats.repeats}` : "",

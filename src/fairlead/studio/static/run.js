@@ -1,7 +1,7 @@
 // The page of one run, and the comparison of several runs.
 import { chartGrid, seriesColour, swatch } from "./charts.js";
 import { element, fill, formatDate, formatDuration, guarded, note, poll, query, request, row, section, table } from "./common.js";
-import { capitalise, describeProgress, runAction, runUrl, shortModelName, statusLabel, verdictBadge, verdictTone } from "./runs.js";
+import { capitalise, describeProgress, runAction, runUrl, shortModelName, statusLabel, taskLink, verdictBadge, verdictTone } from "./runs.js";
 import { sampleBrowser } from "./samples.js";
 
 const REFRESH_MILLISECONDS = 3000;
@@ -110,7 +110,7 @@ export async function showRun(view, name, signal) {
   await poll(`/api/dashboard?${query({ name })}`, REFRESH_MILLISECONDS, async (data) => {
     const [run] = data.runs;
     if (!header.isConnected) fill(view, header, verdict, alarms, board.charts, samples.node, board.more, settings.node, log.node);
-    const details = [run.algorithm.toUpperCase(), shortModelName(run), describeProgress(run), run.status !== "running" && run.seconds && formatDuration(run.seconds), formatDate(run.created)];
+    const details = [run.algorithm.toUpperCase(), shortModelName(run), describeProgress(run), run.status !== "running" && run.seconds && formatDuration(run.seconds), formatDate(run.created), taskLink(run)];
     fill(facts, statusLabel(run), details.filter(Boolean).map((text) => element("span", {}, text)));
     fillIfChanged(actions, [run.status, run.model], () => [runAction(run), reportLink([name])]);
     fill(verdict, verdictCard(run));

@@ -1,5 +1,5 @@
 // The list of runs, with sorting, a filter and the selection of runs to compare.
-import { badge, button, element, fill, formatDate, formatDuration, note, plural, poll, query, request, row, select } from "./common.js";
+import { badge, button, element, fill, formatDate, formatDuration, note, plural, poll, query, request, row, select, taskUrl } from "./common.js";
 
 const VERDICT_ORDER = ["worse", "damaged", "over-optimised", "no measurable change", "too little held-out data to tell", "reward rose", "improved"];
 const COLUMNS = {
@@ -12,6 +12,9 @@ const COLUMNS = {
 const DESCENDING_FIRST = ["created", "result"];
 const listState = { column: "created", direction: -1, filter: "" }; // Kept when the user opens a run and comes back.
 
+const GROUP_UNITS = { pipeline: "stage", sweep: "trial" }; // These entries stand for several runs.
+
+export const taskLink = (run) => run.task && element("a", { href: taskUrl(run.task) }, `labels of ${run.task}`);
 export const runUrl = (name) => `#/runs/${name.split("/").map(encodeURIComponent).join("/")}`;
 export const verdictTone = (verdict) => (/^(over-optimised|reward rose)/.test(verdict.result) ? "warning" : { improved: "good", worse: "bad", damaged: "bad" }[verdict.result] ?? "neutral");
 export const capitalise = (text) => text.charAt(0).toUpperCase() + text.slice(1);
@@ -20,12 +23,12 @@ export const statusLabel = (run) => element("span", { class: `state ${run.status
 
 // The last part of a model's path or Hub ID. The `model` folder of a run is named after the run.
 export function shortModelName(run) {
-  if (!run.base_model) return run.algorithm === "pipeline" ? "" : "(no model path)";
+  if (!run.base_model) return run.algorithm in GROUP_UNITS ? "" : "(no model path)";
   return String(run.base_model).replace(/[\\/]model$/, "").split(/[\\/]/).filter(Boolean).at(-1) ?? "";
 }
 
 export function describeProgress(run) {
-  const unit = run.algorithm === "pipeline" ? "stage" : "step";
+  const unit = GROUP_UNITS[run.algorithm] ?? "step";
   if (run.status === "finished" || !run.steps) return run.step ? plural(run.step, unit) : "";
   const secondsLeft = run.status === "running" && run.step && run.seconds ? (run.seconds / run.step) * (run.steps - run.step) : 0;
   return `${run.step} of ${plural(run.steps, unit)}${run.stage ? `: ${run.stage}` : ""}${secondsLeft ? `, ${formatDuration(secondsLeft)} left` : ""}`;
@@ -38,6 +41,7 @@ export function runAction(run) {
       currentTarget.textContent = pending;
       currentTarget.disabled = true;
     });
+  if (run.algorithm === "sweep") return false;
   if (run.status === "running") return command("Stop", "Stopping…", "/api/run/stop");
   if (run.status !== "finished" && run.step) return command("Resume", "Resuming…", "/api/run/resume");
   return run.model === "policy" && element("a", { class: "button", href: `#/chat?${encodeURIComponent(run.name)}` }, "Chat");
@@ -98,9 +102,9 @@ export async function showRuns(view, signal) {
 }
 
 function runRow(run, isSelected, onchange) {
-  const hasPage = run.algorithm !== "pipeline" && run.status !== "starting";
+  const hasPage = !(run.algorithm in GROUP_UNITS) && run.status !== "starting";
   const checkbox = element("input", { type: "checkbox", checked: isSelected, disabled: !hasPage, "aria-label": `Select ${run.name}`, onchange });
-  const name = element("div", {}, hasPage ? element("a", { href: runUrl(run.name) }, run.name) : run.name, note(run.algorithm));
+  const name = element("div", {}, hasPage ? element("a", { href: runUrl(run.name) }, run.name) : run.name, note(run.algorithm, run.task && " on the ", taskLink(run)));
   const progress = run.status === "running" && Boolean(run.steps) && element("progress", { max: run.steps, value: run.step, "aria-label": "Progress" });
   return element("tr", {},
     element("th", { scope: "row" }, element("div", { class: "run-name" }, checkbox, name)),

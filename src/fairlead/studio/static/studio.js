@@ -2,6 +2,7 @@
 import { showChat } from "./chat.js";
 import { element, fill, note, request, showError, user } from "./common.js";
 import { showLabelling } from "./label.js";
+import { showResults } from "./results.js";
 import { showReview } from "./review.js";
 import { showComparison, showRun } from "./run.js";
 import { showRuns } from "./runs.js";
@@ -14,6 +15,7 @@ function openPage(view, [page, ...path], search, signal) {
   if (page === "compare") return showComparison(view, new URLSearchParams(search).getAll("name"), signal);
   if (page !== "label") return path.length ? showRun(view, path.join("/"), signal) : showRuns(view, signal);
   if (!path.length) return showTasks(view);
+  if (path[1] === "results") return showResults(view, path[0], signal);
   return path[1] === "review" ? showReview(view, path[0]) : showLabelling(view, path[0], signal);
 }
 

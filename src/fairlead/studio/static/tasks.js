@@ -1,17 +1,38 @@
 // The list of labelling tasks, and the forms that create a task, order it, export it and train on it.
-import { button, element, field, fill, formValues, guarded, labeller, note, plural, query, request, row, section, select, send, table, user } from "./common.js";
-
-export const taskUrl = (name) => `#/label/${encodeURIComponent(name)}`;
+import { button, element, field, fill, formValues, guarded, labeller, note, plural, query, request, row, section, select, send, table, taskUrl, user } from "./common.js";
 
 export async function showTasks(view) {
   const tasks = await request(`/api/tasks?${query({ person: labeller() })}`);
+  const deleted = user.name ? [] : await request("/api/tasks?deleted");
   const rows = tasks.map((task) => [element("a", { href: taskUrl(task.name) }, task.name), `${task.done} of ${task.items}`, task.labels, task.people]);
   fill(view,
     element("h1", {}, "Label"),
     note(user.name ? "Choose the better response in each comparison." : "Choose the better response in each comparison, and train a model on your choices."),
     rows.length > 0 && table(["Task", "Done by you", "Labels", "Labellers"], rows),
     !user.name && [element("h2", {}, "New task"), taskForm(), accountsSection()],
+    deleted.length > 0 && section("Deleted tasks", deleted.map(({ name, labels }) => row(
+      element("b", {}, name), plural(labels, "label"), button("Restore", () => request("/api/task/restore", { task: name }).then(() => showTasks(view))),
+    ))),
   );
+}
+
+export function renameSection(task) {
+  const remove = async () => {
+    if (!confirm(`Delete ${task}? Its labels are kept, and you can restore it on the Label page.`)) return;
+    await request("/api/task/delete", { task });
+    location.hash = "#/label";
+  };
+  const form = element("form", {},
+    field("name", "New name", { required: true, value: task }),
+    row(element("button", {}, "Rename"), button("Delete this task", remove)),
+    note("Neither loses a label, and the task's runs can still be resumed."),
+  );
+  form.addEventListener("submit", guarded(async () => {
+    const name = formValues(form).name.trim();
+    await request("/api/task/rename", { task, name });
+    location.hash = taskUrl(name);
+  }));
+  return section("Rename or delete", form);
 }
 
 // Joins form fields into KEY=VALUE settings. Empty fields are left out, and free-form settings come last and win.
@@ -19,7 +40,7 @@ const joinSettings = (fields, extra) =>
   [...Object.entries(fields).filter(([, value]) => value).map(([key, value]) => `${key}=${value}`), extra].join(" ").trim();
 
 // A list of the folder's trained models, for the `list` attribute of an input.
-function modelSuggestions(id, accepts) {
+export function modelSuggestions(id, accepts) {
   const list = element("datalist", { id });
   const fillList = ({ runs }) => fill(list, runs.filter(accepts).map((run) => element("option", { value: run.name })));
   request("/api/runs").then(fillList, () => {}); // Suggestions are optional.
@@ -128,8 +149,12 @@ export function exportSection(task) {
     const lines = Object.entries(files).map(([name, count]) => note(`Wrote ${plural(count, "row")} to `, element("code", {}, `${folder}/${name}`)));
     fill(result, lines.length ? lines : note("There are no labels to export yet."));
   };
-  const backup = element("a", { class: "button", href: "/api/backup", download: true }, "Download a backup of all tasks");
-  return section("Export and backup", [row(button("Export as JSONL", exportFiles), backup), result]);
+  const link = (text, href) => element("a", { class: "button", href, download: true }, text);
+  return section("Export and backup", [
+    row(link("Download the preferences", `/api/download?${query({ task })}`), link("Download the written responses", `/api/download?${query({ task, written: 1 })}`)),
+    row(button("Export as JSONL", exportFiles), link("Download a backup of all tasks", "/api/backup")),
+    result,
+  ]);
 }
 
 export function trainingSection(task) {
