@@ -1,4 +1,4 @@
-"""Measures how time and memory grow with prompt length, responses per prompt, number of rows and vocabulary size.
+"""Measures how time and memory grow with prompt length, responses per prompt and vocabulary size.
 
     make bench NAME=growth
     make bench NAME=growth ARGS="--only vocabulary responses"
@@ -98,7 +98,6 @@ class Quantity:
 QUANTITIES = {
     "prompt": Quantity((800, 2530, 8000), Load(batch=2), ("sft", "dpo", "ppo")),
     "responses": Quantity((4, 16, 64), Load(), ("reward, rankings", "grpo", "raft")),
-    "rows": Quantity((10_000, 100_000, 1_000_000), Load(prompt=8, response=8), ("sft", "ppo")),
     "vocabulary": Quantity((16_000, 64_000, 256_000), Load(), ("sft", "dpo", "ppo")),
 }
 STEPS = 4

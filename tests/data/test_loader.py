@@ -123,4 +123,4 @@ def test_a_dataset_source_reports_no_metrics() -> None:
 @pytest.mark.parametrize("steps", [1, 2, 3, 4, 9])
 def test_read_lists_the_examples_that_the_steps_yield(steps: int) -> None:
     source = build_source(steps=steps)
-    assert source.read() == sorted({index for step in list_steps(source) for index in step})
+    assert list(source.read()) == sorted({index for step in list_steps(source) for index in step})

@@ -123,7 +123,7 @@ def test_earlier_use_of_the_tokenizer_does_not_change_the_cache_key(tmp_path: Pa
     assert len(list_cache_files(tmp_path)) == 1
 
 
-@pytest.mark.parametrize("damage", [lambda b: b[:-1], lambda b: b"", lambda b: b[:200] + bytes([b[200] ^ 1]) + b[201:]])
+@pytest.mark.parametrize("damage", [lambda b: b[:-1], lambda b: b"", lambda b: b[:60] + bytes([b[60] ^ 1]) + b[61:]])
 def test_a_damaged_cache_file_is_rebuilt(damage: Callable[[bytes], bytes], tmp_path: Path) -> None:
     expected = tokenize.tokenize_records(build_renderer(), RECORDS, cache=str(tmp_path))
     (cache_file,) = list_cache_files(tmp_path)

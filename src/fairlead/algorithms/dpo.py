@@ -29,6 +29,7 @@ from fairlead.algorithms.shared.offline.responses import (
 )
 from fairlead.data.loader import DatasetSource
 from fairlead.data.pack import preference_batch
+from fairlead.data.trees import count_tokens
 from fairlead.errors import ConfigError
 from fairlead.ops.preference import divergence_score
 from fairlead.types import Algorithm, Call, Metrics, Outputs, Pass, Preference, PreferenceBatch, Ranks, Term
@@ -180,15 +181,14 @@ def evaluation(stage: RunContext[Settings]) -> Callable[[], dict[str, float]]:
 
 def _build_source(stage: RunContext[Settings], records: Sequence[Preference], split: str) -> DatasetSource:
     trees, kept = stage.trees(records, split)
-    margins = [records[i].margin if stage.settings.margin_coef else None for i in kept]
-    reference: list[list[Tensor]] | None = None
+    reference: Sequence[list[Tensor]] | None = None
     dataset = stage.dataset_source(
-        [tree.num_tokens for tree in trees],
+        count_tokens(trees),
         lambda indices: preference_batch(
             [trees[i] for i in indices],
             packed=stage.packed,
             pad_id=stage.pad_id,
-            margins=[margins[i] for i in indices],
+            margins=[records[kept[i]].margin for i in indices] if stage.settings.margin_coef else None,
             reference_logprobs=None if reference is None else [row for i in indices for row in reference[i]],
         ),
     )

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+from array import array
 from collections.abc import Callable, Sequence
 
 from fairlead.algorithms.settings.pretrain import Settings
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.likelihood import nll, with_perplexity
+from fairlead.data.lazy import transform
 from fairlead.data.loader import DatasetSource
 from fairlead.data.pack import pack_text, pack_whole, split_texts, token_batch
+from fairlead.data.trees import count_tokens
 from fairlead.errors import DataError
 from fairlead.types import Algorithm, Pass, Term, Text, TokenBatch
 
@@ -31,19 +34,19 @@ def _build_source(stage: RunContext[Settings], records: Sequence[Text], split: s
     trees, _ = stage.trees(records, split)
     length = stage.recipe.data.max_length
     if not stage.packed:
-        rows = [[piece] for piece in split_texts(trees, length)]
+        rows = transform(lambda piece: [piece], split_texts(trees, length, stage.cache))
     elif stage.recipe.data.packing == "wrapped":
         total = sum(tree.num_tokens for tree in trees)
-        rows = pack_text(trees, min(length, total))
+        rows = pack_text(trees, min(length, total), stage.cache)
     else:
-        rows = pack_whole(trees, length)
+        rows = pack_whole(trees, length, stage.cache)
     if not rows:
         raise DataError(f"the {split} texts are too short: none has two tokens", hint="check the text column")
 
     def collate(indices: Sequence[int]) -> TokenBatch:
         return token_batch([tree for i in indices for tree in rows[i]], packed=stage.packed, pad_id=stage.pad_id)
 
-    return stage.dataset_source([sum(tree.num_tokens for tree in row) for row in rows], collate)
+    return stage.dataset_source(array("i", (sum(count_tokens(row)) for row in rows)), collate)
 
 
 ALGORITHM = Algorithm(

@@ -14,6 +14,7 @@ from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.likelihood import nll, with_perplexity
 from fairlead.data.loader import DatasetSource
 from fairlead.data.pack import token_batch
+from fairlead.data.trees import count_tokens
 from fairlead.types import Algorithm, Demonstration, Metrics, Outputs, Pass, Term, TokenBatch
 
 
@@ -43,7 +44,7 @@ def _build_source(stage: RunContext[Settings], records: Sequence[Demonstration],
     trees, _ = stage.trees(records, split)
     share_prefixes = not stage.settings.neftune_alpha  # NEFTune adds separate noise to each sequence.
     return stage.dataset_source(
-        [tree.num_tokens for tree in trees],
+        count_tokens(trees),
         lambda indices: token_batch(
             [trees[i] for i in indices], packed=stage.packed, pad_id=stage.pad_id, share_prefixes=share_prefixes
         ),

@@ -149,8 +149,8 @@ class DataSection(Section):
     workers: int = Field(default=0, ge=0)
     """The number of processes for tokenisation. 0 uses one per CPU core."""
     cache: str | None = None
-    """The folder in which tokenised records are cached. Defaults to the user's cache folder. `none` disables the
-    cache.
+    """The folder in which tokenised records are cached, and from which a large data set is mapped into memory. Defaults
+    to the user's cache folder. `none` disables the cache, so that all records stay in memory.
     """
 
     @field_validator("labels", mode="before")

@@ -4,15 +4,37 @@ from __future__ import annotations
 
 import hashlib
 import os
+import time
+from contextlib import suppress
 from pathlib import Path
 
 from fairlead.data.sources import atomic_write
+
+UNUSED_DAYS = 30
+"""Cache files that have not been read for this many days are deleted when a new one is written."""
 
 
 def cache_folder() -> Path:
     """Return Fairlead's cache folder, which is in $XDG_CACHE_HOME or ~/.cache."""
     xdg_cache = Path(os.environ.get("XDG_CACHE_HOME", ""))
     return (xdg_cache if xdg_cache.is_absolute() else Path.home() / ".cache") / "fairlead"
+
+
+def default_folder() -> Path:
+    """Return the default of `data.cache`."""
+    return cache_folder() / "tokens"
+
+
+def find_data_cache(setting: str | None) -> Path | None:
+    """Return the folder that `data.cache` names, or None if the cache is disabled."""
+    return None if setting == "none" else Path(setting).expanduser() if setting else default_folder()
+
+
+def remove_unused(folder: Path, suffix: str) -> None:
+    for path in folder.glob(f"*{suffix}"):
+        with suppress(OSError):
+            if time.time() - path.stat().st_mtime > UNUSED_DAYS * 86400:
+                path.unlink()
 
 
 def write_with_checksum(path: Path, content: bytes) -> None:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+from array import array
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import fields
@@ -17,6 +18,7 @@ from fairlead.config import FilterSection
 from fairlead.data.formats import Notes, RecordType, recognise
 from fairlead.data.heldout import prompt_key
 from fairlead.data.label_audit import LabelAudit
+from fairlead.data.lazy import select
 from fairlead.data.near_duplicates import near_duplicates, split_words
 from fairlead.data.record_sources import has_heldout
 from fairlead.data.records import load_records
@@ -50,7 +52,7 @@ NUM_PROBE_RECORDS = 256
 R = TypeVar("R", bound=Record)
 
 
-def apply_filters(records: Sequence[R], settings: FilterSection, counts: Counts) -> list[R]:
+def apply_filters(records: Sequence[R], settings: FilterSection, counts: Counts) -> Sequence[R]:
     """Return the records that pass the filters, in their original order. The first of several duplicates is kept.
 
     The other records are moved from kept to dropped in ``counts``. A record that occurs several times as the same
@@ -59,23 +61,28 @@ def apply_filters(records: Sequence[R], settings: FilterSection, counts: Counts)
     """
     builders = (_build_length_filter, _build_margin_filter, _build_language_filter, _build_contamination_filter)
     checks = [check for build in builders if (check := build(settings, counts))]
-    dropped: dict[int, str] = {}
+    if not checks and settings.dedupe == "none":
+        return select(records, range(len(records)))
+    kept, dropped = array("i"), Counter[str]()
     for index, record in enumerate(records):
         if reason := next((reason for check in checks if (reason := check(record))), None):
-            dropped[index] = reason
+            dropped[reason] += 1
+        else:
+            kept.append(index)
     if settings.dedupe != "none":
-        kept = [index for index in range(len(records)) if index not in dropped]
-        similarity = settings.near_similarity if settings.dedupe == "near" else None
-        reasons = find_duplicates([records[index] for index in kept], similarity)
-        dropped |= {kept[position]: reason for position, reason in reasons.items()}
-    counts.kept -= len(dropped)
-    counts.dropped.update(dropped.values())
-    if records and len(dropped) == len(records):
+        reasons = find_duplicates(
+            select(records, kept), settings.near_similarity if settings.dedupe == "near" else None
+        )
+        kept = array("i", (index for position, index in enumerate(kept) if position not in reasons))
+        dropped.update(reasons.values())
+    counts.kept -= dropped.total()
+    counts.dropped.update(dropped)
+    if records and not kept:
         raise DataError(
-            f"no record is left after data.filter: dropped {dict(Counter(dropped.values()))}",
+            f"no record is left after data.filter: dropped {dict(dropped)}",
             hint="relax the filter, or check the records with `fairlead inspect`",
         )
-    return [record for index, record in enumerate(records) if index not in dropped]
+    return select(records, kept)
 
 
 # --- The texts of a record -----------------------------------------------------------------------------------------

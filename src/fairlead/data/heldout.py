@@ -3,45 +3,59 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Mapping, Sequence
+from array import array
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
-from fairlead.data.splits import assign_split, keyed_hash
+import numpy as np
+from numpy.typing import NDArray
+
+from fairlead.data.lazy import select
+from fairlead.data.splits import keyed_hash
 from fairlead.errors import DataError
 from fairlead.types import Labelled, Preference, Record, Text
 
 
-def split_records(records: Sequence[Any], fraction: float, seed: int) -> tuple[list[Any], list[Any]]:
+def split_records(records: Sequence[Any], fraction: float, seed: int) -> tuple[Sequence[Any], Sequence[Any]]:
     """Return the training records and the held-out records. Records with the same prompt are always in the same set.
 
     If ``fraction`` is positive, at least one prompt is held out. A record that `data.weights` repeats is held out
     only once. The hash key differs from that of `fairlead prepare`; otherwise all records of one prepared split
     would end up in the same set here.
     """
-    parts: dict[str, list[Any]] = {"train": [], "eval": []}
-    for record in records:
-        side = assign_split(f"held-out {prompt_key(record)}", {"train": 1 - fraction, "eval": fraction}, seed)
-        parts[side].append(record)
-    if fraction and not parts["eval"] and len(keys := {prompt_key(record) for record in records}) > 1:
+    is_heldout = _draw_uniforms(map(prompt_key, records), seed) >= 1 - fraction
+    if fraction and not is_heldout.any() and len(keys := {prompt_key(record) for record in records}) > 1:
         last = max(keys, key=lambda key: keyed_hash(seed, "held-out", key))
-        parts["eval"] = [record for record in records if prompt_key(record) == last]
-        parts["train"] = [record for record in records if prompt_key(record) != last]
-    parts["eval"] = list({id(record): record for record in parts["eval"]}.values())
-    if not parts["train"] or (fraction and not parts["eval"]):
+        is_heldout = np.array([prompt_key(record) == last for record in records])
+    training = select(records, np.flatnonzero(~is_heldout).astype(np.int32))
+    positions = map(int, np.flatnonzero(is_heldout))
+    heldout = select(records, array("i", (i for i in positions if i == 0 or records[i] is not records[i - 1])))
+    if not training or (fraction and not heldout):
         raise DataError(
-            f"data.eval_fraction={fraction} of {len(records)} records leaves {len(parts['train'])} to train on and "
-            f"{len(parts['eval'])} to evaluate on",
+            f"data.eval_fraction={fraction} of {len(records)} records leaves {len(training)} to train on and "
+            f"{len(heldout)} to evaluate on",
             hint="set data.eval_fraction=0 to train on all records, or pass separate held-out data with data.eval_path",
         )
-    return parts["train"], parts["eval"]
+    return training, heldout
 
 
-def find_heldout_fraction(prompts: Iterable[str], count: int, seed: int) -> float:
-    """Return a short decimal fraction for which `split_records` holds out exactly ``count`` of the prompt keys."""
+def _draw_uniforms(prompts: Iterable[str], seed: int) -> NDArray[np.float64]:
+    """Return a number in [0, 1] for each prompt key. The prompts with the largest numbers are held out."""
+    return np.fromiter((keyed_hash(seed, "split", f"held-out {key}") / 2**64 for key in prompts), np.float64)
+
+
+def find_heldout_fraction(prompts: Iterable[str], count: int | Callable[[int], int], seed: int) -> float:
+    """Return a short decimal fraction for which `split_records` holds out exactly ``count`` distinct prompt keys.
+
+    ``count`` may be a function of the number of distinct keys.
+    """
+    uniforms = _draw_uniforms(prompts, seed)
+    uniforms.sort()
+    distinct = uniforms[:-1][uniforms[:-1] < uniforms[1:]]
+    count = count if isinstance(count, int) else count(len(distinct) + 1)
     if not count:
         return 0.0
-    thresholds = sorted(1 - keyed_hash(seed, "split", f"held-out {key}") / 2**64 for key in prompts)
-    low, high = thresholds[count - 1 : count + 1]
+    *_, low, high = (1 - float(value) for value in (uniforms[-1], *distinct[::-1][:count]))
     return next((value for digits in range(1, 16) if low < (value := round((low + high) / 2, digits)) < high), high)
 
 

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import math
+from array import array
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
+import numpy as np
+
 from fairlead.data.pack import group_step_items, micro_batches
-from fairlead.ops.sampling import permutation, stream_key
+from fairlead.ops.sampling import shuffle_indices, stream_key
 from fairlead.types import TokenBatch
 
 Collate = Callable[[Sequence[int]], TokenBatch]
@@ -46,9 +49,9 @@ class DatasetSource:
     def __iter__(self) -> Iterator[list[TokenBatch]]:
         while self._step < self.num_steps:
             epoch, position = divmod(self._step, self._steps_per_epoch)
-            order = permutation(stream_key(self._seed, "order", epoch), len(self._sizes))
+            order = shuffle_indices(stream_key(self._seed, "order", epoch), len(self._sizes))
             while self._step < self.num_steps and position < self._steps_per_epoch:
-                indices = order[position * self._batch_size : (position + 1) * self._batch_size]
+                indices = order[position * self._batch_size : (position + 1) * self._batch_size].tolist()
                 position += 1
                 self._step += 1
                 yield self.batch(indices)
@@ -67,12 +70,12 @@ class DatasetSource:
         for group in micro_batches(self._sizes[first:last], self._budget(), packed=self._packed):
             yield self._collate([first + i for i in group])
 
-    def read(self) -> list[int]:
+    def read(self) -> Sequence[int]:
         """Return the sorted indices of the examples that training uses at least once."""
         if self.num_steps >= self._steps_per_epoch:
-            return list(range(len(self._sizes)))
-        order = permutation(stream_key(self._seed, "order", 0), len(self._sizes))
-        return sorted(order[: self.num_steps * self._batch_size])
+            return range(len(self._sizes))
+        order = shuffle_indices(stream_key(self._seed, "order", 0), len(self._sizes))
+        return array("i", np.sort(order[: self.num_steps * self._batch_size]).tobytes())
 
     def after_step(self, metrics: Mapping[str, float]) -> dict[str, float]:
         return {}

@@ -4,15 +4,19 @@ from __future__ import annotations
 
 from bisect import bisect_left, insort
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
 
+from fairlead.data.lazy import derive
+from fairlead.data.mapped import MappedStore
 from fairlead.data.prefixes import compute_prompt_positions
 from fairlead.data.render import Tree
+from fairlead.data.trees import count_tokens
 from fairlead.ops.scores import attribute_pairs
 from fairlead.types import LabelledBatch, PreferenceBatch, RankingBatch, RolloutBatch, Support, TokenBatch, interleave
 
@@ -69,43 +73,46 @@ def packing_report(sizes: Sequence[int], length: int) -> dict[str, float]:
     }
 
 
-def split_texts(trees: Sequence[Tree], length: int) -> list[Tree]:
-    """Split texts into pieces of at most ``length`` tokens.
+def split_texts(trees: Sequence[Tree], length: int, cache: Path | None = None) -> Sequence[Tree]:
+    """Split texts into pieces of at most ``length`` tokens. A large result is mapped from the ``cache`` folder.
 
     A piece with a single token is dropped, because it contains nothing to predict.
     """
-    return [
+    return MappedStore[Tree](cache).collect(
         Tree((), (ids[start : start + length],))
         for tree in trees
         for ids in tree.responses
         for start in range(0, len(ids), length)
         if len(ids) - start > 1
-    ]
+    )
 
 
-def pack_whole(trees: Sequence[Tree], length: int) -> list[list[Tree]]:
+def pack_whole(trees: Sequence[Tree], length: int, cache: Path | None = None) -> Sequence[list[Tree]]:
     """Pack texts best-fit into rows of at most ``length`` tokens. Only texts longer than a row are split."""
-    pieces = split_texts(trees, length)
-    return [[pieces[i] for i in row] for row in best_fit([piece.num_tokens for piece in pieces], length)]
+    pieces = split_texts(trees, length, cache)
+    rows = best_fit(count_tokens(pieces), length)
+    return derive(pieces, len(rows), lambda number: [pieces[i] for i in rows[number]])
 
 
-def pack_text(trees: Sequence[Tree], length: int) -> list[list[Tree]]:
+def pack_text(trees: Sequence[Tree], length: int, cache: Path | None = None) -> Sequence[list[Tree]]:
     """Concatenate texts and split them into rows of exactly ``length`` tokens.
 
     Each row is a list of pieces, and each piece attends only to itself. The incomplete last row is dropped.
     """
-    rows: list[list[Tree]] = [[]]
-    room = length
-    for tree in trees:
-        ids = tree.responses[0]
-        while ids:
-            piece, ids = ids[:room], ids[room:]
-            rows[-1].append(Tree((), (piece,)))
-            room -= len(piece)
-            if not room:
-                rows.append([])
-                room = length
-    return rows[:-1]
+
+    def fill_rows() -> Iterator[list[Tree]]:
+        row, room = list[Tree](), length
+        for tree in trees:
+            ids = tree.responses[0]
+            while ids:
+                piece, ids = ids[:room], ids[room:]
+                row.append(Tree((), (piece,)))
+                room -= len(piece)
+                if not room:
+                    yield row
+                    row, room = [], length
+
+    return MappedStore[list[Tree]](cache).collect(fill_rows())
 
 
 def micro_batches(sizes: Sequence[int], budget: int, *, packed: bool) -> list[list[int]]:

@@ -2,19 +2,27 @@
 
 from __future__ import annotations
 
+import math
+from array import array
 from collections import Counter
 from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from functools import partial
-from itertools import chain, islice
-from typing import Any, Literal, NamedTuple, TypeVar
+from itertools import chain, compress, islice, repeat
+from pathlib import Path
+from typing import Any, Literal, TypeVar
+
+import numpy as np
+from numpy.typing import NDArray
 
 from fairlead.data.convert import PLURALS
 from fairlead.data.formats import FORMATS, Notes, RecordType, match_format, normalise_fields
 from fairlead.data.formats.scores import apply_threshold, find_score_column, read_score
 from fairlead.data.formats.threads import flatten_message_trees, get_group_key, join_consecutive_rows, join_group
 from fairlead.data.label_audit import LabelAudit
+from fairlead.data.lazy import concatenate, select
+from fairlead.data.mapped import MappedStore
 from fairlead.data.record_sources import Rows, open_sources
 from fairlead.data.row_parser import (
     CONVERSION_NOTE,
@@ -40,12 +48,46 @@ NUM_CHECKED_ROWS = 8
 MinScore = float | Literal["best"] | None
 
 
-class _Parsed(NamedTuple):
-    record: Any
-    tag: Any
-    score: float | None
-    is_sample: bool
+@dataclass(slots=True)
+class _Selection:
+    """What decides, once a source has been read, which of its demonstrations are dropped."""
+
+    is_unlabelled: bytearray = field(default_factory=bytearray)
+    has_labels: bool = False
+    scores: array[float] = field(default_factory=lambda: array("d"))
+    """NaN for a record without a score. The array ends with the last record that has one."""
+    is_sample: bytearray = field(default_factory=bytearray)
     """Whether the row was written by `fairlead generate`. `fairlead select` may keep several of a prompt's samples."""
+
+    def add(self, *, is_unlabelled: bool, score: float | None, is_sample: bool) -> None:
+        if score is not None:
+            self.scores.extend([*repeat(math.nan, len(self.is_sample) - len(self.scores)), score])
+        self.is_unlabelled.append(is_unlabelled)
+        self.is_sample.append(is_sample)
+
+    def choose(self, records: Sequence[Any], counts: Counts, *, keeps_best: bool) -> NDArray[np.bool_]:
+        """Return the mask of the records to keep, and warn if their scores differ.
+
+        If some records have a label, those without one are dropped. ``keeps_best`` also drops those that another
+        response to their prompt beats.
+        """
+        keep = ~(np.array(self.is_unlabelled, bool) & self.has_labels)
+        counts.dropped += Counter({"label is null": int((~keep).sum())})
+        scored = np.flatnonzero(keep[: len(self.scores)] & ~np.isnan(self.scores))
+        scores = np.asarray(self.scores)[scored]
+        if keeps_best and len(scored):
+            prompts = np.fromiter((keyed_hash(0, repr(records[i].prompt)) for i in map(int, scored)), np.uint64)
+            groups, best = np.unique(prompts, return_inverse=True)[1], np.full(len(scored), -math.inf)
+            np.maximum.at(best, groups, scores)
+            is_beaten = (scores < best[groups]) & ~np.array(self.is_sample, bool)[scored]
+            counts.dropped += Counter({"another response to its prompt has a higher score": int(is_beaten.sum())})
+            keep[scored[is_beaten]], scores = False, scores[~is_beaten]
+        if len(scores) and scores.min() < scores.max():
+            counts.warnings.append(
+                f"warning: the demonstrations have scores from {scores.min():.3g} to {scores.max():.3g}, and all of "
+                "them are learned; set data.min_score to leave out the low ones"
+            )
+        return keep
 
 
 def load_records(
@@ -62,7 +104,8 @@ def load_records(
     audited: bool = True,
     min_score: MinScore = None,
     progress: ShowProgress = no_progress,
-) -> tuple[list[Any], Counts]:
+    cache: Path | None = None,
+) -> tuple[Any, Counts]:
     """Load records of the type ``record`` from files, folders, Hub data sets or rows in memory.
 
         pairs, counts = load_records("pairs.jsonl", Preference)
@@ -75,6 +118,7 @@ def load_records(
     ``columns``, ``labels``, ``ignore_columns`` and ``min_score`` are the `data` settings. ``weights`` has one number
     per source: 2 uses every record twice (as the same object), and 0.5 uses half of them, chosen by a hash of their
     position. Held-out records are not weighted. ``audited=False`` turns off `LabelAudit` and the two label settings.
+    The records are a list, unless they are large and a ``cache`` folder is given, from which they are then mapped.
 
     Raises DataError, with the file and line, if a row matches no format, has a value of the wrong type or cannot be
     converted. It is also raised if the meaning of the labels is uncertain, or if no record is left.
@@ -93,6 +137,7 @@ def load_records(
         audited=audited,
         min_score=min_score,
         progress=progress,
+        cache=cache,
     )
     if weights is not None:
         records = _apply_weights(records, origins, weights, counts)
@@ -114,30 +159,39 @@ def load_tagged(
     audited: bool = True,
     min_score: MinScore = None,
     progress: ShowProgress = no_progress,
-) -> tuple[list[Any], list[Tag], Counts]:
+    cache: Path | None = None,
+) -> tuple[Any, list[Tag], Counts]:
     """Load records like `load_records`, without weights, and also return ``tag(source_index, row)`` for each."""
-    counts, records, tags = Counts(), list[Any](), list[Tag]()
+    counts, parts, tags, store = Counts(), list[Sequence[Any]](), list[Tag](), MappedStore[Any](cache)
     for origin, rows in open_sources(source, record, heldout, counts.notes):
         audit = LabelAudit(labels, ignore_columns) if audited else None
         first_rows = list(islice(rows, min(NUM_CHECKED_ROWS, limit or NUM_CHECKED_ROWS)))
         rows = _count_rows(chain(first_rows, rows), progress)
         items = _normalise_rows(rows, record, columns, audit, counts.notes, min_score)
-        remaining = None if limit is None else limit - len(records)
+        first, selection = len(tags), _Selection()
         with closing(rows):
-            parsed = _parse_rows(items, record, format, audit, counts, remaining, partial(tag, origin))
+            parsed = _parse_rows(items, record, format, audit, counts, selection)
+            parsed = islice(parsed, None if limit is None else limit - first)
+            records = store.collect(_separate_tags(parsed, partial(tag, origin), tags))
             if audit is not None and record not in (Text, Prompt):
                 _check_labels(audit, items, record, format, counts)
-        if record is Demonstration:
-            parsed = _check_scores(parsed, counts, keeps_best=min_score == "best")
-        counts.kept += len(parsed)
-        records += [each.record for each in parsed]
-        tags += [each.tag for each in parsed]
+        if not (keep := selection.choose(records, counts, keeps_best=min_score == "best")).all():
+            records, tags[first:] = select(records, np.flatnonzero(keep)), compress(tags[first:], keep)
+        counts.kept += len(records)
+        parts.append(records)
         options = {"format": format, "columns": columns, "labels": labels, "ignore_columns": ignore_columns}
         counts.warnings += warn_of_unused_content(first_rows, record, **options) if record is not Text else []
-        if limit is not None and len(records) >= limit:
+        if limit is not None and len(tags) >= limit:
             break
-    _require_records(records, source, counts)
-    return records, tags, counts
+    _require_records(tags, source, counts)
+    return concatenate(*parts), tags, counts
+
+
+def _separate_tags(parsed: Iterator[tuple[Any, Row]], tag: Callable[[Row], Tag], tags: list[Tag]) -> Iterator[Any]:
+    """Yield the records, and append the tag of each one's row to ``tags``."""
+    for record, row in parsed:
+        tags.append(tag(row))
+        yield record
 
 
 def _count_rows(rows: Iterator[Row], progress: ShowProgress) -> Generator[Row]:
@@ -156,24 +210,6 @@ def _check_labels(
             for item in islice(unread, AUDIT_LOOKAHEAD):
                 parse_normalised(item, record, format, Notes(), audit)
     audit.check(is_format_forced=format != "auto")
-
-
-def _check_scores(parsed: list[_Parsed], counts: Counts, *, keeps_best: bool) -> list[_Parsed]:
-    """Warn of demonstrations with low scores. ``keeps_best`` first drops those that another to their prompt beats."""
-    best: dict[str, float] = {}
-    scored = [(repr(each.record.prompt), each.score, each) for each in parsed if each.score is not None]
-    for key, score, _ in scored:
-        best[key] = max(score, best.get(key, score))
-    outscored = {id(each) for key, score, each in scored if keeps_best and score < best[key] and not each.is_sample}
-    if outscored:
-        counts.dropped["another response to its prompt has a higher score"] += len(outscored)
-    remaining = [score for _, score, each in scored if id(each) not in outscored]
-    if remaining and min(remaining) < max(remaining):
-        counts.warnings.append(
-            f"warning: the demonstrations have scores from {min(remaining):.3g} to {max(remaining):.3g}, and all of "
-            "them are learned; set data.min_score to leave out the low ones"
-        )
-    return [each for each in parsed if id(each) not in outscored]
 
 
 def summarise_counts(counts: Counts, record: RecordType) -> str:
@@ -246,14 +282,9 @@ def _parse_rows(
     format: str,
     audit: LabelAudit | None,
     counts: Counts,
-    limit: int | None,
-    tag: Callable[[Row], Any],
-) -> list[_Parsed]:
-    """Parse the rows of one source until ``limit`` records are kept.
-
-    If some demonstrations have a label, those without one are dropped.
-    """
-    records, unlabelled, has_labels = list[_Parsed](), set[int](), False
+    selection: _Selection,
+) -> Iterator[tuple[Any, Row]]:
+    """Yield the records of one source with their rows. Only the records that are consumed are counted."""
     for item in items:
         detected, outcomes = parse_normalised(item, record, format, counts.notes, audit)
         is_unlabelled, score, is_sample = False, None, False
@@ -261,25 +292,16 @@ def _parse_rows(
             assert isinstance(item.row, Row)
             score, is_sample = read_score(item.row), "sample" in item.row.data
             if read_label(item.row) is not None:
-                has_labels = True
+                selection.has_labels = True
             elif detected.record is Demonstration:
                 is_unlabelled = audit is not None or any(item.row.data.get(name, 0) in (None, "") for name in LABELS)
         for outcome in outcomes:
-            if limit is not None and len(records) >= limit:
-                break
             counts.read += 1
             if isinstance(outcome, str):
                 counts.dropped[outcome] += 1
-                continue
-            if is_unlabelled:
-                unlabelled.add(len(records))
-            records.append(_Parsed(outcome, tag(item.original), score, is_sample))
-        if limit is not None and len(records) >= limit:
-            break
-    if has_labels and unlabelled:
-        records = [value for index, value in enumerate(records) if index not in unlabelled]
-        counts.dropped["label is null"] += len(unlabelled)
-    return records
+            else:
+                selection.add(is_unlabelled=is_unlabelled, score=score, is_sample=is_sample)
+                yield outcome, item.original
 
 
 def _validate_weights(source: Any, weights: Sequence[float]) -> Sequence[float]:
@@ -294,21 +316,22 @@ def _validate_weights(source: Any, weights: Sequence[float]) -> Sequence[float]:
     return weights
 
 
-def _apply_weights(records: list[Record], origins: list[int], weights: Sequence[float], counts: Counts) -> list[Record]:
-    weighted: list[Record] = []
-    positions = Counter[int]()
-    for record, origin in zip(records, origins, strict=True):
+def _apply_weights(
+    records: Sequence[Record], origins: list[int], weights: Sequence[float], counts: Counts
+) -> Sequence[Record]:
+    weighted, positions = array("i"), Counter[int]()
+    for index, origin in enumerate(origins):
         positions[origin] += 1
         whole, fraction = divmod(weights[origin], 1)
         repeats = int(whole) + (keyed_hash(0, "weight", origin, positions[origin]) / 2**64 < fraction)
-        weighted += [record] * repeats
+        weighted.extend([index] * repeats)
         if not repeats:
             counts.dropped["left out by the weight of its source"] += 1
         elif repeats > 1:
             counts.notes["repeated by data.weights"] += repeats - 1
     counts.kept = len(weighted)
     counts.read = counts.kept + counts.dropped.total()
-    return weighted
+    return select(records, weighted)
 
 
 def _require_records(records: Sequence[Any], source: Any, counts: Counts) -> None:

@@ -176,7 +176,7 @@ class Renderer:
         counts = LengthCounts()
         kept: list[tuple[Prompt, tuple[int, ...]]] = []
         for prompt, ids in zip(prompts, self.prompt_ids(prompts), strict=True):
-            if self._check_prompt_length(ids, counts):
+            if self.check_prompt_length(ids, counts):
                 kept.append((prompt, ids))
                 counts.kept += 1
         self.refuse_none(kept, counts)
@@ -316,7 +316,7 @@ class Renderer:
         counts: LengthCounts,
     ) -> Tree | None:
         """Return the tree truncated to the limits, or None if the record is dropped."""
-        if not self._check_prompt_length(prompt, counts):
+        if not self.check_prompt_length(prompt, counts):
             return None
         truncated = tuple(self._truncate_end(ids, self.max_length - len(prompt)) for ids in responses)
         num_distinct = len(set(responses)) if isinstance(record, Ranking) else len(truncated)
@@ -348,7 +348,8 @@ class Renderer:
             size -= 1
         return (*ids[:size], end)
 
-    def _check_prompt_length(self, prompt: tuple[int, ...], counts: LengthCounts) -> bool:
+    def check_prompt_length(self, prompt: tuple[int, ...], counts: LengthCounts) -> bool:
+        """Return whether a prompt can be used. If not, add the reason to ``counts``."""
         if not prompt:
             counts.dropped[EMPTY_PROMPT] += 1
         elif len(prompt) > self.max_prompt_length:

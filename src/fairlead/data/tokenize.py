@@ -10,19 +10,19 @@ import json
 import multiprocessing
 import os
 import sys
-import time
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from concurrent.futures.process import BrokenProcessPool
 from contextlib import contextmanager, suppress
-from itertools import chain, islice
+from itertools import islice
+from operator import itemgetter
 from pathlib import Path
 from typing import Any
 
-import numpy as np
-
-from fairlead.data.cache import cache_folder, read_with_checksum, write_with_checksum
+from fairlead.data.cache import default_folder, find_data_cache, read_with_checksum, remove_unused, write_with_checksum
+from fairlead.data.lazy import transform
+from fairlead.data.mapped import MappedStore
 from fairlead.data.render import LengthCounts, Rendered, Renderer, Tree
 from fairlead.errors import DataError
 from fairlead.types import Record, ShowProgress, no_progress
@@ -32,8 +32,6 @@ MIN_PARALLEL_RECORDS = 4000
 CHUNK = 500
 MIN_CACHED_CHARACTERS = 1 << 20
 """The minimum number of characters for the default cache. Smaller data sets are tokenised as fast as they are read."""
-UNUSED_DAYS = 30
-"""Cache files that have not been read for this many days are deleted when a new one is written."""
 _CODE = (
     "render.py",
     "templates.py",
@@ -44,7 +42,10 @@ _CODE = (
     "text_pair.py",
     "jinja.py",
     "tokenize.py",
+    "trees.py",
 )
+_Row = tuple[int, Tree]
+"""A tree, after the index of its record."""
 
 
 def tokenize_records(
@@ -54,23 +55,41 @@ def tokenize_records(
     workers: int = 1,
     cache: str | None = "none",
     progress: ShowProgress = no_progress,
-) -> Rendered:
+) -> tuple[Sequence[Tree], Sequence[int], LengthCounts]:
     """Return the same result as ``renderer.trees(records)``, using worker processes and a cache.
 
     ``workers`` is the number of processes, and 0 means one per core. ``cache`` is a folder, None for the user's
     cache folder (used only for large data sets), or "none" to disable caching. A damaged cache file is rebuilt.
+    The trees of a large data set are read from the cache when they are used.
+
     Raises DataError if the renderer does, if a worker dies, or if an explicitly given cache folder is not writable.
     """
     path = None if cache == "none" else _get_cache_path(renderer, records, cache)
-    cached = None if path is None else _read(path)
-    if cached is not None:
-        return cached
-    rendered = _merge(_render_chunks(renderer, records, workers or count_cores(), progress))
-    renderer.refuse_none(rendered[0], rendered[2])
-    if path is not None:
-        with suppress(*[] if cache else [DataError]):
-            _write(path, rendered)
-    return rendered
+    store = MappedStore(find_data_cache(cache), _encode_row, _decode_row)
+    rows, counts = (path and _read(path, store)) or (None, LengthCounts())
+    if rows is None:
+        rendered = _iter_rows(_render_chunks(renderer, records, workers or count_cores(), progress), counts)
+        rows, names = (store.collect(rendered), None) if path is None else store.save(rendered)
+        renderer.refuse_none(rows, counts)
+        if path is not None:
+            with suppress(*[] if cache else [DataError]):
+                _write(path, names, counts)
+    return transform(itemgetter(1), rows), transform(itemgetter(0), rows), counts
+
+
+def _iter_rows(chunks: Iterable[tuple[int, Rendered]], counts: LengthCounts) -> Iterator[_Row]:
+    """Yield the rows of all chunks, and add their counts to ``counts``."""
+    for start, (trees, kept, chunk_counts) in chunks:
+        counts.add(chunk_counts)
+        yield from zip((start + index for index in kept), trees, strict=True)
+
+
+def _encode_row(row: _Row) -> bytes:
+    return row[0].to_bytes(8) + row[1].to_bytes()
+
+
+def _decode_row(blob: bytes) -> _Row:
+    return int.from_bytes(blob[:8]), Tree.from_bytes(blob[8:])
 
 
 # --- Worker processes ----------------------------------------------------------------------------------------------
@@ -80,35 +99,32 @@ _worker_inputs: tuple[Renderer, Sequence[Record]]
 
 def _render_chunks(
     renderer: Renderer, records: Sequence[Record], workers: int, progress: ShowProgress
-) -> Iterator[Rendered]:
-    """Yield the rendered records chunk by chunk, in order.
+) -> Iterator[tuple[int, Rendered]]:
+    """Yield the first index and the rendered records of each chunk, in order.
 
     The workers are forked so that they inherit the records. Forking is only safe on Linux, so on other systems the
     current process does the work.
     """
+    starts = range(0, len(records), CHUNK)
     if workers == 1 or len(records) < MIN_PARALLEL_RECORDS or sys.platform != "linux":
         with progress("tokenizing", len(records), "records") as advance:
-            for start in range(0, len(records), CHUNK):
-                chunk = records[start : start + CHUNK]
-                chunk_trees, kept, counts = renderer.limited(chunk)
-                yield chunk_trees, [start + index for index in kept], counts
-                advance(len(chunk))
+            for start in starts:
+                yield start, renderer.limited(records[start : start + CHUNK])
+                advance(min(CHUNK, len(records) - start))
         return
-    size = max(CHUNK, -(-len(records) // (4 * workers)))
-    starts = range(0, len(records), size)
-    fork = multiprocessing.get_context("fork")
+    fork, unsent = multiprocessing.get_context("fork"), iter(starts)
     with (
         _disable_tokenizer_threads(),
         ProcessPoolExecutor(workers, fork, initializer=_init_worker, initargs=(renderer, records)) as pool,
     ):
         try:
-            # Fork the workers before the progress display starts its thread.
-            chunks = pool.map(_render_chunk, [(start, size) for start in starts])
+            # Fork the workers before the progress display starts its thread. Only a few results wait in memory.
+            pending = deque(pool.submit(_render_chunk, start) for start in islice(unsent, 4 * workers))
             with progress("tokenizing", len(records), "records") as advance:
-                for start, flat in zip(starts, chunks, strict=True):
-                    chunk_trees, kept, counts = _unflatten(flat)
-                    yield chunk_trees, [start + index for index in kept], counts
-                    advance(size)
+                for start in starts:
+                    pending.extend(pool.submit(_render_chunk, later) for later in islice(unsent, 1))
+                    yield start, pending.popleft().result()
+                    advance(min(CHUNK, len(records) - start))
         except BrokenProcessPool as error:
             raise DataError(
                 "a tokenizer worker process was killed, probably because it ran out of memory",
@@ -121,9 +137,9 @@ def _init_worker(renderer: Renderer, records: Sequence[Record]) -> None:
     _worker_inputs = renderer, records
 
 
-def _render_chunk(span: tuple[int, int]) -> dict[str, np.ndarray]:
+def _render_chunk(start: int) -> Rendered:
     renderer, records = _worker_inputs
-    return _flatten(renderer.limited(records[span[0] : span[0] + span[1]]))
+    return renderer.limited(records[start : start + CHUNK])
 
 
 @contextmanager
@@ -140,30 +156,12 @@ def _disable_tokenizer_threads() -> Iterator[None]:
             os.environ["TOKENIZERS_PARALLELISM"] = previous
 
 
-def _merge(parts: Iterable[Rendered]) -> Rendered:
-    all_trees: list[Tree] = []
-    kept: list[int] = []
-    counts = LengthCounts()
-    for part, indices, part_counts in parts:
-        all_trees += part
-        kept += indices
-        counts.kept += part_counts.kept
-        counts.cut += part_counts.cut
-        counts.dropped += part_counts.dropped
-    return all_trees, kept, counts
-
-
 def count_cores() -> int:
     """Return the number of CPU cores that this process may use."""
     return len(os.sched_getaffinity(0)) if sys.platform == "linux" else os.cpu_count() or 1
 
 
 # --- Cache ---------------------------------------------------------------------------------------------------------
-
-
-def default_folder() -> Path:
-    """Return the default folder of the token cache."""
-    return cache_folder() / "tokens"
 
 
 def _get_cache_path(renderer: Renderer, records: Sequence[Record], cache: str | None) -> Path | None:
@@ -205,67 +203,21 @@ def _collect_key_inputs(renderer: Renderer) -> list[Any]:
     ]
 
 
-def _write(path: Path, rendered: Rendered) -> None:
-    from safetensors.numpy import save
-
-    write_with_checksum(path, save(_flatten(rendered)))
-    for other in path.parent.glob("*.trees"):
-        with suppress(OSError):
-            if time.time() - other.stat().st_mtime > UNUSED_DAYS * 86400:
-                other.unlink()
+def _write(path: Path, names: list[str] | None, counts: LengthCounts) -> None:
+    """Write the file that lists the pieces of a tokenised data set."""
+    if names is None:
+        raise DataError(f"the cache {path.parent} cannot be written", hint="set data.cache to another folder, or none")
+    write_with_checksum(path, json.dumps({"pieces": names, "cut": counts.cut, "dropped": counts.dropped}).encode())
+    remove_unused(path.parent, path.suffix)
 
 
-def _read(path: Path) -> Rendered | None:
-    """Return the trees in a cache file, or None if the file is missing or damaged."""
-    from safetensors.numpy import load
-
-    content = read_with_checksum(path)
-    if content is None:
+def _read(path: Path, store: MappedStore[_Row]) -> tuple[Sequence[_Row], LengthCounts] | None:
+    """Return the cached rows and their counts, or None if a file is missing or damaged."""
+    if (content := read_with_checksum(path)) is None:
+        return None
+    index = json.loads(content)
+    if (rows := store.load(index["pieces"])) is None:
         return None
     with suppress(OSError):
         os.utime(path)
-    return _unflatten(load(content))
-
-
-def _flatten(rendered: Rendered) -> dict[str, np.ndarray]:
-    """Serialise trees as a few flat arrays."""
-    all_trees, kept, counts = rendered
-    counts_json = json.dumps({"cut": counts.cut, "dropped": counts.dropped})
-    prompt_lengths = [len(tree.prompt) for tree in all_trees]
-    mask_lengths = [len(tree.prompt_mask) for tree in all_trees]
-    response_lengths = [len(ids) for tree in all_trees for ids in tree.responses]
-    responses = (ids for tree in all_trees for ids in tree.responses)
-    return {
-        "prompts": _concatenate((tree.prompt for tree in all_trees), np.int32, prompt_lengths),
-        "prompt_lengths": np.array(prompt_lengths, np.int32),
-        "masks": _concatenate((tree.prompt_mask for tree in all_trees), np.uint8, mask_lengths),
-        "mask_lengths": np.array(mask_lengths, np.int32),
-        "responses": _concatenate(responses, np.int32, response_lengths),
-        "response_lengths": np.array(response_lengths, np.int32),
-        "num_responses": np.array([len(tree.responses) for tree in all_trees], np.int32),
-        "kept": np.array(kept, np.int64),
-        "counts": np.frombuffer(counts_json.encode(), np.uint8),
-    }
-
-
-def _concatenate(rows: Iterable[Sequence[int]], dtype: type[np.generic], lengths: Sequence[int]) -> np.ndarray:
-    return np.fromiter(chain.from_iterable(rows), dtype, sum(lengths))
-
-
-def _unflatten(flat: dict[str, np.ndarray]) -> Rendered:
-    prompts = _split(flat["prompts"], flat["prompt_lengths"])
-    masks = _split(flat["masks"], flat["mask_lengths"])
-    responses = _split(flat["responses"], flat["response_lengths"])
-    all_trees = [
-        Tree(next(prompts), tuple(islice(responses, num_responses)), next(masks))
-        for num_responses in flat["num_responses"].tolist()
-    ]
-    counts = json.loads(flat["counts"].tobytes())
-    return all_trees, flat["kept"].tolist(), LengthCounts(len(all_trees), counts["cut"], Counter(counts["dropped"]))
-
-
-def _split(values: np.ndarray, lengths: np.ndarray) -> Iterator[Any]:
-    start = 0
-    for length in lengths.tolist():
-        yield values[start : start + length].tolist()
-        start += length
+    return rows, LengthCounts(len(rows), index["cut"], Counter(index["dropped"]))

@@ -7,6 +7,8 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
+from itertools import accumulate, pairwise
+from typing import cast
 
 from fairlead.types import Inserts
 
@@ -73,6 +75,18 @@ class Tree:
         """Return a tree with the same prompt and some of the responses."""
         return Tree(self._prompt, [self._responses[i] for i in indices], inserts=[self.inserts[i] for i in indices])
 
+    def to_bytes(self) -> bytes:
+        """Encode a tree without inserts: the number of its parts, their sizes, and then the parts."""
+        parts = [self._mask, self._prompt.tobytes(), *(ids.tobytes() for ids in self._responses)]
+        return b"".join([array("i", [len(parts), *map(len, parts)]).tobytes(), *parts])
+
+    @staticmethod
+    def from_bytes(blob: bytes) -> Tree:
+        start = 4 * (1 + array("i", blob[:4])[0])
+        bounds = accumulate(array("i", blob[4:start]), initial=start)
+        mask, prompt, *responses = (blob[first:last] for first, last in pairwise(bounds))
+        return Tree(prompt, responses, cast(Sequence[bool], mask))  # `array` reads bytes as its own memory.
+
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Tree) and all(getattr(self, name) == getattr(other, name) for name in Tree.__slots__)
 
@@ -84,6 +98,11 @@ class Tree:
         return f"Tree({self.prompt}, {self.responses}, {self.prompt_mask}{inserts})"
 
 
+def count_tokens(trees: Iterable[Tree]) -> Sequence[int]:
+    """Return the size of each tree, in four bytes per tree."""
+    return array("i", (tree.num_tokens for tree in trees))
+
+
 @dataclass(slots=True)
 class LengthCounts:
     """The number of rows that were kept, how many of them were truncated (``cut``), and the drops by reason."""
@@ -91,6 +110,9 @@ class LengthCounts:
     kept: int = 0
     cut: int = 0
     dropped: Counter[str] = field(default_factory=Counter[str])
+
+    def add(self, other: LengthCounts) -> None:
+        self.kept, self.cut, self.dropped = self.kept + other.kept, self.cut + other.cut, self.dropped + other.dropped
 
 
 Rendered = tuple[list[Tree], list[int], LengthCounts]

@@ -15,7 +15,7 @@ from fairlead.data.sources import Row
 from fairlead.errors import ConfigError
 from fairlead.evaluation.responses import Run
 from fairlead.run.build import PythonInputs
-from fairlead.run.data import load_data
+from fairlead.run.data import load_splits
 from fairlead.run.manifest import get_revisions
 from fairlead.run.starting_model import LOADER_VERSION
 from fairlead.tracking.results import resolve_recipe_path
@@ -88,7 +88,7 @@ def load_held_out(runs: Sequence[Run]) -> HeldOut:
                 audits_labels=manifest.get("loader_version", 1) >= LOADER_VERSION,
             )
             kind = find(recipe.algorithm).record(recipe.settings)
-            if records := load_data(recipe, kind, inputs)[1]:
+            if records := list(load_splits(recipe, kind, inputs)[2]):
                 return HeldOut(run.name, records, bool(has_environment))
     names = ", ".join(run.name for run in runs)
     raise ConfigError(

@@ -21,7 +21,7 @@ from fairlead.data.render import Renderer
 from fairlead.data.sources import clip, read_rows
 from fairlead.data.templates import is_prefilled
 from fairlead.errors import DataError, TrainingError
-from fairlead.ops.sampling import permutation, stream_key
+from fairlead.ops.sampling import shuffle_indices, stream_key
 from fairlead.types import Episode, Prompt, Reward, Rollout, Scores
 
 Row = dict[str, Any]
@@ -38,8 +38,8 @@ def select_round_prompts(prompts: Sequence[T], size: int, number: int, seed: int
     selected, offset = list[T](), number * size
     while len(selected) < size:
         epoch, position = divmod(offset, len(prompts))
-        order = permutation(stream_key(seed, "prompts", epoch), len(prompts))
-        part = order[position : position + size - len(selected)]
+        order = shuffle_indices(stream_key(seed, "prompts", epoch), len(prompts))
+        part = order[position : position + size - len(selected)].tolist()
         selected += [prompts[i] for i in part]
         offset += len(part)
     return selected

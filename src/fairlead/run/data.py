@@ -10,6 +10,7 @@ from typing import Any
 
 from fairlead.config import Recipe
 from fairlead.config.automatic import fill_pending, is_pending
+from fairlead.data.cache import find_data_cache
 from fairlead.data.filters import apply_filters
 from fairlead.data.heldout import find_heldout_fraction, prompt_key, split_records
 from fairlead.data.record_sources import has_heldout
@@ -47,22 +48,26 @@ def load_data(
     recipe: Recipe, record: RecordType, given: PythonInputs, progress: ShowProgress = no_progress
 ) -> tuple[list[Any], list[Any], dict[str, Counts]]:
     """Return the training records, the held-out records, and the row counts of each split that has its own source."""
-    return load_splits(recipe, record, given, progress)[1:]
+    _, records, heldout, counts = load_splits(recipe, record, given, progress)
+    return list(records), list(heldout), counts
 
 
 def load_splits(
     recipe: Recipe, record: RecordType, given: PythonInputs, progress: ShowProgress = no_progress
-) -> tuple[Recipe, list[Any], list[Any], dict[str, Counts]]:
-    """Return the recipe with a value for an automatic `data.eval_fraction`, followed by the result of `load_data`."""
+) -> tuple[Recipe, Sequence[Any], Sequence[Any], dict[str, Counts]]:
+    """Return the recipe with a value for an automatic `data.eval_fraction`, followed by the result of `load_data`.
+
+    The records of a large data set are not lists, but are mapped from files in `data.cache`.
+    """
     data = prepare_data(recipe, given).data
     source = _pin_revisions(data.path, given) if given.data is None else given.data
     has_environment = "environment_factory" in given.objects or bool(recipe.common.environment_factory)
     if source is None and not has_environment:
         raise ConfigError("no data: data.path is not given", hint="for example data.path=pairs.jsonl")
     options = {"audited": given.audits_labels, "min_score": data.min_score, **data.reading_options}
-    load = partial(load_records, progress=progress, **options)
+    load = partial(load_records, progress=progress, cache=find_data_cache(data.cache), **options)
     if source is None:
-        records: list[Any] = [Prompt((Message(role="user", content=""),))] * ENVIRONMENT_ROWS
+        records: Sequence[Any] = [Prompt((Message(role="user", content=""),))] * ENVIRONMENT_ROWS
         counts = Counts(read=ENVIRONMENT_ROWS, kept=ENVIRONMENT_ROWS)
     elif has_environment and given.data is not None:
         records, counts = load(map(mark_empty_prompt, given.data), record, limit=data.limit, weights=data.weights)
@@ -70,18 +75,17 @@ def load_splits(
     else:
         records, counts = load(source, record, limit=data.limit, weights=data.weights)
         records = apply_filters(records, data.filter, counts)
-    heldout: list[Any] = []
+    heldout: Sequence[Any] = []
     eval_counts: Counts | None = None
     eval_source = _pin_revisions(data.eval_path, given) if given.eval_data is None else given.eval_data
     paths = [data.path] if isinstance(data.path, str) else data.path or ()
     prepared = [path for path in paths if given.data is None and has_heldout(path, record)]
     if has_environment and eval_source is None and not prepared:
-        return *split_problems(recipe, records), {"train": counts}
+        return *split_problems(recipe, list(records)), {"train": counts}
     if is_pending(recipe, "data.eval_fraction"):
         fraction = 0.0
         if eval_source is None and not prepared and not recipe.common.eval_prompts:
-            prompts = set(map(prompt_key, records))
-            fraction = find_heldout_fraction(prompts, choose_heldout_size(len(prompts)), recipe.seed)
+            fraction = find_heldout_fraction(map(prompt_key, records), choose_heldout_size, recipe.seed)
         recipe = fill_pending(recipe, {"data.eval_fraction": fraction})
     if eval_source is not None:
         heldout, eval_counts = load(eval_source, record, heldout=True)
@@ -89,7 +93,7 @@ def load_splits(
         records, heldout = split_records(records, recipe.data.eval_fraction, recipe.seed)
     elif prepared:
         heldout, eval_counts = load(prepared, record, heldout=True)
-    if not has_environment:
+    if eval_counts and not has_environment:
         _refuse_leakage(records, heldout)
     return recipe, records, heldout, {"train": counts} | ({"eval": eval_counts} if eval_counts else {})
 
@@ -138,8 +142,8 @@ def describe_unpinned(recipe: Recipe, inputs: PythonInputs) -> list[str]:
 
 
 def _refuse_leakage(records: Sequence[Record], heldout: Sequence[Record]) -> None:
-    training_prompts = {prompt_key(record) for record in records}
-    leaked = [record for record in heldout if prompt_key(record) in training_prompts]
+    shared_prompts = set(map(prompt_key, heldout)).intersection(map(prompt_key, records))
+    leaked = [record for record in heldout if prompt_key(record) in shared_prompts]
     if leaked:
         raise ConfigError(
             f"{len(leaked)} of {len(heldout)} held-out prompts are also in the training data, the first is "

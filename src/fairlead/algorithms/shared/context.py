@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import math
+from array import array
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import groupby
 from pathlib import Path
 from typing import Any, Generic
 
@@ -14,7 +16,9 @@ from typing_extensions import TypeVar
 from fairlead.algorithms.shared.heldout import HeldoutCollector
 from fairlead.config import Recipe
 from fairlead.data import tokenize
+from fairlead.data.cache import find_data_cache
 from fairlead.data.heldout import prompt_key
+from fairlead.data.lazy import select, transform
 from fairlead.data.loader import Collate, DatasetSource
 from fairlead.data.render import LengthCounts, Renderer, Tree
 from fairlead.data.splits import keyed_hash
@@ -108,6 +112,11 @@ class RunContext(Generic[S]):
         return bool(self.eval_records or self.recipe.common.eval_prompts)
 
     @property
+    def cache(self) -> Path | None:
+        """The folder from which large sequences are mapped."""
+        return find_data_cache(self.recipe.data.cache)
+
+    @property
     def pad_id(self) -> int:
         return self.renderer.eos
 
@@ -116,7 +125,7 @@ class RunContext(Generic[S]):
         """Whether rows are packed. This needs an attention implementation that supports shared-prefix packing."""
         return self.recipe.data.packing != "none" and self.models.forest
 
-    def trees(self, records: Sequence[Any], split: str) -> tuple[list[Tree], list[int]]:
+    def trees(self, records: Sequence[Any], split: str) -> tuple[Sequence[Tree], Sequence[int]]:
         """Render records, and return the trees and each tree's record index. Counts are recorded under ``split``."""
         data = self.recipe.data
         trees, kept, counts = tokenize.tokenize_records(
@@ -124,10 +133,10 @@ class RunContext(Generic[S]):
         )
         self.count(split, counts)
         if self.closes_responses:
-            trees = [self.renderer.close_responses(tree) for tree in trees]
-        if split == "train" and len(kept) > len(set(kept)):
+            trees = transform(self.renderer.close_responses, trees)
+        if split == "train" and len(kept) > (num_records := sum(1 for _ in groupby(kept))):
             self.notes.append(
-                f"the chat template rewrites earlier turns, so {len(set(kept)):,} conversations are split into "
+                f"the chat template rewrites earlier turns, so {num_records:,} conversations are split into "
                 f"{len(kept):,} rows; each assistant turn is trained on once"
             )
         if split == "eval":
@@ -136,14 +145,21 @@ class RunContext(Generic[S]):
             self.heldout_prompt_ids = [ids.setdefault(key, len(ids)) for key in keys]
         return trees, kept
 
-    def prompts(self, prompts: Sequence[Prompt], split: str) -> list[Prompt]:
+    def prompts(self, prompts: Sequence[Prompt], split: str) -> Sequence[Prompt]:
         """Return the prompts that leave room for a response. Counts are recorded under ``split``."""
         if (toolbox := self.toolbox) is not None:
-            prompts = [replace(each, tools=toolbox.schemas[toolbox.find_name(each)] or each.tools) for each in prompts]
+            prompts = transform(
+                lambda each: replace(each, tools=toolbox.schemas[toolbox.find_name(each)] or each.tools), prompts
+            )
+        kept, counts = array("i"), LengthCounts()
         with self.progress("tokenizing prompts"):
-            kept, counts = self.renderer.prompts(list(prompts))
+            for start in range(0, len(prompts), tokenize.CHUNK):
+                chunk = enumerate(self.renderer.prompt_ids(prompts[start : start + tokenize.CHUNK]), start)
+                kept.extend(index for index, ids in chunk if self.renderer.check_prompt_length(ids, counts))
+        counts.kept = len(kept)
+        self.renderer.refuse_none(kept, counts)
         self.count(split, counts)
-        return [prompt for prompt, _ in kept]
+        return select(prompts, kept)
 
     def count(self, split: str, lengths: LengthCounts) -> None:
         """Record how many records the length limits truncated or dropped, and add a note for each cause."""

@@ -165,7 +165,7 @@ class SteeredSource:
         records = select_round_prompts(stage.records, min(len(stage.records), 256), 0, seed)
         trees, kept, _ = stage.renderer.limited(records)
         if not trees:
-            records = list(stage.records)
+            records = stage.records
             trees, kept, _ = stage.renderer.trees(records)
         # Probe responses get the median response length of the data, so at least one prompt has room for them.
         length = min(median_high(max(map(len, tree.responses)) for tree in trees), OFFLINE_PROBE_LENGTH)

@@ -10,6 +10,7 @@ from pydantic import BaseModel
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.data.loader import DatasetSource
 from fairlead.data.pack import preference_batch
+from fairlead.data.trees import count_tokens
 from fairlead.types import Algorithm, Pass, Preference
 
 C = TypeVar("C", bound=BaseModel)
@@ -18,7 +19,7 @@ C = TypeVar("C", bound=BaseModel)
 def pair_source(stage: RunContext, records: Sequence[Preference], split: str) -> DatasetSource:
     trees, _ = stage.trees(records, split)
     return stage.dataset_source(
-        [tree.num_tokens for tree in trees],
+        count_tokens(trees),
         lambda indices: preference_batch([trees[i] for i in indices], packed=stage.packed, pad_id=stage.pad_id),
     )
 

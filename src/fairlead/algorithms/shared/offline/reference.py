@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import hashlib
 import json
+import pickle
+from bisect import bisect_left
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import accumulate
@@ -19,10 +21,13 @@ from torch import Tensor
 from fairlead import __version__
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.data.cache import cache_folder, read_with_checksum, write_with_checksum
+from fairlead.data.lazy import derive, select
 from fairlead.data.loader import DatasetSource
+from fairlead.data.mapped import MappedStore
 from fairlead.data.pack import split_by_response, token_batch
 from fairlead.data.render import Tree
 from fairlead.data.sources import atomic_write
+from fairlead.data.trees import count_tokens
 from fairlead.errors import DataError
 from fairlead.models.roles import Models
 from fairlead.ops import onednn
@@ -38,17 +43,22 @@ OP_VERSION = 1
 
 def reference_logprobs(
     stage: RunContext, trees: Sequence[Tree], read: Sequence[int] | None = None
-) -> list[list[Tensor]]:
+) -> Sequence[list[Tensor]]:
     """Return the reference log-probabilities of each tree: one CPU tensor [tokens] per response, in at least fp32.
 
-    If ``read`` is given, only the trees with these indices are computed, and the others get an empty list.
+    If ``read`` is given, only the trees with these sorted indices are computed, and the others get an empty list.
 
     ``data.cache`` is the cache folder. With null, the user's cache folder is used for expensive computations, and
     "none" disables the cache. Raises DataError if the cache entry belongs to a different model or different data.
     """
     if read is not None and len(read) < len(trees):
-        by_index = dict(zip(read, reference_logprobs(stage, [trees[i] for i in read]), strict=True))
-        return [by_index.get(i, []) for i in range(len(trees))]
+        computed, indices = reference_logprobs(stage, select(trees, read)), read
+
+        def find(index: int) -> list[Tensor]:
+            position = bisect_left(indices, index)
+            return computed[position] if index in indices[position : position + 1] else []
+
+        return derive(trees, len(trees), find)
     cache = stage.recipe.data.cache
     flops = 2.0 * stage.models.parameter_counts()["total"] * sum(tree.num_tokens for tree in trees)
     folder = None
@@ -65,11 +75,11 @@ def reference_logprobs(
         folder = parent / "reference" / key
         _check_cache_entry(folder, facts)
     source = stage.dataset_source(
-        [tree.num_tokens for tree in trees],
+        count_tokens(trees),
         lambda indices: token_batch([trees[i] for i in indices], packed=stage.packed, pad_id=stage.pad_id),
     )
-    logprobs: list[list[Tensor]] = []
-    with stage.progress("reference log-probabilities", sum(len(tree.responses) for tree in trees), "texts") as advance:
+
+    def iter_logprobs(advance: Advance) -> Iterator[list[Tensor]]:
         for first in range(0, len(trees), SHARD_SIZE):
             last = min(first + SHARD_SIZE, len(trees))
             path = None if folder is None else folder / f"{first:09d}.safetensors"
@@ -82,8 +92,18 @@ def reference_logprobs(
                 if path is not None and stage.ranks.is_main_process:
                     _write_shard(path, shard)
             assert shard is not None
-            logprobs += shard
-    return logprobs
+            yield from shard
+
+    with stage.progress("reference log-probabilities", sum(len(tree.responses) for tree in trees), "texts") as advance:
+        return MappedStore(stage.cache, _encode_logprobs, _decode_logprobs).collect(iter_logprobs(advance))
+
+
+def _encode_logprobs(rows: list[Tensor]) -> bytes:
+    return pickle.dumps([row.numpy() for row in rows])  # A pickled tensor would include the storage of its whole batch.
+
+
+def _decode_logprobs(blob: bytes) -> list[Tensor]:
+    return [torch.as_tensor(row) for row in pickle.loads(blob)]
 
 
 def _compute_shard(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from array import array
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
@@ -14,8 +15,10 @@ from torch import Tensor
 from fairlead.algorithms.settings.reward import Settings
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.offline.unpaired import label_source
+from fairlead.data.lazy import select
 from fairlead.data.loader import DatasetSource
 from fairlead.data.pack import preference_batch, ranking_batch
+from fairlead.data.trees import count_tokens
 from fairlead.errors import DataError
 from fairlead.ops.sampling import keyed_uniform, stream_key
 from fairlead.types import Preference, PreferenceBatch, Ranking, RankingBatch
@@ -27,13 +30,13 @@ def reward_source(stage: RunContext[Settings], records: Sequence[Any], split: st
     if settings.loss == "binary":
         return label_source(stage, records, split, mismatch=False)
     if not settings.takes_rankings:
-        return _build_pair_source(stage, [record for record in records if isinstance(record, Preference)], split)
-    rankings = [record for record in records if isinstance(record, Ranking)]
+        return _build_pair_source(stage, records, split)
+    rankings: Sequence[Ranking] = records
     if split == "train":
         _check_attributes(settings.attributes, rankings)
     drop_reasons = [_find_drop_reason(ranking, settings) for ranking in rankings]
-    usable = [ranking for ranking, reason in zip(rankings, drop_reasons, strict=True) if reason is None]
-    reasons = Counter(reason for reason in drop_reasons if reason is not None)
+    usable = select(rankings, array("i", (index for index, reason in enumerate(drop_reasons) if reason is None)))
+    reasons = Counter(filter(None, drop_reasons))
     if not usable:
         raise DataError(
             f"none of the {len(rankings)} {split} rankings can be trained on: {dict(reasons)}",
@@ -48,30 +51,26 @@ def reward_source(stage: RunContext[Settings], records: Sequence[Any], split: st
     trees, kept = stage.trees(usable, split)
     for reason, number in reasons.items():
         stage.drop(split, reason, number)
-    levels = [_compute_ranks(usable[i]) for i in kept]
-    ratings = [usable[i].scores or () for i in kept] if all(usable[i].scores for i in kept) else None
-    attribute_scores = (
-        [_stack_attributes(usable[i], settings.attributes) for i in kept] if settings.attributes else None
-    )
+    has_ratings = all(usable[i].scores for i in kept)
     times = _get_bootstrap_counts(stage, kept, split)
 
     def collate(indices: Sequence[int]) -> RankingBatch:
+        rows = [usable[kept[i]] for i in indices]
         batch = ranking_batch(
             [trees[i] for i in indices],
-            [levels[i] for i in indices],
+            [_compute_ranks(row) for row in rows],
             packed=stage.packed,
             pad_id=stage.pad_id,
-            ratings=None if ratings is None else [ratings[i] for i in indices],
-            attributes=None if attribute_scores is None else [attribute_scores[i] for i in indices],
+            ratings=[row.scores or () for row in rows] if has_ratings else None,
+            attributes=[_stack_attributes(row, settings.attributes) for row in rows] if settings.attributes else None,
         )
         return batch if times is None else replace(batch, times=times[list(indices)])
 
-    return stage.dataset_source([tree.num_tokens for tree in trees], collate)
+    return stage.dataset_source(count_tokens(trees), collate)
 
 
 def _build_pair_source(stage: RunContext[Settings], records: Sequence[Preference], split: str) -> DatasetSource:
     trees, kept = stage.trees(records, split)
-    margins = [records[i].margin or 0.0 if stage.settings.margin_coef else None for i in kept]
     times = _get_bootstrap_counts(stage, kept, split)
 
     def collate(indices: Sequence[int]) -> PreferenceBatch:
@@ -79,11 +78,11 @@ def _build_pair_source(stage: RunContext[Settings], records: Sequence[Preference
             [trees[i] for i in indices],
             packed=stage.packed,
             pad_id=stage.pad_id,
-            margins=[margins[i] for i in indices],
+            margins=[records[kept[i]].margin or 0.0 for i in indices] if stage.settings.margin_coef else None,
         )
         return batch if times is None else replace(batch, times=times[list(indices)])
 
-    return stage.dataset_source([tree.num_tokens for tree in trees], collate)
+    return stage.dataset_source(count_tokens(trees), collate)
 
 
 def _get_bootstrap_counts(stage: RunContext[Settings], examples: Sequence[int], split: str) -> Tensor | None:
@@ -98,7 +97,7 @@ def bootstrap(seed: int, members: int, examples: Sequence[int]) -> Tensor:
     The counts are Poisson(1), keyed by (seed, member, example). This is the limit of sampling N out of N with
     replacement (Oza and Russell 2001, "Online Bagging and Boosting").
     """
-    items = torch.tensor(examples)
+    items = torch.tensor(list(examples))
     cdf = torch.tensor([math.exp(-1) / math.factorial(k) for k in range(20)], dtype=torch.float64).cumsum(0)
     uniforms = [
         keyed_uniform(stream_key(seed, "bootstrap", member), items, torch.zeros_like(items), 0)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from array import array
 from collections.abc import Sequence
+from itertools import chain
 
 import torch
 from torch import Tensor
@@ -10,31 +12,35 @@ from torch import Tensor
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.offline.reference import reference_logprobs
 from fairlead.algorithms.shared.offline.responses import response_logprobs
+from fairlead.data.lazy import concatenate, derive, transform
 from fairlead.data.loader import DatasetSource
 from fairlead.data.pack import labelled_batch
 from fairlead.data.render import Tree
+from fairlead.data.trees import count_tokens
 from fairlead.errors import DataError
-from fairlead.ops.sampling import permutation, stream_key
+from fairlead.ops.sampling import shuffle_indices, stream_key
 from fairlead.types import Labelled, LabelledBatch, Mean, Metrics, Outputs
 
 
 def label_source(stage: RunContext, records: Sequence[Labelled], split: str, *, mismatch: bool) -> DatasetSource:
     """Return a source of labelled batches. With ``mismatch``, each also pairs its prompts with others' responses."""
     trees, kept = stage.trees(records, split)
-    labels = [records[i].label for i in kept]
-    if split == "train" and len(set(labels)) < 2:
+    labels = transform(lambda index: records[index].label, kept)
+    if split == "train" and not (True in labels and False in labels):
         kind = "good" if labels[0] else "bad"
         raise DataError(
             f"all {len(labels)} responses are labelled {kind}: both labels are needed",
             hint="use data that has both labels, or run sft on the good responses",
         )
-    if mismatch and split == "train" and len({tree.prompt for tree in trees}) < 2:
+    if mismatch and split == "train" and all(tree.prompt == trees[0].prompt for tree in trees):
         raise DataError(
             "all prompts are the same, but KTO estimates its KL on responses to other prompts",
             hint="use data with several prompts, or set kto.loss=apo_zero, which needs no KL",
         )
-    mismatched_trees = _mismatch_responses(trees, stage.recipe.seed, stage.recipe.data.max_length) if mismatch else []
-    reference: list[list[Tensor]] | None = None
+    mismatched_trees = (
+        _mismatch_responses(trees, stage.recipe.seed, stage.recipe.data.max_length) if mismatch else list[Tree]()
+    )
+    reference: Sequence[list[Tensor]] | None = None
 
     def build_batch(
         rows: Sequence[Tree], indices: Sequence[int], offset: int, mismatched: LabelledBatch | None
@@ -53,28 +59,30 @@ def label_source(stage: RunContext, records: Sequence[Labelled], split: str, *, 
             trees, indices, 0, build_batch(mismatched_trees, indices, len(trees), None) if mismatched_trees else None
         )
 
-    source = stage.dataset_source([tree.num_tokens for tree in trees], collate)
+    source = stage.dataset_source(count_tokens(trees), collate)
     if "reference" in stage.models.roles:
-        read = source.read() if split == "train" else list(range(len(trees)))
-        needed = [*read, *(len(trees) + i for i in read if mismatched_trees)]
-        reference = reference_logprobs(stage, [*trees, *mismatched_trees], needed)
+        read = source.read() if split == "train" else range(len(trees))
+        needed = array("i", chain(read, (len(trees) + i for i in read if mismatched_trees)))
+        reference = reference_logprobs(stage, concatenate(trees, mismatched_trees), needed)
     return source
 
 
-def _mismatch_responses(trees: Sequence[Tree], seed: int, max_length: int) -> list[Tree]:
+def _mismatch_responses(trees: Sequence[Tree], seed: int, max_length: int) -> Sequence[Tree]:
     """Pair each prompt with the response of the next example, in a seeded order, that has a different prompt.
 
     If all prompts are the same, the response of the next example is used.
     """
-    order = permutation(stream_key(seed, "mismatched", 0), len(trees))
-    mismatched: dict[int, Tree] = {}
-    for position, index in enumerate(order):
-        prompt = trees[index].prompt
-        later = (order[(position + step) % len(order)] for step in range(1, len(order)))
-        following = order[(position + 1) % len(order)]
+    order = shuffle_indices(stream_key(seed, "mismatched", 0), len(trees))
+    positions = order.argsort().astype(order.dtype)
+
+    def mismatch(index: int) -> Tree:
+        prompt, position = trees[index].prompt, int(positions[index])
+        later = (int(order[(position + step) % len(order)]) for step in range(1, len(order)))
+        following = int(order[(position + 1) % len(order)])
         partner = next((other for other in later if trees[other].prompt != prompt), following)
-        mismatched[index] = Tree(prompt, (trees[partner].responses[0][: max_length - len(prompt)],))
-    return [mismatched[index] for index in range(len(trees))]
+        return Tree(prompt, (trees[partner].responses[0][: max_length - len(prompt)],))
+
+    return derive(trees, len(trees), mismatch)
 
 
 @torch.no_grad()

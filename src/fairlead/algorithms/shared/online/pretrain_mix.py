@@ -10,7 +10,7 @@ from fairlead.algorithms.shared.likelihood import nll
 from fairlead.data.pack import group_step_items, split_texts, token_fields
 from fairlead.data.records import load_records
 from fairlead.data.render import Tree
-from fairlead.ops.sampling import permutation, stream_key
+from fairlead.ops.sampling import shuffle_indices, stream_key
 from fairlead.types import Demonstration, MixedBatch, Pass, Term, Text, TokenBatch
 
 
@@ -34,8 +34,8 @@ class TextSource:
         offset = step * self._batch_size
         while len(trees) < min(self._batch_size, count):
             epoch, position = divmod(offset, count)
-            order = permutation(stream_key(self._stage.recipe.seed, "mixed", epoch), count)
-            indices = order[position : position + self._batch_size - len(trees)]
+            order = shuffle_indices(stream_key(self._stage.recipe.seed, "mixed", epoch), count)
+            indices = order[position : position + self._batch_size - len(trees)].tolist()
             trees += [self._trees[i] for i in indices]
             offset += len(indices)
         packed, sizes = self._stage.packed, [tree.num_tokens for tree in trees]
@@ -58,7 +58,14 @@ class MixedSource(TextSource):
         source = settings.path if isinstance(settings.path, str) else list(settings.path)
         data = stage.recipe.data
         records, _ = load_records(
-            source, record, limit=settings.limit, labels=data.labels, ignore_columns=data.ignore_columns
+            source,
+            record,
+            limit=settings.limit,
+            labels=data.labels,
+            ignore_columns=data.ignore_columns,
+            cache=stage.cache,
         )
         trees, _ = stage.trees(records, "mixed")
-        super().__init__(stage, split_texts(trees, data.max_length) if record is Text else trees, settings.batch_size)
+        super().__init__(
+            stage, split_texts(trees, data.max_length, stage.cache) if record is Text else trees, settings.batch_size
+        )
