@@ -199,6 +199,7 @@ def inspect(
     model_only: Annotated[bool, typer.Option("--model-only", help="Inspect only the model.")] = False,
     data_only: Annotated[bool, typer.Option("--data-only", help="Inspect only the data.")] = False,
     memory: Annotated[str | None, typer.Option(help="Plan for a GPU of this size, such as 24GB.")] = None,
+    gpus: Annotated[int, typer.Option(min=1, help="Plan for one of this many processes.")] = 1,
     as_json: AsJson = False,
 ) -> None:
     """Show how data are read and how much memory a run needs."""
@@ -208,7 +209,14 @@ def inspect(
     if model_only and data_only:
         raise ConfigError("--model-only and --data-only leave nothing to inspect", "give one of them")
     result = run(
-        target, settings or [], kind=kind, rows=rows, memory=memory, with_model=not data_only, with_data=not model_only
+        target,
+        settings or [],
+        kind=kind,
+        rows=rows,
+        memory=memory,
+        gpus=gpus,
+        with_model=not data_only,
+        with_data=not model_only,
     )
     if html is not None:
         if result.data is None:

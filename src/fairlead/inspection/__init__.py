@@ -47,6 +47,7 @@ def inspect(
     with_model: bool = True,
     with_data: bool = True,
     memory: str | None = None,
+    gpus: int = 1,
 ) -> Inspected:
     """Inspect a recipe, a model or a data set without training.
 
@@ -61,7 +62,8 @@ def inspect(
 
     ``kind`` is the record type, one of KINDS. It defaults to the type that the recipe needs, or to the most
     informative type that the data provides. With ``memory``, such as "24GB", the run is planned for a GPU of that
-    size and the data is not read. Raises the same ConfigError, DataError and ModelError as training.
+    size and the data is not read. The plan is that of one of ``gpus`` processes. Raises the same ConfigError,
+    DataError and ModelError as training.
     """
     settings = [f"model.{text}" if text.startswith("tokenizer=") else text for text in settings]
     if kind is not None and kind not in KINDS:
@@ -74,13 +76,13 @@ def inspect(
 
         record = None if kind is None else KINDS[kind]
         plan, data, warnings = inspect_recipe(
-            target, settings, record, rows, with_model, with_data and gpu is None, gpu=gpu
+            target, settings, record, rows, with_model, with_data and gpu is None, gpu, gpus
         )
         return Inspected(target, plan, data, warnings)
     if with_model and kind is None and (model := _find_model_path(target)):
         from fairlead.inspection.plans import inspect_model
 
-        return Inspected(target, inspect_model(model, settings, gpu=gpu), None)
+        return Inspected(target, inspect_model(model, settings, gpu, gpus), None)
     if gpu is not None:
         raise ConfigError(
             f"--memory needs a recipe or a model, but {target} is neither", hint="remove --memory to inspect data"

@@ -29,6 +29,7 @@ def inspect_recipe(
     with_model: bool,
     with_data: bool,
     gpu: int | None = None,
+    num_gpus: int = 1,
 ) -> tuple[Plan | None, Inspection | None, tuple[str, ...]]:
     """Return a recipe's memory plan, its data statistics, and warnings about its settings.
 
@@ -52,21 +53,25 @@ def inspect_recipe(
     if not with_model:
         return None, data, resolved.warnings
     overrides, notes = _handle_missing_stages(resolved)
-    plan = _plan(target, [*settings, *overrides], tokenizer=None if renderer is None else renderer.tokenizer, gpu=gpu)
+    plan = _plan(
+        target,
+        [*settings, *overrides],
+        tokenizer=None if renderer is None else renderer.tokenizer,
+        gpu=gpu,
+        num_ranks=num_gpus,
+    )
     return plan, data, (*resolved.warnings, *notes)
 
 
-def inspect_model(path: str, settings: Sequence[str], gpu: int | None = None) -> Plan:
+def inspect_model(path: str, settings: Sequence[str], gpu: int | None = None, num_gpus: int = 1) -> Plan:
     """Return the memory plan for training a model. The algorithm is SFT unless ``settings`` choose another."""
-    return _plan({"algorithm": "sft", "model": {"path": path}}, settings, gpu=gpu)
+    return _plan({"algorithm": "sft", "model": {"path": path}}, settings, gpu=gpu, num_ranks=num_gpus)
 
 
-def _plan(
-    source: str | Mapping[str, Any], settings: Sequence[str], *, tokenizer: Any = None, gpu: int | None = None
-) -> Plan:
+def _plan(source: str | Mapping[str, Any], settings: Sequence[str], **options: Any) -> Plan:
     def plan_with(extra_settings: Sequence[str] = ()) -> tuple[Recipe, Plan]:
         recipe = resolve(source, [*settings, *extra_settings]).recipe
-        return recipe, plan_run(recipe, find(recipe.algorithm), build_models, tokenizer=tokenizer, gpu=gpu)
+        return recipe, plan_run(recipe, find(recipe.algorithm), build_models, **options)
 
     recipe, plan = plan_with()
     return with_trials(plan, recipe, plan_with)

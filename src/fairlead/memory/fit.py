@@ -10,6 +10,7 @@ from fairlead.config import Recipe
 from fairlead.errors import ConfigError, ModelError
 from fairlead.memory.other_models import VLLM
 from fairlead.memory.plan import MAX_MEMORY_FRACTION, Plan, Trial
+from fairlead.memory.show import format_bytes
 from fairlead.memory.sizes import total
 
 
@@ -23,12 +24,27 @@ def with_trials(plan: Plan, recipe: Recipe, again: Callable[[Sequence[str]], tup
     while current.worst > current.free:
         for setting in _suggest_settings(recipe, current):
             with suppress(ConfigError, ModelError):  # Not every algorithm supports every setting.
-                recipe, current = again([*(trial.setting for trial in trials), setting])
+                recipe, current = again(" ".join([*(trial.setting for trial in trials), setting]).split())
                 trials.append(Trial(setting, current.worst, current.worst <= current.free))
                 break
         else:
             break
     return replace(plan, trials=tuple(trials))
+
+
+def require_room(plan: Plan, recipe: Recipe, again: Callable[[Sequence[str]], tuple[Recipe, Plan]]) -> None:
+    """Raise ConfigError, with settings that fit, if the parts whose size is exact already exceed a CUDA GPU's memory.
+
+    Other devices can swap, and so can paged optimizers.
+    """
+    if plan.device != "cuda" or recipe.optim.name.startswith("paged") or plan.least <= plan.size:
+        return
+    trials = with_trials(plan, recipe, again).trials
+    settings = " ".join(trial.setting for trial in trials)
+    raise ConfigError(
+        f"this run needs at least {format_bytes(plan.least)} on each GPU, which has {format_bytes(plan.size)}",
+        hint=f"it fits with {settings}" if trials and trials[-1].fits else "use a smaller model or a larger GPU",
+    )
 
 
 def _suggest_settings(recipe: Recipe, plan: Plan) -> list[str]:
@@ -39,7 +55,9 @@ def _suggest_settings(recipe: Recipe, plan: Plan) -> list[str]:
     model, totals, options = recipe.model, total(plan.parts), list[tuple[int, str]]()
     if VLLM in plan.others:
         options.append((plan.worst if plan.held > plan.free else plan.others[VLLM], f"{plan.algorithm}.engine=native"))
-    if model.adapter is None and model.scratch is None and model.num_layers_unfrozen is None:
+    if plan.gathered:
+        options.append((plan.gathered + sum(totals.values()), "train.shard=none model.adapter=lora"))
+    elif model.adapter is None and model.scratch is None and model.num_layers_unfrozen is None:
         saved = totals["optimizer"] * 3 // 4
         fits_in_8bit = plan.held + totals["gradients"] - saved <= MAX_MEMORY_FRACTION * plan.free
         optimizer_setting = (

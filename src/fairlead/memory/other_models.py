@@ -61,7 +61,7 @@ def count_weight_bytes(model: nn.Module) -> int:
 
 
 def count_vllm_bytes(recipe: Recipe, models: Models, device: torch.device, device_bytes: int) -> dict[str, int]:
-    if recipe.common.engine != "vllm":
+    if recipe.common.local_engine != "vllm":
         return {}
     dtype = models.multiplies_in or models.causal.dtype
     weights = sum(weight.numel() for weight in models.causal.parameters()) * dtype.itemsize

@@ -128,6 +128,11 @@ class Plan:
         return totals["weights"] + totals["optimizer"] + self.buffers + sum(self.others.values()) + rollouts
 
     @property
+    def least(self) -> int:
+        """A lower bound of the peak memory, which consists only of exact sizes."""
+        return self.held + max(memory.total(self.parts)["gradients"], self.gathered)
+
+    @property
     def worst(self) -> int:
         """The peak memory, which occurs either in a training step or during generation."""
         return self.held + max(self._training_bytes, self.gathered + (self.decoding.bytes if self.decoding else 0))
@@ -173,13 +178,15 @@ def plan_run(
     texts: Sequence[Tree] = (),
     gpu: int | None = None,
     num_ranks: int = 1,
+    stops_early: bool = False,
 ) -> Plan:
     """Return the memory plan of a recipe.
 
     ``given`` is a model passed through the Python API. ``tokenizer`` determines the size of resized embeddings. With
     ``texts``, the run's tokenised records, the plan is a forecast, and without them it is an upper bound. ``gpu`` is
     the memory in bytes of a GPU to plan for instead of this machine. The plan is that of one of ``num_ranks``
-    processes. Raises the same ModelError and ConfigError as training.
+    processes. With ``stops_early``, the working memory of a run that cannot fit anyway is left out, which is faster.
+    Raises the same ModelError and ConfigError as training.
     """
     device = pick_device(recipe.model.device) if gpu is None else META
     inputs = algorithm.inputs(recipe.settings)
@@ -219,13 +226,28 @@ def plan_run(
         reuses_freed=memory.reuses_freed(device),
         of_records=bool(texts),
     )
-    rows_setting = f"{algorithm.name}.generation_batch_size"
+    if stops_early and plan.least > plan.free:
+        return plan
+    return _add_working_memory(plan, recipe, algorithm, models, texts, device, num_ranks)
+
+
+def _add_working_memory(
+    plan: Plan,
+    recipe: Recipe,
+    algorithm: Algorithm[Any],
+    models: Models,
+    texts: Sequence[Tree],
+    device: torch.device,
+    num_ranks: int,
+) -> Plan:
+    """Trace sampling and a training step, and fit their automatic sizes to the memory that is left."""
+    inputs, rows_setting = algorithm.inputs(recipe.settings), f"{algorithm.name}.generation_batch_size"
     try:
         if "policy" in models.roles:
             plan = replace(plan, decoding=plan_decoding(recipe, inputs.sampling, models, texts, device))
         if inputs.sampling is not None and plan.decoding and is_pending(recipe, rows_setting):
             plan = _fit_generation_batch(plan, plan.decoding, inputs.sampling, device, num_ranks)
-        copies = _count_unsharded_bytes(models) if num_shards > 1 else _count_autocast_bytes(models)
+        copies = _count_unsharded_bytes(models) if plan.gathered else _count_autocast_bytes(models)
         if models.multiplies_in is not None:
             models.to(models.multiplies_in)
 
@@ -243,7 +265,7 @@ def plan_run(
     except FairleadError:
         raise
     except Exception as error:  # Layers that branch on their inputs fail on the meta device in many ways.
-        reason = f"{base.model.config.model_type} cannot run without weights: {error}".splitlines()[0]
+        reason = f"{plan.architecture} cannot run without weights: {error}".splitlines()[0]
         return replace(plan, untraced=reason)
 
 

@@ -26,9 +26,11 @@ from fairlead.data.records import summarise_counts
 from fairlead.data.render import Renderer
 from fairlead.data.sources import Counts, clip
 from fairlead.errors import ConfigError, ModelError
+from fairlead.memory.fit import require_room
 from fairlead.memory.meta import model_config
-from fairlead.memory.plan import Plan
+from fairlead.memory.plan import Plan, plan_run
 from fairlead.memory.show import forecast
+from fairlead.memory.texts import tokenize_sample
 from fairlead.models.architecture import get_max_positions, is_encoder, require_supported
 from fairlead.models.fast.fast_paths import FastPaths
 from fairlead.models.loading.load import (
@@ -50,6 +52,7 @@ from fairlead.run.data import PythonInputs, load_splits
 from fairlead.run.defaults import BASE_WIDTH, balance_labels, choose_settings
 from fairlead.run.own_base import keep_base
 from fairlead.run.rendering import build_renderer, choose_template, describe_template, warn_of_unread_arguments
+from fairlead.run.resolve import resolve
 from fairlead.run.starting_model import LOADER_VERSION, check_attention, choose_device, handle_untrained_end, load_start
 from fairlead.tracking.progress import redirect_transformers_bars
 from fairlead.training.budget import TokenBudget
@@ -150,11 +153,12 @@ def assemble(
 def _plan_memory(
     recipe: Recipe, setup: _Setup, paths: FastPaths, renderer: Renderer, records: Sequence[Record]
 ) -> Plan | None:
+    build = partial(build_models, objects=setup.inputs.objects)
     with setup.progress("planning memory"):
         lines, plan = forecast(
             recipe,
             setup.algorithm,
-            partial(build_models, objects=setup.inputs.objects),
+            build,
             paths,
             given=setup.inputs.model,
             tokenizer=renderer.tokenizer,
@@ -164,6 +168,15 @@ def _plan_memory(
         )
     for line in lines:
         setup.say(line)
+
+    def plan_with(settings: Sequence[str]) -> tuple[Recipe, Plan]:
+        changed = resolve(setup.folder / "recipe.yaml", settings).recipe
+        texts = tokenize_sample(renderer, records, setup.algorithm.inputs(changed.settings).sampling)
+        options: dict[str, Any] = {"given": setup.inputs.model, "num_ranks": setup.ranks.size, "texts": texts}
+        return changed, plan_run(changed, setup.algorithm, build, stops_early=True, **options)
+
+    if plan is not None and not setup.manifest:
+        require_room(plan, recipe, plan_with)
     return plan
 
 
@@ -392,7 +405,7 @@ def choose_preview_prompts(stage: RunContext, number: int) -> list[Prompt]:
     """Return the prompts for sample previews: the first held-out prompts that fit, or else the first training
     prompts.
     """
-    records = list(stage.eval_records) or list(stage.records)
+    records = stage.eval_records or stage.records
     prompts = [
         Prompt(record.text[:60]) if isinstance(record, Text) else as_prompt(record)
         for record in islice(records, 16 * number)
