@@ -105,3 +105,14 @@ def test_the_slurm_script_waits_for_the_checkpoint_before_it_requeues(tmp_path):
         assert job.stdout.readline() == "ready\n"
         job.send_signal(signal.SIGUSR1)
         assert job.communicate(timeout=20)[0] == "saved\nrequeue 7\n"
+
+
+def test_the_slurm_script_gives_the_last_node_to_vllm_servers(tmp_path):
+    for name, body in {"srun": 'echo "$SAMPLERS $*"', "scontrol": "printf 'a\\nb\\nc\\n'"}.items():
+        (tmp_path / name).write_text(f"#!/bin/bash\n{body}\n")
+        (tmp_path / name).chmod(0o755)
+    job = {"SERVE": "org/model", "SLURM_NNODES": "3", "SLURM_GPUS_ON_NODE": "2"}
+    environment = os.environ | job | {"PATH": f"{tmp_path}:{os.environ['PATH']}"}
+    output = subprocess.check_output(["bash", ROOT / "examples" / "train.slurm"], env=environment, text=True)
+    assert "http://c:8000,http://c:8001 --nodes 2 --ntasks 2 --exclude c torchrun --nnodes 2" in output
+    assert "--nodelist c env CUDA_VISIBLE_DEVICES=1 vllm serve org/model --port 8001" in output

@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 import torch
+from benchmarks.servers import serve
 from safetensors.torch import load_file
 
 pytestmark = [
@@ -124,3 +125,26 @@ fairlead.train("grpo", form, model={str(chat_model)!r}, data=rows, reward=brevit
     (workdir / "script.py").write_text(script)
     subprocess.run([sys.executable, "script.py"], check=True)
     assert (workdir / "runs/run/model").is_dir()
+
+
+@pytest.fixture(scope="module")
+def server(chat_model):
+    with serve(str(chat_model), "--enable-lora") as url:
+        yield url
+
+
+@pytest.mark.parametrize(
+    "overrides",
+    [
+        ("model.adapter=lora", "grpo.top_k=20", "grpo.top_p=0.9", "grpo.temperature=0.8", "grpo.min_new_tokens=2"),
+        ("model.adapter=null",),  # This comes last, because it replaces the server's base model.
+    ],
+    ids=["adapter", "all weights"],
+)
+def test_a_real_server_and_the_trainer_agree_after_every_update(overrides, server, chat_model, workdir):
+    settings = [f"grpo.vllm_servers=[{server}]", "train.steps=3", "optim.learning_rate=1e-4", *overrides]
+    subprocess.run(build_command("grpo", chat_model, *settings), check=True)
+    saved_rounds = read_rounds(workdir)
+    assert len(saved_rounds) == 3
+    for tensors in saved_rounds:
+        assert float((tensors["token/sampled_logprobs"] - tensors["token/behaviour_logprobs"]).abs().max()) < TOLERANCE

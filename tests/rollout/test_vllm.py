@@ -24,6 +24,7 @@ from fairlead.data.render import Renderer
 from fairlead.errors import ConfigError
 from fairlead.models.roles import Models
 from fairlead.rollout.engines import open_sampler, vllm
+from fairlead.types import Sampling
 
 INSTALLED = importlib.util.find_spec("vllm")
 IDS = torch.tensor([[3, 7, 5, 9, 40, 41, 2, 6]])
@@ -179,8 +180,7 @@ def test_every_call_matches_the_signatures_of_the_installed_vllm() -> None:
         *((n, c) for n in ("collective_rpc", "reset_prefix_cache") for c in _find_calls(n)),
     ):
         _bind(_get_signature(llm, "LLM", name), call)
-    (params_call,) = _find_calls("SamplingParams")
-    assert {keyword.arg for keyword in params_call.keywords} <= _get_fields(
+    assert {"logprobs", *vllm.list_parameters(_make_renderer(), Sampling(1), (0,), 0, 1)[0]} <= _get_fields(
         _parse_vllm_source("sampling_params.py"), "SamplingParams"
     )
     (prompt,) = _find_calls("TokensPrompt")

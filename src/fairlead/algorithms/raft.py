@@ -64,7 +64,7 @@ def source(stage: RunContext[Settings]) -> RolloutSource:
         teacher = open_teacher(
             settings.teacher,
             stage.renderer,
-            engine=settings.engine,
+            engine=settings.local_engine,
             rows=settings.generation_batch_size,
             device=stage.models.device,
         )

@@ -22,6 +22,7 @@ from fairlead.data.render import Renderer, Tree
 from fairlead.diagnostics.diversity import measure_diversity
 from fairlead.models.roles import Models
 from fairlead.rollout.buffer import Experience, concatenate, group_by_prompt, support_of
+from fairlead.rollout.engines.remote import ServerSampler
 from fairlead.rollout.episodes.metrics import measure_episodes
 from fairlead.rollout.filters import ResponseFilter
 from fairlead.rollout.prefetch import prefetch_scores
@@ -36,7 +37,7 @@ from fairlead.rollout.rows import (
     discard_missing,
     score_kept,
 )
-from fairlead.rollout.store import RolloutStore
+from fairlead.rollout.store import RolloutStore, get_round_key
 from fairlead.rollout.token_data import PerToken, TokenData
 from fairlead.types import (
     Prompt,
@@ -130,6 +131,20 @@ class Collector:
         if is_stored or num_parts > 1:  # The same batches as in the interrupted run give the same bits.
             self._cache_frozen_layers(experience.trees)
         return experience, digest
+
+    def sample_ahead(self, round_number: int, prompts: Sequence[Prompt]) -> None:
+        """Let the servers begin a later round with the present weights, unless that round is stored."""
+        if not isinstance(self.sampler, ServerSampler) or self.store.has(round_number):
+            return
+        share, key = self.store.find_share(len(prompts), self.rows), get_round_key(self.seed, round_number)
+        with self._time("sampling"), self.models.gathered_weights(), self.ranks.shared_errors():
+            self.sampler.sample_ahead(
+                prompts[share.start : share.stop],
+                sampling=self.sampling,
+                key=key,
+                first_item=share.start,
+                num_samples=self.num_samples,
+            )
 
     def _cache_frozen_layers(self, trees: Sequence[Tree]) -> None:
         if (cache := self.models.frozen_layers) is not None:

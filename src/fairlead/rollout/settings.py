@@ -64,6 +64,11 @@ class GenerationSettings(Section):
         return self
 
     @property
+    def local_engine(self) -> Literal["native", "generate", "vllm"]:
+        """The engine in the trainer's own process."""
+        return self.engine
+
+    @property
     def sampling(self) -> Sampling:
         return Sampling(
             self.max_new_tokens,

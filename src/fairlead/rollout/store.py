@@ -37,7 +37,11 @@ BATCHES_PER_CHUNK = 16
 def choose_chunk_size(settings: GenerationSettings, num_samples: int) -> int:
     """Return the number of prompts per chunk."""
     rows = settings.generation_batch_size
-    return max(rows, BATCHES_PER_CHUNK * rows // num_samples) if settings.engine == "native" else rows
+    return max(rows, BATCHES_PER_CHUNK * rows // num_samples) if settings.local_engine == "native" else rows
+
+
+def get_round_key(seed: int, round_number: int) -> tuple[int | str, ...]:
+    return seed, "rollout", round_number
 
 
 class RolloutStore:
@@ -83,7 +87,7 @@ class RolloutStore:
         number of rollouts so far. ``offset`` is the number of prompts that the round already has.
         """
         rollouts: list[Rollout] = []
-        key = (seed, "rollout", round_number)
+        key = get_round_key(seed, round_number)
         rows, chunks = self._assign_chunks(len(prompts), rows)
         with (progress if len(chunks) > 1 else no_progress)("round", len(chunks), "chunks") as advance:
             for number in chunks:
@@ -103,8 +107,12 @@ class RolloutStore:
 
     def first_prompt(self, count: int, rows: int) -> int:
         """Return the index of the first prompt that this rank samples, in a round of ``count`` prompts."""
+        return self.find_share(count, rows).start
+
+    def find_share(self, count: int, rows: int) -> range:
+        """Return the indices of the prompts that this rank samples, in a round of ``count`` prompts."""
         rows, chunks = self._assign_chunks(count, rows)
-        return chunks.start * rows
+        return range(chunks.start * rows, min(count, chunks.stop * rows))
 
     def _assign_chunks(self, count: int, rows: int) -> tuple[int, range]:
         """Return the number of prompts per chunk and the indices of this rank's chunks."""

@@ -20,7 +20,7 @@ def require_packages(recipe: Recipe) -> None:
         require_extra("quant", "model.quantize" if recipe.model.quantize else f"optim.name={recipe.optim.name}")
     if recipe.data.filter.language is not None:
         require_extra("data", "data.filter.language", "py3langid")
-    if recipe.common.engine == "vllm":
+    if recipe.common.local_engine == "vllm":
         require_extra("vllm", "engine=vllm")
     for name in recipe.tracking.report_to:
         require_tracker(name)

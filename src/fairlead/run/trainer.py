@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import math
+import shutil
 from collections.abc import Callable
 from typing import Any
 
@@ -64,10 +66,12 @@ class Trainer:
         self._log = MetricsLog(directory, log_every=train.log_every, device=models.device.type)
         self._patience = EarlyStopping(self._best_metric, train.early_stopping_patience)
         is_precise = models.full_precision or (models.multiplies_in or models.causal.dtype) == torch.float16
+        is_precise = is_precise and stage.recipe.common.engine == stage.recipe.common.local_engine  # Servers may round.
+        max_mismatch = MAX_MISMATCH if is_precise else MAX_BFLOAT16_MISMATCH
         self._alarms = Alarms(
             directory,
             messages.warn if is_main else ignore_message,
-            max_mismatch=MAX_MISMATCH if is_precise else MAX_BFLOAT16_MISMATCH,
+            max_mismatch=math.inf if stage.recipe.common.sample_ahead else max_mismatch,
         )
         self._movement = MovementCheck(stage, self._alarms.raise_alarm)
         self._monitor = OveroptimisationMonitor(directory, stage, self._report)
@@ -198,6 +202,8 @@ class Trainer:
         if reason:
             self._report(f"{reason}: stopped after step {clock.step}")
         self._stage.ranks.gather(None)  # Wait until the last checkpoint is complete.
+        if self._stage.ranks.is_main_process:
+            shutil.rmtree(self._directory.snapshots, ignore_errors=True)
         return reason
 
 

@@ -91,6 +91,11 @@ class RunDirectory:
         return self.path / "summary.json"
 
     @property
+    def snapshots(self) -> Path:
+        """The weights that vLLM servers load. The folder is removed when training ends."""
+        return self.path / "snapshots"
+
+    @property
     def rounds(self) -> Path:
         return self.path / "rounds"
 

@@ -19,7 +19,9 @@ class CommonSettings:
     teacher: str | None = None
     environment_factory: Any = None
     engine: str = "native"
+    local_engine: str = "native"
     vllm_memory_share: float | None = None
+    sample_ahead: bool = False
     rollout_size: int | Literal["all"] | None = None
     num_samples: int | None = None
     max_new_tokens: int | None = None

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
+from typing import Annotated, Literal, Self
 
 from pydantic import Field, model_validator
 
@@ -147,6 +147,22 @@ class SamplingSettings(GenerationSettings):
     """Responses per prompt at each evaluation. auto uses up to 4 when there are few held-out prompts."""
     eval_temperature: float | None = Field(default=None, gt=0)
     """Sampling temperature for evaluation. null uses `temperature`."""
+    vllm_servers: tuple[str, ...] = ()
+    """With engine=vllm, the URLs of running `vllm serve` processes, which then sample the training rounds. They must be
+    able to read the run directory. `$NAME` stands for the comma-separated URLs in an environment variable.
+    """
+    vllm_server_timeout: float = Field(default=600.0, gt=0)
+    """The seconds that a server may take for a response, and that the run waits while no server works."""
+
+    @model_validator(mode="after")
+    def _check_servers(self) -> Self:
+        if self.vllm_servers and self.engine != "vllm":
+            raise ValueError(f"vllm_servers has no effect with engine={self.engine}; set engine=vllm as well")
+        return self
+
+    @property
+    def local_engine(self) -> Literal["native", "generate", "vllm"]:
+        return "native" if self.vllm_servers else self.engine  # The servers sample only the training rounds.
 
 
 class OnlineSettings(EpisodeSettings, PolicySettings, ShapingSettings, SamplingSettings):
@@ -156,6 +172,16 @@ class OnlineSettings(EpisodeSettings, PolicySettings, ShapingSettings, SamplingS
     """
     ptx: MixedSettings | None = None
     """Text to train on in addition to the sampled responses (PPO-ptx)."""
+    sample_ahead: bool = False
+    """Let vllm_servers sample the next round while this one is trained on. Responses then come from the policy of one
+    round earlier, which the weights of importance_sampling_clip_max correct.
+    """
+
+    @model_validator(mode="after")
+    def _check_sample_ahead(self) -> OnlineSettings:
+        if self.sample_ahead and (not self.vllm_servers or self.importance_sampling_clip_max is None):
+            raise ValueError("sample_ahead needs vllm_servers and importance_sampling_clip_max; set both")
+        return self
 
     @model_validator(mode="after")
     def _check_adaptive_kl(self) -> OnlineSettings:

@@ -48,6 +48,29 @@ MAX_TEMPERATURE = 2.0
 """The highest temperature that vLLM supports."""
 
 
+def list_parameters(
+    renderer: Renderer, sampling: Sampling, key: tuple[int | str, ...], first: int, count: int
+) -> list[dict[str, Any]]:
+    """Return the parameters of ``count`` responses from number ``first`` on. vLLM's Python and HTTP APIs share them."""
+    items = torch.arange(first, first + count)
+    limits = sample_length_limits(stream_key(*key), items, sampling).tolist()
+    return [
+        {
+            "temperature": sampling.temperature,
+            "top_k": sampling.top_k,
+            "top_p": sampling.top_p,
+            "max_tokens": limit,
+            "min_tokens": min(sampling.min_new_tokens, limit),
+            "seed": stream_key(*key, "vllm", item) % 2**31,
+            "stop": list(sampling.stop),
+            "stop_token_ids": list(renderer.ends),
+            "ignore_eos": True,
+            "skip_special_tokens": False,  # A stop string may be a special token.
+        }
+        for item, limit in zip(items.tolist(), limits, strict=True)
+    ]
+
+
 class VllmSampler:
     """Samples from the policy, up to ``rows`` responses at a time. Samplers of the same models share one engine.
 
@@ -81,23 +104,10 @@ class VllmSampler:
                 "set engine=native",
             )
         ids = self._renderer.prompt_ids(prompts)
-        items = torch.arange(len(prompts) * num_samples) + first_item * num_samples
-        limits = sample_length_limits(stream_key(*key), items, sampling).tolist()
+        logprobs = sampling.top_k if self._cuts_by_logprobs(sampling) else 0
         parameters = [
-            SamplingParams(
-                temperature=sampling.temperature,
-                top_k=sampling.top_k,
-                top_p=sampling.top_p,
-                max_tokens=limit,
-                min_tokens=min(sampling.min_new_tokens, limit),
-                seed=stream_key(*key, "vllm", item) % 2**31,
-                stop=list(sampling.stop),
-                stop_token_ids=list(self._renderer.ends),
-                ignore_eos=True,
-                skip_special_tokens=False,  # A stop string may be a special token.
-                logprobs=sampling.top_k if self._cuts_by_logprobs(sampling) else 0,
-            )
-            for item, limit in zip(items.tolist(), limits, strict=True)
+            SamplingParams(**each, logprobs=logprobs)
+            for each in list_parameters(self._renderer, sampling, key, first_item * num_samples, len(ids) * num_samples)
         ]
         owners = [i for i in range(len(prompts)) for _ in range(num_samples)]
         requests = [TokensPrompt(prompt_token_ids=list(ids[i])) for i in owners]

@@ -6,13 +6,16 @@ from fairlead.algorithms.settings.online import SamplingSettings
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.episodes import add_episodes
 from fairlead.algorithms.shared.online.reward_check import add_reward_check
+from fairlead.data.lazy import concatenate
 from fairlead.errors import ConfigError
 from fairlead.rollout.engines import open_sampler
+from fairlead.rollout.engines.remote import ServerSampler
 from fairlead.rollout.filters import FilterSettings, ResponseFilter, open_filter
 from fairlead.rollout.rewards import open_reward, sources
 from fairlead.rollout.rewards.environment import find_environment_rewards
 from fairlead.rollout.rewards.load import check_prompts
 from fairlead.rollout.settings import GenerationSettings
+from fairlead.tracking import RunDirectory
 from fairlead.types import Reward, Sampler
 
 
@@ -20,7 +23,7 @@ def open_policy_sampler(stage: RunContext[GenerationSettings]) -> Sampler:
     """Return a sampler of the policy that uses the configured engine."""
     settings = stage.settings
     engine = open_sampler(
-        settings.engine,
+        settings.local_engine,
         stage.models,
         stage.renderer,
         rows=settings.generation_batch_size,
@@ -28,6 +31,17 @@ def open_policy_sampler(stage: RunContext[GenerationSettings]) -> Sampler:
         vllm_memory_share=settings.vllm_memory_share,
     )
     return add_episodes(stage, engine)
+
+
+def open_round_sampler(stage: RunContext[SamplingSettings]) -> Sampler:
+    """Return the sampler of the training rounds, which uses the run's vLLM servers if it has any."""
+    settings = stage.settings
+    if not settings.vllm_servers:
+        return open_policy_sampler(stage)
+    folder, timeout = RunDirectory(stage.folder).snapshots, settings.vllm_server_timeout
+    return add_episodes(
+        stage, ServerSampler(stage.models, stage.renderer, settings.vllm_servers, folder, timeout=timeout)
+    )
 
 
 def open_response_filter(stage: RunContext[SamplingSettings]) -> ResponseFilter | None:
@@ -54,7 +68,7 @@ def open_main_reward(stage: RunContext[SamplingSettings]) -> Reward:
         source, stage.renderer, device=stage.models.device, models=stage.models, get_state=stage.get_trainer_state
     )
     with stage.progress("checking the columns that the reward reads"):
-        check_prompts(reward, [*stage.records, *stage.eval_records])
+        check_prompts(reward, concatenate(stage.records, stage.eval_records))
     stage.opened["reward"] = add_reward_check(reward, source, stage)
     return stage.opened["reward"]
 
@@ -72,7 +86,7 @@ def open_eval_rewards(stage: RunContext[SamplingSettings]) -> dict[str, Reward]:
             )
             for name, source in stage.settings.eval_rewards.items()
         }
-        scored = [*(stage.records if stage.settings.eval_rewards_each_round else ()), *stage.eval_records]
+        scored = concatenate(stage.records if stage.settings.eval_rewards_each_round else (), stage.eval_records)
         for reward in stage.opened["watch"].values():
             check_prompts(reward, scored)
     return stage.opened["watch"]

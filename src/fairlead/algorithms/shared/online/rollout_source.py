@@ -72,7 +72,7 @@ class RolloutSource:
         self,
         stage: RunContext[SamplingSettings],
         collector: Collector,
-        prompts: list[Prompt],
+        prompts: Sequence[Prompt],
         shaper: Shaper,
         estimate: Estimator,
         *,
@@ -142,8 +142,11 @@ class RolloutSource:
         return self._remake()
 
     def _start_round(self, number: int) -> _Round:
-        prompts = select_round_prompts(self.prompts, self._round_size, number, self._stage.recipe.seed)
-        experience, digest = self._collector.collect(number, prompts, partial(self._choose_refill, number))
+        select = partial(select_round_prompts, self.prompts, self._round_size, seed=self._stage.recipe.seed)
+        experience, digest = self._collector.collect(number, select(number), partial(self._choose_refill, number))
+        is_last = self._step - self._position + self.steps_per_round >= self.num_steps
+        if self._stage.recipe.common.sample_ahead and not is_last:
+            self._collector.sample_ahead(number + 1, select(number + 1))
         if self._position and digest != self._digest:
             raise CheckpointError(
                 f"the stored rollouts of round {number} differ from those that the checkpoint was trained on",

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from fairlead.algorithms.settings.online import GroupSettings, OnlineSettings, SamplingSettings
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.online.anchor import build_online_anchor
 from fairlead.algorithms.shared.online.components import (
     open_eval_rewards,
     open_main_reward,
-    open_policy_sampler,
     open_response_filter,
+    open_round_sampler,
 )
 from fairlead.algorithms.shared.online.pretrain_mix import MixedSource
 from fairlead.algorithms.shared.online.reward_check import report_doubts
@@ -60,7 +62,7 @@ def build_collector(
     whole_kl: bool = False,
     logprobs: bool = True,
     seconds: dict[str, float] | None = None,
-) -> tuple[list[Prompt], Collector]:
+) -> tuple[Sequence[Prompt], Collector]:
     """Return the training prompts that fit the length limits, and a collector for them.
 
     ``sampler`` defaults to the policy. See `Collector` for the other arguments.
@@ -74,7 +76,7 @@ def build_collector(
         probe = token_batch([Tree((first, second), ((third,), (fourth,)))], packed=True, pad_id=0)
         stage.models.frozen_layers = open_frozen_layer_cache(stage.models, probe)
     report_doubts(stage, prompts)
-    engine, safeguards = sampler or open_policy_sampler(stage), None
+    engine, safeguards = sampler or open_round_sampler(stage), None
     if has_safeguards(stage.recipe, stage.objects):
         safeguards = Safeguards(stage, reward, engine, prompts)
         stage.notes.append(safeguards.calibration.describe())

@@ -1,0 +1,127 @@
+"""Writes the policy's present weights to a folder from which vLLM servers load them."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import shutil
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from fairlead.data.pack import split_by_response, token_batch
+from fairlead.data.render import Tree
+from fairlead.errors import CheckpointError
+from fairlead.files import acquire, move
+from fairlead.models.roles import Models
+from fairlead.ops.convert import to_list
+from fairlead.rollout.engines.vllm import save_merged
+
+TOLERANCE, QUANTISED_TOLERANCE = 0.15, 0.6
+"""The mean difference in nats per token that a server may have from the trainer. It allows for a server in bfloat16,
+and for one whose base model is not quantised as the trainer's is."""
+
+
+@dataclass(frozen=True, slots=True)
+class Snapshot:
+    """The policy at one moment. It does not refer to the models, so it can be used while they are trained."""
+
+    folder: Path
+    prefix: str
+    """The start of the names of all snapshots of this run."""
+    is_adapter: bool
+    base: str
+    probe_ids: Sequence[int]
+    probe_logprobs: Sequence[float]
+    """The trainer's log-probabilities of ``probe_ids[1:]``."""
+    tolerance: float
+
+    @property
+    def name(self) -> str:
+        return self.folder.name
+
+    @contextmanager
+    def lock(self) -> Iterator[None]:
+        """Keep the run's other processes from writing or loading the same weights at the same time."""
+        self.folder.parent.mkdir(exist_ok=True)
+        with (self.folder.parent / "lock").open("a+", encoding="utf-8") as file:
+            acquire(file, wait=True)
+            yield
+
+
+@torch.no_grad()
+def take_snapshot(models: Models, parent: Path, probe_ids: Sequence[int], *, as_adapter: bool) -> Snapshot:
+    """Save the policy in ``parent`` unless another process already has, and delete the earlier snapshots."""
+    parent = parent.resolve()
+    prefix = f"fairlead-{hashlib.sha256(bytes(parent)).hexdigest()[:8]}-"
+    batch = token_batch([Tree(probe_ids[:1], [probe_ids[1:]])], packed=models.forest, pad_id=0)
+    models.eval()
+    with models.use("policy"):
+        logprobs = models(batch.to(models.device), frozenset({"logprobs"})).logprobs.float().cpu()
+        folder = parent / f"{prefix}{_fingerprint(models.active_network())}"
+    models.train()
+    tolerance = TOLERANCE if models.quantize is None else QUANTISED_TOLERANCE
+    expected = to_list(split_by_response(logprobs, batch)[0])
+    snapshot = Snapshot(folder, prefix, as_adapter, str(models.origin), list(probe_ids), expected, tolerance)
+    try:
+        with snapshot.lock():
+            if not folder.is_dir():
+                for old in [path for path in parent.iterdir() if path.is_dir()]:
+                    shutil.rmtree(old)
+                (temporary := parent / "writing").mkdir()
+                (_save_adapter if as_adapter else save_merged)(models, temporary)
+                move(temporary, folder)
+    except OSError as error:
+        raise CheckpointError(
+            f"{folder} could not be written: {error}", hint="free some disk space and run the same command to resume"
+        ) from error
+    return snapshot
+
+
+def _fingerprint(network: Any) -> str:
+    """Hash the exact sum of the bit patterns of each trainable tensor. That is much faster than hashing the weights."""
+    tensors = [weight.detach().flatten().view(torch.int16) for weight in network.parameters() if weight.requires_grad]
+    sums = torch.stack([tensor.sum(dtype=torch.int64) for tensor in tensors])
+    return hashlib.sha256(json.dumps(to_list(sums)).encode()).hexdigest()[:16]
+
+
+def is_plain_lora(models: Models) -> bool:
+    """Return whether the policy is its base model plus LoRA on linear layers, which is what vLLM can apply."""
+    with models.use("policy"):
+        network = models.active_network()
+        layers, head = _list_lora_layers(network), network.get_output_embeddings()
+        has_whole_modules = any(hasattr(module, "modules_to_save") for module in network.modules())
+        has_variants = any(layer.lora_variant or layer is head for layer in layers.values())
+        return bool(layers) and not has_whole_modules and not has_variants
+
+
+def _list_lora_layers(network: Any) -> dict[str, Any]:
+    """Return the layers of the active adapter."""
+    return {
+        name: module
+        for name, module in network.named_modules()
+        if hasattr(module, "lora_A") and module.active_adapters[0] in module.lora_A
+    }
+
+
+def _save_adapter(models: Models, folder: Path) -> None:
+    """Save the policy's adapter in peft's format, with each layer's scaling multiplied into its weights."""
+    from safetensors.torch import save_file
+
+    weights, rank = dict[str, torch.Tensor](), 0
+    with models.use("policy"):
+        layers = _list_lora_layers(models.active_network())
+        for name, layer in layers.items():
+            adapter = layer.active_adapters[0]
+            weights[f"base_model.model.{name}.lora_A.weight"] = layer.lora_A[adapter].weight
+            weights[f"base_model.model.{name}.lora_B.weight"] = layer.lora_B[adapter].weight * layer.scaling[adapter]
+            rank = max(rank, layer.r[adapter])
+    targets = sorted({name.rpartition(".")[2] for name in layers})
+    config = {"peft_type": "LORA", "r": rank, "lora_alpha": rank, "target_modules": targets, "bias": "none"}
+    (folder / "adapter_config.json").write_text(json.dumps(config), "utf-8")
+    on_cpu = {name: weight.detach().cpu().contiguous() for name, weight in weights.items()}
+    save_file(on_cpu, folder / "adapter_model.safetensors")

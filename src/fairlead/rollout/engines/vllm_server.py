@@ -1,0 +1,188 @@
+"""A client for one unmodified `vllm serve` process. It was checked against vLLM 0.32.
+
+Every batch of samples is tied to known weights. An adapter is requested by a name that only those weights have. Full
+weights get a label that is new for each load, and the label is read before and after the batch. After each load, the
+server's log-probabilities of a short text are compared with the trainer's.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import threading
+import uuid
+from collections.abc import Sequence
+from multiprocessing.pool import ThreadPool
+from statistics import fmean
+from typing import Any
+from urllib.parse import urlsplit
+
+from fairlead.errors import ConfigError, TrainingError
+from fairlead.rollout.engines.snapshots import Snapshot
+from fairlead.web import TRANSIENT_STATUSES, WebError, send_request
+
+KEY_VARIABLE = "VLLM_API_KEY"
+CONCURRENCY = 256
+"""The number of requests that one process has open at a server. This is vLLM's default batch size."""
+NEUTRAL_PARAMETERS = {"min_p": 0.0, "repetition_penalty": 1.0, "frequency_penalty": 0.0, "presence_penalty": 0.0}
+"""A server takes any parameter that is not sent from the model's generation config."""
+Choice = dict[str, Any]
+"""One completion of the OpenAI API, with vLLM's `token_ids`."""
+
+
+class Unavailable(Exception):
+    """A failure that another server, or a later attempt, may not have."""
+
+
+class Server:
+    def __init__(self, url: str, timeout: float) -> None:
+        if not re.match(r"https?://[^/?:]", url, re.I):
+            raise ConfigError(f"a vLLM server must be a URL, got {url!r}", hint="for example, http://127.0.0.1:8000")
+        self.url, self._timeout = url.rstrip("/").removesuffix("/v1"), timeout
+        self._checked = ""
+        """The last label or adapter whose log-probabilities matched the trainer's."""
+        self._processes_logprobs = False
+
+    def accepts_adapters(self) -> bool:
+        return self._has_route("/v1/load_lora_adapter")
+
+    def sample(self, snapshot: Snapshot, requests: Sequence[dict[str, Any]]) -> list[Choice]:
+        """Return the completion of each request, all from the weights of ``snapshot``.
+
+        Raises Unavailable if the server is down, is too slow or loses the weights, and TrainingError if it is not set
+        up for this run.
+        """
+        with snapshot.lock():
+            label = self._find_label(snapshot) or self._load(snapshot)
+        # The salt keeps the server from reusing keys and values that other weights computed.
+        common = {"model": snapshot.name if snapshot.is_adapter else None, "cache_salt": label, **NEUTRAL_PARAMETERS}
+        if label != self._checked:
+            self._check(snapshot, common, label)
+        if not self._processes_logprobs and any(map(_changes_distribution, requests)):
+            raise self._build_error(
+                "returns log-probabilities from before the temperature, top-k, top-p and min_new_tokens",
+                "start it with --logprobs-mode processed_logprobs",
+            )
+        choices = self._complete_all([common | request for request in requests])
+        self._require_label(snapshot, label)
+        return choices
+
+    def _find_label(self, snapshot: Snapshot) -> str | None:
+        """Return the label under which the server holds the snapshot, if it does."""
+        if snapshot.is_adapter:
+            return snapshot.name if snapshot.name in self._list_models() else None
+        if not self._has_route("/weight_info"):
+            raise self._build_error(
+                "does not accept new weights",
+                "start it with VLLM_SERVER_DEV_MODE=1 or, for a LoRA policy, with VLLM_ALLOW_RUNTIME_LORA_UPDATING=1 "
+                "and --enable-lora",
+            )
+        label = str(self._call("/weight_info")["weight_version"])
+        return label if label.startswith(f"{snapshot.name}-") else None
+
+    def _require_label(self, snapshot: Snapshot, label: str) -> None:
+        if not snapshot.is_adapter and self._find_label(snapshot) != label:
+            raise Unavailable("restarted, or received other weights, while it was sampling")
+
+    def _load(self, snapshot: Snapshot) -> str:
+        path, self._checked = str(snapshot.folder), ""
+        hint = f"it must be able to read {path}"
+        if snapshot.is_adapter:
+            for name in (name for name in self._list_models() if name.startswith(snapshot.prefix)):
+                self._call("/v1/unload_lora_adapter", {"lora_name": name})
+            hint += ", and needs --enable-lora and a --max-lora-rank of at least the adapter's rank"
+            self._call("/v1/load_lora_adapter", {"lora_name": snapshot.name, "lora_path": path}, hint)
+            return snapshot.name
+        label = f"{snapshot.name}-{uuid.uuid4().hex[:8]}"
+        self._call("/update_weight_version", {"new_version": "loading"})
+        self._call("/collective_rpc", {"method": "reload_weights", "kwargs": {"weights_path": path}}, hint)
+        self._call("/update_weight_version", {"new_version": label})
+        return label
+
+    def _check(self, snapshot: Snapshot, common: dict[str, Any], label: str) -> None:
+        """Compare the server's log-probabilities with the trainer's, and find out whether it processes them."""
+        request = {"prompt": snapshot.probe_ids, "max_tokens": 1, "temperature": 1.0, "top_k": 1, "top_p": 1.0}
+        choice = self._complete(common | request | {"logprobs": 0, "prompt_logprobs": 0})
+        self._require_label(snapshot, label)
+        rows = zip(snapshot.probe_ids[1:], choice["prompt_logprobs"][1:], snapshot.probe_logprobs, strict=True)
+        difference = fmean(abs(candidates[str(token)]["logprob"] - expected) for token, candidates, expected in rows)
+        if not difference <= snapshot.tolerance:
+            raise self._build_error(
+                f"does not compute the policy: its log-probabilities differ by {difference:.2f} nats per token",
+                f"start it with the run's base model, {snapshot.base}",
+            )
+        # With top_k=1, the processed probability of the sampled token is 1.
+        self._processes_logprobs, self._checked = choice["logprobs"]["token_logprobs"][0] > -1e-6, label
+
+    def _complete_all(self, requests: Sequence[dict[str, Any]]) -> list[Choice]:
+        has_failed = threading.Event()
+
+        def complete(request: dict[str, Any]) -> Choice:
+            try:
+                return {} if has_failed.is_set() else self._complete(request)
+            except Exception:
+                has_failed.set()
+                raise
+
+        with ThreadPool(min(CONCURRENCY, len(requests))) as pool:  # Its threads do not delay the process's exit.
+            return pool.map(complete, requests, chunksize=1)
+
+    def _complete(self, request: dict[str, Any]) -> Choice:
+        as_ids = {"return_token_ids": True, "return_tokens_as_token_ids": True}
+        choice = self._call("/v1/completions", request | as_ids)["choices"][0]
+        if choice["finish_reason"] not in ("stop", "length") or not choice["token_ids"]:
+            raise Unavailable(f"ended a response with the reason {choice['finish_reason']!r}")
+        return choice
+
+    def _list_models(self) -> list[str]:
+        return [model["id"] for model in self._call("/v1/models")["data"]]
+
+    def _has_route(self, route: str) -> bool:
+        """Return whether the server has a route. One that only accepts POST answers 405."""
+        try:
+            self._send(route)
+        except WebError as error:
+            if error.status not in (404, 405):
+                raise self._explain(error, route) from error
+            return error.status == 405
+        return True
+
+    def _call(self, route: str, body: dict[str, Any] | None = None, hint: str | None = None) -> Any:
+        """Return the parsed reply. With a ``hint``, a refusal is a mistake in the setup, and no reply is expected."""
+        try:
+            reply = self._send(route, body)
+        except WebError as error:
+            if hint is not None and error.status is not None:
+                raise self._build_error(f"{error.what} for {route}{error.begin}", hint) from error
+            raise self._explain(error, route) from error
+        try:
+            return None if body is not None and route != "/v1/completions" else json.loads(reply)
+        except ValueError as error:
+            raise self._build_error(f"did not answer {route} with JSON: {reply[:200]!r}", "check the URL") from error
+
+    def _send(self, route: str, body: dict[str, Any] | None = None) -> bytes:
+        key = os.environ.get(KEY_VARIABLE)
+        return send_request(
+            self.url + route,
+            None if body is None else json.dumps(body).encode(),
+            {"Content-Type": "application/json"} | ({"Authorization": f"Bearer {key}"} if key else {}),
+            timeout=self._timeout,
+            on_this_machine=urlsplit(self.url).hostname in ("localhost", "127.0.0.1", "::1"),
+        )
+
+    def _explain(self, error: WebError, route: str) -> Exception:
+        """Return the exception for a failed request. A server that has restarted answers 404 for the adapter."""
+        problem = f"{error.what} for {route}{error.begin}"
+        if error.status in (401, 403):
+            return self._build_error(error.what, f"set the environment variable {KEY_VARIABLE} to its key")
+        if error.status is None or error.status >= 500 or error.status in (404, *TRANSIENT_STATUSES):
+            return Unavailable(problem)
+        return self._build_error(problem, "it needs --max-model-len of data.max_length, and --max-logprobs of top_k")
+
+    def _build_error(self, problem: str, hint: str) -> TrainingError:
+        return TrainingError(f"the vLLM server {self.url} {problem}", hint)
+
+
+def _changes_distribution(request: dict[str, Any]) -> bool:
+    return request["temperature"] != 1.0 or request["top_p"] < 1.0 or bool(request["top_k"] or request["min_tokens"])
