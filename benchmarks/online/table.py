@@ -50,13 +50,13 @@ def count_passes(case: Case) -> float:
 
 def format_table(result: Mapping[str, Any]) -> str:
     cases = {case["case"]: case for case in result["cases"]}
-    titles = ("workload", "tokens/s", "share of the limit", "against TRL", "against vLLM", "against 64bf5cb")
+    titles = ("workload", "tokens/s", "share of the limit", "against TRL", "against vLLM")
     lines = [f"| {' | '.join(titles)} | peak GB (TRL) |", "|---" * (len(titles) + 1) + "|"]
     for title, case, side in ((title, cases[name], side) for title, name, side in ROWS if name in cases):
         rate, share = median(compute_rates(case, side)), ""
         if case["model"] in PARAMETERS:
             share = f"{100 * rate * 2 * PARAMETERS[case['model']] * count_passes(case) / 1e9 / case['gflops']:.0f} %"
-        peers = (("trl", "generate"), ("vllm",), ("release",)) if side == "fairlead" else ((), (), ())
+        peers = (("trl", "generate"), ("vllm",)) if side == "fairlead" else ((), ())
         peaks = {name: f"{rounds[-1]['peak'] / 1e9:.1f}" for name, rounds in case["sides"].items()}
         memory = peaks[side] + "".join(f" ({peaks[name]})" for name in peers[0] if name in peaks)
         cells = (title, f"{rate:.3g}", share, *(format_speedup(case, *names) for names in peers), memory)

@@ -16,7 +16,9 @@ DOCS = Path(__file__).parents[2] / "docs"
 
 @pytest.mark.parametrize("table", [format_summary, format_faults, format_pretrained])
 def test_the_manual_shows_the_results(table):
-    assert table(json.loads(RESULTS.read_text("utf-8"))["cases"]) in (DOCS / "concepts/alarms.md").read_text("utf-8")
+    assert table(json.loads(RESULTS.read_text("utf-8"))["cases"]) in (
+        DOCS.parent / "benchmarks/methods/alarms.md"
+    ).read_text("utf-8")
 
 
 def test_the_results_cover_every_case_and_not_the_tuning_seeds():

@@ -8,5 +8,5 @@ from benchmarks.overoptimisation import format_table, read_test_runs
 
 
 def test_the_manual_shows_the_shipped_rule_on_the_test_runs():
-    page = Path(__file__).parents[2] / "docs" / "guides" / "verdict.md"
+    page = Path(__file__).parents[2] / "benchmarks" / "methods" / "overoptimisation.md"
     assert format_table(read_test_runs()) in page.read_text("utf-8")

@@ -8,18 +8,18 @@ CONCEPTS = RESULTS.parents[1] / "docs" / "concepts"
 PAGES = {
     "defaults": "results.md",
     "readme-chain": "../../README.md",
-    "real-speed": "performance.md",
-    "conformance": "verification.md",
-    "chaos": "verification.md",
-    "parity": "verification.md",
-    "mutants": "verification.md",
+    "real-speed": "performance.md ../../benchmarks/methods/speed.md",
+    "conformance": "../../benchmarks/methods/verification.md",
+    "chaos": "../../benchmarks/methods/verification.md",
+    "parity": "../../benchmarks/methods/verification.md",
+    "mutants": "../../benchmarks/methods/verification.md",
 }
 
 
 def test_every_table_appears_in_its_page() -> None:
     assert PAGES.keys() == TABLES.keys()
     for name, page in PAGES.items():
-        result, text = read(name), (CONCEPTS / page).read_text("utf-8")
+        result, text = read(name), "".join((CONCEPTS / each).read_text("utf-8") for each in page.split())
         for table in TABLES[name]:
             assert table(result) in text
         assert result["commit"] in text

@@ -26,7 +26,7 @@ pytestmark = pytest.mark.whole_runs
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", ROOT / "benchmarks/README.md"]
-PAGES += sorted((ROOT / "docs").rglob("*.md"))
+PAGES += sorted((ROOT / "docs").rglob("*.md")) + sorted((ROOT / "benchmarks" / "methods").glob("*.md"))
 TREE: Any = typer.main.get_command(app)
 SHELL = ("", "sh", "bash", "shell", "console")
 

@@ -94,7 +94,7 @@ def test_the_interval_contains_the_figure_that_alpaca_eval_publishes(name):
 
 
 def test_the_manual_shows_the_measured_tables():
-    page = (Path(__file__).parents[2] / "docs/guides/evaluate.md").read_text("utf-8")
+    page = (Path(__file__).parents[2] / "benchmarks/methods/length-control.md").read_text("utf-8")
     for table in benchmark.format_tables(json.loads(benchmark.RESULTS.read_text("utf-8"))["cases"]):
         assert table in page
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -218,3 +219,15 @@ def test_values_from_the_sampler_are_those_of_a_forward_pass(backbone, tmp_path,
     expected = measure_tokens(models, experience.trees, temperature=1.0, budget=512).value_estimates
     torch.testing.assert_close(experience.tokens.value_estimates, expected)
     assert torch.cat(expected).std() > 1e-3
+
+
+def test_identical_responses_are_computed_once_and_each_gets_its_own_result(tmp_path, monkeypatch):
+    collector, sizes, forward = build_collector(tmp_path), [], Models.forward
+    trees = [Tree((1, 2), [(3, 2), (2,), (3, 2), (2,), (3, 3)]), Tree((2, 2), [(3, 2), (3, 2)])]
+    expected = compute_exact_logprobs(collector, SimpleNamespace(trees=trees))
+    monkeypatch.setattr(
+        Models, "forward", lambda self, batch, *rest: sizes.append(batch.num_sequences) or forward(self, batch, *rest)
+    )
+    tokens = measure_tokens(collector.models, trees, temperature=TEMPERATURE, budget=100, others=())
+    torch.testing.assert_close(tokens.behaviour_logprobs, expected)
+    assert sizes == [4]

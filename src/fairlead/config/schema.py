@@ -234,7 +234,8 @@ class TrainSection(Section):
     micro_batch_tokens: int | Literal["auto"] = DEFAULT_TOKENS
     """The number of tokens per forward pass. Each batch is split into as many micro-batches as needed (gradient
     accumulation). `auto` uses as many tokens as the memory estimate allows, up to 65,536. If a step runs out of
-    memory, the value is halved and the step is repeated.
+    memory, the value is halved and the step is repeated. On a CPU, the generic recipes lower the default to 256 tokens
+    per thread, or to `data.max_length` if that is more.
     """
     log_every: int = Field(default=1, ge=1)
     """The number of steps between logged metrics."""

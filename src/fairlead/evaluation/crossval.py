@@ -111,7 +111,7 @@ def _load_pairs(recipe: Recipe, rows: Iterable[Mapping[str, Any]] | None) -> tup
     pairs, counts = load_records(
         source, Preference, limit=section.limit, weights=section.weights, **section.reading_options
     )
-    return apply_filters(pairs, section.filter, counts), counts
+    return list(apply_filters(pairs, section.filter, counts)), counts
 
 
 def _score_folds(

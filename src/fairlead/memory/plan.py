@@ -38,6 +38,8 @@ from fairlead.types import Algorithm, RoundSizes, TokenBatch
 
 MAX_PASS_TOKENS = 65536
 """The maximum number of tokens per forward pass. Larger passes are not faster."""
+CPU_TOKENS_PER_THREAD = 256
+"""On a CPU, a larger forward pass takes more memory and is no faster."""
 MAX_MEMORY_FRACTION = 0.8
 """The fraction of the free memory that automatic settings may use."""
 
@@ -258,6 +260,9 @@ def _add_working_memory(
             recipe = with_budget(
                 recipe, _fit_token_budget(plan, recipe, lambda size: plan_step(with_budget(recipe, size), ()))
             )
+        elif device.type == "cpu" and recipe.auto and recipe.train.micro_batch_tokens == DEFAULT_TOKENS:
+            enough = max(CPU_TOKENS_PER_THREAD * torch.get_num_threads(), recipe.data.max_length)
+            recipe = with_budget(recipe, min(enough, DEFAULT_TOKENS))
         plan = replace(plan, step=plan_step(recipe, texts), micro_batch_tokens=recipe.train.tokens_or_default)
         if device.type == "cpu" or not recipe.auto:
             return plan

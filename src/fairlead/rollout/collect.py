@@ -327,6 +327,8 @@ def measure_tokens(
 ) -> TokenData:
     """Run the models over the responses in ``trees`` and return their per-token outputs.
 
+    Identical responses to a prompt, which are common once a policy has learned its task, are computed once.
+
     Args:
         budget: The number of tokens per forward pass.
         support_of: Maps response indices to the tokens that could be sampled at their positions.
@@ -350,13 +352,14 @@ def measure_tokens(
         tokens.reference_logprobs = outputs_by_role.setdefault("reference", {})["logprobs"] = []
     if whole_kl:
         tokens.full_kl = []
+    trees, distinct, copies = _remove_copies(trees)
     offsets = list(accumulate((len(tree.responses) for tree in trees), initial=0))
     models.eval()
 
     def measure(group: Sequence[int]) -> list[tuple[PerToken, PerToken]]:
         """Return pairs of a destination and its new rows. This may be retried, so it must not append anything."""
         batch = token_batch([trees[i] for i in group], packed=models.forest, pad_id=0)
-        responses = [response for i in group for response in range(offsets[i], offsets[i + 1])]
+        responses = [response for i in group for response in distinct[offsets[i] : offsets[i + 1]]]
         batch = replace(batch, support=support_of(responses))
         device_batch = batch.to(models.device)
         results: list[tuple[PerToken, Tensor]] = []
@@ -375,4 +378,19 @@ def measure_tokens(
             for destination, rows in results:
                 destination.extend(rows)
     models.train()
+    for rows in (tokens.full_kl, *(rows for outputs in outputs_by_role.values() for rows in outputs.values())):
+        if rows is not None:
+            rows[:] = [rows[position] for position in copies]
     return tokens
+
+
+def _remove_copies(trees: Sequence[Tree]) -> tuple[list[Tree], list[int], list[int]]:
+    """Return the trees with distinct responses, the former indices of those, and each response's new index."""
+    reduced, distinct, copies = list[Tree](), list[int](), list[int]()
+    for tree in trees:
+        keys = list(zip(tree.responses, tree.inserts, strict=True))
+        firsts = sorted({keys.index(key) for key in keys})
+        distinct += [len(copies) + index for index in firsts]
+        copies += [len(distinct) - len(firsts) + firsts.index(keys.index(key)) for key in keys]
+        reduced.append(tree if len(firsts) == len(keys) else tree.select(firsts))
+    return reduced, distinct, copies
