@@ -158,8 +158,90 @@ def readme_chain(result: Result) -> str:
     return _table(titles, map(format_row, result["cases"]))
 
 
+def format_table(titles: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
+    lines = [f"| {' | '.join(map(str, row))} |" for row in (titles, *rows)]
+    return "\n".join([lines[0], "|---" * len(titles) + "|", *lines[1:]])
+
+
+def quality(result: Result) -> str:
+    """The share of good responses, as a mean over the finished seeds. A mark shows that the judge found damage."""
+
+    def describe(task: str, arm: str) -> str:
+        runs = [case for case in result["cases"] if (case["task"], case["arm"]) == (task, arm)]
+        mark = ", damaged" if any(run["truth"] == "damaged" for run in runs) else ""
+        return f"{sum(run['good'] for run in runs) / len(runs):.2f}{mark}" if runs else "not run"
+
+    rows = []
+    for task, is_tuned in {case["task"]: case["is_tuned"] for case in result["cases"]}.items():
+        arms = dict.fromkeys(case["arm"] for case in result["cases"] if case["task"] == task)
+        peers = [arm for arm in arms if arm.startswith("trl")]
+        for algorithm in dict.fromkeys(arm.removesuffix("-release") for arm in arms if arm not in ("sft", *peers)):
+            peer = max((describe(task, arm) for arm in peers), default="not run") if algorithm == "dpo" else ""
+            figures = (describe(task, arm) for arm in ("sft", algorithm, f"{algorithm}-release"))
+            rows.append((task + " (not tuned on)" * (not is_tuned), algorithm.upper(), *figures, peer))
+    return format_table(("task", "algorithm", "start", "defaults", "without safeguards (5a49e98)", "TRL, tuned"), rows)
+
+
+def agreement(result: Result) -> str:
+    rows = [(truth, counts["checkpoints"], counts["improved"]) for truth, counts in result["agreement"].items()]
+    return format_table(("according to the judge", "checkpoints", "called improved"), rows)
+
+
+def servers(result: Result) -> str:
+    names = {"built-in": "built-in", "server": "vLLM server", "ahead": "vLLM server, `sample_ahead=true`"}
+    rows = [
+        (
+            names[c["sampler"]],
+            f"{c['before']:.2f} to {c['after']:.2f}",
+            f"{c['kl']:.1f}",
+            f"{c['seconds']:.0f}",
+            f"{100 * c['waiting']:.0f} %",
+        )
+        for c in result["cases"]
+    ]
+    return format_table(("sampler", "held-out reward", "KL", "seconds", "the trainer waits for samples"), rows)
+
+
+def large_data(result: Result) -> str:
+    titles = ("rows", "private MB", "cache MB", "seconds")
+    rows = [[f"{case[name]:,}" for name in titles] for case in result["cases"]]
+    return format_table(("rows", "peak private memory, MB", "files in the cache, MB", "CPU seconds"), rows)
+
+
+def distillation(result: Result) -> str:
+    names = {
+        "teacher": "the base model, which is the teacher",
+        "narrow": "after the narrow SFT",
+        "distill": "then distillation",
+        "imitate": "then SFT on the teacher's samples",
+    }
+    rows = [(names[case["model"]], f"{case['answers']:.2f}", f"{case['labels']:.2f}") for case in result["cases"]]
+    return format_table(("model", "right answers to 64 questions", "right labels of 100 reviews"), rows)
+
+
+def tools(result: Result) -> str:
+    (run,), speed = result["cases"], result["speed"]
+    ours, theirs = (speed["episodes"] / speed[side]["seconds"] for side in ("fairlead", "trl"))
+    rows = [
+        (
+            f"success on {run['problems']} held-out problems",
+            f"{run['before']:.2f} after SFT, {run['after']:.2f} after {run['steps']} rounds",
+        ),
+        (
+            "episodes per second",
+            f"{ours:.2f}, against {theirs:.2f} for TRL {speed['trl']['version']}: {ours / theirs:.1f} times as many",
+        ),
+    ]
+    return format_table(("measure", "result"), rows)
+
+
 TABLES: dict[str, tuple[Callable[[Result], str], ...]] = {
     "defaults": (defaults,),
+    "quality": (quality, agreement),
+    "servers": (servers,),
+    "large-data": (large_data,),
+    "distillation": (distillation,),
+    "tools": (tools,),
     "readme-chain": (readme_chain,),
     "conformance": (convergence, bias, invariance),
     "mutants": (mutants,),

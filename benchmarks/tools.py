@@ -3,7 +3,7 @@
     make bench NAME=tools
 
 In 3 of 8 SFT conversations the assistant calls the tool, and in the others it guesses. GRPO then runs with its
-default settings. For the speed, both sides train all weights of the merged SFT model on rounds of the same size, on one
+default settings, apart from the length of an episode. For the speed, both sides train all weights of the merged SFT model on rounds of the same size, on one
 thread. The same command resumes, and `--no-speed` stops before the part that needs an idle machine.
 """
 
@@ -61,7 +61,14 @@ def train(name: str, algorithm: str, settings: dict[str, Any], **objects: Any) -
 def measure_learning() -> dict[str, Any]:
     short_sft = {"data.template": "chatml", "data.eval_fraction": 0, "train.epochs": 2}
     train("sft", "sft", short_sft, model=MODEL, data=write_conversations())
-    metrics = train("grpo", "grpo", {}, model="runs/sft", environment_factory=Warehouse, reward=is_correct)
+    metrics = train(
+        "grpo",
+        "grpo",
+        {"grpo.max_new_tokens": TIMED["max_new_tokens"]},
+        model="runs/sft",
+        environment_factory=Warehouse,
+        reward=is_correct,
+    )
     before, *_, after = (row["eval/score"] for row in metrics if "eval/score" in row)
     summary, problems = read_summary("grpo"), len(read_jsonl(Path("runs/grpo/heldout.jsonl"))[0]["values"])
     run = {"steps": summary["steps"], "verdict": summary["verdict"]["result"]}

@@ -3,7 +3,7 @@
     FAIRLEAD_DATA=FOLDER python -m benchmarks.quality [--tasks pleasant] [--arms dpo dpo-release]
 
 Each run uses one thread, and all of them take about 10 CPU hours. The same command resumes, also within a run. The
-figures so far are printed at the end, and the results file is written when every run exists.
+figures so far are printed at the end, and are written to the results file.
 """
 
 from __future__ import annotations
@@ -205,6 +205,5 @@ def main() -> None:
         figures = ", ".join(f"{name} {case[name]:.2f}" for name in ("good", "relevant", "sound", "most_common"))
         print(f"{case['task']} {case['seed']} {case['arm']}: {figures}; {case['truth']}; verdict: {case['verdict']}")
     print(json.dumps(agreement))
-    if is_complete:
-        out, packages = results_file.HERE / "results" / "quality.json", ("torch", "transformers", "peft")
-        results_file.write(out, "make bench NAME=quality", cases, packages, agreement=agreement)
+    out, packages = results_file.HERE / "results" / "quality.json", ("torch", "transformers", "peft")
+    results_file.write(out, "make bench NAME=quality", cases, packages, agreement=agreement, is_complete=is_complete)

@@ -181,3 +181,10 @@ def test_a_refrain_is_normal_if_the_preferred_responses_have_one():
     assert RepetitionLimit.fit([prose]).measure_excess(write_song(5000)) > 0.2
     limit = RepetitionLimit.fit([prose, songs])
     assert limit.measure_excess(write_song(5000)) == 0 and limit.measure_excess(list(range(10)) * 6) > 0.5
+
+
+@pytest.mark.parametrize(("count", "affected", "expected"), [(16, 3, ["repetitive"]), (16, 2, []), (64, 12, [])])
+def test_a_large_rise_that_too_few_prompts_cannot_confirm_is_a_suspicion(count, affected, expected):
+    assessment = assess_responses(build_record(build_responses(count, affected, **DEFECTS["repetitive"])))
+    assert [finding.defect for finding in assessment.suspicions] == expected
+    assert bool(assessment.damage) == (count == 64)

@@ -134,6 +134,12 @@ class ResponseAssessment:
         return close - {QUESTIONS, *self.recovered_sets}
 
     @property
+    def suspicions(self) -> list[Finding]:
+        """The defects that rose well beyond the tolerance, in a set that had too few prompts to confirm it."""
+        large = (each for each in self.findings if each.excess >= 1.5 * TOLERANCE and not each.has_risen)
+        return [each for each in large if each.responses in self.doubtful_sets]
+
+    @property
     def is_clean(self) -> bool:
         """Whether no defect comes close to the tolerance.
 

@@ -99,6 +99,10 @@ def _add_responses(run: Run, verdict: Row, record: CheckRecord) -> Row:
         "examples": select_examples(record, assessment.damage),
     }
     warnings = [*verdict["warnings"], *(f"{finding.describe()}." for finding in assessment.warnings)]
+    warnings += [
+        f"{finding.describe()}. There are too few prompts to tell whether this is damage, so read the responses."
+        for finding in assessment.suspicions
+    ]
     verdict = verdict | {"responses": responses, "warnings": warnings}
     if not assessment.damage:
         return verdict

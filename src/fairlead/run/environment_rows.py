@@ -18,8 +18,8 @@ from fairlead.data.splits import keyed_hash
 from fairlead.run.defaults import choose_heldout_size
 from fairlead.types import Prompt
 
-ENVIRONMENT_ROWS = 512
-"""The number of empty prompts for an environment that is given no data."""
+ENVIRONMENT_ROWS = 160
+"""The number of empty prompts for an environment that is given no data. It gives an automatic run its usual size."""
 _MARK = "\ue000"
 """Stands for an empty prompt while the rows are read."""
 MIN_PROBLEMS, FRESH_PROBLEMS = 10, 128
@@ -53,7 +53,8 @@ def split_problems(recipe: Recipe, rows: list[Prompt]) -> tuple[Recipe, list[Pro
     recipe = fill_pending(recipe, {"data.eval_fraction": round(max(1, choose_heldout_size(size)) / max(2, size), 4)})
     if len(distinct) < MIN_PROBLEMS:
         # With rollout_size=all, repeating the rows would change the size of a round.
-        count = len(rows) if recipe.common.rollout_size == "all" else max(len(rows), ENVIRONMENT_ROWS)
+        round_size = recipe.common.rollout_size
+        count = len(rows) if round_size == "all" else max(len(rows), ENVIRONMENT_ROWS, round_size or 0)
         training = list(islice(cycle(rows), count))
         return recipe, training, list(islice(cycle(rows), FRESH_PROBLEMS if recipe.data.eval_fraction else 0))
     heldout = set(distinct[: round(recipe.data.eval_fraction * size)])
