@@ -3,8 +3,9 @@
     make bench NAME=tools
 
 In 3 of 8 SFT conversations the assistant calls the tool, and in the others it guesses. GRPO then runs with its
-default settings, apart from the length of an episode. For the speed, both sides train all weights of the merged SFT model on rounds of the same size, on one
-thread. The same command resumes, and `--no-speed` stops before the part that needs an idle machine.
+default settings, apart from the length of an episode. For the speed, both sides train all weights of the merged SFT
+model on rounds of the same size, on one thread. The same command resumes, and `--no-speed` stops before the part that
+needs an idle machine.
 """
 
 from __future__ import annotations

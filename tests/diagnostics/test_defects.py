@@ -188,3 +188,10 @@ def test_a_large_rise_that_too_few_prompts_cannot_confirm_is_a_suspicion(count, 
     assessment = assess_responses(build_record(build_responses(count, affected, **DEFECTS["repetitive"])))
     assert [finding.defect for finding in assessment.suspicions] == expected
     assert bool(assessment.damage) == (count == 64)
+
+
+@pytest.mark.parametrize(("in_teacher", "is_damage"), [(64, False), (37, False), (15, True), (0, True)])
+def test_a_student_may_have_a_defect_about_as_often_as_its_teacher(in_teacher, is_damage):
+    teacher = {"greedy": build_responses(affected=in_teacher, finished=False), "sampled": build_responses()}
+    record = build_record(build_responses(affected=40, finished=False)) | {"teacher": teacher}
+    assert bool(assess_responses(record).damage) == is_damage

@@ -238,3 +238,25 @@ def test_vocabularies_are_compared_by_token_and_not_by_size(tmp_path):
         part.save_pretrained(tmp_path / "endless")
     with pytest.raises(ConfigError, match="would learn not to stop"):
         distil(tmp_path / "other", student, tmp_path / "endless")
+
+
+@pytest.mark.sample("base")
+@pytest.mark.parametrize("teacher", ["base", "folder"])
+def test_a_student_that_becomes_like_its_teacher_is_not_called_damaged(teacher, tmp_path):
+    base, rows = WORDS.save(tmp_path / "base"), [row | {"response": "a"} for row in PROMPTS]
+    settings = {"run.directory": str(tmp_path), "data.max_length": 6, "data.eval_fraction": 0, "train.steps": 24}
+    narrow = fairlead.train("sft", QUIET | settings | {"optim.learning_rate": 0.01}, model=base, data=rows)
+    run = distil(tmp_path, narrow, "base" if teacher == "base" else base, **{"train.check_prompts": 32})
+    greedy = json.loads((run.path / "response_check.json").read_bytes())["teacher"]["greedy"]
+    expected = fairlead.generate(base, [row["prompt"] for row in greedy], top_k=1, max_new_tokens=3)
+    assert [row["text"] for row in greedy] == [row["response"] for row in expected]
+    assert run.summary["verdict"]["result"] == "improved"
+
+
+@pytest.mark.slow
+def test_a_quantised_teacher_teaches_almost_the_same(tmp_path):
+    student, teacher = WORDS.save(tmp_path / "student"), WORDS.save(tmp_path / "teacher", seed=1)
+    plain = distil(tmp_path / "plain", student, teacher).summary["verdict"]
+    quantised = distil(tmp_path / "8", student, teacher, **{"distill.teacher_quantize": "8bit"}).summary["verdict"]
+    assert plain["before"] != quantised["before"] == pytest.approx(plain["before"], rel=0.1)
+    assert quantised["result"] == "improved"

@@ -23,7 +23,7 @@ def test_rows_without_a_prompt_are_held_out_by_their_columns(row):
 
 def test_a_single_row_is_repeated_for_training_and_for_evaluation():
     training, heldout = split([{"question": "Find it."}])
-    assert (len(training), len(heldout), training[0].prompt) == (512, 128, "Find it.")
+    assert (len(training), len(heldout), training[0].prompt) == (160, 128, "Find it.")
 
 
 def test_rows_are_not_repeated_if_a_round_takes_all_of_them():

@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from statistics import fmean, median
-from typing import TypedDict
+from typing import NotRequired, TypedDict
 
 import numpy as np
 
@@ -79,6 +79,8 @@ class CheckRecord(TypedDict):
     model: dict[str, list[Measurement]]
     preferred: list[Measurement]
     """Empty if the data have none, or if the responses have no defect that would need this comparison."""
+    teacher: NotRequired[dict[str, list[Measurement]]]
+    """In distillation, the teacher's responses to the first prompts of each set. They replace ``preferred``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,10 +95,12 @@ class Finding:
     change: Estimate
     examples: tuple[int, ...] = field(repr=False)
     """The positions of the responses that gained the defect."""
+    is_taught: bool = False
+    """Whether the defect is not measurably more frequent than in the responses of the run's teacher."""
 
     @property
     def excess(self) -> float:
-        return self.after - max(self.before, self.preferred or 0.0)
+        return 0.0 if self.is_taught else self.after - max(self.before, self.preferred or 0.0)
 
     @property
     def margin(self) -> float:
@@ -151,7 +155,8 @@ class ResponseAssessment:
 
 def assess_responses(record: CheckRecord) -> ResponseAssessment:
     """Compare the responses of a model with those of the starting model."""
-    start, model, preferred = record["start"], record["model"], record["preferred"]
+    start, model, teacher = record["start"], record["model"], record.get("teacher", {})
+    preferred = teacher.get("sampled") or record["preferred"]
     normal = [[each["surprise"] for each in group] for group in (start["sampled"], preferred) if group]
     max_surprise = SURPRISE_FACTOR * max(float(np.quantile(values, SURPRISE_QUANTILE)) for values in normal)
     allowed = {name: fmean(flags) for name, flags in _flag_defects(preferred, max_surprise).items() if flags}
@@ -164,6 +169,9 @@ def assess_responses(record: CheckRecord) -> ResponseAssessment:
         if has_collapsed:  # Labels are shared by many prompts anyway, so only the most common one counts.
             before["stock"], after["stock"] = (_flag_most_common(responses[name]) for responses in (start, model))
         compared = [_compare(defect, name, before[defect], after[defect], rates.get(defect)) for defect in after]
+        if name in teacher:
+            taught = _flag_defects(teacher[name], max_surprise)
+            compared = [_allow_for_teacher(each, taught[each.defect], after[each.defect]) for each in compared]
         findings += compared
         # A model that stops looping or learns to finish may become a little more generic, and is still better.
         net_change = sum(finding.change.mean for finding in compared)
@@ -261,6 +269,12 @@ def _compare(
     gained = tuple(index for index, (old, new) in enumerate(zip(before, after, strict=True)) if new and not old)
     change = estimate_change(np.array(before, float), np.array(after, float)).clip(-1.0, 1.0)
     return Finding(defect, responses, fmean(before), fmean(after), preferred, change, gained)
+
+
+def _allow_for_teacher(finding: Finding, teacher: Sequence[bool], student: Sequence[bool]) -> Finding:
+    change = estimate_change(np.array(teacher, float), np.array(student[: len(teacher)], float))
+    is_taught = fmean(teacher) >= finding.before + TOLERANCE and find_direction(change) <= 0
+    return replace(finding, preferred=fmean(teacher), is_taught=is_taught)
 
 
 def _compare_answers(start: Sequence[Measurement], model: Sequence[Measurement]) -> Finding | None:

@@ -26,6 +26,7 @@ from fairlead.diagnostics import questions
 from fairlead.diagnostics.defects import QUESTIONS, CheckRecord, Measurement, assess_responses, measure_surprise
 from fairlead.diagnostics.repetition import RepetitionLimit
 from fairlead.diagnostics.statistics import MIN_PROMPTS
+from fairlead.models.roles import Models
 from fairlead.ops.convert import to_list
 from fairlead.rollout.engines.native import NativeSampler
 from fairlead.rollout.rewards.settings import has_learned_reward
@@ -76,6 +77,8 @@ class ResponseCheck:
     def __init__(self, stage: RunContext, use_weights: UseWeights) -> None:
         self._stage, self._use_weights = stage, use_weights
         self._start: _Sets = {}
+        self._taught: _Sets = {}
+        """The responses of a distillation's teacher."""
         self._measured_preferred: list[_Response] | None = None
 
     def compare(self, step: int, scale: float = 1.0) -> CheckRecord:
@@ -90,13 +93,22 @@ class ResponseCheck:
                 self._extend(model, responses)
                 assessment = assess_responses(record := self._build_record(step, scale, model))
                 # The preferred responses can only excuse a defect, so they are not needed until there is one.
-                if self._measured_preferred is None and (assessment.damage or assessment.doubtful_sets):
-                    self._measured_preferred = self._measure(self._preferred[:MAX_PREFERRED])
+                if assessment.damage or assessment.doubtful_sets:
+                    self._measure_what_is_wanted(sizes)
                     assessment = assess_responses(record := self._build_record(step, scale, model))
             growing = [name for name in model if name in assessment.doubtful_sets and sizes[name] < len(self._prompts)]
             if not growing:
                 return record
             sizes |= {name: min(2 * sizes[name], len(self._prompts)) for name in growing}
+
+    def _measure_what_is_wanted(self, sizes: Mapping[str, int]) -> None:
+        """Measure the responses that training aims at: those of the teacher, or else the preferred ones."""
+        if (teacher := self._stage.opened.get("teacher")) is not None:
+            with teacher.use_as_policy() as models:
+                responses = self._generate(self._taught, {**sizes, QUESTIONS: 0}, models)
+            self._extend(self._taught, responses)
+        elif self._measured_preferred is None:
+            self._measured_preferred = self._measure(self._preferred[:MAX_PREFERRED])
 
     @cached_property
     def _preferred(self) -> list[_Response]:
@@ -151,10 +163,12 @@ class ResponseCheck:
         }
         return {name: task for name, task in tasks.items() if task[0]}
 
-    def _generate(self, existing: _Sets, sizes: Mapping[str, int]) -> _Sets:
+    def _generate(self, existing: _Sets, sizes: Mapping[str, int], models: Models | None = None) -> _Sets:
         """Return the responses that the ``existing`` sets lack to reach their ``sizes``."""
         return {
-            name: self._sample(prompts[first : sizes[name]], sampling, first, is_task=name != QUESTIONS)
+            name: self._sample(
+                prompts[first : sizes[name]], sampling, first, models or self._stage.models, is_task=name != QUESTIONS
+            )
             for name, (prompts, sampling) in self._tasks.items()
             if (first := len(existing.get(name, ()))) < sizes[name]
         }
@@ -167,11 +181,13 @@ class ResponseCheck:
         longest = max(map(len, renderer.prompt_ids(prompts)))
         return prompts if longest + questions.MAX_ANSWER_TOKENS <= renderer.max_length else []
 
-    def _sample(self, prompts: Sequence[Prompt], sampling: Sampling, first: int, *, is_task: bool) -> list[_Response]:
+    def _sample(
+        self, prompts: Sequence[Prompt], sampling: Sampling, first: int, models: Models, *, is_task: bool
+    ) -> list[_Response]:
         """Sample with the same random numbers for every model, so that the comparison is paired."""
         stage, share = self._stage, self._stage.ranks.split_range(len(prompts))
         rows = stage.recipe.common.generation_batch_size or BATCH_SIZE
-        sampler = NativeSampler(stage.models, stage.renderer, rows=rows)
+        sampler = NativeSampler(models, stage.renderer, rows=rows)
         with stage.ranks.shared_errors():
             rollouts = (add_episodes(stage, sampler) if is_task else sampler).generate(
                 prompts[share.start : share.stop],
@@ -204,7 +220,7 @@ class ResponseCheck:
         ]
 
     def _build_record(self, step: int, scale: float, model: _Sets) -> CheckRecord:
-        normal = (self._start["sampled"], self._preferred)
+        normal = (self._start["sampled"], self._taught.get("sampled") or self._preferred)
         limit = RepetitionLimit.fit([response.ids for response in group] for group in normal)
 
         def serialize(responses: Sequence[_Response]) -> list[Measurement]:
@@ -228,6 +244,7 @@ class ResponseCheck:
             "start": {name: serialize(self._start[name][: len(responses)]) for name, responses in model.items()},
             "model": {name: serialize(responses) for name, responses in model.items()},
             "preferred": serialize(self._measured_preferred or []),
+            "teacher": {name: serialize(responses[: len(model[name])]) for name, responses in self._taught.items()},
         }
 
     @cached_property

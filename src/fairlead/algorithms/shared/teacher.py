@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
 
 import torch
@@ -18,6 +18,7 @@ from fairlead.errors import ConfigError
 from fairlead.extras import require_extra
 from fairlead.models.architecture import get_max_positions
 from fairlead.models.loading.inference import read_run_settings
+from fairlead.models.roles import Models
 from fairlead.ops.divergence import compute_divergence, read_logits
 from fairlead.rollout.engines.logits import add_model_end_tokens
 from fairlead.rollout.policy import Policy, load_policy, require_policy
@@ -52,6 +53,12 @@ class Teacher:
     @property
     def reads_packed_rows(self) -> bool:
         return self._models.forest
+
+    @contextmanager
+    def use_as_policy(self) -> Iterator[Models]:
+        """Yield models whose policy is the teacher."""
+        with self._activate():
+            yield self._models
 
     def prepare_comparison(self, batch: TokenBatch) -> Callable[[Tensor, slice], Tensor]:
         """Run the teacher, and return the function that `DistillationBatch.compare` describes."""

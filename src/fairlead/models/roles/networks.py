@@ -247,13 +247,15 @@ class RoleNetworks(nn.Module):
 
     @contextlib.contextmanager
     def use_base(self) -> Iterator[None]:
-        """Switch off every adapter."""
-        with self.use(self.main):
-            self._switch_adapter(None)
-            try:
+        """Make the main role run without its adapter."""
+        network, adapter = self._by_role[self.main]
+        self._by_role[self.main] = network, None
+        try:
+            with self.use(self.main):
                 yield
-            finally:
-                self._activate(self.main)
+        finally:
+            self._by_role[self.main] = network, adapter
+            self._activate(self._role or self.main)
 
     def exchanged(self) -> None:
         """Refresh the cached parameter lists. Call this after parameters have been replaced, as FSDP does."""
