@@ -187,36 +187,10 @@ def agreement(result: Result) -> str:
     return format_table(("according to the judge", "checkpoints", "called improved"), rows)
 
 
-def servers(result: Result) -> str:
-    names = {"built-in": "built-in", "server": "vLLM server", "ahead": "vLLM server, `sample_ahead=true`"}
-    rows = [
-        (
-            names[c["sampler"]],
-            f"{c['before']:.2f} to {c['after']:.2f}",
-            f"{c['kl']:.1f}",
-            f"{c['seconds']:.0f}",
-            f"{100 * c['waiting']:.0f} %",
-        )
-        for c in result["cases"]
-    ]
-    return format_table(("sampler", "held-out reward", "KL", "seconds", "the trainer waits for samples"), rows)
-
-
 def large_data(result: Result) -> str:
     titles = ("rows", "private MB", "cache MB", "seconds")
     rows = [[f"{case[name]:,}" for name in titles] for case in result["cases"]]
     return format_table(("rows", "peak private memory, MB", "files in the cache, MB", "CPU seconds"), rows)
-
-
-def distillation(result: Result) -> str:
-    names = {
-        "teacher": "the base model, which is the teacher",
-        "narrow": "after the narrow SFT",
-        "distill": "then distillation",
-        "imitate": "then SFT on the teacher's samples",
-    }
-    rows = [(names[case["model"]], f"{case['answers']:.2f}", f"{case['labels']:.2f}") for case in result["cases"]]
-    return format_table(("model", "right answers to 64 questions", "right labels of 100 reviews"), rows)
 
 
 def tools(result: Result) -> str:
@@ -238,9 +212,7 @@ def tools(result: Result) -> str:
 TABLES: dict[str, tuple[Callable[[Result], str], ...]] = {
     "defaults": (defaults,),
     "quality": (quality, agreement),
-    "servers": (servers,),
     "large-data": (large_data,),
-    "distillation": (distillation,),
     "tools": (tools,),
     "readme-chain": (readme_chain,),
     "conformance": (convergence, bias, invariance),

@@ -8,9 +8,7 @@ CONCEPTS = RESULTS.parents[1] / "docs" / "concepts"
 PAGES = {
     "defaults": "results.md",
     "quality": "results.md",
-    "servers": "../guides/distributed.md",
     "large-data": "performance.md",
-    "distillation": "../guides/distillation.md",
     "tools": "../guides/tools.md",
     "readme-chain": "../../README.md",
     "real-speed": "performance.md ../../benchmarks/methods/speed.md",
