@@ -6,9 +6,10 @@ from typing import Any
 
 import pytest
 
-from fairlead.data.loader import DatasetSource
+from fairlead.data.loader import SHUFFLE_CHUNK, DatasetSource, shuffle_indices
 from fairlead.data.pack import token_batch
 from fairlead.data.render import Tree
+from fairlead.ops.sampling import permutation
 from fairlead.types import TokenBatch
 
 SIZES = [3, 5, 2, 7, 4, 6, 2, 3, 8, 5]
@@ -124,3 +125,7 @@ def test_a_dataset_source_reports_no_metrics() -> None:
 def test_read_lists_the_examples_that_the_steps_yield(steps: int) -> None:
     source = build_source(steps=steps)
     assert list(source.read()) == sorted({index for step in list_steps(source) for index in step})
+
+
+def test_the_order_of_a_large_data_set_is_that_of_permutation():
+    assert shuffle_indices(7, SHUFFLE_CHUNK + 5).tolist() == permutation(7, SHUFFLE_CHUNK + 5)

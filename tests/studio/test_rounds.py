@@ -73,7 +73,8 @@ class Owner:
 
 
 @pytest.fixture
-def owner(tmp_path, commands):
+def owner(tmp_path, commands, monkeypatch):
+    monkeypatch.setattr(labels_module, "REPEAT_PROBABILITY", 0.0)
     prompts = [f"q{number}" for number in range(30)]
     write_jsonl(tmp_path / "prompts.jsonl", [{"prompt": text} for text in [*prompts[:15], "same", *prompts[15:]]])
     return Owner(tmp_path / "runs")

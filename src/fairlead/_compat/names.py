@@ -167,7 +167,10 @@ RELOCATED: dict[str, dict[str, str]] = {
     "algorithms.ppo": {"algorithms.settings.ppo": "ValueSettings"},
     "algorithms.shared.online.policy_loss": {"algorithms.settings.online": "AggMode"},
     "algorithms.shared.online.reward_shaping": {"algorithms.settings.online": "AdaptiveKL"},
-    "algorithms.shared.online.sampling": {"algorithms.shared.online.evaluation": "evaluation"},
+    "algorithms.shared.online.sampling": {
+        "algorithms.shared.online.components": "open_policy_sampler",
+        "algorithms.shared.online.evaluation": "evaluation",
+    },
     "config.automatic": {"_compat.releases": "IN_REWARD_UNITS SCALING_FIELDS STEERING_FIELDS"},
     "config.resolve": {
         "_compat.recipes": "drop_added_defaults is_equivalent_recipe normalise_settings",

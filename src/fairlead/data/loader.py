@@ -2,18 +2,37 @@
 
 from __future__ import annotations
 
+import functools
 import math
 from array import array
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 import numpy as np
+import torch
+from numpy.typing import NDArray
 
 from fairlead.data.pack import group_step_items, micro_batches
-from fairlead.ops.sampling import shuffle_indices, stream_key
+from fairlead.ops.sampling import keyed_uniform, stream_key
 from fairlead.types import TokenBatch
 
 Collate = Callable[[Sequence[int]], TokenBatch]
+SHUFFLE_CHUNK = 1 << 16
+"""Indices that are hashed at a time, which bounds the size of the intermediate tensors."""
+
+
+@functools.lru_cache(maxsize=2)
+def shuffle_indices(key: int, length: int) -> NDArray[np.int32]:
+    """Return the order of `ops.sampling.permutation` as a read-only array, which suits millions of rows."""
+    uniforms = np.empty(length)
+    for start in range(0, length, SHUFFLE_CHUNK):
+        index = torch.arange(start, min(start + SHUFFLE_CHUNK, length), device="cpu")
+        uniforms[start : start + SHUFFLE_CHUNK] = keyed_uniform(key, index, torch.zeros_like(index), 0).numpy()
+    order = uniforms.argsort(kind="stable")
+    del uniforms
+    order = order.astype(np.int32)
+    order.flags.writeable = False
+    return order
 
 
 class DatasetSource:

@@ -8,18 +8,15 @@ with the batch change the outcome far less often with these two short CDFs than 
 
 from __future__ import annotations
 
-import functools
 import hashlib
 
-import numpy as np
 import torch
-from numpy.typing import NDArray
 from torch import Tensor
+
+from fairlead.ops.convert import to_list
 
 BLOCK_SIZE = 64
 """Tokens per block of the vocabulary."""
-SHUFFLE_CHUNK = 1 << 16
-"""Indices that are hashed at a time, which bounds the size of the intermediate tensors."""
 TOP_P_CANDIDATES = 256
 """Top-p sorts this many of the most likely tokens first, and the whole vocabulary only if they are not enough."""
 
@@ -38,21 +35,9 @@ def keyed_uniform(key: int, items: Tensor, tokens: Tensor, draw: int) -> Tensor:
 
 def permutation(key: int, length: int) -> list[int]:
     """Return range(length) in a random order that depends only on ``key``."""
-    return shuffle_indices.__wrapped__(key, length).tolist()
-
-
-@functools.lru_cache(maxsize=2)
-def shuffle_indices(key: int, length: int) -> NDArray[np.int32]:
-    """Return `permutation` as a read-only array. This suits a data set, whose order is needed again at every step."""
-    uniforms = np.empty(length)
-    for start in range(0, length, SHUFFLE_CHUNK):
-        index = torch.arange(start, min(start + SHUFFLE_CHUNK, length), device="cpu")
-        uniforms[start : start + SHUFFLE_CHUNK] = keyed_uniform(key, index, torch.zeros_like(index), 0).numpy()
-    order = uniforms.argsort(kind="stable")
-    del uniforms
-    order = order.astype(np.int32)
-    order.flags.writeable = False
-    return order
+    index = torch.arange(length)
+    order = torch.argsort(keyed_uniform(key, index, torch.zeros_like(index), 0), stable=True)
+    return to_list(order)
 
 
 def token_uniforms(key: int, items: Tensor, tokens: Tensor) -> Tensor:

@@ -17,11 +17,12 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, TypeVar
 
+from fairlead.data.loader import shuffle_indices
 from fairlead.data.render import Renderer
 from fairlead.data.sources import clip, read_rows
 from fairlead.data.templates import is_prefilled
 from fairlead.errors import DataError, TrainingError
-from fairlead.ops.sampling import shuffle_indices, stream_key
+from fairlead.ops.sampling import stream_key
 from fairlead.types import Episode, Prompt, Reward, Rollout, Scores
 
 Row = dict[str, Any]

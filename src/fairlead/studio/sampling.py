@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import secrets
 import time
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
@@ -36,8 +37,8 @@ def sample(
     ``models`` maps the name that is recorded in the labels to the model's path. ``settings`` are passed to `fairlead
     generate`, and the ``first`` steps run before it. The job is stored, so that a restarted studio continues it.
     """
-    now = int(time.time())
-    files = [folder / f"{task}-{now}-{index}.jsonl" for index, _ in enumerate(models, 1)]
+    now, suffix = int(time.time()), secrets.token_hex(3)  # A step whose file already exists would be skipped.
+    files = [folder / f"{task}-{now}-{suffix}-{index}.jsonl" for index, _ in enumerate(models, 1)]
     options = ["--num-samples", str(2 // len(models)), f"seed={now}", *settings]
     steps = [
         (["generate", path, prompts, "--out", str(out), *options], str(out))

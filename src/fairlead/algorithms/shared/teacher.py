@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
 
@@ -55,7 +55,7 @@ class Teacher:
         return self._models.forest
 
     @contextmanager
-    def use_as_policy(self) -> Iterator[Models]:
+    def use_as_policy(self) -> Generator[Models]:
         """Yield models whose policy is the teacher."""
         with self._activate():
             yield self._models
