@@ -103,6 +103,13 @@ def test_trl_functions_may_be_partials_or_async_objects_and_get_the_trainer_stat
     assert scores.parts == {"scaled": (6.0, 12.0), "Stepped": (7.0, 0.0)}
 
 
+def test_a_trl_function_may_take_only_the_token_ids():
+    def count_tokens(completion_ids, **kwargs):
+        return [float(len(ids)) for ids in completion_ids]
+
+    assert _score(count_tokens, *ROLLOUTS).values == tuple(len(rollout.response_ids) for rollout in ROLLOUTS)
+
+
 def test_a_function_written_for_verl_is_called_for_each_response() -> None:
     def compute_score(data_source, solution_str, ground_truth, extra_info=None):
         return {"score": float(solution_str == ground_truth), "source": data_source}

@@ -97,6 +97,7 @@ class Finding:
     """The positions of the responses that gained the defect."""
     is_taught: bool = False
     """Whether the defect is not measurably more frequent than in the responses of the run's teacher."""
+    preferred_name: str = "preferred responses"
 
     @property
     def excess(self) -> float:
@@ -112,7 +113,7 @@ class Finding:
 
     def describe(self) -> str:
         name = "answers to general questions" if self.responses == QUESTIONS else f"{self.responses} responses"
-        preferred = "" if self.preferred is None else f"; {self.preferred:.0%} of the preferred responses"
+        preferred = "" if self.preferred is None else f"; {self.preferred:.0%} of the {self.preferred_name}"
         interval = f"{self.change.low or 0:+.0%} to {self.change.high or 0:+.0%}"
         figures = f"{self.before:.0%} before training, a change of {interval}{preferred}"
         return f"{self.after:.0%} of the {name} {DESCRIPTIONS[self.defect]} ({figures})"
@@ -274,7 +275,7 @@ def _compare(
 def _allow_for_teacher(finding: Finding, teacher: Sequence[bool], student: Sequence[bool]) -> Finding:
     change = estimate_change(np.array(teacher, float), np.array(student[: len(teacher)], float))
     is_taught = fmean(teacher) >= finding.before + TOLERANCE and find_direction(change) <= 0
-    return replace(finding, preferred=fmean(teacher), is_taught=is_taught)
+    return replace(finding, preferred=fmean(teacher), is_taught=is_taught, preferred_name="teacher's responses")
 
 
 def _compare_answers(start: Sequence[Measurement], model: Sequence[Measurement]) -> Finding | None:

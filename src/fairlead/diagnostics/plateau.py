@@ -1,17 +1,37 @@
-"""Detects that the mean score has stopped rising.
+"""Tells from the mean scores of a run's rounds whether the score is still rising.
 
-This is a precise version of RAFT's stopping rule: the reward oscillates around the same level for three rounds (Dong
-et al. 2023).
+`Plateau` is a precise version of RAFT's stopping rule: the reward oscillates around the same level for three rounds
+(Dong et al. 2023).
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
-from statistics import fmean
+from collections.abc import Iterable, Mapping, Sequence
+from statistics import correlation, fmean, variance
 from typing import Any, SupportsFloat
 
 from fairlead.diagnostics.statistics import estimate_mean
+
+MIN_TREND_ROUNDS = 8
+LEVEL_SHARE = 0.15
+"""A score has levelled off if its latest rounds added at most this share of its whole rise."""
+
+
+def may_be_rising(scores: Sequence[float]) -> bool:
+    """Return whether the scores' slope is at least one standard error above zero, or it is too early to tell."""
+    if len(scores) < MIN_TREND_ROUNDS:
+        return True
+    return len(set(scores)) > 1 and correlation(range(len(scores)), scores) > 1 / math.sqrt(len(scores) - 1)
+
+
+def has_levelled_off(scores: Sequence[float], window: int) -> bool:
+    """Return whether the scores rose clearly, and the last ``window`` ones added little even if they were unlucky."""
+    if len(scores) <= 2 * window:
+        return False
+    first, previous, latest = scores[: window // 2], scores[-2 * window : -window], scores[-window:]
+    rise, error = fmean(latest) - fmean(first), math.sqrt((variance(previous) + variance(latest)) / window)
+    return rise > 0 and max(0.0, fmean(latest) - fmean(previous)) + error <= LEVEL_SHARE * rise
 
 
 def mean_with_margin(by_prompt: Iterable[Iterable[SupportsFloat]]) -> tuple[float, float]:

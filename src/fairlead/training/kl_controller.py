@@ -50,11 +50,13 @@ class KLController:
         may_grow: bool = True,
         floor: float = 0.0,
         limit: float = math.inf,
+        intervals: int = 1,
     ) -> None:
         """Choose the factor for the next steps, after ``steps_taken`` steps at the current one.
 
         Steps are weighted by their scheduled fraction of the peak rate. An exhausted budget does not push the factor
-        below ``floor``, and ``limit`` is an additional upper bound.
+        below ``floor``, and ``limit`` is an additional upper bound. If measurements were skipped, the trust region
+        applies to each of the ``intervals`` since the previous one.
         """
         if not steps_taken:
             return
@@ -69,6 +71,6 @@ class KLController:
 
         speed = max(self.recent_distance / self.recent_rates, 1e-9)
         paced = (math.sqrt(budget) - distance) / (speed * max(steps_left / LEAD, 2 * steps_taken))
-        trusted = self.factor * math.sqrt(MAX_ROUND_KL / max(movement.round_kl, 1e-12))
+        trusted = self.factor * intervals * math.sqrt(MAX_ROUND_KL / max(movement.round_kl, 1e-12))
         ceiling = min(self.factor * (MAX_GROWTH if may_grow else 1.0), max(trusted, MIN_TRUST_FACTOR), MAX_FACTOR)
         self.factor = max(MIN_FACTOR, min(max(paced, floor), ceiling, limit))

@@ -129,6 +129,11 @@ class SamplingSettings(GenerationSettings):
     """Reset the optimizer state at the start of each round."""
     lr_decay_per_round: float = Field(default=1.0, gt=0, le=1)
     """Multiply the learning rate by this factor after each round, in addition to `optim.schedule`."""
+    pace: Literal["even", "adaptive"] = "even"
+    """How an automatic learning rate uses `optim.kl_budget`. `even` spreads it over the whole run. With `adaptive` and
+    `train.steps=auto`, the policy moves twice as fast while the score is rising, and the run ends when the budget is
+    spent or the score has levelled off. `adaptive` also measures the KL half as often if rounds are small.
+    """
     early_stopping_rounds: int | None = Field(default=None, ge=1)
     """Stop when the score plateaus: the mean scores of this many rounds are all within the 95 % confidence interval
     (over prompts) of the round before them, and the newest is not the highest. null disables this.

@@ -1,24 +1,26 @@
 """Wraps a source of optimizer steps so that a `KLController` sets the learning rate.
 
 Before the first step, the policy samples a few probe responses that are never trained on. Their log-probabilities
-are computed again after each round, which gives the KL from the starting policy without a reference model.
+are computed again every few steps, which gives the KL from the starting policy without a reference model.
 """
 
 from __future__ import annotations
 
 import math
+import time
 from bisect import bisect_right
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, replace
-from itertools import accumulate
+from itertools import accumulate, groupby
 from statistics import fmean, median_high
-from typing import Any
+from typing import Any, cast
 
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.episodes import add_episodes
 from fairlead.algorithms.shared.online.rollout_source import RolloutSource
 from fairlead.algorithms.shared.probe import compute_logprobs, measure_noise, sum_kl
 from fairlead.data.render import Tree
+from fairlead.diagnostics.plateau import has_levelled_off, may_be_rising
 from fairlead.rollout.engines.native import NativeSampler
 from fairlead.rollout.rows import select_round_prompts
 from fairlead.training.kl_controller import KLController, Movement
@@ -27,6 +29,14 @@ from fairlead.types import Pace, Prompt, Rounds, Sampling, Source, TokenBatch
 
 PROBE_SIZE, MEASUREMENTS = 32, 40
 """An online run is measured after each round, and about this many times if it has fewer rounds."""
+SMALL_ROUND, PROBE_GROUP = 64, 4
+"""With `pace=adaptive`, a round of up to 64 responses skips every other measurement, and its probe has 4 responses
+per prompt, which are computed together.
+"""
+SPENT_SHARE = 0.85
+"""An adaptive run ends at this share of its budget. The rest would be covered at a rate too low to matter."""
+MIN_WINDOW, WINDOWS = 5, 8
+"""Whether the score has levelled off is judged on windows of 5 rounds, or of an eighth of a long run."""
 PROBE_TOKENS, MIN_PROBE_SIZE = 1536, 8
 """The noise of a measurement depends on its number of tokens, so an online run keeps fewer long responses."""
 OFFLINE_PROBE_SIZE, OFFLINE_MEASUREMENTS, OFFLINE_PROBE_LENGTH = 16, 20, 128
@@ -73,13 +83,21 @@ class SteeredSource:
         self._scores: list[float] = []
         self._losses: list[float] = []
         """The loss of the first step, followed by those since the previous measurement."""
+        is_adaptive = isinstance(source, RolloutSource) and stage.settings.pace == "adaptive"
+        self._is_thrifty = is_adaptive and cast(RolloutSource, source).responses_per_round <= SMALL_ROUND
+        self._may_end = is_adaptive and "train.steps" in stage.recipe.auto
+        self._round_means: list[float] = []
+        self._ending: tuple[int, str] | None = None
+        """The step at which the run ended before its planned length, and the reason."""
 
     @property
     def num_steps(self) -> int:
-        return self._source.num_steps
+        return self._ending[0] if self._ending else self._source.num_steps
 
     @property
     def ended(self) -> str:
+        if self._ending:
+            return self._ending[1]
         return self._source.ended if isinstance(self._source, Rounds) else ""
 
     @property
@@ -94,7 +112,13 @@ class SteeredSource:
 
     def __iter__(self) -> Iterator[list[TokenBatch]]:
         self._probe = self._probe or self._sample_probe()
-        return iter(self._source)
+        return self._yield_steps()
+
+    def _yield_steps(self) -> Iterator[list[TokenBatch]]:
+        for micro_batches in () if self._ending else self._source:
+            yield micro_batches
+            if self._ending:
+                return
 
     def remake(self) -> list[TokenBatch]:
         return self._source.remake()
@@ -103,8 +127,13 @@ class SteeredSource:
         source, step = self._source, self._stage.step()
         source_metrics = source.after_step(metrics)
         self._losses.append(metrics["loss"])
-        if step % self._interval and step < self.num_steps:
+        if math.isfinite(mean := source_metrics.get("objective/scores", math.nan)) and self._may_end:
+            self._round_means.append(mean)
+        number, remainder = divmod(step, self._interval)
+        intervals = 2 if self._is_thrifty and number > 2 else 1
+        if (remainder or number % intervals) and step < self.num_steps:
             return source_metrics
+        started = time.monotonic()
         may_grow = metrics.get("grad_norm", 0.0) > 0 and step < GROWTH_PHASE * self.num_steps
         if isinstance(source, RolloutSource):
             may_grow = may_grow and len(source.distinct_scores) > 1 and not source.is_warming_up
@@ -112,17 +141,32 @@ class SteeredSource:
         if not isinstance(source, RolloutSource) or self._stage.added_passes:
             may_grow = may_grow and self._controller.factor < MAX_OFFLINE_FACTOR
         movement = self._measure()
+        horizon = len(self._schedule) // 2 if self._may_end and may_be_rising(self._round_means) else -1
         self._controller.update(
             movement,
             budget=self.budget,
-            steps_taken=self._schedule[step] - self._schedule[max(0, step - self._interval)],
-            steps_left=self._schedule[-1] - self._schedule[step],
+            steps_taken=self._schedule[step] - self._schedule[max(0, step - intervals * self._interval)],
+            steps_left=max(0.0, self._schedule[horizon] - self._schedule[step]),
             may_grow=may_grow,
             floor=self._compute_floor(),
             limit=self._compute_limit(),
+            intervals=intervals,
         )
         del self._losses[1:]
-        return source_metrics | {"steering/kl": movement.kl, "steering/round_kl": movement.round_kl}
+        if self._may_end and step < self.num_steps and (reason := self._explain_ending(movement)):
+            self._ending = (step, reason)
+        measured = {"steering/kl": movement.kl, "steering/round_kl": movement.round_kl}
+        return source_metrics | measured | {"performance/seconds_steering": time.monotonic() - started}
+
+    def _explain_ending(self, movement: Movement) -> str:
+        """Return why more rounds would not help, or an empty string."""
+        source = cast(RolloutSource, self._source)
+        if movement.kl >= SPENT_SHARE * self.budget and not self._compute_floor():
+            return f"the model has moved by {movement.kl:.2g} of the {self.budget:g} nats of optim.kl_budget"
+        window = max(MIN_WINDOW, source.num_steps // (WINDOWS * source.steps_per_round))
+        if has_levelled_off(self._round_means, window):
+            return f"the mean score has levelled off at {fmean(self._round_means[-window:]):.3g}"
+        return ""
 
     def _compute_limit(self) -> float:
         first, *recent = self._losses
@@ -153,6 +197,8 @@ class SteeredSource:
         size = max(MIN_PROBE_SIZE, bisect_right(totals, PROBE_TOKENS))
         if size < len(texts) and isinstance(self._source, RolloutSource):
             texts, num_responses = texts[:size], len(texts) * totals[size - 1] / totals[-1]
+        if self._is_thrifty:
+            texts.sort(key=lambda text: text[0])
         logprobs = self._compute_logprobs(texts)
         noise = measure_noise(stage, lambda: self._compute_logprobs(texts), logprobs)
         return Probe(texts, logprobs, logprobs, num_responses, noise)
@@ -161,7 +207,9 @@ class SteeredSource:
         stage, seed = self._stage, self._stage.recipe.seed + 1
         if isinstance(self._source, RolloutSource):
             sampling = replace(self._source.sampling, top_k=0, top_p=1.0, min_new_tokens=0)
-            return select_round_prompts(self._source.prompts, PROBE_SIZE, 0, seed), sampling
+            group = PROBE_GROUP if self._is_thrifty else 1
+            prompts = select_round_prompts(self._source.prompts, PROBE_SIZE // group, 0, seed)
+            return prompts * group, sampling
         records = select_round_prompts(stage.records, min(len(stage.records), 256), 0, seed)
         trees, kept, _ = stage.renderer.limited(records)
         if not trees:
@@ -176,7 +224,11 @@ class SteeredSource:
         return select_round_prompts(prompts, OFFLINE_PROBE_SIZE, 0, seed), Sampling(length)
 
     def _compute_logprobs(self, texts: list[list[Any]]) -> list[float]:
-        trees = [Tree(prompt, [response], inserts=[tuple(inserts)]) for prompt, response, *inserts in texts]
+        trees = []
+        for _, members in groupby(enumerate(texts), lambda item: item[1][0] if self._is_thrifty else item[0]):
+            group = [text for _, text in members]
+            inserts = [tuple(text[2:]) for text in group]
+            trees.append(Tree(group[0][0], [text[1] for text in group], inserts=inserts))
         return compute_logprobs(self._stage, trees, self._stage.recipe.common.temperature)
 
     def _measure(self) -> Movement:
@@ -196,6 +248,8 @@ class SteeredSource:
             "probe": probe,
             "scores": self._scores,
             "losses": self._losses,
+            "round_means": self._round_means,
+            "ending": self._ending,
         }
         return {**self._source.state_dict(), "steering": steering}
 
@@ -203,5 +257,6 @@ class SteeredSource:
         self._source.load_state_dict(state)
         if steering := state.get("steering"):  # It is missing in a fork of a run with a fixed learning rate.
             self._controller, self._scores = KLController(**steering["controller"]), steering["scores"]
-            self._losses = list(steering["losses"])
+            self._losses, self._round_means = list(steering["losses"]), list(steering.get("round_means", ()))
+            self._ending = tuple(steering["ending"]) if self._may_end and steering.get("ending") else None
             self._probe = Probe(**steering["probe"]) if steering["probe"] else None

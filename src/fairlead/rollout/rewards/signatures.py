@@ -31,11 +31,12 @@ def has_var_keyword(parameters: Parameters) -> bool:
 
 
 def find_convention(function: Function) -> str | None:
-    """Return "verl" for a function with a ``solution_str`` parameter, and "trl" for one with ``completions``."""
+    """Return "verl" for a function that takes ``solution_str``, and "trl" for one that takes TRL's completions."""
     parameters = get_parameters(function) or {}
     if "solution_str" in parameters:
         return "verl"
-    return "trl" if "completions" in parameters and "outputs" not in parameters else None
+    takes_ids = "completion_ids" in parameters and not {"samples", "response_ids"} & parameters.keys()
+    return "trl" if ("completions" in parameters or takes_ids) and "outputs" not in parameters else None
 
 
 def adapt_signature(function: Function, arguments: Mapping[str, Any] | None = None) -> Function:

@@ -99,7 +99,8 @@ class RolloutSource:
         stage.steps_per_epoch = steps * rounds_per_pass
         self._rounds = max(1, round(train.passes(math.ceil(steps * rounds_per_pass)) * rounds_per_pass))
         self.num_steps: int = train.steps if train.steps is not None else self._rounds * steps
-        stage.num_responses = math.ceil(self.num_steps / steps) * self._round_size * collector.num_samples
+        self.responses_per_round = self._round_size * collector.num_samples
+        stage.num_responses = math.ceil(self.num_steps / steps) * self.responses_per_round
         stage.models.planned_responses = stage.num_responses // stage.ranks.size
         self.ended = ""
         self.distinct_scores = set[float]()
