@@ -6,7 +6,7 @@ from benchmarks.tables import RESULTS, TABLES, read
 
 CONCEPTS = RESULTS.parents[1] / "docs" / "concepts"
 PAGES = {
-    "defaults": "results.md",
+    "defaults": "../../benchmarks/methods/defaults.md",
     "quality": "results.md",
     "large-data": "performance.md",
     "tools": "../guides/tools.md",

@@ -1,6 +1,6 @@
-"""The `fairlead demo chat` command: teach a pretrained chat model to answer in one short sentence.
+"""The `fairlead demo chat` command: teach a pretrained chat model a friendly tone from preference pairs.
 
-It runs the built-in pipeline `demo-chat` and shows responses to held-out questions before and after training.
+It runs the built-in pipeline `demo-rlhf` and shows responses to held-out questions before and after the RL stage.
 """
 
 from __future__ import annotations
@@ -19,6 +19,8 @@ FINAL_RUN = "grpo"
 NUM_EXAMPLES = 6
 """The number of questions whose responses are printed."""
 METRIC_LABELS = {
+    "friendly": "fraction with a friendly ending",
+    "rude": "fraction with a rude remark",
     "short": "fraction answered in one short sentence",
     "right": "fraction with a correct keyword",
     "length": "tokens per response (at most 64)",
@@ -34,16 +36,22 @@ def right(outputs: Sequence[str], answer: Sequence[Sequence[str]]) -> list[float
 
 
 def run_chat(out: Path, *, model: str = MODEL, seed: int = 0) -> dict[str, Any]:
-    """Run the pipeline `demo-chat` in ``out`` and return its summary."""
+    """Run the pipeline `demo-rlhf` in ``out`` and return its summary. Its data are written next to ``out``."""
+    from fairlead.demo.tones import write_data
     from fairlead.pipeline import run_pipeline
 
+    values = {"name": out.name, "directory": str(out.parent), "seed": seed, "model": model}
+    if (out / FINAL_RUN).is_dir() and not (out / "reward").is_dir():  # An earlier version ran this pipeline here.
+        return run_pipeline("demo-chat", values | {"data": str(QUESTIONS)})
     print(
-        "This demo teaches a pretrained chat model to answer in one short sentence. It runs SFT on 64 examples, then\n"
-        "GRPO with a reward of 1 for one short sentence and 1 for a correct keyword, and tests on 64 new questions.",
+        "This demo runs RLHF on a pretrained chat model. SFT teaches it 64 short answers, of which a third are\n"
+        "friendly and a third are rude. A reward model learns from 64 script-labelled pairs which tone is preferred,\n"
+        "and GRPO trains against that reward model. The result is tested on 64 new questions.",
         file=sys.stderr,
     )
-    values = {"model": model, "data": str(QUESTIONS)}
-    return run_pipeline("demo-chat", {"name": out.name, "directory": str(out.parent), "seed": seed, **values})
+    data = out.with_name(f"{out.name}-data")
+    write_data(QUESTIONS, data)
+    return run_pipeline("demo-rlhf", values | {"data": str(data)})
 
 
 def show(out: Path) -> None:
@@ -63,6 +71,8 @@ def show(out: Path) -> None:
         examples.add_row(*map(escape, (old["prompt"], _format_response(old), _format_response(new))))
     changes = Table(f"over {len(pairs)} held-out questions", "before", "after", "change [95 % interval]")
     for name, label in METRIC_LABELS.items():
+        if name not in (*after.responses[0], *after.responses[0]["scores"]):
+            continue
         old, new = ([_get_metric(row, name) for row in side] for side in zip(*pairs, strict=True))
         change = estimate_change(old, new, [row["prompt"] for row, _ in pairs])
         means = (f"{sum(side) / len(side):.3g}" for side in (old, new))

@@ -1,0 +1,43 @@
+# RLHF on a pretrained chat model: SFT on answers in mixed tones, a reward model on pairs that prefer the friendly
+# tone, and GRPO against that reward model. All hyperparameters are the defaults.
+#
+#   fairlead demo chat
+#
+# writes the script-labelled data and runs this pipeline on SmolLM2-135M-Instruct. To use your own model or data:
+#
+#   fairlead pipeline demo-rlhf model=MODEL data=FOLDER
+#
+# FOLDER must contain sft.jsonl (columns prompt and response), pairs.jsonl (prompt, chosen and rejected),
+# prompts.jsonl (prompt) and heldout_prompts.jsonl (prompt and answer, which is a list of keywords).
+name: demo-rlhf
+seed: 0
+model: null
+data: null
+stages:
+  sft:
+    train: sft
+    model.path: "${model}"
+    data.path: "${data}/sft.jsonl"
+    train.num_samples: 0
+  reward:
+    train: reward
+    model.path: "${sft}"
+    data.path: "${data}/pairs.jsonl"
+  grpo:
+    train: grpo
+    model: {path: "${sft}", adapter: lora}
+    data.path: "${data}/prompts.jsonl"
+    train.num_samples: 0
+    grpo: {reward: "${reward}", max_new_tokens: 40}
+  evaluation:
+    evaluate: [grpo]
+    reference: sft
+    prompts: "${data}/heldout_prompts.jsonl"
+    scores:  # Training sees none of these.
+      friendly: "fairlead.demo.tones:is_friendly"
+      rude: "fairlead.demo.tones:is_rude"
+      right: "fairlead.demo.chat:right"
+    num_prompts: 64
+    max_new_tokens: 64
+    temperature: 0.5
+  report: {report: [sft, reward, grpo]}
