@@ -6,6 +6,7 @@ import random
 import pytest
 
 import fairlead
+from fairlead.algorithms.shared import steering
 from fairlead.diagnostics.plateau import has_levelled_off, may_be_rising
 from fairlead.run.fork import fork, resume
 
@@ -65,6 +66,20 @@ def test_a_default_run_ends_with_its_budget_and_resumes_to_the_same_end():
 def test_an_explicit_length_or_an_even_pace_uses_every_step(setting, steps):
     run = fairlead.train("grpo", SETTINGS | setting)
     assert run.summary["steps"] == steps and "ended" not in run.summary
+
+
+def test_a_learned_reward_keeps_the_even_pace(monkeypatch):
+    monkeypatch.setattr(steering, "has_learned_reward", lambda *_: True)
+    monkeypatch.setattr(steering, "has_levelled_off", lambda scores, window: len(scores) == 6)
+    adaptive = fairlead.train("grpo", SETTINGS)
+    assert adaptive.summary["steps"] == 6 and "has levelled off" in adaptive.summary["ended"]
+
+    def stop_after_six(event):
+        if event.step == 6:
+            event.stop()
+
+    even = fairlead.train("grpo", SETTINGS | {"grpo.pace": "even", "run.name": "even"}, callbacks=stop_after_six)
+    assert read_weights(adaptive) == read_weights(even)
 
 
 def test_a_score_levels_off_only_after_a_clear_rise():

@@ -77,6 +77,22 @@ def test_the_layout_for_gpus_gives_the_same_responses(family, monkeypatch):
     compare_with_fixed_batches(Models(build_prepared_base(family, torch.float64), ("policy",)), 1e-5)
 
 
+def test_the_strategy_for_a_mac_uses_few_shapes_and_no_index_copy(monkeypatch):
+    models, sampling, widths = Models(build_prepared_base("llama"), ("policy",)), Sampling(40, min_new_tokens=40), set()
+    expected, attend = sample(models, sampling), slots.decode
+
+    def record_width(query, keys, *arguments):
+        widths.add(keys.shape[2])
+        return attend(query, keys, *arguments)
+
+    monkeypatch.setitem(kv_cache.STEPS, "cpu", kv_cache.STEPS["mps"])
+    monkeypatch.setattr(slots, "SLOW_INDEX_COPY", ("cpu",))
+    monkeypatch.setattr(slots, "decode", record_width)
+    monkeypatch.setattr(torch.Tensor, "index_copy_", lambda *_: pytest.fail("index_copy_ was called"))
+    assert_same(sample(models, sampling), expected, 1e-4)
+    assert widths == {128}
+
+
 def test_uninitialised_memory_does_not_reach_the_result(monkeypatch):
     models = Models(build_prepared_base("llama"), ("policy",))
     expected = sample(models, Sampling(50, shortest_limit=1))

@@ -131,8 +131,8 @@ class SamplingSettings(GenerationSettings):
     """Multiply the learning rate by this factor after each round, in addition to `optim.schedule`."""
     pace: Literal["even", "adaptive"] = "even"
     """How an automatic learning rate uses `optim.kl_budget`. `even` spreads it over the whole run. With `adaptive` and
-    `train.steps=auto`, the policy moves twice as fast while the score is rising, and the run ends when the budget is
-    spent or the score has levelled off. `adaptive` also measures the KL half as often if rounds are small.
+    `train.steps=auto`, the run ends when the score has levelled off. Unless the reward is a model or a judge, the
+    policy also moves twice as fast while the score is rising, and the run ends when the budget is spent.
     """
     early_stopping_rounds: int | None = Field(default=None, ge=1)
     """Stop when the score plateaus: the mean scores of this many rounds are all within the 95 % confidence interval

@@ -22,6 +22,7 @@ from fairlead.algorithms.shared.probe import compute_logprobs, measure_noise, su
 from fairlead.data.render import Tree
 from fairlead.diagnostics.plateau import has_levelled_off, may_be_rising
 from fairlead.rollout.engines.native import NativeSampler
+from fairlead.rollout.rewards.settings import has_learned_reward
 from fairlead.rollout.rows import select_round_prompts
 from fairlead.training.kl_controller import KLController, Movement
 from fairlead.training.optim import sum_schedule
@@ -30,8 +31,8 @@ from fairlead.types import Pace, Prompt, Rounds, Sampling, Source, TokenBatch
 PROBE_SIZE, MEASUREMENTS = 32, 40
 """An online run is measured after each round, and about this many times if it has fewer rounds."""
 SMALL_ROUND, PROBE_GROUP = 64, 4
-"""With `pace=adaptive`, a round of up to 64 responses skips every other measurement, and its probe has 4 responses
-per prompt, which are computed together.
+"""With `pace=adaptive` and a reward that is not learned, a round of up to 64 responses skips every other
+measurement, and its probe has 4 responses per prompt, which are computed together.
 """
 SPENT_SHARE = 0.85
 """An adaptive run ends at this share of its budget. The rest would be covered at a rate too low to matter."""
@@ -84,8 +85,11 @@ class SteeredSource:
         self._losses: list[float] = []
         """The loss of the first step, followed by those since the previous measurement."""
         is_adaptive = isinstance(source, RolloutSource) and stage.settings.pace == "adaptive"
-        self._is_thrifty = is_adaptive and cast(RolloutSource, source).responses_per_round <= SMALL_ROUND
+        # At twice the pace, a learned reward rises as far, but the responses are worse.
+        is_trusted = is_adaptive and not has_learned_reward(stage.recipe, stage.objects)
+        self._is_thrifty = is_trusted and cast(RolloutSource, source).responses_per_round <= SMALL_ROUND
         self._may_end = is_adaptive and "train.steps" in stage.recipe.auto
+        self._may_hurry = self._may_end and is_trusted
         self._round_means: list[float] = []
         self._ending: tuple[int, str] | None = None
         """The step at which the run ended before its planned length, and the reason."""
@@ -141,7 +145,7 @@ class SteeredSource:
         if not isinstance(source, RolloutSource) or self._stage.added_passes:
             may_grow = may_grow and self._controller.factor < MAX_OFFLINE_FACTOR
         movement = self._measure()
-        horizon = len(self._schedule) // 2 if self._may_end and may_be_rising(self._round_means) else -1
+        horizon = len(self._schedule) // 2 if self._may_hurry and may_be_rising(self._round_means) else -1
         self._controller.update(
             movement,
             budget=self.budget,
@@ -161,7 +165,7 @@ class SteeredSource:
     def _explain_ending(self, movement: Movement) -> str:
         """Return why more rounds would not help, or an empty string."""
         source = cast(RolloutSource, self._source)
-        if movement.kl >= SPENT_SHARE * self.budget and not self._compute_floor():
+        if self._may_hurry and movement.kl >= SPENT_SHARE * self.budget and not self._compute_floor():
             return f"the model has moved by {movement.kl:.2g} of the {self.budget:g} nats of optim.kl_budget"
         window = max(MIN_WINDOW, source.num_steps // (WINDOWS * source.steps_per_round))
         if has_levelled_off(self._round_means, window):

@@ -16,6 +16,8 @@ from fairlead.models.fast.attention import decode
 
 BAND = 8
 """On a CPU, attention is bound by reading keys, so each band of this many slots reads only up to its longest row."""
+SLOW_INDEX_COPY = ("mps",)
+"""On these devices, `index_copy_` scans the whole cache in older versions of torch."""
 MIN_SAVED_BYTES = 1 << 19
 """A band gets its own attention call only if that saves reading this much per layer."""
 
@@ -155,7 +157,7 @@ class DecodingStep:
         keys, values = self._states[layer].unbind()
         size = keys.shape[-1]
         for cached, new in ((keys, key), (values, value)):
-            if cached.device.type == "mps":  # In older versions of torch, index_copy_ scans the whole cache there.
+            if cached.device.type in SLOW_INDEX_COPY:
                 cached.view(-1, size)[self._places] = new.reshape(-1, size)
             else:
                 cached.view(-1, size).index_copy_(0, self._places, new.reshape(-1, size))
