@@ -209,11 +209,35 @@ def tools(result: Result) -> str:
     return format_table(("measure", "result"), rows)
 
 
+def distillation(result: Result) -> str:
+    names = {"teacher": "the teacher", "narrow": "after the narrow SFT run", "distill": "then distilled"}
+    names["imitate"] = "then SFT on the teacher's samples instead"
+    rows = [(names[case["model"]], f"{case['answers']:.2f}", f"{case['labels']:.2f}") for case in result["cases"]]
+    return format_table(("model", "right answers to 64 new questions", "right labels for 100 new reviews"), rows)
+
+
+def servers(result: Result) -> str:
+    names = {"built-in": "built-in", "server": "a vLLM server", "ahead": "a vLLM server, with `sample_ahead`"}
+    rows = [
+        (
+            names[case["sampler"]],
+            f"{case['before']:.2f} → {case['after']:.2f}",
+            f"{case['kl']:.1f}",
+            f"{case['seconds']:.0f}",
+            f"{100 * case['waiting']:.0f} %",
+        )
+        for case in result["cases"]
+    ]
+    return format_table(("sampler", "held-out reward", "KL", "seconds", "waiting for responses"), rows)
+
+
 TABLES: dict[str, tuple[Callable[[Result], str], ...]] = {
     "defaults": (defaults,),
     "quality": (quality, agreement),
     "large-data": (large_data,),
     "tools": (tools,),
+    "distillation": (distillation,),
+    "servers": (servers,),
     "readme-chain": (readme_chain,),
     "conformance": (convergence, bias, invariance),
     "mutants": (mutants,),

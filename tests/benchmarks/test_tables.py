@@ -10,6 +10,8 @@ PAGES = {
     "quality": "results.md",
     "large-data": "performance.md",
     "tools": "../guides/tools.md",
+    "distillation": "../guides/distillation.md",
+    "servers": "../guides/distributed.md",
     "readme-chain": "../../README.md",
     "real-speed": "performance.md ../../benchmarks/methods/speed.md",
     "conformance": "../../benchmarks/methods/verification.md",
