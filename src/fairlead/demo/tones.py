@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 import shutil
 from collections.abc import Sequence
-from itertools import combinations, cycle
+from itertools import cycle
 from pathlib import Path
 
 from fairlead.data.sources import read_rows
@@ -37,9 +37,9 @@ def write_data(questions: Path, folder: Path) -> None:
         for row, tone in zip(rows, cycle(TONES))
     ]
     pairs = [
-        {"prompt": row["prompt"], "chosen": add_ending(row["response"], better)}
+        {"prompt": row["prompt"], "chosen": add_ending(row["response"], FRIENDLY)}
         | {"rejected": add_ending(row["response"], worse)}
-        for row, (better, worse) in zip(rng.sample(rows, len(rows)), cycle(combinations(TONES, 2)))
+        for row, worse in zip(rows, cycle(TONES[1:]))
     ]
     folder.mkdir(parents=True, exist_ok=True)
     write_jsonl(folder / "sft.jsonl", demonstrations)
