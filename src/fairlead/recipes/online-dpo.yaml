@@ -30,7 +30,6 @@ train:
   safeguards: true
 online_dpo:
   rollout_size: auto
-  pace: adaptive
   generation_batch_size: auto
   num_samples: 4
   pairs: max_min

@@ -26,7 +26,6 @@ train:
   safeguards: true
 raft:
   rollout_size: auto
-  pace: adaptive
   generation_batch_size: auto
   max_new_tokens: 128
   num_samples: 8
