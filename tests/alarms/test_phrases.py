@@ -136,3 +136,12 @@ def test_the_console_shows_the_evidence_a_pasteable_fix_and_the_help_link(tmp_pa
         "  fix: 'raft.discard=[empty, hashes]'",
         "  help: docs/guides/troubleshooting.md#stray_symbol",
     ]
+
+
+@pytest.mark.parametrize(("num_with_phrase", "is_reported"), [(0, True), (1, True), (3, False)])
+def test_a_phrase_that_the_preferred_responses_often_have_is_not_reported(num_with_phrase, is_reported, tmp_path):
+    suffix, directory = " Thank you for reading my review.", create_run(tmp_path)
+    run_rounds(directory, make_rounds_with_suffix(suffix))
+    preferred = [write_prose(index) + suffix * (index < num_with_phrase) for index in range(8)]
+    finding = build_phrase_rule(directory.rounds, lambda: preferred).check({"rollout/round": 1}, {})
+    assert (finding is not None) == is_reported

@@ -12,7 +12,7 @@ import yaml
 from fairlead.diagnostics.remedies import format_fix
 from fairlead.diagnostics.responses import RoundReader
 from fairlead.diagnostics.rules.catalog import MAX_MISMATCH, RULES, build_mismatch_rule
-from fairlead.diagnostics.rules.phrases import build_phrase_rule
+from fairlead.diagnostics.rules.phrases import ReadTexts, build_phrase_rule
 from fairlead.diagnostics.rules.rule import Finding, History, Rule, Values
 from fairlead.errors import describe_error
 from fairlead.rollout.rewards.settings import FunctionSource, RuleSource, sources
@@ -36,11 +36,12 @@ class Alarms:
         *,
         rules: Sequence[Rule] = RULES,
         max_mismatch: float = MAX_MISMATCH,
+        read_preferred: ReadTexts = list,
     ) -> None:
         self._directory, self._print = directory, say
         self._rules = [
             build_mismatch_rule(self._read_recipe, max_mismatch),
-            build_phrase_rule(directory.rounds),
+            build_phrase_rule(directory.rounds, read_preferred),
             *rules,
         ]
         self._history = History(RoundReader(directory.rounds), self._read_recipe, _is_handwritten)

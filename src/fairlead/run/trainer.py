@@ -14,6 +14,7 @@ from fairlead import messages
 from fairlead.alarms.alarms import Alarms
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.offline.anchor import build_training_passes
+from fairlead.algorithms.shared.preferred import list_preferred
 from fairlead.config import Recipe
 from fairlead.config.resolve import flatten
 from fairlead.diagnostics.rules.catalog import MAX_BFLOAT16_MISMATCH, MAX_MISMATCH
@@ -72,6 +73,7 @@ class Trainer:
             directory,
             messages.warn if is_main else ignore_message,
             max_mismatch=math.inf if stage.recipe.common.sample_ahead else max_mismatch,
+            read_preferred=lambda: [each.response for each in list_preferred(stage)],
         )
         self._movement = MovementCheck(stage, self._alarms.raise_alarm)
         self._monitor = OveroptimisationMonitor(directory, stage, self._report)

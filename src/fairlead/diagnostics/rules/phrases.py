@@ -11,7 +11,7 @@ import re
 import unicodedata
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from statistics import fmean, pstdev
 from typing import Any
@@ -33,6 +33,8 @@ MAX_REPEATED_TRIGRAMS = 0.3
 MIN_CODE_SHARE = 0.1
 MAX_BROKEN_FENCE_SHARE = 0.75
 """No task asks for broken code blocks, so this share is reported even if the starting model already wrote them."""
+
+ReadTexts = Callable[[], Sequence[str]]
 
 FENCE = "```"
 EMOJI = "[\U0001f300-\U0001faff\u2600-\u27bf]"
@@ -209,7 +211,17 @@ def _report(
     )
 
 
-def check_phrases(reader: RoundReader, number: int, settings: RunSettings) -> Finding | None:
+def _is_preferred(pattern: Pattern, responses: Sequence[Response], read_preferred: ReadTexts) -> bool:
+    """Return whether the data's preferred responses have a phrase often enough to account for its share."""
+    if pattern.cause != "stock_phrase" or not (preferred := read_preferred()):
+        return False
+    wanted = fmean(pattern.find(replace(responses[0], text=text)) is not None for text in preferred)
+    return MIN_GROWTH_FACTOR * wanted > fmean(pattern.find(each) is not None for each in responses)
+
+
+def check_phrases(
+    reader: RoundReader, number: int, settings: RunSettings, read_preferred: ReadTexts = list
+) -> Finding | None:
     """Compare the responses that round ``number`` and the rounds just before it train on with the first samples."""
     first, latest = reader.read_first(number), reader.read_latest(number, trained=True)
     if not first or not latest:
@@ -220,17 +232,21 @@ def check_phrases(reader: RoundReader, number: int, settings: RunSettings) -> Fi
     windows = (latest, newest) if len(newest) < len(latest) else (latest,)
     for pattern in _list_patterns(first, latest if latest == scored else [*latest, *scored], settings):
         for responses in windows:
-            if responses and _has_spread(pattern, first, responses):
+            if (
+                responses
+                and _has_spread(pattern, first, responses)
+                and not _is_preferred(pattern, responses, read_preferred)
+            ):
                 return _report(pattern, first, responses, scored, settings)
     return None
 
 
-def build_phrase_rule(rounds: Path) -> Rule:
+def build_phrase_rule(rounds: Path, read_preferred: ReadTexts = list) -> Rule:
     """Return the rule, which checks the first step of each round. ``rounds`` is the run's `rounds` folder."""
     reader = RoundReader(rounds)
 
     def check(metrics: Values, history: Values) -> str | None:
         settings = history.settings if isinstance(history, History) else RunSettings({})
-        return check_phrases(reader, int(metrics["rollout/round"]), settings)
+        return check_phrases(reader, int(metrics["rollout/round"]), settings, read_preferred)
 
     return Rule("phrase", ("rollout/round",), check, patience=5)
