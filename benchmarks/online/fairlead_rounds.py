@@ -38,7 +38,7 @@ def main() -> None:
     clock, collect, figures = Clock(), Collector.collect, dict[str, float]()
     job = clock.job
 
-    def collect_in_turn(collector: Collector, number: int, prompts: Any) -> Any:
+    def collect_in_turn(collector: Collector, number: int, prompts: Any, *refill: Any) -> Any:
         planned = getattr(collector.models, "planned_responses", 0)
         if number or not job["warms_up"]:
             clock.end_round(**figures)
@@ -46,7 +46,7 @@ def main() -> None:
             collector.models.planned_responses = planned * job["max_new_tokens"] // WARM_UP_TOKENS
             collector = replace(collector, sampling=replace(collector.sampling, max_new_tokens=WARM_UP_TOKENS))
         texts = job["texts"][number * len(prompts) : (number + 1) * len(prompts)]  # Every side reads them in order.
-        experience, digest = collect(collector, number, list(map(Prompt, texts)))
+        experience, digest = collect(collector, number, list(map(Prompt, texts)), *refill)
         collector.models.planned_responses = planned
         figures.update(tokens=sum(experience.lengths), score=float(experience.scores.mean()), **collector.seconds)
         return experience, digest
