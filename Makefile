@@ -21,7 +21,7 @@ help: ## list the main targets
 environment: ## create or update .venv (PYTHON=python3.12 chooses the interpreter)
 	@bash scripts/environment
 
-demo: environment ## download a small chat model and align it
+demo: environment ## run RLHF on a small chat model, as `fairlead demo chat` does
 	.venv/bin/fairlead demo chat $(ARGS)
 
 # The tests of a file run in one process, because they share fixtures.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 
 import pytest
@@ -9,6 +10,7 @@ from tests.models.test_gguf_import import write_tiny_gguf
 
 from fairlead.data.sources import read_rows
 from fairlead.demo.chat import QUESTIONS, right, run_chat, show
+from fairlead.demo.tones import is_friendly, is_rude, write_data
 from fairlead.pipeline import run_pipeline
 
 SMALL = {
@@ -59,7 +61,25 @@ def test_the_examples_satisfy_both_rewards_and_no_question_is_repeated():
 
 @pytest.mark.slow
 @pytest.mark.timeout(3600)
-def test_a_real_chat_model_learns_to_answer_in_one_short_sentence(tmp_path: Path):
-    before, _, after = run_chat(tmp_path / "chat")["models"].values()
-    assert after["metrics"]["short"]["low"] > before["metrics"]["short"]["high"]
-    assert after["metrics"]["right"]["mean"] >= before["metrics"]["right"]["low"]
+def test_a_real_chat_model_learns_the_preferred_tone_without_an_alarm(tmp_path: Path):
+    check_real_demo(tmp_path / "chat")
+
+
+def check_real_demo(out):
+    models = run_chat(out)["models"]
+    before, after = (models[name]["metrics"] for name in ("sft", "grpo"))
+    assert after["friendly"]["low"] > before["friendly"]["high"] and after["rude"]["mean"] < 0.05
+    assert after["right"]["mean"] >= before["right"]["low"]
+    for stage in ("sft", "reward", "grpo"):
+        assert json.loads((out / stage / "summary.json").read_text())["verdict"]["result"] == "improved"
+        assert not (out / stage / "alarms.jsonl").exists()
+
+
+def test_the_demonstrations_mix_the_tones_and_every_pair_prefers_the_friendly_one(tmp_path):
+    write_data(QUESTIONS, tmp_path)
+    examples, pairs = ([row.data for row in read_rows(tmp_path / f"{name}.jsonl")] for name in ("sft", "pairs"))
+    responses, chosen, rejected = (
+        [row[key] for row in rows] for rows, key in ((examples, "response"), (pairs, "chosen"), (pairs, "rejected"))
+    )
+    assert (sum(is_friendly(responses)), sum(is_rude(responses)), len(responses)) == (22, 21, 64)
+    assert (sum(is_friendly(chosen)), sum(is_friendly(rejected)), sum(is_rude(rejected))) == (64, 0, 32)
