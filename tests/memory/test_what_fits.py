@@ -12,6 +12,7 @@ import fairlead
 from fairlead.config import ModelSection
 from fairlead.errors import ConfigError
 from fairlead.memory import sizes
+from fairlead.memory.gpu import CUDA_OVERHEAD_BYTES
 from fairlead.memory.meta import META, build_meta_base
 from fairlead.run import build
 
@@ -34,8 +35,8 @@ def test_a_run_fits_with_sensible_batches_or_is_refused(model, method, algorithm
         assert plan.untraced is None and plan.step.tokens >= 1024
         assert algorithm != "grpo" or plan.decoding.rows >= 8
     else:
-        assert plan.least > plan.size
-        assert plan.trials[-1].fits or (model == "70B" and plan.size < 80e9)
+        assert plan.least + CUDA_OVERHEAD_BYTES > plan.size
+        assert (model == "70B" and plan.size < 80e9) or plan.trials[-1].fits
 
 
 @pytest.mark.sample("qwen2.5-0.5b")

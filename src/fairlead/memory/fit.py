@@ -8,6 +8,7 @@ from dataclasses import replace
 
 from fairlead.config import Recipe
 from fairlead.errors import ConfigError, ModelError
+from fairlead.memory.gpu import CUDA_OVERHEAD_BYTES
 from fairlead.memory.other_models import VLLM
 from fairlead.memory.plan import MAX_MEMORY_FRACTION, Plan, Trial
 from fairlead.memory.show import format_bytes
@@ -35,14 +36,14 @@ def with_trials(plan: Plan, recipe: Recipe, again: Callable[[Sequence[str]], tup
 def require_room(plan: Plan, recipe: Recipe, again: Callable[[Sequence[str]], tuple[Recipe, Plan]]) -> None:
     """Raise ConfigError, with settings that fit, if the parts whose size is exact already exceed a CUDA GPU's memory.
 
-    Other devices can swap, and so can paged optimizers.
+    The memory that CUDA itself takes is added. Other devices can swap, and so can paged optimizers.
     """
-    if plan.device != "cuda" or recipe.optim.name.startswith("paged") or plan.least <= plan.size:
+    if plan.device != "cuda" or recipe.optim.name.startswith("paged") or plan.least + CUDA_OVERHEAD_BYTES <= plan.size:
         return
     trials = with_trials(plan, recipe, again).trials
     settings = " ".join(trial.setting for trial in trials)
     raise ConfigError(
-        f"this run needs at least {format_bytes(plan.least)} on each GPU, which has {format_bytes(plan.size)}",
+        f"this run needs at least {format_bytes(plan.least + CUDA_OVERHEAD_BYTES)} on each GPU, which has {format_bytes(plan.size)}",
         hint=f"it fits with {settings}" if trials and trials[-1].fits else "use a smaller model or a larger GPU",
     )
 
