@@ -38,12 +38,13 @@ def require_room(plan: Plan, recipe: Recipe, again: Callable[[Sequence[str]], tu
 
     The memory that CUDA itself takes is added. Other devices can swap, and so can paged optimizers.
     """
-    if plan.device != "cuda" or recipe.optim.name.startswith("paged") or plan.least + CUDA_OVERHEAD_BYTES <= plan.size:
+    least = plan.least + CUDA_OVERHEAD_BYTES
+    if plan.device != "cuda" or recipe.optim.name.startswith("paged") or least <= plan.size:
         return
     trials = with_trials(plan, recipe, again).trials
     settings = " ".join(trial.setting for trial in trials)
     raise ConfigError(
-        f"this run needs at least {format_bytes(plan.least + CUDA_OVERHEAD_BYTES)} on each GPU, which has {format_bytes(plan.size)}",
+        f"this run needs at least {format_bytes(least)} on each GPU, which has {format_bytes(plan.size)}",
         hint=f"it fits with {settings}" if trials and trials[-1].fits else "use a smaller model or a larger GPU",
     )
 
