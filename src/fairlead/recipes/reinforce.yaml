@@ -27,7 +27,6 @@ reinforce:
   num_samples: auto
   group_baseline: true
   rollout_size: auto
-  pace: adaptive
   generation_batch_size: auto
   epochs: 1
   max_new_tokens: 128

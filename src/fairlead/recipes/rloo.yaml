@@ -26,7 +26,6 @@ train:
 rloo:
   num_samples: 4
   rollout_size: auto
-  pace: adaptive
   generation_batch_size: auto
   max_new_tokens: 128
   kl_coef: 0.05

@@ -73,7 +73,7 @@ class Trainer:
             directory,
             messages.warn if is_main else ignore_message,
             max_mismatch=math.inf if stage.recipe.common.sample_ahead else max_mismatch,
-            read_preferred=lambda: [each.response for each in list_preferred(stage)],
+            read_preferred=lambda: [str(each.response) for each in list_preferred(stage)],
         )
         self._movement = MovementCheck(stage, self._alarms.raise_alarm)
         self._monitor = OveroptimisationMonitor(directory, stage, self._report)

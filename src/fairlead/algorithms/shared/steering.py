@@ -15,6 +15,7 @@ from itertools import accumulate, groupby
 from statistics import fmean, median_high
 from typing import Any, cast
 
+from fairlead.algorithms.settings.online import SamplingSettings
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.episodes import add_episodes
 from fairlead.algorithms.shared.online.rollout_source import RolloutSource
@@ -84,7 +85,7 @@ class SteeredSource:
         self._scores: list[float] = []
         self._losses: list[float] = []
         """The loss of the first step, followed by those since the previous measurement."""
-        is_adaptive = isinstance(source, RolloutSource) and stage.settings.pace == "adaptive"
+        is_adaptive = isinstance(source, RolloutSource) and cast(SamplingSettings, stage.settings).pace == "adaptive"
         # At twice the pace, a learned reward rises as far, but the responses are worse.
         is_trusted = is_adaptive and not has_learned_reward(stage.recipe, stage.objects)
         self._is_thrifty = is_trusted and cast(RolloutSource, source).responses_per_round <= SMALL_ROUND
