@@ -229,7 +229,7 @@ class SteeredSource:
         return select_round_prompts(prompts, OFFLINE_PROBE_SIZE, 0, seed), Sampling(length)
 
     def _compute_logprobs(self, texts: list[list[Any]]) -> list[float]:
-        trees = []
+        trees: list[Tree] = []
         for _, members in groupby(enumerate(texts), lambda item: item[1][0] if self._is_thrifty else item[0]):
             group = [text for _, text in members]
             inserts = [tuple(text[2:]) for text in group]
