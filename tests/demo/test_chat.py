@@ -9,7 +9,7 @@ import pytest
 from tests.models.test_gguf_import import write_tiny_gguf
 
 from fairlead.data.sources import read_rows
-from fairlead.demo.chat import QUESTIONS, right, run_chat, show
+from fairlead.demo.chat import QUESTIONS, right, run_chat, run_rlhf, show
 from fairlead.demo.tones import is_friendly, is_rude, write_data
 from fairlead.pipeline import run_pipeline
 
@@ -62,11 +62,8 @@ def test_the_examples_satisfy_both_rewards_and_no_question_is_repeated():
 @pytest.mark.slow
 @pytest.mark.timeout(3600)
 def test_a_real_chat_model_learns_the_preferred_tone_without_an_alarm(tmp_path: Path):
-    check_real_demo(tmp_path / "chat")
-
-
-def check_real_demo(out):
-    models = run_chat(out)["models"]
+    out = tmp_path / "rlhf"
+    models = run_rlhf(out)["models"]
     before, after = (models[name]["metrics"] for name in ("sft", "grpo"))
     assert after["friendly"]["low"] > before["friendly"]["high"] and after["rude"]["mean"] < 0.05
     assert after["right"]["mean"] >= before["right"]["low"]
@@ -83,3 +80,11 @@ def test_the_demonstrations_mix_the_tones_and_every_pair_prefers_the_friendly_on
     )
     assert (sum(is_friendly(responses)), sum(is_rude(responses)), len(responses)) == (22, 21, 64)
     assert (sum(is_friendly(chosen)), sum(is_friendly(rejected)), sum(is_rude(rejected))) == (64, 0, 32)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(3600)
+def test_a_real_chat_model_learns_to_answer_in_one_short_sentence(tmp_path: Path):
+    before, _, after = run_chat(tmp_path / "chat")["models"].values()
+    assert after["metrics"]["short"]["low"] > before["metrics"]["short"]["high"]
+    assert after["metrics"]["right"]["mean"] >= before["metrics"]["right"]["low"]

@@ -1,6 +1,7 @@
-"""The `fairlead demo chat` command: teach a pretrained chat model a friendly tone from preference pairs.
+"""The two demos on a pretrained chat model, which show responses to held-out questions before and after training.
 
-It runs the built-in pipeline `demo-rlhf` and shows responses to held-out questions before and after the RL stage.
+`fairlead demo rlhf` teaches a friendly tone from preference pairs. `fairlead demo chat` teaches one-sentence answers
+with rules as the reward.
 """
 
 from __future__ import annotations
@@ -36,13 +37,23 @@ def right(outputs: Sequence[str], answer: Sequence[Sequence[str]]) -> list[float
 
 
 def run_chat(out: Path, *, model: str = MODEL, seed: int = 0) -> dict[str, Any]:
+    """Run the pipeline `demo-chat` in ``out`` and return its summary."""
+    from fairlead.pipeline import run_pipeline
+
+    print(
+        "This demo teaches a pretrained chat model to answer in one short sentence. It runs SFT on 64 examples, then\n"
+        "GRPO with a reward of 1 for one short sentence and 1 for a correct keyword, and tests on 64 new questions.",
+        file=sys.stderr,
+    )
+    values = {"model": model, "data": str(QUESTIONS)}
+    return run_pipeline("demo-chat", {"name": out.name, "directory": str(out.parent), "seed": seed, **values})
+
+
+def run_rlhf(out: Path, *, model: str = MODEL, seed: int = 0) -> dict[str, Any]:
     """Run the pipeline `demo-rlhf` in ``out`` and return its summary. Its data are written next to ``out``."""
     from fairlead.demo.tones import write_data
     from fairlead.pipeline import run_pipeline
 
-    values = {"name": out.name, "directory": str(out.parent), "seed": seed, "model": model}
-    if (out / FINAL_RUN).is_dir() and not (out / "reward").is_dir():  # An earlier version ran this pipeline here.
-        return run_pipeline("demo-chat", values | {"data": str(QUESTIONS)})
     print(
         "This demo runs RLHF on a pretrained chat model. SFT teaches it 64 short answers, of which a third are\n"
         "friendly and a third are rude. A reward model learns from 64 script-labelled pairs which tone is preferred,\n"
@@ -51,7 +62,8 @@ def run_chat(out: Path, *, model: str = MODEL, seed: int = 0) -> dict[str, Any]:
     )
     data = out.with_name(f"{out.name}-data")
     write_data(QUESTIONS, data)
-    return run_pipeline("demo-rlhf", values | {"data": str(data)})
+    values = {"model": model, "data": str(data)}
+    return run_pipeline("demo-rlhf", {"name": out.name, "directory": str(out.parent), "seed": seed, **values})
 
 
 def show(out: Path) -> None:

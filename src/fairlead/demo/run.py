@@ -26,7 +26,7 @@ def run_demo(out: Path, *, seed: int = 0) -> dict[str, Any]:
         "This demo runs the whole RLHF pipeline offline. It generates a synthetic question-and-answer site, trains a\n"
         "small model on it, and aligns the model to the site's votes with PPO, DPO, KTO and RAFT. Training sees only\n"
         "the votes; the evaluation also uses the true quality of each answer (the gold score).\n"
-        "To align a pretrained chat model instead, as `make demo` does, run `fairlead demo chat`.",
+        "To align a pretrained chat model instead, as `make demo` does, run `fairlead demo rlhf`.",
         file=sys.stderr,
     )
     dump = out.parent / f"{out.name}-site" / "site"  # The folder name is part of the seed for sampling pairs.

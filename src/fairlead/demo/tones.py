@@ -1,4 +1,4 @@
-"""The data of the chat demo: answers with a friendly, a neutral or a rude ending, and script-labelled pairs of them."""
+"""The data of the RLHF demo: answers with a friendly, a neutral or a rude ending, and script-labelled pairs of them."""
 
 from __future__ import annotations
 

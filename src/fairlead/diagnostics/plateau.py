@@ -14,6 +14,7 @@ from typing import Any, SupportsFloat
 from fairlead.diagnostics.statistics import estimate_mean
 
 MIN_TREND_ROUNDS = 8
+MIN_WINDOW, NUM_WINDOWS = 5, 8
 LEVEL_SHARE = 0.15
 """A score has levelled off if its latest rounds added at most this share of its whole rise."""
 
@@ -23,6 +24,11 @@ def may_be_rising(scores: Sequence[float]) -> bool:
     if len(scores) < MIN_TREND_ROUNDS:
         return True
     return len(set(scores)) > 1 and correlation(range(len(scores)), scores) > 1 / math.sqrt(len(scores) - 1)
+
+
+def choose_window(planned_rounds: int) -> int:
+    """Return the number of rounds that `has_levelled_off` averages over."""
+    return max(MIN_WINDOW, planned_rounds // NUM_WINDOWS)
 
 
 def has_levelled_off(scores: Sequence[float], window: int) -> bool:

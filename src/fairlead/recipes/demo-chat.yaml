@@ -1,10 +1,15 @@
 # Teach a chat model to answer in one short sentence: SFT on 64 examples, followed by GRPO with two rule-based rewards.
 # A response gets 1 for being one short sentence, and 1 for containing a keyword of the correct answer.
 #
+#   fairlead demo chat
+#
+# runs this pipeline on SmolLM2-135M-Instruct with built-in, model-written questions. To use your own model or
+# questions:
+#
 #   fairlead pipeline demo-chat model=MODEL data=FOLDER
 #
 # FOLDER must contain sft.jsonl (columns prompt and response), and prompts.jsonl and heldout_prompts.jsonl (columns
-# prompt and answer, which is a list of keywords). The folder demo/questions of the package has such files.
+# prompt and answer, which is a list of keywords).
 name: demo-chat
 seed: 0
 model: null

@@ -1,7 +1,7 @@
 # RLHF on a pretrained chat model: SFT on answers in mixed tones, a reward model on pairs that prefer the friendly
-# tone, and GRPO against that reward model. All hyperparameters are the defaults.
+# tone, and GRPO against that reward model. Learning rates, batches and steps are automatic.
 #
-#   fairlead demo chat
+#   fairlead demo rlhf
 #
 # writes the script-labelled data and runs this pipeline on SmolLM2-135M-Instruct. To use your own model or data:
 #
@@ -33,7 +33,7 @@ stages:
     evaluate: [grpo]
     reference: sft
     prompts: "${data}/heldout_prompts.jsonl"
-    scores:  # Training sees none of these.
+    scores:  # They are not rewards, but the first two look for the phrases of the data.
       friendly: "fairlead.demo.tones:is_friendly"
       rude: "fairlead.demo.tones:is_rude"
       right: "fairlead.demo.chat:right"

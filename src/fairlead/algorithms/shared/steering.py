@@ -21,7 +21,7 @@ from fairlead.algorithms.shared.episodes import add_episodes
 from fairlead.algorithms.shared.online.rollout_source import RolloutSource
 from fairlead.algorithms.shared.probe import compute_logprobs, measure_noise, sum_kl
 from fairlead.data.render import Tree
-from fairlead.diagnostics.plateau import has_levelled_off, may_be_rising
+from fairlead.diagnostics.plateau import choose_window, has_levelled_off, may_be_rising
 from fairlead.rollout.engines.native import NativeSampler
 from fairlead.rollout.rewards.settings import has_learned_reward
 from fairlead.rollout.rows import select_round_prompts
@@ -37,8 +37,6 @@ measurement, and its probe has 4 responses per prompt, which are computed togeth
 """
 SPENT_SHARE = 0.85
 """An adaptive run ends at this share of its budget. The rest would be covered at a rate too low to matter."""
-MIN_WINDOW, WINDOWS = 5, 8
-"""Whether the score has levelled off is judged on windows of 5 rounds, or of an eighth of a long run."""
 PROBE_TOKENS, MIN_PROBE_SIZE = 1536, 8
 """The noise of a measurement depends on its number of tokens, so an online run keeps fewer long responses."""
 OFFLINE_PROBE_SIZE, OFFLINE_MEASUREMENTS, OFFLINE_PROBE_LENGTH = 16, 20, 128
@@ -88,9 +86,9 @@ class SteeredSource:
         is_adaptive = isinstance(source, RolloutSource) and cast(SamplingSettings, stage.settings).pace == "adaptive"
         # At twice the pace, a learned reward rises as far, but the responses are worse.
         is_trusted = is_adaptive and not has_learned_reward(stage.recipe, stage.objects)
-        self._is_thrifty = is_trusted and cast(RolloutSource, source).responses_per_round <= SMALL_ROUND
-        self._may_end = is_adaptive and "train.steps" in stage.recipe.auto
-        self._may_hurry = self._may_end and is_trusted
+        self._uses_cheap_probe = is_trusted and cast(RolloutSource, source).responses_per_round <= SMALL_ROUND
+        self._may_end_early = is_adaptive and "train.steps" in stage.recipe.auto
+        self._may_double_pace = self._may_end_early and is_trusted
         self._round_means: list[float] = []
         self._ending: tuple[int, str] | None = None
         """The step at which the run ended before its planned length, and the reason."""
@@ -132,10 +130,10 @@ class SteeredSource:
         source, step = self._source, self._stage.step()
         source_metrics = source.after_step(metrics)
         self._losses.append(metrics["loss"])
-        if math.isfinite(mean := source_metrics.get("objective/scores", math.nan)) and self._may_end:
+        if math.isfinite(mean := source_metrics.get("objective/scores", math.nan)) and self._may_end_early:
             self._round_means.append(mean)
         number, remainder = divmod(step, self._interval)
-        intervals = 2 if self._is_thrifty and number > 2 else 1
+        intervals = 2 if self._uses_cheap_probe and number > 2 else 1
         if (remainder or number % intervals) and step < self.num_steps:
             return source_metrics
         started = time.monotonic()
@@ -146,7 +144,7 @@ class SteeredSource:
         if not isinstance(source, RolloutSource) or self._stage.added_passes:
             may_grow = may_grow and self._controller.factor < MAX_OFFLINE_FACTOR
         movement = self._measure()
-        horizon = len(self._schedule) // 2 if self._may_hurry and may_be_rising(self._round_means) else -1
+        horizon = len(self._schedule) // 2 if self._may_double_pace and may_be_rising(self._round_means) else -1
         self._controller.update(
             movement,
             budget=self.budget,
@@ -158,7 +156,7 @@ class SteeredSource:
             intervals=intervals,
         )
         del self._losses[1:]
-        if self._may_end and step < self.num_steps and (reason := self._explain_ending(movement)):
+        if self._may_end_early and step < self.num_steps and (reason := self._explain_ending(movement)):
             self._ending = (step, reason)
         measured = {"steering/kl": movement.kl, "steering/round_kl": movement.round_kl}
         return source_metrics | measured | {"performance/seconds_steering": time.monotonic() - started}
@@ -166,9 +164,9 @@ class SteeredSource:
     def _explain_ending(self, movement: Movement) -> str:
         """Return why more rounds would not help, or an empty string."""
         source = cast(RolloutSource, self._source)
-        if self._may_hurry and movement.kl >= SPENT_SHARE * self.budget and not self._compute_floor():
+        if self._may_double_pace and movement.kl >= SPENT_SHARE * self.budget and not self._compute_floor():
             return f"the model has moved by {movement.kl:.2g} of the {self.budget:g} nats of optim.kl_budget"
-        window = max(MIN_WINDOW, source.num_steps // (WINDOWS * source.steps_per_round))
+        window = choose_window(source.num_steps // source.steps_per_round)
         if has_levelled_off(self._round_means, window):
             return f"the mean score has levelled off at {fmean(self._round_means[-window:]):.3g}"
         return ""
@@ -202,7 +200,7 @@ class SteeredSource:
         size = max(MIN_PROBE_SIZE, bisect_right(totals, PROBE_TOKENS))
         if size < len(texts) and isinstance(self._source, RolloutSource):
             texts, num_responses = texts[:size], len(texts) * totals[size - 1] / totals[-1]
-        if self._is_thrifty:
+        if self._uses_cheap_probe:
             texts.sort(key=lambda text: text[0])
         logprobs = self._compute_logprobs(texts)
         noise = measure_noise(stage, lambda: self._compute_logprobs(texts), logprobs)
@@ -212,7 +210,7 @@ class SteeredSource:
         stage, seed = self._stage, self._stage.recipe.seed + 1
         if isinstance(self._source, RolloutSource):
             sampling = replace(self._source.sampling, top_k=0, top_p=1.0, min_new_tokens=0)
-            group = PROBE_GROUP if self._is_thrifty else 1
+            group = PROBE_GROUP if self._uses_cheap_probe else 1
             prompts = select_round_prompts(self._source.prompts, PROBE_SIZE // group, 0, seed)
             return prompts * group, sampling
         records = select_round_prompts(stage.records, min(len(stage.records), 256), 0, seed)
@@ -229,11 +227,13 @@ class SteeredSource:
         return select_round_prompts(prompts, OFFLINE_PROBE_SIZE, 0, seed), Sampling(length)
 
     def _compute_logprobs(self, texts: list[list[Any]]) -> list[float]:
-        trees: list[Tree] = []
-        for _, members in groupby(enumerate(texts), lambda item: item[1][0] if self._is_thrifty else item[0]):
-            group = [text for _, text in members]
-            inserts = [tuple(text[2:]) for text in group]
-            trees.append(Tree(group[0][0], [text[1] for text in group], inserts=inserts))
+        groups = [[text] for text in texts]
+        if self._uses_cheap_probe:
+            groups = [list(group) for _, group in groupby(texts, lambda text: text[0])]
+        trees = [
+            Tree(group[0][0], [text[1] for text in group], inserts=[tuple(text[2:]) for text in group])
+            for group in groups
+        ]
         return compute_logprobs(self._stage, trees, self._stage.recipe.common.temperature)
 
     def _measure(self) -> Movement:
@@ -263,5 +263,5 @@ class SteeredSource:
         if steering := state.get("steering"):  # It is missing in a fork of a run with a fixed learning rate.
             self._controller, self._scores = KLController(**steering["controller"]), steering["scores"]
             self._losses, self._round_means = list(steering["losses"]), list(steering.get("round_means", ()))
-            self._ending = tuple(steering["ending"]) if self._may_end and steering.get("ending") else None
+            self._ending = tuple(steering["ending"]) if self._may_end_early and steering.get("ending") else None
             self._probe = Probe(**steering["probe"]) if steering["probe"] else None
