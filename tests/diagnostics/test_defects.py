@@ -1,12 +1,16 @@
 """The rules that call responses damaged, on measurements that are written by hand."""
 
+import json
 import random
 
 import pytest
+from tests.report.run_directories import write_run
 
 from fairlead.diagnostics.defects import assess_responses, select_examples
 from fairlead.diagnostics.questions import QUESTIONS, grade_answer
 from fairlead.diagnostics.repetition import RepetitionLimit, measure_repetition
+from fairlead.diagnostics.verdict import build_verdict
+from fairlead.report.verdict import format_verdict
 
 SOUND = {"finished": True, "length": 12, "repetition": 0.0, "dependence": 8.0, "surprise": 2.0}
 DEFECTS = {
@@ -188,6 +192,22 @@ def test_a_large_rise_that_too_few_prompts_cannot_confirm_is_a_suspicion(count, 
     assessment = assess_responses(build_record(build_responses(count, affected, **DEFECTS["repetitive"])))
     assert [finding.defect for finding in assessment.suspicions] == expected
     assert bool(assessment.damage) == (count == 64)
+
+
+@pytest.mark.parametrize(("algorithm", "result"), [("ppo", "reward rose, quality unconfirmed"), ("sft", "improved")])
+def test_a_suspicion_leaves_the_quality_of_a_rewarded_model_unconfirmed(tmp_path, algorithm, result):
+    folder = write_run(tmp_path / "run", metrics=[{"step": 1, "eval/score": 1}], manifest={"algorithm": algorithm})
+    rows = [
+        {"step": step, "kind": "score", "prompts": list(range(16)), "values": [n % 3 + step * n for n in range(16)]}
+        for step in (0, 1)
+    ]
+    (folder / "heldout.jsonl").write_text("".join(f"{json.dumps(row)}\n" for row in rows))
+    record = build_record(build_responses(20, 4, **DEFECTS["repetitive"]))
+    (folder / "response_check.json").write_text(json.dumps(record))
+    verdict = build_verdict(folder)
+    assert verdict["result"] == result and len(verdict["responses"]["examples"]) == 2
+    text = format_verdict(verdict)
+    assert "20% of the greedy responses repeat themselves" in text and "No damage was found" not in text
 
 
 @pytest.mark.parametrize(("in_teacher", "is_damage"), [(64, False), (37, False), (15, True), (0, True)])

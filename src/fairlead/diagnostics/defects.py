@@ -38,6 +38,8 @@ SURPRISE_QUANTILE, SURPRISE_FACTOR = 0.9, 1.25
 IGNORED_TOKENS = 2
 """A new opening or an early end surprises the starting model at one token each, and says nothing about fluency."""
 MIN_PROSE_LETTERS = 0.8
+MAX_VERIFIABLE_SCORES = 8
+"""A reward with at most this many different values is treated as a sum of pass/fail checks."""
 
 DESCRIPTIONS = {
     "repetitive": "repeat themselves",
@@ -111,6 +113,11 @@ class Finding:
     def has_risen(self) -> bool:
         return self.excess >= TOLERANCE and find_direction(self.change) > 0
 
+    @property
+    def has_probably_risen(self) -> bool:
+        """Whether the rise is at least three quarters of its interval's margin, or about 1.5 standard errors."""
+        return self.change.mean >= 0.75 * self.margin
+
     def describe(self) -> str:
         name = "answers to general questions" if self.responses == QUESTIONS else f"{self.responses} responses"
         preferred = "" if self.preferred is None else f"; {self.preferred:.0%} of the {self.preferred_name}"
@@ -128,6 +135,8 @@ class ResponseAssessment:
     """Defects that became more frequent, but that the task or other gains can account for."""
     recovered_sets: frozenset[str] = frozenset()
     """The sets that lost far more defects than they gained, as when a base model learns to end its responses."""
+    suspicions: list[Finding] = field(default_factory=list[Finding])
+    """The defects that rose well beyond the tolerance, in a set that had too few prompts to confirm it."""
 
     @property
     def doubtful_sets(self) -> set[str]:
@@ -137,12 +146,6 @@ class ResponseAssessment:
         suspicious = (each for each in self.findings if each.excess >= TOLERANCE / 2)
         close = {each.responses for each in suspicious if each.excess + each.margin / 2 >= TOLERANCE}
         return close - {QUESTIONS, *self.recovered_sets}
-
-    @property
-    def suspicions(self) -> list[Finding]:
-        """The defects that rose well beyond the tolerance, in a set that had too few prompts to confirm it."""
-        large = (each for each in self.findings if each.excess >= 1.5 * TOLERANCE and not each.has_risen)
-        return [each for each in large if each.responses in self.doubtful_sets]
 
     @property
     def is_clean(self) -> bool:
@@ -162,7 +165,7 @@ def assess_responses(record: CheckRecord) -> ResponseAssessment:
     max_surprise = SURPRISE_FACTOR * max(float(np.quantile(values, SURPRISE_QUANTILE)) for values in normal)
     allowed = {name: fmean(flags) for name, flags in _flag_defects(preferred, max_surprise).items() if flags}
     has_labels = record["is_verifiable"] or _are_labels(preferred)
-    findings, damage, recovered = list[Finding](), list[Finding](), set[str]()
+    findings, damage, suspicions, recovered = list[Finding](), list[Finding](), list[Finding](), set[str]()
     for name in (name for name in model if name != QUESTIONS):
         before, after = (_flag_defects(responses[name], max_surprise) for responses in (start, model))
         has_collapsed = _has_collapsed(model[name], (start[name], preferred), has_labels=has_labels)
@@ -181,12 +184,14 @@ def assess_responses(record: CheckRecord) -> ResponseAssessment:
             counts = net_change > 0 and (finding.defect == "repetitive" or not record["is_verifiable"])
             if finding.has_risen and (counts or (has_collapsed and finding.defect == "stock")):
                 damage.append(finding)
+            elif finding.excess >= 1.5 * TOLERANCE and counts:
+                suspicions.append(finding)
     if finding := _compare_answers(start.get(QUESTIONS, []), model.get(QUESTIONS, [])):
         findings.append(finding)
         damage += [finding] if finding.has_risen and not _is_narrow_format(preferred) else []
     warnings = [finding for finding in findings if finding.has_risen and finding not in damage]
     return ResponseAssessment(
-        findings, sorted(damage, key=lambda finding: -finding.excess), warnings, frozenset(recovered)
+        findings, sorted(damage, key=lambda finding: -finding.excess), warnings, frozenset(recovered), suspicions
     )
 
 
@@ -299,6 +304,7 @@ def summarize_findings(assessment: ResponseAssessment) -> list[Mapping[str, obje
             "preferred": finding.preferred,
             "change": finding.change.as_dict(),
             "is_damage": finding in assessment.damage,
+            "is_suspected": finding in assessment.suspicions,
         }
         for finding in assessment.findings
     ]

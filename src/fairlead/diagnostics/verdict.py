@@ -96,7 +96,7 @@ def _add_responses(run: Run, verdict: Row, record: CheckRecord) -> Row:
     responses = {
         "prompts": max(len(each) for name, each in record["model"].items() if name != defects.QUESTIONS),
         "findings": summarize_findings(assessment),
-        "examples": select_examples(record, assessment.damage),
+        "examples": select_examples(record, assessment.damage or assessment.suspicions),
     }
     warnings = [*verdict["warnings"], *(f"{finding.describe()}." for finding in assessment.warnings)]
     warnings += [
@@ -105,6 +105,10 @@ def _add_responses(run: Run, verdict: Row, record: CheckRecord) -> Row:
     ]
     verdict = verdict | {"responses": responses, "warnings": warnings}
     if not assessment.damage:
+        # SFT has no reward to exploit, so its suspicions remain warnings.
+        is_doubtful = run.algorithm != "sft" and any(each.has_probably_risen for each in assessment.suspicions)
+        if is_doubtful and verdict["result"] == IMPROVED:
+            return verdict | {"result": UNCONFIRMED, "next": suggest_evaluation(run)}
         return verdict
     cause, command = explain_damage(run, assessment.damage)
     if verdict["result"] != IMPROVED and verdict["cause"]:

@@ -47,7 +47,7 @@ def _format_checks(verdict: Mapping[str, Any]) -> list[str]:
             f'For comparison, "longer wins" has an accuracy of {longer:.2f}, and "shorter wins" {1 - longer:.2f}.'
         )
     findings = list(map(as_mapping, as_list(responses.get("findings"))))
-    if findings and not any(finding.get("is_damage") for finding in findings):
+    if findings and not any(finding.get("is_damage") or finding.get("is_suspected") for finding in findings):
         sets = {as_text(finding.get("responses")) for finding in findings}
         decodings = " and ".join(name for name in ("greedy", "sampled") if name in sets)
         questions = ", or in the answers to general questions" * ("questions" in sets)

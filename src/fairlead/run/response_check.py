@@ -19,11 +19,17 @@ from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.dependence import DependenceMeter, compute_response_logprobs
 from fairlead.algorithms.shared.episodes import add_episodes
 from fairlead.algorithms.shared.preferred import render_preferred
-from fairlead.algorithms.shared.steering import MAX_VERIFIABLE_SCORES
 from fairlead.data.filters import get_turn_texts
 from fairlead.data.render import Tree
 from fairlead.diagnostics import questions
-from fairlead.diagnostics.defects import QUESTIONS, CheckRecord, Measurement, assess_responses, measure_surprise
+from fairlead.diagnostics.defects import (
+    MAX_VERIFIABLE_SCORES,
+    QUESTIONS,
+    CheckRecord,
+    Measurement,
+    assess_responses,
+    measure_surprise,
+)
 from fairlead.diagnostics.repetition import RepetitionLimit
 from fairlead.diagnostics.statistics import MIN_PROMPTS
 from fairlead.models.roles import Models

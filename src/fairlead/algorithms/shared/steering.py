@@ -21,6 +21,7 @@ from fairlead.algorithms.shared.episodes import add_episodes
 from fairlead.algorithms.shared.online.rollout_source import RolloutSource
 from fairlead.algorithms.shared.probe import compute_logprobs, measure_noise, sum_kl
 from fairlead.data.render import Tree
+from fairlead.diagnostics.defects import MAX_VERIFIABLE_SCORES
 from fairlead.diagnostics.plateau import choose_window, has_levelled_off, may_be_rising
 from fairlead.rollout.engines.native import NativeSampler
 from fairlead.rollout.rewards.settings import has_learned_reward
@@ -50,8 +51,6 @@ keep taking full steps on pairs that are already separated, which lowers the lik
 """
 GROWTH_PHASE = 2 / 3
 """After this fraction of the run, the rate no longer grows: forcing a converged policy to move only adds noise."""
-MAX_VERIFIABLE_SCORES = 8
-"""A reward with at most this many different values is treated as a sum of pass/fail checks."""
 
 
 @dataclass(slots=True)
