@@ -14,6 +14,7 @@ from fairlead.diagnostics.runs import Row, Run, as_mapping, as_text, finite, rea
 from fairlead.report.samples import extract_prompts
 from fairlead.report.verdict import format_verdict
 from fairlead.sanitize import escape_control_characters
+from fairlead.tracking.phases import PREFIX
 
 MAX_RESPONSE_CHARACTERS = 300
 """The maximum number of characters that are shown of a response."""
@@ -75,10 +76,22 @@ def _align_rows(rows: Sequence[tuple[str, str]], width: int) -> Iterator[str]:
 def _format_model(run: Run) -> Iterator[str]:
     end = run.end
     yield f"{run.path}: {number(end['steps'])} steps in {duration(end['seconds'])}"
+    yield from _format_phases(run)
     yield f"model: {run.path / 'model'}"
     if (best := _find_best_run(run)) != run.path:
         is_earlier = "overoptimised" in run.summary["verdict"]
         yield f"{'model before over-optimisation' if is_earlier else 'undamaged model'}: {best / 'model'}"
+
+
+def _format_phases(run: Run) -> Iterator[str]:
+    """Yield the phases that took at least a hundredth of the time, the longest first."""
+    shares = {
+        name.removeprefix(PREFIX): finite(as_mapping(estimate).get("mean")) or 0.0
+        for name, estimate in as_mapping(run.summary.get("metrics")).items()
+        if name.startswith(PREFIX)
+    }
+    if phases := [phase for phase in sorted(shares, key=lambda each: -shares[each]) if shares[phase] >= 0.01]:
+        yield f"time: {', '.join(f'{phase} {shares[phase]:.0%}' for phase in phases)}"
 
 
 def _find_best_run(run: Run) -> Path:

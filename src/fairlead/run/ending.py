@@ -93,7 +93,7 @@ class Ending:
             return None
         try:
             started = time.monotonic()
-            with self._stage.progress("checking the responses"):
+            with self._stage.phases.measure("checking"), self._stage.progress("checking the responses"):
                 record = self._check.compare(step, scale)
             messages.record(f"checking the responses of step {step} took {time.monotonic() - started:.0f} s")
             return record

@@ -29,13 +29,15 @@ class MovementCheck:
 
     def start(self, num_steps: int) -> None:
         if "policy" in self._stage.models.roles and num_steps >= MIN_STEPS:
-            self._initial = self._compute_logprobs()
+            with self._stage.phases.measure("steering"):
+                self._initial = self._compute_logprobs()
 
     def after_step(self, progress: Progress) -> None:
         if not self._initial or progress.step < math.ceil(progress.num_steps / 3):
             return
-        logprobs = self._compute_logprobs()
-        noise = measure_noise(self._stage, self._compute_logprobs, logprobs)
+        with self._stage.phases.measure("steering"):
+            logprobs = self._compute_logprobs()
+            noise = measure_noise(self._stage, self._compute_logprobs, logprobs)
         movement = max(sum_kl(self._initial, logprobs) - noise, 0.0) / len(logprobs)
         self._initial = []
         is_automatic = "optim.learning_rate" in self._stage.recipe.auto

@@ -41,7 +41,7 @@ class SampledResponses:
             return
         sampler = add_episodes(stage, NativeSampler(stage.models, stage.renderer, progress=stage.progress))
         sampling = Sampling(stage.recipe.common.max_new_tokens or SAMPLE_TOKENS, top_k=1)
-        with stage.models.gathered_weights():
+        with stage.phases.measure("evaluation"), stage.models.gathered_weights():
             try:
                 rollouts = sampler.generate(self._prompts, sampling=sampling, key=(stage.recipe.seed, "samples"))
             except Exception as error:  # Previews are optional, so they must not end the run.

@@ -103,10 +103,15 @@ def _write_best_run(directory: RunDirectory, stage: RunContext, model: Alternati
 
 
 def build_summary(
-    directory: RunDirectory, algorithm: str, clock: Clock, status: str, stop_reason: str
+    directory: RunDirectory,
+    algorithm: str,
+    clock: Clock,
+    status: str,
+    stop_reason: str,
+    shares: Mapping[str, float] | None = None,
 ) -> dict[str, Any]:
     """Return the content of summary.json: the last value of each metric, and why the run ended early if it did."""
-    last: dict[str, float] = {}
+    last = dict(shares or {})
     for row in directory.read_jsonl("metrics.jsonl"):
         last |= {name: value for name, value in row.items() if name not in ("step", "tokens", "seconds")}
     return {

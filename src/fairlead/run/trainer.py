@@ -54,7 +54,8 @@ class Trainer:
         callbacks: Callbacks,
     ) -> None:
         self._directory, self._stage, self._algorithm = directory, stage, algorithm
-        self._source, self._evaluate, self._callbacks = source, evaluate, callbacks
+        self._source, self._callbacks = source, callbacks
+        self._evaluate = stage.phases.measure("evaluation")(evaluate)
         train, models, is_main = stage.recipe.train, stage.models, stage.ranks.is_main_process
         self._report = messages.log if is_main else ignore_message
         self._best_metric = train.best_metric or (algorithm.best if stage.is_evaluated else None)
@@ -122,7 +123,8 @@ class Trainer:
         finally:
             for observer in observers:
                 observer.close()
-            summary = build_summary(self._directory, self._algorithm.name, self._clock, status, stop_reason)
+            shares = self._stage.phases.compute_shares()
+            summary = build_summary(self._directory, self._algorithm.name, self._clock, status, stop_reason, shares)
             summary |= {"verdict": verdict} if verdict else {}
             if self._stage.ranks.is_main_process:
                 # A failure to write the summary must not hide the error that ended the run.

@@ -30,6 +30,7 @@ from fairlead.errors import TrainingError, describe_error
 from fairlead.models.roles import Models
 from fairlead.rollout.episodes.toolbox import Toolbox
 from fairlead.rollout.rewards.functions import build_trainer_state
+from fairlead.tracking.phases import PhaseTimer
 from fairlead.training.budget import TokenBudget
 from fairlead.training.loop import evaluate
 from fairlead.types import Pass, Prompt, Ranks, ShowProgress, TokenBatch, no_progress
@@ -89,6 +90,7 @@ class RunContext(Generic[S]):
     """Passes that the safeguards of an online run add to the algorithm's."""
     toolbox: Toolbox | None = None
     """The tools and environments of a run whose responses are episodes."""
+    phases: PhaseTimer = field(default_factory=PhaseTimer)
 
     def get_trainer_state(self) -> Any:
         """Return the run's `transformers.TrainerState` with the present step. `Callbacks` updates its other fields."""

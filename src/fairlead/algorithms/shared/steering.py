@@ -109,12 +109,18 @@ class SteeredSource:
 
     def measure_length(self) -> float:
         """Return the mean number of tokens in a probe response. All ranks must call this together."""
-        probe = self._probe = self._probe or self._sample_probe()
+        probe = self._get_probe()
         return len(probe.initial_logprobs) / (probe.num_responses or len(probe.texts))
 
     def __iter__(self) -> Iterator[list[TokenBatch]]:
-        self._probe = self._probe or self._sample_probe()
+        self._get_probe()
         return self._yield_steps()
+
+    def _get_probe(self) -> Probe:
+        if self._probe is None:
+            with self._stage.phases.measure("steering"):
+                self._probe = self._sample_probe()
+        return self._probe
 
     def _yield_steps(self) -> Iterator[list[TokenBatch]]:
         for micro_batches in () if self._ending else self._source:
@@ -142,7 +148,8 @@ class SteeredSource:
             self._scores = sorted({*self._scores, *source.distinct_scores})[: MAX_VERIFIABLE_SCORES + 1]
         if not isinstance(source, RolloutSource) or self._stage.added_passes:
             may_grow = may_grow and self._controller.factor < MAX_OFFLINE_FACTOR
-        movement = self._measure()
+        with self._stage.phases.measure("steering"):
+            movement = self._measure()
         horizon = len(self._schedule) // 2 if self._may_double_pace and may_be_rising(self._round_means) else -1
         self._controller.update(
             movement,

@@ -148,6 +148,7 @@ class RolloutSource:
         is_last = self._step - self._position + self.steps_per_round >= self.num_steps
         if self._stage.recipe.common.sample_ahead and not is_last:
             self._collector.sample_ahead(number + 1, select(number + 1))
+        self._stage.phases.add(self._collector.seconds)
         if self._position and digest != self._digest:
             raise CheckpointError(
                 f"the stored rollouts of round {number} differ from those that the checkpoint was trained on",
