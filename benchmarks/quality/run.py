@@ -113,10 +113,10 @@ def describe_run(task: str, run: str) -> dict[str, Any]:
     return {"verdict": verdict, **summarise(judge_run(task, "sft"), judge_run(task, run))}
 
 
-def judge_checkpoints(task: str, run: str, seed: int) -> list[dict[str, Any]]:
+def judge_checkpoints(task: str, run: str) -> list[dict[str, Any]]:
     """Give the current verdict on a run's last checkpoint, and on a middle one where that is cheap, by forking it."""
     last = middle = read_summary(run)["steps"]
-    if seed == 0 and TASKS[task].model == GPT2:
+    if TASKS[task].model == GPT2:
         middle = CHECKPOINT_EVERY * max(1, last // (2 * CHECKPOINT_EVERY))
     checkpoints = []
     for step in sorted({min(middle, last), last}):
@@ -140,7 +140,7 @@ def run_arm(name: str, arm: str, seed: int, release: Path) -> dict[str, Any]:
         settings = ["data.path=prompts.jsonl", f"{algorithm}.reward=runs/reward"]
     train(arm, algorithm, *common, *settings, *KEEP_CHECKPOINTS, source=ROOT / "src" if arm == algorithm else release)
     kept = {"kept": describe_run(name, f"{arm}/best")} if Path("runs", arm, "best").is_dir() else {}
-    return describe_run(name, arm) | kept | {"checkpoints": judge_checkpoints(name, arm, seed)}
+    return describe_run(name, arm) | kept | {"checkpoints": judge_checkpoints(name, arm)}
 
 
 def run_task(name: str, seed: int, arms: list[str], work: Path, data: Path) -> None:
