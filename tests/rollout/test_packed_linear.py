@@ -6,11 +6,14 @@ from typing import Any
 
 import pytest
 import torch
+from peft import LoraConfig, inject_adapter_in_model
 from torch import Tensor, nn
 
+from fairlead.models.loading.quantize import keep_weight_layout
 from fairlead.ops import onednn
 from fairlead.rollout.engines import packed_linear as module
-from fairlead.rollout.engines.packed_linear import prepack_linears
+from fairlead.rollout.engines import quantised_linear
+from fairlead.rollout.engines.packed_linear import build_plain_matmul, is_tiled, prepack_linears
 
 WIDTHS = (24, 40)
 
@@ -115,6 +118,24 @@ def test_quantised_layers_are_not_packed() -> None:
     network = nn.ModuleList([layers.Linear4bit(8, 8), layers.Linear8bitLt(8, 8, has_fp16_weights=False)])
     with prepack_linears(network):
         assert not any("forward" in vars(layer) for layer in network)
+
+
+@pytest.mark.parametrize("has_lora", [False, True])
+@pytest.mark.parametrize(("kind", "is_nested", "has_bias"), [("nf4", True, False), ("fp4", False, True)])
+@torch.no_grad()
+def test_a_4bit_layer_is_computed_in_tiles_as_by_bitsandbytes(kind, is_nested, has_bias, has_lora, monkeypatch):
+    layers = pytest.importorskip("bitsandbytes").nn
+    monkeypatch.setattr(quantised_linear, "TILE_ELEMENTS", 16 * 128)
+    options = {"compute_dtype": torch.float32, "quant_type": kind, "compress_statistics": is_nested}
+    network = nn.ModuleDict({"layer": layers.Linear4bit(128, 40, bias=has_bias, **options)}).to("cpu")
+    keep_weight_layout(network)
+    if has_lora:
+        network.is_loaded_in_4bit = True
+        inject_adapter_in_model(LoraConfig(target_modules=["layer"], init_lora_weights=False), network)
+    states = torch.randn(3, 128)
+    assert is_tiled(network.layer, torch.float32) and not is_tiled(network.layer, torch.bfloat16)
+    torch.testing.assert_close(build_plain_matmul(network.layer, torch.float32)(states), network.layer(states))
+    assert not is_tiled(layers.Linear4bit(96, 40, **options).to("cpu"), torch.float32)
 
 
 def test_layers_are_restored_after_an_error_and_changed_weights_are_repacked() -> None:

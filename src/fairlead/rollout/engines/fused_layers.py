@@ -25,6 +25,7 @@ from fairlead.rollout.engines.packed_linear import (
     build_plain_matmul,
     is_linear,
     is_packable,
+    is_tiled,
     merge_lora_weights,
     replace_forwards,
 )
@@ -160,7 +161,9 @@ def _unpatch(module: nn.Module) -> Callable[[Tensor], Tensor]:
 
 def _concatenate_outputs(linears: list[nn.Module], dtype: torch.dtype) -> Matmul:
     """Return a function that applies several linear layers to one input and concatenates their outputs."""
-    matmuls = [build_plain_matmul(linear, dtype) if is_linear(linear) else linear for linear in linears]
+    matmuls = [
+        build_plain_matmul(each, dtype) if is_linear(each) or is_tiled(each, dtype) else each for each in linears
+    ]
 
     def apply_all(states: Tensor) -> Tensor:
         states = states.to(dtype)

@@ -18,6 +18,7 @@ from torch.nn import functional as F
 
 from fairlead.ops import onednn
 from fairlead.rollout.engines.frozen_weights import FrozenWeights
+from fairlead.rollout.engines.quantised_linear import build_tiled_matmul, can_tile
 
 Matmul = Callable[[Tensor], Tensor]
 
@@ -70,9 +71,21 @@ def is_linear(module: Any) -> bool:
     layer = module.base_layer if hasattr(module, "lora_A") else module
     if type(layer) is not nn.Linear and type(layer).__name__ != "Conv1D":
         return False
-    return layer is module or not (
-        type(module).__name__ != "Linear" or module.merged or module.lora_variant or any(module.lora_bias.values())
+    return layer is module or _has_plain_lora(module, "Linear")
+
+
+def is_tiled(module: Any, dtype: torch.dtype) -> bool:
+    """Return whether `build_plain_matmul` can compute a 4-bit layer, with or without plain LoRA."""
+    if not hasattr(module, "lora_A"):
+        return can_tile(module, dtype)
+    return (
+        "forward" not in vars(module) and can_tile(module.base_layer, dtype) and _has_plain_lora(module, "Linear4bit")
     )
+
+
+def _has_plain_lora(module: Any, class_name: str) -> bool:
+    is_special = module.merged or module.lora_variant or any(module.lora_bias.values())
+    return type(module).__name__ == class_name and not is_special
 
 
 class _PackedForward:
@@ -115,15 +128,18 @@ def build_plain_matmul(module: Any, dtype: torch.dtype) -> Matmul:
     weight.
     """
     layer = module.base_layer if hasattr(module, "lora_A") else module
-    weight = layer.weight.t() if type(layer).__name__ == "Conv1D" else layer.weight
+    if can_tile(layer, dtype):
+        base = build_tiled_matmul(layer)
+    else:
+        weight = layer.weight.t() if type(layer).__name__ == "Conv1D" else layer.weight
+        base = partial(onednn.linear if onednn.is_preferred(weight) else F.linear, weight=weight, bias=layer.bias)
     is_adapted = layer is not module and not module.disable_adapters
     names = [name for name in module.active_adapters if name in module.lora_A] if is_adapted else []
-    linear = onednn.linear if onednn.is_preferred(weight) else F.linear
     if not names:
-        return lambda states: linear(states, weight, layer.bias)
+        return base
     down = torch.cat([module.lora_A[name].weight for name in names]).to(dtype)
     up = torch.cat([module.lora_B[name].weight * module.scaling[name] for name in names], 1).t().to(dtype)
-    return lambda states: linear(states, weight, layer.bias).addmm_(F.linear(states, down), up)
+    return lambda states: base(states).addmm_(F.linear(states, down), up)
 
 
 def build_packed_matmul(weight: Tensor, bias: Tensor | None, rows: int) -> Matmul:
