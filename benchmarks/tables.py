@@ -183,8 +183,12 @@ def quality(result: Result) -> str:
 
 
 def agreement(result: Result) -> str:
-    rows = [(truth, counts["checkpoints"], counts["improved"]) for truth, counts in result["agreement"].items()]
-    return format_table(("according to the judge", "checkpoints", "called improved"), rows)
+    kinds = result["agreement"]
+    rows = [
+        (truth, *("{improved} of {checkpoints}".format(**counts[truth]) for counts in kinds.values()))
+        for truth in kinds["trained"]
+    ]
+    return format_table(("according to the judge", *(f"{kind}: called improved" for kind in kinds)), rows)
 
 
 def large_data(result: Result) -> str:

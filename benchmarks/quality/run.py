@@ -38,8 +38,12 @@ KEEP_CHECKPOINTS += ["train.keep_checkpoints=100"]
 
 
 def list_arms(task: Task, seed: int) -> list[str]:
-    """Return the runs of a task and seed. `trl` uses the best of `TRL_RATES` on the task that has several seeds."""
-    arms = [name for algorithm in task.algorithms for name in (algorithm, f"{algorithm}-release")]
+    """Return the runs of a task and seed. `trl` uses the best of `TRL_RATES` on the task that has several seeds.
+
+    Further seeds repeat only the task's first algorithm.
+    """
+    algorithms = task.algorithms[:1] if seed else task.algorithms
+    arms = [name for algorithm in algorithms for name in (algorithm, f"{algorithm}-release")]
     return [*arms, *(f"trl-{rate}" for rate in TRL_RATES if seed == 0)] if task.seeds > 1 else [*arms, "trl"]
 
 
@@ -116,7 +120,7 @@ def describe_run(task: str, run: str) -> dict[str, Any]:
 def judge_checkpoints(task: str, run: str) -> list[dict[str, Any]]:
     """Give the current verdict on a run's last checkpoint, and on a middle one where that is cheap, by forking it."""
     last = middle = read_summary(run)["steps"]
-    if TASKS[task].model == GPT2:
+    if TASKS[task].model == GPT2 and TASKS[task].pairs < 1000:
         middle = CHECKPOINT_EVERY * max(1, last // (2 * CHECKPOINT_EVERY))
     checkpoints = []
     for step in sorted({min(middle, last), last}):
@@ -126,6 +130,12 @@ def judge_checkpoints(task: str, run: str) -> list[dict[str, Any]]:
         judged = summarise(judge_run(task, "sft"), judge_run(task, run if step == last else name))
         checkpoints.append({"step": step, "verdict": read_summary(name)["verdict"]["result"], **judged})
     return checkpoints
+
+
+def judge_scaled_back(task: str) -> list[dict[str, Any]]:
+    """Judge the scaled-back models that the current verdict kept in place of damaged checkpoints."""
+    runs = [f"{folder.parent.name}/best" for folder in sorted(Path("runs").glob("*/best"))]
+    return [{"run": run, **describe_run(task, run)} for run in runs if "scale" in read_summary(run).get("verdict", {})]
 
 
 def run_arm(name: str, arm: str, seed: int, release: Path) -> dict[str, Any]:
@@ -158,6 +168,7 @@ def run_task(name: str, seed: int, arms: list[str], work: Path, data: Path) -> N
                 print(f"{name}: TRL's rate is not tuned yet; run the command again afterwards", file=sys.stderr)
                 continue
             write_jsonl(Path(f"{arm}.result"), [run_arm(name, arm, seed, work / RELEASE / "src")])
+        write_jsonl(Path("scaled-back.jsonl"), judge_scaled_back(name))
 
 
 def collect_results(work: Path) -> tuple[list[dict[str, Any]], bool]:
@@ -200,7 +211,10 @@ def main() -> None:
         for future in futures:
             future.result()
     cases, is_complete = collect_results(work)
-    agreement = count_agreement([checkpoint for case in cases for checkpoint in case.get("checkpoints", ())])
+    agreement = {
+        "trained": count_agreement([checkpoint for case in cases for checkpoint in case.get("checkpoints", ())]),
+        "scaled back": count_agreement([row for path in work.glob("*/scaled-back.jsonl") for row in read_jsonl(path)]),
+    }
     for case in cases:
         figures = ", ".join(f"{name} {case[name]:.2f}" for name in ("good", "relevant", "sound", "most_common"))
         print(f"{case['task']} {case['seed']} {case['arm']}: {figures}; {case['truth']}; verdict: {case['verdict']}")
