@@ -164,21 +164,20 @@ def format_table(titles: Sequence[str], rows: Iterable[Sequence[object]]) -> str
 
 
 def quality(result: Result) -> str:
-    """The share of good responses, as a mean over the finished seeds. A mark shows that the judge found damage."""
+    """The share of good responses, in a row per task, seed and algorithm. A mark shows that the judge found damage."""
 
-    def describe(task: str, arm: str) -> str:
-        runs = [case for case in result["cases"] if (case["task"], case["arm"]) == (task, arm)]
-        mark = ", damaged" if any(run["truth"] == "damaged" for run in runs) else ""
-        return f"{sum(run['good'] for run in runs) / len(runs):.2f}{mark}" if runs else "not run"
+    def describe(run: Result | None) -> str:
+        return "not run" if run is None else f"{run['good']:.2f}{', damaged' * (run['truth'] == 'damaged')}"
 
     rows = []
-    for task, is_tuned in {case["task"]: case["is_tuned"] for case in result["cases"]}.items():
-        arms = dict.fromkeys(case["arm"] for case in result["cases"] if case["task"] == task)
-        peers = [arm for arm in arms if arm.startswith("trl")]
-        for algorithm in dict.fromkeys(arm.removesuffix("-release") for arm in arms if arm not in ("sft", *peers)):
-            peer = max((describe(task, arm) for arm in peers), default="not run") if algorithm == "dpo" else ""
-            figures = (describe(task, arm) for arm in ("sft", algorithm, f"{algorithm}-release"))
-            rows.append((task + " (not tuned on)" * (not is_tuned), algorithm.upper(), *figures, peer))
+    for task, seed in dict.fromkeys((case["task"], case["seed"]) for case in result["cases"]):
+        runs = {case["arm"]: case for case in result["cases"] if (case["task"], case["seed"]) == (task, seed)}
+        peers = [arm for arm in runs if arm.startswith("trl")]
+        peer = max((runs[arm] for arm in peers), key=lambda run: run["good"], default=None)
+        title = task + " (not tuned on)" * (not runs["sft"]["is_tuned"]) + f", seed {seed}" * (seed > 0)
+        for algorithm in dict.fromkeys(arm.removesuffix("-release") for arm in runs if arm not in ("sft", *peers)):
+            figures = (describe(runs.get(arm)) for arm in ("sft", algorithm, f"{algorithm}-release"))
+            rows.append((title, algorithm.upper(), *figures, describe(peer) if algorithm == "dpo" and not seed else ""))
     return format_table(("task", "algorithm", "start", "defaults", "without safeguards (5a49e98)", "TRL, tuned"), rows)
 
 
