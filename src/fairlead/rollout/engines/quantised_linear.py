@@ -23,9 +23,9 @@ def can_tile(layer: Any, dtype: torch.dtype) -> bool:
     if type(layer).__name__ != "Linear4bit" or "forward" in vars(layer):
         return False
     weight = layer.weight
-    is_float32 = dtype == layer.compute_dtype == torch.float32
-    is_stored_as_usual = weight.is_cpu and weight.dtype == torch.uint8 and weight.quant_state is not None
-    return is_float32 and is_stored_as_usual and layer.in_features % weight.quant_state.blocksize == 0
+    if not weight.is_cpu or weight.dtype != torch.uint8 or weight.quant_state is None:
+        return False
+    return dtype == layer.compute_dtype == torch.float32 and layer.in_features % weight.quant_state.blocksize == 0
 
 
 def build_tiled_matmul(layer: Any) -> Callable[[Tensor], Tensor]:
