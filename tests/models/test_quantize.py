@@ -14,14 +14,18 @@ import pytest
 import torch
 from torch import nn
 
-from fairlead.config import ModelSection, QuantizeSection
+from fairlead.config import AdapterSection, ModelSection, QuantizeSection
 from fairlead.data.pack import token_batch
+from fairlead.data.render import Renderer
 from fairlead.errors import ConfigError, ModelError
 from fairlead.models.loading.load import Base, load_base
 from fairlead.models.loading.quantize import build_bnb_config, prepare_quantised
 from fairlead.models.precision import choose_dtype
 from fairlead.models.roles import Models
 from fairlead.models.saving.save import save_model
+from fairlead.rollout.engines import packed_linear
+from fairlead.rollout.engines.native import NativeSampler
+from fairlead.types import Prompt, Sampling
 from tests.tiny import (
     CPU,
     TREES,
@@ -157,6 +161,27 @@ def test_checkpointing_changes_no_gradient(folder: Path, quantization: dict[str,
             models(token_batch(TREES, packed=True, pad_id=0), LOGPROBS).logprobs.sum().backward()
         results.append(collect_gradients(models))
     assert relative_error(*results) < 1e-6
+
+
+@pytest.mark.parametrize("fault", ["error", "wrong values"])
+def test_sampling_falls_back_with_one_notice_if_the_4bit_tiles_fail(folder, monkeypatch, fault):
+    def sample():
+        models, notices = Models(load(folder, "4bit"), ("policy",), adapter=AdapterSection(rank=4)), []
+        models.fast_paths.notify = notices.append
+        sampler = NativeSampler(models, Renderer(build_tiny_tokenizer(), template="plain", max_length=64))
+        rollouts = sampler.generate([Prompt("why?"), Prompt("the lamp")], sampling=Sampling(6), key=(0,))
+        return [rollout.response_ids for rollout in rollouts], notices
+
+    def build_faulty_matmul(layer):
+        if fault == "error":
+            raise RuntimeError("the layout has changed")
+        return lambda states: layer(states).flip(-1)
+
+    expected, notices = sample()
+    assert notices == []
+    monkeypatch.setattr(packed_linear, "build_tiled_matmul", build_faulty_matmul)
+    actual, notices = sample()
+    assert actual == expected and len(notices) == 1
 
 
 def test_gradients_still_flow_after_a_no_grad_call(folder: Path) -> None:

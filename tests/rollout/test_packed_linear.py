@@ -161,3 +161,16 @@ def test_the_plain_matmul_is_used_if_torch_cannot_reorder_weights(monkeypatch: p
         torch.testing.assert_close(module.build_packed_matmul(weight, None, 8)(states), states @ weight.T)
     finally:
         onednn.is_available.cache_clear()
+
+
+@pytest.mark.skipif(not onednn.is_available(), reason="this build of torch has no oneDNN")
+@pytest.mark.parametrize(("rows", "uses_onednn"), [(4, False), (5, True)])
+def test_a_large_weight_is_used_in_place_with_the_library_that_suits_the_rows(monkeypatch, rows, uses_onednn):
+    calls, linear = [], onednn.linear
+    monkeypatch.setattr(module, "LARGE_IN_PLACE", 1)
+    monkeypatch.setattr(onednn, "is_faster", lambda: False)
+    monkeypatch.setattr(onednn, "linear", lambda *args, **kwargs: calls.append(kwargs) or linear(*args, **kwargs))
+    layer, states = torch.nn.Linear(24, 40), torch.randn(rows, 24)
+    with torch.no_grad():
+        torch.testing.assert_close(build_plain_matmul(layer, torch.float32)(states), layer(states))
+    assert [call["weight"] is layer.weight for call in calls] == [True] * uses_onednn

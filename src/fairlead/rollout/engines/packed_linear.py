@@ -28,6 +28,8 @@ MAX_BYTES = 1 << 31
 """The weights of a larger network are not copied."""
 LARGE, LARGE_FOR_FEW, FEW_ROWS = 1 << 23, 1 << 19, 16
 """oneDNN's layout beats a transposed weight from `LARGE` elements on, or `LARGE_FOR_FEW` with up to `FEW_ROWS` rows."""
+LARGE_IN_PLACE, MAX_BLAS_ROWS = 1 << 22, 4
+"""Without a copy, oneDNN beats MKL on Intel CPUs from this many elements on, if there are more than this many rows."""
 
 
 @contextmanager
@@ -132,7 +134,7 @@ def build_plain_matmul(module: Any, dtype: torch.dtype) -> Matmul:
         base = build_tiled_matmul(layer)
     else:
         weight = layer.weight.t() if type(layer).__name__ == "Conv1D" else layer.weight
-        base = partial(onednn.linear if onednn.is_preferred(weight) else F.linear, weight=weight, bias=layer.bias)
+        base = _build_matmul_in_place(weight, layer.bias)
     is_adapted = layer is not module and not module.disable_adapters
     names = [name for name in module.active_adapters if name in module.lora_A] if is_adapted else []
     if not names:
@@ -140,6 +142,16 @@ def build_plain_matmul(module: Any, dtype: torch.dtype) -> Matmul:
     down = torch.cat([module.lora_A[name].weight for name in names]).to(dtype)
     up = torch.cat([module.lora_B[name].weight * module.scaling[name] for name in names], 1).t().to(dtype)
     return lambda states: base(states).addmm_(F.linear(states, down), up)
+
+
+def _build_matmul_in_place(weight: Tensor, bias: Tensor | None) -> Matmul:
+    with_onednn, with_blas = (partial(linear, weight=weight, bias=bias) for linear in (onednn.linear, F.linear))
+    if onednn.is_preferred(weight):
+        return with_onednn
+    is_suitable = weight.is_cpu and weight.dtype == torch.float32 and weight.is_contiguous()
+    if not (is_suitable and weight.numel() >= LARGE_IN_PLACE and onednn.is_available()):
+        return with_blas
+    return lambda states: (with_onednn if len(states) > MAX_BLAS_ROWS else with_blas)(states)
 
 
 def build_packed_matmul(weight: Tensor, bias: Tensor | None, rows: int) -> Matmul:
