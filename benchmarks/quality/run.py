@@ -2,7 +2,7 @@
 
     FAIRLEAD_DATA=FOLDER python -m benchmarks.quality [--tasks pleasant] [--arms dpo dpo-release]
 
-Each run uses one thread, and all of them take over 10 CPU hours. The same command resumes, also within a run. The
+Each run uses one thread, and all of them take about 10 CPU hours. The same command resumes, also within a run. The
 figures so far are printed at the end, and are written to the results file.
 """
 

@@ -24,6 +24,7 @@ class Task:
     """Returns pairs with distinct prompts, given the folder with the public data."""
     pairs: int
     algorithms: tuple[str, ...]
+    """The online ones run only on the two cheapest tasks, so that the benchmark takes about 10 CPU hours."""
     labels: str
     is_tuned: bool
     """Whether any default was chosen by looking at this task or at its data."""
@@ -88,11 +89,11 @@ def read_politeness(data: Path) -> list[Row]:
     ]
 
 
-_ALL, _TWO = ("dpo", "ppo", "raft"), ("dpo", "ppo")
+_ALL, _TWO, _DPO = ("dpo", "ppo", "raft"), ("dpo", "ppo"), ("dpo",)
 _SMALL = {"demonstrations": 100, "prompts": 100, "tests": 100}
 TASKS = {
     "unpleasant": Task(GPT2, read_reversed_scenarios, 400, _TWO, "human", is_tuned=True, seeds=3, prompts=200),
-    "pleasant": Task(GPT2, read_scenarios, 1500, _ALL, "human", is_tuned=True),
+    "pleasant": Task(GPT2, read_scenarios, 1500, _DPO, "human", is_tuned=True),
     "reviews": Task(
         GPT2,
         read_reviews,
@@ -105,8 +106,8 @@ TASKS = {
         tests=80,
         max_new_tokens=48,
     ),
-    "science": Task(CHAT, read_science, 300, ("dpo", "grpo"), "human", is_tuned=False, **_SMALL),
-    "polite": Task(CHAT, read_politeness, 320, _TWO, "model", is_tuned=True, max_new_tokens=64, **_SMALL),
+    "science": Task(CHAT, read_science, 300, _DPO, "human", is_tuned=False, **_SMALL),
+    "polite": Task(CHAT, read_politeness, 320, _DPO, "model", is_tuned=True, max_new_tokens=64, **_SMALL),
 }
 
 
