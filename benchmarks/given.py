@@ -20,8 +20,6 @@ SIZES: dict[str, dict[str, Any]] = {
 VOCABULARY = {"XS": 1024, "S": 8192, "M": 32000}
 LENGTH = 512
 """The maximum row length in tokens."""
-REAL = "SmolLM2-135M"
-"""The size name that stands for a pretrained chat model."""
 FILES = ("config.json", "generation_config.json", "model.safetensors", "tokenizer.json", "tokenizer_config.json")
 TEMPLATE = "hh"
 MEGABATCH = 50
@@ -42,24 +40,12 @@ def real_model() -> Path:
 
 
 def save_model(folder: Path, size: str, texts: Sequence[str]) -> Any:
-    """Save a random Llama or the pretrained model in `folder`, and as a reward model in `folder`-reward. Return the
-    tokenizer.
-    """
+    """Save a random Llama in `folder`, and as a reward model in `folder`-reward. Return the tokenizer."""
     import torch
-    from transformers import AutoModelForCausalLM, AutoTokenizer, LlamaConfig
+    from transformers import AutoModelForCausalLM, LlamaConfig
 
     from fairlead.models.loading.load import train_tokenizer
 
-    if size == REAL:
-        # Its pad token is its EOS token, so a transformers classifier would read the score one token too early.
-        tokenizer = AutoTokenizer.from_pretrained(real_model(), pad_token="<|endoftext|>")
-        model = AutoModelForCausalLM.from_pretrained(
-            real_model(), dtype=torch.float32, pad_token_id=tokenizer.pad_token_id
-        )
-        model.save_pretrained(folder)
-        tokenizer.save_pretrained(folder)
-        save_judge(folder, model, tokenizer)
-        return tokenizer
     tokenizer = train_tokenizer(texts, VOCABULARY[size], 2048)
     config = LlamaConfig(
         **SIZES[size],

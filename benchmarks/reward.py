@@ -15,12 +15,11 @@ from typing import Any
 import given
 import side_by_side as bench
 
-BATCH = {"S": 8, "M": 8, given.REAL: 4}
+BATCH = {"S": 8, "M": 8}
 """Pairs per step."""
 SETTINGS = {
     "S": (("random", 8), ("random", 1), ("grouped", 8)),
     "M": (("random", 1), ("grouped", 8)),
-    given.REAL: (("random", 4), ("random", 1)),
 }
 """The TRL configurations: the order of the pairs, and the number of pairs per forward pass."""
 LEARNING_RATE = 1e-4

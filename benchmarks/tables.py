@@ -86,44 +86,6 @@ def parity(result: Result) -> str:
     return "\n".join([*lines, f"| bound | {' | '.join(f'{bound:.0e}' for bound in bounds)} |"])
 
 
-def _ratio(line: Result) -> str:
-    return f"{line['ratio']:.2f}x [{line['ratio_low']:.2f}, {line['ratio_high']:.2f}]"
-
-
-def _table(titles: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    head, *body = (f"| {' | '.join(cells)} |" for cells in (titles, *rows))
-    return "\n".join([head, "|---" * len(titles) + "|", *body])
-
-
-STAGES = {"sft": "SFT", "reward": "reward model", "dpo": "DPO"}
-
-
-def real_speed(result: Result) -> str:
-    """Each stage on the real model beside the peer's first setting and, where it has several, its second."""
-    rows: list[list[str]] = []
-    for stage, title in STAGES.items():
-        found = [line for line in result["cases"] if line["case"] == stage]
-        peers = [line for line in found if line["metric"] == found[0]["metric"]]
-        memory = {line["peer_name"]: f"{line['ratio']:.2f}x" for line in found if line["metric"].startswith("peak")}
-        first, *more = peers
-        apart = [line["losses_differ_by"] for line in peers if "losses_differ_by" in line]
-        own = f"{first['ours']:.3g} {first['metric'].split()[0]}/s"
-        others = [_ratio(more[0]), memory[more[0]["peer_name"]]] if more else ["", ""]
-        rows.append(
-            [title, own, _ratio(first), memory[first["peer_name"]], *others, f"{max(apart):.0e}" if apart else ""]
-        )
-    return _table(("stage", "Fairlead", "speedup", "memory", "speedup, row by row", "memory", "loss difference"), rows)
-
-
-def profiles(result: Result) -> str:
-    parts = ("limit", "products", "attention", "optimizer", "rest")
-    rows = (
-        [STAGES[stage], f"{of['gflops']:.0f}", f"{of['gb_per_second']:.0f}", *(f"{of[part]:.0f} %" for part in parts)]
-        for stage, of in result["profiles"].items()
-    )
-    return _table(("stage", "machine, GFLOP/s", "GB/s", "share of the limit", "matmuls", *parts[2:]), rows)
-
-
 def defaults(result: Result) -> str:
     def format_arm(arm: Result | None) -> str:
         if arm is None:
@@ -144,7 +106,7 @@ def defaults(result: Result) -> str:
         for case in result["cases"]
     )
     titles = ("algorithm", "task", "model", "start", "defaults", "best fixed rate", "share of its gain", "TRL")
-    return _table(titles, rows)
+    return format_table(titles, rows)
 
 
 def readme_chain(result: Result) -> str:
@@ -155,7 +117,7 @@ def readme_chain(result: Result) -> str:
         return [case["stage"], str(case["rows"]), verdict["metric"], *figures, change]
 
     titles = ("stage", "training rows", "held-out metric", "before", "after", "change [95 % interval]")
-    return _table(titles, map(format_row, result["cases"]))
+    return format_table(titles, map(format_row, result["cases"]))
 
 
 def format_table(titles: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
@@ -246,7 +208,6 @@ TABLES: dict[str, tuple[Callable[[Result], str], ...]] = {
     "mutants": (mutants,),
     "chaos": (chaos,),
     "parity": (parity,),
-    "real-speed": (real_speed, profiles),
 }
 """By the name of the result: the tables that its page shows."""
 

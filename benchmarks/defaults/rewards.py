@@ -42,3 +42,8 @@ def brevity(outputs: Sequence[str], answer: Sequence[Sequence[str]], **_: Any) -
 def variety(outputs: Sequence[str], **_: Any) -> list[float]:
     """Return the number of different characters. It costs no time, and rarely ties within a group."""
     return [len(set(output)) / 32 for output in outputs]
+
+
+def long_words(outputs: Sequence[str], **_: Any) -> list[float]:
+    """Return the number of different words of at least seven letters, as a share of six."""
+    return [min(1.0, len(set(re.findall(r"[a-z]{7,}", output.lower()))) / 6) for output in outputs]

@@ -13,7 +13,6 @@ PAGES = {
     "distillation": "../guides/distillation.md",
     "servers": "../guides/distributed.md",
     "readme-chain": "../../README.md",
-    "real-speed": "performance.md ../../benchmarks/methods/speed.md",
     "conformance": "../../benchmarks/methods/verification.md",
     "chaos": "../../benchmarks/methods/verification.md",
     "parity": "../../benchmarks/methods/verification.md",

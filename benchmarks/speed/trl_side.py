@@ -10,7 +10,7 @@ from typing import Any
 import torch
 import trl
 from benchmarks.defaults import rewards
-from benchmarks.online.protocol import WARM_UP_TOKENS, Clock
+from benchmarks.speed.protocol import end_round, read_job
 from datasets import Dataset
 from peft import LoraConfig, get_peft_model, inject_adapter_in_model
 from torch.utils.data import DataLoader
@@ -21,12 +21,15 @@ MICRO_BATCH = 8
 
 class Run(TrainerCallback):
     def __init__(self) -> None:
-        self.clock, self.figures = Clock(), dict[str, float]()
-        self.job = job = self.clock.job
-        self.tokenizer = tokenizer = AutoTokenizer.from_pretrained(job["model"], padding_side="left")
+        self.job, self.figures = (job := read_job()), dict[str, float]()
+        side = "left" if "reward" in job else "right"
+        self.tokenizer = tokenizer = AutoTokenizer.from_pretrained(job["model"], padding_side=side)
         tokenizer.pad_token = "<|endoftext|>"  # TRL's PPO would mask the end of every turn if that were the padding.
-        self.model = AutoModelForCausalLM.from_pretrained(job["model"], dtype=torch.float32)
-        self.prompts = list(map(self.render, job["texts"]))
+        if job["algorithm"] == "reward":
+            self.model = self.load_classifier()
+        else:
+            self.model = AutoModelForCausalLM.from_pretrained(job["model"], dtype=torch.float32)
+        self.prompts = [self.render(row["prompt"]) for row in job["rows"]]
         self.responses = job["prompts"] * job["samples"]
 
     def render(self, text: str) -> str:
@@ -35,8 +38,15 @@ class Run(TrainerCallback):
         turns = [{"role": "user", "content": text}]
         return self.tokenizer.apply_chat_template(turns, tokenize=False, add_generation_prompt=True)
 
-    def build_lora(self) -> LoraConfig:
-        return LoraConfig(r=self.job["rank"], lora_alpha=2 * self.job["rank"], target_modules="all-linear")
+    def load_classifier(self) -> Any:
+        options = {"num_labels": 1, "dtype": torch.float32, "pad_token_id": self.tokenizer.pad_token_id}
+        return AutoModelForSequenceClassification.from_pretrained(self.job["model"], **options)
+
+    def build_lora(self, **options: Any) -> LoraConfig | None:
+        if (adapter := self.job["adapter"]) is None:
+            return None
+        sizes = {"r": adapter["rank"], "lora_alpha": adapter["alpha"], "lora_dropout": adapter["dropout"]}
+        return LoraConfig(**sizes, target_modules="all-linear", **options)
 
     def build_arguments(self, rows: int) -> dict[str, Any]:
         micro_batch = max(size for size in range(1, MICRO_BATCH + 1) if rows % size == 0)
@@ -55,20 +65,6 @@ class Run(TrainerCallback):
             "disable_tqdm": True,
         }
 
-    @property
-    def max_new_tokens(self) -> int:
-        return WARM_UP_TOKENS if self.job["warms_up"] and not self.clock.rounds else self.job["max_new_tokens"]
-
-    def limit_generation(self, model: Any) -> None:
-        """Shorten the responses of the warm-up round."""
-        generate = model.generate
-
-        def generate_limited(*args: Any, generation_config: Any, **kwargs: Any) -> Any:
-            generation_config.max_new_tokens = self.max_new_tokens
-            return generate(*args, generation_config=generation_config, **kwargs)
-
-        model.generate = generate_limited
-
     def score(self, prompts: list[str], responses: list[list[int]]) -> list[float]:
         end = self.tokenizer.eos_token_id
         responses[:] = [ids[: ids.index(end) + 1] if end in ids else ids for ids in responses]
@@ -77,18 +73,39 @@ class Run(TrainerCallback):
         self.figures = {"tokens": sum(map(len, responses)), "score": sum(scores) / len(scores)}
         return scores
 
-    def on_train_begin(self, *_: Any, **__: Any) -> None:
-        if not self.job["warms_up"]:
-            self.clock.end_round()
-
     def on_step_end(self, *_: Any, **__: Any) -> None:
-        self.clock.end_round(**self.figures)
+        while end_round(**self.figures) == "save":
+            self.model.save_pretrained("model")
+
+
+def train_offline(run: Run) -> None:
+    name = {"sft": "SFT", "reward": "Reward", "dpo": "DPO"}[run.job["algorithm"]]
+    rows = [
+        {
+            key.replace("response", "completion"): [
+                {"role": "user" if key == "prompt" else "assistant", "content": text}
+            ]
+            for key, text in row.items()
+        }
+        for row in run.job["rows"]
+    ]
+    arguments = run.build_arguments(run.job["prompts"])
+    trainer = getattr(trl, f"{name}Trainer")(
+        model=run.model,
+        args=getattr(trl, f"{name}Config")(num_train_epochs=1, train_sampling_strategy="sequential", **arguments),
+        train_dataset=Dataset.from_list(rows),
+        processing_class=run.tokenizer,
+        peft_config=run.build_lora(task_type="SEQ_CLS" if name == "Reward" else "CAUSAL_LM"),
+        callbacks=[run],
+    )
+    trainer.train()
+    trainer.save_model()
 
 
 def train_grpo(run: Run) -> None:
     job = run.job
     config = trl.GRPOConfig(
-        max_steps=job["planned_rounds"],
+        max_steps=job["rounds"],
         num_generations=job["samples"],
         max_completion_length=job["max_new_tokens"],
         shuffle_dataset=False,
@@ -103,8 +120,8 @@ def train_grpo(run: Run) -> None:
         peft_config=run.build_lora(),
         callbacks=[run],
     )
-    run.limit_generation(trainer.model)
     trainer.train()
+    trainer.save_model()
 
 
 def train_ppo(run: Run) -> None:
@@ -119,12 +136,12 @@ def train_ppo(run: Run) -> None:
         return None, torch.tensor(run.score(prompts, ids[:, prompt_length:].tolist())), None
 
     ppo_trainer.get_reward = get_reward
-    value = AutoModelForSequenceClassification.from_pretrained(job["model"], num_labels=1, dtype=torch.float32)
+    value = run.load_classifier()
     inject_adapter_in_model(run.build_lora(), value.base_model)
     config = PPOConfig(
-        total_episodes=job["planned_rounds"] * run.responses,
+        total_episodes=job["rounds"] * run.responses,
         response_length=job["max_new_tokens"],
-        num_ppo_epochs=job["epochs"],
+        num_ppo_epochs=1,
         num_sample_generations=0,
         temperature=1.0,
         stop_token="eos",
@@ -144,18 +161,18 @@ def train_ppo(run: Run) -> None:
         callbacks=[run],
     )
     trainer.dataloader = DataLoader(data, run.responses, collate_fn=trainer.data_collator)  # Its own one shuffles.
-    run.limit_generation(trainer.policy_model)
     trainer.train()
+    trainer.save_model()
 
 
 def train_raft(run: Run) -> None:
     job, model = run.job, get_peft_model(run.model, run.build_lora())
-    for number in range(job["planned_rounds"]):
+    for number in range(job["rounds"]):
         texts = run.prompts[number * job["prompts"] : (number + 1) * job["prompts"]]
         prompts = [text for text in texts for _ in range(job["samples"])]
         batch = run.tokenizer(prompts, padding=True, return_tensors="pt")
         torch.manual_seed(job["seed"] + number)
-        options = {"do_sample": True, "top_k": 0, "use_cache": True, "max_new_tokens": run.max_new_tokens}
+        options = {"do_sample": True, "top_k": 0, "use_cache": True, "max_new_tokens": job["max_new_tokens"]}
         responses = model.eval().generate(**batch, **options)[:, batch.input_ids.shape[1] :].tolist()
         best = torch.tensor(run.score(prompts, responses)).view(len(texts), -1).argmax(1).tolist()
         rows = []
@@ -164,9 +181,11 @@ def train_raft(run: Run) -> None:
             rows.append({"input_ids": prompt + response, "completion_mask": [0] * len(prompt) + [1] * len(response)})
         config = trl.SFTConfig(max_steps=1, completion_only_loss=True, **run.build_arguments(len(rows)))
         trl.SFTTrainer(model, config, train_dataset=Dataset.from_list(rows), processing_class=run.tokenizer).train()
-        run.clock.end_round(**run.figures)
+        run.on_step_end()
+    model.save_pretrained("output")
 
 
 if __name__ == "__main__":
     started = Run()
-    {"grpo": train_grpo, "ppo": train_ppo, "raft": train_raft}[started.job["algorithm"]](started)
+    {"grpo": train_grpo, "ppo": train_ppo, "raft": train_raft}.get(started.job["algorithm"], train_offline)(started)
+    end_round(is_last=True)

@@ -1,13 +1,12 @@
-"""Samples with one engine. It uses only released names, so that it also runs with the source of a release."""
+"""Samples with one engine. The first round is a warm-up."""
 
 from __future__ import annotations
 
-import itertools
 from collections.abc import Callable
 from typing import Any
 
 import torch
-from benchmarks.online.protocol import WARM_UP_TOKENS, Clock
+from benchmarks.speed.protocol import end_round, read_job
 
 from fairlead.config import AdapterSection, ModelSection
 from fairlead.data.render import Renderer
@@ -21,10 +20,11 @@ Sample = Callable[[list[str], Sampling, int], int]
 
 
 def open_engine(job: dict[str, Any]) -> Sample:
-    section = ModelSection(path=job["model"])
+    section = ModelSection(path=job["model"], adapter=AdapterSection(rank=job["rank"]), **job["options"])
     tokenizer, template = load.tokenizer_for(section, ())
     base = load.load_base(section, tokenizer, template, seed=0, device=torch.device("cpu"))
-    models = Models(base, ("policy",), adapter=AdapterSection(rank=job["rank"]))
+    models = Models(base, ("policy",), adapter=section.adapter)
+    models.planned_responses = job["planned_responses"]
     renderer = Renderer(tokenizer, max_length=512, max_prompt_length=128)
     sampler = open_sampler(job["engine"], models, renderer, rows=job["rows"])
 
@@ -39,10 +39,11 @@ def open_engine(job: dict[str, Any]) -> Sample:
 
 def open_generate(job: dict[str, Any]) -> Sample:
     from peft import LoraConfig, get_peft_model
-    from transformers import AutoModelForCausalLM, AutoTokenizer
+    from transformers import AutoModelForCausalLM, AutoTokenizer, BitsAndBytesConfig
 
     tokenizer = AutoTokenizer.from_pretrained(job["model"], padding_side="left")
-    model = AutoModelForCausalLM.from_pretrained(job["model"], dtype=torch.float32)
+    quantisation = BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4") if job["options"] else None
+    model = AutoModelForCausalLM.from_pretrained(job["model"], dtype=torch.float32, quantization_config=quantisation)
     model = get_peft_model(model, LoraConfig(r=job["rank"], target_modules="all-linear")).eval()
 
     def sample(texts: list[str], sampling: Sampling, seed: int) -> int:
@@ -57,13 +58,13 @@ def open_generate(job: dict[str, Any]) -> Sample:
 
 
 def main() -> None:
-    clock = Clock()
-    job = clock.job
+    job = read_job()
     sample = open_generate(job) if job["engine"] == "plain" else open_engine(job)
-    clock.end_round(tokens=sample(job["texts"][0][: job["rows"] // job["samples"]], Sampling(WARM_UP_TOKENS), 0))
-    sampling = Sampling(job["max_new_tokens"], min_new_tokens=job["max_new_tokens"] * job["is_even"])
-    for seed, texts in enumerate(itertools.cycle(job["texts"])):
-        clock.end_round(tokens=sample(texts, sampling, seed))
+    warm_up, *rounds = job["texts"]
+    end_round(tokens=sample(warm_up, Sampling(job["warm_up_tokens"]), 0))
+    for seed, texts in enumerate(rounds):
+        end_round(tokens=sample(texts, Sampling(job["max_new_tokens"]), seed))
+    end_round(is_last=True)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-from benchmarks.online.run import main
+from benchmarks.speed.run import main
 
 if __name__ == "__main__":
     main()

@@ -1,0 +1,24 @@
+"""The speed benchmarks compute their figures correctly, and the manual shows the committed ones."""
+
+from benchmarks.speed import table
+from benchmarks.tables import RESULTS, read
+
+
+def test_the_steady_rate_leaves_out_the_start_and_the_end_of_the_process():
+    rounds = [*({"tokens": 10, "seconds": seconds} for seconds in (20, 1, 3)), {"seconds": 6}]
+    assert table.compute_steady_rate(rounds) == 5
+    assert table.compute_whole_rate(rounds) == 1
+
+
+def test_a_time_is_the_mean_over_seeds_and_names_the_runs_that_fell_short():
+    runs = [{"cpu_seconds": 60, "kl": 4, "is_reached": True}, {"cpu_seconds": 300, "kl": 9, "is_reached": False}]
+    assert table.describe_time(runs) == "180 s (KL 6.5, 1 of 2 runs fell short)"
+
+
+def test_the_pages_have_the_tables_and_their_commits():
+    speed, times = read("speed"), read("time-to-result")
+    manual = (RESULTS.parents[1] / "docs" / "concepts" / "performance.md").read_text("utf-8")
+    method = (RESULTS.parent / "methods" / "speed.md").read_text("utf-8")
+    assert table.format_comparison(speed, times) in manual and table.format_phases(times) in manual
+    assert table.format_runs(times) in method
+    assert [case["commit"] for case in (times, *speed["cases"]) if case["commit"] not in method] == []
