@@ -62,7 +62,8 @@ class Decoding:
     max_new_tokens: int
     is_quantised: bool = False
     samples: int = 4
-    rounds: int = 2
+    rounds: int = 3
+    """The first is not timed. It is a full round, because vLLM is several times slower in its first one."""
 
 
 CASES = {
@@ -132,10 +133,10 @@ def measure_decoding(case: Decoding, data: list[Row]) -> dict[str, list[Round]]:
     """`generate` has the same rate for any number of batches, so it samples only one in each round."""
     prompts, batch = [row["prompt"] for row in data], case.rows // case.samples
     rounds = [prompts[number * case.prompts : (number + 1) * case.prompts] for number in range(case.rounds)]
-    job = asdict(case) | {"rank": 16, "texts": [prompts[-batch:], *rounds], "warm_up_tokens": 4}
+    job = asdict(case) | {"rank": 16, "texts": rounds}
     job |= {"options": {"quantize": "4bit"} if case.is_quantised else {}}
-    # Whether Fairlead compiles depends on the planned tokens. They are those of a default run, also in the warm-up.
-    job["planned_responses"] = RESPONSES * 128 // job["warm_up_tokens"]
+    # Whether Fairlead compiles depends on the planned tokens. They are those of a default run.
+    job["planned_responses"] = RESPONSES * 128 // case.max_new_tokens
     workers = {"fairlead": Worker(sys.executable, "sampling_side", job | {"engine": "native"})}
     if case.model == SMALL:
         one_batch = {"engine": "plain", "texts": [texts[:: len(texts) // batch] for texts in job["texts"]]}

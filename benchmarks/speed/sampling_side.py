@@ -60,9 +60,7 @@ def open_generate(job: dict[str, Any]) -> Sample:
 def main() -> None:
     job = read_job()
     sample = open_generate(job) if job["engine"] == "plain" else open_engine(job)
-    warm_up, *rounds = job["texts"]
-    end_round(tokens=sample(warm_up, Sampling(job["warm_up_tokens"]), 0))
-    for seed, texts in enumerate(rounds):
+    for seed, texts in enumerate(job["texts"]):
         end_round(tokens=sample(texts, Sampling(job["max_new_tokens"]), seed))
     end_round(is_last=True)
 

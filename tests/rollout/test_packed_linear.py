@@ -168,6 +168,7 @@ def test_the_plain_matmul_is_used_if_torch_cannot_reorder_weights(monkeypatch: p
 def test_a_large_weight_is_used_in_place_with_the_library_that_suits_the_rows(monkeypatch, rows, uses_onednn):
     calls, linear = [], onednn.linear
     monkeypatch.setattr(module, "LARGE_IN_PLACE", 1)
+    monkeypatch.setattr(onednn, "is_available", lambda: True)  # The real check calls `linear` unless it is cached.
     monkeypatch.setattr(onednn, "is_faster", lambda: False)
     monkeypatch.setattr(onednn, "linear", lambda *args, **kwargs: calls.append(kwargs) or linear(*args, **kwargs))
     layer, states = torch.nn.Linear(24, 40), torch.randn(rows, 24)
