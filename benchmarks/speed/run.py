@@ -63,7 +63,7 @@ class Decoding:
     is_quantised: bool = False
     samples: int = 4
     rounds: int = 3
-    """The first is not timed. It is a full round, because vLLM is several times slower in its first one."""
+    """The first is not timed. It has the full length, because a longer limit restarts the vLLM engine."""
 
 
 CASES = {
