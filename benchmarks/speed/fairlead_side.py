@@ -29,9 +29,7 @@ def main() -> None:
     fairlead.train(job["algorithm"], settings, callbacks=[report], **reward)
     summary = json.loads(Path("runs/run/summary.json").read_bytes())
     shares = {name.removeprefix(PREFIX): share["mean"] for name, share in summary["metrics"].items() if PREFIX in name}
-    end_round(
-        is_last=True, shares=shares, run_seconds=summary["seconds"], verdict=summary.get("verdict", {}).get("result")
-    )
+    end_round(is_last=True, shares=shares, verdict=summary.get("verdict", {}).get("result"))
 
 
 if __name__ == "__main__":

@@ -122,6 +122,7 @@ def measure_training(case: Training, data: list[Row]) -> dict[str, list[Round]]:
         "trl": Worker(OLD_TRL if name == "ppo" else TRL, "trl_side", peer_job),
     }
     sides = take_turns(workers)
+    del sides["fairlead"][-1]["shares"]  # They include the time spent waiting for the peer.
     for number in () if is_online else range(case.rounds):
         tokens = count_tokens(ordered[number * case.prompts : (number + 1) * case.prompts])
         for rounds in sides.values():
