@@ -1,56 +1,87 @@
-"""Test that 40 comparisons labelled in the browser make a real chat model's responses shorter."""
-
-from __future__ import annotations
+"""Test that three rounds of labelling in the browser improve a real chat model, by a score that training never sees."""
 
 import json
-import shutil
-from importlib import resources
-from pathlib import Path
-from typing import Any
+import random
 
-import numpy as np
 import pytest
 from tests.studio.browsing import Studio, needs_browser, open_page, prefer_the_shorter
 from tests.studio.browsing import browser as browser
 
+from fairlead.data.sources import write_jsonl
+from fairlead.demo.chat import QUESTIONS, right
+from fairlead.diagnostics.statistics import estimate_change
 from fairlead.samples.generate import generate
 
 pytestmark = [pytest.mark.slow, needs_browser, pytest.mark.timeout(7200)]
-QUESTIONS = resources.files("fairlead.demo").joinpath("questions")
 WAIT = 3_600_000
+ROUNDS, PROMPTS_PER_ROUND = 3, 32
+FORMS = ("What is {}?", "What is {} used for?", "What is {} made of?", "Where can I find {}?")
+THINGS = """anchor balloon barrel basket battery blanket bridge broom candle canoe chimney compass crayon drum envelope
+fence flute hammer helmet kettle kite ladder lantern magnet mirror needle pillow saddle shovel tent umbrella wallet"""
+HELD_OUT = QUESTIONS / "heldout_prompts.jsonl"
 
 
-def test_forty_comparisons_make_responses_shorter(chat_model: Path, browser: Any, tmp_path: Path) -> None:
+def read_rows(path):
+    return [json.loads(line) for line in path.read_text().splitlines()]
+
+
+def write_prompts(path):
+    things = [f"{'an' if thing[0] in 'aeiou' else 'a'} {thing}" for thing in THINGS.split()]
+    rows = [{"prompt": form.format(thing)} for thing in things for form in FORMS]
+    write_jsonl(path, random.Random(0).sample(rows, len(rows)))
+
+
+def label_new_comparisons(page):
+    """Wait until the task is idle, and choose the shorter response until no comparison is left."""
+    page.wait_for_selector(".answer, .alert", timeout=WAIT)
+    while (task := page.evaluate("async () => (await (await fetch('/api/tasks')).json())[0]"))["is_busy"]:
+        page.wait_for_timeout(1000)
+    assert task["problem"] is None
+    page.reload()
+    page.wait_for_selector(".answer")
+    while page.locator(".answer").count():
+        prefer_the_shorter(page, 1)
+    page.click("text=See the results")
+    page.wait_for_selector("text=Start the next round")
+
+
+def score_held_out(model, out):
+    """Return, for each greedy response, its length, whether it is correct, and whether it is correct and finished."""
+    generate(model, HELD_OUT, {"max_new_tokens": 128, "top_k": 1}, out=out)
+    rows = read_rows(out)
+    correct = right([row["response"] for row in rows], [row["answer"] for row in read_rows(HELD_OUT)])
+    good = [is_correct * row["finished"] for is_correct, row in zip(correct, rows, strict=True)]
+    return {"tokens": [row["length"] for row in rows], "correct": correct, "good": good}
+
+
+def test_three_rounds_give_more_correct_and_finished_responses(chat_model, browser, tmp_path):
     (tmp_path / "runs").mkdir()
-    for name in ("prompts.jsonl", "heldout_prompts.jsonl"):
-        shutil.copy(str(QUESTIONS.joinpath(name)), tmp_path / name)
+    write_prompts(tmp_path / "prompts.jsonl")
     studio = Studio(tmp_path / "runs")
     try:
-        page = open_page(browser, studio, "ann")
+        page = open_page(browser, studio, "script")
         page.goto(f"{studio.address.partition('?')[0]}#/label")
         for name, value in {"name": "short", "file": "prompts.jsonl", "models": str(chat_model)}.items():
             page.fill(f"[name={name}]", value)
-        page.fill("[name=settings]", "data.limit=44 max_new_tokens=128 temperature=0.7")
+        page.fill("[name=settings]", f"data.limit={PROMPTS_PER_ROUND} max_new_tokens=128 temperature=0.7")
         page.click("text=Create task")
-        page.wait_for_selector(".answer", timeout=WAIT)
-        prefer_the_shorter(page, 40)
-        page.click("text=Train on these labels")
-        page.fill("[name=model]", str(chat_model))
-        page.click("text=Show the command")
-        page.wait_for_function("() => document.querySelector('.command').innerText.startsWith('fairlead train dpo')")
-        page.click("text=Start training")
-        page.wait_for_selector("tr:has-text('dpo-short') .finished", timeout=WAIT)
+        label_new_comparisons(page)
+        for number in range(1, ROUNDS + 1):
+            page.click("text=Start the next round")
+            page.wait_for_selector("text=The models are training")
+            label_new_comparisons(page)
+            card = page.locator(".verdict", has_text=f"short-round-{number} against").inner_text()
+            print(" ".join(card.split()))
+            assert "95 % interval" in card and "earlier comparisons" not in card
+        page.wait_for_selector("text=Runs on these labels")
+        page.screenshot(path=tmp_path / "results.png", full_page=True)
     finally:
         studio.kill()
-    lengths: list[list[int]] = []
-    for name, model in (("before", chat_model), ("after", tmp_path / "runs/dpo-short")):
-        out = tmp_path / f"{name}.jsonl"
-        generate(model, tmp_path / "heldout_prompts.jsonl", {"max_new_tokens": 128, "top_k": 1}, out=out)
-        lengths.append([json.loads(line)["length"] for line in out.read_text().splitlines()])
-    shorter = np.subtract(*lengths)
-    bootstrap_means = np.random.default_rng(0).choice(shorter, (2000, len(shorter))).mean(1)
-    low, high = np.quantile(bootstrap_means, [0.025, 0.975])
-    print(
-        f"mean tokens {np.mean(lengths, 1)}; shorter by {shorter.mean():.1f} [{low:.1f}, {high:.1f}], n={len(shorter)}"
-    )
-    assert low > 0
+    prompts, start = [row["prompt"] for row in read_rows(HELD_OUT)], score_held_out(chat_model, tmp_path / "0.jsonl")
+    for number in range(1, ROUNDS + 1):
+        scores = score_held_out(tmp_path / f"runs/short-round-{number}", tmp_path / f"{number}.jsonl")
+        changes = {name: estimate_change(start[name], scores[name], prompts) for name in scores}
+        for name, change in changes.items():
+            before = sum(start[name]) / len(prompts)
+            print(f"round {number}, {name}: {before:.2f} {change.mean:+.2f} [{change.low:+.2f}, {change.high:+.2f}]")
+    assert changes["tokens"].is_below(0) and changes["good"].is_above(0)

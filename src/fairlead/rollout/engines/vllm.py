@@ -121,7 +121,7 @@ class VllmSampler:
         engine, length = _ENGINES.pop(self._models, None), self._length(sampling)
         has_masks = is_truncated(sampling) and not self._cuts_by_logprobs(sampling)
         if engine is None or engine.has_masks != has_masks or engine.rows < self._rows or engine.length < length:
-            engine = None  # Release the old engine's memory first.
+            engine = None  # Release the old engine first. vLLM 0.32 keeps its layers in `LAYERWISE_INFO`.
             engine = _Engine(self._models, self._rows, length, has_masks=has_masks, memory_share=self._memory_share)
         _ENGINES[self._models] = engine
         return engine
