@@ -88,3 +88,11 @@ def test_a_constant_reward_needs_more_than_one_small_round(tmp_path):
 def test_a_negative_kl_must_exceed_the_sampling_noise(tmp_path):
     rows = run_rounds(create_run(tmp_path), START, [{"objective/kl": kl} for kl in (0.0, -0.11, -0.2)])
     assert [(row["step"], row["alarm"]) for row in rows] == [(3, "kl_negative")]
+
+
+@pytest.mark.parametrize(("num_words", "is_raised"), [(1, False), (12, True)])
+def test_distinct_2_of_a_single_prompt_counts_only_if_the_first_responses_are_not_short(num_words, is_raised, tmp_path):
+    rounds = [write_round(number, num_words=num_words) for number in range(8)]
+    metrics = [{"rollout/distinct_2": 0.9 if number < 4 else 0.2} for number in range(8)]
+    rows = run_rounds(create_run(tmp_path), rounds, metrics, prompt="the only prompt")
+    assert any(row["alarm"] == "variety" for row in rows) == is_raised

@@ -41,9 +41,13 @@ HYSTERESIS = 0.7
 """An active alarm uses this fraction of its threshold, so that noise does not clear it and raise it again."""
 
 
+def _are_short(responses: Sequence[Response]) -> bool:
+    return median(len(split_words(response.text)) for response in responses) < MIN_WORDS
+
+
 def _describe_collapse(first: Sequence[Response], latest: Sequence[Response], history: History) -> str | None:
     slack = HYSTERESIS if "variety" in history.active else 1.0
-    is_short = median(len(split_words(response.text)) for response in latest) < MIN_WORDS
+    is_short = _are_short(latest)
     before, after = measure_overlap(first), measure_overlap(latest)
     if after - before >= slack * (MAX_SHORT_OVERLAP if is_short else MAX_OVERLAP) * (1 - before):
         return f"responses to different prompts share {after:.0%} of their word pairs, up from {before:.0%}"
@@ -72,6 +76,8 @@ def check_diversity(now: Values, history: History) -> Finding | None:
     first, latest = history.reader.read_first(history.round_number), history.reader.read_latest(history.round_number)
     advice, fix = "Stop earlier, or let the policy move less", history.settings.slow_down()
     if count_prompts(latest) < 2:
+        if first and _are_short(first):  # They have too few bigrams for a starting value.
+            return None
         before, after = history["rollout/distinct_2"], now["rollout/distinct_2"]
         if not after or not is_repetitive(before, after):  # It is 0 if no response has two words.
             return None
