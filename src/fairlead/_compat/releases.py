@@ -32,6 +32,8 @@ ADDED: dict[str, Any] = {
 }
 """Settings that a release lacks, each with the value that reproduces its behaviour. A key without a dot applies to
 every section."""
+ADDED_PREPARE_OPTIONS: dict[str, Any] = {"prompt": "question"}
+"""The same for `fairlead prepare`. A manifest omits these values, so that a release's folders remain up to date."""
 FORMER_DEFAULTS: dict[str, Any] = {"data.loss_on": "response"}
 """The schema's defaults at 22ddf60 and 64bf5cb, for the settings whose default has changed since."""
 

@@ -1,5 +1,8 @@
 """Tests for preparing Stack Exchange dumps through `prepare`."""
 
+import bz2
+import gzip
+import lzma
 from collections import Counter
 from itertools import combinations
 from pathlib import Path
@@ -10,6 +13,7 @@ import pytest
 from tests.data.prepare.raw import check_every_row_loads, count_output_rows, read_output, require_data_folder
 
 from fairlead.data.prepare import prepare
+from fairlead.errors import DataError
 
 HELDOUT = ("heldout_sft", "heldout_preference", "heldout_prompts")
 
@@ -157,3 +161,28 @@ def test_the_published_dumps_are_prepared_with_the_expected_counts(tmp_path: Pat
     assert check_every_row_loads(out)
     newer = [row for row in read_output(out, "preference") if row["site"].startswith("datascience")]
     assert {row["chosen_licence"] for row in newer} == {"CC BY-SA 3.0", "CC BY-SA 4.0"}
+
+
+@pytest.mark.parametrize(("suffix", "codec"), [(".gz", gzip), (".bz2", bz2), (".xz", lzma)])
+def test_a_compressed_site_next_to_a_plain_one_gives_the_same_rows(tmp_path, suffix, codec):
+    write_site(tmp_path / "dump" / "beer")
+    posts = write_site(tmp_path / "dump" / "tea", 5) / "Posts.xml"
+    expected = prepare("stack-exchange", tmp_path / "dump", tmp_path / "plain")["outputs"]
+    posts.with_name(posts.name + suffix).write_bytes(codec.compress(posts.read_bytes()))
+    assert prepare("stack-exchange", tmp_path / "dump", tmp_path / "both")["outputs"] == expected
+    posts.unlink()
+    assert prepare("stack-exchange", tmp_path / "dump", tmp_path / "compressed")["outputs"] == expected
+
+
+def test_a_truncated_compressed_table_is_named(tmp_path):
+    file = tmp_path / "Posts.xml.gz"
+    file.write_bytes(gzip.compress((write_site(tmp_path / "beer") / "Posts.xml").read_bytes())[:-20])
+    with pytest.raises(DataError, match=r"Posts\.xml\.gz is truncated or damaged"):
+        prepare("stack-exchange", file, tmp_path / "out")
+
+
+def test_the_prompt_can_be_the_title_and_the_default_keeps_the_released_manifest(tmp_path):
+    site, out, options = write_site(tmp_path / "beer"), tmp_path / "out", make_single_split_options("rl")
+    assert "prompt" not in prepare("stack-exchange", site, out, **options)["options"]
+    prepare("stack-exchange", site, out, prompt="title", **options)
+    assert [row["prompt"] for row in read_output(out, "prompts")] == ["T10"]

@@ -42,7 +42,7 @@ from fairlead.data.prepare.folder import (
 from fairlead.data.prepare.hub import fetch, find_cached_sha256
 from fairlead.data.prepare.kind import OUTPUTS as OUTPUTS
 from fairlead.data.prepare.kind import Kind as Kind
-from fairlead.data.prepare.kind import Say
+from fairlead.data.prepare.kind import Say, serialize_options
 from fairlead.data.prepare.kind import Source as Source
 from fairlead.data.prepare.kinds import KINDS as KINDS
 from fairlead.data.prepare.rows import join_text
@@ -83,7 +83,7 @@ def prepare(
         "kind": kind,
         "inputs": inputs,
         "seed": seed,
-        "options": asdict(settings),
+        "options": serialize_options(settings),
     }
     if (manifest := read_finished_manifest(out, request, say)) is not None:
         remove_leftovers(out)

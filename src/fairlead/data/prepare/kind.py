@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
+
+from fairlead._compat.releases import ADDED_PREPARE_OPTIONS
 
 Say = Callable[[str], None]
 """A function that reports one line of progress."""
@@ -50,3 +52,8 @@ class Kind:
     write: Callable[[Sequence[Path], Path, Any, int, Say], dict[str, Any]]
     research_only: bool = False
     """Whether the licence forbids commercial use, or there is no licence."""
+
+
+def serialize_options(options: Any) -> dict[str, Any]:
+    """Return the options in the form that identifies a prepared folder."""
+    return dict(item for item in asdict(options).items() if item not in ADDED_PREPARE_OPTIONS.items())

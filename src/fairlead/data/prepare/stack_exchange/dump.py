@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import shutil
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 
-from fairlead.data.sources import find_files
+from fairlead.data.sources import atomic_write, find_files
+from fairlead.data.sources.files import COMPRESSED, open_bytes
 from fairlead.errors import DataError
 
 ROW = b"<row "
@@ -38,16 +39,19 @@ class ByteRange:
 def posts_files(path: str | Path) -> list[Path]:
     """Return the dump files at ``path``: a ``Posts.xml``, a ``.7z`` archive, or a folder with these at any depth.
 
-    For a folder, the ``PostLinks.xml`` and ``Users.xml`` next to each ``Posts.xml`` are included. Raises DataError
-    if there is no dump.
+    For a folder, the ``PostLinks.xml`` and ``Users.xml`` next to each ``Posts.xml`` are included. Each may be
+    compressed. Raises DataError if there is no dump.
     """
 
     def accepts(file: Path) -> bool:
-        return file.name in _TABLES or (file.suffix == ".7z" and file.stem.rpartition("-")[2] not in _OTHER_TABLES)
+        if file.suffix == ".7z":
+            return file.stem.rpartition("-")[2] not in _OTHER_TABLES
+        has_plain_copy = file.suffix in COMPRESSED and file.with_suffix("").is_file()
+        return _get_plain_name(file) in _TABLES and not has_plain_copy
 
     expected = "Posts.xml or .7z dump archive"
     files = find_files(path, accepts, expected)
-    if all(file.name in (_LINKS, _USERS) for file in files):
+    if all(_get_plain_name(file) in (_LINKS, _USERS) for file in files):
         raise DataError(f"{path} contains no {expected}", "pass the folder that contains the dump, or a single file")
     return files
 
@@ -59,18 +63,37 @@ def find_sites(files: Sequence[Path], unpacked: Path, say: Callable[[str], None]
     combined into one site.
     """
     tables_by_site: dict[tuple[Path, str], dict[str, Path]] = {}
-    for file in files:
+    for number, file in enumerate(files):
         if file.suffix == ".7z":
             name = file.stem.removesuffix("-Posts").removesuffix("-PostLinks").removesuffix("-Users")
             tables = {table.name: table for table in _unpack(file, unpacked / file.stem, say)}
         else:
-            name, tables = file.resolve().parent.name, {file.name if file.name in _TABLES else _POSTS: file}
+            name, table = file.resolve().parent.name, _get_plain_name(file)
+            plain = _decompress(file, unpacked / str(number) / name / table) if file.suffix in COMPRESSED else file
+            tables = {table if table in _TABLES else _POSTS: plain}
         tables_by_site.setdefault((file.parent, name), {}).update(tables)
     return [
         Site(name, tables[_POSTS], tables.get(_LINKS), tables.get(_USERS))
         for (_, name), tables in tables_by_site.items()
         if _POSTS in tables
     ]
+
+
+def _get_plain_name(file: Path) -> str:
+    return file.stem if file.suffix in COMPRESSED else file.name
+
+
+def _decompress(file: Path, target: Path) -> Path:
+    """Decompress a table once, because it is read in byte ranges."""
+    if not target.exists():
+        with atomic_write(target) as output:
+            output.writelines(_read_blocks(file))
+    return target
+
+
+def _read_blocks(file: Path) -> Iterator[bytes]:
+    with open_bytes(file) as source:
+        yield from iter(lambda: source.read(_BLOCK), b"")
 
 
 def _unpack(archive: Path, folder: Path, say: Callable[[str], None]) -> list[Path]:

@@ -69,7 +69,7 @@ def gather(
         pyarrow.ipc.new_file(sink, QUESTIONS, options=COMPRESSED) as writer,
     ):
         for site, posts in _read_threads(shards, part):
-            question = _build_question(names[site], posts, counts)
+            question = _build_question(names[site], posts, counts, options)
             if question is None:
                 continue
             split = splits[assign_split(question.prompt, shares, seed)]
@@ -124,7 +124,9 @@ def _read_threads(shards: Sequence[tuple[int, Path]], part: int) -> Iterator[tup
         yield int(site[rows[0]]), thread
 
 
-def _build_question(site: str, posts: Sequence[dict[str, Any]], counts: Counts) -> Question | None:
+def _build_question(
+    site: str, posts: Sequence[dict[str, Any]], counts: Counts, options: StackExchangeOptions
+) -> Question | None:
     """Build a question from its posts, or count the drop reason and return None."""
     distinct: dict[tuple[bool, int], dict[str, Any]] = {}
     for post in posts:
@@ -148,7 +150,7 @@ def _build_question(site: str, posts: Sequence[dict[str, Any]], counts: Counts) 
     return Question(
         site=site,
         id=question["id"],
-        prompt=f"{title}\n\n{body}",
+        prompt=title if options.prompt == "title" else f"{title}\n\n{body}",
         answers=tuple(_build_answer(post, text, question["accepted"]) for post, text in texts),
         licence=question["licence"],
         author=question["author"],

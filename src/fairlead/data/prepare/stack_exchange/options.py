@@ -29,9 +29,12 @@ class StackExchangeOptions:
     """The maximum number of pairs per question, so that a few popular questions do not dominate."""
     on_error: Literal["stop", "skip"] = "stop"
     """How to handle invalid XML: stop and report the line, or skip it, count it and continue."""
+    prompt: Literal["question", "title"] = "question"
+    """The text of a prompt: the whole question, or only its title, which needs about a tenth of the tokens."""
 
     def __post_init__(self) -> None:
-        for name, choices in (("sft", ("all", "accepted_or_best")), ("on_error", ("stop", "skip"))):
+        allowed = {"sft": ("all", "accepted_or_best"), "on_error": ("stop", "skip"), "prompt": ("question", "title")}
+        for name, choices in allowed.items():
             if (value := getattr(self, name)) not in choices:
                 raise ConfigError(f"{name} must be {' or '.join(map(repr, choices))}, got {value!r}")
         if self.max_pairs < 1:

@@ -37,7 +37,7 @@ class Question:
     site: str
     id: int
     prompt: str
-    """The title, a blank line, and the body in Markdown."""
+    """The title, a blank line and the body in Markdown, or only the title."""
     answers: tuple[Answer, ...]
     licence: str | None
     author: str | None = None

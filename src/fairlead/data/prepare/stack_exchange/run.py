@@ -18,10 +18,10 @@ import os
 import shutil
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
+from fairlead.data.prepare.kind import serialize_options
 from fairlead.data.sources import Counts, atomic_write, write_parquet
 
 from .authors import AUTHORS, write_authors
@@ -67,7 +67,7 @@ def prepare(
     ]
     plan = [[sites[n].name, byte_range.path.name, byte_range.end] for n, byte_range in (*post_ranges, *link_ranges)]
     plan += [[name, byte_range.path.name, byte_range.end] for name, byte_range in user_ranges]
-    _reset_if_changed(passes, [VERSION, asdict(options), seed, plan])
+    _reset_if_changed(passes, [VERSION, serialize_options(options), seed, plan])
     posts, pairs = _make_targets(passes / "posts", post_ranges), _make_targets(passes / "links", link_ranges)
     questions, rows, resolved = (
         _make_targets(passes / "questions", parts),
