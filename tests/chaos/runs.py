@@ -7,7 +7,7 @@ from typing import Any
 
 from tests.end_to_end.rows import ONLINE, ROWS, SCRATCH, build_run_settings, write_jsonl_rows
 
-ALGORITHMS = ("pretrain", "sft", "reward", "dpo", "ppo", "rloo", "raft", "online_dpo")
+ALGORITHMS = ("pretrain", "sft", "reward", "dpo", "ppo", "grpo", "rloo", "raft", "online_dpo")
 COMMON: dict[str, Any] = {
     "run.directory": "runs",
     "data.path": "rows.jsonl",
@@ -19,8 +19,10 @@ COMMON: dict[str, Any] = {
     "train.sample_every": 3,
 }
 ADAPTER = {"model.path": "base", "model.adapter": {"rank": 2}}
+STEERED = {"optim.learning_rate": "auto"}
 ALGORITHM_SETTINGS: dict[str, dict[str, Any]] = {
-    "dpo": ADAPTER,
+    "dpo": ADAPTER | STEERED,
+    "grpo": {**ADAPTER, **STEERED, "grpo.num_samples": 2},
     "ppo": {
         "model.scratch": SCRATCH,
         "ppo.adaptive_kl": {"target": 0.1, "horizon": 20},

@@ -48,11 +48,13 @@ def test_killed_and_resumed_runs_match_an_uninterrupted_run_bit_for_bit(
     assert set(events) == COMMON_PHASES | (
         ONLINE_PHASES if algorithm in ONLINE else set()
     )  # Every phase is still detected.
+    (metrics,) = (tmp_path / "whole" / "runs").glob("*/metrics.jsonl")
+    assert ("steering/kl" in metrics.read_text()) == (algorithm in ("dpo", "grpo"))
 
 
 def test_the_listed_algorithms_are_registered() -> None:
     assert set(ALGORITHMS) <= set(REGISTRY)
-    assert {"ppo", "rloo", "raft", "online_dpo"} == set(ALGORITHMS) & set(ONLINE)
+    assert {"ppo", "grpo", "rloo", "raft", "online_dpo"} == set(ALGORITHMS) & set(ONLINE)
 
 
 def test_a_file_that_is_missing_added_or_changed_differs() -> None:
