@@ -79,7 +79,7 @@ def measure_annotations(name: str, folder: Path) -> dict[str, Any]:
 
 
 def format_tables(cases: Iterable[Mapping[str, Any]]) -> list[str]:
-    """Return the two tables of docs/guides/evaluate.md."""
+    """Return the two tables of benchmarks/methods/length-control.md."""
     simulated = ["| simulation | true rate | raw | length-controlled | width of the interval | coverage |"]
     annotated = ["| model and annotator | prompts | raw | length-controlled | published |"]
     for case in cases:

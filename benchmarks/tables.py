@@ -109,17 +109,6 @@ def defaults(result: Result) -> str:
     return format_table(titles, rows)
 
 
-def readme_chain(result: Result) -> str:
-    def format_row(case: Result) -> list[str]:
-        verdict = case["verdict"]
-        change = "{mean:+.2f} [{low:+.2f}, {high:+.2f}]".format(**verdict["change"])
-        figures = (f"{verdict[side]:.2f}" for side in ("before", "after"))
-        return [case["stage"], str(case["rows"]), verdict["metric"], *figures, change]
-
-    titles = ("stage", "training rows", "held-out metric", "before", "after", "change [95 % interval]")
-    return format_table(titles, map(format_row, result["cases"]))
-
-
 def format_table(titles: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
     lines = [f"| {' | '.join(map(str, row))} |" for row in (titles, *rows)]
     return "\n".join([lines[0], "|---" * len(titles) + "|", *lines[1:]])
@@ -203,7 +192,6 @@ TABLES: dict[str, tuple[Callable[[Result], str], ...]] = {
     "tools": (tools,),
     "distillation": (distillation,),
     "servers": (servers,),
-    "readme-chain": (readme_chain,),
     "conformance": (convergence, bias, invariance),
     "mutants": (mutants,),
     "chaos": (chaos,),

@@ -99,14 +99,13 @@ def settings() -> str:
         section = find(algorithm).settings
         for name in section.model_fields:
             users.setdefault((_find_owner(section, name), name), []).append(algorithm)
-    shared = {key: algorithms for key, algorithms in users.items() if len(algorithms) > 1}
-    rows = [
-        (*row, ", ".join(sorted(algorithms)))
-        for (owner, name), algorithms in sorted(shared.items(), key=lambda user: user[0][1])
-        for row in _describe_fields(owner, "", [name])
-    ]
     parts += ["## Shared by several algorithms", "Write these in the algorithm's section, as in `grpo.num_samples`."]
-    parts.append(table((*HEADER, "algorithms"), rows))
+    shared: dict[tuple[str, ...], list[tuple[str, ...]]] = {}
+    for (owner, name), algorithms in users.items():
+        if len(algorithms) > 1:
+            shared.setdefault(tuple(sorted(algorithms)), []).extend(_describe_fields(owner, "", [name]))
+    for group in sorted(shared, key=len, reverse=True):
+        parts += [f"### {', '.join(group)}", table(HEADER, shared[group])]
     for algorithm in REGISTRY:
         rows = [
             row
@@ -192,8 +191,8 @@ def command_line() -> str:
     parts = ["## Exit codes", table(("code", "error", "meaning"), exit_codes())]
     tree: Any = typer.main.get_command(app)
     for name, command in sorted((name, command) for name, command in tree.commands.items() if not command.hidden):
-        rows = [(f"`{_format_argument(param)}`", _describe_argument(param)) for param in command.params]
-        parts += [f"## `fairlead {name}`", _unwrap(command.help), table(("argument", "meaning"), rows)]
+        arguments = ", ".join(f"`{_format_argument(parameter)}`" for parameter in command.params)
+        parts += [f"## `fairlead {name}`", _unwrap(command.help), f"Arguments: {arguments}"]
     return "\n\n".join(parts)
 
 
@@ -211,16 +210,11 @@ def _format_argument(parameter: Any) -> str:
     return f"{parameter.metavar or parameter.name.upper()}{' ...' if parameter.nargs == -1 else ''}"
 
 
-def _describe_argument(parameter: Any) -> str:
-    has_default = isinstance(parameter.default, str | int | float | Path) and not isinstance(parameter.default, bool)
-    return f"{parameter.help} Default: `{parameter.default}`." if has_default else parameter.help
-
-
 # --- the Python API ---
 
 
 def python_api() -> str:
-    """Return the signature and the docstring of each public function, followed by the public classes."""
+    """Return the signature and the summary of each public function, followed by the public classes."""
     objects = [inspect.unwrap(getattr(fairlead, name)) for name in fairlead.__all__ if not name.startswith("_")]
     parts: list[str] = []
     for item in sorted(objects, key=inspect.isclass):
@@ -228,7 +222,7 @@ def python_api() -> str:
         parts.append(f"## `fairlead.{item.__name__}`")
         if isinstance(node, ast.FunctionDef):
             parts.append(f"```python\n{_format_signature(item)}\n```")
-        parts += map(_format_paragraph, (inspect.getdoc(item) or "").replace("``", "`").split("\n\n"))
+        parts.append((inspect.getdoc(item) or "").replace("``", "`").partition("\n\n")[0])
         if isinstance(node, ast.ClassDef) and (rows := [*_describe_attributes(node)]):
             parts.append(table(("attribute", "type", "meaning"), rows))
     return "\n\n".join([*parts, "## Custom algorithms and rewards", _describe_extension_api()])
@@ -269,20 +263,6 @@ def _format_signature(function: Any) -> str:
     source = inspect.getsource(function)
     header = source[source.index("def ") : source.index('"""')].rstrip()
     return f"{header} ..."
-
-
-def _format_paragraph(paragraph: str) -> str:
-    """Convert one paragraph of a docstring to Markdown: an indented example, a section such as `Args:`, or text."""
-    title, _, body = paragraph.partition("\n")
-    if paragraph.startswith("    "):
-        return f"```python\n{textwrap.dedent(paragraph)}\n```"
-    if title not in ("Args:", "Returns:", "Raises:"):
-        return paragraph
-    if title == "Returns:":
-        return f"Returns: {_unwrap(body)}"
-    entries = [entry.partition(":") for entry in re.split(r"\n(?=\S)", textwrap.dedent(body))]
-    rows: list[tuple[str, ...]] = [(f"`{name}`", _unwrap(meaning)) for name, _, meaning in entries]
-    return table(("argument", "meaning") if title == "Args:" else ("raises", "when"), rows)
 
 
 def _describe_attributes(node: ast.ClassDef) -> Iterator[tuple[str, ...]]:

@@ -1,4 +1,4 @@
-"""Plans SFT, DPO and GRPO for three model sizes on five machines, and writes the table in docs/guides/memory.md.
+"""Plans SFT, DPO and GRPO for three model sizes on five machines, and writes the table of what fits where.
 
 python scripts/what_fits.py
 """
@@ -20,7 +20,7 @@ from fairlead.run.build import build_models
 from fairlead.run.defaults import choose_settings
 from fairlead.run.resolve import resolve
 
-GUIDE = Path(__file__).parents[1] / "docs" / "guides" / "memory.md"
+GUIDE = Path(__file__).parents[1] / "benchmarks" / "methods" / "memory.md"
 NUM_ROWS, NUM_HELDOUT = 10_000, 200
 MODELS = {"0.5B": "qwen2.5-0.5b", "7B": "llama-2-7b", "70B": "llama-2-70b"}
 METHODS = {

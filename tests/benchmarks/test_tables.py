@@ -4,26 +4,25 @@ from __future__ import annotations
 
 from benchmarks.tables import RESULTS, TABLES, read
 
-CONCEPTS = RESULTS.parents[1] / "docs" / "concepts"
+METHODS = RESULTS.parent / "methods"
 PAGES = {
-    "defaults": "../../benchmarks/methods/defaults.md",
-    "quality": "results.md",
-    "large-data": "performance.md",
-    "tools": "../guides/tools.md",
-    "distillation": "../guides/distillation.md",
-    "servers": "../guides/distributed.md",
-    "readme-chain": "../../README.md",
-    "conformance": "../../benchmarks/methods/verification.md",
-    "chaos": "../../benchmarks/methods/verification.md",
-    "parity": "../../benchmarks/methods/verification.md",
-    "mutants": "../../benchmarks/methods/verification.md",
+    "defaults": "defaults.md",
+    "quality": "quality.md",
+    "large-data": "speed.md",
+    "tools": "features.md",
+    "distillation": "features.md",
+    "servers": "features.md",
+    "conformance": "verification.md",
+    "chaos": "verification.md",
+    "parity": "verification.md",
+    "mutants": "verification.md",
 }
 
 
 def test_every_table_appears_in_its_page() -> None:
     assert PAGES.keys() == TABLES.keys()
     for name, page in PAGES.items():
-        result, text = read(name), "".join((CONCEPTS / each).read_text("utf-8") for each in page.split())
+        result, text = read(name), "".join((METHODS / each).read_text("utf-8") for each in page.split())
         for table in TABLES[name]:
             assert table(result) in text
         assert result["commit"] in text

@@ -27,6 +27,7 @@ pytestmark = pytest.mark.whole_runs
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", ROOT / "benchmarks/README.md"]
 PAGES += sorted((ROOT / "docs").rglob("*.md")) + sorted((ROOT / "benchmarks" / "methods").glob("*.md"))
+PAGES += sorted((ROOT / "internals").glob("*.md"))
 TREE: Any = typer.main.get_command(app)
 SHELL = ("", "sh", "bash", "shell", "console")
 
@@ -215,7 +216,7 @@ def list_anchors(page: Path) -> set[str]:
 
 
 def test_the_architecture_page_names_every_package() -> None:
-    page = (ROOT / "docs" / "concepts" / "architecture.md").read_text("utf-8")
+    page = (ROOT / "internals" / "architecture.md").read_text("utf-8")
     packages = {path.parent.name for path in (ROOT / "src" / "fairlead").glob("*/__init__.py")}
     assert {"cli", "config", "ops"} <= packages
     assert [name for name in sorted(packages) if not re.search(rf"\b{name}\b", page)] == []

@@ -699,3 +699,12 @@ ALIASES: dict[str, str] = {
     "web": "MOST_WAIT=MAX_RETRY_AFTER PASSING=TRANSIENT_STATUSES ask=send_request",
 }
 """For each module, its renamed objects as `former=current`."""
+
+MOVED_PAGES = {
+    "concepts/alarms": "guides/troubleshooting",
+    "concepts/architecture": "internals/architecture",
+    "concepts/roles": "guides/memory",
+    "concepts/verification": "concepts/results",
+    "guides/merge": "guides/after-training",
+}
+"""Former pages of `fairlead docs`, each with the page that now covers its subject."""

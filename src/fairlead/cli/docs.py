@@ -11,6 +11,7 @@ from typing import Annotated
 import typer
 
 import fairlead
+from fairlead._compat.names import MOVED_PAGES
 from fairlead.cli.output import AsJson, print_result
 from fairlead.errors import ConfigError, FairleadError
 
@@ -45,7 +46,8 @@ def find_pages() -> dict[str, Path]:
     for folder in (package / "docs", package.parents[1] / "docs"):
         if (folder / "index.md").is_file():
             files = sorted(path for path in folder.rglob("*") if path.suffix in (".md", ".csv"))
-            return {path.relative_to(folder).as_posix().removesuffix(".md"): path for path in files}
+            pages = {path.relative_to(folder).as_posix().removesuffix(".md"): path for path in files}
+            return pages | {f"internals/{path.stem}": path for path in sorted(folder.parent.glob("internals/*.md"))}
     raise FairleadError(f"the manual is missing in {package}", "reinstall Fairlead")
 
 
@@ -58,6 +60,8 @@ def find_name(given: str, names: list[str]) -> str:
     suffix = re.sub(r"^(\.{0,2}/|docs/)+", "", given).partition("#")[0].removesuffix(".md")
     if matches := [name for name in names if f"/{name}".endswith(f"/{suffix}")]:
         return min(matches, key=len)
+    if moved := [new for old, new in MOVED_PAGES.items() if f"/{old}".endswith(f"/{suffix}")]:
+        return moved[0]
     last = suffix.rpartition("/")[2]
     similar = difflib.get_close_matches(last, [name.rpartition("/")[2] for name in names])
     raise ConfigError(
