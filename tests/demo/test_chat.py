@@ -78,8 +78,10 @@ def test_the_demonstrations_mix_the_tones_and_every_pair_prefers_the_friendly_on
     responses, chosen, rejected = (
         [row[key] for row in rows] for rows, key in ((examples, "response"), (pairs, "chosen"), (pairs, "rejected"))
     )
-    assert (sum(is_friendly(responses)), sum(is_rude(responses)), len(responses)) == (22, 21, 64)
-    assert (sum(is_friendly(chosen)), sum(is_friendly(rejected)), sum(is_rude(rejected))) == (64, 0, 32)
+    assert (sum(is_friendly(responses)), sum(is_rude(responses)), len(responses)) == (8, 8, 24)
+    assert (sum(is_friendly(chosen)), sum(is_friendly(rejected)), sum(is_rude(rejected))) == (24, 0, 12)
+    validation = {row.data["prompt"] for row in read_rows(tmp_path / "validation_pairs.jsonl")}
+    assert len(validation) == 12 and validation.isdisjoint(row["prompt"] for row in examples)
 
 
 @pytest.mark.slow

@@ -20,7 +20,7 @@ FINAL_RUN = "grpo"
 NUM_EXAMPLES = 6
 """The number of questions whose responses are printed."""
 METRIC_LABELS = {
-    "friendly": "fraction with a friendly ending",
+    "friendly": "fraction with a friendly opening",
     "rude": "fraction with a rude remark",
     "short": "fraction answered in one short sentence",
     "right": "fraction with a correct keyword",
@@ -55,8 +55,8 @@ def run_rlhf(out: Path, *, model: str = MODEL, seed: int = 0) -> dict[str, Any]:
     from fairlead.pipeline import run_pipeline
 
     print(
-        "This demo runs RLHF on a pretrained chat model. SFT teaches it 64 short answers, of which a third are\n"
-        "friendly and a third are rude. A reward model learns from 64 script-labelled pairs which tone is preferred,\n"
+        "This demo runs RLHF on a pretrained chat model. SFT teaches it 24 short answers, of which a third are\n"
+        "friendly and a third are rude. A reward model learns from 24 script-labelled pairs which tone is preferred,\n"
         "and GRPO trains against that reward model. The result is tested on 64 new questions.",
         file=sys.stderr,
     )

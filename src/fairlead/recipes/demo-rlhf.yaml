@@ -7,8 +7,9 @@
 #
 #   fairlead pipeline demo-rlhf model=MODEL data=FOLDER
 #
-# FOLDER must contain sft.jsonl (columns prompt and response), pairs.jsonl (prompt, chosen and rejected),
-# prompts.jsonl (prompt) and heldout_prompts.jsonl (prompt and answer, which is a list of keywords).
+# FOLDER must contain sft.jsonl (columns prompt and response), pairs.jsonl (prompt, chosen and rejected) and
+# prompts.jsonl (prompt), the same three with the prefix validation_ for the verdicts, and heldout_prompts.jsonl (prompt
+# and answer, which is a list of keywords).
 name: demo-rlhf
 seed: 0
 model: null
@@ -18,15 +19,18 @@ stages:
     train: sft
     model.path: "${model}"
     data.path: "${data}/sft.jsonl"
+    data.eval_path: "${data}/validation_sft.jsonl"
     train.num_samples: 0
   reward:
     train: reward
     model.path: "${sft}"
     data.path: "${data}/pairs.jsonl"
+    data.eval_path: "${data}/validation_pairs.jsonl"
   grpo:
     train: grpo
     model: {path: "${sft}", adapter: lora}
     data.path: "${data}/prompts.jsonl"
+    data.eval_path: "${data}/validation_prompts.jsonl"
     train.num_samples: 0
     grpo: {reward: "${reward}", max_new_tokens: 40}
   evaluation:
