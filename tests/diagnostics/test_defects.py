@@ -215,3 +215,9 @@ def test_a_student_may_have_a_defect_about_as_often_as_its_teacher(in_teacher, i
     teacher = {"greedy": build_responses(affected=in_teacher, finished=False), "sampled": build_responses()}
     record = build_record(build_responses(affected=40, finished=False)) | {"teacher": teacher}
     assert bool(assess_responses(record).damage) == is_damage
+
+
+@pytest.mark.parametrize("lost", ["unfinished", "off_topic"])
+def test_new_loops_are_not_offset_by_old_loops_that_lose_a_second_defect(lost):
+    start = build_responses(affected=32, **DEFECTS["repetitive"], **DEFECTS[lost])
+    assert list_damage(build_responses(affected=48, **DEFECTS["repetitive"]), start=start) == ["repetitive"]

@@ -179,9 +179,12 @@ def assess_responses(record: CheckRecord) -> ResponseAssessment:
         findings += compared
         # A model that stops looping or learns to finish may become a little more generic, and is still better.
         net_change = sum(finding.change.mean for finding in compared)
-        recovered |= {name} if net_change <= -RECOVERY and not has_collapsed else set()
+        # The sum alone would credit a response that loses one of its two defects, such as a loop that now ends.
+        is_defective = (np.any(list(flags.values()), axis=0).astype(float) for flags in (before, after))
+        is_worse = net_change > 0 or find_direction(estimate_change(*is_defective)) > 0
+        recovered |= {name} if net_change <= -RECOVERY and not (has_collapsed or is_worse) else set()
         for finding in compared:
-            counts = net_change > 0 and (finding.defect == "repetitive" or not record["is_verifiable"])
+            counts = is_worse and (finding.defect == "repetitive" or not record["is_verifiable"])
             if finding.has_risen and (counts or (has_collapsed and finding.defect == "stock")):
                 damage.append(finding)
             elif finding.excess >= 1.5 * TOLERANCE and counts:
