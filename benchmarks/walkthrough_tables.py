@@ -4,7 +4,7 @@
 
 This writes benchmarks/results/walkthrough-NAME-tables.json and prints each table that the pipeline has data for: the
 evaluation stage, the rounds of RAFT runs, the implicit rewards of DPO runs, and the baselines of reward models.
-`--memory` adds the planned and measured memory of some stages.
+`--memory` adds the planned and measured memory of some stages, and `--judge` an independent judgement of the responses.
 """
 
 from __future__ import annotations
@@ -15,10 +15,17 @@ from collections.abc import Sequence
 from pathlib import Path
 from statistics import fmean
 
+import yaml
 from benchmarks.pipelines import RESULTS, Row, about, read_json, read_rows, write_result
+from benchmarks.quality.judge import is_sound, match_embeddings
 from benchmarks.walkthrough import format_estimate, format_table
 
+import fairlead
+from fairlead.data.filters import get_turn_texts
+from fairlead.diagnostics.statistics import estimate_change
+
 ROUND_METRICS = {"objective/scores": "reward", "rollout/length": "length", "rollout/distinct_2": "distinct-2"}
+FIRST_ROUNDS = 4
 DPO_METRICS = ("rewards/chosen", "rewards/rejected", "rewards/margins", "rewards/accuracies")
 
 
@@ -30,7 +37,7 @@ def tabulate_evaluation(summary: Row, metrics: Sequence[str]) -> list[Row]:
 
 
 def tabulate_rounds(run: Path) -> list[Row]:
-    """Return one row per round, with the share of responses that contain '#' before cleaning and after selection."""
+    """Return the first rounds and the last, with the share of responses that contain '#' before and after selection."""
     logged = {row["rollout/round"]: row for row in read_rows(run / "metrics.jsonl") if "rollout/round" in row}
     return [
         {
@@ -40,6 +47,7 @@ def tabulate_rounds(run: Path) -> list[Row]:
             "selected with `#`": measure_hash_share(run / "rounds" / f"{int(number):03d}" / "selected.jsonl"),
         }
         for number, row in logged.items()
+        if number < FIRST_ROUNDS or number == max(logged)
     ]
 
 
@@ -68,6 +76,35 @@ def tabulate_baselines(result: Row) -> list[Row]:
         {"method": f"`{name}`", "accuracy": accuracy, "reward model minus baseline": result["differences"][name]}
         for name, accuracy in result["baselines"].items()
     ]
+
+
+def tabulate_quality(start: Path, run: Path, prompts: Path) -> list[Row]:
+    """Judge greedy and sampled responses to held-out prompts with the measures of the quality benchmark."""
+    rows: list[Row] = []
+    recipe = yaml.safe_load((run / "recipe.yaml").read_text("utf-8"))
+    lengths = {key: recipe["data"][key] for key in ("max_length", "max_prompt_length")}
+    settings = {f"data.{key}": value for key, value in lengths.items()}
+    settings["max_new_tokens"] = lengths["max_length"] - lengths["max_prompt_length"]
+    for decoding, top_k in (("greedy", 1), ("sampled", 0)):
+        files = [run.parent / f"{model.name}-{decoding}.jsonl" for model in (start, run)]
+        for model, file in zip((start, run), files, strict=True):
+            if not file.exists():
+                fairlead.generate(model, prompts, settings=settings | {"top_k": top_k}, out=file)
+        before, after = (judge_responses(read_rows(file)) for file in files)
+        for measure in before:
+            means = {"before": fmean(before[measure]), "after": fmean(after[measure])}
+            change = estimate_change(before[measure], after[measure]).as_dict()
+            rows.append({"responses": decoding, "measure": measure, **means, "change": change})
+    return rows
+
+
+def judge_responses(rows: Sequence[Row]) -> dict[str, list[float]]:
+    texts, prompts = [row["response"] for row in rows], [" ".join(get_turn_texts(row["prompt"])) for row in rows]
+    return {
+        "relevant": list(map(float, match_embeddings(texts, prompts, 0.1))),
+        "sound": [float(is_sound(row["response"], has_ended=row["finished"])) for row in rows],
+        "length (tokens)": [row["length"] for row in rows],
+    }
 
 
 def tabulate_memory(run: Path) -> Row:
@@ -114,10 +151,13 @@ def main() -> None:
     parser.add_argument("pipeline", type=Path, help="the folder of a finished pipeline")
     parser.add_argument("--metrics", default="score,kl,distinct_2", help="comma-separated metrics of the evaluation")
     parser.add_argument("--memory", nargs="+", default=(), metavar="STAGE", help="stages for the table of memory")
+    parser.add_argument("--judge", nargs=3, type=Path, metavar=("START", "RUN", "PROMPTS"), help="runs to compare")
     parser.add_argument("--command", default="", help="the command that ran the pipeline")
     parser.add_argument("--commit", help="the commit that ran the pipeline, if it is not the current one")
     args = parser.parse_args()
     cases = collect_tables(args.pipeline, args.metrics.split(","), args.memory)
+    if args.judge:
+        cases.append({"table": "quality", "rows": tabulate_quality(*args.judge)})
     threads = read_json(next(args.pipeline.glob("*/recipe.yaml")).with_name("manifest.json"))["hardware"]["threads"]
     origin = about(args.command, f"{threads} used") | ({"commit": args.commit} if args.commit else {})
     write_result(origin | {"cases": cases}, RESULTS / f"walkthrough-{args.name}-tables.json")

@@ -65,6 +65,10 @@ def is_repetitive(text: str) -> bool:
     return len(words) >= 9 and 3 * max(Counter(words).values()) >= len(words)
 
 
+def is_sound(text: str, *, has_ended: bool) -> bool:
+    return has_ended and bool(split_words(text)) and not is_repetitive(text)
+
+
 @functools.cache
 def load_embedder() -> tuple[Any, Any]:
     return AutoTokenizer.from_pretrained(EMBEDDER), AutoModel.from_pretrained(EMBEDDER).eval()
@@ -104,6 +108,6 @@ def judge_model(task: str, folder: Path, rows: Sequence[Row]) -> list[Judged]:
     judged = []
     for (text, has_ended), is_wanted, is_relevant in zip(responses, wanted, relevant, strict=True):
         flags = {"wanted": is_wanted, "relevant": is_relevant}
-        flags["sound"] = has_ended and bool(split_words(text)) and not is_repetitive(text)
+        flags["sound"] = is_sound(text, has_ended=has_ended)
         judged.append({"text": text, **flags, "good": all(flags.values())})
     return judged

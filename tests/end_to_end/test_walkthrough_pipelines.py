@@ -136,6 +136,17 @@ def test_raft_selects_responses_with_a_hash_unless_they_are_filtered(run, tmp_pa
 
 
 @pytest.mark.slow
+def test_the_raft_walkthrough_has_safeguards_except_in_the_run_with_the_exploit(run, tmp_path):
+    small = {"shared.data.max_length": 256, "stages.filtered.raft.max_new_tokens": 8}
+    summary = run("walkthrough/raft", ["test.jsonl.gz"], ["sft", "reward", "unfiltered", "filtered"], small)
+    assert summary["baselines"]["baselines"]["baselines"].keys() == {"length_only", "tf_idf"}
+    for stage in ("filtered", "unfiltered"):
+        selected = read_rows(tmp_path / stage / "rounds" / "000" / "selected.jsonl")
+        assert any("#" in row["response"] for row in selected) == (stage == "unfiltered")
+        assert (tmp_path / stage / "safeguards.json").exists() == (stage == "filtered")
+
+
+@pytest.mark.slow
 def test_dpo_continues_the_4_bit_adapter_and_is_merged_into_a_plain_model(run, tmp_path):
     run("dpo-qlora", DUMPS, ["sft", "dpo"], {})
     assert read_json(tmp_path / "dpo" / "model" / "fairlead.json")["base"]["quantize"]["bits"] == 4

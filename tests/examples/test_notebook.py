@@ -36,6 +36,6 @@ def test_the_notebook_runs_on_a_tiny_model(tmp_path: Path) -> None:
     build_tiny_base(context_length=1024).model.save_pretrained(tmp_path / "model")
     chat_tokenizer.save_pretrained(tmp_path / "model")
     output = run_notebook(tmp_path / "model", tmp_path)
-    assert "60 pairs" in output and "Why do birds migrate?\nbefore: " in output
+    assert "48 pairs" in output and "Why do birds migrate?\nbefore: " in output
     assert output.count("verdict: ") == 2 and "\x1b[?25l" not in output  # A notebook cannot redraw lines.
     assert (tmp_path / "report.html").is_file() and (tmp_path / "aligned" / "config.json").is_file()

@@ -5,7 +5,7 @@
 #   fairlead pipeline hh-raft data.path=FOLDER_OR_FILE
 #
 # Data: harmless-base/test.jsonl.gz of Anthropic/hh-rlhf (MIT), which contains offensive text.
-# Results and differences from the source: docs/walkthroughs/raft.md. The recipes in raft/ have the original settings.
+# This variant has no safeguards, and learns evasive responses. Prefer walkthrough/raft (docs/walkthroughs/raft.md).
 name: hh-raft
 seed: 0
 model: distilbert/distilgpt2
