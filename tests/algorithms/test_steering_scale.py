@@ -71,6 +71,20 @@ def test_the_recipe_records_the_scaled_values_and_does_not_scale_them_again(tmp_
     assert yaml.safe_load((again.path / "recipe.yaml").read_text())["optim"] == long["optim"]
 
 
+def test_the_initial_state_is_the_same_after_a_restart_before_the_first_checkpoint(tmp_path, monkeypatch):
+    states, iterate = [], SteeredSource.__iter__
+
+    def record_state(self):
+        states.append(json.dumps(self.state_dict()))
+        return iterate(self)
+
+    monkeypatch.setattr(SteeredSource, "__iter__", record_state)
+    path, _, _ = train(tmp_path, 16, 1)
+    fairlead.train(path / "recipe.yaml", {"run.name": "again"}, data=PROMPTS, reward=count_vowels)
+    first, restarted = states
+    assert first == restarted
+
+
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
 @pytest.mark.parametrize("length", [256, pytest.param(2048, marks=pytest.mark.slow)])
 def test_the_first_steps_take_a_similar_share_of_the_budget_and_raise_no_alarm(tmp_path, length, dtype):

@@ -253,7 +253,8 @@ class SteeredSource:
         return Movement(kl=total / (probe.num_responses or len(probe.texts)), round_kl=step / len(previous))
 
     def state_dict(self) -> dict[str, Any]:
-        probe = self._probe and asdict(self._probe)
+        # At step 0, only a run that was never restarted has a probe yet. A resumed run samples the same one again.
+        probe = asdict(self._probe) if self._probe and self._stage.step() else None
         steering = {
             "controller": asdict(self._controller),
             "probe": probe,
