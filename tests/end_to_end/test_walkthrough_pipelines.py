@@ -178,6 +178,16 @@ def test_stackllama_compares_its_reward_model_with_the_baselines_and_runs_ppo_in
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("name", "stages", "bits"), [("dpo-qlora", ["dpo"], 4), ("stackllama", ["reward", "ppo"], 8)])
+def test_the_stack_exchange_walkthroughs_train_quantised_models_with_safeguards(run, tmp_path, name, stages, bits):
+    splits = {f"stages.prepared.{split}": 0.25 for split in ("finetune", "reward", "rl", "evaluation")}
+    run(f"walkthrough/{name}", DUMPS, ["sft", *stages], splits)
+    final = tmp_path / stages[-1]
+    assert read_json(final / "model" / "fairlead.json")["base"]["quantize"]["bits"] == bits
+    assert any("safeguard" in metric for row in read_rows(final / "metrics.jsonl") for metric in row)
+
+
+@pytest.mark.slow
 def test_parts_and_memory_trains_three_algorithms_with_a_reward_model_of_another_family(run, files, tmp_path):
     small = {f"sizes.{size}": str(files / "policy") for size in ("small", "medium", "large")}
     small |= {"reward.path": str(files / "classifier"), "shared.data.max_length": 48}

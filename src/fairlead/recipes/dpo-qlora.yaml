@@ -6,7 +6,7 @@
 #   fairlead chat runs/dpo-qlora/merged
 #
 # Data: the dumps of small Stack Exchange sites (CC BY-SA).
-# Results and differences from the source: docs/walkthroughs/dpo-qlora.md. dpo-qlora-llama2 has the original settings.
+# This variant has no safeguards, and uses few pairs. Prefer walkthrough/dpo-qlora (docs/walkthroughs/dpo-qlora.md).
 name: dpo-qlora
 seed: 0
 model: distilbert/distilgpt2

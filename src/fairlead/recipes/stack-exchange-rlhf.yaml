@@ -5,8 +5,7 @@
 #   fairlead pipeline stack-exchange-rlhf data.path=FOLDER_OF_DUMPS
 #
 # Data: the dumps of small Stack Exchange sites (CC BY-SA).
-# Results and differences from the source: docs/walkthroughs/stackllama.md. The recipes in stack-llama/ have the
-# original settings.
+# This variant has no safeguards, and exploits its reward. Prefer walkthrough/stackllama (docs/walkthroughs/stackllama.md).
 name: stack-exchange-rlhf
 seed: 0
 model: distilbert/distilgpt2
