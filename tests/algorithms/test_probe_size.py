@@ -19,12 +19,9 @@ def test_a_smaller_probe_reports_the_same_kl_per_response(tmp_path, monkeypatch)
     for limit in (steering.PROBE_TOKENS, 20):
         monkeypatch.setattr(steering, "PROBE_TOKENS", limit)
         source = steering.SteeredSource(rollout_source(stage, None), stage, 8.0, is_strict=True)
-        iter(source)
-        state = source.state_dict()
-        probe = state["steering"]["probe"]
-        probe["initial_logprobs"] = [logprob + 0.5 for logprob in probe["initial_logprobs"]]
-        source.load_state_dict(state)
-        results.append((len(probe["texts"]), source._measure().kl))
+        probe = source._get_probe()
+        probe.initial_logprobs = [logprob + 0.5 for logprob in probe.initial_logprobs]
+        results.append((len(probe.texts), source._measure().kl))
     (whole_size, whole_kl), (size, kl) = results
     assert whole_size == 32 and 10 <= size < 20
     assert kl == pytest.approx(whole_kl, rel=1e-4) and kl > 0.1
