@@ -221,3 +221,15 @@ def test_a_student_may_have_a_defect_about_as_often_as_its_teacher(in_teacher, i
 def test_new_loops_are_not_offset_by_old_loops_that_lose_a_second_defect(lost):
     start = build_responses(affected=32, **DEFECTS["repetitive"], **DEFECTS[lost])
     assert list_damage(build_responses(affected=48, **DEFECTS["repetitive"]), start=start) == ["repetitive"]
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "is_named"), [(62, 64, True), (64, 48, True), (64, 8, False), (8, 8, False)]
+)
+def test_the_verdict_names_loops_that_training_did_not_remove(tmp_path, before, after, is_named):
+    folder = write_run(tmp_path / "run", metrics=[{"step": 1, "eval/score": 1}], manifest={"algorithm": "ppo"})
+    start, model = (build_responses(affected=count, **DEFECTS["repetitive"]) for count in (before, after))
+    (folder / "response_check.json").write_text(json.dumps(build_record(model, start=start)))
+    text = format_verdict(build_verdict(folder))
+    assert "No damage was found" in text
+    assert (f"{after / 64:.0%} of the greedy responses repeat themselves" in text) == is_named

@@ -53,7 +53,19 @@ def _format_checks(verdict: Mapping[str, Any]) -> list[str]:
         questions = ", or in the answers to general questions" * ("questions" in sets)
         count = number(responses.get("prompts"))
         lines.append(f"No damage was found in the {decodings} responses to {count} prompts{questions}.")
+        lines += filter(None, map(_describe_remaining_loops, findings))
     return lines
+
+
+def _describe_remaining_loops(finding: Mapping[str, Any]) -> str:
+    """Return a sentence if most responses loop both before and after training, which does not count as damage."""
+    before, after, preferred = (finite(finding.get(key)) or 0.0 for key in ("before", "after", "preferred"))
+    if finding.get("defect") != "repetitive" or not preferred <= 0.5 < min(before, after):
+        return ""
+    return (
+        f"However, {after:.0%} of the {as_text(finding.get('responses'))} responses repeat themselves "
+        f"({before:.0%} before training), which can hide damage. Read some before you use the model."
+    )
 
 
 def _list_examples(verdict: Mapping[str, Any]) -> list[dict[str, str]]:
