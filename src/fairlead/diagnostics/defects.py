@@ -25,6 +25,8 @@ TOLERANCE = 0.1
 RECOVERY = 0.4
 """If the defects per response fall by this much, more responses would not show that they rose."""
 MIN_EXCESS_REPETITION = 0.04
+LOOPING_SHARE = 0.5
+"""If more than this share of the responses loop both before and after training, the verdict says so."""
 MIN_DEPENDENCE = 2.0
 """Nats by which the starting model must find a response more likely after its own prompt than after another."""
 MIN_SHARING_PROMPTS = 3

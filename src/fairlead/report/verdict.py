@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from fairlead.diagnostics.defects import LOOPING_SHARE
 from fairlead.diagnostics.numbers import choose_decimals, number, signed
 from fairlead.diagnostics.runs import Row, as_list, as_mapping, as_text, finite
 from fairlead.sanitize import escape_control_characters
@@ -60,7 +61,7 @@ def _format_checks(verdict: Mapping[str, Any]) -> list[str]:
 def _describe_remaining_loops(finding: Mapping[str, Any]) -> str:
     """Return a sentence if most responses loop both before and after training, which does not count as damage."""
     before, after, preferred = (finite(finding.get(key)) or 0.0 for key in ("before", "after", "preferred"))
-    if finding.get("defect") != "repetitive" or not preferred <= 0.5 < min(before, after):
+    if finding.get("defect") != "repetitive" or not preferred <= LOOPING_SHARE < min(before, after):
         return ""
     return (
         f"However, {after:.0%} of the {as_text(finding.get('responses'))} responses repeat themselves "
