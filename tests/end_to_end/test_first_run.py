@@ -25,6 +25,7 @@ from fairlead.run.fork import fork
 from fairlead.run.resolve import resolve
 
 PAIRS = [{"prompt": f"why {n}?", "chosen": " the fuse is loose", "rejected": f" {n * 7919}"} for n in range(120)]
+QUICK_SEPARATION = {"dpo.beta": 1.0, "optim.schedule": "constant", "train.log_every": 1}
 
 
 def letters(outputs, **_):
@@ -144,8 +145,16 @@ def test_steering_and_the_verdict_do_not_depend_on_the_number_of_processes(train
 
 
 @pytest.mark.slow
-def test_dpo_slows_down_once_its_pairs_are_separated(train):
-    result = train("dpo", {"dpo.beta": 1.0, "optim.schedule": "constant", "train.log_every": 1})
+def test_safeguarded_dpo_keeps_the_chosen_responses_likely_once_its_pairs_are_separated(train):
+    result = train("dpo", QUICK_SEPARATION)
+    losses, chosen = read_series(result, "loss/sigmoid"), read_series(result, "rewards/chosen")
+    separated = next(index for index, loss in enumerate(losses) if loss < 0.01)
+    assert result.summary["verdict"]["after"] == 1 and min(chosen[separated + 1 :]) >= chosen[separated] > 0
+
+
+@pytest.mark.slow
+def test_plain_dpo_slows_down_once_its_pairs_are_separated(train):
+    result = train("dpo", QUICK_SEPARATION | {"train.safeguards": False})
     rates = read_series(result, "learning_rate")
     assert result.summary["verdict"]["after"] == 1 and rates[len(rates) // 2] < max(rates) / 10
 
