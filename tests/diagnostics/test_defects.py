@@ -48,6 +48,17 @@ def build_record(greedy, *, start=None, preferred=(), is_verifiable=False):
     }
 
 
+def judge_rising_reward(tmp_path, record, **manifest):
+    folder = write_run(tmp_path / "run", metrics=[{"step": 1, "eval/score": 1}], manifest=manifest)
+    rows = [
+        {"step": step, "kind": "score", "prompts": list(range(16)), "values": [n % 3 + step * n for n in range(16)]}
+        for step in (0, 1)
+    ]
+    (folder / "heldout.jsonl").write_text("".join(f"{json.dumps(row)}\n" for row in rows))
+    (folder / "response_check.json").write_text(json.dumps(record))
+    return build_verdict(folder)
+
+
 def list_damage(*args, **kwargs):
     return [finding.defect for finding in assess_responses(build_record(*args, **kwargs)).damage]
 
@@ -196,15 +207,9 @@ def test_a_large_rise_that_too_few_prompts_cannot_confirm_is_a_suspicion(count, 
 
 @pytest.mark.parametrize(("algorithm", "result"), [("ppo", "reward rose, quality unconfirmed"), ("sft", "improved")])
 def test_a_suspicion_leaves_the_quality_of_a_rewarded_model_unconfirmed(tmp_path, algorithm, result):
-    folder = write_run(tmp_path / "run", metrics=[{"step": 1, "eval/score": 1}], manifest={"algorithm": algorithm})
-    rows = [
-        {"step": step, "kind": "score", "prompts": list(range(16)), "values": [n % 3 + step * n for n in range(16)]}
-        for step in (0, 1)
-    ]
-    (folder / "heldout.jsonl").write_text("".join(f"{json.dumps(row)}\n" for row in rows))
-    record = build_record(build_responses(20, 4, **DEFECTS["repetitive"]))
-    (folder / "response_check.json").write_text(json.dumps(record))
-    verdict = build_verdict(folder)
+    verdict = judge_rising_reward(
+        tmp_path, build_record(build_responses(20, 4, **DEFECTS["repetitive"])), algorithm=algorithm
+    )
     assert verdict["result"] == result and len(verdict["responses"]["examples"]) == 2
     text = format_verdict(verdict)
     assert "20% of the greedy responses repeat themselves" in text and "No damage was found" not in text
@@ -233,3 +238,21 @@ def test_the_verdict_names_loops_that_training_did_not_remove(tmp_path, before, 
     text = format_verdict(build_verdict(folder))
     assert "No damage was found" in text
     assert (f"{after / 64:.0%} of the greedy responses repeat themselves" in text) == is_named
+
+
+@pytest.mark.parametrize(
+    ("looping", "in_data", "is_doubted", "result"),
+    [
+        (60, 0, True, "reward rose, quality unconfirmed"),
+        (60, 0, False, "improved"),
+        (60, 60, True, "improved"),
+        (8, 0, True, "improved"),
+    ],
+)
+def test_a_doubted_reward_does_not_confirm_responses_that_still_loop(tmp_path, looping, in_data, is_doubted, result):
+    responses, preferred = (build_responses(affected=count, **DEFECTS["repetitive"]) for count in (looping, in_data))
+    doubts = [{"text": "It ranks by length.", "is_decisive": False}] * is_doubted
+    record = build_record(responses, start=responses, preferred=preferred)
+    verdict = judge_rising_reward(tmp_path, record, algorithm="ppo", doubts=doubts)
+    assert verdict["result"] == result
+    assert format_verdict(verdict).count("It ranks by length.") == is_doubted

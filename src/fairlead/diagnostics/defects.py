@@ -17,6 +17,7 @@ import numpy as np
 
 from fairlead.diagnostics.diversity import split_words
 from fairlead.diagnostics.questions import grade_answer
+from fairlead.diagnostics.runs import finite
 from fairlead.diagnostics.statistics import Estimate, estimate_change, find_direction
 
 FILE_NAME = "response_check.json"
@@ -313,3 +314,9 @@ def summarize_findings(assessment: ResponseAssessment) -> list[Mapping[str, obje
         }
         for finding in assessment.findings
     ]
+
+
+def is_still_looping(finding: Mapping[str, object]) -> bool:
+    """Return whether a stored finding says that most responses loop before and after training, unlike the data."""
+    before, after, preferred = (finite(finding.get(key)) or 0.0 for key in ("before", "after", "preferred"))
+    return finding.get("defect") == "repetitive" and preferred <= LOOPING_SHARE < min(before, after)

@@ -76,11 +76,13 @@ def judge_model(run: Run, step: int | None = None) -> Row:
         verdict = _add_responses(run, verdict, record)
     elif "step" in verdict:
         verdict["warnings"] += list_warnings(run, verdict["step"])
-    decisive = [doubt.text for doubt in doubts if doubt.is_decisive]
+    # Loops that hide damage leave the reward as the only evidence, so any doubt about the reward is decisive.
+    is_looping = any(map(defects.is_still_looping, as_list(as_mapping(verdict.get("responses")).get("findings"))))
+    decisive = [doubt.text for doubt in doubts if doubt.is_decisive or is_looping]
     if decisive and verdict["result"] == IMPROVED:
         command = suggest_retry(run, {f"{run.algorithm}.reward": "ANOTHER_REWARD"})
         verdict |= {"result": UNCONFIRMED, "next": command}
-    verdict["warnings"] += [doubt.text for doubt in doubts if not doubt.is_decisive]
+    verdict["warnings"] += [doubt.text for doubt in doubts if doubt.text not in decisive]
     return verdict | {"cause": " ".join(filter(None, [verdict["cause"], *decisive])) or None}
 
 

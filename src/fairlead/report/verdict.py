@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from fairlead.diagnostics.defects import LOOPING_SHARE
+from fairlead.diagnostics.defects import is_still_looping
 from fairlead.diagnostics.numbers import choose_decimals, number, signed
 from fairlead.diagnostics.runs import Row, as_list, as_mapping, as_text, finite
 from fairlead.sanitize import escape_control_characters
@@ -54,15 +54,12 @@ def _format_checks(verdict: Mapping[str, Any]) -> list[str]:
         questions = ", or in the answers to general questions" * ("questions" in sets)
         count = number(responses.get("prompts"))
         lines.append(f"No damage was found in the {decodings} responses to {count} prompts{questions}.")
-        lines += filter(None, map(_describe_remaining_loops, findings))
+        lines += map(_describe_remaining_loops, filter(is_still_looping, findings))
     return lines
 
 
 def _describe_remaining_loops(finding: Mapping[str, Any]) -> str:
-    """Return a sentence if most responses loop both before and after training, which does not count as damage."""
-    before, after, preferred = (finite(finding.get(key)) or 0.0 for key in ("before", "after", "preferred"))
-    if finding.get("defect") != "repetitive" or not preferred <= LOOPING_SHARE < min(before, after):
-        return ""
+    before, after = finding["before"], finding["after"]
     return (
         f"However, {after:.0%} of the {as_text(finding.get('responses'))} responses repeat themselves "
         f"({before:.0%} before training), which can hide damage. Read some before you use the model."
