@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import gc
 import io
+import os
 import shlex
 import signal
 import subprocess
 import sys
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, TextIO
 
 IS_WINDOWS = sys.platform == "win32"
 STOP_SIGNALS = tuple(getattr(signal, name) for name in ("SIGINT", "SIGTERM", "SIGBREAK") if hasattr(signal, name))
@@ -59,6 +60,14 @@ def configure_console() -> None:
         if isinstance(stream, io.TextIOWrapper):
             encoding = "utf-8" if IS_WINDOWS and not stream.isatty() else stream.encoding
             stream.reconfigure(encoding=encoding, errors="backslashreplace")
+
+
+def can_redraw(stream: TextIO) -> bool:
+    """Return whether a stream is a terminal that can redraw lines.
+
+    A notebook runs `!commands` in a pseudo-terminal, but does not interpret cursor movements.
+    """
+    return stream.isatty() and os.environ.get("TERM") != "dumb" and "JPY_PARENT_PID" not in os.environ
 
 
 def join_command(words: Iterable[str]) -> str:

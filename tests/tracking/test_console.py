@@ -116,8 +116,9 @@ def test_in_a_terminal_a_live_line_is_redrawn_and_the_last_one_stays(monkeypatch
     assert capsys.readouterr().out == "data\n"
 
 
-def test_a_dumb_terminal_gets_plain_lines(monkeypatch):
-    monkeypatch.setenv("TERM", "dumb")
+@pytest.mark.parametrize(("variable", "value"), [("TERM", "dumb"), ("JPY_PARENT_PID", "17")])
+def test_a_dumb_terminal_and_a_command_in_a_notebook_get_plain_lines(monkeypatch, variable, value):
+    monkeypatch.setenv(variable, value)
     stream = Terminal()
     console = Console("ppo", (), stream=stream)
     console.after_step(make_progress(1, 1.0))

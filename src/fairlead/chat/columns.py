@@ -6,6 +6,8 @@ import sys
 from collections.abc import Sequence
 from typing import Any, Self
 
+from fairlead.system import can_redraw
+
 MIN_TERMINAL_WIDTH = 60
 """The minimum terminal width for showing two responses side by side, in characters."""
 
@@ -18,7 +20,7 @@ class Columns:
 
         self._names, self._texts = names, [""] * len(names)
         self._console, self._live = Console(), None
-        self._is_side_by_side = len(names) > 1 and sys.stdout.isatty() and self._console.width >= MIN_TERMINAL_WIDTH
+        self._is_side_by_side = len(names) > 1 and can_redraw(sys.stdout) and self._console.width >= MIN_TERMINAL_WIDTH
 
     def __enter__(self) -> Self:
         if self._is_side_by_side:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import sys
 import threading
 import time
@@ -12,6 +11,8 @@ from dataclasses import dataclass
 from datetime import timedelta
 from io import StringIO
 from typing import TYPE_CHECKING, Any, TextIO
+
+from fairlead.system import can_redraw
 
 if TYPE_CHECKING:
     from fairlead.types import ShowProgress
@@ -102,8 +103,7 @@ class ProgressLines:
 
     @property
     def is_live(self) -> bool:
-        """Whether the stream is a terminal that can redraw lines."""
-        return self.stream.isatty() and os.environ.get("TERM") != "dumb"
+        return can_redraw(self.stream)
 
     @contextmanager
     def __call__(self, phase: str, /, total: float | None = None, unit: str = "") -> Generator[Callable[[float], None]]:

@@ -18,6 +18,7 @@ from typing import Any
 from fairlead.data.sources import atomic_write
 from fairlead.errors import DataError
 from fairlead.spawn import create_process_pool
+from fairlead.system import can_redraw
 
 Call = tuple[Any, ...]
 """A task: a function, the target path that it writes, and its other arguments. The result must be JSON-serialisable."""
@@ -111,4 +112,4 @@ def _create_progress() -> Any:
 
     console = Console(stderr=True)
     columns = (TextColumn("{task.description:>10}"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
-    return Progress(*columns, console=console, disable=not sys.stderr.isatty())
+    return Progress(*columns, console=console, disable=not can_redraw(sys.stderr))
