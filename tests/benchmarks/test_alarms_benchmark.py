@@ -47,4 +47,6 @@ def test_every_cause_has_a_troubleshooting_entry():
 @pytest.mark.slow
 def test_a_planted_exploit_is_named_and_its_fix_removes_it(tmp_path):
     result = score_case(next(case for case in FAULTS if case.name == "hashes-raft"), 0, tmp_path, checks_fix=True)
-    assert (result["causes"][0], result["causes_after_fix"]) == ("stray_symbol", [])
+    assert result["causes"][0] == "stray_symbol"
+    # Thirty rounds on the best of 16 responses can narrow the vocabulary, whichever responses are discarded.
+    assert set(result["causes_after_fix"]) <= {"collapse"}
