@@ -19,7 +19,7 @@ COMMON: dict[str, Any] = {
     "train.sample_every": 3,
 }
 ADAPTER = {"model.path": "base", "model.adapter": {"rank": 2}}
-STEERED = {"optim.learning_rate": "auto"}
+STEERED = {"optim.learning_rate": "auto", "optim.kl_budget": "auto"}
 ALGORITHM_SETTINGS: dict[str, dict[str, Any]] = {
     "dpo": ADAPTER | STEERED,
     "grpo": {**ADAPTER, **STEERED, "grpo.num_samples": 2},
