@@ -464,3 +464,17 @@ def test_an_unnamed_reward_is_called_score_and_duplicate_names_are_rejected() ->
     }
     with pytest.raises(typer.BadParameter, match="two rewards are called 'score'"):
         _parse_rewards(["runs/one", "runs/two"])
+
+
+@pytest.mark.parametrize("arguments", ["train sft --dry-run", "train sft --dry-run --json", "prepare --list"])
+def test_a_listing_succeeds_if_its_reader_leaves_after_the_first_write(fairlead_command, monkeypatch, arguments):
+    written = []
+
+    def write(text):
+        if written:
+            raise BrokenPipeError
+        written.append(text)
+
+    monkeypatch.setattr(sys.stdout, "write", write)
+    fairlead_command(*arguments.split())
+    assert written[0].count("\n") > 10

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -32,7 +33,8 @@ JudgePrompt = Annotated[
 
 def print_result(value: Any, as_json: bool, text: str) -> None:
     """Print a command's result to stdout: ``value`` as JSON, or else ``text``."""
-    print(json.dumps(value, indent=2, default=str) if as_json else text)
+    # If stdout is unbuffered, a second write would fail once a reader such as `head` has closed the pipe.
+    sys.stdout.write((json.dumps(value, indent=2, default=str) if as_json else text) + "\n")
 
 
 def format_data_kind(kind: dict[str, Any]) -> str:
@@ -68,8 +70,8 @@ def print_resolved(resolved: ResolvedRecipe, as_json: bool) -> None:
         return
     lines = {key: f"{key}: {_format_value(value)}" for key, value in flat.items()}
     width = max(len(line) for line in lines.values() if len(line) < 60)
-    for key, line in lines.items():
-        print(f"{line:<{width}}  # {resolved.origins.get(key, 'default')}")
+    annotated = (f"{line:<{width}}  # {resolved.origins.get(key, 'default')}" for key, line in lines.items())
+    print_result(None, False, "\n".join(annotated))
     for warning in resolved.warnings:
         messages.warn(f"warning: {warning}")
 
