@@ -17,6 +17,7 @@ from fairlead.algorithms.shared.online.safeguards import (
     _center_on_goal,
     _Example,
     _fit_calibration,
+    _is_worth_imitating,
 )
 from fairlead.data.pack import preference_batch
 from fairlead.data.render import Tree
@@ -112,6 +113,13 @@ def test_a_policy_gradient_that_follows_the_preferred_responses_may_reach_their_
         safeguards._stage = SimpleNamespace(settings=settings, toolbox=None, doubts=[])
         results.append(safeguards._follow_preferred(start, SAMPLED, preferred))
     assert [(each.lengths[0], each.likelihood) for each in results] == [(20, 0.5), (8, 0.0)]
+
+
+@pytest.mark.parametrize(
+    ("loss", "lead", "expected"), [(1.2, 0.2, False), (1.2, 0.7, True), (2.9, 0.7, False), (2.9, 2.0, True)]
+)
+def test_open_ended_responses_are_imitated_only_if_they_are_far_ahead(loss, lead, expected):
+    assert _is_worth_imitating([_Example(write_prose(500, 10), True, 9.0, 10 * loss)], lead) == expected
 
 
 def test_length_is_not_penalised_without_preferred_responses():

@@ -57,6 +57,10 @@ MIN_LEAD = 0.4
 """The preferred responses are imitated only if they score this many standard deviations above the starting model's
 samples, which is twice the standard error. Otherwise imitating them would hold the policy back.
 """
+OPEN_ENDED_LOSS, MIN_OPEN_ENDED_LEAD = 2.5, 1.5
+"""Above this loss per token, a preferred response is one of very many, and imitation mostly teaches its accidents. It
+then needs this larger lead, at which the policy rarely samples an equally good response by itself.
+"""
 LIKELIHOOD_WEIGHT = 0.85
 """The weight of the likelihood term, before it is divided by the starting model's loss on the preferred responses."""
 MIN_START_LOSS, MAX_START_LOSS = 0.7, 3.5
@@ -196,7 +200,7 @@ class Safeguards:
             for examples in (local_sampled, local_preferred)
         )
         calibration = _center_on_goal(_fit_calibration(scores, sampled, preferred), goals)
-        if preferred and calibration.center - fmean(scores) >= MIN_LEAD * calibration.spread:
+        if preferred and _is_worth_imitating(preferred, (calibration.center - fmean(scores)) / calibration.spread):
             calibration = self._follow_preferred(calibration, sampled, preferred)
         # The turns of an episode follow from the replies between them, and not only from the prompt.
         return calibration if stage.toolbox is None else replace(calibration, dependence=None)
@@ -231,7 +235,7 @@ class Safeguards:
         calibration = replace(calibration, lengths=_fit_lengths([sampled, preferred], is_lenient=True))
         if stage.toolbox or settings.loss_agg_mode == "seq-mean-token-sum-norm":
             return calibration
-        loss = sum(example.loss for example in preferred) / sum(len(example.tokens) for example in preferred)
+        loss = _compute_loss_per_token(preferred)
         weight = round(LIKELIHOOD_WEIGHT / min(max(loss, MIN_START_LOSS), MAX_START_LOSS), 2)
         return replace(calibration, likelihood=weight)
 
@@ -248,6 +252,15 @@ class _Example:
     dependence: float
     loss: float = 0.0
     """The starting model's negative log-likelihood of all its tokens."""
+
+
+def _compute_loss_per_token(examples: Sequence[_Example]) -> float:
+    return sum(example.loss for example in examples) / sum(len(example.tokens) for example in examples)
+
+
+def _is_worth_imitating(preferred: Sequence[_Example], lead: float) -> bool:
+    """``lead`` is how many standard deviations the preferred responses score above the starting model's samples."""
+    return lead >= (MIN_OPEN_ENDED_LEAD if _compute_loss_per_token(preferred) > OPEN_ENDED_LOSS else MIN_LEAD)
 
 
 def _fit_calibration(
