@@ -6,6 +6,8 @@ import os
 import pickle
 import time
 import tracemalloc
+from datetime import UTC, date, datetime, timedelta
+from decimal import Decimal
 
 import pytest
 import torch
@@ -23,9 +25,9 @@ from fairlead.data.mapped import MappedStore
 from fairlead.data.records import load_records
 from fairlead.data.sources import write_jsonl
 from fairlead.data.trees import Tree
-from fairlead.types import Demonstration, Prompt
+from fairlead.types import Demonstration, Preference, Prompt, Ranking
 
-ITEMS = [f"item {number}" for number in range(100)]
+ITEMS = [f"this is the item {number}" for number in range(100)]
 
 
 @pytest.fixture(autouse=True)
@@ -48,6 +50,21 @@ def test_a_lazy_list_is_indexed_like_a_list():
 @pytest.mark.parametrize("tree", [Tree((1, 2), [(3,), (), (4, 5)], (False, True)), Tree((), [(2**31 - 1,)])])
 def test_a_tree_survives_its_encoding(tree):
     assert Tree.from_bytes(tree.to_bytes()) == tree
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        Preference(({"role": "user", "content": "naïve \ud83d"},), "是", "no", float("inf"), finished=(True, False)),
+        Ranking("q", ("a", "b"), (2.0, 1), {"tone": (None, float("nan"))}),
+        Prompt("q", {"tuple": [1], "keys": {1: b"\xff", (2, 3): Decimal("0.10")}}, answer="a", place="f.csv:2"),
+        Prompt("q", {"day": date(2020, 1, 2), "at": datetime(2020, 1, 2, 3, tzinfo=UTC), "for": timedelta(-1, 2, 3)}),
+        [Tree((1,), [(2, 3)], (True,)), Tree((), [(4,)])],
+    ],
+)
+def test_a_mapped_value_keeps_its_content_and_types(value, tmp_path):
+    stored = MappedStore(tmp_path).collect([value] * 20)
+    assert stored[0] is not value and repr(stored[0]) == repr(value)
 
 
 def test_a_short_sequence_remains_a_list_and_writes_nothing(tmp_path):
@@ -82,7 +99,7 @@ def test_unused_pieces_are_removed_but_other_arrow_files_are_not(tmp_path):
     assert [path for path in old if path.exists()] == [tmp_path / "own.arrow"]
 
 
-@pytest.mark.parametrize("cause", ["a full disk", "an object that cannot be stored"])
+@pytest.mark.parametrize("cause", ["a full disk", "an object that cannot be stored", "only such objects"])
 def test_data_that_cannot_be_written_stay_in_memory_with_one_warning(cause, tmp_path, monkeypatch):
     warnings, items, write = [], list(ITEMS), mapped.atomic_write
 
@@ -94,6 +111,8 @@ def test_data_that_cannot_be_written_stay_in_memory_with_one_warning(cause, tmp_
     monkeypatch.setattr(mapped.messages, "warn", warnings.append)
     if cause == "a full disk":
         monkeypatch.setattr(mapped, "atomic_write", write_twice)
+    elif cause == "only such objects":
+        items = [object() for _ in items]
     else:
         items[50] = lambda: None
     assert MappedStore(tmp_path).collect(items) == items

@@ -52,7 +52,6 @@ def _find_unsafe_code(text: str) -> list[str]:
     return findings
 
 
-@pytest.mark.slow
 def test_the_package_never_unpickles_evaluates_or_trusts_remote_code() -> None:
     assert {path.name: findings for path in SOURCES if (findings := _find_unsafe_code(path.read_text("utf-8")))} == {}
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import hashlib
 import os
-import pickle
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -18,6 +17,7 @@ from typing import Any, Generic, TypeVar
 
 from fairlead import messages
 from fairlead.data.cache import remove_unused
+from fairlead.data.codec import decode_value, encode_value
 from fairlead.data.lazy import LazyList, concatenate
 from fairlead.errors import describe_error
 from fairlead.files import acquire, atomic_write
@@ -34,9 +34,8 @@ class MappedStore(Generic[T]):
     """Stores sequences in the cache ``folder``. Without a folder, or if it cannot be written, they stay in memory."""
 
     folder: Path | None
-    encode: Callable[[T], bytes] = pickle.dumps
-    decode: Callable[[bytes], T] = pickle.loads
-    """Only `load` decodes bytes that this process did not encode, so it must not be used with pickle."""
+    encode: Callable[[T], bytes] = encode_value
+    decode: Callable[[bytes], T] = decode_value
 
     def collect(self, items: Iterable[T]) -> Sequence[T]:
         """Return a sequence of ``items``. Consecutive reads of one position give the same object."""
@@ -81,6 +80,7 @@ class MappedStore(Generic[T]):
                 size += len(blobs[-1])
             except Exception as error:  # Rows from Python may contain any object.
                 failure = error
+                size += len(repr(item))
             if size >= PIECE_BYTES:
                 if failure is not None:
                     self._give_up(failure)

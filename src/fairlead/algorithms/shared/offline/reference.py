@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import hashlib
 import json
-import pickle
 from bisect import bisect_left
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -15,12 +14,14 @@ from itertools import accumulate
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from fairlead import __version__
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.data.cache import cache_folder, read_with_checksum, write_with_checksum
+from fairlead.data.codec import decode_value, encode_value
 from fairlead.data.lazy import derive, select
 from fairlead.data.loader import DatasetSource
 from fairlead.data.mapped import MappedStore
@@ -99,11 +100,11 @@ def reference_logprobs(
 
 
 def _encode_logprobs(rows: list[Tensor]) -> bytes:
-    return pickle.dumps([row.numpy() for row in rows])  # A pickled tensor would include the storage of its whole batch.
+    return encode_value([[array.dtype.str, array.tobytes()] for array in (row.numpy() for row in rows)])
 
 
 def _decode_logprobs(blob: bytes) -> list[Tensor]:
-    return [torch.as_tensor(row) for row in pickle.loads(blob)]
+    return [torch.tensor(np.frombuffer(content, dtype)) for dtype, content in decode_value(blob)]
 
 
 def _compute_shard(
