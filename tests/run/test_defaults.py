@@ -41,9 +41,10 @@ def test_a_7b_model_with_100000_rows_gets_values_that_the_peers_publish(name):
 @pytest.mark.parametrize("num_rows", [1, 4, 160, 10**7])
 def test_every_generic_recipe_gets_all_its_values_and_lora_a_higher_rate(name, num_rows):
     lora, full = (choose(name.replace("_", "-"), f"model.adapter={a}", num_rows=num_rows) for a in ("lora", "null"))
-    # These two are chosen elsewhere: while the data are split, and by the memory plan.
+    # These are chosen elsewhere: while the data are split, from the labels, and by the memory plan.
+    from_labels = ["kto.desirable_weight", "kto.undesirable_weight"] if name == "kto" else []
     from_memory = [f"{name}.generation_batch_size"] if name in (*ONLINE, "distill") and name != "rft" else []
-    assert [key for key in lora.auto if is_pending(lora, key)] == ["data.eval_fraction", *from_memory]
+    assert [key for key in lora.auto if is_pending(lora, key)] == ["data.eval_fraction", *from_labels, *from_memory]
     assert 5 < lora.optim.learning_rate / full.optim.learning_rate < 25
 
 
