@@ -56,7 +56,8 @@ def test_the_settings_that_other_settings_used_to_reset_are_known():
 @pytest.mark.parametrize("name", ["ppo", "raft", "online-dpo", "reward"])
 @pytest.mark.parametrize("overrides", [[], ["optim.learning_rate=1e-5"]])
 def test_a_copy_of_a_released_recipe_gives_the_values_of_the_current_one(name, overrides):
-    copy, current = (resolve(source, overrides) for source in (RECIPES[name], name))
+    former = ["online_dpo.num_samples=4"] if name == "online-dpo" else []  # A copy keeps the release's group size.
+    copy, current = resolve(RECIPES[name], overrides), resolve(name, [*overrides, *former])
     chosen = [choose_settings(r.recipe, r.section, width=64, num_rows=99, num_heldout=9) for r in (copy, current)]
     added = {"group_baseline"}  # It has no effect with the one response per prompt that both recipes sample here.
     assert chosen[0].settings.model_dump(exclude=added) == chosen[1].settings.model_dump(exclude=added)

@@ -74,6 +74,7 @@ SHIPPED_0_2_0["kto"] |= {"kto.desirable_weight": 1.0, "kto.undesirable_weight": 
 SHIPPED_0_2_0["ppo"] |= {"ppo.num_samples": 1, "ppo.group_baseline": False}
 SHIPPED_0_2_0["reinforce"] |= {"reinforce.num_samples": 1, "reinforce.group_baseline": False}
 SHIPPED_0_2_0["grpo"]["grpo.pace"] = "even"
+SHIPPED_0_2_0["online-dpo"]["online_dpo.num_samples"] = 4
 SHIPPED_0_2_0["dpo-qlora-llama2"] = {"data.limit": None}
 SHIPPED_0_2_0["sft"] = {"data.min_score": None}
 SHIPPED_5A49E98: dict[str, dict[str, Any]] = {

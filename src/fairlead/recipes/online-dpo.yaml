@@ -8,7 +8,7 @@
 #
 # For iterative DPO as in LMFlow, add:
 #
-#   online_dpo.rollout_size=2048 online_dpo.num_samples=8 online_dpo.epochs=2
+#   online_dpo.rollout_size=2048 online_dpo.epochs=2
 #   online_dpo.reference=round online_dpo.reset_optimizer=true
 algorithm: online_dpo
 model:
@@ -31,7 +31,7 @@ train:
 online_dpo:
   rollout_size: auto
   generation_batch_size: auto
-  num_samples: 4
+  num_samples: 8
   pairs: max_min
   max_new_tokens: 128
   missing_eos_penalty: 1.0
