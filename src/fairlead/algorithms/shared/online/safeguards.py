@@ -33,6 +33,7 @@ from fairlead.rollout.rewards import WeightedReward
 from fairlead.rollout.rewards.settings import has_learned_reward, is_learned, sources
 from fairlead.rollout.rewards.validate import score_share
 from fairlead.rollout.rows import select_round_prompts
+from fairlead.rollout.settings import SelectSettings
 from fairlead.tracking import RunDirectory
 from fairlead.types import Prompt, Reward, Rollout, Sampler
 
@@ -53,6 +54,10 @@ MIN_DEPENDENCE_GOAL, MAX_DEPENDENCE_GOAL = 1.0, 6.0
 """Nats. Below the first value, the task's responses do not follow from their prompts. The second is enough for any."""
 LENGTH_RAMP = 4
 """The length penalty is complete at this many times the distance from a median to a long normal response."""
+SHORT_QUANTILE = 1 - NORMAL_QUANTILE
+"""RAFT's length penalty begins at a short normal response. RAFT never trains against a response that repeats itself, so
+it has to learn where to stop from the selected ones, and greedy responses reach that point before the median length.
+"""
 MIN_LEAD = 0.4
 """The preferred responses are imitated only if they score this many standard deviations above the starting model's
 samples, which is twice the standard error. Otherwise imitating them would hold the policy back.
@@ -200,6 +205,8 @@ class Safeguards:
             for examples in (local_sampled, local_preferred)
         )
         calibration = _center_on_goal(_fit_calibration(scores, sampled, preferred), goals)
+        if preferred and isinstance(stage.settings, SelectSettings):
+            calibration = replace(calibration, lengths=_fit_lengths([sampled, preferred], SHORT_QUANTILE))
         if preferred and _is_worth_imitating(preferred, (calibration.center - fmean(scores)) / calibration.spread):
             calibration = self._follow_preferred(calibration, sampled, preferred)
         # The turns of an episode follow from the replies between them, and not only from the prompt.
@@ -232,7 +239,7 @@ class Safeguards:
         stage, settings = self._stage, self._stage.settings
         if not isinstance(settings, OnlineSettings) or any(doubt.is_decisive for doubt in stage.doubts):
             return calibration
-        calibration = replace(calibration, lengths=_fit_lengths([sampled, preferred], is_lenient=True))
+        calibration = replace(calibration, lengths=_fit_lengths([sampled, preferred], NORMAL_QUANTILE))
         if stage.toolbox or settings.loss_agg_mode == "seq-mean-token-sum-norm":
             return calibration
         loss = _compute_loss_per_token(preferred)
@@ -295,16 +302,17 @@ def _center_on_goal(calibration: Calibration, goals: Sequence[float]) -> Calibra
     return replace(calibration, center=calibration.center + min(max(shift, 0.0), MAX_CENTER_SHIFT * calibration.spread))
 
 
-def _fit_lengths(groups: Sequence[Sequence[_Example]], *, is_lenient: bool = False) -> list[float]:
+def _fit_lengths(groups: Sequence[Sequence[_Example]], start_quantile: float = 0.5) -> list[float]:
     """Return `Calibration.lengths`.
 
     Adding clauses is the easiest way to raise a score, and a policy that learns to go on loops under greedy decoding.
     The bound cannot prevent this in algorithms that only rank responses, because it keeps their order. The penalty
-    therefore begins at the median, or at a long normal response if it ``is_lenient``.
+    therefore begins within the normal lengths, at their ``start_quantile``.
     """
-    quantiles = [np.quantile([len(each.tokens) for each in group], [0.5, NORMAL_QUANTILE]) for group in groups]
-    typical, long = map(float, np.max(quantiles, axis=0))
-    return [long if is_lenient else typical, typical + LENGTH_RAMP * max(long - typical, typical / 2)]
+    levels = [start_quantile, 0.5, NORMAL_QUANTILE]
+    quantiles = [np.quantile([len(each.tokens) for each in group], levels) for group in groups]
+    start, typical, long = map(float, np.max(quantiles, axis=0))
+    return [start, typical + LENGTH_RAMP * max(long - typical, typical / 2)]
 
 
 def _list_trigrams(tokens: Sequence[int]) -> list[tuple[int, ...]]:
