@@ -51,6 +51,8 @@ LAYOUTS: dict[str, dict[str, Any]] = {
 }
 STEPS = 2
 """The number of optimizer steps. The second step runs with the optimizer state that the first one allocated."""
+ONLY_STEPS = {"train.safeguards": False, "train.check_prompts": 0, "optim.learning_rate": 1e-4}
+"""Leaves out PPO's calibration, steering and response check, which take many times as long as its two steps."""
 
 
 # --- one run, in a process of its own ------------------------------------------------------------------------------
@@ -202,6 +204,7 @@ def memory_cases(folder: Path, args: argparse.Namespace) -> list[dict[str, Any]]
     sft = measure("sft", "sft")
     reward = measure("reward", "reward")
     ppo = {
+        **ONLY_STEPS,
         "model.path": sft[0]["path"],
         "data.max_prompt_length": args.length - args.new_tokens,
         "ppo.reward": reward[0]["path"],
