@@ -51,8 +51,8 @@ LAYOUTS: dict[str, dict[str, Any]] = {
 }
 STEPS = 2
 """The number of optimizer steps. The second step runs with the optimizer state that the first one allocated."""
-ONLY_STEPS = {"train.safeguards": False, "train.check_prompts": 0, "optim.learning_rate": 1e-4}
-"""Leaves out PPO's calibration, steering and response check, which take many times as long as its two steps."""
+ONLY_STEPS = {"train.safeguards": False, "optim.learning_rate": 1e-4}
+"""Leaves out PPO's calibration and steering, which take several times as long as its two steps."""
 
 
 # --- one run, in a process of its own ------------------------------------------------------------------------------
