@@ -145,6 +145,9 @@ class _Int8Linear(torch.autograd.Function):
     def forward(ctx: Any, states: Tensor, codes: Tensor, scales: Tensor) -> Tensor:  # pyright: ignore[reportIncompatibleMethodOverride]
         ctx.save_for_backward(codes, scales)
         ctx.dtype = states.dtype
+        if states.is_cpu and states.dtype == torch.float32 and not torch.is_autocast_enabled("cpu"):
+            # Scaling the outputs saves a pass over the weight. In half precision, the unscaled sums could overflow.
+            return nn.functional.linear(states, codes.float()) * (scales / 127)
         return nn.functional.linear(states, _dequantise(codes, scales, states.dtype))
 
     @staticmethod
