@@ -18,12 +18,13 @@ from fairlead.config import AdapterSection, ModelSection, QuantizeSection
 from fairlead.data.pack import token_batch
 from fairlead.data.render import Renderer
 from fairlead.errors import ConfigError, ModelError
+from fairlead.inspection import inspect
 from fairlead.models.loading.load import Base, load_base
 from fairlead.models.loading.quantize import build_bnb_config, prepare_quantised
 from fairlead.models.precision import choose_dtype
 from fairlead.models.roles import Models
 from fairlead.models.saving.save import save_model
-from fairlead.rollout.engines import packed_linear
+from fairlead.rollout.engines import frozen_weights, packed_linear
 from fairlead.rollout.engines.native import NativeSampler
 from fairlead.types import Prompt, Sampling
 from tests.tiny import (
@@ -163,24 +164,79 @@ def test_checkpointing_changes_no_gradient(folder: Path, quantization: dict[str,
     assert relative_error(*results) < 1e-6
 
 
+def sample_with_notices(folder, quantize):
+    models, notices = Models(load(folder, quantize), ("policy",), adapter=AdapterSection(rank=4)), []
+    models.fast_paths.notify = notices.append
+    sampler = NativeSampler(models, Renderer(build_tiny_tokenizer(), template="plain", max_length=64))
+    rollouts = sampler.generate([Prompt("why?"), Prompt("the lamp")], sampling=Sampling(6), key=(0,))
+    return [rollout.response_ids for rollout in rollouts], notices
+
+
+@pytest.fixture
+def copy_tiny_weights(monkeypatch):
+    if not frozen_weights.is_available():
+        pytest.skip("this build of torch has no FBGEMM")
+    monkeypatch.setattr(frozen_weights, "MIN_ELEMENTS", 1)
+
+
+@pytest.mark.parametrize("family", ["llama", "qwen2"], ids=["no bias", "bias"])
+@pytest.mark.parametrize("role", ["policy", "reference"])
+@torch.no_grad()
+def test_copies_of_8bit_layers_give_the_outputs_of_the_layers(tmp_path, copy_tiny_weights, family, role):
+    model = build_tiny_base(family, hidden_size=64, num_layers=1).model
+    for parameter in model.parameters():
+        parameter.normal_(std=0.1)
+    model.save_pretrained(tmp_path)
+    models = Models(load(tmp_path, "8bit"), ("policy", "reference"), adapter=AdapterSection(rank=4)).eval()
+    randomize_weights(models)
+    attention = next(module for module in models.modules() if hasattr(module, "q_proj"))
+    layers, states = [attention.q_proj, attention.k_proj, attention.v_proj], torch.randn(3, 64)
+    with models.use(role):
+        matmul = frozen_weights.FrozenWeights().build_matmul(layers)
+        torch.testing.assert_close(matmul(states), torch.cat([layer(states) for layer in layers], -1))
+
+
+def test_only_a_small_8bit_model_decodes_from_copies(folder, monkeypatch, copy_tiny_weights):
+    packed, pack = set(), frozen_weights._pack_int8
+    monkeypatch.setattr(frozen_weights, "_pack_int8", lambda layers, bias: packed.update(layers) or pack(layers, bias))
+    responses, notices = sample_with_notices(folder, "8bit")
+    assert len(packed) == 2 * 7 and notices == []
+    packed.clear()
+    monkeypatch.setattr(packed_linear, "MAX_BYTES", 1)
+    assert sample_with_notices(folder, "8bit") == (responses, []) and not packed
+
+
+def test_sampling_falls_back_with_one_notice_if_the_8bit_copies_are_wrong(folder, monkeypatch, copy_tiny_weights):
+    expected, _ = sample_with_notices(folder, "8bit")
+    pack = frozen_weights._pack_int8
+    monkeypatch.setattr(frozen_weights, "_pack_int8", lambda *args: lambda states: pack(*args)(states).flip(-1))
+    actual, notices = sample_with_notices(folder, "8bit")
+    assert actual == expected and len(notices) == 1
+
+
+@pytest.mark.parametrize(("quantize", "bytes_per_weight"), [("8bit", 2), ("4bit", 0)])
+def test_the_memory_plan_includes_the_copies_of_8bit_weights(
+    folder, tmp_path, copy_tiny_weights, quantize, bytes_per_weight
+):
+    rows = tmp_path / "rows.jsonl"
+    rows.write_text("".join(json.dumps({"prompt": f"why {i}?", "response": "the lamp"}) + "\n" for i in range(20)))
+    num_weights = sum(layer.weight.numel() for layer in find_linears(load(folder).model).values())
+    settings = [f"model.path={folder}", f"model.quantize={quantize}", "data.max_length=64", f"data.path={rows}"]
+    plan = inspect("sft", settings).plan
+    assert plan.decoding.kept_copies == bytes_per_weight * num_weights
+
+
 @pytest.mark.parametrize("fault", ["error", "wrong values"])
 def test_sampling_falls_back_with_one_notice_if_the_4bit_tiles_fail(folder, monkeypatch, fault):
-    def sample():
-        models, notices = Models(load(folder, "4bit"), ("policy",), adapter=AdapterSection(rank=4)), []
-        models.fast_paths.notify = notices.append
-        sampler = NativeSampler(models, Renderer(build_tiny_tokenizer(), template="plain", max_length=64))
-        rollouts = sampler.generate([Prompt("why?"), Prompt("the lamp")], sampling=Sampling(6), key=(0,))
-        return [rollout.response_ids for rollout in rollouts], notices
-
     def build_faulty_matmul(layer):
         if fault == "error":
             raise RuntimeError("the layout has changed")
         return lambda states: layer(states).flip(-1)
 
-    expected, notices = sample()
+    expected, notices = sample_with_notices(folder, "4bit")
     assert notices == []
     monkeypatch.setattr(packed_linear, "build_tiled_matmul", build_faulty_matmul)
-    actual, notices = sample()
+    actual, notices = sample_with_notices(folder, "4bit")
     assert actual == expected and len(notices) == 1
 
 

@@ -15,7 +15,7 @@ from fairlead.models.architecture import get_max_positions
 from fairlead.models.lora.targets import is_linear
 from fairlead.models.roles import Models
 from fairlead.rollout.engines import frozen_weights
-from fairlead.rollout.engines.packed_linear import MAX_BYTES
+from fairlead.rollout.engines.packed_linear import MAX_BYTES, can_copy_int8
 from fairlead.types import RoundSizes
 
 SAMPLE_TOKENS = 64
@@ -91,9 +91,10 @@ def plan_decoding(
     copies = _count_prepacked_bytes(models) if rows and device.type == "cpu" else 0
     setting = f"{recipe.algorithm}.generation_batch_size" if sampling else "train.num_samples"
     # Whether the weights fit float16 is unknown until they are read. If they do not, the float32 copies are made.
-    keeps_copies = models.is_peft and copies // 2 >= frozen_weights.MIN_ELEMENTS * 4 and frozen_weights.is_available()
-    kept_copies = copies // 2 if keeps_copies else 0
-    return Decoding(rows, prompt_length + new_tokens, cache, prefill, copies, setting, kept_copies)
+    half_bytes = copies // 2 + (_count_int8_copy_bytes(models) if rows and device.type == "cpu" else 0)
+    keeps_copies = models.is_peft and half_bytes >= frozen_weights.MIN_ELEMENTS * 4 and frozen_weights.is_available()
+    kept_copies = half_bytes if keeps_copies else 0
+    return Decoding(rows, prompt_length + new_tokens, cache, prefill, max(copies, kept_copies), setting, kept_copies)
 
 
 def _count_prepacked_bytes(models: Models) -> int:
@@ -102,3 +103,12 @@ def _count_prepacked_bytes(models: Models) -> int:
     if models.causal.dtype != torch.float32 or not models.full_precision or sum(weights.values()) > MAX_BYTES:
         return 0
     return sum(m.get_parameter("weight").nbytes for m in models.causal.modules() if is_linear(m))
+
+
+def _count_int8_copy_bytes(models: Models) -> int:
+    """Return the bytes of the float16 copies from which a small 8-bit model decodes."""
+    is_int8 = models.quantize is not None and models.quantize.bits == 8
+    if not (is_int8 and models.causal.dtype == torch.float32 and can_copy_int8(models.causal)):
+        return 0
+    weights = (module.get_parameter("weight") for module in models.causal.modules() if is_linear(module))
+    return sum(2 * weight.numel() for weight in weights if not weight.requires_grad)

@@ -77,7 +77,7 @@ def build_meta_base(section: ModelSection, device: torch.device, *, given: Any =
         way="eager" if section.attention == "eager" else "auto",
         kernel=section.kernels if device.type == "cpu" else "none",
     )
-    return replace(base, start=start)
+    return replace(base, start=start, quantize=section.quantize)
 
 
 def _build_from_config(config: Any, dtype: torch.dtype) -> Any:

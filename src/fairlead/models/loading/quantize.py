@@ -133,6 +133,11 @@ def _disable_input_quantisation(layer: Any) -> None:
     layer.forward = types.MethodType(_forward_int8, layer)
 
 
+def is_weight_only_int8(layer: Any) -> bool:
+    """Return whether a layer multiplies its unquantised inputs by ``state.CB * state.SCB[:, None] / 127``."""
+    return getattr(layer.forward, "__func__", None) is _forward_int8
+
+
 def _forward_int8(layer: Any, states: Tensor) -> Tensor:
     output = _Int8Linear.apply(states, layer.state.CB, layer.state.SCB)
     return output if layer.bias is None else output + layer.bias.to(output.dtype)

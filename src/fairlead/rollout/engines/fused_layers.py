@@ -23,6 +23,8 @@ from fairlead.rollout.engines.packed_linear import (
     Matmul,
     build_packed_matmul,
     build_plain_matmul,
+    can_copy_int8,
+    is_int8,
     is_linear,
     is_packable,
     is_tiled,
@@ -42,10 +44,12 @@ def fuse_for_decoding(
 ) -> Iterator[None]:
     """Temporarily replace the forward method of each fusible layer by a `FusedDecoderLayer`.
 
-    With a ``dtype``, the layers compute in it and use their weights in place. Without one, they compute in fp32 on
-    the CPU and use repacked copies of the weights. Enter this before `packed`, which handles the remaining linear
-    layers.
+    With a ``dtype``, the layers compute in it and use their weights in place, except that ``frozen`` keeps copies for
+    a small 8-bit network. Without one, they compute in fp32 on the CPU and use repacked copies of the weights. Enter
+    this before `prepack_linears`, which handles the remaining linear layers.
     """
+    if dtype is not None and not _decodes_int8_from_copies(network, dtype):
+        frozen = None
     implementation, fits = (
         network.config.get_text_config()._attn_implementation,
         is_packable if dtype is None else _is_linear_or_quantised,
@@ -56,10 +60,16 @@ def fuse_for_decoding(
 
 
 def fuse_first_layer(network: Any, dtype: torch.dtype | None) -> AbstractContextManager[None]:
-    """Fuse one layer without copying weights. That is enough for a check: all fused layers have the same code."""
+    """Fuse one layer, which is enough for a check: all have the same code. Only 8-bit weights are copied."""
     implementation = network.config.get_text_config()._attn_implementation
     layers = islice((m for m in network.modules() if is_fusible(m, implementation, _is_linear_or_quantised)), 1)
-    return replace_forwards({layer: FusedDecoderLayer(layer, dtype or network.dtype) for layer in layers}, None)
+    compute_dtype = dtype or network.dtype
+    frozen = FrozenWeights() if _decodes_int8_from_copies(network, compute_dtype) else None
+    return replace_forwards({layer: FusedDecoderLayer(layer, compute_dtype, frozen) for layer in layers}, None)
+
+
+def _decodes_int8_from_copies(network: Any, dtype: torch.dtype) -> bool:
+    return dtype == torch.float32 and next(network.parameters()).is_cpu and can_copy_int8(network)
 
 
 def _is_linear_or_quantised(module: Any) -> bool:
@@ -148,10 +158,15 @@ class FusedDecoderLayer:
             [mlp.gate_proj, mlp.up_proj],
             [mlp.down_proj],
         )
-        if self._dtype is not None:
-            return [_concatenate_outputs(group, self._dtype) for group in groups]
-        frozen = self._frozen
-        return [(frozen and frozen.build_matmul(group)) or _concatenate_weights(group, rows) for group in groups]
+        return [self._build_matmul(group, rows) for group in groups]
+
+    def _build_matmul(self, linears: list[nn.Module], rows: int) -> Matmul:
+        may_copy = self._dtype is None or all(map(is_int8, linears))
+        if may_copy and self._frozen is not None and (matmul := self._frozen.build_matmul(linears)):
+            return matmul
+        if self._dtype is None:
+            return _concatenate_weights(linears, rows)
+        return _concatenate_outputs(linears, self._dtype)
 
 
 def _unpatch(module: nn.Module) -> Callable[[Tensor], Tensor]:

@@ -7,7 +7,7 @@ affected.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
@@ -16,11 +16,10 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from fairlead.models.loading.quantize import is_weight_only_int8
 from fairlead.ops import onednn
-from fairlead.rollout.engines.frozen_weights import FrozenWeights
+from fairlead.rollout.engines.frozen_weights import FrozenWeights, Matmul
 from fairlead.rollout.engines.quantised_linear import build_tiled_matmul, can_tile
-
-Matmul = Callable[[Tensor], Tensor]
 
 MAX_ROWS = 256
 """With more rows than this, the ordinary matmul is just as fast."""
@@ -64,6 +63,19 @@ def replace_forwards(forwards: dict[Any, Any], network: Any) -> Iterator[None]:
 def is_too_large(network: Any) -> bool:
     """Return whether a network's weights are too large to be copied for decoding."""
     return sum(parameter.numel() * parameter.element_size() for parameter in network.parameters()) > MAX_BYTES
+
+
+def can_copy_int8(network: Any) -> bool:
+    """Return whether an 8-bit network is so small that its weights would also be copied if they were in float32."""
+    return 4 * sum(parameter.numel() for parameter in network.parameters()) <= MAX_BYTES
+
+
+def is_int8(module: Any) -> bool:
+    """Return whether a module is an 8-bit layer, with or without plain LoRA."""
+    if not hasattr(module, "lora_A"):
+        return is_weight_only_int8(module)
+    is_plain = "forward" not in vars(module) and _has_plain_lora(module, "Linear8bitLt")
+    return is_plain and is_weight_only_int8(module.base_layer)
 
 
 def is_linear(module: Any) -> bool:
