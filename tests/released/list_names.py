@@ -1,13 +1,20 @@
 """Lists the names that a release defines or re-exports, for `test_names.py`.
 
 python -m tests.released.list_names CHECKOUT > tests/released/COMMIT-names.json
+
+From 7b97f86 on, only the names of the Python reference are public. Omit CHECKOUT to list those of this version.
 """
 
 import ast
+import importlib
+import inspect
 import json
+import re
 import runpy
 import sys
 from pathlib import Path
+
+import fairlead
 
 
 def list_definitions(body, prefix=""):
@@ -44,5 +51,22 @@ def main(checkout):
     print("{" + ",\n".join(lines) + "}")
 
 
+def list_public_api():
+    reference = Path("docs/reference/python.md").read_text("utf-8")
+    rows = [re.findall(r"`([\w.]+)`", line) for line in reference.splitlines() if line.startswith("| `fairlead.")]
+    lines = []
+    for module, *exported in [["fairlead", *fairlead.__all__], *rows]:
+        names = dict.fromkeys(exported)
+        for name in exported:
+            value = getattr(importlib.import_module(module), name)
+            if inspect.isfunction(value) or inspect.isclass(value):
+                names |= dict(list_definitions(ast.parse(inspect.getsource(value)).body))
+        lines.append(f"{json.dumps(module)}: {json.dumps({k: v for k, v in names.items() if is_public(k)})}")
+    print("{" + ",\n".join(lines) + "}")
+
+
 if __name__ == "__main__":
-    main(sys.argv[1])
+    if sys.argv[1:]:
+        main(sys.argv[1])
+    else:
+        list_public_api()

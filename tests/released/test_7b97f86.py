@@ -1,0 +1,73 @@
+"""Runs of 7b97f86 resume with the stored calibration of their safeguards, and keep their meaning."""
+
+import json
+import tarfile
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+import fairlead
+from fairlead._compat.recipes import is_equivalent_recipe
+from fairlead.data.records import load_records
+from fairlead.diagnostics.verdict import build_verdict
+from fairlead.errors import Terminated
+from fairlead.run.fork import resume
+from fairlead.run.resolve import resolve
+from fairlead.sweep import sweep
+from fairlead.types import Preference
+from tests.released.resume import read_losses, stop_after_step
+from tests.released.test_22ddf60 import COMMANDS, DATA
+
+HERE = Path(__file__).parent
+LOSSES = json.loads((HERE / "7b97f86.json").read_text("utf-8"))
+RECIPES = json.loads((HERE / "7b97f86-settings.json").read_text("utf-8"))
+
+
+@pytest.fixture
+def project(tmp_path, monkeypatch):
+    with tarfile.open(HERE / "7b97f86.tar.gz") as archive:
+        archive.extractall(tmp_path, filter="data")
+    monkeypatch.chdir(tmp_path / "7b97f86")
+
+
+def assert_released_losses(name):
+    logged = read_losses(Path(f"runs/{name}-stopped"))
+    assert {step: logged[int(step)] for step in LOSSES[name]} == pytest.approx(LOSSES[name], rel=1e-3, abs=1e-5)
+
+
+def test_every_shipped_recipe_of_the_release_is_recognised():
+    assert [name for name, released in RECIPES.items() if not is_equivalent_recipe(released, resolve(name))] == []
+
+
+@pytest.mark.sample("ppo")
+@pytest.mark.parametrize("name", LOSSES)
+def test_resume_gives_the_losses_of_the_release(project, name):
+    run = Path(f"runs/{name}-stopped")
+    recipe = (run / "recipe.yaml").read_bytes()
+    with stop_after_step(10), suppress(Terminated):
+        resume(run)
+    assert_released_losses(name)
+    assert (run / "recipe.yaml").read_bytes() == recipe
+
+
+@pytest.mark.sample("dpo", "raft")
+@pytest.mark.parametrize("name", COMMANDS)
+def test_the_original_command_gives_the_losses_of_the_release(project, name):
+    settings = {**COMMANDS[name], "run.name": f"{name}-stopped", "tracking.console": False}
+    settings |= {"train.save_every": 5, "train.steps": 400, "train.batch_size": 8}
+    with stop_after_step(10), suppress(Terminated):
+        fairlead.train(name, settings)
+    assert_released_losses(name)
+
+
+def test_the_pipeline_the_sweep_the_labels_and_the_finished_runs_open(project):
+    assert fairlead.run_pipeline("chain.yaml")["stages"]["dpo"]["status"] == "skipped"
+    before = json.loads(Path("runs/dpo-sweep/sweep.json").read_text("utf-8"))
+    settings = {"model.path": "runs/sft", "data.path": "pairs.jsonl", **DATA, "train.steps": 5}
+    arguments = [*(f"{key}={value}" for key, value in settings.items()), "tracking.console=false"]
+    assert sweep("dpo", "space.yaml", arguments)["trials"] == before["trials"]
+    assert len(load_records("studio:runs/kitchen", Preference)[0]) == 11
+    verdict = json.loads(Path("runs/sft/summary.json").read_text("utf-8"))["verdict"]
+    assert build_verdict(Path("runs/sft")) == verdict
+    assert verdict["result"] in fairlead.build_report(["runs/sft"], "report.html").read_text("utf-8")
