@@ -50,6 +50,8 @@ def test_old_names_are_accepted_in_a_file_and_on_the_command_line(name: str) -> 
             "reward.head_init",
             "online_dpo.reward_scaling",
             "train.safeguards",
+            "train.select_model",
+            "data.train_on_empty_reasoning",
             "data.min_score",
             "ppo.group_baseline",
         )

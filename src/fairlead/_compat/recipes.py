@@ -27,7 +27,8 @@ def resolve_as_releases(resolved: ResolvedRecipe) -> dict[str, dict[str, Any]]:
         }
 
     readings = {"current": resolved.as_dict()}
-    readings["0.2.0"] = settings = _update(readings["current"], get_shipped_values(releases.SHIPPED_0_2_0))
+    readings["7b97f86"] = settings = _update(readings["current"], get_shipped_values(releases.SHIPPED_7B97F86))
+    readings["0.2.0"] = settings = _update(settings, get_shipped_values(releases.SHIPPED_0_2_0))
     settings = _update(settings, get_shipped_values(releases.SHIPPED_5A49E98))
     readings["5a49e98"] = settings = _update(settings, _list_coupled_defaults(resolved, settings[resolved.section]))
     defaults = {

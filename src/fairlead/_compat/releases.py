@@ -11,6 +11,7 @@ ADDED: dict[str, Any] = {
     "data.min_score": None,
     "data.prepare": None,
     "data.system_prompt": None,
+    "data.train_on_empty_reasoning": True,
     "environment_factory": None,
     "inputs": None,
     "max_refills": 0,
@@ -27,6 +28,8 @@ ADDED: dict[str, Any] = {
     "tool_timeout": 30.0,
     "tools": [],
     "ppo.group_baseline": False,
+    "train.accept_defects": [],
+    "train.select_model": False,
     "train.check_prompts": 128,
     "train.safeguards": False,
 }
@@ -67,7 +70,12 @@ WITH_SAFEGUARDS = (
     *("dpo", "simpo", "kto", "bco", "ppo", "reinforce", "rloo", "grpo"),
     *("online-dpo", "raft", "rejection-sampling", "rft"),
 )
-"""The built-in recipes that enable `train.safeguards`, which no release had."""
+"""The built-in recipes that enable `train.safeguards`, which version 0.2.0 did not have."""
+SHIPPED_7B97F86: dict[str, dict[str, Any]] = {
+    name: {"train.select_model": False, "data.train_on_empty_reasoning": True}
+    for name in (*WITH_SAFEGUARDS, "sft", "cpo", "orpo", "distill")
+}
+"""The values of the built-in recipes at 7b97f86, for the settings that have changed since."""
 SHIPPED_0_2_0: dict[str, dict[str, Any]] = {name: {"train.safeguards": False} for name in WITH_SAFEGUARDS}
 """The values of the built-in recipes in version 0.2.0, for the settings that have changed since."""
 SHIPPED_0_2_0["kto"] |= {"kto.desirable_weight": 1.0, "kto.undesirable_weight": 1.0}

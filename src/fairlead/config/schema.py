@@ -16,7 +16,7 @@ from pydantic import Field, field_validator, model_validator
 
 from fairlead.config.model_section import ModelSection
 from fairlead.config.section import Section
-from fairlead.types.settings import CommonSettings
+from fairlead.types.settings import CommonSettings, Defect
 
 
 def parse_interval(value: str | int) -> tuple[Literal["steps", "seconds", "never"], float]:
@@ -130,6 +130,10 @@ class DataSection(Section):
     loss_on: Literal["auto", "response", "assistant", "all"] = "auto"
     """The tokens of a demonstration that count in the loss: the last `response`, every `assistant` turn, or `all`
     tokens. `auto` uses every assistant turn in conversations with tool calls, and the last response otherwise.
+    """
+    train_on_empty_reasoning: bool = True
+    """Whether the loss includes the empty reasoning block that some templates add to a response without reasoning.
+    That teaches a reasoning model to stop thinking, so the generic recipes set this to false.
     """
     max_length: int = Field(default=512, ge=2)
     """The maximum length of a record in tokens. Longer records are truncated at the end, and their number is
@@ -275,6 +279,14 @@ class TrainSection(Section):
     check_prompts: int = Field(default=128, ge=0)
     """The maximum number of prompts on which the trained model's responses are checked for damage. 0 disables the
     check, so that the verdict depends on the objective alone.
+    """
+    select_model: bool = False
+    """If the last weights are damaged or clearly worse than earlier ones, save the selected model as `model/` and the
+    last weights in `last/`. With false, the selected model is only in `best/`. The generic recipes enable this.
+    """
+    accept_defects: tuple[Defect, ...] = ()
+    """Defects that you intend, and that the verdict does not count as damage. For example, use `[declining]` for an
+    assistant that should decline everything outside its subject.
     """
 
     def passes(self, steps: int) -> float:

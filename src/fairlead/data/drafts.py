@@ -85,6 +85,30 @@ def _write_row(
     return Draft(prompt, texts, finished)
 
 
+def exclude_empty_reasoning(draft: Draft, record: Record, template: Template) -> Draft:
+    """Turn the empty reasoning blocks that the template added into context, so that they are not trained on.
+
+    A block stays in the loss if the data contain it, or if only some of the compared responses have it.
+    """
+    reasoning = template.reasoning
+    if isinstance(record, Text) or not draft.prompt:
+        return draft
+    if any(reasoning.find_empty_block(each["content"], reasoning.opening) for each in _get_responses(record)):
+        return draft
+    prompt: list[Segment] = []
+    for segment in draft.prompt:
+        block = reasoning.find_empty_block(segment.text, prompt[-1].text) if prompt and segment.counts else ""
+        if block and draft.learns_prompt:
+            prompt.append(Segment(block, excluded=True))
+            segment = replace(segment, text=segment.text.removeprefix(block))
+        prompt.append(segment)
+    block = reasoning.find_empty_block(draft.responses[0], prompt[-1].text)
+    if not block or not all(text.startswith(block) for text in draft.responses):
+        return replace(draft, prompt=prompt)
+    responses = [text.removeprefix(block) for text in draft.responses]
+    return replace(draft, prompt=[*prompt, Segment(block, excluded=True)], responses=responses)
+
+
 def ends_in_reasoning(reasoning: ReasoningFormat, prompt: str, truncated: str) -> bool:
     """Return whether a truncated response ends inside a reasoning block that its prompt opened."""
     return reasoning.is_opened_by(prompt) and reasoning.split(truncated, is_opened=True) is None

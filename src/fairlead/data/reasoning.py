@@ -47,6 +47,13 @@ class ReasoningFormat:
                 return Parts(reasoning, answer, bool(tag))
         return None
 
+    def find_empty_block(self, text: str, prompt: str) -> str:
+        """Return the beginning of a response if it is a reasoning block without content, or else an empty string."""
+        parts = self.split(text, is_opened=self.is_opened_by(prompt))
+        if parts is None or not parts.is_closed or parts.reasoning.strip():
+            return self.answer_header if text.startswith(self.answer_header) else ""
+        return text.removesuffix(parts.answer.lstrip("\n"))
+
     def convert_channels(self, text: str) -> str | None:
         """Rewrite a response in channels as <think>reasoning</think>answer, or return None if it has no channel.
 

@@ -15,7 +15,15 @@ from dataclasses import replace
 from typing import Any, Literal, get_args
 
 from fairlead.data.chat import Chat
-from fairlead.data.drafts import Draft, ends_in_reasoning, join_segments, to_message, to_turns, write_drafts
+from fairlead.data.drafts import (
+    Draft,
+    ends_in_reasoning,
+    exclude_empty_reasoning,
+    join_segments,
+    to_message,
+    to_turns,
+    write_drafts,
+)
 from fairlead.data.jinja import with_defaults, with_system_prompt
 from fairlead.data.pieces import PieceTokenizer
 from fairlead.data.reasoning import ReasoningFormat
@@ -67,6 +75,7 @@ class Renderer:
         max_prompt_length: int | None = None,
         loss_on: LossOn = "auto",
         chat_template_kwargs: Mapping[str, Any] | None = None,
+        train_on_empty_reasoning: bool = True,
     ) -> None:
         if template == "auto":
             template = "chat" if getattr(tokenizer, "chat_template", None) else "plain"
@@ -80,6 +89,7 @@ class Renderer:
         if loss_on not in get_args(LossOn):
             raise DataError(f"loss_on={loss_on!r} is not one of {', '.join(get_args(LossOn))}")
         self.tokenizer, self.template, self.loss_on = tokenizer, template, loss_on
+        self.train_on_empty_reasoning = train_on_empty_reasoning
         self.max_length = max_length
         self.max_prompt_length = max_length - 1 if max_prompt_length is None else min(max_prompt_length, max_length - 1)
         arguments = dict(chat_template_kwargs or {})
@@ -224,6 +234,8 @@ class Renderer:
         if num_excluded := drafts.count([]):
             counts.dropped[NOT_TRAINED_ON] += num_excluded
         rows = [(index, records[index], draft) for index, record_drafts in enumerate(drafts) for draft in record_drafts]
+        if not self.train_on_empty_reasoning:
+            rows = [(index, each, exclude_empty_reasoning(draft, each, self._template)) for index, each, draft in rows]
         pieces = self._tokenize_drafts([draft for *_, draft in rows])
         for index, record, draft in rows:
             prompt, mask = self._encode_prompt(draft.prompt, pieces)

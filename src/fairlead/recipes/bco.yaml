@@ -11,6 +11,7 @@ data:
   path: trl-lib/kto-mix-14k
   max_length: 1024
   eval_fraction: auto
+  train_on_empty_reasoning: false
 optim:
   learning_rate: auto
   kl_budget: auto
@@ -21,5 +22,6 @@ train:
   log_every: 5
   eval_every: 100
   safeguards: true
+  select_model: true
 bco:
   beta: 0.1

@@ -12,6 +12,7 @@ data:
   path: Anthropic/hh-rlhf
   max_length: 1024
   eval_fraction: auto
+  train_on_empty_reasoning: false
 optim:
   learning_rate: auto
   warmup_ratio: 0.1
@@ -20,5 +21,6 @@ train:
   batch_size: auto
   log_every: 5
   eval_every: 100
+  select_model: true
 cpo:
   beta: 0.1

@@ -12,6 +12,7 @@ data:
   path: HuggingFaceH4/no_robots
   max_length: 1024
   eval_fraction: auto
+  train_on_empty_reasoning: false
 optim:
   learning_rate: auto
   warmup_ratio: 0.03
@@ -20,6 +21,7 @@ train:
   batch_size: 16
   log_every: 1
   eval_every: 100
+  select_model: true
 distill:
   generation_batch_size: auto
   max_new_tokens: 256

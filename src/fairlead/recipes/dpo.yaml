@@ -12,6 +12,7 @@ data:
   path: Anthropic/hh-rlhf
   max_length: 1024
   eval_fraction: auto
+  train_on_empty_reasoning: false
 optim:
   learning_rate: auto
   kl_budget: auto
@@ -22,5 +23,6 @@ train:
   log_every: 5
   eval_every: 100
   safeguards: true
+  select_model: true
 dpo:
   beta: 0.1

@@ -15,6 +15,7 @@ data:
   path: data/gsm8k
   max_length: 768
   eval_fraction: auto
+  train_on_empty_reasoning: false
 optim:
   learning_rate: auto
   kl_budget: auto
@@ -25,6 +26,7 @@ train:
   log_every: 1
   eval_every: 20
   safeguards: true
+  select_model: true
 grpo:
   reward: rule:numeric_answer
   num_samples: 8

@@ -12,6 +12,7 @@ data:
   path: trl-lib/kto-mix-14k
   max_length: 1024
   eval_fraction: auto
+  train_on_empty_reasoning: false
 optim:
   learning_rate: auto
   kl_budget: auto
@@ -22,6 +23,7 @@ train:
   log_every: 5
   eval_every: 100
   safeguards: true
+  select_model: true
 kto:
   beta: 0.1
   desirable_weight: auto

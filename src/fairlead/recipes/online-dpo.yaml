@@ -18,6 +18,7 @@ data:
   path: Anthropic/hh-rlhf
   max_length: 512
   eval_fraction: auto
+  train_on_empty_reasoning: false
 optim:
   learning_rate: auto
   kl_budget: auto
@@ -28,6 +29,7 @@ train:
   log_every: 1
   eval_every: 20
   safeguards: true
+  select_model: true
 online_dpo:
   rollout_size: auto
   generation_batch_size: auto

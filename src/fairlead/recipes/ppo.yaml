@@ -12,6 +12,7 @@ data:
   path: Anthropic/hh-rlhf
   max_length: 512
   eval_fraction: auto
+  train_on_empty_reasoning: false
 optim:
   learning_rate: auto
   kl_budget: auto
@@ -22,6 +23,7 @@ train:
   log_every: 1
   eval_every: 40
   safeguards: true
+  select_model: true
 ppo:
   num_samples: auto
   group_baseline: true

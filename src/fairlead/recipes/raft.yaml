@@ -14,6 +14,7 @@ data:
   max_length: 384
   max_prompt_length: 256
   eval_fraction: auto
+  train_on_empty_reasoning: false
 optim:
   learning_rate: auto
   kl_budget: auto
@@ -24,6 +25,7 @@ train:
   log_every: 1
   eval_every: 20
   safeguards: true
+  select_model: true
 raft:
   rollout_size: auto
   generation_batch_size: auto

@@ -14,6 +14,7 @@ data:
   max_length: 512
   eval_fraction: auto
   limit: 1024
+  train_on_empty_reasoning: false
 optim:
   learning_rate: auto
   kl_budget: auto
@@ -24,6 +25,7 @@ train:
   log_every: 1
   eval_every: 64
   safeguards: true
+  select_model: true
 rft:
   rollout_size: all
   num_samples: 32

@@ -13,6 +13,7 @@ data:
   path: Anthropic/hh-rlhf
   max_length: 512
   eval_fraction: auto
+  train_on_empty_reasoning: false
 optim:
   learning_rate: auto
   kl_budget: auto
@@ -23,6 +24,7 @@ train:
   log_every: 1
   eval_every: 20
   safeguards: true
+  select_model: true
 rloo:
   num_samples: 4
   rollout_size: auto

@@ -12,6 +12,7 @@ data:
   max_length: 1024
   eval_fraction: auto
   min_score: best
+  train_on_empty_reasoning: false
 optim:
   learning_rate: auto
   warmup_ratio: 0.03
@@ -20,3 +21,4 @@ train:
   batch_size: auto
   log_every: 10
   eval_every: 200
+  select_model: true

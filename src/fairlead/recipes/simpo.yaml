@@ -11,6 +11,7 @@ data:
   path: Anthropic/hh-rlhf
   max_length: 1024
   eval_fraction: auto
+  train_on_empty_reasoning: false
 optim:
   learning_rate: auto
   kl_budget: auto
@@ -21,6 +22,7 @@ train:
   log_every: 5
   eval_every: 100
   safeguards: true
+  select_model: true
 simpo:
   beta: 2.0
   gamma: 1.0

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from fairlead.data.loader import shuffle_indices
+from fairlead.data.parts import split_response
 from fairlead.data.render import Renderer
 from fairlead.data.sources import clip, read_rows
 from fairlead.data.templates import is_prefilled
@@ -98,8 +99,8 @@ def get_unstripped_text(rollout: Rollout, renderer: Renderer) -> str:
 
 def build_reasoning_fields(rollout: Rollout, renderer: Renderer) -> Row:
     """Return the fields ``reasoning`` and ``final_answer``, or no fields if the response contains no reasoning."""
-    reasoning, answer = renderer.split_reasoning(rollout.prompt, rollout.text, finished=rollout.finished)
-    return {} if answer == rollout.text else {"reasoning": reasoning, "final_answer": answer}
+    parts = split_response(rollout, renderer)
+    return {} if parts.reply == rollout.text else {"reasoning": parts.reasoning, "final_answer": parts.reply}
 
 
 def build_episode_fields(rollout: Rollout) -> Row:
@@ -166,7 +167,11 @@ def rows_to_rollouts(rows: Sequence[Row], renderer: Renderer) -> list[Rollout]:
         ids = renderer.sampled_ids(prompt, text, finished=row["finished"])
         unstripped = row.get("unstripped") or row["response"]
         episode = row.get("episode") and Episode(tuple(row["episode"]["messages"]), row["episode"]["ending"], {})
-        rollouts.append(Rollout(prompt, (), ids, (), row["finished"], text, unstripped=unstripped, episode=episode))
+        rollout = Rollout(prompt, (), ids, (), row["finished"], text, unstripped=unstripped, episode=episode)
+        reply = row.get("final_answer")
+        if "reasoning" in row and isinstance(reply, str) and text.endswith(reply):
+            rollout = replace(rollout, reply_start=len(text) - len(reply))
+        rollouts.append(rollout)
     return rollouts
 
 

@@ -13,6 +13,7 @@ from safetensors import SafetensorError
 
 from fairlead import messages
 from fairlead.algorithms.shared.context import RunContext
+from fairlead.algorithms.shared.preferred import has_reasoning
 from fairlead.config.files import read_mapping
 from fairlead.diagnostics import defects
 from fairlead.diagnostics.defects import CheckRecord
@@ -138,6 +139,7 @@ def _write_model(directory: RunDirectory, stage: RunContext) -> None:
             template=renderer.template,
             chat_template=None if is_plain_text or stage.models.is_encoder else renderer.chat_template,
             ends=renderer.ends,
+            reads_reasoning="policy" not in stage.models.roles and has_reasoning(stage),
         )
         write_card(temporary, directory.path)
         shutil.rmtree(directory.model, ignore_errors=True)

@@ -72,6 +72,8 @@ class Rollout:
     """The text with its surrounding whitespace, if ``response_ids`` were made from the stripped text."""
     inserts: Inserts = ()
     episode: Episode | None = None
+    reply_start: int | None = field(default=None, compare=False)
+    """Where the reasoning ends in ``text``, if that is known without the template that the response was sampled in."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,6 +6,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from typing import Any, Literal
 
+Defect = Literal[
+    "repetitive", "off_topic", "stock", "unfinished", "disfluent", "empty", "unreasoned", "declining", "curt", "wrong"
+]
+"""What can be wrong with a response. `fairlead.diagnostics.defects` describes each."""
+
 
 @dataclass(frozen=True, slots=True)
 class CommonSettings:

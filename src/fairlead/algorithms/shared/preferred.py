@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from fairlead.algorithms.shared.context import RunContext
+from fairlead.data.drafts import to_message
 from fairlead.data.render import Tree
 from fairlead.errors import DataError, RunError
 from fairlead.models.loading.folders import resolve_folder
@@ -41,6 +42,16 @@ def _extract_preferred(record: Any) -> Iterator[Demonstration]:
             yield Demonstration(record.prompt, record.answer, record.tools)
         case _:
             return
+
+
+def has_reasoning(stage: RunContext) -> bool:
+    """Return whether any preferred response of a run's own data contains reasoning."""
+    for example in select_preferred(stage.records):
+        message = to_message(example.response)
+        parts = stage.renderer.reasoning_format.split(message["content"], is_opened=True)
+        if message.get("reasoning_content") or (parts and parts.reasoning.strip()):
+            return True
+    return False
 
 
 def save_preferred(directory: RunDirectory, records: Sequence[Any]) -> None:

@@ -27,6 +27,16 @@ def read_meta(folder: Path | None) -> dict[str, Any]:
         raise ModelError(f"{path} is damaged: {error}", hint="download or save the model again") from error
 
 
+def was_trained_on_reasoning(folder: Path | None) -> bool:
+    """Return whether the responses that a reward model learned from contained reasoning."""
+    if folder is None:
+        return False
+    if read_meta(folder).get("reads_reasoning"):
+        return True
+    preferred = folder.parent / "preferred.json"  # Earlier versions recorded it only there.
+    return preferred.is_file() and b"</think>" in preferred.read_bytes()
+
+
 def locate_base(folder: Path) -> str | None:
     """Return the folder or Hub id of a saved adapter's base.
 

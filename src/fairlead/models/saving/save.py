@@ -47,6 +47,7 @@ def save_model(
     chat_template: str | None = None,
     ends: Sequence[int] = (),
     eos: int | None = None,
+    reads_reasoning: bool = False,
 ) -> None:
     """Save the trained role to ``folder``. The caller makes this atomic by renaming the folder afterwards.
 
@@ -59,6 +60,7 @@ def save_model(
         ends: the tokens that end a response. Generation also stops at the tokenizer's EOS token and at the model's
         previous end tokens.
         eos: an additional end token, which is listed first.
+        reads_reasoning: whether a reward model was trained on responses with reasoning.
     """
     folder.mkdir(parents=True)
     causal, role = models.causal, models.main
@@ -80,6 +82,8 @@ def save_model(
     if role == "policy" and causal.generation_config is not None:
         _save_generation(models, folder, ends)
     meta: dict[str, Any] = {"template": template, "role": role}
+    if reads_reasoning:
+        meta["reads_reasoning"] = True
     if role == "reward" and models.reward_heads is not None:
         meta["heads"] = models.reward_heads.as_dict()
     if role == "reward" and not has_builtin_classifier(causal.config):

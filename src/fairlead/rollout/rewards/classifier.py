@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from fairlead.config.files import suggest
+from fairlead.data.parts import remove_reasoning
 from fairlead.data.render import Renderer
 from fairlead.errors import ConfigError, ModelError
 from fairlead.models.architecture import count_usable_positions
@@ -50,6 +51,7 @@ class LabelReward:
             model.config.get_text_config().pad_token_id = self._tokenizer.pad_token_id
 
     def __call__(self, rollouts: Sequence[Rollout]) -> Scores:
+        rollouts = remove_reasoning(rollouts, self._renderer)
         scores = self.scores(self._build_inputs(rollouts))[:, self._label].tolist()
         return Scores(
             tuple(require_finite(score, self.name, r.text) for score, r in zip(scores, rollouts, strict=True))

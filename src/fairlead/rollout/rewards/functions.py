@@ -13,11 +13,12 @@ from typing import Any, Protocol
 
 from fairlead import messages
 from fairlead.config.files import suggest
+from fairlead.data.parts import split_response
 from fairlead.data.render import Renderer
 from fairlead.errors import ConfigError, DataError, FairleadError, TrainingError
 from fairlead.rollout.rewards.answers import UnreadableAnswer
 from fairlead.rollout.rewards.calls import RewardFunction, TimedOut, Workers, call_all
-from fairlead.rollout.rewards.rules import RULES, bind_rule_arguments, get_rule_columns
+from fairlead.rollout.rewards.rules import RULES, bind_rule_arguments, choose_part, get_rule_columns
 from fairlead.rollout.rewards.settings import FunctionSource, ObjectSource, RuleSource
 from fairlead.rollout.rewards.signatures import (
     GROUND_TRUTH_COLUMNS,
@@ -69,6 +70,7 @@ class RewardInputs:
     unstripped_outputs: list[str] = field(default_factory=list[str])
     episodes: list[Rollout] = field(default_factory=list[Rollout])
     """The rollouts, if they are episodes."""
+    answers_without_calls: list[str] = field(default_factory=list[str])
 
     @classmethod
     def of(cls, rollouts: Sequence[Rollout], renderer: Renderer) -> RewardInputs:
@@ -83,11 +85,15 @@ class RewardInputs:
         conversations = [
             p if isinstance(p := rollout.prompt.prompt, str) else [dict(turn) for turn in p] for rollout in rollouts
         ]
-        parts = [renderer.split_reasoning(r.prompt, r.text, finished=r.finished) for r in rollouts]
-        reasonings, answers = ([pair[side] for pair in parts] for side in (0, 1))
+        parts = [split_response(rollout, renderer) for rollout in rollouts]
+        reasonings = [each.reasoning for each in parts]
+        replies = [each.reply for each in parts]
+        answers = [each.answer for each in parts]
         unstripped = [get_unstripped_text(rollout, renderer) for rollout in rollouts]
         episodes = list(rollouts) if all(rollout.episode for rollout in rollouts) else []
-        return cls(samples, prompts, outputs, ids, conversations, columns, reasonings, answers, unstripped, episodes)
+        return cls(
+            samples, prompts, outputs, ids, conversations, columns, reasonings, replies, unstripped, episodes, answers
+        )
 
     def texts(self) -> dict[str, list[Any]]:
         """Return the texts and columns by argument name. Raises TrainingError if a column has a reserved name."""
@@ -112,7 +118,9 @@ class RewardInputs:
         columns = {name: take(values) for name, values in self.columns.items()}
         samples, prompts, outputs, ids, conversations = lists
         split = take(self.reasonings), take(self.final_answers), take(self.unstripped_outputs), take(self.episodes)
-        return RewardInputs(samples, prompts, outputs, ids, conversations, columns, *split)
+        return RewardInputs(
+            samples, prompts, outputs, ids, conversations, columns, *split, take(self.answers_without_calls)
+        )
 
 
 class TextScorer(Protocol):
@@ -283,7 +291,8 @@ def _list_required(parameters: Mapping[str, inspect.Parameter] | None) -> list[s
 class RuleScorer:
     """Applies a built-in rule. The constructor raises ConfigError if the rule's arguments are invalid."""
 
-    def __init__(self, source: RuleSource, name: str) -> None:
+    def __init__(self, source: RuleSource, name: str, reasoning_tags: Sequence[str] = ()) -> None:
+        self._part = source.part or choose_part(source.rule, source.arguments, reasoning_tags)
         self._name, self._rule, self._skips_unreadable = name, RULES[source.rule], source.skip_unreadable
         self._arguments = bind_rule_arguments(source.rule, source.arguments)
         self.columns = [source.columns.get(column, column) for column in get_rule_columns(self._rule)]
@@ -320,8 +329,10 @@ class RuleScorer:
                     f"{', '.join(asked.columns) or 'none'}",
                     hint="map the rule's column to yours: columns={answer: solution}",
                 )
-        # A rule that checks correctness reads only the final answer, since the reasoning may contain several guesses.
-        texts = asked.final_answers if self.columns and asked.final_answers else asked.outputs
+        # The argument of a tool call is not an answer to grade, but other rules may check the call's format.
+        answers = asked.answers_without_calls if self.columns else []
+        parts = {"answer": answers or asked.final_answers, "reasoning": asked.reasonings}
+        texts = parts.get(self._part) or asked.outputs
         rows = zip(texts, *(asked.columns[column] for column in self.columns), strict=True)
         return [self._score(*row) for row in rows]
 

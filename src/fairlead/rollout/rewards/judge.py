@@ -9,6 +9,7 @@ from functools import partial
 from pathlib import Path
 
 from fairlead import messages
+from fairlead.data.parts import split_response
 from fairlead.data.render import Renderer
 from fairlead.errors import ConfigError, TrainingError
 from fairlead.rollout.endpoint import Endpoint, Failure
@@ -111,6 +112,6 @@ class JudgeReward:
         prompt = rollout.prompt.prompt
         if not isinstance(prompt, str):
             prompt = "\n\n".join(f"{turn['role']}: {turn['content']}" for turn in prompt)
-        _, response = self._renderer.split_reasoning(rollout.prompt, rollout.text, finished=rollout.finished)
+        response = split_response(rollout, self._renderer).reply
         response = _DELIMITER.sub("&lt;", response)  # A policy must not learn to write outside its block.
         return QUESTION.format(rubric=self._rubric, prompt=prompt, response=response, highest=self._max_score)

@@ -26,6 +26,7 @@ from fairlead.rollout.rewards.loaded import LoadedReward
 from fairlead.rollout.rewards.reward_model import (
     ClassifierReward,
     EnsembleReward,
+    ModelReward,
     is_trained_reward,
     load_classifier,
     make_names_unique,
@@ -71,6 +72,10 @@ def open_reward(
     if not specs:
         raise ConfigError(f"the list of rewards is empty: {source!r}", hint="pass at least one reward")
     rewards = [_load_source(spec, renderer, device, models, get_state) for spec in specs]
+    for reward in rewards:
+        for model in reward.members if isinstance(reward, EnsembleReward) else [reward]:
+            if isinstance(model, ModelReward | LoadedReward):
+                model.policy_renderer = renderer
     weights = [1.0 if callable(spec) else spec.weight for spec in specs]
     return rewards[0] if len(rewards) == 1 and weights == [1.0] else WeightedReward(rewards, weights)
 
@@ -99,7 +104,9 @@ def _load_source(
                 FunctionScorer(function, source.called, renderer.tokenizer, source, get_state), source.called, renderer
             )
         case RuleSource():
-            return TextReward(RuleScorer(source, source.called), source.called, renderer)
+            return TextReward(
+                RuleScorer(source, source.called, renderer.reasoning_format.tags), source.called, renderer
+            )
         case UrlSource():
             return TextReward(HttpScorer(source), source.called, renderer)
         case _:

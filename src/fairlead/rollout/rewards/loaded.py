@@ -7,6 +7,8 @@ from typing import Any
 
 import torch
 
+from fairlead.data.parts import remove_reasoning
+from fairlead.data.render import Renderer
 from fairlead.errors import ModelError
 from fairlead.models.architecture import count_usable_positions, is_encoder
 from fairlead.models.recovery import BatchLimits
@@ -24,6 +26,8 @@ class LoadedReward:
     """
 
     is_learned = True
+    policy_renderer: Renderer | None = None
+    """The renderer that the responses were sampled with. If it is set, their reasoning is not scored."""
 
     def __init__(self, model: Any, tokenizer: Any = None) -> None:
         if model.can_generate():
@@ -41,6 +45,8 @@ class LoadedReward:
         self._max_length = count_usable_positions(model) or 2**20
 
     def __call__(self, rollouts: Sequence[Rollout]) -> Scores:
+        if self.policy_renderer is not None:
+            rollouts = remove_reasoning(rollouts, self.policy_renderer)
         # A decoder finds the last token by its own pad_token_id, so padding requires the tokenizer's to match.
         pad_id = self._model.config.get_text_config().pad_token_id
         size = BATCH_SIZE if pad_id is not None and pad_id == self._tokenizer.pad_token_id else 1

@@ -17,6 +17,7 @@ from torch.nn.functional import linear
 
 from fairlead.config.files import suggest
 from fairlead.data.pack import micro_batches, token_batch
+from fairlead.data.parts import remove_reasoning
 from fairlead.data.render import Tree
 from fairlead.data.templates import is_prefilled
 from fairlead.data.text_pair import create_renderer
@@ -31,6 +32,7 @@ from fairlead.models.heads import RewardHeads
 from fairlead.models.loading.folders import read_base_config
 from fairlead.models.loading.inference import read_run_settings
 from fairlead.models.loading.load import load_base, load_tokenizer, read_meta, resolve_folder
+from fairlead.models.loading.location import was_trained_on_reasoning
 from fairlead.models.loading.pretrained import read_config, read_model
 from fairlead.models.loading.reward_start import count_labels, limit_encoder_length, load_encoder
 from fairlead.models.lora.adapters import read_adapter_score, read_adapter_settings
@@ -136,8 +138,13 @@ class ModelReward(ABC):
             template = PAIR_TEMPLATE
             limit_encoder_length(tokenizer, config)
         self._renderer = create_renderer(tokenizer, template=template, max_length=limit)
+        self._reads_reasoning = was_trained_on_reasoning(resolve_folder(origin))
+        self.policy_renderer = self._renderer
+        """The renderer that the responses were sampled with, which knows where their reasoning ends."""
 
     def __call__(self, rollouts: Sequence[Rollout]) -> Scores:
+        if not self._reads_reasoning:
+            rollouts = remove_reasoning(rollouts, self.policy_renderer)
         ids = self.ids([(rollout.prompt, rollout.text) for rollout in rollouts])
         matrix = self.matrix_ids(ids, [rollout.text for rollout in rollouts])
         parts = {} if self.heads is None else self.heads.parts(matrix)
@@ -158,6 +165,20 @@ class ModelReward(ABC):
 
     def ids(self, texts: Sequence[PromptAndResponse]) -> list[tuple[int, ...]]:
         """Tokenise prompt + response + EOS, without truncation."""
+        return self._tokenize([(prompt, self._select_part(response)) for prompt, response in texts])
+
+    def _select_part(self, response: str | Message) -> str | Message:
+        """Leave out the reasoning, unless the model has learned to judge it."""
+        if self._reads_reasoning:
+            return response
+        if not isinstance(response, str):
+            message = response.copy()
+            message.pop("reasoning_content", None)
+            return message
+        parts = self._renderer.reasoning_format.split(response)
+        return response if parts is None else parts.answer.strip()
+
+    def _tokenize(self, texts: Sequence[PromptAndResponse]) -> list[tuple[int, ...]]:
         prompts = self._renderer.prompt_ids([prompt for prompt, _ in texts])
         responses = self._renderer.response_ids(texts)
         return [(*prompt, *response) for prompt, response in zip(prompts, responses, strict=True)]
@@ -238,15 +259,15 @@ class ClassifierReward(ModelReward):
             packed = self._paths.allows("packing")
         super().__init__(origin, model.config, packed=packed, heads=heads, options=options, budget=budget)
 
-    def ids(self, texts: Sequence[PromptAndResponse]) -> list[tuple[int, ...]]:
+    def _tokenize(self, texts: Sequence[PromptAndResponse]) -> list[tuple[int, ...]]:
         if self._is_fairlead_model:
-            return super().ids(texts)
+            return super()._tokenize(texts)
         tokenizer, pad = self._renderer.tokenizer, self._model.config.get_text_config().pad_token_id
         if getattr(tokenizer, "chat_template", None):
             conversations = [render_conversation(tokenizer, prompt, response) for prompt, response in texts]
             rows = tokenizer(conversations, add_special_tokens=False).input_ids if conversations else []
         else:
-            rows = super().ids(texts)
+            rows = super()._tokenize(texts)
         ends = [
             max((position for position, token in enumerate(row, 1) if token != pad), default=len(row)) for row in rows
         ]
@@ -338,14 +359,14 @@ class EnsembleReward:
     """Combines the scores of several trained reward models."""
 
     def __init__(self, members: Sequence[ModelReward], options: ModelSource) -> None:
-        self.name, self._members = options.called, members
+        self.name, self.members = options.called, members
         names = make_names_unique([member.name for member in members])
         saved = RewardHeads("ensemble", names, options.combine or "mean")
         self._heads = Heads.of(saved, options, self.name)
 
     def __call__(self, rollouts: Sequence[Rollout]) -> Scores:
         assert self._heads is not None
-        matrix = torch.tensor([member(rollouts).values for member in self._members]).T
+        matrix = torch.tensor([member(rollouts).values for member in self.members]).T
         return Scores(tuple(self._heads.combined(matrix).tolist()), parts=self._heads.parts(matrix))
 
 

@@ -10,13 +10,14 @@ import functools
 import inspect
 import json
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Annotated, Any, Literal, NoReturn, get_type_hints
 
 from pydantic import Field, ValidationError, create_model
 
 from fairlead.config import Section
 from fairlead.config.files import suggest
+from fairlead.data.reasoning import CLOSE, OPEN
 from fairlead.errors import ConfigError
 from fairlead.rollout.rewards.answers import choice_answer, math_answer, numeric_answer, text_answer
 from fairlead.rollout.rewards.answers import extract_final_number as extract_final_number
@@ -150,6 +151,16 @@ RULES: Mapping[str, Rule] = {
         language,
     )
 }
+
+
+def choose_part(name: str, arguments: Mapping[str, Any], reasoning_tags: Sequence[str]) -> Literal["answer", "whole"]:
+    """Return the part of a response that a rule reads by default.
+
+    Reasoning costs tokens and can loop, so two rules include it. So does a rule that looks for one of its tags.
+    """
+    searched = str(arguments).replace("\\", "")  # A pattern may escape the characters of a tag.
+    names_tag = any(tag and tag in searched for tag in (OPEN, CLOSE, *reasoning_tags))
+    return "whole" if names_tag or RULES[name] in (length, repetition) else "answer"
 
 
 def get_rule_columns(rule: Rule) -> tuple[str, ...]:

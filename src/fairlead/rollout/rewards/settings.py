@@ -10,7 +10,17 @@ from pathlib import Path
 from typing import Annotated, Any, Literal, cast
 from urllib.parse import urlsplit
 
-from pydantic import AfterValidator, Discriminator, Field, Tag, TypeAdapter, ValidationError, model_validator
+from pydantic import (
+    AfterValidator,
+    Discriminator,
+    Field,
+    SerializerFunctionWrapHandler,
+    Tag,
+    TypeAdapter,
+    ValidationError,
+    model_serializer,
+    model_validator,
+)
 
 from fairlead.config import Recipe, Section
 from fairlead.config.files import suggest
@@ -157,6 +167,15 @@ class RuleSource(_Source):
     """Maps a column that the rule expects to the column of the prompts that contains it."""
     skip_unreadable: bool = False
     """Leave the responses to a row unscored if its answer is empty or ambiguous, instead of refusing the data."""
+    part: Literal["answer", "reasoning", "whole"] | None = None
+    """The part of a reasoning model's response that the rule reads. By default, this is the final answer. `length`,
+    `repetition` and a rule whose arguments contain a reasoning tag read the whole response.
+    """
+
+    @model_serializer(mode="wrap")
+    def _omit_default_part(self, serialize: SerializerFunctionWrapHandler) -> dict[str, Any]:
+        """Stored pipelines and sweeps identify a reward by its serialised settings, which may predate `part`."""
+        return {key: value for key, value in serialize(self).items() if (key, value) != ("part", None)}
 
     @model_validator(mode="after")
     def _check_rule(self) -> RuleSource:
