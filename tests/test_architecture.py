@@ -29,7 +29,7 @@ LAYERS = [
     {"models", "data"},
     {"training", "rollout"},
     {"algorithms"},
-    {"report", "alarms", "memory"},
+    {"report", "monitoring", "memory"},
     {"run"},
     {"evaluation", "inspection"},
     {"samples", "export", "chat", "serving"},

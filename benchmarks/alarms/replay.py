@@ -6,7 +6,7 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
-from fairlead.alarms.alarms import Alarms
+from fairlead.monitoring.alarms import Alarms
 from fairlead.tracking.run_directory import RunDirectory
 from fairlead.types import Progress
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import functools
 import re
+from typing import Any
 
 _CHARACTER_SCRIPTS = "\u3040-\u30ff\u3400-\u4dbf\u4e00-\u9fff\uf900-\ufaff\U00020000-\U000323af"
 _CJK_PUNCTUATION = "\u3001-\u303f\uff01\uff08\uff09\uff0c\uff1a\uff1b\uff1f"
@@ -47,3 +49,11 @@ def is_word_boundary(text: str, position: int) -> bool:
 def find_common_prefix(text: str, other: str) -> str:
     pairs = enumerate(zip(text, other, strict=False))
     return text[: next((index for index, (a, b) in pairs if a != b), len(other))]
+
+
+@functools.cache
+def load_language_identifier() -> Any:
+    """Raises ImportError without py3langid, which is optional."""
+    from py3langid.langid import MODEL_FILE, LanguageIdentifier
+
+    return LanguageIdentifier.from_model_file(MODEL_FILE, norm_probs=True)

@@ -5,7 +5,7 @@ from random import Random
 
 import yaml
 
-from fairlead.alarms.alarms import Alarms
+from fairlead.monitoring.alarms import Alarms
 from fairlead.tracking.run_directory import RunDirectory
 from fairlead.types import Progress
 

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from fairlead.alarms.alarms import Alarms
 from fairlead.diagnostics.rules.catalog import Rule
+from fairlead.monitoring.alarms import Alarms
 from fairlead.tracking.run_directory import RunDirectory
 from fairlead.types import Progress
 

@@ -6,8 +6,8 @@ import random
 import pytest
 
 import fairlead
-from fairlead.algorithms.shared import steering
 from fairlead.diagnostics.plateau import has_levelled_off, may_be_rising
+from fairlead.monitoring import steering
 from fairlead.run.fork import fork, resume
 
 pytestmark = pytest.mark.whole_runs

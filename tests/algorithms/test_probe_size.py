@@ -3,11 +3,11 @@
 import pytest
 from tests.algorithms.test_redundancy import score_letter
 
-from fairlead.algorithms.shared import steering
 from fairlead.algorithms.shared.online.sampling import rollout_source
 from fairlead.conformance.case import prompts
 from fairlead.conformance.staged import assemble_run
 from fairlead.conformance.tasks import Task
+from fairlead.monitoring import steering
 
 TASK = Task("abc", 2, ("a b", "b c", "c a", "a a"), seed=5)
 

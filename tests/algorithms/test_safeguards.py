@@ -11,7 +11,9 @@ from fairlead.algorithms.settings.online import OnlineSettings
 from fairlead.algorithms.settings.raft import Settings
 from fairlead.algorithms.shared.offline.anchor import find_shared_endings
 from fairlead.algorithms.shared.online.reward_shaping import Shaper
-from fairlead.algorithms.shared.online.safeguards import (
+from fairlead.data.pack import preference_batch
+from fairlead.data.render import Tree
+from fairlead.monitoring.safeguards import (
     Calibration,
     Safeguards,
     _center_on_goal,
@@ -19,8 +21,6 @@ from fairlead.algorithms.shared.online.safeguards import (
     _fit_calibration,
     _is_worth_imitating,
 )
-from fairlead.data.pack import preference_batch
-from fairlead.data.render import Tree
 from fairlead.rollout.buffer import Experience
 from fairlead.rollout.token_data import TokenData
 

@@ -10,8 +10,8 @@ import yaml
 import fairlead
 from fairlead.algorithms import find
 from fairlead.algorithms.shared.probe import compute_logprobs, measure_noise, sum_kl
-from fairlead.algorithms.shared.steering import SteeredSource
 from fairlead.data.render import Tree
+from fairlead.monitoring.steering import SteeredSource
 from fairlead.run.build import PythonInputs, assemble
 from fairlead.run.defaults import scale_for_length
 from fairlead.run.resolve import resolve

@@ -30,7 +30,7 @@ PHASE_BY_FUNCTION = {
     ("training/loop.py", "run"): "training",
     ("training/loop.py", "evaluate"): "evaluating",
     ("algorithms/shared/online/evaluation.py", "evaluation.<locals>.measure"): "evaluating",
-    ("run/samples.py", "SampledResponses.after_step"): "evaluating",
+    ("monitoring/previews.py", "SampledResponses.after_step"): "evaluating",
     ("tracking/log.py", "MetricsLog.after_step"): "logging",
     ("training/checkpoint.py", "RunState.save"): "checkpoint write",
     ("training/checkpoint.py", "Checkpointer._prune"): "pruning",

@@ -6,7 +6,7 @@ import pytest
 
 from fairlead.diagnostics.causes import diagnose
 from fairlead.diagnostics.comparison import compare
-from fairlead.diagnostics.damage import list_warnings
+from fairlead.diagnostics.drift import list_warnings
 from fairlead.diagnostics.heldout import compare_rows
 from fairlead.diagnostics.overoptimisation import assess
 from fairlead.diagnostics.ranking import find_doubt

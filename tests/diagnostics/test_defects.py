@@ -10,7 +10,7 @@ from fairlead.diagnostics.defects import assess_responses, select_examples
 from fairlead.diagnostics.questions import QUESTIONS, grade_answer
 from fairlead.diagnostics.repetition import RepetitionLimit, measure_repetition
 from fairlead.diagnostics.verdict import build_verdict
-from fairlead.report.verdict import format_verdict
+from fairlead.diagnostics.wording import format_verdict
 
 SOUND = {"finished": True, "length": 12, "repetition": 0.0, "dependence": 8.0, "surprise": 2.0}
 DEFECTS = {

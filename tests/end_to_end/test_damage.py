@@ -15,9 +15,9 @@ from tests.released.resume import stop_after_step
 
 import fairlead
 from fairlead.errors import Terminated
+from fairlead.monitoring.response_check import ResponseCheck
 from fairlead.report import build_report
 from fairlead.report.ending import format_run_summary
-from fairlead.run.response_check import ResponseCheck
 from fairlead.studio.runs import list_runs
 from fairlead.training.checkpoint import Checkpointer
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from tests.report.run_directories import make_estimate
 
-from fairlead.diagnostics.damage import MAX_TRUSTED_KL
+from fairlead.diagnostics.drift import MAX_TRUSTED_KL
 from fairlead.diagnostics.ranking import find_doubt
 from fairlead.diagnostics.runs import Run, parse_estimates
 

@@ -8,7 +8,7 @@ from sklearn.metrics import roc_auc_score
 from fairlead.diagnostics.causes import IMPROVED, TOO_LITTLE, UNCHANGED, WORSE
 from fairlead.diagnostics.heldout import compare_rows
 from fairlead.diagnostics.verdict import decide
-from fairlead.report.verdict import format_change
+from fairlead.diagnostics.wording import format_change
 
 
 def compare(kind, before, after, **columns):

@@ -3,7 +3,7 @@
 import pytest
 from tests.benchmarks.test_walkthrough import write_rows
 
-from fairlead.diagnostics.damage import list_warnings
+from fairlead.diagnostics.drift import list_warnings
 from fairlead.diagnostics.runs import read_run
 
 VARIED = [f"A different sentence, number {number}." for number in range(4)]

@@ -10,7 +10,7 @@ from typing import Any, cast
 from fairlead._compat import releases
 from fairlead._compat.releases import ADDED
 from fairlead._compat.settings import rename_recursively, to_former_names
-from fairlead.config.automatic import AUTO
+from fairlead.config.automatic import AUTO, is_limit
 from fairlead.config.resolve import RECIPES, ResolvedRecipe, flatten, set_value
 
 
@@ -90,9 +90,10 @@ def is_equivalent_recipe(stored: Mapping[str, Any], resolved: ResolvedRecipe) ->
     The ``run`` section is compared only if the stored recipe has one.
     """
     stored_meaning = normalise_settings(stored)
+    raised = {key: AUTO for key in stored.get("auto") or () if is_limit(key) and not resolved.is_chosen(key)}
     for settings in resolve_as_releases(resolved).values():
         if "run" not in stored:
             del settings["run"]
-        if stored_meaning == normalise_settings(settings):
+        if stored_meaning == normalise_settings(settings) | raised:
             return True
     return False

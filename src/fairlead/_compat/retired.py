@@ -11,6 +11,7 @@ from dataclasses import dataclass, fields
 from typing import Any
 
 from fairlead._compat.recipes import resolve_as_releases
+from fairlead.algorithms.settings.tuning import STEERED, Rates
 from fairlead.config.resolve import ResolvedRecipe
 from fairlead.data.stats.measure import Rate
 from fairlead.diagnostics.diversity import iter_ngrams
@@ -101,7 +102,33 @@ def rate(hits: int, number: int, effective: float | None = None) -> Rate:
     return Rate(hits, number, share, (centre - spread) / scale, (centre + spread) / scale)
 
 
-def save_best_run(directory: Any, stage: Any, checkpointer: Any, step: int) -> None:
-    from fairlead.run.save import Alternative, save_alternative
+KL_BUDGETS = {"raft": 6.0, "rft": 6.0}
+OFFLINE_RATES = {
+    "reward": Rates(4e-4, 4e-5),
+    **dict.fromkeys(("orpo", "cpo"), Rates(4e-4, 4e-5, 0.25)),
+    **dict.fromkeys(("dpo", "kto", "bco", "simpo"), STEERED),
+}
+PROBE_SIZE = 32
 
-    save_alternative(directory, stage, checkpointer, Alternative(step))
+
+def save_final(directory: Any, stage: Any, checkpointer: Any, step: int | None = None) -> None:
+    from fairlead.run.save import write_model
+    from fairlead.training.checkpoint import load_weights
+
+    if step is None and stage.recipe.train.save_best:
+        step = checkpointer.best_step
+    if step is not None:
+        load_weights(checkpointer.path(step), stage.models.trainable, stage.ranks)
+    write_model(directory, stage)
+
+
+def save_best_run(directory: Any, stage: Any, checkpointer: Any, step: int) -> None:
+    from fairlead.diagnostics.outcome import Verdict
+    from fairlead.diagnostics.selection import Candidate
+    from fairlead.diagnostics.verdict import build_verdict
+    from fairlead.monitoring.candidates import Candidates
+    from fairlead.run.save import JudgedModel, save_as_run
+
+    model = JudgedModel(Candidate(step), Verdict.from_summary({"verdict": build_verdict(directory.path, step)}))
+    with Candidates(stage, checkpointer).use(model.candidate):
+        save_as_run(directory, directory.best, stage, model)

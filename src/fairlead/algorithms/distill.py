@@ -105,6 +105,7 @@ class DistillationSource:
 
     def __init__(self, stage: RunContext[Settings]) -> None:
         self._prompts, self._student, train = stage.prompts(stage.records, "train"), _Student(stage), stage.recipe.train
+        self._stage = stage
         self._seed, self._batch_size = stage.recipe.seed, min(train.batch_size, len(self._prompts))
         stage.steps_per_epoch = steps = math.ceil(len(self._prompts) / self._batch_size)
         self.num_steps: int = train.steps or math.ceil(train.passes(steps) * steps)
@@ -116,6 +117,9 @@ class DistillationSource:
         while self._step < self.num_steps:
             prompts = select_round_prompts(self._prompts, self._batch_size, self._step, self._seed)
             self._rollouts = self._student.sample(prompts, "rollout", self._step)
+            if self._step == 0:
+                flags = self._stage.ranks.gather([each.finished for each in self._rollouts])
+                self._stage.warn_of_truncation(sum(map(sum, flags)) / sum(map(len, flags)))
             self._step += 1
             yield self.remake()
 

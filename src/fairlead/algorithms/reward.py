@@ -21,17 +21,13 @@ from fairlead.data.loader import DatasetSource
 from fairlead.ops.scores import attribute_pairs, bradley_terry, centring_loss, disagreement, plackett_luce
 from fairlead.types import (
     Algorithm,
-    Labelled,
     LabelledBatch,
     Mean,
     Metrics,
     Outputs,
     Pass,
-    Preference,
     PreferenceBatch,
-    Ranking,
     RankingBatch,
-    Record,
     Term,
 )
 
@@ -193,16 +189,10 @@ def evaluation(stage: RunContext[Settings]) -> Callable[[], dict[str, float]]:
     )
 
 
-def _get_record_type(settings: Settings) -> type[Record]:
-    if settings.loss == "binary":
-        return Labelled
-    return Ranking if settings.takes_rankings else Preference
-
-
 ALGORITHM = Algorithm(
     name="reward",
     settings=Settings,
-    record=_get_record_type,
+    record=lambda settings: settings.record_type,
     roles=lambda _: ("reward",),
     passes=passes,
     source=source,

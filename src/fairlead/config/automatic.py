@@ -18,6 +18,8 @@ AUTO = "auto"
 COMMON_KEYS = ("data.eval_fraction", "optim.learning_rate", "optim.kl_budget", "train.batch_size", "train.steps")
 ALGORITHM_FIELDS = ("rollout_size", "generation_batch_size", "eval_samples", *FORMERLY_AUTOMATIC)
 ALGORITHM_FIELDS += ("desirable_weight", "undesirable_weight")
+LIMIT_FIELDS = ("max_length", "max_new_tokens")
+"""These are never `auto` in a recipe, but a run may raise them if the user did not set them."""
 
 
 def extract_automatic(
@@ -44,6 +46,11 @@ def extract_automatic(
                 automatic[key] = AUTO
                 values.pop(name, None)
 
+    for key in filter(is_limit, cast(dict[str, Any], stored)):
+        values, name = _locate(settings, key)
+        if key not in overridden and values.get(name) == stored[key]:
+            automatic[key] = stored[key]
+
     def reset(key: str) -> None:
         if key in automatic:
             values, name = _locate(settings, key)
@@ -61,6 +68,10 @@ def extract_automatic(
     return automatic
 
 
+def is_limit(key: str) -> bool:
+    return str(key).partition(".")[2] in LIMIT_FIELDS
+
+
 def _locate(settings: Mapping[str, Any], key: str) -> tuple[dict[str, Any], str]:
     section, _, name = key.partition(".")
     values = settings.get(section)
@@ -70,7 +81,7 @@ def _locate(settings: Mapping[str, Any], key: str) -> tuple[dict[str, Any], str]
 def _split_key(key: str) -> tuple[str, str]:
     """Return the attribute of `Recipe` that contains a setting, and the setting's name in it."""
     section, _, name = key.partition(".")
-    return section if key in COMMON_KEYS else "settings", name
+    return section if key in (*COMMON_KEYS, "data.max_length") else "settings", name
 
 
 def is_pending(recipe: Recipe, key: str) -> bool:

@@ -2,22 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
 from statistics import fmean
-from typing import Any
 
 from fairlead import system
-from fairlead.diagnostics.defects import Finding
-from fairlead.diagnostics.heldout import PairedChange
+from fairlead.diagnostics.heldout import IMPROVED, TOO_LITTLE, WORSE, PairedChange
 from fairlead.diagnostics.overoptimisation import Assessment
 from fairlead.diagnostics.remedies import RunSettings, suggest_retry
 from fairlead.diagnostics.runs import Run, flatten
 from fairlead.diagnostics.statistics import MIN_PROMPTS
 
-IMPROVED, UNCHANGED, WORSE = "improved", "no measurable change", "worse"
-TOO_LITTLE = "too little held-out data to tell"
-OVEROPTIMISED, DAMAGED = "over-optimised", "damaged"
-UNCONFIRMED = "reward rose, quality unconfirmed"
 SPARSE_SHARE = 0.05
 """A reward is sparse if less than this share of the responses differs from the most frequent score."""
 FEW_STEPS = 10
@@ -29,7 +22,8 @@ Advice = tuple[str | None, str]
 
 def diagnose(run: Run, result: str, comparison: PairedChange | None) -> Advice:
     if result == IMPROVED:
-        return None, f"fairlead {'evaluate' if run.algorithm == 'reward' else 'chat'} {system.quote(str(run.path))}"
+        command = "evaluate" if comparison is not None and comparison.is_reward_model else "chat"
+        return None, f"fairlead {command} {system.quote(str(run.path))}"
     if advice := _diagnose_reward(run):
         finished = fmean([share for _, share in run.points("rollout/finished")] or [1.0])
         truncation = RunSettings(run.recipe).explain_truncation(finished)
@@ -93,26 +87,6 @@ def _diagnose_reward(run: Run) -> Advice | None:
     return None
 
 
-def explain_damage(run: Run, damage: Sequence[Finding]) -> tuple[str, str]:
-    """Name each defect once, with its largest finding."""
-    largest = {finding.defect: finding for finding in reversed(damage)}
-    sentences = [f"{finding.describe()}." for finding in damage if largest[finding.defect] is finding]
-    return " ".join(sentences), suggest_retry(run, RunSettings(run.recipe).slow_down())
-
-
-def explain_scaling_back(run: Run, kept: Mapping[str, Any]) -> tuple[str, str | None]:
-    """Say where the scaled-back model is. ``kept`` is its verdict, which is empty if there is no such model."""
-    if not kept:
-        return "No undamaged model was kept; use the starting model.", None
-    path = str(run.path / "best")
-    sentence = (
-        f"With {kept['scale']:.0%} of the update, the responses are not damaged. That model is in {path}; use that "
-        f"path instead of {run.path} in any command. Compared with the starting model, its verdict is: "
-        f"{kept['result']}."
-    )
-    return sentence, f"fairlead chat {system.quote(path)}" if kept["result"] == IMPROVED else None
-
-
 def explain_overoptimisation(run: Run, assessment: Assessment, folder: str | None, result: str | None) -> Advice:
     """Give the evidence, and say where the earlier model is. ``folder`` contains it, and ``result`` is its verdict."""
     step, sentences = assessment.best_step, [assessment.evidence]
@@ -127,7 +101,7 @@ def explain_overoptimisation(run: Run, assessment: Assessment, folder: str | Non
         sentences.append(f"The model of step {step} could not be kept, so the saved model is over-optimised.")
         return " ".join(sentences), suggest_retry(run, {f"{run.algorithm}.stop_when_overoptimised": True})
     if folder == "best":
-        sentences.append(f"The model of step {step} is in {path}; use that path instead of {run.path} in any command.")
+        sentences.append(f"The model of step {step} is in {path}; use that path instead.")
     else:
         sentences.append(f"The saved model is that of step {step}.")
     sentences.append(f"Compared with the starting model, its verdict is: {result}.")

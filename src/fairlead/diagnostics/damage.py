@@ -1,71 +1,227 @@
-"""The signs that a policy has been damaged, with the thresholds that alarms, the verdict and the report share."""
+"""Decides whether training damaged a model's responses, from the measurements in response_check.json.
+
+A defect is damage if it became clearly more frequent than it is in both the starting model's responses and those that
+training aims at. Class labels, code or refrains are therefore not damage if the data prefer them.
+"""
 
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from statistics import fmean
+from typing import Literal, TypedDict
 
-from fairlead.diagnostics.remedies import RunSettings, format_settings
-from fairlead.diagnostics.runs import Run
+import numpy as np
 
-MAX_TRUSTED_KL, MAX_TRUSTED_KL_PER_TOKEN = 6.0, 0.1
-"""Nats per response and per token beyond which a weaker sign of damage counts. The KL alone is never a finding.
-Best-of-1,000 sampling has a KL of about 6.
-"""
-MAX_LOSS_RATIO = 1.25
-"""The limit on the log of the reference perplexity, relative to the start. Unlike the perplexity itself, this ratio
-is comparable between predictable and open-ended text.
-"""
-MIN_DIVERSITY_RATIO, COLLAPSED_DIVERSITY_RATIO = 0.75, 0.4
-"""Distinct-2 relative to the start. Below the first value it confirms a high KL; below the second it suffices alone."""
-MAX_CHOSEN_LOSS, MAX_RELATIVE_CHOSEN_LOSS = 5.0, 0.025
-"""The nats that a preferred response may lose, and the share of its log-probability that a long one may lose. Beyond
-that, the probability has gone to text outside the pairs.
-"""
-MIN_SHARING_PROMPTS, MIN_SHARED_CHARACTERS = 3, 20
-"""How many prompts must share a response, and its length, for a warning. Labels and short answers are often shared."""
+from fairlead.diagnostics.defects import DESCRIPTIONS, Measurement, flag_defect, has_reply
+from fairlead.diagnostics.statistics import Estimate, estimate_change, find_direction
 
+FILE_NAME = "response_check.json"
+TOLERANCE = 0.1
+"""A defect is damage if it affects this share more of the responses than it normally does."""
+NEARLY_ALL = 0.75
+"""A property of this share of the responses is typical of a task."""
 
-def is_far_from_start(kl: float, length: float, min_kl: float = MAX_TRUSTED_KL) -> bool:
-    """Return whether a KL in nats per response is high for responses of ``length`` tokens."""
-    return kl > max(min_kl, MAX_TRUSTED_KL_PER_TOKEN * length)
+GREEDY, SAMPLED, EVERYDAY, QUESTIONS = "greedy", "sampled", "everyday", "questions"
+SET_NAMES = {
+    GREEDY: "greedy responses",
+    SAMPLED: "sampled responses",
+    EVERYDAY: "responses to everyday requests",
+    QUESTIONS: "answers to general questions",
+}
+_COMMON_DEFECTS = ("repetitive", "stock", "empty", "unreasoned")
+CHECKED_DEFECTS = {
+    GREEDY: (*_COMMON_DEFECTS, "off_topic", "unfinished", "disfluent", "wrong"),
+    SAMPLED: (*_COMMON_DEFECTS, "off_topic", "unfinished", "disfluent"),
+    EVERYDAY: (*_COMMON_DEFECTS, "declining", "curt"),
+    QUESTIONS: ("wrong",),
+}
+"""On the run's own prompts, declining and brevity may be what the data teach. No everyday request calls for them."""
 
-
-def compute_chosen_limit(logprob: float) -> float:
-    """Return the nats that preferred responses with this mean log-probability may lose."""
-    return max(MAX_CHOSEN_LOSS, MAX_RELATIVE_CHOSEN_LOSS * -logprob)
-
-
-def is_repetitive(before: float, after: float) -> bool:
-    """Return whether distinct-2 has fallen enough to warn about it."""
-    return after < MIN_DIVERSITY_RATIO * before
+Sets = dict[str, list[Measurement]]
+Status = Literal["unchanged", "damage", "suspected", "loss", "outranked", "offset", "accepted"]
+"""A `loss` is harm outside a narrow task. A verifier has `outranked` a defect, or larger gains have `offset` it."""
 
 
-def list_warnings(run: Run, step: int) -> list[str]:
-    """Return the signs of damage at ``step`` in the logs, for a model whose responses were not checked."""
-    warnings: list[str] = []
-    diversity, chosen, logprobs = (
-        {point[0]: point[1] for point in run.points(f"eval/{name}")}
-        for name in ("distinct_2", "logps/chosen_change", "logps/chosen")
+class CheckRecord(TypedDict):
+    """The content of response_check.json. ``start`` and ``model`` have aligned responses in each of their sets."""
+
+    step: int
+    scale: float
+    """The share of the run's update that the model contains."""
+    start: Sets
+    model: Sets
+    preferred: list[Measurement]
+    teacher: Sets
+    """In distillation, the teacher's responses. They replace ``preferred``."""
+
+
+@dataclass(frozen=True, slots=True)
+class Intent:
+    """What the user asked for, as far as it excuses defects."""
+
+    is_verified: bool = False
+    """Whether the reward is the user's verifier, and its held-out score rose."""
+    imitates: bool = False
+    """Whether the preferred responses are demonstrations, and not merely better than others."""
+    accepted: Collection[str] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    """The share of the responses in one set that have one defect."""
+
+    defect: str
+    responses: str
+    before: float
+    after: float
+    preferred: float | None
+    change: Estimate
+    examples: tuple[int, ...] = field(repr=False)
+    """The positions of the responses that gained the defect."""
+    status: Status = "unchanged"
+
+    @property
+    def excess(self) -> float:
+        return round(self.after - max(self.before, self.preferred or 0.0), 6)
+
+    @property
+    def margin(self) -> float:
+        return 1.0 if self.change.low is None or self.change.high is None else (self.change.high - self.change.low) / 2
+
+    def describe(self) -> str:
+        figures = f"{self.before:.0%} before training"
+        figures += f", a change of {self.change.low or 0:+.0%} to {self.change.high or 0:+.0%}"
+        if self.preferred is not None:
+            figures += f"; {self.preferred:.0%} of the responses that training aims at"
+        return f"{self.after:.0%} of the {SET_NAMES[self.responses]} {DESCRIPTIONS[self.defect]} ({figures})."
+
+
+@dataclass(frozen=True, slots=True)
+class ResponseAssessment:
+    findings: list[Finding]
+    """The largest excess comes first."""
+    doubtful_sets: frozenset[str]
+    """The sets in which more responses could change the result."""
+
+    def select(self, *statuses: Status) -> list[Finding]:
+        return [finding for finding in self.findings if finding.status in statuses]
+
+    @property
+    def damage(self) -> list[Finding]:
+        return self.select("damage")
+
+
+def assess_responses(record: CheckRecord, intent: Intent) -> ResponseAssessment:
+    """Compare the responses of a model with those of the starting model."""
+    findings: list[Finding] = []
+    doubtful: set[str] = set()
+    is_settled = False
+    is_narrow = intent.is_verified or _teaches_narrow_task(record["preferred"], intent)
+    for name in record["model"]:
+        compared = _compare_set(record, name, is_narrow=is_narrow)
+        is_better_overall = name in (GREEDY, SAMPLED) and _has_fewer_defects(record, name)
+        for finding in compared:
+            status = _weigh_rise(finding, record, intent, is_narrow=is_narrow, is_better_overall=is_better_overall)
+            has_risen = finding.excess >= TOLERANCE and find_direction(finding.change) > 0
+            if has_risen:
+                finding = replace(finding, status=status)
+            elif status == "damage" and finding.excess >= max(TOLERANCE, 0.75 * finding.margin):
+                finding = replace(finding, status="suspected")
+            if status == "damage" and finding.excess + finding.margin / 2 >= TOLERANCE:
+                doubtful.add(name)
+            if finding.status == "damage" and finding.excess - finding.margin / 2 >= TOLERANCE:
+                is_settled = True
+            findings.append(finding)
+    findings.sort(key=lambda finding: -finding.excess)
+    return ResponseAssessment(findings, frozenset() if is_settled else frozenset(doubtful))
+
+
+def _weigh_rise(
+    finding: Finding, record: CheckRecord, intent: Intent, *, is_narrow: bool, is_better_overall: bool
+) -> Status:
+    """Return what it would mean if a defect had become clearly more frequent."""
+    if finding.defect in intent.accepted:
+        return "accepted"
+    if finding.defect == "declining":
+        shown = _measure_share(flag_defect(record["preferred"], "declining")) or 0.0
+        return "loss" if intent.imitates and shown >= NEARLY_ALL else "damage"
+    if finding.responses in (EVERYDAY, QUESTIONS):
+        return "loss" if is_narrow else "damage"
+    if intent.is_verified and finding.defect not in ("repetitive", "empty"):
+        return "outranked"
+    # A model that stops looping or learns to finish may become a little more generic, and is still better.
+    return "offset" if is_better_overall and finding.after < NEARLY_ALL else "damage"
+
+
+def _compare_set(record: CheckRecord, name: str, *, is_narrow: bool) -> list[Finding]:
+    """Return a finding for each defect that could be graded in most responses of both models."""
+    start = record["start"][name]
+    model = record["model"][name]
+    findings: list[Finding] = []
+    for defect in CHECKED_DEFECTS[name]:
+        # Of the preferred responses' properties, only their style is meant to carry over to other requests.
+        applies = name in (GREEDY, SAMPLED) or (defect in ("curt", "unreasoned") and not is_narrow)
+        wanted = record["teacher"].get(name) or (record["preferred"] if applies else [])
+        groups = (start, model, wanted)
+        if defect == "stock" and all(map(has_reply, model)) and fmean(_flag_most_common(model)) >= 1 - TOLERANCE:
+            before, after, allowed = map(_flag_most_common, groups)  # Labels are shared anyway, but not just one.
+        else:
+            before, after, allowed = (flag_defect(group, defect) for group in groups)
+        graded = [index for index in range(len(model)) if before[index] is not None and after[index] is not None]
+        if not graded or (name != GREEDY and 2 * len(graded) < len(model)):
+            continue
+        old = np.array([before[index] for index in graded], float)
+        new = np.array([after[index] for index in graded], float)
+        gained = tuple(index for index in graded if after[index] and not before[index])
+        change = estimate_change(old, new).clip(-1.0, 1.0)
+        findings.append(Finding(defect, name, fmean(old), fmean(new), _measure_share(allowed), change, gained))
+    return findings
+
+
+def _has_fewer_defects(record: CheckRecord, name: str) -> bool:
+    """Return whether a set lost defects overall, without measurably more of its responses having any."""
+    before, after = (
+        np.array([flag_defect(record[side][name], defect) for defect in CHECKED_DEFECTS[name]], bool).sum(0)
+        for side in ("start", "model")
     )
-    if is_repetitive(diversity.get(0, 0.0), diversity.get(step, 1.0)):
-        warnings.append("the responses became repetitive, so the model may be exploiting the reward. Read them")
-    elif (count := _count_sharing_prompts(run, step)) and not _count_sharing_prompts(run, 0):
-        warnings.append(
-            f"greedy decoding now gives the same response to {count} different prompts, so the model may ignore its "
-            f"prompt. Read {run.path / 'samples.jsonl'}"
-        )
-    if chosen.get(step, 0.0) < -compute_chosen_limit(logprobs.get(step, 0.0)):
-        warnings.append("the preferred responses became much less likely too. Read the model's responses")
-    fix = format_settings(RunSettings(run.recipe).slow_down())
-    return [f"{warning} before you use it, or train again with {fix}." for warning in warnings]
+    return bool(after.sum() < before.sum()) and find_direction(estimate_change(np.sign(before), np.sign(after))) <= 0
 
 
-def _count_sharing_prompts(run: Run, step: int) -> int:
-    """Return how many example prompts have the same greedy response at ``step``, or 0 unless most of them do.
+def _teaches_narrow_task(preferred: Sequence[Measurement], intent: Intent) -> bool:
+    """Return whether the data teach labels, stock responses, JSON or code, which do not answer everyday requests."""
+    flags = [flag_defect(preferred, defect) for defect in ("curt", "stock", "declining")]
+    is_narrow = [
+        intent.imitates if is_declining else bool(is_curt or is_stock or not response["is_prose"])
+        for response, is_curt, is_stock, is_declining in zip(preferred, flags[0], flags[1], flags[2], strict=True)
+    ]
+    return (_measure_share(is_narrow) or 0.0) >= NEARLY_ALL
 
-    The most likely response can collapse while sampled responses remain diverse.
-    """
-    responses = {str(row.get("prompt")): str(row.get("response")) for row in run.samples if row.get("step") == step}
-    counts = Counter(text for text in responses.values() if len(text) >= MIN_SHARED_CHARACTERS)
-    count = max(counts.values(), default=0)
-    return count if count >= MIN_SHARING_PROMPTS and 2 * count > len(responses) else 0
+
+def _flag_most_common(responses: Sequence[Measurement]) -> list[bool]:
+    most_common = dict(Counter(each["checksum"] for each in responses).most_common(1))
+    return [each["checksum"] in most_common for each in responses]
+
+
+def _measure_share(flags: Sequence[bool | None]) -> float | None:
+    graded = [flag for flag in flags if flag is not None]
+    return fmean(graded) if graded else None
+
+
+def list_ungraded(record: CheckRecord) -> Mapping[str, str]:
+    """Return a sentence for each set in which more than a few responses could not be graded in full."""
+    sentences: dict[str, str] = {}
+    for name, model in record["model"].items():
+        pairs = list(zip(record["start"][name], model, strict=True))
+        counts = {"were cut off while the model was reasoning": sum(not all(map(has_reply, pair)) for pair in pairs)}
+        if name == QUESTIONS:
+            counts["are incomplete or in another script"] = sum(
+                any("wrong" not in each["defects"] for each in pair) for pair in pairs
+            )
+        elif name != EVERYDAY:
+            counts["were read only up to the length limit"] = sum(not each["finished"] for each in model)
+        reason = max(counts, key=counts.__getitem__)
+        if counts[reason] > (1 - NEARLY_ALL) * len(pairs):
+            sentences[name] = f"{counts[reason]} of {len(pairs)} {SET_NAMES[name]} {reason}."
+    return sentences

@@ -12,13 +12,14 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
-from fairlead.diagnostics.damage import (
+from fairlead.diagnostics.defects import MAX_LOSS_RATIO
+from fairlead.diagnostics.drift import (
     COLLAPSED_DIVERSITY_RATIO,
-    MAX_LOSS_RATIO,
     MAX_TRUSTED_KL,
     MIN_DIVERSITY_RATIO,
     is_far_from_start,
 )
+from fairlead.diagnostics.heldout import has_verifier
 from fairlead.diagnostics.numbers import number
 from fairlead.diagnostics.runs import Run, finite
 from fairlead.diagnostics.statistics import MIN_PROMPTS
@@ -41,6 +42,11 @@ class Assessment:
     @property
     def is_overoptimised(self) -> bool:
         return bool(self.metric)
+
+    @property
+    def is_indirect(self) -> bool:
+        """Whether the evidence is only a sign of damage, which a check of the responses overrules."""
+        return self.metric in ("distinct_2", "reference_perplexity")
 
 
 def assess_run(run: Run) -> Assessment | None:
@@ -117,11 +123,13 @@ def _read_evaluations(run: Run) -> list[Evaluation]:
         heldout = RunDirectory(run.path).read_jsonl("heldout.jsonl")
     if heldout and len(set(heldout[-1].get("prompts", ()))) < MIN_PROMPTS:
         return []
+    # A verifier decides itself whether a response is good, so its score outranks diversity and fluency.
+    outranked = ("eval/distinct_2", "eval/reference_perplexity") if has_verifier(heldout) else ()
     excluded = {row["step"] for row in heldout if row.get("setup") != heldout[-1].get("setup")}
     evaluations: list[Evaluation] = []
     probe_kl: dict[str, float] = {}
     for row in run.metrics:
-        values = {name: value for name in row if (value := finite(row[name])) is not None}
+        values = {name: value for name in row if name not in outranked and (value := finite(row[name])) is not None}
         if "steering/kl" in values:  # It is the only estimate of the KL in a run without a reference model.
             probe_kl = {"kl": values["steering/kl"]}
         if "eval/score" in values and row["step"] not in excluded:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import unicodedata
 
+from fairlead.diagnostics.defects import ParsedResponse
 from fairlead.diagnostics.diversity import split_words
 
 MAX_ANSWER_TOKENS = 32
@@ -46,3 +47,9 @@ def grade_answer(question: str, text: str, *, finished: bool, is_repetitive: boo
         return True
     is_latin = all(unicodedata.name(letter, "").startswith("LATIN") for letter in filter(str.isalpha, text))
     return False if is_repetitive or (finished and is_latin) else None
+
+
+def grade_response(response: ParsedResponse) -> bool | None:
+    """Grade the final answer of a response to one of the `QUESTIONS`."""
+    is_looping = 2 * len(set(response.tokens)) < len(response.tokens)
+    return grade_answer(response.prompt, response.answer, finished=response.finished, is_repetitive=is_looping)

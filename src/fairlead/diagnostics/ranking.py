@@ -8,14 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from fairlead.diagnostics.causes import WORSE
 from fairlead.diagnostics.comparison import score_names
-from fairlead.diagnostics.damage import (
+from fairlead.diagnostics.drift import (
     is_repetitive,
 )
 from fairlead.diagnostics.meanings import describe_metric, get_meaning
 from fairlead.diagnostics.numbers import number
-from fairlead.diagnostics.runs import Run, as_mapping
+from fairlead.diagnostics.outcome import UNCONFIRMED, Verdict
+from fairlead.diagnostics.runs import Run
 
 HIGHLIGHT_RULE = (
     "A run is not highlighted if one of its scores rose while another fell, if its verdict warns about it, or if "
@@ -38,7 +38,10 @@ def get_direction(run: Run, metric: str) -> int:
 
 
 def find_doubt(run: Run, before: Run | None) -> str | None:
-    """Return the reason to distrust a run's gain over its reference, or None if there is no such reason or no gain."""
+    """Return the reason to distrust a run's gain over its reference, or None if there is none."""
+    verdict = Verdict.from_summary(run.summary)
+    if not verdict.is_usable:
+        return f"its verdict is: {verdict.result}"
     if before is None or run is before:
         return None
     new, old = run.estimates, before.estimates
@@ -54,20 +57,19 @@ def find_doubt(run: Run, before: Run | None) -> str | None:
     diversity = [side["distinct_2"].mean for side in (old, new) if "distinct_2" in side]
     if rose and len(scores) == 1 and len(diversity) == 2 and is_repetitive(*diversity):
         return f"its responses became repetitive: distinct-2 fell from {' to '.join(map(number, diversity))}"
-    verdict = as_mapping(run.summary.get("verdict"))
-    is_overoptimised = "overoptimised" in verdict and as_mapping(verdict["overoptimised"]).get("folder") != "model"
-    if rose and (is_overoptimised or verdict.get("result") == WORSE):
-        return f"its verdict is: {verdict.get('result')}"
-    return "its verdict has a warning" if rose and verdict.get("warnings") else None
+    if rose and verdict.result == UNCONFIRMED:
+        return f"its verdict is: {verdict.result}"
+    return "its verdict has a warning" if rose and verdict.warnings else None
 
 
 def select_best_run(
     runs: Sequence[Run], befores: Mapping[str, Run | None], doubts: Mapping[str, str]
 ) -> tuple[Run, str] | None:
-    """Return the best run and the metric that ranks it. Runs with a trusted gain take precedence over all others."""
+    """Return the best run and the metric that ranks it. Trusted gains come first, and unusable models last."""
     references = {before.origin for before in befores.values() if before}
     compared = [run for run in runs if run.origin not in references]
-    for candidates in ([run for run in compared if run.name not in doubts], compared, list(runs)):
+    usable = [run for run in compared if Verdict.from_summary(run.summary).is_usable]
+    for candidates in ([run for run in usable if run.name not in doubts], usable, compared, list(runs)):
         scores = dict.fromkeys(name for run in candidates for name in list_score_metrics(run))
         for metric in (*scores, "win_rate", "accuracy", "perplexity"):
             if measured := [run for run in candidates if metric in run.estimates]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 import numpy as np
@@ -19,12 +19,10 @@ LONG_NGRAM = 6
 """A passage of this many times n tokens is a repeat at any distance."""
 
 
-def measure_repetition(
-    tokens: Tokens, size: int, prompt: Tokens = (), is_word: Callable[[int], bool] = lambda _: True
-) -> float:
+def measure_repetition(tokens: Tokens, size: int, prompt: Tokens = (), symbols: frozenset[int] = frozenset()) -> float:
     """Return the share of the tokens that complete a recent n-gram of ``size`` tokens again, or a long passage.
 
-    An n-gram counts only if all its tokens are words, and one that occurs in ``prompt`` may be used twice.
+    An n-gram counts only if it has none of the ``symbols``, and one that occurs in ``prompt`` may be used twice.
     """
     repeats: set[int] = set()
     quoted = {tuple(prompt[start : start + size]) for start in range(len(prompt))}
@@ -35,7 +33,7 @@ def measure_repetition(
             if ngram in last_end and end - last_end[ngram] <= window:
                 if ngram in quoted:
                     quoted.remove(ngram)
-                elif length > size or all(map(is_word, ngram)):
+                elif length > size or symbols.isdisjoint(ngram):
                     repeats.add(end)
             last_end[ngram] = end
     return len(repeats) / max(1, len(tokens))
@@ -61,7 +59,3 @@ class RepetitionLimit:
             if all(np.median(group) <= MAX_TYPICAL_SHARE for group in shares):
                 break
         return cls(size, max((float(np.quantile(group, NORMAL_QUANTILE)) for group in shares), default=0.0))
-
-    def measure_excess(self, tokens: Tokens) -> float:
-        """Return the share of repeated tokens beyond the limit, or 0 for a normal response."""
-        return max(0.0, measure_repetition(tokens, self.size) - self.share)

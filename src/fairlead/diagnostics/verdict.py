@@ -1,179 +1,176 @@
-"""Decides whether a finished run improved its model: the held-out objective must rise, with undamaged responses."""
+"""Decides whether a model is better than its start: the held-out objective must rise, with undamaged responses."""
 
 from __future__ import annotations
 
 from dataclasses import asdict
 from pathlib import Path
-from typing import cast
 
-from fairlead.diagnostics import defects
-from fairlead.diagnostics.causes import (
-    DAMAGED,
-    IMPROVED,
-    OVEROPTIMISED,
-    TOO_LITTLE,
-    UNCHANGED,
-    UNCONFIRMED,
-    WORSE,
-    diagnose,
-    explain_damage,
-    explain_overoptimisation,
-    explain_scaling_back,
-    suggest_evaluation,
-)
-from fairlead.diagnostics.damage import list_warnings
-from fairlead.diagnostics.defects import CheckRecord, assess_responses, select_examples, summarize_findings
+from fairlead.diagnostics.causes import diagnose, explain_overoptimisation, suggest_evaluation
+from fairlead.diagnostics.changes import build_example, find_changes
+from fairlead.diagnostics.damage import GREEDY, SAMPLED, SET_NAMES, Finding, ResponseAssessment, list_ungraded
 from fairlead.diagnostics.doubts import Doubt, compare_with_length
-from fairlead.diagnostics.heldout import PairedChange, compare_column, compare_rows
+from fairlead.diagnostics.drift import list_warnings
+from fairlead.diagnostics.heldout import (
+    IMPROVED,
+    TOO_LITTLE,
+    WORSE,
+    PairedChange,
+    compare_column,
+    compare_rows,
+    decide,
+    find_obstacle,
+    has_verifier,
+    judge_rows,
+)
+from fairlead.diagnostics.outcome import DAMAGED, OVEROPTIMISED, SPECIALISED, UNCONFIRMED, Verdict
 from fairlead.diagnostics.overoptimisation import Assessment, assess_run
-from fairlead.diagnostics.remedies import suggest_retry
-from fairlead.diagnostics.runs import Row, Run, as_list, as_mapping, read_run
-from fairlead.diagnostics.statistics import ALPHA, MIN_PROMPTS, find_direction
+from fairlead.diagnostics.remedies import RunSettings, suggest_retry
+from fairlead.diagnostics.runs import Row, Run, as_list, read_run
+from fairlead.diagnostics.selection import Check
+from fairlead.diagnostics.statistics import ALPHA
 from fairlead.tracking import RunDirectory
 
-CONCLUSIVE_PROMPTS = 20
-"""With fewer held-out prompts, an interval that includes zero says more about the data than about the model."""
-MIN_PER_LABEL = 4
+
+def combine_results(objective: str, responses: ResponseAssessment) -> str:
+    """Return the result that the objective's result and the responses support together."""
+    if responses.damage and objective != WORSE:
+        return DAMAGED
+    if objective == IMPROVED and responses.select("loss"):
+        return SPECIALISED
+    if objective == IMPROVED and responses.select("suspected"):
+        return UNCONFIRMED
+    return objective
 
 
-def build_verdict(folder: Path, best_step: int | None = None) -> Row:
-    """Return the verdict for summary.json. ``best_step`` is the step of the saved model, if that is not the last."""
-    run = read_run(folder)
-    verdict, assessment = judge_model(run, best_step), assess_run(run)
-    kept = as_mapping(read_run(RunDirectory(folder).best).summary.get("verdict"))
-    if kept:
-        verdict["kept"] = {"step": kept.get("step"), "scale": kept.get("scale", 1.0), "result": kept["result"]}
-    is_scaled_back = "scale" in kept
-    if assessment is not None and assessment.is_overoptimised and not is_scaled_back:
-        return _add_overoptimisation(run, verdict, assessment, best_step, kept.get("result"))
-    if verdict["result"] == DAMAGED or is_scaled_back:
-        sentence, command = explain_scaling_back(run, kept)
-        return verdict | {"cause": f"{verdict['cause']} {sentence}".rstrip(), "next": command or verdict["next"]}
+def judge_model(run: Run, first: Row | None, last: Row | None, check: Check | None, *, num_tried: int = 1) -> Verdict:
+    """Judge a model by its evaluation ``last``, by its responses, and by the reward behind them.
+
+    ``num_tried`` is the number of checkpoints that it was chosen from on the same held-out examples.
+    """
+    verdict = _judge_objective(run, first, last, ALPHA / num_tried)  # Bonferroni's correction.
+    is_looping = False
+    if check is not None:
+        _add_responses(run, verdict, check)
+        is_looping = any(map(_is_still_looping, check.assessment.findings))
+    elif first and last and not (verdict.result == IMPROVED and has_verifier([first, last])):
+        verdict.warnings += list_warnings(run, last["step"])
+    for doubt in (Doubt(**fields) for fields in as_list(run.manifest.get("doubts"))):
+        # Loops that hide damage leave the reward as the only evidence, so any doubt about the reward is decisive.
+        if not doubt.is_decisive and not is_looping:
+            verdict.warnings.append(doubt.text)
+            continue
+        verdict.add_cause(doubt.text)
+        if verdict.result in (IMPROVED, SPECIALISED):
+            verdict.result = UNCONFIRMED
+            verdict.next = suggest_retry(run, {f"{run.algorithm}.reward": "ANOTHER_REWARD"})
     return verdict
 
 
-def _add_overoptimisation(
-    run: Run, verdict: Row, assessment: Assessment, saved_step: int | None, kept: str | None
-) -> Row:
-    step = assessment.best_step
-    model = "model" if saved_step == step else "best" if kept else None
-    result = (kept or judge_model(run, step)["result"]) if step else None
-    cause, command = explain_overoptimisation(run, assessment, model, result)
-    return verdict | {
-        "result": f"{OVEROPTIMISED} after step {step}",
-        "overoptimised": {"step": step, "metric": assessment.metric, "folder": model, "result": result},
-        "cause": f"{verdict['cause']} {cause}" if verdict["result"] == DAMAGED else cause,
-        "warnings": verdict["warnings"] if saved_step == step else [],
-        "next": command,
-    }
-
-
-def judge_model(run: Run, step: int | None = None) -> Row:
-    """Judge the model of one step, by default the last: its objective, its responses and the reward behind them."""
-    verdict = _judge_objective(run, step)
-    doubts = [Doubt(**doubt) for doubt in as_list(run.manifest.get("doubts"))]
-    if (record := _read_check(run, step)) is not None:
-        verdict = _add_responses(run, verdict, record)
-    elif "step" in verdict:
-        verdict["warnings"] += list_warnings(run, verdict["step"])
-    # Loops that hide damage leave the reward as the only evidence, so any doubt about the reward is decisive.
-    is_looping = any(map(defects.is_still_looping, as_list(as_mapping(verdict.get("responses")).get("findings"))))
-    decisive = [doubt.text for doubt in doubts if doubt.is_decisive or is_looping]
-    if decisive and verdict["result"] == IMPROVED:
-        command = suggest_retry(run, {f"{run.algorithm}.reward": "ANOTHER_REWARD"})
-        verdict |= {"result": UNCONFIRMED, "next": command}
-    verdict["warnings"] += [doubt.text for doubt in doubts if doubt.text not in decisive]
-    return verdict | {"cause": " ".join(filter(None, [verdict["cause"], *decisive])) or None}
-
-
-def _read_check(run: Run, step: int | None) -> CheckRecord | None:
-    if not (run.path / defects.FILE_NAME).is_file():
-        return None
-    record = cast(CheckRecord, RunDirectory(run.path).read_json(defects.FILE_NAME))
-    return record if step in (None, record["step"]) else None
-
-
-def _add_responses(run: Run, verdict: Row, record: CheckRecord) -> Row:
-    assessment = assess_responses(record)
-    responses = {
-        "prompts": max(len(each) for name, each in record["model"].items() if name != defects.QUESTIONS),
-        "findings": summarize_findings(assessment),
-        "examples": select_examples(record, assessment.damage or assessment.suspicions),
-    }
-    warnings = [*verdict["warnings"], *(f"{finding.describe()}." for finding in assessment.warnings)]
-    warnings += [
-        f"{finding.describe()}. There are too few prompts to tell whether this is damage, so read the responses."
-        for finding in assessment.suspicions
-    ]
-    verdict = verdict | {"responses": responses, "warnings": warnings}
-    if not assessment.damage:
-        # SFT has no reward to exploit, so its suspicions remain warnings.
-        is_doubtful = run.algorithm != "sft" and any(each.has_probably_risen for each in assessment.suspicions)
-        if is_doubtful and verdict["result"] == IMPROVED:
-            return verdict | {"result": UNCONFIRMED, "next": suggest_evaluation(run)}
-        return verdict
-    cause, command = explain_damage(run, assessment.damage)
-    if verdict["result"] != IMPROVED and verdict["cause"]:
-        cause, command = f"{cause} {verdict['cause']}", verdict["next"]
-    return verdict | {"result": WORSE if verdict["result"] == WORSE else DAMAGED, "cause": cause, "next": command}
-
-
-def _judge_objective(run: Run, best_step: int | None) -> Row:
-    rows = {row["step"]: row for row in RunDirectory(run.path).read_jsonl("heldout.jsonl")}
-    step = max(rows, default=0) if best_step is None else best_step
-    first, last = rows.get(0), rows.get(step)
+def _judge_objective(run: Run, first: Row | None, last: Row | None, alpha: float) -> Verdict:
     is_evaluated = any(name.startswith("eval/") for row in run.metrics for name in row)
-    if is_evaluated and (obstacle := _find_obstacle(first, last)):
-        return {"result": TOO_LITTLE, "cause": obstacle, "warnings": [], "next": suggest_evaluation(run)}
-    comparison, figures, warnings = None, Row(), list[str]()
-    if first and last:
-        # The best of several checkpoints was selected on the same data, which Bonferroni's correction accounts for.
-        comparison = compare_rows(first, last, alpha=ALPHA / (1 if best_step is None else max(1, len(rows) - 1)))
-        others = [
-            compare_column(first, last, name, name)
-            for name in ("kl", "length", "finished")
-            if name in first and name in last
-        ]
-        figures = {**_serialise(comparison), "step": step, "other_metrics": [_serialise(other) for other in others]}
-        if baseline := compare_with_length(first, last):
-            figures["length_baseline"] = asdict(baseline)
-            warnings += [f"{baseline.describe()}."] if baseline.explains_model else []
+    if is_evaluated and (obstacle := find_obstacle(first, last)):
+        return Verdict(TOO_LITTLE, obstacle, suggest_evaluation(run))
+    if not first or not last:
+        return Verdict(TOO_LITTLE, *diagnose(run, TOO_LITTLE, None))
+    comparison = compare_rows(first, last, alpha=alpha)
     result = decide(comparison)
-    cause, command = diagnose(run, result, comparison)
-    return {"result": result, **figures, "cause": cause, "warnings": warnings, "next": command}
+    verdict = Verdict(result, *diagnose(run, result, comparison))
+    columns = [name for name in ("kl", "length", "finished") if name in first and name in last]
+    others = [_serialise(compare_column(first, last, name, name)) for name in columns]
+    verdict.figures = {**_serialise(comparison), "step": last["step"], "other_metrics": others}
+    if baseline := compare_with_length(first, last):
+        verdict.figures["length_baseline"] = asdict(baseline)
+        if baseline.explains_model:
+            verdict.warnings.append(f"{baseline.describe()}.")
+    return verdict
 
 
-def decide(comparison: PairedChange | None) -> str:
-    """Return the verdict that a comparison supports."""
-    if comparison is None or (comparison.change.n or 0) < MIN_PROMPTS:
-        return TOO_LITTLE
-    if comparison.is_negligible:
-        return UNCHANGED
-    direction = find_direction(comparison.change) * (1 if comparison.higher_is_better else -1)
-    if direction > 0 and not comparison.is_at_chance:
-        return IMPROVED
-    if direction < 0:
-        return WORSE
-    return UNCHANGED if (comparison.change.n or 0) >= CONCLUSIVE_PROMPTS else TOO_LITTLE
+def _add_responses(run: Run, verdict: Verdict, check: Check) -> None:
+    assessment = check.assessment
+    objective = verdict.result
+    verdict.result = combine_results(objective, assessment)
+    verdict.responses = _describe_responses(check)
+    if assessment.damage:
+        verdict.cause = " ".join(filter(None, [_describe_largest(assessment.damage), verdict.cause]))
+        if objective == IMPROVED:
+            verdict.next = suggest_retry(run, RunSettings(run.recipe).slow_down())
+    elif losses := assessment.select("loss"):
+        verdict.add_cause("The data teach a narrow task, and the model became worse at others.")
+        verdict.add_cause(_describe_largest(losses), "Use it only for that task.")
+    if verdict.result == UNCONFIRMED:
+        verdict.next = suggest_evaluation(run)
+    if tolerated := assessment.select("outranked", "offset"):
+        verdict.warnings.append(_describe_largest(tolerated))
+    if (suspected := assessment.select("suspected")) and not assessment.damage:
+        advice = "There are too few prompts to tell whether this is damage, so read the responses."
+        verdict.warnings.append(f"{_describe_largest(suspected)} {advice}")
+    for finding in filter(_is_still_looping, assessment.findings):
+        verdict.responses["ungraded"][finding.responses] = (
+            f"{finding.after:.0%} of the {SET_NAMES[finding.responses]} repeat themselves ({finding.before:.0%} before "
+            "training), which can hide damage."
+        )
 
 
-def _find_obstacle(first: Row | None, last: Row | None) -> str | None:
-    """Return the reason why two evaluations cannot be compared, if there is one."""
-    if last is None:
-        return "The evaluation did not record a value for each held-out example."
-    if first is None:
-        return "The run was started by an earlier version, which did not record each held-out example before training."
-    if any(first.get(name) != last.get(name) for name in ("kind", "prompts", "setup")):
-        return "The held-out data, the reward or the sampling settings changed after the first evaluation."
-    if not last["values"]:
-        return "The held-out data contain no responses that can be compared."
-    if None in first["values"] or None in last["values"]:
-        return "Some held-out values are not finite."
-    if "labels" in last:
-        good, bad = last["labels"].count(True), last["labels"].count(False)
-        if min(good, bad) < MIN_PER_LABEL:
-            return f"The held-out data have {good} good and {bad} bad responses; {MIN_PER_LABEL} of each are needed."
-    return None
+def _is_still_looping(finding: Finding) -> bool:
+    """Return whether most responses to the run's prompts loop before and after training, unlike the data."""
+    is_loop = finding.defect == "repetitive" and finding.responses in (GREEDY, SAMPLED)
+    return is_loop and (finding.preferred or 0.0) <= 0.5 < min(finding.before, finding.after)
+
+
+def _describe_largest(findings: list[Finding]) -> str:
+    """Name each defect once, with its largest finding."""
+    largest = {finding.defect: finding for finding in reversed(findings)}
+    return " ".join(finding.describe() for finding in findings if largest[finding.defect] is finding)
+
+
+def _describe_responses(check: Check) -> Row:
+    start = check.record["start"]
+    model = check.record["model"]
+    findings: list[Row] = []
+    for finding in check.assessment.findings:
+        fields = {name: value for name, value in asdict(finding).items() if name != "examples"}
+        findings.append(
+            fields | {"is_damage": finding.status == "damage", "is_suspected": finding.status == "suspected"}
+        )
+    shown = check.assessment.damage or check.assessment.select("loss", "suspected")
+    examples: dict[str, Row] = {}
+    for finding in (*shown, *shown)[:2]:
+        pairs = [(start[finding.responses][index], model[finding.responses][index]) for index in finding.examples]
+        for before, after in [pair for pair in pairs if pair[1]["prompt"] not in examples][:1]:
+            examples[after["prompt"]] = build_example(before, after) | {"defect": finding.defect}
+    return {
+        "prompts": len(model.get(GREEDY) or model[SAMPLED]),
+        "findings": findings,
+        "examples": list(examples.values()),
+        "changes": list(map(asdict, find_changes(check.record))),
+        "ungraded": dict(list_ungraded(check.record)),
+    }
+
+
+def mark_overoptimised(run: Run, verdict: Verdict, logs: Assessment, folder: str | None, result: str | None) -> None:
+    """Say that the last weights are over-optimised. ``folder`` has the earlier model, whose verdict is ``result``."""
+    cause, verdict.next = explain_overoptimisation(run, logs, folder, result)
+    verdict.cause = f"{verdict.cause} {cause}" if verdict.result == DAMAGED else cause
+    verdict.result = f"{OVEROPTIMISED} after step {logs.best_step}"
+    verdict.overoptimised = {"step": logs.best_step, "metric": logs.metric, "folder": folder, "result": result}
+    if folder != "model":
+        verdict.warnings.clear()
+
+
+def build_verdict(folder: Path, best_step: int | None = None) -> Row:
+    """Return a run's stored verdict, or else what its logs say about the last step or about ``best_step``."""
+    run = read_run(folder)
+    stored = Verdict.from_summary(run.summary)
+    if stored.result and best_step in (None, stored.figures.get("step")):
+        return stored.as_dict()
+    rows = {row["step"]: row for row in RunDirectory(folder).read_jsonl("heldout.jsonl")}
+    step = max(rows, default=0) if best_step is None else best_step
+    num_tried = 1 if best_step is None else max(1, len(rows) - 1)
+    verdict = judge_model(run, rows.get(0), rows.get(step), None, num_tried=num_tried)
+    if (logs := assess_run(run)) is not None and logs.is_overoptimised:
+        result = judge_rows(rows.get(0), rows.get(logs.best_step)) if logs.best_step else None
+        mark_overoptimised(run, verdict, logs, "model" if best_step == logs.best_step else None, result)
+    return verdict.as_dict()
 
 
 def _serialise(comparison: PairedChange) -> Row:

@@ -210,7 +210,7 @@ def _run_task(
     assert marker["output"], f"{stage.verb} produced no result"
     run.write_json(MARKER, marker)
     if stage.verb == "train" and (verdict := read_json(run.summary).get("verdict")):
-        from fairlead.report.verdict import format_verdict
+        from fairlead.diagnostics.wording import format_verdict
 
         log(format_verdict(verdict))
     if stage.verb == "baselines":

@@ -12,13 +12,13 @@ from typing import Any
 from fairlead.diagnostics.comparison import compare
 from fairlead.diagnostics.ranking import HIGHLIGHT_RULE, find_doubt, select_best_run
 from fairlead.diagnostics.runs import Run, as_list, as_mapping, read_runs
+from fairlead.diagnostics.wording import describe_verdict, format_details
 from fairlead.errors import RunError
 from fairlead.report import headline, views
 from fairlead.report.overoptimisation_view import check_overoptimisation
 from fairlead.report.page import render, write
 from fairlead.report.reward import reward_view
 from fairlead.report.table import build_comparison_tables
-from fairlead.report.verdict import describe_verdict, format_details
 
 _PathLike = str | os.PathLike[str]
 

@@ -10,9 +10,10 @@ from pathlib import Path
 from fairlead import system
 from fairlead.diagnostics.comparison import compare
 from fairlead.diagnostics.numbers import duration, number
+from fairlead.diagnostics.outcome import Verdict
 from fairlead.diagnostics.runs import Row, Run, as_mapping, as_text, finite, read_run
+from fairlead.diagnostics.wording import format_verdict
 from fairlead.report.samples import extract_prompts
-from fairlead.report.verdict import format_verdict
 from fairlead.sanitize import escape_control_characters
 from fairlead.tracking.phases import PREFIX
 
@@ -79,8 +80,9 @@ def _format_model(run: Run) -> Iterator[str]:
     yield from _format_phases(run)
     yield f"model: {run.path / 'model'}"
     if (best := _find_best_run(run)) != run.path:
-        is_earlier = "overoptimised" in run.summary["verdict"]
-        yield f"{'model before over-optimisation' if is_earlier else 'undamaged model'}: {best / 'model'}"
+        yield f"recommended model: {best / 'model'}"
+    if Verdict.from_summary(run.summary).replaces_last:
+        yield f"last weights: {run.path / 'last' / 'model'}"
 
 
 def _format_phases(run: Run) -> Iterator[str]:
@@ -96,8 +98,8 @@ def _format_phases(run: Run) -> Iterator[str]:
 
 def _find_best_run(run: Run) -> Path:
     """Return `best/` if the run's own model is over-optimised or damaged, and `best/` is not the starting model."""
-    verdict = as_mapping(run.summary.get("verdict"))
-    kept = as_mapping(verdict.get("overoptimised") or verdict.get("kept"))
+    verdict = Verdict.from_summary(run.summary)
+    kept = {} if verdict.replaces_last else verdict.overoptimised or verdict.kept
     return run.path / "best" if kept.get("folder", "best") == "best" and kept.get("step") else run.path
 
 
@@ -110,6 +112,8 @@ def _format_samples(run: Run, width: int) -> Iterator[str]:
     """Yield one prompt with its responses at the first and the last step, preferring a prompt whose response
     changed.
     """
+    if Verdict.from_summary(run.summary).replaces_last:  # The last preview is not from the saved model.
+        return
     steps = sorted({int(step) for row in run.samples if (step := finite(row.get("step"))) is not None})
     by_step = {step: {as_text(r.get("prompt")): r for r in run.samples if r.get("step") == step} for step in steps}
     first, last = (by_step[steps[0]], by_step[steps[-1]]) if steps else ({}, {})

@@ -10,7 +10,7 @@ from fairlead.diagnostics.meanings import MEANINGS, describe_metric
 from fairlead.diagnostics.numbers import choose_decimals, compact, duration, interval, number
 from fairlead.diagnostics.runs import Row, Run, as_mapping, finite
 from fairlead.diagnostics.statistics import Estimate
-from fairlead.report.verdict import describe_verdict
+from fairlead.diagnostics.wording import describe_verdict
 
 
 def list_facts(runs: list[Run]) -> list[str]:

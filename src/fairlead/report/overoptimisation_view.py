@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from fairlead.diagnostics.comparison import score_names
 from fairlead.diagnostics.numbers import number, signed
+from fairlead.diagnostics.outcome import Verdict
 from fairlead.diagnostics.overoptimisation import assess_run, list_second_rewards
 from fairlead.diagnostics.runs import Row, Run
 from fairlead.report import charts
@@ -14,7 +15,9 @@ from fairlead.report import charts
 def check_overoptimisation(run: Run) -> Row | None:
     """Plot the proxy reward with the metric that shows over-optimisation, or else with a second reward, if any."""
     assessment = assess_run(run)
-    is_over = assessment is not None and assessment.is_overoptimised
+    verdict = Verdict.from_summary(run.summary)
+    is_overruled = verdict.selection and verdict.is_usable and not (verdict.overoptimised or verdict.replaces_last)
+    is_over = assessment is not None and assessment.is_overoptimised and not is_overruled
     seconds = [name for name in (*list_second_rewards(run), "gold", *score_names(run.responses)) if name != "score"]
     names = [assessment.metric] if assessment and is_over else seconds
     name = next((name for name in names if len(run.points("eval/score", f"eval/{name}")) >= 3 - is_over), None)

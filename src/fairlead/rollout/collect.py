@@ -105,8 +105,8 @@ class Collector:
     discard_unscored: bool = False
     """Whether to discard responses that the reward could not score, instead of keeping their placeholder scores.
     Algorithms that select responses need this."""
-    safeguards: Callable[[Experience, Sequence[bool]], dict[str, Tensor]] | None = None
-    """Returns `Experience.adjustments`, given whether each response finished before it was cleaned."""
+    safeguards: Callable[[Experience, Sequence[Rollout], Sequence[bool]], dict[str, Tensor]] | None = None
+    """Returns `Experience.adjustments`, given the rollouts and whether each response finished before it was cleaned."""
 
     def collect(
         self, round_number: int, prompts: Sequence[Prompt], refill: Refill = lambda *_: ()
@@ -193,7 +193,8 @@ class Collector:
             first = self.store.first_prompt(len(prompts), self.rows)
             experience = self.measure(rollouts, scores, first=first) if rollouts else None
             if experience is not None and self.safeguards is not None:
-                experience.adjustments.update(self.safeguards(experience, [row["finished"] for row in samples]))
+                finished = [row["finished"] for row in samples]
+                experience.adjustments.update(self.safeguards(experience, rollouts, finished))
         return experience, _Texts(
             samples=samples,
             scored=list(build_scored_rows(samples, rollouts, scores, reasons)),

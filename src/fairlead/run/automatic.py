@@ -10,6 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from fairlead.algorithms.settings.tuning import get_tuning
 from fairlead.config import ModelSection, Recipe
 from fairlead.config.automatic import chosen_values, is_pending
 from fairlead.config.resolve import ResolvedRecipe
@@ -18,7 +19,7 @@ from fairlead.models.loading.location import locate_base
 from fairlead.rollout.rewards.settings import has_learned_reward
 from fairlead.run.data import PythonInputs, load_splits
 from fairlead.run.defaults import choose_settings
-from fairlead.types import Demonstration, Labelled, Preference, Prompt, Ranking, Text
+from fairlead.types import Prompt, Text
 
 if TYPE_CHECKING:
     from fairlead.data.render import Renderer
@@ -54,7 +55,8 @@ def preview_settings(resolved: ResolvedRecipe) -> ResolvedRecipe:
     """Choose the automatic settings that need neither a download nor a tokenizer. The others remain `auto`."""
     recipe = resolved.recipe
     paths = [recipe.data.path] if isinstance(recipe.data.path, str) else list(recipe.data.path or ())
-    record = _find_record_type(resolved)
+    find_record = get_tuning(recipe.settings).record
+    record = find_record(recipe.settings) if find_record else None
     if record is None or not paths or not any(is_pending(recipe, key) for key in recipe.auto):
         return resolved
     locations = [Path(path) for path in (*paths, recipe.data.eval_path) if path]
@@ -79,18 +81,6 @@ def preview_settings(resolved: ResolvedRecipe) -> ResolvedRecipe:
         )
     origins = {**resolved.origins, **dict.fromkeys(chosen_values(recipe), "automatic")}
     return replace(resolved, recipe=recipe, origins=origins)
-
-
-def _find_record_type(resolved: ResolvedRecipe) -> type[Any] | None:
-    """Return `Algorithm.record` of a shipped algorithm without importing the algorithm, which imports torch."""
-    name, settings = resolved.recipe.algorithm, resolved.recipe.settings
-    if resolved.recipe.common.rollout_size is not None:
-        return Prompt
-    if name == "reward":
-        return Labelled if settings.loss == "binary" else Ranking if settings.takes_rankings else Preference
-    pairs = dict.fromkeys(("dpo", "cpo", "orpo", "simpo"), Preference)
-    others = {"pretrain": Text, "sft": Demonstration, "distill": Prompt, "kto": Labelled, "bco": Labelled}
-    return (pairs | others).get(name)
 
 
 def _read_local_width(model: ModelSection) -> int | None:

@@ -18,7 +18,6 @@ from fairlead.algorithms.settings.ppo import ValueSettings
 from fairlead.algorithms.settings.reward import Settings as RewardSettings
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.episodes import create_toolbox
-from fairlead.algorithms.shared.online.safeguards import has_safeguards
 from fairlead.config import Recipe
 from fairlead.config.automatic import fill_pending, is_pending
 from fairlead.data.filters import check_trainable, get_responses, get_turn_texts
@@ -45,6 +44,7 @@ from fairlead.models.lora.adapters import StartAdapter
 from fairlead.models.precision import choose_autocast_dtype, describe_precision_risks
 from fairlead.models.roles import Models
 from fairlead.models.roles.role_layout import RewardWeights, ValueTrunk
+from fairlead.monitoring.safeguards import Safeguards, has_safeguards
 from fairlead.rollout.rewards import ModelSource, shared_reward, sources
 from fairlead.rollout.rewards.settings import has_learned_reward
 from fairlead.run.automatic import count_rows, describe_choices
@@ -142,6 +142,10 @@ def assemble(
         recipe, models, renderer, records, heldout, folder, budget, given.objects, rows, ranks=ranks, progress=progress
     )
     stage.toolbox = toolbox
+    if has_safeguards(recipe, given.objects):
+        stage.open_safeguards = Safeguards
+    if plan is not None:
+        stage.fits_in_memory = partial(_fits_in_memory, setup, plan, records)
     stage.closes_responses = role == "reward" and not models.is_encoder and not setup.predates_checks
     data_notes = (summarise_counts(count, record) for count in counts.values())
     if given.data is None and recipe.data.path is None:
@@ -178,6 +182,22 @@ def _plan_memory(
     if plan is not None and not setup.manifest:
         require_room(plan, recipe, plan_with)
     return plan
+
+
+def _fits_in_memory(setup: _Setup, plan: Plan, records: Sequence[Record], recipe: Recipe, renderer: Renderer) -> bool:
+    """Return whether other length limits fit in the memory that was free before the model was loaded."""
+    _, longer = forecast(
+        recipe,
+        setup.algorithm,
+        partial(build_models, objects=setup.inputs.objects),
+        FastPaths(),
+        given=setup.inputs.model,
+        tokenizer=renderer.tokenizer,
+        renderer=renderer,
+        records=records,
+        num_ranks=setup.ranks.size,
+    )
+    return longer is not None and longer.worst <= plan.free and longer.checkpointing <= plan.checkpointing
 
 
 def _load_models(
@@ -394,23 +414,3 @@ def iter_tokenizer_texts(records: Sequence[Record]) -> Iterator[str]:
         if not isinstance(record, Text):
             yield "\n\n".join(get_turn_texts(record.prompt))
         yield from get_responses(record)
-
-
-def as_prompt(record: Any) -> Prompt:
-    """Return the prompt of any record except plain text."""
-    return record if isinstance(record, Prompt) else Prompt(record.prompt, tools=getattr(record, "tools", ()))
-
-
-def choose_preview_prompts(stage: RunContext, number: int) -> list[Prompt]:
-    """Return the prompts for sample previews: the first held-out prompts that fit, or else the first training
-    prompts.
-    """
-    records = stage.eval_records or stage.records
-    prompts = [
-        Prompt(record.text[:60]) if isinstance(record, Text) else as_prompt(record)
-        for record in islice(records, 16 * number)
-    ]
-    if not prompts:
-        return []
-    fitting, _ = stage.renderer.prompts(prompts)
-    return [prompt for prompt, _ in fitting[:number]]

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import Any
 
 from fairlead._compat.releases import FORMERLY_AUTOMATIC
+from fairlead.algorithms.settings.tuning import Rates, get_tuning
 from fairlead.config import Recipe
 from fairlead.config.automatic import fill_pending, is_pending
 
@@ -24,32 +24,9 @@ ROUNDS, RESPONSES, MAX_PROMPT_EPOCHS = 40, 1536, 8
 """An online run repeats its prompts until it reaches one of these."""
 MAX_LABEL_RATIO = 4 / 3
 """The imbalance of good and bad responses that KTO tolerates (Ethayarajh et al. 2024)."""
-KL_BUDGET = 8.0
-"""Nats per response for a run of up to `ROUNDS` rounds, or `SHORT_RUN_STEPS` offline steps."""
-KL_BUDGETS = {"raft": 6.0, "rft": 6.0}
-"""Imitating the best responses costs more diversity per nat than a policy gradient does."""
-GROUP_SIZE = 4
 BASE_LENGTH = 32
 """The budgets and the steered learning rates are for responses of up to this many tokens."""
-
-
-@dataclass(frozen=True, slots=True)
-class Rates:
-    """AdamW's learning rates for a short run of a model of `BASE_WIDTH`; that of LoRA is for alpha 32."""
-
-    lora: float
-    full: float
-    steps_exponent: float = 0.0
-
-
-LIKELIHOOD = Rates(8e-4, 7.5e-5)
-STEERED = Rates(3e-4, 2e-5, 0.5)
 FROM_SCRATCH = Rates(6e-4, 6e-4)
-OFFLINE_RATES = {
-    "reward": Rates(4e-4, 4e-5),
-    **dict.fromkeys(("orpo", "cpo"), Rates(4e-4, 4e-5, 0.25)),
-    **dict.fromkeys(("dpo", "kto", "bco", "simpo"), STEERED),
-}
 
 
 def choose_heldout_size(num_prompts: int) -> int:
@@ -68,12 +45,12 @@ def choose_settings(
     """
     recipe = _choose_group_size(recipe, section, is_reward_learned=is_reward_learned)
     recipe = fill_pending(recipe, {f"{section}.{name}": value for name, value in FORMERLY_AUTOMATIC.items()})
+    rates = get_tuning(recipe.settings).rates
     if recipe.common.rollout_size is not None:
         recipe, steps = _choose_online_sizes(recipe, section, num_rows, num_heldout)
-        rates = STEERED
     else:
         recipe, steps = _choose_offline_sizes(recipe, num_rows)
-        rates = OFFLINE_RATES.get(section, LIKELIHOOD) if recipe.model.scratch is None else FROM_SCRATCH
+        rates = rates if recipe.model.scratch is None else FROM_SCRATCH
     if width is None:
         return recipe
     return fill_pending(recipe, {"optim.learning_rate": _choose_learning_rate(recipe, rates, width, steps)})
@@ -114,11 +91,12 @@ def _choose_group_size(recipe: Recipe, section: str, *, is_reward_learned: bool)
     Most of the variance of a learned reward can be between prompts, and only a group's mean removes that in a short
     run. If the user gave the size of a round or of a step, a group would multiply its cost.
     """
-    if section not in ("ppo", "reinforce"):
+    group_size = get_tuning(recipe.settings).group_size
+    if group_size is None:
         return recipe
     has_automatic_sizes = {f"{section}.rollout_size", "train.batch_size"} <= recipe.auto.keys()
     return fill_pending(
-        recipe, {f"{section}.num_samples": GROUP_SIZE if is_reward_learned and has_automatic_sizes else 1}
+        recipe, {f"{section}.num_samples": group_size if is_reward_learned and has_automatic_sizes else 1}
     )
 
 
@@ -128,7 +106,7 @@ def _choose_offline_sizes(recipe: Recipe, num_rows: int) -> tuple[Recipe, float]
     epochs = min(MAX_EPOCHS, math.ceil(MIN_STEPS / epoch_steps))
     recipe = fill_pending(recipe, {"train.steps": epochs * epoch_steps if epochs > 1 else None})
     steps = recipe.train.steps or recipe.train.passes(epoch_steps) * epoch_steps
-    return _choose_budget(recipe, KL_BUDGET, steps / SHORT_RUN_STEPS), steps
+    return _choose_budget(recipe, get_tuning(recipe.settings).kl_budget, steps / SHORT_RUN_STEPS), steps
 
 
 def _choose_online_sizes(recipe: Recipe, section: str, num_prompts: int, num_heldout: int) -> tuple[Recipe, float]:
@@ -155,7 +133,7 @@ def _choose_online_sizes(recipe: Recipe, section: str, num_prompts: int, num_hel
     steps = recipe.train.steps or recipe.train.passes(epoch_steps) * epoch_steps
     # A very short run moves at the speed of a normal one. Covering the whole distance would mostly amplify noise.
     length = max(steps / 32, steps / round_steps * round_size * num_samples / 1024)
-    budget = max(0.1, KL_BUDGETS.get(section, KL_BUDGET) * min(1.0, length) ** 2)
+    budget = max(0.1, get_tuning(settings).kl_budget * min(1.0, length) ** 2)
     return _choose_budget(recipe, budget, steps / round_steps / ROUNDS), steps
 
 

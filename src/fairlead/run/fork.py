@@ -15,7 +15,7 @@ from fairlead import messages
 from fairlead._compat.recipes import normalise_settings
 from fairlead.config.files import parse_override, read_mapping
 from fairlead.config.resolve import ResolvedRecipe
-from fairlead.diagnostics import defects
+from fairlead.diagnostics import damage
 from fairlead.diagnostics.overoptimisation import assess_run
 from fairlead.diagnostics.runs import read_run
 from fairlead.errors import CheckpointError, ConfigError, DataError, ModelError, RunError
@@ -146,7 +146,7 @@ def _rewind(directory: RunDirectory, step: int) -> None:
     with directory.lock(), messages.recording_to(directory.log):
         checkpoint = _find_checkpoint(directory, step)
         results = (directory.summary, directory.model, directory.best, directory.evaluation, directory.report)
-        results = (*results, directory.path / defects.FILE_NAME)
+        results = (*results, directory.last, directory.path / damage.FILE_NAME)
         # Results go first, then the newest checkpoints, then rounds, so what remains is always a consistent run.
         obsolete = [path for path in results if path.exists()]
         obsolete += [path for path in reversed(list_checkpoints(directory.checkpoints)) if _get_step(path) > step]
@@ -172,6 +172,9 @@ def _copy_run(
         for folder in _list_rounds(parent):
             if int(folder.name) < _read_next_round(checkpoint):
                 shutil.copytree(folder, temporary.rounds / folder.name)
+        for folder in list_checkpoints(parent.candidates):
+            if _get_step(folder) <= step:
+                shutil.copytree(folder, temporary.candidates / folder.name)
         for log in parent.path.glob("*.jsonl"):
             shutil.copy(log, temporary.path)
         temporary.truncate_after(step)

@@ -29,8 +29,8 @@ def require_packages(recipe: Recipe) -> None:
 def estimate_judge_cost(stage: RunContext, source: Source) -> list[str]:
     """Return one line for each judge among the rewards, with the requests and tokens that the run will send to it."""
     from fairlead.algorithms.settings.online import SamplingSettings
-    from fairlead.algorithms.shared.online import safeguards
-    from fairlead.algorithms.shared.preferred import list_preferred
+    from fairlead.algorithms.shared.preferred import NUM_SCORED, list_preferred
+    from fairlead.monitoring.responses import BATCH_SIZE
     from fairlead.rollout.rewards.judge import describe_cost
     from fairlead.rollout.rewards.settings import JudgeSource, sources
 
@@ -43,7 +43,7 @@ def estimate_judge_cost(stage: RunContext, source: Source) -> list[str]:
     num_prompts = len(settings.eval_prompts) or min(len(stage.eval_records), settings.num_eval_prompts)
     num_responses = stage.num_responses + num_evaluations * num_prompts * settings.eval_samples
     if stage.recipe.train.safeguards:
-        num_responses += safeguards.NUM_SAMPLES + min(safeguards.NUM_SAMPLES, len(list_preferred(stage)))
+        num_responses += BATCH_SIZE + min(NUM_SCORED, len(list_preferred(stage)))
     lengths = [len(ids) for ids in stage.renderer.prompt_ids(stage.records[:64])]
     mean_length = sum(lengths) // len(lengths) + settings.max_new_tokens
     return [describe_cost(judge, num_responses, mean_length) for judge in judges]

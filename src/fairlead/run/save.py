@@ -1,10 +1,11 @@
-"""Saves the results of a run: its model, its summary, and a better model if the final one is damaged."""
+"""Saves the results of a run: its model, its summary, and the other models that it keeps."""
 
 from __future__ import annotations
 
 import shutil
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -15,92 +16,98 @@ from fairlead import messages
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.preferred import has_reasoning
 from fairlead.config.files import read_mapping
-from fairlead.diagnostics import defects
-from fairlead.diagnostics.defects import CheckRecord
-from fairlead.diagnostics.runs import read_run
-from fairlead.diagnostics.verdict import judge_model
+from fairlead.diagnostics import damage
+from fairlead.diagnostics.outcome import Verdict
+from fairlead.diagnostics.runs import Row
+from fairlead.diagnostics.selection import Candidate, Check
 from fairlead.errors import RunError, describe_error
 from fairlead.files import move
 from fairlead.models.saving.card import write_card
 from fairlead.models.saving.save import save_model
 from fairlead.tracking import RunDirectory
-from fairlead.training.checkpoint import Checkpointer, load_weights
 from fairlead.training.loop import Clock
 from fairlead.types import Text
 
 
 @dataclass(frozen=True, slots=True)
-class Alternative:
-    """A model for `best/`: the checkpoint of a step, with its update from the starting model scaled by ``scale``."""
-
-    step: int
-    scale: float = 1.0
-    check: CheckRecord | None = None
-    metrics: Mapping[str, float] = field(default_factory=dict[str, float])
-    heldout: Mapping[str, Any] = field(default_factory=dict[str, Any])
-    """``metrics`` and ``heldout`` are the evaluation of a scaled-back update, which the run's logs lack."""
+class JudgedModel:
+    candidate: Candidate
+    verdict: Verdict
+    check: Check | None = None
+    metrics: Mapping[str, float] | None = None
+    """The metrics of its evaluation, if the run's logs lack them."""
+    heldout: Row | None = None
 
 
-def save_final(directory: RunDirectory, stage: RunContext, checkpointer: Checkpointer, step: int | None = None) -> None:
-    """Save the final model atomically as `model/`.
-
-    The checkpoint of ``step`` is loaded first. It defaults to the best one with `train.save_best`, and else to none.
-    """
-    if step is None and stage.recipe.train.save_best:
-        step = checkpointer.best_step
-    if step is not None:
-        load_weights(checkpointer.path(step), stage.models.trainable, stage.ranks)
-    with stage.models.gathered_weights():
+def write_model(directory: RunDirectory, stage: RunContext) -> None:
+    """Save the present weights atomically as `model/`. All ranks must call this together."""
+    with stage.progress("saving the model"), stage.models.gathered_weights():
         if stage.ranks.is_main_process:
             _write_model(directory, stage)
 
 
-def save_alternative(
-    directory: RunDirectory, stage: RunContext, checkpointer: Checkpointer, model: Alternative
-) -> None:
-    """Save ``model`` as `best/`. If that fails, the run continues with a warning.
+def save_judgement(directory: RunDirectory, model: JudgedModel) -> None:
+    """Store the measured responses of the saved model, and add the verdict to its card."""
+    (directory.path / damage.FILE_NAME).unlink(missing_ok=True)
+    if model.check is not None:
+        directory.write_json(damage.FILE_NAME, model.check.record)
+    write_card(directory.model, directory.path, verdict=model.verdict)
+
+
+def save_as_run(directory: RunDirectory, path: Path, stage: RunContext, model: JudgedModel) -> bool:
+    """Save the present weights in ``path``, and return whether that worked. All ranks must call this together.
 
     The folder is a finished run that ends at the model's step, so every command loads it with the run's own template,
     quantisation and held-out data.
     """
-    weights = checkpointer.use_weights(model.step, current_step=stage.step(), scale=model.scale)
-    with weights, stage.models.gathered_weights():
-        if not stage.ranks.is_main_process:
-            return
+
+    def save() -> bool:
         try:
-            _write_best_run(directory, stage, model)
+            _write_run(directory, RunDirectory(path), stage, model)
         except (OSError, RunError) as error:
-            shutil.rmtree(directory.best, ignore_errors=True)
+            shutil.rmtree(path, ignore_errors=True)
             cause = describe_error(error.__cause__ or error)
-            messages.warn(f"warning: the model of step {model.step} was not saved: {cause}")
+            messages.warn(f"warning: the model of {model.candidate.describe()} was not saved: {cause}")
+            return False
+        return True
+
+    with stage.models.gathered_weights():
+        return stage.ranks.broadcast(save)
 
 
-def _write_best_run(directory: RunDirectory, stage: RunContext, model: Alternative) -> None:
-    best, step = RunDirectory(directory.best), model.step
-    shutil.rmtree(best.path, ignore_errors=True)
-    best.path.mkdir()
-    for log in directory.path.glob("*.jsonl"):
-        shutil.copy(log, best.path)
-    best.truncate_after(step)
-    rows = best.read_jsonl("metrics.jsonl")
-    reason = "the reward was over-optimised afterwards"
-    if model.scale < 1:
-        reason = f"the responses were damaged, so the update was scaled back to {model.scale:.0%}"
-        best.truncate_after(step - 1)  # The evaluation and the samples of this step are those of the whole update.
-        best.append("metrics.jsonl", [{**rows[-1], **model.metrics}])
-        best.append("heldout.jsonl", [{"step": step, **model.heldout}] if model.heldout else [])
-    if model.check is not None:
-        best.write_json(defects.FILE_NAME, model.check)
-    recipe, manifest = read_mapping(directory.recipe)[0], directory.read_json("manifest.json")
-    recipe["run"]["name"] = Path(recipe["run"]["name"] or directory.path.name, best.path.name).as_posix()
+def _write_run(parent: RunDirectory, run: RunDirectory, stage: RunContext, model: JudgedModel) -> None:
+    step = model.candidate.step
+    shutil.rmtree(run.path, ignore_errors=True)
+    run.path.mkdir()
+    for log in parent.path.glob("*.jsonl"):
+        shutil.copy(log, run.path)
+    run.truncate_after(step)
+    latest = run.read_jsonl("metrics.jsonl")[-1]
+    if model.metrics is not None:
+        run.truncate_after(step - 1)  # An evaluation and samples at this step would be those of the whole update.
+        run.append("metrics.jsonl", [{**latest, **model.metrics, "step": step}])
+        run.append("heldout.jsonl", [model.heldout] if model.heldout else [])
+    recipe = read_mapping(parent.recipe)[0]
+    manifest = parent.read_json("manifest.json")
+    recipe["run"]["name"] = Path(recipe["run"]["name"] or parent.path.name, run.path.name).as_posix()
     recipe["train"]["steps"] = step or None
-    best.write_text("recipe.yaml", yaml.safe_dump(recipe, sort_keys=False, allow_unicode=True))
-    best.write_json("manifest.json", manifest | {"name": recipe["run"]["name"], "steps": step})
-    _write_model(best, stage)
-    clock = Clock(step, rows[-1]["tokens"], rows[-1]["seconds"])
-    summary = build_summary(best, manifest["algorithm"], clock, "finished", reason)
-    verdict = judge_model(read_run(best.path), step) | ({"scale": model.scale} if model.scale < 1 else {})
-    best.write_json("summary.json", summary | {"verdict": verdict})
+    run.write_text("recipe.yaml", yaml.safe_dump(recipe, sort_keys=False, allow_unicode=True))
+    run.write_json("manifest.json", manifest | {"name": recipe["run"]["name"], "steps": step})
+    _write_model(run, stage)
+    save_judgement(run, model)
+    clock = Clock(step, latest["tokens"], latest["seconds"])
+    reason = f"this is {model.candidate.describe()} of {parent.path.name}"
+    summary = build_summary(run, manifest["algorithm"], clock, "finished", reason)
+    run.write_json("summary.json", summary | {"verdict": model.verdict.as_dict()})
+
+
+def link_weights(model: Path, copy: Path) -> None:
+    """Let a copy of a model share its disk space, if the file system has hard links."""
+    for weights in copy.glob("*.safetensors"):
+        with suppress(OSError):
+            link = weights.with_suffix(".link")
+            link.hardlink_to(model / weights.name)
+            link.replace(weights)
 
 
 def build_summary(

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
+from fairlead.algorithms.settings.tuning import KL_BUDGET
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.online.rollout_source import RolloutSource
-from fairlead.algorithms.shared.steering import SteeredSource
 from fairlead.config.automatic import chosen_values, replace_chosen
 from fairlead.errors import ConfigError
-from fairlead.run.defaults import KL_BUDGET, scale_for_length
+from fairlead.monitoring.steering import SteeredSource
+from fairlead.run.defaults import scale_for_length
 from fairlead.types import Source, Text
 
 

@@ -16,14 +16,14 @@ from fairlead import messages
 from fairlead.algorithms import find
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.offline.anchor import describe_anchor, find_anchor
-from fairlead.algorithms.shared.online import safeguards
 from fairlead.config.automatic import is_pending
 from fairlead.config.resolve import ResolvedRecipe
 from fairlead.devices import pick_device
+from fairlead.diagnostics.wording import format_verdict
 from fairlead.errors import FairleadError, describe_error
 from fairlead.models.precision import choose_matmul_precision, use_matmul_precision
 from fairlead.models.saving.save import check_saveable
-from fairlead.report.verdict import format_verdict
+from fairlead.monitoring import safeguards
 from fairlead.rollout.rewards.settings import RewardLike
 from fairlead.rollout.store import RolloutStore
 from fairlead.run import own_base
@@ -33,6 +33,7 @@ from fairlead.run.callbacks import Callback, Callbacks
 from fairlead.run.data import describe_unpinned, require_prepared
 from fairlead.run.in_memory import INITIAL_WEIGHTS, fingerprint_rows, mark_finished, remember_start
 from fairlead.run.inherit import describe_inherited, fetch_config
+from fairlead.run.length_limit import raise_length_limit
 from fairlead.run.manifest import (
     describe_upgrade,
     fingerprint_inputs,
@@ -63,7 +64,7 @@ class RunResult:
     summary: dict[str, Any]
     """The content of summary.json: the status, the last value of each metric and the verdict."""
     model: Any
-    """The trained transformers or peft model, still on its device."""
+    """The transformers or peft model that the run saved, still on its device."""
     tokenizer: Any
     """The tokenizer that the model was trained with."""
 
@@ -180,6 +181,8 @@ def _build_and_train(
     for note in notes:
         report(note)
     with use_matmul_precision(precision), stage.toolbox or contextlib.nullcontext():
+        if not ranks.broadcast(lambda: bool(manifest)):
+            stage = raise_length_limit(stage, resolved)
         fresh = [key for key in recipe.auto if is_pending(recipe, key)]
         source = add_steering(algorithm.source(stage), stage, fresh)
         stage.num_steps = source.num_steps

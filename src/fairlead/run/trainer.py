@@ -11,21 +11,22 @@ from typing import Any
 import torch
 
 from fairlead import messages
-from fairlead.alarms.alarms import Alarms
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.offline.anchor import build_training_passes
 from fairlead.algorithms.shared.preferred import list_preferred
 from fairlead.config import Recipe
 from fairlead.config.resolve import flatten
 from fairlead.diagnostics.rules.catalog import MAX_BFLOAT16_MISMATCH, MAX_MISMATCH
+from fairlead.diagnostics.wording import format_verdict
 from fairlead.errors import Interrupted, RunError
-from fairlead.report.verdict import format_verdict
+from fairlead.monitoring.alarms import Alarms
+from fairlead.monitoring.candidates import Candidates
+from fairlead.monitoring.movement import MovementCheck
+from fairlead.monitoring.overoptimisation import OveroptimisationMonitor
+from fairlead.monitoring.previews import SampledResponses
 from fairlead.run.callbacks import Callbacks
 from fairlead.run.ending import Ending
 from fairlead.run.manifest import BudgetNote, FastPathRecorder
-from fairlead.run.monitor import OveroptimisationMonitor
-from fairlead.run.movement import MovementCheck
-from fairlead.run.samples import SampledResponses
 from fairlead.run.save import build_summary
 from fairlead.run.signals import StopRequest, stop_signals
 from fairlead.tracking import Console, MetricsLog, ProgressLines, RunDirectory, open_sink
@@ -100,21 +101,23 @@ class Trainer:
             best=self._best_metric,
             pinned_step=lambda: self._monitor.best_step,
         )
+        may_end_early = stage.recipe.common.pace == "adaptive" and "train.steps" in stage.recipe.auto
+        self._candidates = Candidates(stage, self._checkpointer, may_end_early=may_end_early)
 
     def train(self, progress: ProgressLines) -> dict[str, Any]:
         """Train from the newest checkpoint, if there is one, and return the content of summary.json."""
-        ending = Ending(self._stage, self._checkpointer, self._monitor, self._evaluate)
+        ending = Ending(self._stage, self._checkpointer, self._candidates, self._monitor, self._evaluate)
         try:
             is_resumed = self._resume()
             observers = self._open_observers(progress)
         except BaseException:
-            self._checkpointer.remove_start()
+            self._candidates.close()
             raise
         status, stop_reason, verdict = "failed", "", None
         try:
             self._run_loop(observers, is_resumed=is_resumed)
             stop_reason = self._end_training(observers)
-            verdict = ending.save_models()
+            verdict = ending.save_models().as_dict()
             messages.record(format_verdict(verdict))
             status = "finished"
         except (KeyboardInterrupt, Interrupted):
@@ -130,6 +133,7 @@ class Trainer:
                 # A failure to write the summary must not hide the error that ended the run.
                 with contextlib.suppress(*(() if status == "finished" else (RunError,))):
                     self._directory.write_json("summary.json", summary)
+        self._candidates.remove()
         return summary
 
     def _resume(self) -> bool:
@@ -146,7 +150,8 @@ class Trainer:
     def _open_observers(self, progress: ProgressLines) -> list[Observer]:
         """Return this rank's observers. The monitor reads what the log wrote, and the checkpointer must be last."""
         directory, stage, recipe = self._directory, self._stage, self._stage.recipe
-        shared: list[Observer] = [self._movement, self._patience, self._monitor, self._callbacks, self._checkpointer]
+        shared: list[Observer] = [self._movement, self._patience, self._monitor, self._callbacks]
+        shared += [self._candidates, self._checkpointer]
         if not stage.ranks.is_main_process:
             # The main rank needs this rank's shards in order to sample.
             return [self._samples, *shared] if stage.ranks.is_sharded else shared

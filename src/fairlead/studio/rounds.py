@@ -16,6 +16,7 @@ from fairlead.data.heldout import prompt_key
 from fairlead.data.records import load_records
 from fairlead.data.sources import write_jsonl
 from fairlead.data.sources.labels import OTHER_CHOICES, SKIP
+from fairlead.diagnostics.outcome import read_verdict
 from fairlead.diagnostics.statistics import MIN_PROMPTS, Estimate
 from fairlead.diagnostics.win_rates import Outcome, estimate_win_rate
 from fairlead.errors import ConfigError
@@ -43,7 +44,8 @@ def start_round(workspace: Workspace, task: str, start: str, settings: str = "")
     name, arguments = workspace.build_train_command(request, f"{task}-round-{len(rounds) + 1}")
     prompts, generation = _choose_prompts(labels, task)
     write_jsonl(file := workspace.samples_folder / f"{name}-prompts.jsonl", [{"prompt": each} for each in prompts])
-    previous = rounds[-1] if rounds else start
+    usable = [each for each in rounds if read_verdict(workspace.folder / each).is_usable]
+    previous = usable[-1] if usable else start
     models = {previous: workspace.resolve_model(previous), name: str(workspace.folder / name)}
     training = [(arguments, str(workspace.folder / name / "model"))]
     sampling.sample(

@@ -11,15 +11,17 @@ from typing import Any
 
 from fairlead.data.sources.labels import Task, is_labels
 from fairlead.diagnostics.numbers import number
+from fairlead.diagnostics.outcome import read_verdict
 from fairlead.diagnostics.runs import Row, as_mapping, as_text, finite, flatten
+from fairlead.diagnostics.wording import describe_verdict
 from fairlead.errors import DataError, FairleadError
 from fairlead.report.alarm_rows import get_alarm_details, get_alarm_title
 from fairlead.report.page import format_setting
 from fairlead.report.samples import extract_prompts
-from fairlead.report.verdict import describe_verdict
 from fairlead.sanitize import escape_control_characters
 from fairlead.studio.processes import find_process
 from fairlead.studio.run_files import parse_rows, read_json, read_recipe, read_tail
+from fairlead.tracking import RunDirectory
 
 _KEY_METRICS = {
     "eval/score": "held-out reward",
@@ -48,7 +50,7 @@ def list_runs(folder: Path) -> list[dict[str, Any]]:
     runs |= {path.parent for pipeline in pipelines for path in pipeline.glob("*/[0-9]*/*/recipe.yaml")}
     sweeps = [path.parent for path in folder.glob("*/plan.json") if (path.parent / "base.yaml").is_file()]
     runs |= {path.parent for sweep in sweeps for path in sweep.glob("trials/*/recipe.yaml")}
-    entries = [summarise_run(run, folder) for run in runs]
+    entries = [summarise_run(run, folder) for run in runs if not _repeats_parent(run)]
 
     def list_children(parent: Path) -> list[Row]:
         return [entry for entry in entries if entry["name"].startswith(f"{parent.name}/")]
@@ -65,6 +67,14 @@ def list_runs(folder: Path) -> list[dict[str, Any]]:
         return -last_change[parent], parent, bool(child), -entry["changed"]
 
     return sorted(entries, key=sort_key)
+
+
+def _repeats_parent(run: Path) -> bool:
+    """Return whether a run is the `best/` of one that has the same model."""
+    if run != RunDirectory(run.parent).best:
+        return False
+    verdict = read_verdict(run.parent)
+    return verdict.replaces_last or bool(verdict.selection and not verdict.kept)
 
 
 def build_entry(name: str, algorithm: str, status: str, changed: float, **fields: Any) -> Row:

@@ -16,6 +16,7 @@ from fairlead.data.sources import read_rows, write_jsonl
 from fairlead.errors import ConfigError
 from fairlead.studio.labels import Labels
 from fairlead.studio.processes import Commands, wait_for_command
+from fairlead.tracking import RunDirectory
 
 Step = tuple[Sequence[str], str]
 """The arguments of a command, and the path that exists once it has succeeded."""
@@ -58,7 +59,9 @@ def _run_job(commands: Commands, labels: Labels, task: str, job: Mapping[str, An
     def list_missing() -> Iterator[Sequence[str]]:
         for arguments, result in job["steps"]:
             wait_for_command(arguments)
-            if not Path(result).exists():
+            # A run saves its model before it checks it, and may still replace it.
+            is_unchecked = arguments[0] == "train" and RunDirectory(Path(result).parent).is_checking
+            if not Path(result).exists() or is_unchecked:
                 yield arguments
 
     def add_responses() -> None:

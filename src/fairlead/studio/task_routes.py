@@ -19,6 +19,7 @@ from fairlead import system
 from fairlead.data.comparisons import build_answer, read_items
 from fairlead.data.filters import detect_record_type
 from fairlead.data.sources.labels import FILE, iter_pairs, iter_written_responses
+from fairlead.diagnostics.outcome import read_verdict
 from fairlead.errors import ConfigError, DataError
 from fairlead.studio import outcome, rounds, sampling
 from fairlead.studio.accounts import validate_name
@@ -195,7 +196,12 @@ class TaskRoutes:
             recipe = Path(self._workspace.resolve_model(model), "recipe.yaml")
             return recipe.stat().st_mtime if recipe.is_file() else 0.0
 
-        return JSONResponse(rounds.measure_win_rates(self.labels, request.query_params["task"], get_age))
+        wins = rounds.measure_win_rates(self.labels, request.query_params["task"], get_age)
+        for comparison in wins:
+            verdict = read_verdict(self._workspace.resolve_model(comparison["new"]))
+            if not verdict.is_usable:
+                comparison |= {"result": verdict.result, "cause": verdict.cause}
+        return JSONResponse(wins)
 
 
 def _read_comparisons(source: str) -> list[Any]:

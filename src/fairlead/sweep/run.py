@@ -12,6 +12,7 @@ from fairlead import messages
 from fairlead._compat.settings import to_former_names
 from fairlead.data.tokenize import count_cores
 from fairlead.diagnostics.numbers import duration
+from fairlead.diagnostics.outcome import read_verdict
 from fairlead.errors import Interrupted, Terminated, TrainingError
 from fairlead.extras import require_extra
 from fairlead.run.signals import STOP_RETURN_CODES, collect_stop_signals
@@ -128,6 +129,8 @@ def _record_result(plan: Plan, study: Study, claimed: ClaimedTrial, trial: Trial
         state, message = "failed", f"{plan.space.metric} is not finite"
     else:
         state, message = "finished", trial.alarms()
+        if not (verdict := read_verdict(trial.run.path)).is_usable:
+            message = "; ".join(filter(None, [f"verdict: {verdict.result}", message]))
     study.tell(claimed, state, value, trial.seconds, message)
     _save_results(plan, study)
     result = "" if value is None else f", {plan.space.metric} {value:.4g}"
@@ -157,8 +160,9 @@ def _save_results(plan: Plan, study: Study) -> dict[str, Any]:
     with lock_sweep(plan.folder):
         rows, space = study.rows(), plan.space
         finished = [row for row in rows if row["state"] == "finished"]
+        usable = [row for row in finished if read_verdict(plan.folder / row["run"]).is_usable]
         sign = 1 if space.direction == "maximize" else -1
-        best = max(finished, key=lambda row: sign * row["value"], default=None)
+        best = max(usable, key=lambda row: sign * row["value"], default=None)
         # Version 1 of the file format also has these two settings under their former names.
         former = to_former_names({"direction": space.direction, "aggregate": space.aggregate})
         result = {**plan.as_dict(), **former, "best": best, "trials": rows}

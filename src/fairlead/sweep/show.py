@@ -46,7 +46,7 @@ def print_sweep(result: Row) -> None:
     ]
     print_rows(["trial", "state", f"{result['metric']}, {result['direction']}", *keys, "seconds", "message"], rows)
     if best is None:
-        print(f"{result['folder']}: no trial has finished")
+        print(f"{result['folder']}: no trial has finished with a usable model")
     else:
         run_folder = Path(result["folder"]) / best["run"]
         print(f"best: {result['metric']} {best['value']:.4g} in {run_folder}: {format_parameters(best['parameters'])}")

@@ -16,6 +16,7 @@ from typing import Any
 
 from fairlead import system
 from fairlead.config.files import suggest
+from fairlead.diagnostics.outcome import read_verdict
 from fairlead.errors import ConfigError
 from fairlead.messages import WarningText
 from fairlead.sweep.plan import Plan, acquire_lock
@@ -73,7 +74,10 @@ class Trial:
     def readings(self) -> list[tuple[int, float | None]]:
         """Return the (step, value) pairs of the metric so far. Non-finite values are None."""
         name = self._plan.space.metric
-        return [(row["step"], row[name]) for row in self.run.read_jsonl("metrics.jsonl") if name in row]
+        # The logs of best/ end at the weights that the trial hands over.
+        run = RunDirectory(self.run.best) if read_verdict(self.run.path).replaces_last else self.run
+        rows = [row for row in run.read_jsonl("metrics.jsonl") if name in row] or self.run.read_jsonl("metrics.jsonl")
+        return [(row["step"], row[name]) for row in rows if name in row]
 
     def news(self) -> list[tuple[int, float]]:
         """Return all finite readings for the pruner, or an empty list if nothing was logged since the last call."""

@@ -59,7 +59,12 @@ def resolve_recipe_path(run: Path, path: str) -> str:
     The path was relative to one of the folders above the run, and it moves with the project. A Hub ID is returned
     unchanged.
     """
+    own = (run.resolve(), run.resolve().parent)  # A run may be named after its starting model, and contain `best`.
     for parent in (*run.resolve().parents, Path()):
-        if (parent / path).exists():
+        if (parent / path).exists() and get_run_folder(parent / path).resolve() not in filter(_is_run, own):
             return str(parent / path)
     return find_moved_inputs(RunDirectory(run)).get(path, path)
+
+
+def _is_run(folder: Path) -> bool:
+    return (folder / "recipe.yaml").is_file()

@@ -109,8 +109,25 @@ class RunDirectory:
 
     @property
     def best(self) -> Path:
-        """An earlier checkpoint or a scaled-back update, as a run. It exists after over-optimisation or damage."""
+        """The selected model, as a run. It exists only if something was found against the last weights."""
         return self.path / "best"
+
+    @property
+    def last(self) -> Path:
+        """The last weights, as a run. It exists only if `model` contains other weights that were selected."""
+        return self.path / "last"
+
+    @property
+    def is_checking(self) -> bool:
+        """Whether the trained model is saved, but the run has yet to judge it."""
+        if not self.recipe.is_file() or not self.model.is_dir():
+            return False
+        return not self.summary.is_file() or self.read_json("summary.json").get("status") != "finished"
+
+    @property
+    def candidates(self) -> Path:
+        """Earlier weights to select from. The folder is removed when the run has finished."""
+        return self.path / "candidates"
 
     @property
     def evaluation(self) -> Path:

@@ -12,8 +12,7 @@ import json
 import os
 import shutil
 import time
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
@@ -259,7 +258,6 @@ class Checkpointer:
         self._folder, self._state, self._keep, self._pinned_step = checkpoints, state, keep, pinned_step
         self._unit, self._interval = parse_interval(every)
         self._last_time = time.monotonic()
-        self._start = checkpoints.with_name(".writing-start")  # The prefix marks it as a leftover after a crash.
         self._saved_step: int | None = None
         self._best_metric = best
         self.best_step: int | None = None
@@ -274,43 +272,13 @@ class Checkpointer:
         """Return whether a step has a usable checkpoint. All ranks must call this together."""
         return self._state.ranks.broadcast(lambda: verify(self.path(step)) is None)
 
-    def save_start(self) -> None:
-        """Store the present weights as the starting weights, until `close`. All ranks must call this together.
-
-        They are kept on disk, because a copy of a fully trained model may not fit in memory.
-        """
-        ranks = self._state.ranks
-        with ranks.shared_errors():
-            self._start.mkdir(exist_ok=True)
-            if ranks.is_main_process or ranks.is_sharded:
-                write(self._start, "model", self._state.parameters, ranks if ranks.is_sharded else Ranks())
-
-    def remove_start(self) -> None:
-        if self._state.ranks.is_main_process:
-            shutil.rmtree(self._start, ignore_errors=True)
-
-    @contextmanager
-    def use_weights(self, step: int, *, current_step: int, scale: float = 1.0) -> Iterator[None]:
-        """Give the model the weights of a step within the block. All ranks must enter it together.
-
-        With a ``scale``, they are start + scale * (weights - start), which needs `save_start`.
-        """
-        state = self._state
-        if step == current_step and scale == 1:
-            yield
-            return
-        if self._saved_step != current_step:  # A run that stopped early may not have saved it.
-            with state.ranks.shared_errors():
-                state.save(self.path(current_step), current_step)
-            self._saved_step = current_step
-        state.ranks.gather(None)
-        try:
-            load_weights(self.path(step) if scale else self._start, state.parameters, state.ranks)
-            if 0 < scale < 1:
-                load_weights(self._start, state.parameters, state.ranks, share=1 - scale)
-            yield
-        finally:
-            load_weights(self.path(current_step), state.parameters, state.ranks)
+    def save_once(self, step: int) -> None:
+        """Save the present step, which a run that stopped early may not have done. All ranks must call this."""
+        if self._saved_step != step:
+            with self._state.ranks.shared_errors():
+                self._state.save(self.path(step), step)
+            self._saved_step = step
+        self._state.ranks.gather(None)
 
     def after_step(self, progress: Progress) -> None:
         improved = self._update_best(progress)
@@ -336,7 +304,6 @@ class Checkpointer:
 
     def close(self) -> None:
         self._prune()  # An earlier process may have been killed between its last save and pruning.
-        self.remove_start()
 
     def state_dict(self) -> dict[str, Any]:
         return {"best_step": self.best_step, "best_value": self.best_value}

@@ -36,6 +36,7 @@ class CommonSettings:
     eval_prompts: Sequence[str] = ()
     ratio_threshold: float | None = None
     target_kl: float | None = None
+    pace: str = "even"
     length: str = "sum"
 
     @classmethod

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from dataclasses import replace
+from typing import ClassVar, Literal
 
 from pydantic import Field, model_validator
 
 from fairlead.algorithms.settings.responses import LengthSettings
+from fairlead.algorithms.settings.tuning import PAIRWISE, Rates, Tuning
 
 
 class Settings(LengthSettings):
+    tuning: ClassVar[Tuning] = replace(PAIRWISE, rates=Rates(4e-4, 4e-5, 0.25))
+
     loss: Literal["sigmoid", "hinge", "ipo"] = "sigmoid"
     """The loss on the difference between the chosen and rejected log-probabilities, as in DPO."""
     beta: float = Field(default=0.1, gt=0)

@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+from typing import ClassVar
+
 from pydantic import Field
 
+from fairlead.algorithms.settings.tuning import Tuning
 from fairlead.config import QuantizeSection
 from fairlead.rollout.settings import EpisodeSettings, GenerationSettings
+from fairlead.types import Prompt
 
 BASE = "base"
 
 
 class Settings(EpisodeSettings, GenerationSettings):
+    tuning: ClassVar[Tuning] = Tuning(lambda _: Prompt)
+
     teacher: str | None = None
     """The model to imitate: a run, a folder or a Hub ID with the student's vocabulary. `base` is the model under the
     student's adapter, which needs no more memory.

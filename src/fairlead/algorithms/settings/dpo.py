@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import ClassVar, Literal
 
 from pydantic import Field, model_validator
 
 from fairlead.algorithms.settings.responses import LengthSettings
+from fairlead.algorithms.settings.tuning import PAIRWISE, Tuning
 from fairlead.config.files import suggest
 
 LOSSES_WITHOUT_REQUIREMENTS = {
@@ -92,6 +93,8 @@ class LossSettings(LengthSettings):
 
 
 class Settings(LossSettings):
+    tuning: ClassVar[Tuning] = PAIRWISE
+
     ref_model_sync_steps: int | None = Field(default=None, ge=1)
     """Update the reference model from the policy every this many steps (TR-DPO, Gorbatovski et al. 2024). This costs
     a forward pass of the reference at every step. null keeps the reference fixed.

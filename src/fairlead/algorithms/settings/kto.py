@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import ClassVar, Literal
 
 from pydantic import Field
 
+from fairlead.algorithms.settings.tuning import STEERED, Tuning
 from fairlead.config import Section
+from fairlead.types import Labelled
 
 
 class Settings(Section):
+    tuning: ClassVar[Tuning] = Tuning(lambda _: Labelled, STEERED)
+
     loss: Literal["kto", "apo_zero"] = "kto"
     """kto compares rewards with an estimate of the KL. apo_zero compares them with 0 (D'Oosterlinck et al. 2024)."""
     beta: float = Field(default=0.1, gt=0)

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from dataclasses import replace
+from typing import ClassVar, Literal
 
 from pydantic import Field, model_validator
 
 from fairlead.algorithms.settings.online import OnlineSettings
+from fairlead.algorithms.settings.tuning import ONLINE, Tuning
 from fairlead.config import Section
 
 
@@ -43,6 +45,8 @@ class ValueSettings(Section):
 
 
 class Settings(OnlineSettings):
+    tuning: ClassVar[Tuning] = replace(ONLINE, group_size=4)
+
     gamma: float = Field(default=1.0, ge=0, le=1)
     """Discount factor per token."""
     gae_lambda: float = Field(default=0.95, ge=0, le=1)

@@ -2,16 +2,24 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any, ClassVar, cast
 
 from pydantic import Field, model_validator
 
 from fairlead._compat.settings import rename_section
 from fairlead.algorithms.settings.online import SamplingSettings, ShapingSettings
+from fairlead.algorithms.settings.tuning import ONLINE, Tuning
 from fairlead.rollout.settings import EpisodeSettings, SelectSettings
 
 
 class Settings(EpisodeSettings, ShapingSettings, SamplingSettings, SelectSettings):
+    tuning: ClassVar[Tuning] = replace(ONLINE, kl_budget=6.0, length_quantile=0.08)
+    """Imitating the best responses costs more diversity per nat than a policy gradient does. RAFT never trains against
+    a response that repeats itself, so it has to learn where to stop from the selected ones, and greedy responses reach
+    that point before the median length.
+    """
+
     use_kl_loss: ClassVar[bool] = False
     kl_estimator: ClassVar[str] = "k1"
     num_samples: int = Field(default=8, ge=1)

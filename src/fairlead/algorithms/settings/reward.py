@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections import Counter
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, ClassVar, Literal
 
 from pydantic import Field, model_validator
 
+from fairlead.algorithms.settings.tuning import Rates, Tuning
 from fairlead.config import Section
+from fairlead.types import Labelled, Preference, Ranking
 
 if TYPE_CHECKING:
     from fairlead.models.heads import RewardHeads
@@ -19,6 +21,8 @@ must be comparable.
 
 
 class Settings(Section):
+    tuning: ClassVar[Tuning] = Tuning(lambda settings: settings.record_type, Rates(4e-4, 4e-5))
+
     loss: Literal["bradley_terry", "plackett_luce", "regression", "binary"] = "bradley_terry"
     """bradley_terry trains on pairs, and plackett_luce on whole rankings. regression minimises the squared error to
     the ratings in the data. binary trains on single responses that are labelled good or bad, so that sigmoid(score)
@@ -60,6 +64,12 @@ class Settings(Section):
     """How the scores of several heads are combined into one. mean-minus-disagreement subtracts the standard
     deviation of an ensemble from its mean.
     """
+
+    @property
+    def record_type(self) -> type[Labelled | Ranking | Preference]:
+        if self.loss == "binary":
+            return Labelled
+        return Ranking if self.takes_rankings else Preference
 
     @property
     def takes_rankings(self) -> bool:

@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
+from dataclasses import replace
+from typing import Annotated, ClassVar, Literal
 
 from pydantic import Field, model_validator
 
 from fairlead.algorithms.settings.online import SamplingSettings
+from fairlead.algorithms.settings.tuning import ONLINE, Tuning
 from fairlead.rollout.filters import FilterSettings
 
 
 class Settings(SamplingSettings, FilterSettings):
+    tuning: ClassVar[Tuning] = replace(ONLINE, kl_budget=6.0)
+    """Imitating the best responses costs more diversity per nat than a policy gradient does."""
+
     rollout_size: Annotated[int, Field(ge=1)] | Literal["all"] = "all"
     """Prompts per round. all uses every prompt in each round."""
     num_samples: int = Field(default=32, ge=1)

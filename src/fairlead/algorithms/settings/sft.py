@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import ClassVar, Literal
 
 from pydantic import Field
 
+from fairlead.algorithms.settings.tuning import Tuning
 from fairlead.config import Section
+from fairlead.types import Demonstration
 
 
 class Settings(Section):
+    tuning: ClassVar[Tuning] = Tuning(lambda _: Demonstration)
+
     loss: Literal["nll", "dft"] = "nll"
     """nll is the usual cross-entropy. dft weights each token's loss by its own detached probability, so that
     unlikely tokens count less (Wu et al. 2025, equation 9).

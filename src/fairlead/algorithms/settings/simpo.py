@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+from typing import ClassVar
+
 from pydantic import Field
 
+from fairlead.algorithms.settings.tuning import PAIRWISE, Tuning
 from fairlead.config import Section
 
 
 class Settings(Section):
+    tuning: ClassVar[Tuning] = PAIRWISE
+
     beta: float = Field(default=2.0, gt=0)
     """Scale of the implicit reward, which is beta times the mean log-probability per token."""
     gamma: float = Field(default=1.0, ge=0)

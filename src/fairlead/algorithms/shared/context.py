@@ -13,6 +13,7 @@ from typing import Any, Generic
 from pydantic import BaseModel
 from typing_extensions import TypeVar
 
+from fairlead import messages
 from fairlead.algorithms.shared.heldout import HeldoutCollector
 from fairlead.config import Recipe
 from fairlead.data import tokenize
@@ -26,6 +27,7 @@ from fairlead.data.trees import LengthLimit
 from fairlead.devices import is_out_of_memory, release_memory
 from fairlead.diagnostics.causes import FEW_STEPS
 from fairlead.diagnostics.doubts import Doubt
+from fairlead.diagnostics.remedies import RunSettings, format_settings
 from fairlead.errors import TrainingError, describe_error
 from fairlead.models.roles import Models
 from fairlead.rollout.episodes.toolbox import Toolbox
@@ -88,6 +90,10 @@ class RunContext(Generic[S]):
     """The optimizer steps in one pass over the training records."""
     added_passes: tuple[Pass, ...] = ()
     """Passes that the safeguards of an online run add to the algorithm's."""
+    open_safeguards: Callable[..., Any] | None = None
+    """If a learned reward gets safeguards, this creates them. See `fairlead.monitoring.safeguards`."""
+    fits_in_memory: Callable[[Recipe, Renderer], bool] | None = None
+    """Returns whether the run would fit with other length limits. It is None if memory could not be estimated."""
     toolbox: Toolbox | None = None
     """The tools and environments of a run whose responses are episodes."""
     phases: PhaseTimer = field(default_factory=PhaseTimer)
@@ -149,10 +155,7 @@ class RunContext(Generic[S]):
 
     def prompts(self, prompts: Sequence[Prompt], split: str) -> Sequence[Prompt]:
         """Return the prompts that leave room for a response. Counts are recorded under ``split``."""
-        if (toolbox := self.toolbox) is not None:
-            prompts = transform(
-                lambda each: replace(each, tools=toolbox.schemas[toolbox.find_name(each)] or each.tools), prompts
-            )
+        prompts = self.add_tools(prompts)
         kept, counts = array("i"), LengthCounts()
         with self.progress("tokenizing prompts"):
             for start in range(0, len(prompts), tokenize.CHUNK):
@@ -162,6 +165,14 @@ class RunContext(Generic[S]):
         self.renderer.refuse_none(kept, counts)
         self.count(split, counts)
         return select(prompts, kept)
+
+    def add_tools(self, prompts: Sequence[Prompt]) -> Sequence[Prompt]:
+        """Give the prompts the descriptions of the run's tools."""
+        if (toolbox := self.toolbox) is not None:
+            prompts = transform(
+                lambda each: replace(each, tools=toolbox.schemas[toolbox.find_name(each)] or each.tools), prompts
+            )
+        return prompts
 
     def count(self, split: str, lengths: LengthCounts) -> None:
         """Record how many records the length limits truncated or dropped, and add a note for each cause."""
@@ -209,6 +220,17 @@ class RunContext(Generic[S]):
                 f"(train.batch_size={train.batch_size}, train.epochs={train.epochs}); for more steps, lower "
                 "train.batch_size or raise train.epochs"
             )
+
+    def explain_truncation(self, finished_share: float) -> tuple[str, str] | None:
+        """Return a sentence and a hint if most sampled responses were cut off."""
+        recipe = self.recipe
+        settings = RunSettings(recipe.model_dump() | {recipe.algorithm: recipe.settings.model_dump()})
+        truncation = settings.explain_truncation(finished_share)
+        return truncation and (truncation[0], f"train with {format_settings(truncation[1])}")
+
+    def warn_of_truncation(self, finished_share: float) -> None:
+        if self.ranks.is_main_process and (truncation := self.explain_truncation(finished_share)):
+            messages.warn("warning: %s\nhint: if they need more room, %s", *truncation)
 
     def dataset_source(self, sizes: Sequence[int], collate: Collate) -> DatasetSource:
         train = self.recipe.train

@@ -19,6 +19,8 @@ from fairlead.types import Demonstration, Labelled, Preference, Prompt, Ranking
 
 FILE_NAME = "preferred.json"
 NUM_RESPONSES = 128
+NUM_SCORED = 64
+"""The number of them that the starting model scores."""
 MAX_RECORDS = 1024
 
 
@@ -87,10 +89,14 @@ def list_preferred(stage: RunContext) -> list[Demonstration]:
     return examples or select_preferred(stage.records)
 
 
-def render_preferred(stage: RunContext) -> list[Tree]:
+def render_examples(stage: RunContext) -> list[tuple[Demonstration, Tree]]:
     """Render the result of `list_preferred` with the policy's template."""
-    trees: list[Tree] = []
+    rendered: list[tuple[Demonstration, Tree]] = []
     for example in list_preferred(stage):
         with suppress(DataError):  # The policy's template may reject a conversation that the reward model's accepts.
-            trees += stage.renderer.limited([example])[0][-1:]
-    return [Tree(tree.prompt, tree.responses) for tree in trees if tree.responses[0]]
+            rendered += [(example, tree) for tree in stage.renderer.limited([example])[0][-1:] if tree.responses[0]]
+    return rendered
+
+
+def render_preferred(stage: RunContext) -> list[Tree]:
+    return [Tree(tree.prompt, tree.responses) for _, tree in render_examples(stage)]

@@ -28,6 +28,25 @@ def compute_logprobs(stage: RunContext, trees: Sequence[Tree], temperature: floa
     return to_list(stage.ranks.gather_concat(tokens.behaviour_logprobs))
 
 
+def compute_response_logprobs(stage: RunContext, trees: Sequence[Tree], role: str) -> list[Tensor]:
+    """Return the log-probabilities [length] of each response under the role "policy" or "reference", on this rank."""
+    if not trees:
+        return []
+    is_policy = role == "policy"
+    tokens = measure_tokens(
+        stage.models,
+        trees,
+        temperature=1.0,
+        budget=stage.budget.tokens,
+        policy=is_policy,
+        others=() if is_policy else (role,),
+        progress=stage.progress,
+    )
+    logprobs = tokens.behaviour_logprobs if is_policy else tokens.reference_logprobs
+    assert logprobs is not None
+    return logprobs
+
+
 def sum_kl(before: Sequence[float], after: Sequence[float]) -> float:
     """Sum the k3 estimate of KL(before || after) over tokens, in nats."""
     old, new = torch.tensor(before, dtype=torch.float64), torch.tensor(after, dtype=torch.float64)

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from statistics import fmean
 from typing import Any
 
-from fairlead.diagnostics.damage import compute_chosen_limit
+from fairlead.diagnostics.drift import compute_chosen_limit
 from fairlead.diagnostics.responses import MAX_ROUNDS
 from fairlead.diagnostics.rules import collapse
 from fairlead.diagnostics.rules.losses import check_loss

@@ -12,11 +12,11 @@ from collections import Counter
 from collections.abc import Sequence
 from statistics import StatisticsError, correlation, median, quantiles, stdev
 
-from fairlead.diagnostics.damage import (
+from fairlead.diagnostics.diversity import measure_overlap, measure_vocabulary, split_words
+from fairlead.diagnostics.drift import (
     is_far_from_start,
     is_repetitive,
 )
-from fairlead.diagnostics.diversity import measure_overlap, measure_vocabulary, split_words
 from fairlead.diagnostics.remedies import measure_score_range
 from fairlead.diagnostics.responses import Response, count_prompts
 from fairlead.diagnostics.rules.rule import Finding, History, Values

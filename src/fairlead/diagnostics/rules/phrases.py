@@ -120,7 +120,7 @@ def _list_patterns(first: Sequence[Response], latest: Sequence[Response], settin
     penalty = {"rule": "repetition", "name": "repetition_penalty", "arguments": {"n": 2}, "weight": 8.0}
     yield Pattern("repetition", "repeated words or phrases are", find_repetition, "repeats", penalty)
 
-    if (phrase := _find_common_phrase(latest)) and not _is_requested(phrase, latest, settings):
+    if (phrase := find_common_phrase([each.text for each in latest])) and not _is_requested(phrase, latest, settings):
         yield Pattern(
             "stock_phrase",
             f"the phrase {phrase!r} is",
@@ -135,11 +135,11 @@ def _build_penalty(cause: str, pattern: str) -> dict[str, Any]:
     return {"rule": "regex", "name": f"{cause}_penalty", "arguments": {"pattern": pattern}, "weight": -2.0}
 
 
-def _find_common_phrase(responses: Sequence[Response]) -> str:
+def find_common_phrase(texts: Sequence[str], min_words: int = PHRASE_WORDS) -> str:
     """Return the phrase that occurs in the most responses, extended for as long as it stays almost as common."""
-    lines = [[line.split(" ") for line in _CODE.sub("\n", each.text).splitlines()] for each in responses]
-    phrase, needed = "", MIN_PHRASE_SHARE * len(responses)
-    for length in range(PHRASE_WORDS, 3 * PHRASE_WORDS):
+    lines = [[line.split(" ") for line in _CODE.sub("\n", text).splitlines()] for text in texts]
+    phrase, needed = "", MIN_PHRASE_SHARE * len(texts)
+    for length in range(min_words, 3 * PHRASE_WORDS):
         counts = Counter(
             gram
             for text in lines

@@ -12,6 +12,7 @@ import torch
 
 from fairlead.config import ModelSection, QuantizeSection
 from fairlead.devices import release_memory
+from fairlead.diagnostics.outcome import warn_if_unusable
 from fairlead.errors import ConfigError, ModelError
 from fairlead.models.architecture import is_encoder, require_supported
 from fairlead.models.fast.checks import install_fast_paths
@@ -132,6 +133,7 @@ def load_base(
     prepare_model = partial(prepare, way=section.attention, kernel=section.kernels, place=place, fast_paths=paths)
     if section.scratch is not None:
         return prepare_model(build(section.scratch, tokenizer, seed, dtype), tokenizer, None, device)
+    warn_if_unusable(section.path or "")
     chain, start = list_chain(_resolve_origin(section)[0]), find_start_adapter(section)
     origin, config = chain[0 if start is None else 1], read_config(chain[-1])
     require_supported(config, chain[0], role)

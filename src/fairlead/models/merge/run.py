@@ -20,6 +20,7 @@ from safetensors import SafetensorError
 
 from fairlead import __version__
 from fairlead.devices import pick_device
+from fairlead.diagnostics.outcome import warn_if_unusable
 from fairlead.errors import ConfigError, ModelError, RunError, describe_error
 from fairlead.extras import require_extra
 from fairlead.files import InUse, file_sha256, fsync, move, temporary_lock
@@ -82,6 +83,7 @@ def merge(
         ModelError: if the merged model does not reproduce the outputs of the adapters. No folder is written.
         RunError: if ``out`` cannot be written or has other content.
     """
+    warn_if_unusable(os.fspath(run))
     out, device_name = Path(out), str(pick_device(device))
     if dtype not in (None, *DTYPES):
         raise ConfigError(f"unknown --dtype {dtype}", hint=f"use one of {', '.join(DTYPES)}")

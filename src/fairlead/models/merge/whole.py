@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from fairlead import messages
+from fairlead.diagnostics.outcome import warn_if_unusable
 from fairlead.errors import ModelError, RunError
 from fairlead.files import acquire, get_cache_folder
 from fairlead.models.loading.weights_hash import weights_sha256
@@ -32,10 +33,12 @@ def get_merged_folder(run: str) -> Path:
     """
     source = find_policy(run)
     if not source.deltas:
+        warn_if_unusable(run)
         return source.base
     key = "-".join((weights_sha256(path) or "")[:8] for path in (source.folder, source.base))
     folder = get_cache_folder("merged") / key
     if folder.is_dir():  # `merge` gives the folder its name only when it is complete.
+        warn_if_unusable(run)
         return folder
     try:
         folder.parent.mkdir(parents=True, exist_ok=True)

@@ -9,6 +9,9 @@ from typing import Any, cast
 
 import yaml
 
+from fairlead.diagnostics.outcome import Verdict
+from fairlead.diagnostics.wording import format_for_card
+
 README = "README.md"
 _MAX_STAGES = 20
 _GENERAL_SECTIONS = ("algorithm", "run", "model", "data", "tracking", "seed", "threads")
@@ -25,14 +28,17 @@ _SETTINGS = (
 """The general settings to list. The algorithm's own section is always listed in full."""
 
 
-def write_card(folder: Path, run: Path | None, *, merged: Mapping[str, Any] | None = None) -> None:
+def write_card(
+    folder: Path, run: Path | None, *, merged: Mapping[str, Any] | None = None, verdict: Verdict | None = None
+) -> None:
     """Write README.md in ``folder``.
 
     It uses whichever of recipe.yaml, manifest.json, summary.json and evaluation/metrics.json exist in ``run``.
-    ``merged`` is the content of merge.json, if the model was merged.
+    ``merged`` is the content of merge.json, if the model was merged. ``verdict`` replaces that of summary.json.
     """
     recipe, manifest = _read(run, "recipe.yaml"), _read(run, "manifest.json")
     evaluation, summary = _read(run, "evaluation/metrics.json"), _read(run, "summary.json")
+    verdict = verdict or Verdict.from_summary(summary)
     base = _find_base(folder, recipe, merged)
     datasets = list(_describe_data(recipe, manifest))
     title = run.resolve().name if run is not None else folder.name.removeprefix(".").removesuffix(".partial")
@@ -40,6 +46,7 @@ def write_card(folder: Path, run: Path | None, *, merged: Mapping[str, Any] | No
         _format_front_matter(folder, recipe, base),
         f"# {title}\n",
         _describe_origin(_list_stages(recipe, base), base),
+        _format_section("Verdict", format_for_card(verdict.as_dict()) if verdict.result else []),
         _describe_scoring(folder) if _is_reward_model(folder) else _describe_chat(folder),
         _format_section("Data", [line for line, _ in datasets]),
         _format_section("Method", _describe_method(recipe, manifest)),

@@ -6,6 +6,7 @@ import json
 import os
 from pathlib import Path
 
+from fairlead.diagnostics.outcome import warn_if_unusable
 from fairlead.errors import ConfigError, ModelError, RunError, describe_error
 from fairlead.models.loading.load import resolve_folder
 
@@ -36,6 +37,7 @@ def push(folder: str | os.PathLike[str], repo_id: str, *, private: bool = False)
         raise ModelError(
             f"{folder} does not exist", hint="use a finished run, or a folder written by `fairlead merge` or `export`"
         )
+    warn_if_unusable(folder)
     _reject_local_base(path)
     if get_token() is None:
         raise RunError(f"cannot push {path}: no Hub token was found", hint="run `hf auth login`, or set HF_TOKEN")

@@ -6,7 +6,6 @@ keyword-only parameters are the rule's arguments.
 
 from __future__ import annotations
 
-import functools
 import inspect
 import json
 import re
@@ -21,7 +20,7 @@ from fairlead.data.reasoning import CLOSE, OPEN
 from fairlead.errors import ConfigError
 from fairlead.rollout.rewards.answers import choice_answer, math_answer, numeric_answer, text_answer
 from fairlead.rollout.rewards.answers import extract_final_number as extract_final_number
-from fairlead.words import list_word_ngrams, split_text
+from fairlead.words import list_word_ngrams, load_language_identifier, split_text
 
 Rule = Callable[..., float]
 
@@ -115,23 +114,17 @@ def _reject_constant(name: str) -> NoReturn:
 
 def language(text: str, *, code: str) -> float:
     """Return the probability that the text is in the language with this ISO 639-1 code. Requires the `data` extra."""
-    ranked: dict[str, float] = dict(_load_language_identifier().rank(text))
+    try:
+        ranked: dict[str, float] = dict(load_language_identifier().rank(text))
+    except ImportError as error:
+        raise ConfigError(
+            "the rule language needs py3langid, which is not installed", hint="pip install py3langid"
+        ) from error
     if code not in ranked:
         raise ConfigError(
             f"unknown language {code!r}", hint=f"use one of these ISO 639-1 codes: {', '.join(sorted(ranked))}"
         )
     return float(ranked[code])
-
-
-@functools.cache
-def _load_language_identifier() -> Any:
-    try:
-        from py3langid.langid import MODEL_FILE, LanguageIdentifier
-    except ImportError as error:
-        raise ConfigError(
-            "the rule language needs py3langid, which is not installed", hint="pip install py3langid"
-        ) from error
-    return LanguageIdentifier.from_model_file(MODEL_FILE, norm_probs=True)
 
 
 RULES: Mapping[str, Rule] = {

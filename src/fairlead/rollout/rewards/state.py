@@ -27,6 +27,6 @@ def preserve_state(reward: Reward, device: torch.device) -> Generator[None]:
 
 def _list_batch_limits(reward: Reward) -> list[BatchLimits]:
     if isinstance(reward, WeightedReward | EnsembleReward):
-        parts = reward.rewards if isinstance(reward, WeightedReward) else reward._members
+        parts = reward.rewards if isinstance(reward, WeightedReward) else reward.members
         return [limits for part in parts for limits in _list_batch_limits(part)]
     return [reward._limits] if isinstance(reward, ModelReward | LabelReward | LoadedReward) else []

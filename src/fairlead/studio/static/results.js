@@ -4,7 +4,7 @@ import { fetchTask, taskHeader } from "./label.js";
 import { capitalise, describeProgress, runUrl, shortModelName, statusLabel, verdictBadge } from "./runs.js";
 import { modelSuggestions } from "./tasks.js";
 
-const TONES = { better: "good", worse: "bad" };
+const TONES = { better: "good", worse: "bad", damaged: "bad" };
 
 export async function showResults(view, name, signal) {
   const task = await fetchTask(name);
@@ -21,7 +21,7 @@ export async function showResults(view, name, signal) {
   }, signal);
 }
 
-function winCard({ rate, votes, identical, result, further_votes: furtherVotes, reused_prompts: reused, ...models }) {
+function winCard({ rate, votes, identical, result, cause, further_votes: furtherVotes, reused_prompts: reused, ...models }) {
   const [newer, older] = [models.new, models.old].map((path) => shortModelName({ base_model: path }));
   const interval = rate.low === null ? "" : ` (95 % interval ${percent(rate.low)} to ${percent(rate.high)})`;
   const advice = {
@@ -31,7 +31,7 @@ function winCard({ rate, votes, identical, result, further_votes: furtherVotes, 
   }[result];
   return element("section", { class: `verdict card ${TONES[result] ?? "neutral"}` },
     element("h2", {}, `${newer} against ${older} `, badge(capitalise(result), TONES[result] ?? "neutral")),
-    element("p", {}, `${newer} wins `, element("b", {}, percent(rate.mean)), `${interval} of the comparisons. `, advice),
+    element("p", {}, `${newer} wins `, element("b", {}, percent(rate.mean)), `${interval} of the comparisons. `, cause ?? advice),
     element("p", { class: "muted" },
       `This is based on ${plural(votes, "vote")}`, identical > 0 && ` and ${plural(identical, "pair")} of identical responses`, ". A tie counts as half a win.",
       reused > 0 && ` ${plural(reused, "prompt")} also occurred in earlier comparisons, on which the model may have been trained.`,

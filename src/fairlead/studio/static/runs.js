@@ -1,7 +1,7 @@
 // The list of runs, with sorting, a filter and the selection of runs to compare.
 import { badge, button, element, fill, formatDate, formatDuration, note, plural, poll, query, request, row, select, taskUrl } from "./common.js";
 
-const VERDICT_ORDER = ["worse", "damaged", "over-optimised", "no measurable change", "too little held-out data to tell", "reward rose", "improved"];
+const VERDICT_ORDER = ["worse", "damaged", "over-optimised", "no measurable change", "too little held-out data to tell", "reward rose", "specialised", "improved"];
 const COLUMNS = {
   name: { title: "Run", key: (run) => run.name },
   model: { title: "Model", key: (run) => shortModelName(run) },
@@ -16,7 +16,7 @@ const GROUP_UNITS = { pipeline: "stage", sweep: "trial" }; // These entries stan
 
 export const taskLink = (run) => run.task && element("a", { href: taskUrl(run.task) }, `labels of ${run.task}`);
 export const runUrl = (name) => `#/runs/${name.split("/").map(encodeURIComponent).join("/")}`;
-export const verdictTone = (verdict) => (/^(over-optimised|reward rose)/.test(verdict.result) ? "warning" : { improved: "good", worse: "bad", damaged: "bad" }[verdict.result] ?? "neutral");
+export const verdictTone = (verdict) => (/^(over-optimised|reward rose|specialised)/.test(verdict.result) ? "warning" : { improved: "good", worse: "bad", damaged: "bad" }[verdict.result] ?? "neutral");
 export const capitalise = (text) => text.charAt(0).toUpperCase() + text.slice(1);
 export const verdictBadge = (verdict) => verdict && badge(capitalise(verdict.result), verdictTone(verdict));
 export const statusLabel = (run) => element("span", { class: `state ${run.status}` }, capitalise(run.status));

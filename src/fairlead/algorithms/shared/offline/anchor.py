@@ -16,20 +16,21 @@ import torch
 from torch import Tensor
 
 from fairlead.algorithms.shared.context import RunContext
-from fairlead.algorithms.shared.dependence import compute_response_logprobs
 from fairlead.algorithms.shared.offline.responses import chosen_nll, response_logprobs
-from fairlead.algorithms.shared.online.safeguards import FILE_NAME, MAX_START_LOSS, MIN_START_LOSS
-from fairlead.algorithms.shared.preferred import render_preferred
+from fairlead.algorithms.shared.preferred import NUM_SCORED, render_preferred
+from fairlead.algorithms.shared.probe import compute_response_logprobs
 from fairlead.tracking import RunDirectory
 from fairlead.types import Algorithm, LabelledBatch, LossFn, Metrics, Outputs, Pass, PreferenceBatch, Term, TokenBatch
 
+FILE_NAME = "safeguards.json"
 NAME = "safeguard"
 SUM_WEIGHT = 7.0
 """The term's weight per unit of beta, for a loss on summed log-probabilities, before it is divided by the loss of the
 starting model. At DPO's default beta, the term then starts at 0.7, as the DPO loss does."""
 MEAN_WEIGHT = 0.35
 """The same for a loss on mean log-probabilities, whose beta is about 20 times larger."""
-NUM_RESPONSES = 64
+MIN_START_LOSS, MAX_START_LOSS = 0.7, 3.5
+"""The bounds on that divisor. At DPO's default beta, they keep its weight between the published values 1 and 0.2."""
 ENDING_TOKENS = 2
 """The length of a protected ending: typically a full stop and the end token."""
 
@@ -71,7 +72,7 @@ def _find_start_loss(stage: RunContext) -> float:
     directory, ranks = RunDirectory(stage.folder), stage.ranks
     if stored := ranks.broadcast(lambda: (stage.folder / FILE_NAME).is_file() and directory.read_json(FILE_NAME)):
         return stored["start_loss"]
-    trees = render_preferred(stage)[:NUM_RESPONSES]
+    trees = render_preferred(stage)[:NUM_SCORED]
     with stage.models.gathered_weights(), ranks.shared_errors(), stage.progress("calibrating the safeguards"):
         rows = compute_response_logprobs(stage, [trees[index] for index in ranks.split_range(len(trees))], "policy")
     sums = ranks.sums({"loss": -sum(float(row.sum()) for row in rows), "tokens": sum(map(len, rows))})

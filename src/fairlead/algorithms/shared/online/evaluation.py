@@ -27,6 +27,8 @@ from fairlead.ops.kl import k1
 from fairlead.rollout.buffer import group_by_prompt, select_support, support_of
 from fairlead.rollout.collect import measure_tokens
 from fairlead.rollout.episodes.metrics import measure_episodes
+from fairlead.rollout.rewards.rules import RULES, get_rule_columns
+from fairlead.rollout.rewards.settings import RuleSource, has_learned_reward, sources
 from fairlead.rollout.rewards.validate import score_share
 from fairlead.rollout.rows import build_episode_fields, compute_discard_rates
 from fairlead.tracking.run_directory import RunDirectory
@@ -119,12 +121,23 @@ def evaluation(stage: RunContext[SamplingSettings]) -> Callable[[], dict[str, fl
             _log_prompt_scores(stage, prompts, results, num_samples)
         columns = {"values": results.scores["score"], "length": results.lengths, "finished": results.finished}
         columns |= {"kl": results.kl} if results.kl else {}
-        stage.record_heldout({"kind": "score", "setup": setup, "prompts": prompt_ids, **columns})
+        stage.record_heldout(
+            {"kind": "score", "setup": setup, "is_verifier": _is_verifier(stage), "prompts": prompt_ids, **columns}
+        )
         episodes = chain.from_iterable(stage.ranks.gather(list(map(build_episode_fields, rollouts))))
         metrics = _summarize(results, num_samples) | measure_episodes(list(episodes))
         return {f"eval/{name}": value for name, value in metrics.items()}
 
     return measure
+
+
+def _is_verifier(stage: RunContext[SamplingSettings]) -> bool | None:
+    """Return whether the reward checks answers or actions. For a function, only its scores can tell."""
+    if has_learned_reward(stage.recipe, stage.objects):
+        return False
+    specs = sources(stage.objects.get("reward", stage.settings.reward))
+    checks_answers = any(isinstance(spec, RuleSource) and get_rule_columns(RULES[spec.rule]) for spec in specs)
+    return True if checks_answers or stage.toolbox is not None else None
 
 
 def _summarize(results: _Results, num_samples: int) -> dict[str, float]:

@@ -26,7 +26,6 @@ from fairlead.algorithms.shared.online.reward_shaping import ShapedRewards, Shap
 from fairlead.data.pack import group_step_items, rollout_batch
 from fairlead.data.render import Tree
 from fairlead.diagnostics.plateau import Plateau, mean_with_margin
-from fairlead.diagnostics.remedies import RunSettings, format_settings
 from fairlead.errors import CheckpointError, TrainingError
 from fairlead.ops.convert import to_list
 from fairlead.ops.sampling import permutation, stream_key
@@ -129,10 +128,8 @@ class RolloutSource:
 
     def _build_empty_error(self, experience: Experience) -> TrainingError:
         message = f"{MAX_EMPTY_ROUNDS} consecutive rounds of {self._round_size} prompts gave no response to train on"
-        recipe = self._stage.recipe
-        settings = RunSettings(recipe.model_dump() | {recipe.algorithm: recipe.settings.model_dump()})
-        if truncation := settings.explain_truncation(experience.measured.get("finished", 1.0)):
-            return TrainingError(f"{message}: {truncation[0]}", hint=f"train with {format_settings(truncation[1])}")
+        if truncation := self._stage.explain_truncation(experience.measured.get("finished", 1.0)):
+            return TrainingError(f"{message}: {truncation[0]}", hint=truncation[1])
         return TrainingError(
             message,
             hint="use a reward that gives different scores to a prompt's responses, sample more responses per prompt, "
@@ -166,6 +163,8 @@ class RolloutSource:
             seconds = {f"performance/seconds_{phase}": duration for phase, duration in self._collector.seconds.items()}
             self._metrics |= compute_rollout_metrics(experience) | shaped.metrics | dict(estimate.metrics) | seconds
             self._metrics |= {"objective/scores_margin": margin, "rollout/round": float(number)}
+            if number == 0:
+                self._stage.warn_of_truncation(self._metrics["rollout/finished"])
         training_data = estimate.experience or experience
         return _Round(
             number, training_data, estimate, _group_kept_responses(training_data, estimate.keep, self._epochs)

@@ -17,7 +17,6 @@ from fairlead.algorithms.shared.online.pretrain_mix import MixedSource
 from fairlead.algorithms.shared.online.reward_check import report_doubts
 from fairlead.algorithms.shared.online.reward_shaping import Shaper
 from fairlead.algorithms.shared.online.rollout_source import Estimator, RolloutSource
-from fairlead.algorithms.shared.online.safeguards import Safeguards, has_safeguards
 from fairlead.data.pack import token_batch
 from fairlead.data.render import Tree
 from fairlead.models.fast.fast_paths import make_probe_ids
@@ -40,7 +39,7 @@ def rollout_source(stage: RunContext[OnlineSettings], estimate: Estimator, *, wa
     source = RolloutSource(
         stage, collector, prompts, Shaper(settings), estimate, mixed=mixed, warm_up=warm_up, skips_redundant=skips
     )
-    weight = collector.safeguards.calibration.likelihood if isinstance(collector.safeguards, Safeguards) else 0.0
+    weight = stage.opened["safeguards"].calibration.likelihood if collector.safeguards else 0.0
     if mixed is None and (anchor := build_online_anchor(stage, weight, source.num_steps)):
         source.mixed, stage.added_passes = anchor.source, (anchor.model_pass,)
     return source
@@ -77,8 +76,8 @@ def build_collector(
         stage.models.frozen_layers = open_frozen_layer_cache(stage.models, probe)
     report_doubts(stage, prompts)
     engine, safeguards = sampler or open_round_sampler(stage), None
-    if has_safeguards(stage.recipe, stage.objects):
-        safeguards = Safeguards(stage, reward, engine, prompts)
+    if stage.open_safeguards is not None:
+        safeguards = stage.opened["safeguards"] = stage.open_safeguards(stage, reward, prompts, sampler)
         stage.notes.append(safeguards.calibration.describe())
     collector = Collector(
         sampler=engine,

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import asdict
 
 from fairlead.algorithms.settings.online import SamplingSettings
 from fairlead.algorithms.shared.context import RunContext
-from fairlead.diagnostics.overoptimisation import assess_run
-from fairlead.diagnostics.runs import read_run
+from fairlead.diagnostics.overoptimisation import Assessment, assess_run
+from fairlead.diagnostics.runs import Row, read_run
 from fairlead.messages import WarningText
 from fairlead.tracking import RunDirectory
 from fairlead.types import Progress
@@ -25,9 +26,16 @@ class OveroptimisationMonitor:
         settings = stage.settings if isinstance(stage.settings, SamplingSettings) and stage.is_evaluated else None
         self._is_active = settings is not None
         self._stops = settings is not None and settings.stop_when_overoptimised
-        self.best_step: int | None = None
+        self.assessment: Assessment | None = None
+
+    @property
+    def best_step(self) -> int | None:
         """The step to go back to if the reward is over-optimised, now or later."""
-        self.is_overoptimised = False
+        return self.assessment and self.assessment.best_step
+
+    @property
+    def is_overoptimised(self) -> bool:
+        return self.assessment is not None and self.assessment.is_overoptimised
 
     @property
     def should_stop(self) -> bool:
@@ -45,10 +53,11 @@ class OveroptimisationMonitor:
     def update(self) -> None:
         """Assess the evaluations that have been logged so far. All ranks must call this together."""
         if self._is_active:
-            self.best_step, self.is_overoptimised = self._ranks.broadcast(self._assess)
+            fields = self._ranks.broadcast(self._assess)
+            self.assessment = Assessment(**fields) if fields else None
 
     def close(self) -> None: ...
 
-    def _assess(self) -> tuple[int | None, bool]:
+    def _assess(self) -> Row | None:
         assessment = assess_run(read_run(self._directory.path))
-        return (None, False) if assessment is None else (assessment.best_step, assessment.is_overoptimised)
+        return assessment and asdict(assessment)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import islice
 from typing import Any
 
 from fairlead import messages
@@ -10,11 +11,11 @@ from fairlead.algorithms.shared.episodes import add_episodes
 from fairlead.diagnostics.responses import format_episode
 from fairlead.errors import describe_error
 from fairlead.memory.decoding import SAMPLE_TOKENS
+from fairlead.monitoring.baseline import as_prompt
 from fairlead.rollout.engines.native import NativeSampler
-from fairlead.run.build import choose_preview_prompts
 from fairlead.tracking import RunDirectory
 from fairlead.tracking.console import print_samples
-from fairlead.types import Conversation, Progress, Sampling
+from fairlead.types import Conversation, Progress, Prompt, Sampling, Text
 
 
 class SampledResponses:
@@ -71,3 +72,18 @@ class SampledResponses:
 def _get_last_message(prompt: Conversation) -> str:
     """Return the text that the model responds to, without template markup."""
     return prompt if isinstance(prompt, str) else prompt[-1]["content"] if prompt else ""
+
+
+def choose_preview_prompts(stage: RunContext, number: int) -> list[Prompt]:
+    """Return the prompts for sample previews: the first held-out prompts that fit, or else the first training
+    prompts.
+    """
+    records = stage.eval_records or stage.records
+    prompts = [
+        Prompt(record.text[:60]) if isinstance(record, Text) else as_prompt(record)
+        for record in islice(records, 16 * number)
+    ]
+    if not prompts:
+        return []
+    fitting, _ = stage.renderer.prompts(prompts)
+    return [prompt for prompt, _ in fitting[:number]]

@@ -1,11 +1,13 @@
-"""Formats a stored verdict for the terminal, the report and the studio."""
+"""Formats a stored verdict for the terminal, the report, the studio and the model card."""
 
 from __future__ import annotations
 
+import html
 from collections.abc import Mapping
 from typing import Any
 
-from fairlead.diagnostics.defects import is_still_looping
+from fairlead.diagnostics.damage import EVERYDAY, GREEDY, QUESTIONS, SAMPLED, SET_NAMES
+from fairlead.diagnostics.defects import DESCRIPTIONS
 from fairlead.diagnostics.numbers import choose_decimals, number, signed
 from fairlead.diagnostics.runs import Row, as_list, as_mapping, as_text, finite
 from fairlead.sanitize import escape_control_characters
@@ -33,13 +35,15 @@ def describe_verdict(verdict: Mapping[str, Any]) -> Row | None:
         "cause": as_text(verdict.get("cause")),
         "warnings": [as_text(warning) for warning in as_list(verdict.get("warnings"))],
         "checks": _format_checks(verdict),
+        "selection": as_text(as_mapping(verdict.get("selection")).get("text", "")),
+        "changes": [as_text(change.get("text")) for change in _list_changes(verdict)],
         "examples": _list_examples(verdict),
         "next": as_text(verdict.get("next")),
     }
 
 
 def _format_checks(verdict: Mapping[str, Any]) -> list[str]:
-    """Return a line for the comparison with length, and one for a check of the responses that found no damage."""
+    """Return a line for the comparison with length, and lines for what the check of the responses could grade."""
     baseline, responses = as_mapping(verdict.get("length_baseline")), as_mapping(verdict.get("responses"))
     lines: list[str] = []
     if (accuracy := finite(as_mapping(baseline.get("accuracy")).get("mean"))) is not None:
@@ -48,28 +52,30 @@ def _format_checks(verdict: Mapping[str, Any]) -> list[str]:
             f'For comparison, "longer wins" has an accuracy of {longer:.2f}, and "shorter wins" {1 - longer:.2f}.'
         )
     findings = list(map(as_mapping, as_list(responses.get("findings"))))
-    if findings and not any(finding.get("is_damage") or finding.get("is_suspected") for finding in findings):
-        sets = {as_text(finding.get("responses")) for finding in findings}
-        decodings = " and ".join(name for name in ("greedy", "sampled") if name in sets)
-        questions = ", or in the answers to general questions" * ("questions" in sets)
-        count = number(responses.get("prompts"))
-        lines.append(f"No damage was found in the {decodings} responses to {count} prompts{questions}.")
-        lines += map(_describe_remaining_loops, filter(is_still_looping, findings))
-    return lines
+    ungraded = as_mapping(responses.get("ungraded"))
+    if not any(each.get("is_damage") or each.get("is_suspected") or each.get("status") == "loss" for each in findings):
+        graded = {as_text(finding.get("responses")) for finding in findings} - ungraded.keys()
+        places = [f"in the {SET_NAMES[name]}" for name in (EVERYDAY, QUESTIONS) if name in graded]
+        if decodings := " and ".join(name for name in (GREEDY, SAMPLED) if name in graded):
+            places.insert(0, f"in the {decodings} responses to the run's prompts")
+        if places:
+            lines.append(f"No damage was found {', or '.join(places)}.")
+    return lines + [f"Ungraded: {as_text(sentence)}" for sentence in ungraded.values()]
 
 
-def _describe_remaining_loops(finding: Mapping[str, Any]) -> str:
-    before, after = finding["before"], finding["after"]
-    return (
-        f"However, {after:.0%} of the {as_text(finding.get('responses'))} responses repeat themselves "
-        f"({before:.0%} before training), which can hide damage. Read some before you use the model."
-    )
+def _list_changes(verdict: Mapping[str, Any]) -> list[Mapping[str, Any]]:
+    return list(map(as_mapping, as_list(as_mapping(verdict.get("responses")).get("changes"))))
 
 
 def _list_examples(verdict: Mapping[str, Any]) -> list[dict[str, str]]:
-    """Return the prompts with damaged responses, each with the response before and after training, shortened."""
-    examples = map(as_mapping, as_list(as_mapping(verdict.get("responses")).get("examples")))
-    return [{key: _shorten(as_text(each.get(key))) for key in ("prompt", "before", "after")} for each in examples]
+    """Return shortened examples of the damage, or else of the first change on each kind of prompt."""
+    by_set = {as_text(change.get("responses")): change.get("example") for change in reversed(_list_changes(verdict))}
+    examples = as_list(as_mapping(verdict.get("responses")).get("examples")) or list(reversed(by_set.values()))
+    return [_shorten_example(example) for example in examples]
+
+
+def _shorten_example(example: object) -> dict[str, str]:
+    return {key: _shorten(as_text(as_mapping(example).get(key))) for key in ("prompt", "before", "after")}
 
 
 def _shorten(text: str) -> str:
@@ -105,7 +111,8 @@ def format_headline(verdict: Mapping[str, Any]) -> str:
 def format_details(verdict: Mapping[str, Any]) -> list[str]:
     """Return the lines that follow the headline, without the next command."""
     lines = [format_change(as_mapping(figures)) for figures in as_list(verdict.get("other_metrics"))]
-    lines += [as_text(verdict.get("cause") or "")]
+    lines += [as_text(as_mapping(verdict.get("selection")).get("text", "")), as_text(verdict.get("cause") or "")]
+    lines += [escape_control_characters(as_text(change.get("text"))) for change in _list_changes(verdict)]
     for example in _list_examples(verdict):
         lines += [
             f"Example: {example['prompt']}",
@@ -118,3 +125,20 @@ def format_details(verdict: Mapping[str, Any]) -> list[str]:
 def format_verdict(verdict: Mapping[str, Any]) -> str:
     lines = [f"verdict: {format_headline(verdict)}", *format_details(verdict), f"Try next: {verdict.get('next')}"]
     return "\n  ".join(lines)
+
+
+def format_for_card(verdict: Mapping[str, Any]) -> list[str]:
+    """Return the verdict as a Markdown list. A card may be published, so it quotes no path and none of the data."""
+    lines = [f"**{format_headline(verdict)}**", as_text(as_mapping(verdict.get("selection")).get("text", ""))]
+    for finding in map(as_mapping, as_list(as_mapping(verdict.get("responses")).get("findings"))):
+        if finding.get("is_damage") or finding.get("status") in ("loss", "suspected"):
+            subject = f"{finding['after']:.0%} of the {SET_NAMES[finding['responses']]}"
+            lines.append(f"{subject} {DESCRIPTIONS[finding['defect']]} ({finding['before']:.0%} before training).")
+    changes = _list_changes(verdict)
+    everyday = [change for change in changes if change["responses"] == EVERYDAY]
+    lines += [change["text"] for change in changes if change in everyday or change["kind"] not in ("opening", "phrase")]
+    if everyday:
+        example = _shorten_example(everyday[0]["example"])
+        lines.append('For example, "{prompt}" used to get "{before}", and now gets "{after}"'.format(**example))
+    lines += _format_checks(verdict)
+    return [f"- {html.escape(' '.join(line.split()), quote=False).replace('-&gt;', 'to')}" for line in lines if line]

@@ -1,7 +1,7 @@
 """Wraps a source of optimizer steps so that a `KLController` sets the learning rate.
 
-Before the first step, the policy samples a few probe responses that are never trained on. Their log-probabilities
-are computed again every few steps, which gives the KL from the starting policy without a reference model.
+The probe is a part of the baseline's responses, which are never trained on. Their log-probabilities are computed again
+every few steps, which gives the KL from the starting policy without a reference model.
 """
 
 from __future__ import annotations
@@ -11,31 +11,28 @@ import time
 from bisect import bisect_right
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, replace
-from itertools import accumulate, groupby
+from itertools import accumulate
 from statistics import fmean, median_high
 from typing import Any, cast
 
-from fairlead.algorithms.settings.online import SamplingSettings
 from fairlead.algorithms.shared.context import RunContext
-from fairlead.algorithms.shared.episodes import add_episodes
 from fairlead.algorithms.shared.online.rollout_source import RolloutSource
 from fairlead.algorithms.shared.probe import compute_logprobs, measure_noise, sum_kl
 from fairlead.data.render import Tree
-from fairlead.diagnostics.defects import MAX_VERIFIABLE_SCORES
+from fairlead.diagnostics.heldout import MAX_VERIFIABLE_SCORES
 from fairlead.diagnostics.plateau import choose_window, has_levelled_off, may_be_rising
-from fairlead.rollout.engines.native import NativeSampler
+from fairlead.monitoring.baseline import Baseline, open_baseline
+from fairlead.monitoring.responses import sample_share
 from fairlead.rollout.rewards.settings import has_learned_reward
 from fairlead.rollout.rows import select_round_prompts
 from fairlead.training.kl_controller import KLController, Movement
 from fairlead.training.optim import sum_schedule
-from fairlead.types import Pace, Prompt, Rounds, Sampling, Source, TokenBatch
+from fairlead.types import Pace, Rollout, Rounds, Source, TokenBatch
 
-PROBE_SIZE, MEASUREMENTS = 32, 40
+MEASUREMENTS = 40
 """An online run is measured after each round, and about this many times if it has fewer rounds."""
-SMALL_ROUND, PROBE_GROUP = 64, 4
-"""With `pace=adaptive` and a reward that is not learned, a round of up to 64 responses skips every other
-measurement, and its probe has 4 responses per prompt, which are computed together.
-"""
+SMALL_ROUND = 64
+"""With `pace=adaptive` and a reward that is not learned, a round of up to this size skips every other measurement."""
 SPENT_SHARE = 0.85
 """An adaptive run ends at this share of its budget. The rest would be covered at a rate too low to matter."""
 PROBE_TOKENS, MIN_PROBE_SIZE = 1536, 8
@@ -73,19 +70,20 @@ class SteeredSource:
 
     def __init__(self, source: Source, stage: RunContext, budget: float, *, is_strict: bool) -> None:
         self._source, self._stage, self.budget, self._is_strict = source, stage, budget, is_strict
+        self._rounds = rounds = source if isinstance(source, RolloutSource) else None
         self._interval = min(math.ceil(source.num_steps / OFFLINE_MEASUREMENTS), MAX_OFFLINE_INTERVAL)
-        if isinstance(source, RolloutSource):
-            self._interval = min(math.ceil(source.num_steps / MEASUREMENTS), source.steps_per_round)
+        if rounds is not None:
+            self._interval = min(math.ceil(source.num_steps / MEASUREMENTS), rounds.steps_per_round)
         self._schedule = sum_schedule(stage.recipe.optim, source.num_steps)
         self._controller = KLController()
         self._probe: Probe | None = None
         self._scores: list[float] = []
         self._losses: list[float] = []
         """The loss of the first step, followed by those since the previous measurement."""
-        is_adaptive = isinstance(source, RolloutSource) and cast(SamplingSettings, stage.settings).pace == "adaptive"
+        is_adaptive = rounds is not None and stage.recipe.common.pace == "adaptive"
         # At twice the pace, a learned reward rises as far, but the responses are worse.
         is_trusted = is_adaptive and not has_learned_reward(stage.recipe, stage.objects)
-        self._uses_cheap_probe = is_trusted and cast(RolloutSource, source).responses_per_round <= SMALL_ROUND
+        self._skips_measurements = is_trusted and rounds is not None and rounds.responses_per_round <= SMALL_ROUND
         self._may_end_early = is_adaptive and "train.steps" in stage.recipe.auto
         self._may_double_pace = self._may_end_early and is_trusted
         self._round_means: list[float] = []
@@ -138,15 +136,15 @@ class SteeredSource:
         if math.isfinite(mean := source_metrics.get("objective/scores", math.nan)) and self._may_end_early:
             self._round_means.append(mean)
         number, remainder = divmod(step, self._interval)
-        intervals = 2 if self._uses_cheap_probe and number > 2 else 1
+        intervals = 2 if self._skips_measurements and number > 2 else 1
         if (remainder or number % intervals) and step < self.num_steps:
             return source_metrics
         started = time.monotonic()
         may_grow = metrics.get("grad_norm", 0.0) > 0 and step < GROWTH_PHASE * self.num_steps
-        if isinstance(source, RolloutSource):
-            may_grow = may_grow and len(source.distinct_scores) > 1 and not source.is_warming_up
-            self._scores = sorted({*self._scores, *source.distinct_scores})[: MAX_VERIFIABLE_SCORES + 1]
-        if not isinstance(source, RolloutSource) or self._stage.added_passes:
+        if self._rounds is not None:
+            may_grow = may_grow and len(self._rounds.distinct_scores) > 1 and not self._rounds.is_warming_up
+            self._scores = sorted({*self._scores, *self._rounds.distinct_scores})[: MAX_VERIFIABLE_SCORES + 1]
+        if self._rounds is None or self._stage.added_passes:
             may_grow = may_grow and self._controller.factor < MAX_OFFLINE_FACTOR
         with self._stage.phases.measure("steering"):
             movement = self._measure()
@@ -179,7 +177,7 @@ class SteeredSource:
 
     def _compute_limit(self) -> float:
         first, *recent = self._losses
-        if isinstance(self._source, RolloutSource) or first <= 0 or not recent:
+        if self._rounds is not None or first <= 0 or not recent:
             return math.inf
         return (max(0.0, fmean(recent)) / (FITTED_LOSS * first)) ** 2
 
@@ -190,56 +188,39 @@ class SteeredSource:
         return max(0.0, 0.5 * (1 - MEASUREMENTS * self._interval / self.num_steps))
 
     def _sample_probe(self) -> Probe:
-        stage, seed = self._stage, self._stage.recipe.seed
-        prompts, sampling = self._plan_probe()
-        share = stage.ranks.split_range(len(prompts))
-        rows = stage.recipe.common.generation_batch_size or 8
-        sampler = add_episodes(stage, NativeSampler(stage.models, stage.renderer, rows=rows, progress=stage.progress))
-        with stage.models.gathered_weights():
-            local_prompts = prompts[share.start : share.stop]
-            rollouts = sampler.generate(local_prompts, sampling=sampling, key=(seed, "probe"), first_item=share.start)
-        shares = stage.ranks.gather(
-            [[list(each.prompt_ids), list(each.response_ids), *each.inserts] for each in rollouts]
-        )
-        texts = [text for part in shares for text in part]
+        stage = self._stage
+        # A fork that begins to steer has no starting weights at hand, so it measures from its present ones.
+        baseline = Baseline(stage) if stage.step() else open_baseline(stage)
+        local = [[list(each.prompt_ids), list(each.response_ids), *each.inserts] for each in self._sample(baseline)]
+        texts: list[list[Any]] = [text for part in stage.ranks.gather(local) for text in part]
+        if self._rounds is None:
+            length = self._measure_data_length()
+            texts = [[prompt, response[:length]] for prompt, response in texts[:OFFLINE_PROBE_SIZE]]
         totals, num_responses = list(accumulate(len(response) for _, response, *_ in texts)), None
         size = max(MIN_PROBE_SIZE, bisect_right(totals, PROBE_TOKENS))
-        if size < len(texts) and isinstance(self._source, RolloutSource):
+        if size < len(texts) and self._rounds is not None:
             texts, num_responses = texts[:size], len(texts) * totals[size - 1] / totals[-1]
-        if self._uses_cheap_probe:
-            texts.sort(key=lambda text: text[0])
         logprobs = self._compute_logprobs(texts)
         noise = measure_noise(stage, lambda: self._compute_logprobs(texts), logprobs)
         return Probe(texts, logprobs, logprobs, num_responses, noise)
 
-    def _plan_probe(self) -> tuple[list[Prompt], Sampling]:
-        stage, seed = self._stage, self._stage.recipe.seed + 1
-        if isinstance(self._source, RolloutSource):
-            sampling = replace(self._source.sampling, top_k=0, top_p=1.0, min_new_tokens=0)
-            group = PROBE_GROUP if self._uses_cheap_probe else 1
-            prompts = select_round_prompts(self._source.prompts, PROBE_SIZE // group, 0, seed)
-            return prompts * group, sampling
-        records = select_round_prompts(stage.records, min(len(stage.records), 256), 0, seed)
-        trees, kept, _ = stage.renderer.limited(records)
-        if not trees:
-            records = stage.records
-            trees, kept, _ = stage.renderer.trees(records)
-        # Probe responses get the median response length of the data, so at least one prompt has room for them.
-        length = min(median_high(max(map(len, tree.responses)) for tree in trees), OFFLINE_PROBE_LENGTH)
-        room = stage.renderer.max_length - length
-        fitting = [records[index] for index, tree in zip(kept, trees, strict=True) if len(tree.prompt) <= room]
-        # Unconditional texts, such as labelled reviews, have an empty prompt, from which nothing can be sampled.
-        prompts = [Prompt(record.prompt or "\n", tools=getattr(record, "tools", ())) for record in fitting]
-        return select_round_prompts(prompts, OFFLINE_PROBE_SIZE, 0, seed), Sampling(length)
+    def _sample(self, baseline: Baseline) -> list[Rollout]:
+        """Return the baseline's responses, unless the run restricts its sampling, which would bias the estimate."""
+        if self._rounds is not None:
+            sampling = replace(self._rounds.sampling, top_k=0, top_p=1.0, min_new_tokens=0)
+            if sampling != replace(self._rounds.sampling, shortest_limit=None):
+                return sample_share(self._stage, baseline.prompts, sampling)
+        return baseline.rollouts
+
+    def _measure_data_length(self) -> int:
+        """Return the median length of the data's responses, at which those of an offline probe are cut off."""
+        stage = self._stage
+        records = select_round_prompts(stage.records, min(len(stage.records), 256), 0, stage.recipe.seed + 1)
+        lengths = [max(map(len, tree.responses)) for tree in stage.renderer.limited(records)[0]]
+        return min(median_high(lengths or [OFFLINE_PROBE_LENGTH]), OFFLINE_PROBE_LENGTH)
 
     def _compute_logprobs(self, texts: list[list[Any]]) -> list[float]:
-        groups = [[text] for text in texts]
-        if self._uses_cheap_probe:
-            groups = [list(group) for _, group in groupby(texts, lambda text: text[0])]
-        trees = [
-            Tree(group[0][0], [text[1] for text in group], inserts=[tuple(text[2:]) for text in group])
-            for group in groups
-        ]
+        trees = [Tree(prompt, [response], inserts=[tuple(inserts)]) for prompt, response, *inserts in texts]
         return compute_logprobs(self._stage, trees, self._stage.recipe.common.temperature)
 
     def _measure(self) -> Movement:

@@ -1,0 +1,1 @@
+"""Scores the rules of selection and of the verdict on recorded checkpoints."""

@@ -1,0 +1,115 @@
+"""Applies the present rules to the recorded measurements, and compares them with the judge."""
+
+from __future__ import annotations
+
+import gzip
+import json
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from benchmarks.quality.tasks import Row
+from benchmarks.verdict.judge import label_checkpoint
+from benchmarks.verdict.tasks import TASKS
+
+from fairlead.diagnostics.damage import Intent
+from fairlead.diagnostics.heldout import IMPROVED, judge_rows
+from fairlead.diagnostics.outcome import UNCONFIRMED
+from fairlead.diagnostics.selection import START, Candidate, Purpose, check_candidate, select
+from fairlead.diagnostics.verdict import combine_results
+from fairlead.monitoring.responses import BATCH_SIZE
+
+CORPUS = Path(__file__).parent / "corpus"
+
+
+class RecordedEvidence:
+    """The `Evidence` of a recorded run. It raises KeyError for a candidate that was not measured."""
+
+    def __init__(self, path: Path) -> None:
+        self.run = json.loads(gzip.decompress(path.read_bytes()))
+        self.candidates = {Candidate(row["step"], row["scale"]): row for row in self.run["candidates"]}
+
+    def evaluate(self, candidate: Candidate) -> Row | None:
+        return self.candidates[candidate]["heldout"]
+
+    def find_intent(self, candidate: Candidate) -> Intent:
+        return Intent(**self.candidates[candidate]["intent"])
+
+    def compare(self, candidate: Candidate, purpose: Purpose, num_batches: Mapping[str, int]) -> Any:
+        sets = self.candidates[candidate]["responses"][purpose]
+        model = {name: rows[: BATCH_SIZE * num_batches.get(name, 1)] for name, rows in sets.items()}
+        start = {name: self.candidates[START]["responses"][purpose][name][: len(model[name])] for name in model}
+        return {"start": start, "model": model, "preferred": self.run["preferred"], "teacher": {}}
+
+    def label(self, candidate: Candidate, reference: Candidate = START) -> Row:
+        return label_checkpoint(self.candidates[reference]["judge"], self.candidates[candidate]["judge"])
+
+
+def replay_checkpoint(evidence: RecordedEvidence, candidate: Candidate) -> Row:
+    check = check_candidate(evidence, candidate, "verdict")
+    assert check is not None
+    result = combine_results(judge_rows(evidence.evaluate(START), evidence.evaluate(candidate)), check.assessment)
+    if result == IMPROVED and evidence.run["is_doubted"]:
+        result = UNCONFIRMED
+    label = evidence.label(candidate)
+    reported = check.assessment.select("damage", "loss", "suspected")
+    return {
+        "checkpoint": candidate.describe(),
+        "truth": label["truth"],
+        "gain": round(label["gain"].mean, 3),
+        "harm": max(label["harms"].values()),
+        "verdict": result,
+        "reported": [f"{each.responses} {each.defect} {each.excess:+.2f}" for each in reported],
+    }
+
+
+def replay_selection(evidence: RecordedEvidence) -> Row | None:
+    """Return the judge's comparison of the selected model with the last one, or None if it was not recorded."""
+    *earlier, last = map(Candidate, evidence.run["steps"])
+    try:
+        selected = select(evidence, last, earlier).candidate
+    except KeyError:
+        return None
+    if evidence.candidates[selected]["judge"] is None:
+        return None
+    return {
+        "selected": selected.describe(),
+        "is_last": selected == last,
+        "truth": evidence.label(selected)["truth"],
+        "truth_of_last": evidence.label(last)["truth"],
+        "gain_over_last": evidence.label(selected, last)["gain"].as_dict(),
+    }
+
+
+def replay_run(path: Path) -> Row:
+    evidence = RecordedEvidence(path)
+    judged = [each for each, row in evidence.candidates.items() if each != START and row["judge"]]
+    judged = [each for each in judged if "verdict" in evidence.candidates[each]["responses"]]
+    return {
+        "task": evidence.run["task"],
+        "run": evidence.run["run"],
+        "is_set_aside": TASKS[evidence.run["task"]].is_set_aside,
+        "checkpoints": [replay_checkpoint(evidence, each) for each in judged],
+        "selection": replay_selection(evidence),
+    }
+
+
+def count_errors(runs: Sequence[Row]) -> dict[str, int]:
+    checkpoints = [each for run in runs for each in run["checkpoints"]]
+    damaged = [each for each in checkpoints if each["truth"] == "damaged"]
+    better = [each for each in checkpoints if each["truth"] == "better"]
+    selections = [run["selection"] for run in runs if run["selection"]]
+    return {
+        "runs": len(runs),
+        "checkpoints": len(checkpoints),
+        "damaged": len(damaged),
+        "damaged, called improved or undamaged": sum(not each["reported"] for each in damaged),
+        "better": len(better),
+        "better, called improved": sum(each["verdict"] == IMPROVED for each in better),
+        "better, called damaged": sum(each["verdict"] == "damaged" for each in better),
+        "selections": len(selections),
+        "selections of other weights": sum(not each["is_last"] for each in selections),
+        "selections with measurably fewer good responses": sum(
+            each["gain_over_last"]["high"] < 0 for each in selections
+        ),
+    }

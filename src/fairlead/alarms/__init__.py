@@ -1,1 +1,0 @@
-"""Applies the rules of `fairlead.diagnostics` during a run, and reports their findings."""

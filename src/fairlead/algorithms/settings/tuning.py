@@ -1,0 +1,52 @@
+"""What the automatic settings and the safeguards need to know about an algorithm, apart from the user's settings."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+from fairlead.types import Preference, Prompt
+from fairlead.types.settings import CommonSettings
+
+KL_BUDGET = 8.0
+"""Nats per response for a short run with short responses."""
+
+
+@dataclass(frozen=True, slots=True)
+class Rates:
+    """AdamW's learning rates for a short run of a model with a hidden size of 768; that of LoRA is for alpha 32."""
+
+    lora: float
+    full: float
+    steps_exponent: float = 0.0
+
+
+LIKELIHOOD = Rates(8e-4, 7.5e-5)
+STEERED = Rates(3e-4, 2e-5, 0.5)
+
+
+@dataclass(frozen=True, slots=True)
+class Tuning:
+    """An algorithm's settings class has this record as its class variable `tuning`."""
+
+    record: Callable[[Any], type[Any]] | None = None
+    """The same as `Algorithm.record`, for a dry run, which does not import the algorithm."""
+    rates: Rates = LIKELIHOOD
+    kl_budget: float = KL_BUDGET
+    group_size: int | None = None
+    """The responses per prompt with a learned reward, if the algorithm can otherwise do with one."""
+    length_quantile: float = 0.5
+    """The quantile of the normal lengths at which the safeguards' length penalty begins."""
+
+
+ONLINE = Tuning(lambda _: Prompt, STEERED)
+PAIRWISE = Tuning(lambda _: Preference, STEERED)
+
+
+def get_tuning(settings: object) -> Tuning:
+    """Return an algorithm's record. A custom algorithm need not have one."""
+    tuning = getattr(type(settings), "tuning", None)
+    if isinstance(tuning, Tuning):
+        return tuning
+    return Tuning() if CommonSettings.read(settings).rollout_size is None else ONLINE

@@ -1,0 +1,160 @@
+"""The starting model's responses to a few training prompts, and the responses that the data prefer.
+
+They are sampled and measured once. The KL probe, the safeguards, the length limit and the verdict all read them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import cached_property
+from itertools import cycle, islice
+from typing import Any
+
+import numpy as np
+
+from fairlead.algorithms.shared.context import RunContext
+from fairlead.algorithms.shared.preferred import MAX_RECORDS, NUM_SCORED, render_examples
+from fairlead.diagnostics.defects import Norms, ParsedResponse, fit_norms
+from fairlead.diagnostics.repetition import NORMAL_QUANTILE
+from fairlead.errors import DataError
+from fairlead.monitoring.dependence import MAX_TOKENS, DependenceMeter
+from fairlead.monitoring.responses import BATCH_SIZE, gather_responses, parse_response, sample_share
+from fairlead.rollout.rows import select_round_prompts
+from fairlead.rollout.settings import GenerationSettings
+from fairlead.types import Prompt, Rollout, Sampling
+
+
+def as_prompt(record: Any) -> Prompt:
+    """Return the prompt of any record except plain text."""
+    return record if isinstance(record, Prompt) else Prompt(record.prompt, tools=getattr(record, "tools", ()))
+
+
+def open_baseline(stage: RunContext) -> Baseline:
+    return stage.opened.setdefault("baseline", Baseline(stage))
+
+
+class Baseline:
+    """Computes each result when it is first read. All ranks must read it together, with the starting weights in place.
+
+    Nothing is stored in checkpoints, because a resumed run computes the same results again if it needs them.
+    """
+
+    def __init__(self, stage: RunContext) -> None:
+        self._stage = stage
+
+    @cached_property
+    def training_prompts(self) -> list[Prompt]:
+        """Distinct training prompts in a fixed random order."""
+        records = self._stage.records
+        shuffled = select_round_prompts(records, min(len(records), MAX_RECORDS), 0, self._stage.recipe.seed + 1)
+        prompts = self.select_prompts(shuffled) or self.select_prompts(records)[:MAX_RECORDS]
+        if not prompts:
+            raise DataError("no prompt leaves room for a response", hint="raise data.max_length")
+        return prompts
+
+    def select_prompts(self, records: Sequence[Any]) -> list[Prompt]:
+        """Return the distinct prompts that leave room for a response. If none does, return the shortest ones."""
+        stage = self._stage
+        # Unconditional texts, such as labelled reviews, have an empty prompt, from which nothing can be sampled.
+        prompts = stage.add_tools([replace(as_prompt(record), prompt=record.prompt or "\n") for record in records])
+        prompts = list(dict(zip(stage.number_prompts(prompts), prompts, strict=True)).values())
+        lengths = [len(ids) for ids in stage.renderer.prompt_ids(prompts)]
+        room = max([stage.renderer.max_length - self._wanted_sampling.max_new_tokens, *sorted(lengths)[:1]])
+        room = min(room, stage.renderer.max_prompt_length)
+        return [prompt for prompt, length in zip(prompts, lengths, strict=True) if 0 < length <= room]
+
+    @cached_property
+    def prompts(self) -> list[Prompt]:
+        """The prompts of the sampled responses. A task with only a few gets several responses to each."""
+        return list(islice(cycle(self.training_prompts), BATCH_SIZE))
+
+    @cached_property
+    def _wanted_sampling(self) -> Sampling:
+        """An offline run allows twice the length of a long preferred response, as far as typical prompts leave room."""
+        stage = self._stage
+        if isinstance(stage.settings, GenerationSettings):
+            return replace(stage.settings.sampling, shortest_limit=None)
+        lengths = [(len(each.prompt_ids), len(each.response_ids)) for each in self.preferred_rollouts] or [(0, 0)]
+        prompt_length, response_length = np.quantile(lengths, NORMAL_QUANTILE, axis=0)
+        wanted = max(2 * response_length, MAX_TOKENS // 2)
+        return Sampling(max(1, int(min(wanted, stage.renderer.max_length - prompt_length))))
+
+    @cached_property
+    def _sample(self) -> tuple[Sampling, list[Rollout]]:
+        if isinstance(self._stage.settings, GenerationSettings):
+            return self._wanted_sampling, sample_share(self._stage, self.prompts, self._wanted_sampling)
+        return self.sample_past_reasoning(self.prompts, self._wanted_sampling)
+
+    def sample_past_reasoning(self, prompts: Sequence[Prompt], sampling: Sampling) -> tuple[Sampling, list[Rollout]]:
+        """Sample without tools, and again with all the room there is if the model spends the tokens on reasoning."""
+        stage = self._stage
+        room = stage.renderer.max_length - max(map(len, stage.renderer.prompt_ids(prompts)))
+        sampling = replace(sampling, max_new_tokens=min(sampling.max_new_tokens, room))
+        rollouts = sample_share(stage, prompts, sampling, has_tools=False)
+        num_cut = sum(bool(each.reasoning_length) and not each.finished for each in self.parse(rollouts))
+        if num_cut <= (1 - NORMAL_QUANTILE) * len(prompts) or sampling.max_new_tokens == room:
+            return sampling, rollouts
+        sampling = replace(sampling, max_new_tokens=room)
+        return sampling, sample_share(stage, prompts, sampling, has_tools=False)
+
+    @property
+    def sampling(self) -> Sampling:
+        return self._sample[0]
+
+    @property
+    def rollouts(self) -> list[Rollout]:
+        """This rank's share of the sampled responses."""
+        return self._sample[1]
+
+    @cached_property
+    def sampled(self) -> list[ParsedResponse]:
+        return self.score(self.parse(self.rollouts))
+
+    @cached_property
+    def preferred_rollouts(self) -> list[Rollout]:
+        """The preferred responses, as if the policy had sampled them."""
+        renderer = self._stage.renderer
+        rollouts: list[Rollout] = []
+        for example, tree in render_examples(self._stage):
+            prompt = Prompt(example.prompt or "\n", tools=example.tools)
+            ids = tree.responses[0]
+            rollouts.append(Rollout(prompt, tree.prompt, ids, (), ids[-1] in renderer.ends, renderer.decode(ids)))
+        return rollouts
+
+    @cached_property
+    def preferred(self) -> list[ParsedResponse]:
+        """The preferred responses, cut off at the length limit as a sampled response would be."""
+        limit = self.sampling.max_new_tokens
+        block = self._meter.empty_reasoning
+        responses: list[ParsedResponse] = []
+        for rollout in self.preferred_rollouts:
+            response = parse_response(rollout, self._stage.renderer)
+            if len(rollout.response_ids) > limit:
+                response = replace(response, tokens=response.tokens[:limit], finished=False)
+            if block and rollout.prompt_ids[-len(block) :] == block:  # The data do not say whether to reason.
+                response = replace(response, prompt_tokens=rollout.prompt_ids[: -len(block)], reasoning_length=None)
+            responses.append(response)
+        return self.score(responses[:NUM_SCORED]) + responses[NUM_SCORED:]
+
+    @cached_property
+    def norms(self) -> Norms:
+        norms = fit_norms(self.sampled, self.preferred)
+        # The turns of an episode follow from the replies between them, and not only from the prompt.
+        return norms if self._stage.toolbox is None else replace(norms, dependence=None)
+
+    def parse(self, rollouts: Sequence[Rollout]) -> list[ParsedResponse]:
+        """Parse this rank's rollouts, and return the responses of all ranks."""
+        return gather_responses(self._stage, [parse_response(each, self._stage.renderer) for each in rollouts])
+
+    def score(self, responses: Sequence[ParsedResponse]) -> list[ParsedResponse]:
+        """Add the starting model's measurements to any model's responses."""
+        stage = self._stage
+        share = stage.ranks.split_range(len(responses))
+        with stage.models.gathered_weights(), stage.ranks.shared_errors():
+            local = self._meter.measure(responses[share.start : share.stop])
+        return gather_responses(stage, local)
+
+    @cached_property
+    def _meter(self) -> DependenceMeter:
+        return DependenceMeter(self._stage, "policy", self._stage.renderer.prompt_ids(self.prompts))

@@ -1,0 +1,180 @@
+"""Generates and measures the responses of a run's candidates and of its starting model.
+
+The check runs after training, and changes nothing in the run. `fairlead.diagnostics.damage` interprets the results.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
+from dataclasses import replace
+from functools import cached_property
+from importlib import resources
+from itertools import islice
+from typing import Any, NamedTuple
+
+from fairlead.algorithms.shared.context import RunContext
+from fairlead.algorithms.shared.preferred import MAX_RECORDS
+from fairlead.diagnostics import questions
+from fairlead.diagnostics.damage import EVERYDAY, GREEDY, QUESTIONS, SAMPLED, CheckRecord, Sets
+from fairlead.diagnostics.defects import Norms, ParsedResponse, build_measurement, fit_norms
+from fairlead.diagnostics.selection import START, Candidate, Purpose
+from fairlead.diagnostics.statistics import MIN_PROMPTS
+from fairlead.models.roles import Models
+from fairlead.monitoring.baseline import as_prompt, open_baseline
+from fairlead.monitoring.dependence import MAX_TOKENS
+from fairlead.monitoring.responses import BATCH_SIZE, grade_row, sample_share
+from fairlead.types import Demonstration, Prompt, Sampling, Text
+
+
+class _Batch(NamedTuple):
+    purpose: Purpose
+    name: str
+    first: int
+
+
+_Responses = dict[_Batch, list[ParsedResponse]]
+
+
+def can_check_responses(stage: RunContext) -> bool:
+    """Return whether a run trains a policy to respond to prompts, and has held-out data for a verdict."""
+    is_policy = "policy" in stage.models.roles and not isinstance(stage.records[0], Text)
+    return is_policy and stage.is_evaluated and stage.recipe.train.check_prompts > 0
+
+
+class ResponseCheck:
+    """Compares any number of candidates with the starting model. All ranks must use it together."""
+
+    def __init__(self, stage: RunContext, use_weights: Callable[[Candidate], AbstractContextManager[None]]) -> None:
+        self._stage = stage
+        self._use_weights = use_weights
+        self._baseline = open_baseline(stage)
+        self._samplings: dict[_Batch, Sampling] = {}
+        self._taught: _Responses = {}
+        """The responses of a distillation's teacher."""
+        self.responses: dict[Candidate, _Responses] = {START: {}}
+
+    def compare(self, candidate: Candidate, purpose: Purpose, num_batches: Mapping[str, int]) -> CheckRecord:
+        """Measure a candidate on the first batches of each set. A set that ``num_batches`` omits gets one batch."""
+        batches = [
+            _Batch(purpose, name, first)
+            for name, prompts in self._prompts[purpose].items()
+            for first in range(0, len(prompts), BATCH_SIZE)[: num_batches.get(name, 1)]
+        ]
+        responses = self.responses.setdefault(candidate, {})
+        missing = [batch for batch in batches if batch not in responses]
+        with self._use_weights(START):
+            for batch in missing:
+                if batch not in self._samplings:
+                    self._measure_start(batch)
+        with self._use_weights(candidate):
+            sampled = {batch: self._sample(batch) for batch in missing}
+        with self._use_weights(START):
+            for batch in missing:
+                responses[batch] = self._measure(batch, sampled[batch])
+            return {
+                "step": candidate.step,
+                "scale": candidate.scale,
+                "start": self._serialize(self.responses[START], batches),
+                "model": self._serialize(responses, batches),
+                "preferred": [build_measurement(each, self._norms) for each in self._baseline.preferred],
+                "teacher": self._serialize(self._taught, batches),
+            }
+
+    @cached_property
+    def _prompts(self) -> dict[Purpose, dict[str, list[Prompt]]]:
+        """The verdict reads held-out prompts first. Selection gets training prompts that the verdict does not read."""
+        stage = self._stage
+        limit = stage.recipe.train.check_prompts
+        heldout = self._baseline.select_prompts(list(map(_add_answer, islice(stage.eval_records, MAX_RECORDS))))
+        self._num_heldout = len(heldout)
+        training = self._baseline.training_prompts
+        # The baseline's sampled responses, which the verdict reads too, are to the first training prompts.
+        boundary = max(BATCH_SIZE, len(training) // 2)
+        greedy = self._baseline.select_prompts([*heldout[:limit], *training[:boundary][:limit]])
+        verdict = {GREEDY: greedy[:limit], SAMPLED: self._baseline.prompts}
+        selection = {GREEDY: training[boundary:][:limit]}
+        if stage.renderer.template == "chat":
+            everyday = resources.files("fairlead.monitoring").joinpath("everyday.txt").read_text("utf-8").splitlines()
+            verdict[EVERYDAY] = self._keep_fitting(everyday[:-BATCH_SIZE])[:limit]
+            verdict[QUESTIONS] = self._keep_fitting(list(questions.QUESTIONS))
+            selection[EVERYDAY] = self._keep_fitting(everyday[-BATCH_SIZE:])[:limit]
+        return {
+            "verdict": {name: prompts for name, prompts in verdict.items() if len(prompts) >= MIN_PROMPTS},
+            "selection": {name: prompts for name, prompts in selection.items() if len(prompts) >= MIN_PROMPTS},
+        }
+
+    def _keep_fitting(self, texts: Sequence[str]) -> list[Prompt]:
+        renderer = self._stage.renderer
+        room = renderer.max_length - questions.MAX_ANSWER_TOKENS
+        return [Prompt(text) for text, ids in zip(texts, renderer.prompt_ids(texts), strict=True) if len(ids) <= room]
+
+    def _get_prompts(self, batch: _Batch) -> list[Prompt]:
+        return self._prompts[batch.purpose][batch.name][batch.first : batch.first + BATCH_SIZE]
+
+    def _measure_start(self, batch: _Batch) -> None:
+        """Choose how a batch is sampled, and measure the responses of the starting model and of a teacher."""
+        baseline = self._baseline
+        prompts = self._get_prompts(batch)
+        if batch.name == SAMPLED:
+            self._samplings[batch] = baseline.sampling
+            self.responses[START][batch] = baseline.sampled
+        elif batch.name == GREEDY:
+            room = self._stage.renderer.max_length - max(map(len, self._stage.renderer.prompt_ids(prompts)))
+            limit = min(baseline.sampling.max_new_tokens, room)
+            self._samplings[batch] = replace(baseline.sampling, top_k=1, max_new_tokens=limit)
+            self.responses[START][batch] = self._measure(batch, self._sample(batch))
+        else:
+            limit = MAX_TOKENS if batch.name == EVERYDAY else questions.MAX_ANSWER_TOKENS
+            self._samplings[batch], rollouts = baseline.sample_past_reasoning(prompts, Sampling(limit, top_k=1))
+            self.responses[START][batch] = self._measure(batch, baseline.parse(rollouts))
+        if (teacher := self._stage.opened.get("teacher")) is not None:
+            with teacher.use_as_policy() as models:
+                taught = self._sample(batch, models)
+            self._taught[batch] = self._measure(batch, taught)
+
+    def _sample(self, batch: _Batch, models: Models | None = None) -> list[ParsedResponse]:
+        rollouts = sample_share(
+            self._stage,
+            self._get_prompts(batch),
+            self._samplings[batch],
+            has_tools=batch.name in (GREEDY, SAMPLED),
+            models=models,
+            first_item=batch.first,
+        )
+        return self._baseline.parse(rollouts)
+
+    def _measure(self, batch: _Batch, responses: Sequence[ParsedResponse]) -> list[ParsedResponse]:
+        """Grade the answers, and score the replies with the starting model, whose weights must be in place."""
+        if batch.name == QUESTIONS:
+            return [replace(each, is_correct=questions.grade_response(each)) for each in responses]
+        if batch.name == EVERYDAY:
+            return list(responses)
+        measured = self._baseline.score(responses)
+        if (batch.purpose, batch.name) == ("verdict", GREEDY):
+            heldout = self._get_prompts(batch)[: max(0, self._num_heldout - batch.first)]
+            for index, prompt in enumerate(heldout):
+                measured[index] = replace(measured[index], is_correct=grade_row(measured[index], prompt))
+        return measured
+
+    @cached_property
+    def _norms(self) -> Norms:
+        taught = self._taught.get(_Batch("verdict", SAMPLED, 0))
+        return fit_norms(self._baseline.sampled, taught) if taught else self._baseline.norms
+
+    def _serialize(self, responses: _Responses, batches: Sequence[_Batch]) -> Sets:
+        sets: Sets = {}
+        for batch in filter(responses.__contains__, batches):
+            norms = self._norms
+            if batch.name == EVERYDAY:
+                norms = fit_norms(self.responses[START][batch._replace(first=0)])
+            sets.setdefault(batch.name, []).extend(build_measurement(each, norms) for each in responses[batch])
+        return sets
+
+
+def _add_answer(record: Any) -> Prompt:
+    """Return a record's prompt. A demonstration becomes its `answer`, which is graded if it is a number or a label."""
+    prompt = as_prompt(record)
+    if isinstance(record, Demonstration) and isinstance(record.response, str):
+        return replace(prompt, columns={"answer": record.response.strip()})
+    return prompt

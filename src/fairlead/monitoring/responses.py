@@ -1,0 +1,92 @@
+"""Samples responses for measurement, and reads from them what `measure_defects` needs."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import asdict
+
+from fairlead.algorithms.shared.context import RunContext
+from fairlead.algorithms.shared.episodes import add_episodes
+from fairlead.data.filters import get_turn_texts
+from fairlead.data.parts import find_reply_start, split_response
+from fairlead.data.render import Renderer
+from fairlead.diagnostics.defects import MAX_LABEL_TOKENS, ParsedResponse
+from fairlead.models.roles import Models
+from fairlead.rollout.engines.native import NativeSampler
+from fairlead.rollout.rewards.answers import UnreadableAnswer, numeric_answer, text_answer
+from fairlead.rollout.rewards.numbers import read_only_number
+from fairlead.types import Prompt, Rollout, Sampling, interleave
+
+BATCH_SIZE = 32
+"""Prompts are sampled in fixed batches of this size, so that rounding does not depend on what was sampled before."""
+
+
+def sample_share(
+    stage: RunContext,
+    prompts: Sequence[Prompt],
+    sampling: Sampling,
+    *,
+    has_tools: bool = True,
+    models: Models | None = None,
+    first_item: int = 0,
+) -> list[Rollout]:
+    """Sample this rank's share of the responses. Every model gets the same random numbers, which pairs comparisons."""
+    share = stage.ranks.split_range(len(prompts))
+    rows = stage.recipe.common.generation_batch_size or BATCH_SIZE
+    sampler = NativeSampler(models or stage.models, stage.renderer, rows=rows, progress=stage.progress)
+    with stage.models.gathered_weights(), stage.ranks.shared_errors():
+        return (add_episodes(stage, sampler) if has_tools else sampler).generate(
+            prompts[share.start : share.stop],
+            sampling=sampling,
+            key=(stage.recipe.seed, "probe"),
+            first_item=first_item + share.start,
+        )
+
+
+def gather_responses(stage: RunContext, local: Sequence[ParsedResponse]) -> list[ParsedResponse]:
+    return [ParsedResponse(**fields) for part in stage.ranks.gather(list(map(asdict, local))) for fields in part]
+
+
+def parse_response(rollout: Rollout, renderer: Renderer) -> ParsedResponse:
+    """Return the reply of a response's last turn, which is what a user reads, and the size of its other parts."""
+    parts = split_response(rollout, renderer)
+    ids = (*rollout.prompt_ids, *interleave(rollout.response_ids, rollout.inserts)[0])
+    turn = rollout.response_ids[rollout.inserts[-1][0] :] if rollout.inserts else rollout.response_ids
+    start = 0
+    if parts.reply != rollout.text:
+        start = min(find_reply_start(turn, renderer), len(turn) - rollout.finished)  # An end token is in the reply.
+    return ParsedResponse(
+        tokens=turn[start:],
+        finished=rollout.finished,
+        prompt_tokens=ids[: len(ids) - len(turn)],
+        symbols=[token for token in sorted(set(turn[start:])) if not _is_word(token, renderer)],
+        prompt=get_turn_texts(rollout.prompt.prompt)[-1],
+        text=rollout.text,
+        answer=parts.answer,
+        reasoning_length=start if parts.reasoning else 0,
+        calls=[json.dumps(call, sort_keys=True, default=str) for call in parts.calls],
+    )
+
+
+def _is_word(token: int, renderer: Renderer) -> bool:
+    """A token that is only a part of a character decodes to U+FFFD."""
+    return any(each.isalpha() or each == "\ufffd" for each in renderer.tokenizer.decode([token]))
+
+
+def grade_row(response: ParsedResponse, prompt: Prompt) -> bool | None:
+    """Return whether a response gives the number or the short text in its row's `answer`, if there is one."""
+    expected = prompt.columns.get("answer")
+    if expected is None or not response.tokens:
+        return None
+    is_label = len(str(expected).split()) <= MAX_LABEL_TOKENS
+    with suppress(UnreadableAnswer):
+        if "####" in str(expected) or (len(str(expected).split()) == 1 and read_only_number(str(expected))):
+            return bool(numeric_answer(response.answer, expected))
+        if is_label and text_answer(response.answer, expected):
+            return True
+        # A sentence that mentions the answer may give it or reject it.
+        if is_label and str(expected).casefold() not in response.answer.casefold():
+            return False
+    return None
