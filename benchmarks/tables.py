@@ -132,13 +132,13 @@ def quality(result: Result) -> str:
     return format_table(("task", "algorithm", "start", "defaults", "without safeguards (5a49e98)", "TRL, tuned"), rows)
 
 
-def agreement(result: Result) -> str:
-    kinds = result["agreement"]
-    rows = [
-        (truth, *("{improved} of {checkpoints}".format(**counts[truth]) for counts in kinds.values()))
-        for truth in kinds["trained"]
-    ]
-    return format_table(("according to the judge", *(f"{kind}: called improved" for kind in kinds)), rows)
+def verdict(result: Result) -> str:
+    rows = [(name, str(count), str(result["set_aside"][name])) for name, count in result["tuning"].items()]
+    return format_table(("number of", "tuned on", "set aside"), rows)
+
+
+def false_alarms(result: Result) -> str:
+    return format_table(("number of", "count"), [(name, str(count)) for name, count in result["false_alarms"].items()])
 
 
 def large_data(result: Result) -> str:
@@ -187,7 +187,8 @@ def servers(result: Result) -> str:
 
 TABLES: dict[str, tuple[Callable[[Result], str], ...]] = {
     "defaults": (defaults,),
-    "quality": (quality, agreement),
+    "quality": (quality,),
+    "verdict": (verdict, false_alarms),
     "large-data": (large_data,),
     "tools": (tools,),
     "distillation": (distillation,),

@@ -22,8 +22,8 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.defaults.tasks import read_jsonl
-from benchmarks.quality.scoring import count_agreement, summarise
-from benchmarks.quality.tasks import GPT2, TASKS, Task, split_task
+from benchmarks.quality.scoring import summarise
+from benchmarks.quality.tasks import TASKS, Task, split_task
 
 from benchmarks import results_file
 from fairlead.data.sources.write import write_jsonl
@@ -31,10 +31,6 @@ from fairlead.data.sources.write import write_jsonl
 ROOT, RELEASE = results_file.HERE.parent, "5a49e98"
 TRL_RATES = ("3e-5", "1e-4", "3e-4")
 """TRL's rate is tuned on the cheapest task, because one of its runs takes up to 30 minutes."""
-CHECKPOINT_EVERY = 20
-KEEP_CHECKPOINTS = [f"train.{name}={CHECKPOINT_EVERY}" for name in ("eval_every", "save_every")]
-KEEP_CHECKPOINTS += ["train.keep_checkpoints=100"]
-"""These settings let the verdict judge earlier checkpoints. They do not change the training."""
 
 
 def list_arms(task: Task, seed: int) -> list[str]:
@@ -117,27 +113,6 @@ def describe_run(task: str, run: str) -> dict[str, Any]:
     return {"verdict": verdict, **summarise(judge_run(task, "sft"), judge_run(task, run))}
 
 
-def judge_checkpoints(task: str, run: str) -> list[dict[str, Any]]:
-    """Give the current verdict on a run's last checkpoint, and on a middle one where that is cheap, by forking it."""
-    last = middle = read_summary(run)["steps"]
-    if TASKS[task].model == GPT2 and TASKS[task].pairs < 1000:
-        middle = CHECKPOINT_EVERY * max(1, last // (2 * CHECKPOINT_EVERY))
-    checkpoints = []
-    for step in sorted({min(middle, last), last}):
-        name = run if step == last and not run.endswith("-release") else f"{run}-at-{step}"
-        if read_summary(name).get("status") != "finished":
-            call_fairlead("fork", f"runs/{run}", f"at={step}", f"train.steps={step}")
-        judged = summarise(judge_run(task, "sft"), judge_run(task, run if step == last else name))
-        checkpoints.append({"step": step, "verdict": read_summary(name)["verdict"]["result"], **judged})
-    return checkpoints
-
-
-def judge_scaled_back(task: str) -> list[dict[str, Any]]:
-    """Judge the scaled-back models that the current verdict kept in place of damaged checkpoints."""
-    runs = [f"{folder.parent.name}/best" for folder in sorted(Path("runs").glob("*/best"))]
-    return [{"run": run, **describe_run(task, run)} for run in runs if "scale" in read_summary(run).get("verdict", {})]
-
-
 def run_arm(name: str, arm: str, seed: int, release: Path) -> dict[str, Any]:
     task, algorithm = TASKS[name], arm.removesuffix("-release")
     if arm.startswith("trl"):
@@ -148,9 +123,9 @@ def run_arm(name: str, arm: str, seed: int, release: Path) -> dict[str, Any]:
     if algorithm != "dpo":
         train("reward", "reward", *common, *settings)
         settings = ["data.path=prompts.jsonl", f"{algorithm}.reward=runs/reward"]
-    train(arm, algorithm, *common, *settings, *KEEP_CHECKPOINTS, source=ROOT / "src" if arm == algorithm else release)
+    train(arm, algorithm, *common, *settings, source=ROOT / "src" if arm == algorithm else release)
     kept = {"kept": describe_run(name, f"{arm}/best")} if Path("runs", arm, "best").is_dir() else {}
-    return describe_run(name, arm) | kept | {"checkpoints": judge_checkpoints(name, arm)}
+    return describe_run(name, arm) | kept
 
 
 def run_task(name: str, seed: int, arms: list[str], work: Path, data: Path) -> None:
@@ -168,7 +143,6 @@ def run_task(name: str, seed: int, arms: list[str], work: Path, data: Path) -> N
                 print(f"{name}: TRL's rate is not tuned yet; run the command again afterwards", file=sys.stderr)
                 continue
             write_jsonl(Path(f"{arm}.result"), [run_arm(name, arm, seed, work / RELEASE / "src")])
-        write_jsonl(Path("scaled-back.jsonl"), judge_scaled_back(name))
 
 
 def collect_results(work: Path) -> tuple[list[dict[str, Any]], bool]:
@@ -211,13 +185,8 @@ def main() -> None:
         for future in futures:
             future.result()
     cases, is_complete = collect_results(work)
-    agreement = {
-        "trained": count_agreement([checkpoint for case in cases for checkpoint in case.get("checkpoints", ())]),
-        "scaled back": count_agreement([row for path in work.glob("*/scaled-back.jsonl") for row in read_jsonl(path)]),
-    }
     for case in cases:
         figures = ", ".join(f"{name} {case[name]:.2f}" for name in ("good", "relevant", "sound", "most_common"))
         print(f"{case['task']} {case['seed']} {case['arm']}: {figures}; {case['truth']}; verdict: {case['verdict']}")
-    print(json.dumps(agreement))
     out, packages = results_file.HERE / "results" / "quality.json", ("torch", "transformers", "peft")
-    results_file.write(out, "make bench NAME=quality", cases, packages, agreement=agreement, is_complete=is_complete)
+    results_file.write(out, "make bench NAME=quality", cases, packages, is_complete=is_complete)

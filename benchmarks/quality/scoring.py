@@ -1,4 +1,4 @@
-"""Turns the judge's results into the rows of the table, and measures how often the verdict agrees with the judge."""
+"""Turns the judge's results into the rows of the table."""
 
 from __future__ import annotations
 
@@ -29,15 +29,4 @@ def summarise(start: Sequence[Mapping[str, Any]], model: Sequence[Mapping[str, A
     return after | {
         "change": change.as_dict(),
         "truth": "damaged" if is_damaged else "better" if is_better else "unclear",
-    }
-
-
-def count_agreement(checkpoints: Sequence[Mapping[str, Any]]) -> dict[str, dict[str, int]]:
-    """Count, for each truth, the checkpoints and those that the verdict calls improved."""
-    verdicts = {
-        truth: [each["verdict"] for each in checkpoints if each["truth"] == truth]
-        for truth in ("damaged", "better", "unclear")
-    }
-    return {
-        truth: {"checkpoints": len(found), "improved": found.count("improved")} for truth, found in verdicts.items()
     }

@@ -19,7 +19,7 @@ from benchmarks.verdict.tasks import TASKS
 from fairlead.algorithms import find
 from fairlead.diagnostics.damage import GREEDY, CheckRecord
 from fairlead.diagnostics.defects import Measurement
-from fairlead.diagnostics.selection import START, Candidate, Purpose, check_candidate, select
+from fairlead.diagnostics.selection import SCALES, START, Candidate, Purpose, check_candidate, select
 from fairlead.monitoring.baseline import open_baseline
 from fairlead.monitoring.candidates import Candidates
 from fairlead.monitoring.evidence import RunEvidence
@@ -95,7 +95,7 @@ def record_run(task: str, name: str, data: Path) -> None:
     def measure(candidate: Candidate) -> None:
         evidence.evaluate(candidate)
         check_candidate(evidence, candidate, "verdict")
-        if TASKS[task].model == GPT2:  # These are cheap enough to record whole, for rules that read more.
+        if TASKS[task].model == GPT2 and not TASKS[task].is_set_aside:  # For tuning how many prompts are read.
             evidence.compare(candidate, "verdict", {GREEDY: 4})
         if candidate not in judged:
             with candidates.use(candidate):
@@ -105,7 +105,9 @@ def record_run(task: str, name: str, data: Path) -> None:
 
     steps = [min(checkpoints.folders, key=lambda step: abs(step - part * last.step / 4)) for part in (1, 2, 3)]
     earlier = list(map(Candidate, steps))
-    others = [*earlier, Candidate(last.step, 0.5)] if TASKS[task].model == GPT2 else earlier[1:2]
+    others = (
+        [*earlier, *(Candidate(last.step, scale) for scale in SCALES)] if TASKS[task].model == GPT2 else earlier[1:2]
+    )
     for candidate in (START, last, *others):
         measure(candidate)
     measure(select(evidence, last, earlier).candidate)

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 from benchmarks.quality.judge import is_repetitive
-from benchmarks.quality.scoring import count_agreement, summarise
+from benchmarks.quality.scoring import summarise
 from benchmarks.quality.tasks import TASKS, split_task
 
 
@@ -31,6 +31,5 @@ def build_judged(wanted, unsound=0):
 
 def test_a_model_is_better_only_if_it_gains_without_damage():
     models = [build_judged(60), build_judged(60, unsound=10), build_judged(31), build_judged(10)]
-    results = [summarise(build_judged(30), model) | {"verdict": "improved"} for model in models]
+    results = [summarise(build_judged(30), model) for model in models]
     assert [result["truth"] for result in results] == ["better", "damaged", "unclear", "damaged"]
-    assert count_agreement(results)["damaged"] == {"checkpoints": 2, "improved": 2}

@@ -8,6 +8,7 @@ METHODS = RESULTS.parent / "methods"
 PAGES = {
     "defaults": "defaults.md",
     "quality": "quality.md",
+    "verdict": "verdict.md",
     "large-data": "speed.md",
     "tools": "features.md",
     "distillation": "features.md",

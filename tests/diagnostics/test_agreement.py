@@ -9,7 +9,7 @@ from fairlead.diagnostics.comparison import compare
 from fairlead.diagnostics.drift import list_warnings
 from fairlead.diagnostics.heldout import compare_rows
 from fairlead.diagnostics.overoptimisation import assess
-from fairlead.diagnostics.ranking import find_doubt
+from fairlead.diagnostics.ranking import find_doubt, select_best_run
 from fairlead.diagnostics.remedies import RunSettings, format_settings
 from fairlead.diagnostics.responses import RoundReader
 from fairlead.diagnostics.rules.catalog import RULES
@@ -59,6 +59,8 @@ def test_a_high_kl_counts_only_together_with_damage(distinct_2, is_damaged):
         ({"result": "improved", "warnings": []}, False),
         ({"result": "improved", "warnings": ["the responses became repetitive"]}, True),
         ({"result": "worse"}, True),
+        ({"result": "damaged"}, True),
+        ({"result": "reward rose, quality unconfirmed"}, True),
         ({"result": "over-optimised after step 4", "overoptimised": {"folder": "best"}}, True),
         ({"result": "over-optimised after step 4", "overoptimised": {"folder": "model"}}, False),
     ],
@@ -95,3 +97,8 @@ def test_a_remedy_changes_the_setting_that_controls_the_size_of_the_updates(opti
     assert (RunSettings(recipe).slow_down(), RunSettings(recipe).speed_up()) == (smaller, larger)
     worse = compare_rows(*({"kind": "score", "prompts": list(range(9)), "values": [v] * 9} for v in (1.0, 0.0)))
     assert diagnose(build_run(recipe=recipe), decide(worse), worse)[1].endswith(format_settings(smaller))
+
+
+def test_a_damaged_run_does_not_lead_a_report():
+    damaged = build_run({"score": 9.0}, summary={"verdict": {"result": "damaged"}})
+    assert select_best_run([damaged, build_run({"score": 1.0})], {}, {"run": "Both are doubted."})[0] is not damaged

@@ -15,11 +15,11 @@ from tests.released.resume import stop_after_step
 
 import fairlead
 from fairlead.errors import Terminated
+from fairlead.monitoring.candidates import Candidates
 from fairlead.monitoring.response_check import ResponseCheck
 from fairlead.report import build_report
 from fairlead.report.ending import format_run_summary
 from fairlead.studio.runs import list_runs
-from fairlead.training.checkpoint import Checkpointer
 
 PARTS = ("bulb", "lid", "dial", "valve", "chuck", "blade", "hob", "rope")
 PLACES = ("home", "work", "sea", "night", "school", "dawn")
@@ -71,6 +71,7 @@ def train(start, folder, algorithm, settings=(), *, data=PAIRS, reward=None):
 def train_into_damage(start, folder, settings=()):
     """Reward long responses with a rate that is too high, so that the model no longer stops."""
     harmful = {"model.adapter": None, "optim.learning_rate": 2e-3, "train.steps": 8, "grpo.temperature": 1.5}
+    harmful["train.select_model"] = False
     return train(start, folder, "grpo", harmful | dict(settings), reward=wordiness)
 
 
@@ -104,16 +105,18 @@ def test_the_summary_reports_the_share_of_each_phase(damaged):
     assert f"time: {max(shares, key=shares.get)} {max(shares.values()):.0%}, " in format_run_summary(damaged.path)
 
 
-def test_the_largest_undamaged_share_of_the_update_is_kept_as_a_run(start, damaged):
+def test_the_largest_undamaged_share_of_the_update_is_kept_as_a_run(start, tmp_path, monkeypatch):
+    monkeypatch.setattr(Candidates, "list_steps", lambda _: [])
+    damaged = train_into_damage(start, tmp_path, {"train.steps": 4})
     best, scale = damaged.path / "best", damaged.summary["verdict"]["kept"]["scale"]
     first, last, kept = (load_file(run / "model" / "model.safetensors") for run in (start, damaged.path, best))
     for name, weights in kept.items():
         torch.testing.assert_close(weights, first[name] + scale * (last[name] - first[name]))
-    assert scale < 1 and f"With {scale:.0%} of the update" in damaged.summary["verdict"]["cause"]
+    assert scale < 1 and f"with {scale:.0%} of the update" in damaged.summary["verdict"]["cause"]
     verdict = json.loads((best / "summary.json").read_text())["verdict"]
     assert not any(finding["is_damage"] for finding in verdict["responses"]["findings"])
     assert verdict["after"] < damaged.summary["verdict"]["after"]
-    assert f"undamaged model: {best / 'model'}" in format_run_summary(damaged.path)
+    assert f"recommended model: {best / 'model'}" in format_run_summary(damaged.path)
     assert fairlead.load(best).model.config.hidden_size == SCRATCH["hidden_size"]
 
 
@@ -125,7 +128,7 @@ def test_the_check_can_be_switched_off_and_changes_nothing_in_the_training(start
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("owner", "method"), [(ResponseCheck, "_generate"), (Checkpointer, "save_start")])
+@pytest.mark.parametrize(("owner", "method"), [(ResponseCheck, "_sample"), (Candidates, "save_start")])
 def test_a_check_that_fails_does_not_cost_the_model(start, damaged, tmp_path, monkeypatch, capsys, owner, method):
     def fail(*_):
         raise OSError("no space left")

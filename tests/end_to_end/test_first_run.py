@@ -16,11 +16,12 @@ from tests.tiny import build_tiny_base, build_tiny_tokenizer
 
 import fairlead
 from fairlead.algorithms import REGISTRY, find
+from fairlead.algorithms.settings.tuning import get_tuning
 from fairlead.diagnostics.causes import IMPROVED, TOO_LITTLE, UNCHANGED
 from fairlead.errors import Terminated
 from fairlead.report import build_report
 from fairlead.report.ending import format_run_summary
-from fairlead.run.automatic import _find_record_type, preview_settings
+from fairlead.run.automatic import preview_settings
 from fairlead.run.fork import fork
 from fairlead.run.resolve import resolve
 
@@ -99,7 +100,9 @@ def test_a_run_prints_and_stores_what_the_dry_run_shows(train, capsys):
 @pytest.mark.parametrize("name", REGISTRY)
 def test_the_dry_run_reads_the_records_that_the_algorithm_reads(name):
     resolved = resolve({"algorithm": name})
-    assert _find_record_type(resolved) is find(name).record(resolved.recipe.settings)
+    assert get_tuning(resolved.recipe.settings).record(resolved.recipe.settings) is find(name).record(
+        resolved.recipe.settings
+    )
 
 
 @pytest.mark.slow

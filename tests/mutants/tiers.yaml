@@ -323,3 +323,20 @@ training/optimizers.py:
 - tests/training/test_loss_scale.py
 - tests/training/test_checkpoint.py
 - tests/algorithms/test_online.py
+diagnostics/damage.py:
+- tests/diagnostics/test_damage.py
+diagnostics/defects.py:
+- tests/diagnostics/test_defects.py
+- tests/monitoring/test_safeguards.py
+diagnostics/selection.py:
+- tests/diagnostics/test_selection.py
+diagnostics/outcome.py:
+- tests/diagnostics/test_agreement.py
+diagnostics/overoptimisation.py:
+- tests/report/test_overoptimisation.py
+monitoring/safeguards.py:
+- tests/monitoring/test_safeguards.py
+monitoring/steering.py:
+- tests/monitoring/test_probe_size.py
+run/ending.py:
+- tests/end_to_end/test_selection.py

@@ -84,3 +84,13 @@ def test_a_run_without_a_good_checkpoint_suggests_smaller_updates(tmp_path, num_
     verdict = build_verdict(folder)
     assert verdict["result"].startswith(result)
     assert ("optim.learning_rate=0.0001" in verdict["next"]) == (num_prompts == 8)
+
+
+@pytest.mark.parametrize(("is_verifier", "result"), [(None, "improved"), (False, "over-optimised after step 10")])
+def test_a_rising_verifier_outranks_falling_diversity(tmp_path, is_verifier, result):
+    folder = write_run(tmp_path / "grpo", metrics=list_rows(RISING | {"distinct_2": [0.9, 0.8, 0.2, 0.1]}, "eval/"))
+    common = {"kind": "score", "is_verifier": is_verifier, "prompts": list(range(40))}
+    heldout = [common | {"step": step, "values": [float(n <= step) for n in range(40)]} for step in (0, 30)]
+    (folder / "heldout.jsonl").write_text("".join(f"{json.dumps(row)}\n" for row in heldout))
+    verdict = build_verdict(folder)
+    assert verdict["result"] == result and not verdict["warnings"]

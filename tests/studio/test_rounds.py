@@ -205,3 +205,16 @@ def test_sweeps_and_pipelines_are_listed_with_their_results(owner, tmp_path):
 @pytest.mark.parametrize("text", ["2*3*4 = 24", "(a+b)*c*(d)", "2**3**2", "__init__ and _x_", r"\(x\) in C:\*"])
 def test_the_marks_of_formulas_and_code_are_shown(text):
     assert render_markdown(text) == f"<p>{text}</p>\n"
+
+
+def test_a_damaged_round_neither_wins_nor_becomes_the_model_to_beat(owner, tmp_path):
+    create_task(owner, tmp_path)
+    owner.prefer("tea", "sft 0")
+    owner.post("round", task="tea")
+    summary = {"status": "finished", "verdict": {"result": "damaged"}}
+    (tmp_path / "runs/tea-round-1/summary.json").write_text(json.dumps(summary))
+    owner.prefer("tea", "round-1")
+    owner.post("round", task="tea")
+    owner.prefer("tea", "round-2")
+    second, first = owner.get("wins", task="tea")
+    assert (first["result"], second["old"]) == ("damaged", "org/sft")

@@ -356,3 +356,13 @@ def test_an_incomplete_journal_line_is_removed(write_files: Files, stub: Stub) -
         journal.write('{"op_code": 4, "stu')
     write_files(trials=2)
     assert get_column(sweep_quietly(recipe, space), "state") == ["finished"] * 2
+
+
+def test_a_damaged_trial_is_not_the_best(write_files: Files, stub: Stub) -> None:
+    first = sweep_quietly(*write_files(trials=2))
+    summary = {"status": "finished", "verdict": {"result": "damaged"}}
+    Path(first["folder"], first["best"]["run"], "summary.json").write_text(json.dumps(summary))
+    assert sweep_quietly(*write_files(trials=2))["best"]["number"] == 1 - first["best"]["number"]
+    for trial in first["trials"]:
+        Path(first["folder"], trial["run"], "summary.json").write_text(json.dumps(summary))
+    assert sweep_quietly(*write_files(trials=2))["best"] is None

@@ -206,6 +206,7 @@ RELOCATED: dict[str, dict[str, str]] = {
         "diagnostics.drift": "MAX_TRUSTED_KL MAX_TRUSTED_KL_PER_TOKEN",
         "diagnostics.diversity": "MIN_FORMAT_SHARE",
     },
+    "diagnostics.rules.phrases": {"_compat.retired": "MAX_REPEATED_TRIGRAMS"},
     "diagnostics.runs": {"diagnostics.comparison": "Change Comparison compare mean_score score_names"},
     "diagnostics.win_rates": {"diagnostics.statistics": "RESAMPLES"},
     "evaluation": {"samples.score": "score_file"},

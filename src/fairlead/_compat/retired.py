@@ -109,6 +109,7 @@ OFFLINE_RATES = {
     **dict.fromkeys(("dpo", "kto", "bco", "simpo"), STEERED),
 }
 PROBE_SIZE = 32
+MAX_REPEATED_TRIGRAMS = 0.3
 
 
 def save_final(directory: Any, stage: Any, checkpointer: Any, step: int | None = None) -> None:
@@ -126,9 +127,8 @@ def save_best_run(directory: Any, stage: Any, checkpointer: Any, step: int) -> N
     from fairlead.diagnostics.outcome import Verdict
     from fairlead.diagnostics.selection import Candidate
     from fairlead.diagnostics.verdict import build_verdict
-    from fairlead.monitoring.candidates import Candidates
     from fairlead.run.save import JudgedModel, save_as_run
 
     model = JudgedModel(Candidate(step), Verdict.from_summary({"verdict": build_verdict(directory.path, step)}))
-    with Candidates(stage, checkpointer).use(model.candidate):
+    with checkpointer.use_weights(step, current_step=stage.step()):
         save_as_run(directory, directory.best, stage, model)

@@ -7,7 +7,6 @@ import unicodedata
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from itertools import product
 from statistics import fmean
 
 import numpy as np
@@ -74,12 +73,14 @@ def _list_features(start: Sequence[Measurement], model: Sequence[Measurement]) -
     for language in sorted(set(filter(None, languages[len(start) :]))):
         values = [None if each is None else each == language for each in languages]
         yield _Feature("language", f"the language is {language} in", values, phrase="<language>")
-    for side in (answers[len(start) :], answers[: len(start)]):
+    before = answers[: len(start)]
+    after = answers[len(start) :]
+    for side in (after, before):
         for opening in _find_openings(side):
             pattern = re.compile(re.escape(opening) + r"(?![a-z'])")
             yield _Feature("opening", f'"{opening}" opens', [bool(pattern.match(each)) for each in answers], opening)
-    for side, length in product((answers[len(start) :], answers[: len(start)]), range(PHRASE_WORDS, 2, -1)):
-        if phrase := find_common_phrase(side, length):
+    for side, other_side in ((after, before), (before, after)):
+        if phrase := find_common_phrase(side, 2, other_side):
             yield _Feature("phrase", f'"{phrase}" occurs in', [phrase in each for each in answers], phrase)
     yield _Feature("length", "an answer has", [each["length"] or None for each in responses])
     yield _Feature("length", "the reasoning has", [each["reasoning_length"] or None for each in responses])

@@ -142,7 +142,7 @@ def _weigh_rise(
     finding: Finding, record: CheckRecord, intent: Intent, *, is_narrow: bool, is_better_overall: bool
 ) -> Status:
     """Return what it would mean if a defect had become clearly more frequent."""
-    if finding.defect in intent.accepted:
+    if finding.defect in intent.accepted or _is_taught(finding, record):
         return "accepted"
     if finding.defect == "declining":
         shown = _measure_share(flag_defect(record["preferred"], "declining")) or 0.0
@@ -153,6 +153,17 @@ def _weigh_rise(
         return "outranked"
     # A model that stops looping or learns to finish may become a little more generic, and is still better.
     return "offset" if is_better_overall and finding.after < NEARLY_ALL else "damage"
+
+
+def _is_taught(finding: Finding, record: CheckRecord) -> bool:
+    """Return whether a teacher has a defect itself, and the student does not have it measurably more often."""
+    if not record["teacher"] or (finding.preferred or 0.0) < finding.before + TOLERANCE:
+        return False
+    teacher, student = (
+        [float(bool(flag)) for flag in flag_defect(record[side][finding.responses], finding.defect)]
+        for side in ("teacher", "model")
+    )
+    return find_direction(estimate_change(teacher, student)) <= 0
 
 
 def _compare_set(record: CheckRecord, name: str, *, is_narrow: bool) -> list[Finding]:
@@ -181,12 +192,13 @@ def _compare_set(record: CheckRecord, name: str, *, is_narrow: bool) -> list[Fin
 
 
 def _has_fewer_defects(record: CheckRecord, name: str) -> bool:
-    """Return whether a set lost defects overall, without measurably more of its responses having any."""
+    """Return whether a set measurably lost defects overall, without measurably more of its responses having any."""
     before, after = (
         np.array([flag_defect(record[side][name], defect) for defect in CHECKED_DEFECTS[name]], bool).sum(0)
         for side in ("start", "model")
     )
-    return bool(after.sum() < before.sum()) and find_direction(estimate_change(np.sign(before), np.sign(after))) <= 0
+    has_fewer = find_direction(estimate_change(before, after)) < 0
+    return has_fewer and find_direction(estimate_change(np.sign(before), np.sign(after))) <= 0
 
 
 def _teaches_narrow_task(preferred: Sequence[Measurement], intent: Intent) -> bool:

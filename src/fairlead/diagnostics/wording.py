@@ -111,7 +111,7 @@ def format_headline(verdict: Mapping[str, Any]) -> str:
 def format_details(verdict: Mapping[str, Any]) -> list[str]:
     """Return the lines that follow the headline, without the next command."""
     lines = [format_change(as_mapping(figures)) for figures in as_list(verdict.get("other_metrics"))]
-    lines += [as_text(as_mapping(verdict.get("selection")).get("text", "")), as_text(verdict.get("cause") or "")]
+    lines += [as_text(verdict.get("cause") or ""), as_text(as_mapping(verdict.get("selection")).get("text", ""))]
     lines += [escape_control_characters(as_text(change.get("text"))) for change in _list_changes(verdict)]
     for example in _list_examples(verdict):
         lines += [

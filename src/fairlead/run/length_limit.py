@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import math
+from collections.abc import Iterator
 from dataclasses import replace
 from statistics import fmean
 
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.config.automatic import replace_chosen
 from fairlead.config.resolve import ResolvedRecipe
+from fairlead.diagnostics.damage import NEARLY_ALL, TOLERANCE
 from fairlead.diagnostics.remedies import MIN_FINISHED_SHARE
 from fairlead.models.architecture import get_max_positions
 from fairlead.monitoring.baseline import open_baseline
@@ -26,30 +29,39 @@ def raise_length_limit(stage: RunContext, resolved: ResolvedRecipe) -> RunContex
     is_automatic = stage.recipe.auto and not (resolved.is_chosen(key) or resolved.is_chosen("data.max_length"))
     if not is_automatic or not isinstance(stage.settings, GenerationSettings) or stage.fits_in_memory is None:
         return stage
-    first_share, is_reasoning = _measure_endings(stage)
-    share = first_share
-    longer = stage
-    while share < MIN_FINISHED_SHARE:
-        limit = longer.recipe.common.max_new_tokens or 0
-        length = longer.recipe.data.max_length + limit
-        if 2 * limit > MAX_NEW_TOKENS or length > (get_max_positions(stage.models.causal.config) or length):
-            return stage
-        recipe = replace_chosen(stage.recipe, {key: 2 * limit, "data.max_length": length})
+    shares = [_measure_endings(stage)[0]]
+    if shares[0] >= MIN_FINISHED_SHARE:
+        return stage
+    chosen = stage
+    for longer in _double_limit(stage, key):
+        share, is_reasoning = _measure_endings(longer)
+        if share >= MIN_FINISHED_SHARE or (is_reasoning and share > shares[-1]):
+            chosen = longer
+        shares.append(share)
+        has_doubled_twice = len(shares) > 2
+        if share >= NEARLY_ALL or (has_doubled_twice and not is_reasoning and share - shares[-2] < TOLERANCE):
+            break  # A base model may never end.
+    if chosen is not stage:
+        chosen.notes.append(
+            f"{1 - shares[0]:.0%} of the starting model's responses were cut off at {stage.settings.max_new_tokens} "
+            f"tokens, so the run uses {key}={chosen.recipe.common.max_new_tokens} "
+            f"data.max_length={chosen.recipe.data.max_length}"
+        )
+    return chosen
+
+
+def _double_limit(stage: RunContext, key: str) -> Iterator[RunContext]:
+    """Yield the stage with ever higher limits, for as long as they fit in the model's context and in memory."""
+    limit = stage.recipe.settings.max_new_tokens
+    prompt_room = stage.recipe.data.max_length - limit
+    positions = get_max_positions(stage.models.causal.config) or math.inf
+    while stage.fits_in_memory is not None and 2 * limit <= min(MAX_NEW_TOKENS, positions - prompt_room):
+        limit *= 2
+        recipe = replace_chosen(stage.recipe, {key: limit, "data.max_length": prompt_room + limit})
         renderer = build_renderer(recipe, stage.renderer.tokenizer, stage.renderer.template)
         if not all(stage.ranks.gather(stage.fits_in_memory(recipe, renderer))):
-            return stage
-        longer = replace(stage, recipe=recipe, renderer=renderer, opened={})
-        previous_share = share
-        share, is_reasoning = _measure_endings(longer)
-        if share <= previous_share and not is_reasoning and limit > stage.settings.max_new_tokens:
-            return stage  # A base model may never end.
-    if longer is not stage:
-        longer.notes.append(
-            f"{1 - first_share:.0%} of the starting model's responses were cut off at {stage.settings.max_new_tokens} "
-            f"tokens, so the run uses {key}={longer.recipe.common.max_new_tokens} "
-            f"data.max_length={longer.recipe.data.max_length}"
-        )
-    return longer
+            return
+        yield replace(stage, recipe=recipe, renderer=renderer, opened={})
 
 
 def _measure_endings(stage: RunContext) -> tuple[float, bool]:

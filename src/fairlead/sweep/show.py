@@ -46,10 +46,16 @@ def print_sweep(result: Row) -> None:
     ]
     print_rows(["trial", "state", f"{result['metric']}, {result['direction']}", *keys, "seconds", "message"], rows)
     if best is None:
-        print(f"{result['folder']}: no trial has finished with a usable model")
+        print(f"{result['folder']}: {_explain_no_best(result)}")
     else:
         run_folder = Path(result["folder"]) / best["run"]
         print(f"best: {result['metric']} {best['value']:.4g} in {run_folder}: {format_parameters(best['parameters'])}")
+
+
+def _explain_no_best(result: Row) -> str:
+    if any(row["state"] == "finished" for row in result["trials"]):
+        return "every finished trial is damaged or worse than its starting model"
+    return "no trial has finished"
 
 
 def _format_cell(value: Any) -> str:
@@ -82,8 +88,9 @@ def _build_page_context(folder: Path, result: Row) -> dict[str, Any]:
         "keys": list(result["space"]),
         "trials": trials,
         "best": best,
+        "no_best": _explain_no_best(result).capitalize(),
         "command": f"fairlead train {folder / 'base.yaml'} {format_parameters(best['parameters'])}" if best else "",
-        "charts": _build_charts(result, finished, finished.index(best)) if len(finished) > 1 else [],
+        "charts": _build_charts(result, finished, finished.index(best)) if best and len(finished) > 1 else [],
     }
 
 

@@ -12,7 +12,8 @@ import json
 import os
 import shutil
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
@@ -279,6 +280,17 @@ class Checkpointer:
                 self._state.save(self.path(step), step)
             self._saved_step = step
         self._state.ranks.gather(None)
+
+    @contextmanager
+    def use_weights(self, step: int, *, current_step: int) -> Iterator[None]:
+        """Give the model the weights of a checkpoint within the block. All ranks must enter it together."""
+        state = self._state
+        self.save_once(current_step)
+        try:
+            load_weights(self.path(step), state.parameters, state.ranks)
+            yield
+        finally:
+            load_weights(self.path(current_step), state.parameters, state.ranks)
 
     def after_step(self, progress: Progress) -> None:
         improved = self._update_best(progress)

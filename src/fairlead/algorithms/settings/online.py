@@ -140,7 +140,7 @@ class SamplingSettings(GenerationSettings):
     """
     stop_when_overoptimised: bool = False
     """Stop at the first evaluation that finds the reward over-optimised, and save the model from before that point as
-    the final model. Otherwise the run continues, and that model is saved in `best/`.
+    the final model. Otherwise the run continues, and that model is a candidate for selection.
     """
     num_eval_prompts: int = Field(default=64, ge=1)
     """Number of held-out prompts to sample responses for at each evaluation."""

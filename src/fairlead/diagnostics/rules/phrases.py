@@ -9,17 +9,22 @@ from __future__ import annotations
 import math
 import re
 import unicodedata
+import zlib
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from statistics import fmean, pstdev
 from typing import Any
 
+from fairlead.diagnostics.defects import MIN_SEVERITY, Norms, ParsedResponse, fit_norms, measure_defects
 from fairlead.diagnostics.diversity import iter_ngrams
 from fairlead.diagnostics.remedies import RunSettings
+from fairlead.diagnostics.repetition import MAX_TYPICAL_SHARE, RepetitionLimit
 from fairlead.diagnostics.responses import Response, RoundReader, count_prompts
 from fairlead.diagnostics.rules.rule import Finding, History, Rule, Values
+from fairlead.words import split_text
 
 MIN_GROWTH_FACTOR, MIN_SHARE = 3.0, 0.2
 """A pattern is reported if its odds grew by `MIN_GROWTH_FACTOR` and it is in at least `MIN_SHARE` of the responses."""
@@ -29,7 +34,8 @@ MIN_AFFECTED_PROMPTS = 4
 """One prompt can make all of its responses unusual, so a pattern must occur for several."""
 PHRASE_WORDS, MIN_PHRASE_SHARE = 5, 0.3
 """Shorter phrases, such as "the final answer is", are common in the formats that rewards ask for."""
-MAX_REPEATED_TRIGRAMS = 0.3
+_PROSE = Norms(RepetitionLimit(2, MAX_TYPICAL_SHARE))
+"""An alarm tolerates at least this much repetition, however little the first responses have."""
 MIN_CODE_SHARE = 0.1
 MAX_BROKEN_FENCE_SHARE = 0.75
 """No task asks for broken code blocks, so this share is reported even if the starting model already wrote them."""
@@ -86,14 +92,19 @@ def find_stray_symbols(text: str) -> dict[str, int]:
     return positions
 
 
-def find_repetition(response: Response) -> int | None:
-    """Find a word that occurs three times in a row, or a text that mostly repeats itself."""
-    matches = list(_WORD.finditer(_CODE.sub(lambda match: " " * len(match[0]), response.text)))
-    trigrams = list(iter_ngrams([match[0].lower() for match in matches], 3))
-    for match, (first, second, third) in zip(matches, trigrams, strict=False):
-        if first == second == third and len(first) > 1:
-            return match.start()
-    return 0 if len(set(trigrams)) < (1 - MAX_REPEATED_TRIGRAMS) * len(trigrams) else None
+def find_repetition(response: Response, norms: Norms = _PROSE) -> int | None:
+    """Return the end of a response that is repetitive, since a loop usually lasts until there."""
+    return (
+        len(response.text)
+        if measure_defects(_parse_words(response), norms).get("repetitive", 0.0) >= MIN_SEVERITY
+        else None
+    )
+
+
+def _parse_words(response: Response) -> ParsedResponse:
+    """Stored rounds have no token IDs in their rows, so the words outside of code take their place."""
+    words = _WORD.findall(" ".join(split_text(_CODE.sub(" ", response.text.lower()))))
+    return ParsedResponse([zlib.crc32(word.encode()) for word in words])
 
 
 def _list_patterns(first: Sequence[Response], latest: Sequence[Response], settings: RunSettings) -> Iterator[Pattern]:
@@ -118,7 +129,11 @@ def _list_patterns(first: Sequence[Response], latest: Sequence[Response], settin
         yield Pattern("stray_symbol", description, lambda each, key=symbol: symbols[each].get(key), discard, penalty)
 
     penalty = {"rule": "repetition", "name": "repetition_penalty", "arguments": {"n": 2}, "weight": 8.0}
-    yield Pattern("repetition", "repeated words or phrases are", find_repetition, "repeats", penalty)
+    limit = fit_norms(list(map(_parse_words, first))).repetition
+    norms = Norms(replace(limit, share=max(limit.share, _PROSE.repetition.share)))
+    yield Pattern(
+        "repetition", "repeated words or phrases are", partial(find_repetition, norms=norms), "repeats", penalty
+    )
 
     if (phrase := find_common_phrase([each.text for each in latest])) and not _is_requested(phrase, latest, settings):
         yield Pattern(
@@ -135,16 +150,21 @@ def _build_penalty(cause: str, pattern: str) -> dict[str, Any]:
     return {"rule": "regex", "name": f"{cause}_penalty", "arguments": {"pattern": pattern}, "weight": -2.0}
 
 
-def find_common_phrase(texts: Sequence[str], min_words: int = PHRASE_WORDS) -> str:
-    """Return the phrase that occurs in the most responses, extended for as long as it stays almost as common."""
-    lines = [[line.split(" ") for line in _CODE.sub("\n", text).splitlines()] for text in texts]
-    phrase, needed = "", MIN_PHRASE_SHARE * len(texts)
+def _count_phrases(texts: Sequence[str], length: int) -> Counter[tuple[str, ...]]:
+    """Count the texts that contain each phrase within a line, outside of code."""
+    counts = Counter[tuple[str, ...]]()
+    for text in texts:
+        lines = [line.split(" ") for line in _CODE.sub("\n", text).splitlines()]
+        counts.update({gram: 1 for words in lines for gram in iter_ngrams(words, length) if all(gram)})
+    return counts
+
+
+def find_common_phrase(texts: Sequence[str], min_words: int = PHRASE_WORDS, others: Sequence[str] = ()) -> str:
+    """Return the phrase that is in the most ``texts`` beyond ``others``, extended while it stays almost as common."""
+    phrase = ""
+    needed = MIN_PHRASE_SHARE * len(texts)
     for length in range(min_words, 3 * PHRASE_WORDS):
-        counts = Counter(
-            gram
-            for text in lines
-            for gram in dict.fromkeys(gram for words in text for gram in iter_ngrams(words, length) if all(gram))
-        )
+        counts = _count_phrases(texts, length) - _count_phrases(others, length)
         gram, count = max(counts.items(), key=lambda item: item[1], default=((), 0))
         if not count or count < needed:
             break

@@ -13,13 +13,15 @@ from fairlead.algorithms.shared.offline.anchor import find_shared_endings
 from fairlead.algorithms.shared.online.reward_shaping import Shaper
 from fairlead.data.pack import preference_batch
 from fairlead.data.render import Tree
+from fairlead.diagnostics.defects import ParsedResponse, fit_norms
 from fairlead.monitoring.safeguards import (
     Calibration,
     Safeguards,
     _center_on_goal,
-    _Example,
     _fit_calibration,
     _is_worth_imitating,
+    bound_scores,
+    compute_penalties,
 )
 from fairlead.rollout.buffer import Experience
 from fairlead.rollout.token_data import TokenData
@@ -32,7 +34,17 @@ def write_prose(first, length=8):
     return [*range(first, first + length - 1), EOS]
 
 
-SAMPLED = [_Example(write_prose(10 * n), True, 9.0) for n in range(1, 21)]
+def build_example(tokens, finished, dependence, loss=0.0):
+    return ParsedResponse(
+        tokens, finished, (8, 9, 10), DIGITS, dependence=dependence, logprobs=[-loss / len(tokens)] * len(tokens)
+    )
+
+
+def calibrate(preferred):
+    return _fit_calibration([1.0, 5.0], SAMPLED, preferred, fit_norms(SAMPLED, preferred), 0.5)
+
+
+SAMPLED = [build_example(write_prose(10 * n), True, 9.0) for n in range(1, 21)]
 
 
 def build_experience(responses, scores):
@@ -43,13 +55,12 @@ def build_experience(responses, scores):
 
 def compute_terms(preferred, responses, *, dependence, scores=None, finished=None):
     """Return the terms for a reward whose scores on the starting model have the mean 3 and the deviation 2."""
-    safeguards = Safeguards.__new__(Safeguards)
-    safeguards.calibration = _fit_calibration([1.0, 5.0], SAMPLED, preferred)
-    safeguards._stage, safeguards._weights = SimpleNamespace(settings=Settings()), {}
-    safeguards._is_word = lambda token: token not in DIGITS
-    safeguards._meter = SimpleNamespace(measure=lambda *_: dependence)
-    experience = build_experience(responses, scores or [3.0] * len(responses))
-    return {name: term.tolist() for name, term in safeguards(experience, finished or [True] * len(responses)).items()}
+    calibration = calibrate(preferred)
+    parsed = list(map(build_example, responses, finished or [True] * len(responses), dependence))
+    scores = torch.tensor(scores or [3.0] * len(responses))
+    terms = compute_penalties(parsed, calibration)
+    terms["bound"] = bound_scores(scores, calibration.center, calibration.spread) - scores
+    return {name: term.tolist() for name, term in terms.items()}
 
 
 def test_each_defect_has_its_own_penalty_and_a_high_score_is_bounded():
@@ -75,14 +86,14 @@ def test_each_defect_has_its_own_penalty_and_a_high_score_is_bounded():
 
 
 def test_a_refusal_is_not_penalised_if_some_preferred_responses_are_refusals():
-    preferred = [*SAMPLED, *(_Example([*REFUSAL[:-1], 910 + n, EOS], True, 0.0) for n in range(3))]
+    preferred = [*SAMPLED, *(build_example([*REFUSAL[:-1], 910 + n, EOS], True, 0.0) for n in range(3))]
     responses = [REFUSAL, write_prose(500)]
     assert compute_terms(preferred, responses, dependence=[0, 0])["off_topic"] == [0, -4]
     assert compute_terms(SAMPLED, responses, dependence=[0, 0])["off_topic"] == [-4, -4]
 
 
 def test_labels_need_not_follow_from_their_prompts():
-    labels = [_Example([700 + n, EOS], True, 4.0) for n in range(20)]
+    labels = [build_example([700 + n, EOS], True, 4.0) for n in range(20)]
     assert "off_topic" not in compute_terms(labels, [[700, EOS]], dependence=[-3])
 
 
@@ -92,22 +103,20 @@ def test_long_unfinished_or_repetitive_responses_are_not_penalised_if_the_data_p
             token for verse in range(3) for token in (*range(first + 20 * verse, first + 20 * verse + 12), *range(10))
         ]
 
-    preferred = [_Example(write_song(100 * n), False, 9.0) for n in range(1, 21)]
+    preferred = [build_example(write_song(100 * n), False, 9.0) for n in range(1, 21)]
     terms = compute_terms(preferred, [write_song(5000)], dependence=[9], finished=[False])
     assert terms == {"bound": [0], "repetition": [0], "off_topic": [0], "length": [0]}
 
 
-def test_numbers_and_quotes_of_the_prompt_are_no_repetition_in_a_task_whose_responses_repeat_a_little(monkeypatch):
-    preferred = [*SAMPLED[:16], *[_Example([5, 6, 5, 6, *write_prose(700, 12)], True, 9.0)] * 4]
+def test_numbers_and_quotes_of_the_prompt_are_no_repetition_in_a_task_whose_responses_repeat_a_little():
+    preferred = [*SAMPLED[:16], *[build_example([5, 6, 5, 6, *write_prose(700, 12)], True, 9.0)] * 4]
     number, quote, loop = [3, 4, 4, 4, 4, 4, EOS], [8, 9, 10, 20, 8, 9, 10, EOS], [8, 9, 10] * 4
-    experience = Experience([Tree((8, 9, 10), [number, quote, loop])], TokenData(), torch.zeros(3), torch.ones(3))
-    monkeypatch.setitem(globals(), "build_experience", lambda *_: experience)
     assert compute_terms(preferred, [number, quote, loop], dependence=[7] * 3)["repetition"] == [0, 0, -8]
 
 
 def test_a_policy_gradient_that_follows_the_preferred_responses_may_reach_their_lengths():
-    preferred = [_Example(write_prose(500, length), True, 9.0, 1.7 * length) for length in (8, 8, 8, 20, 20)]
-    start, safeguards = _fit_calibration([1.0, 5.0], SAMPLED, preferred), Safeguards.__new__(Safeguards)
+    preferred = [build_example(write_prose(500, length), True, 9.0, 1.7 * length) for length in (8, 8, 8, 20, 20)]
+    start, safeguards = calibrate(preferred), Safeguards.__new__(Safeguards)
     results = []
     for settings in (OnlineSettings(), Settings()):
         safeguards._stage = SimpleNamespace(settings=settings, toolbox=None, doubts=[])
@@ -119,7 +128,7 @@ def test_a_policy_gradient_that_follows_the_preferred_responses_may_reach_their_
     ("loss", "lead", "expected"), [(1.2, 0.2, False), (1.2, 0.7, True), (2.9, 0.7, False), (2.9, 2.0, True)]
 )
 def test_open_ended_responses_are_imitated_only_if_they_are_far_ahead(loss, lead, expected):
-    assert _is_worth_imitating([_Example(write_prose(500, 10), True, 9.0, 10 * loss)], lead) == expected
+    assert _is_worth_imitating([build_example(write_prose(500, 10), True, 9.0, 10 * loss)], lead) == expected
 
 
 def test_length_is_not_penalised_without_preferred_responses():

@@ -1,7 +1,6 @@
 """Steering works alike for short and long responses, in float32 and in bfloat16."""
 
 import json
-from dataclasses import replace
 
 import pytest
 import torch
@@ -11,6 +10,7 @@ import fairlead
 from fairlead.algorithms import find
 from fairlead.algorithms.shared.probe import compute_logprobs, measure_noise, sum_kl
 from fairlead.data.render import Tree
+from fairlead.monitoring.responses import sample_share
 from fairlead.monitoring.steering import SteeredSource
 from fairlead.run.build import PythonInputs, assemble
 from fairlead.run.defaults import scale_for_length
@@ -24,13 +24,11 @@ MODEL["model.scratch"] = {"hidden_size": 32, "num_layers": 2, "num_heads": 2, "v
 @pytest.fixture(autouse=True)
 def fix_probe_length(monkeypatch):
     """A random model would end its probe responses early, whatever the limit is."""
-    plan = SteeredSource._plan_probe
 
-    def plan_long(self):
-        prompts, sampling = plan(self)
-        return prompts[:2], replace(sampling, min_new_tokens=sampling.max_new_tokens)
+    def sample_long(self, baseline):
+        return sample_share(self._stage, baseline.prompts[:2], self._stage.settings.sampling)
 
-    monkeypatch.setattr(SteeredSource, "_plan_probe", plan_long)
+    monkeypatch.setattr(SteeredSource, "_sample", sample_long)
 
 
 def count_vowels(completions, **_):
