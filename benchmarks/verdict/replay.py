@@ -38,6 +38,7 @@ class RecordedEvidence:
     def compare(self, candidate: Candidate, purpose: Purpose, num_batches: Mapping[str, int]) -> Any:
         sets = self.candidates[candidate]["responses"][purpose]
         model = {name: rows[: BATCH_SIZE * num_batches.get(name, 1)] for name, rows in sets.items()}
+        model = {name: rows for name, rows in model.items() if rows}
         start = {name: self.candidates[START]["responses"][purpose][name][: len(model[name])] for name in model}
         return {"start": start, "model": model, "preferred": self.run["preferred"], "teacher": {}}
 

@@ -25,6 +25,8 @@ class Evidence:
     def compare(self, candidate, purpose, num_batches):
         if purpose == "verdict":
             self.judged.add(candidate.step)
+        if num_batches.get("greedy") == 0:
+            return None
         count = min(128, 32 * num_batches.get("greedy", 1))
         loops = candidate.step * candidate.scale > self.limits[purpose]
         return build_record(build_responses(count, loops * self.share * count, **DEFECTS["repetitive"]))

@@ -70,7 +70,7 @@ def train(start, folder, algorithm, settings=(), *, data=PAIRS, reward=None):
 
 def train_into_damage(start, folder, settings=()):
     """Reward long responses with a rate that is too high, so that the model no longer stops."""
-    harmful = {"model.adapter": None, "optim.learning_rate": 2e-3, "train.steps": 8, "grpo.temperature": 1.5}
+    harmful = {"model.adapter": None, "optim.learning_rate": 2e-3, "train.steps": 4, "grpo.temperature": 1.5}
     harmful["train.select_model"] = False
     return train(start, folder, "grpo", harmful | dict(settings), reward=wordiness)
 
@@ -107,7 +107,7 @@ def test_the_summary_reports_the_share_of_each_phase(damaged):
 
 def test_the_largest_undamaged_share_of_the_update_is_kept_as_a_run(start, tmp_path, monkeypatch):
     monkeypatch.setattr(Candidates, "list_steps", lambda _: [])
-    damaged = train_into_damage(start, tmp_path, {"train.steps": 4})
+    damaged = train_into_damage(start, tmp_path)
     best, scale = damaged.path / "best", damaged.summary["verdict"]["kept"]["scale"]
     first, last, kept = (load_file(run / "model" / "model.safetensors") for run in (start, damaged.path, best))
     for name, weights in kept.items():
@@ -141,7 +141,7 @@ def test_a_check_that_fails_does_not_cost_the_model(start, damaged, tmp_path, mo
 
 @pytest.mark.slow
 def test_a_resumed_run_is_compared_with_its_starting_model(start, damaged, tmp_path):
-    with stop_after_step(5), pytest.raises(Terminated):
+    with stop_after_step(3), pytest.raises(Terminated):
         train_into_damage(start, tmp_path)
     resumed = train_into_damage(start, tmp_path)
     for name in ("response_check.json", "best/model/model.safetensors"):

@@ -246,7 +246,8 @@ def test_a_student_that_becomes_like_its_teacher_is_not_called_damaged(teacher, 
     base, rows = WORDS.save(tmp_path / "base"), [row | {"response": "a"} for row in PROMPTS]
     settings = {"run.directory": str(tmp_path), "data.max_length": 6, "data.eval_fraction": 0, "train.steps": 24}
     narrow = fairlead.train("sft", QUIET | settings | {"optim.learning_rate": 0.01}, model=base, data=rows)
-    run = distil(tmp_path, narrow, "base" if teacher == "base" else base, **{"train.check_prompts": 32})
+    settings = {"train.check_prompts": 32, "train.steps": 60, "optim.learning_rate": 0.01}
+    run = distil(tmp_path, narrow, "base" if teacher == "base" else base, **settings)
     greedy = json.loads((run.path / "response_check.json").read_bytes())["teacher"]["greedy"]
     expected = fairlead.generate(base, [row["prompt"] for row in greedy], top_k=1, max_new_tokens=3)
     assert [row["text"] for row in greedy] == [row["response"] for row in expected]

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal, Protocol
 
-from fairlead.diagnostics.damage import CheckRecord, Intent, ResponseAssessment, assess_responses
+from fairlead.diagnostics.damage import GREEDY, CheckRecord, Intent, ResponseAssessment, assess_responses
 from fairlead.diagnostics.heldout import IMPROVED, WORSE, judge_rows, take_half
 from fairlead.diagnostics.runs import Row
 
@@ -65,9 +65,11 @@ class Selection:
     """The checks on the verdict's prompts."""
 
 
-def check_candidate(evidence: Evidence, candidate: Candidate, purpose: Purpose) -> Check | None:
+def check_candidate(
+    evidence: Evidence, candidate: Candidate, purpose: Purpose, skipped: Sequence[str] = ()
+) -> Check | None:
     """Assess a candidate's responses, and double their number in each set for as long as it leaves a doubt."""
-    num_batches: dict[str, int] = {}
+    num_batches = dict.fromkeys(skipped, 0)
     check = None
     while True:
         record = evidence.compare(candidate, purpose, num_batches)
@@ -109,6 +111,9 @@ def select(
     if not reason:
         alternatives = _find_better(evidence, last, earlier, peaks)
     for candidate in alternatives:
+        # The everyday requests come first, because they are short and need no scoring.
+        if not _is_clean(check_candidate(evidence, candidate, "selection", skipped=[GREEDY])):
+            continue
         if not _is_clean(check_candidate(evidence, candidate, "selection")):
             continue
         if judge_rows(evidence.evaluate(START), evidence.evaluate(candidate)) == WORSE:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Callable
 from dataclasses import asdict, replace
 from itertools import pairwise
@@ -48,6 +49,7 @@ class Ending:
         self._evaluate = evaluate
         self._directory = RunDirectory(stage.folder)
         self._check: ResponseCheck | None = None
+        self._requested_step: int | None = None
         self._warnings: list[str] = []
         if can_check_responses(stage):
             try:
@@ -61,6 +63,9 @@ class Ending:
         stage = self._stage
         self._requested_step = self._find_requested_step()
         last = Candidate(stage.step() if self._requested_step is None else self._requested_step)
+        if stage.ranks.is_main_process:  # An earlier attempt may have been killed after it wrote these.
+            shutil.rmtree(self._directory.best, ignore_errors=True)
+            shutil.rmtree(self._directory.last, ignore_errors=True)
         with stop_signals(self._checkpointer, messages.log), self._candidates.use(last):
             write_model(self._directory, stage)
             if stage.ranks.is_main_process and "policy" not in stage.models.roles:
