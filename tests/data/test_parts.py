@@ -83,11 +83,13 @@ def test_the_argument_of_a_tool_call_is_not_an_answer():
         ("3 + 4 = 7\n#### 7", "So 8.", False),
         ("positive", "Positive.", True),
         ("positive", "negative", False),
-        ("positive", "It is not positive at all.", None),
+        ("positive", "The review is positive.", True),
+        ("valid", "invalid", False),
+        ("A", "The answer is B, a pear.", False),
         ("There are 7 days in a week.", "Seven.", None),
     ],
 )
-def test_a_row_is_graded_only_where_its_answer_is_unambiguous(answer, text, grade):
+def test_a_row_is_graded_only_if_its_answer_is_a_number_or_a_label(answer, text, grade):
     renderer = create_renderer("plain")
     rollout = build_rollout(renderer, text, answer=answer)
     assert grade_row(parse_response(rollout, renderer), rollout.prompt) is grade

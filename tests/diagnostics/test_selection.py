@@ -55,8 +55,9 @@ def test_an_update_is_scaled_back_only_if_no_trained_candidate_passes():
     assert select(Evidence(2, 2), LAST, EARLIER[2:]).candidate == Candidate(4, 0.5)
 
 
-def test_a_candidate_that_is_worse_than_the_start_is_passed_over():
-    assert select(Evidence(3, 3, gains=(0, 1, 2, -1, 4)), LAST, EARLIER).candidate == Candidate(2)
+@pytest.mark.parametrize("gain", [-1, 0])
+def test_a_candidate_that_is_no_better_than_the_start_is_passed_over(gain):
+    assert select(Evidence(3, 3, gains=(0, 1, 2, gain, 4)), LAST, EARLIER).candidate == Candidate(2)
 
 
 @pytest.mark.parametrize(

@@ -127,7 +127,7 @@ def test_a_specialist_is_kept_and_its_loss_is_reported(tmp_path):
     text = format_run_summary(result.path)
     assert result.summary["verdict"]["result"] == "specialised" and respond(result) == "positive"
     assert "100% of the responses to everyday requests have only a few words" in text and "No damage" not in text
-    assert "the held-out answer is correct in 100% of 20 graded responses (0% before)" in text
+    assert "the correct answer is in 100% of 20 graded responses (0% before)" in text
 
 
 def test_a_reward_that_collapsed_gives_the_model_of_its_peak(tmp_path):

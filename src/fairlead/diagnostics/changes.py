@@ -14,7 +14,7 @@ import numpy as np
 from fairlead.diagnostics.damage import EVERYDAY, GREEDY, SAMPLED, TOLERANCE, CheckRecord
 from fairlead.diagnostics.defects import MIN_WORDS, Measurement, grade_answers
 from fairlead.diagnostics.rules.phrases import PHRASE_WORDS, find_common_phrase
-from fairlead.diagnostics.statistics import ALPHA, estimate_mean, find_direction
+from fairlead.diagnostics.statistics import ALPHA, MIN_PROMPTS, estimate_mean, find_direction
 from fairlead.words import load_language_identifier, split_text
 
 CHANGES_PER_SET = 3
@@ -66,7 +66,7 @@ def find_changes(record: CheckRecord) -> list[Change]:
 def _list_features(start: Sequence[Measurement], model: Sequence[Measurement]) -> Iterator[_Feature]:
     responses = [*start, *model]
     answers = [each["answer"] for each in responses]
-    yield _Feature("accuracy", "the held-out answer is correct in", grade_answers(responses))
+    yield _Feature("accuracy", "the correct answer is in", grade_answers(responses))
     yield _Feature("reasoning", "the model reasons in", [each["reasoning_length"] > 0 for each in responses])
     yield _Feature("tools", "the model calls a tool in", [each["num_calls"] > 0 for each in responses])
     languages = list(map(identify_language, answers))
@@ -112,7 +112,7 @@ def _measure_change(
 ) -> Change | None:
     values = np.array(feature.values, float).reshape(2, -1)
     graded = np.flatnonzero(~np.isnan(values).any(0))
-    if not len(graded):
+    if len(graded) < MIN_PROMPTS:
         return None
     differences = values[1, graded] - values[0, graded]
     before = fmean(values[0, graded])

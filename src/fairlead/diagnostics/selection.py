@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Literal, Protocol
 
 from fairlead.diagnostics.damage import GREEDY, CheckRecord, Intent, ResponseAssessment, assess_responses
-from fairlead.diagnostics.heldout import IMPROVED, WORSE, judge_rows, take_half
+from fairlead.diagnostics.heldout import IMPROVED, UNCHANGED, WORSE, judge_rows, take_half
 from fairlead.diagnostics.runs import Row
 
 SCALES = (0.75, 0.5, 0.25)
@@ -114,9 +114,10 @@ def select(
         # The everyday requests come first, because they are short and need no scoring.
         if not _is_clean(check_candidate(evidence, candidate, "selection", skipped=[GREEDY])):
             continue
-        if not _is_clean(check_candidate(evidence, candidate, "selection")):
+        # The start is a candidate too, and is preferable to weights that gain nothing over it.
+        if judge_rows(evidence.evaluate(START), evidence.evaluate(candidate)) in (WORSE, UNCHANGED):
             continue
-        if judge_rows(evidence.evaluate(START), evidence.evaluate(candidate)) == WORSE:
+        if not _is_clean(check_candidate(evidence, candidate, "selection")):
             continue
         checks[candidate] = check_candidate(evidence, candidate, "verdict")
         if _is_clean(checks[candidate]):

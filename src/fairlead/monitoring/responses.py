@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import asdict
@@ -15,9 +16,10 @@ from fairlead.data.render import Renderer
 from fairlead.diagnostics.defects import MAX_LABEL_TOKENS, ParsedResponse
 from fairlead.models.roles import Models
 from fairlead.rollout.engines.native import NativeSampler
-from fairlead.rollout.rewards.answers import UnreadableAnswer, numeric_answer, text_answer
+from fairlead.rollout.rewards.answers import UnreadableAnswer, choice_answer, numeric_answer, text_answer
 from fairlead.rollout.rewards.numbers import read_only_number
 from fairlead.types import Prompt, Rollout, Sampling, interleave
+from fairlead.words import split_text
 
 BATCH_SIZE = 32
 """Prompts are sampled in fixed batches of this size, so that rounding does not depend on what was sampled before."""
@@ -76,17 +78,18 @@ def _is_word(token: int, renderer: Renderer) -> bool:
 
 
 def grade_row(response: ParsedResponse, prompt: Prompt) -> bool | None:
-    """Return whether a response gives the number or the short text in its row's `answer`, if there is one."""
+    """Return whether a response ends on the number in its row's `answer`, or contains its label, if it has one."""
     expected = prompt.columns.get("answer")
     if expected is None or not response.tokens:
         return None
-    is_label = len(str(expected).split()) <= MAX_LABEL_TOKENS
+    text = str(expected).strip()
+    num_words = len(split_text(text))
     with suppress(UnreadableAnswer):
-        if "####" in str(expected) or (len(str(expected).split()) == 1 and read_only_number(str(expected))):
+        if "####" in text or (num_words == 1 and read_only_number(text)):
             return bool(numeric_answer(response.answer, expected))
-        if is_label and text_answer(response.answer, expected):
-            return True
-        # A sentence that mentions the answer may give it or reject it.
-        if is_label and str(expected).casefold() not in response.answer.casefold():
-            return False
+        if len(text) == 1 and text.isascii() and text.isupper():
+            return bool(choice_answer(response.answer, expected))
+        if num_words <= MAX_LABEL_TOKENS:
+            is_contained = re.search(rf"(?<!\w){re.escape(text)}(?!\w)", response.answer, re.IGNORECASE)
+            return bool(text_answer(response.answer, expected) or is_contained)
     return None

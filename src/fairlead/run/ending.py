@@ -214,7 +214,7 @@ class Ending:
             )
             verdict.next = best.verdict.next
         elif selection.reason:
-            verdict.add_cause("No undamaged model was kept; use the starting model.")
+            verdict.add_cause("No undamaged model that is better than the start was kept; use the starting model.")
         elif self._monitor.assessment and self._monitor.is_overoptimised:
             verdict.warnings.append(self._monitor.assessment.evidence)
         return trained
