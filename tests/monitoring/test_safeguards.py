@@ -158,3 +158,7 @@ def test_only_the_shared_ending_of_a_rejected_response_is_protected(packed):
 def test_the_bound_is_centred_on_the_preferred_responses_within_reach_of_the_start(goals, center):
     calibration = Calibration(1.0, 2.0, 2, 0.0, None, [], must_finish=True, lengths=None)
     assert _center_on_goal(calibration, goals).center == center
+
+
+def test_the_length_penalty_does_not_grow_beyond_its_complete_value():
+    assert compute_terms(SAMPLED, [write_prose(500, 80)], dependence=[9])["length"] == [-4]
