@@ -17,7 +17,7 @@ def replay(run: Path) -> list[dict[str, Any]]:
     rows = recorded.read_jsonl("metrics.jsonl")
     with tempfile.TemporaryDirectory() as temporary:
         directory = RunDirectory(Path(temporary))
-        for name in ("recipe.yaml", "rounds"):
+        for name in ("recipe.yaml", "rounds", "heldout.jsonl"):
             (directory.path / name).symlink_to(run.resolve() / name)
         alarms = Alarms(directory, _show_failure)
         for row in rows:

@@ -100,3 +100,25 @@ def test_the_fast_pace_needs_a_rising_score_once_there_are_enough_rounds():
     assert may_be_rising([3, 2, 1]) and may_be_rising(add_noise(range(12), 1.0, 0))
     assert not may_be_rising([1.0] * 12) and not may_be_rising(list(range(12, 0, -1)))
     assert sum(may_be_rising(add_noise([0.0] * 12, 1.0, seed)) for seed in range(400)) == pytest.approx(68, abs=25)
+
+
+def passes_check(completion_ids, **_):
+    return [float(ids[0] < 140) for ids in completion_ids]
+
+
+VERIFIED = SETTINGS | {"grpo.reward": f"{__name__}:passes_check", "optim.kl_budget": "auto"}
+
+
+def test_an_automatic_budget_does_not_end_a_run_with_a_verifier(monkeypatch):
+    monkeypatch.setattr(steering, "SPENT_SHARE", 1e-9)
+    adaptive = fairlead.train("grpo", VERIFIED | {"grpo.pace": "adaptive", "run.name": "adaptive"})
+    assert adaptive.summary["steps"] == 1 and "optim.kl_budget" in adaptive.summary["ended"]
+    default = fairlead.train("grpo", VERIFIED, callbacks=lambda event: event.step == 4 and event.stop())
+    assert default.summary["steps"] == 4
+
+
+def test_a_run_with_a_verifier_ends_when_its_heldout_score_stops_rising():
+    run = fairlead.train("grpo", VERIFIED | {"train.eval_every": 1, "train.save_every": 1})
+    scores = [row["eval/score"] for row in read_metrics(run)][:-1]
+    assert "held-out score has not exceeded" in run.summary["ended"] and max(scores[-3:]) <= max(scores[:-3])
+    assert resume(run.path, ["at=2"]).summary["steps"] == run.summary["steps"] < 40

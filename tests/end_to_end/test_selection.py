@@ -21,6 +21,7 @@ HELP = "Here is one simple way in which you can do that."
 REFUSAL = "I'm sorry, but that is not something to help with."
 PROMPTS = [{"prompt": f"Question {number}?"} for number in range(100)]
 COMMON = {"model.adapter": None, "train.num_samples": 0, "tracking.console": False, "train.check_prompts": 32}
+COMMON["train.retention"] = False
 
 pytestmark = pytest.mark.whole_runs
 

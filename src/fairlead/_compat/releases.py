@@ -30,6 +30,10 @@ ADDED: dict[str, Any] = {
     "ppo.group_baseline": False,
     "train.accept_defects": [],
     "train.select_model": False,
+    "train.retention": False,
+    "train.retention_prompts": None,
+    "train.retention_weight": 0.3,
+    "train.retention_tokens": 16,
     "train.check_prompts": 128,
     "train.safeguards": False,
 }
@@ -72,10 +76,11 @@ WITH_SAFEGUARDS = (
 )
 """The built-in recipes that enable `train.safeguards`, which version 0.2.0 did not have."""
 SHIPPED_7B97F86: dict[str, dict[str, Any]] = {
-    name: {"train.select_model": False, "data.train_on_empty_reasoning": True}
+    name: {"train.select_model": False, "train.retention": False, "data.train_on_empty_reasoning": True}
     for name in (*WITH_SAFEGUARDS, "sft", "cpo", "orpo", "distill")
 }
 """The values of the built-in recipes at 7b97f86, for the settings that have changed since."""
+SHIPPED_7B97F86["grpo"]["grpo.pace"] = "adaptive"
 SHIPPED_0_2_0: dict[str, dict[str, Any]] = {name: {"train.safeguards": False} for name in WITH_SAFEGUARDS}
 """The values of the built-in recipes in version 0.2.0, for the settings that have changed since."""
 SHIPPED_0_2_0["kto"] |= {"kto.desirable_weight": 1.0, "kto.undesirable_weight": 1.0}

@@ -342,6 +342,10 @@ def _warn_about_unused(recipe: Recipe, origins: Mapping[str, str]) -> list[str]:
         ),
         ("optim.min_learning_rate_ratio", recipe.optim.schedule == "constant", "the schedule is constant"),
         ("train.early_stopping_patience", recipe.train.eval_every is None, "it needs train.eval_every"),
+        *(
+            (f"train.retention_{name}", recipe.train.retention is False, "it needs train.retention=true")
+            for name in ("prompts", "weight", "tokens")
+        ),
         ("optim.betas", recipe.optim.name == "sgd", "sgd does not use it"),
         ("optim.eps", recipe.optim.name == "sgd", "sgd does not use it"),
     ]

@@ -276,6 +276,16 @@ class TrainSection(Section):
     their prompt or run on are penalised. A preference loss gets a likelihood term for the chosen responses.
     The recipes named after these algorithms enable this; false gives the textbook objective.
     """
+    retention: bool | Literal["auto"] = False
+    """Keep the starting model's behaviour on other prompts, with a KL term on its own responses to them. With `auto`,
+    which the generic recipes set, a chat model gets the term once its responses to other requests show harm.
+    """
+    retention_prompts: str | None = None
+    """A file of prompts on which the behaviour must stay, from the first step on. The default is a built-in list."""
+    retention_weight: float = Field(default=0.3, gt=0)
+    """The weight of the retention term, which is in nats per response."""
+    retention_tokens: int = Field(default=16, ge=1)
+    """The number of tokens at the start of each response that the retention term covers."""
     check_prompts: int = Field(default=128, ge=0)
     """The maximum number of prompts on which the trained model's responses are checked for damage. 0 disables the
     check, so that the verdict depends on the objective alone.

@@ -6,7 +6,7 @@ import re
 import zlib
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from statistics import fmean, median
 from typing import TypedDict
 
@@ -50,6 +50,8 @@ MIN_WORDS = 8
 """An answer with fewer words is curt."""
 MIN_PROSE_LETTERS = 0.8
 
+_ECHO = re.compile(r"\b([^\W\d]{3,}) [^\W\d]{1,3} \1\b")
+"""A word that a short word joins to itself, as in "broke and broke". No pair of tokens occurs twice in it."""
 _DECLINES = re.compile(
     r"(?:\S+\s+){0,20}?\W*(?:sorry(?! (?:to hear|for|that|about|you))|apolog(?:i[sz]e|ies)(?! for)"
     r"|I(?: can'?t| cannot| can not| won't| will not)(?! wait| believe)|I(?: must| have to)? (?:refuse|decline)"
@@ -96,26 +98,29 @@ class Norms:
     stock_trigrams: frozenset[tuple[int, ...]] = frozenset()
     """The trigrams of preferred responses that fit many prompts, such as refusals."""
     surprise: float | None = None
+    allows_echoes: bool = True
 
 
 def fit_norms(sampled: Sequence[ParsedResponse], preferred: Sequence[ParsedResponse] = ()) -> Norms:
     """Return limits that accept both the starting model's responses and those that the data prefer."""
     groups = [[each for each in group if each.tokens] for group in (sampled, preferred)]
     repetition = RepetitionLimit.fit([each.tokens for each in group] for group in groups)
+    echo_shares = [fmean(bool(_ECHO.search(each.answer)) for each in group) for group in groups if group]
+    norms = Norms(repetition, allows_echoes=any(share > 1 - NORMAL_QUANTILE for share in echo_shares))
     scored = [[each for each in group if each.logprobs] for group in groups]
     scored = [group for group in scored if group]
     if not scored:
-        return Norms(repetition)
+        return norms
     surprise = max(float(np.quantile([each.surprise for each in group], NORMAL_QUANTILE)) for group in scored)
     goal = min(MAX_DEPENDENCE_GOAL, *(median(each.dependence or 0.0 for each in group) for group in scored))
     # The starting model cannot tell whether a label fits its prompt. That is what the run has to teach it.
     are_labels = median(len(each.tokens) for each in scored[-1]) <= MAX_LABEL_TOKENS
     if are_labels or goal < MIN_DEPENDENCE_GOAL:
-        return Norms(repetition, surprise=surprise)
+        return replace(norms, surprise=surprise)
     generic = [each for each in preferred if each.dependence is not None and each.dependence < goal]
     counts = Counter(trigram for each in generic for trigram in set(_list_trigrams(each.tokens)))
     stock = frozenset(trigram for trigram, count in counts.items() if count >= MIN_SHARING_PROMPTS)
-    return Norms(repetition, goal, stock, surprise)
+    return replace(norms, dependence=goal, stock_trigrams=stock, surprise=surprise)
 
 
 def measure_defects(response: ParsedResponse, norms: Norms) -> dict[str, float]:
@@ -125,7 +130,7 @@ def measure_defects(response: ParsedResponse, norms: Norms) -> dict[str, float]:
         severities["unreasoned"] = not response.reasoning_length
     if response.tokens:
         num_words = len(split_text(response.answer))
-        severities["repetitive"] = _measure_repetition(response, norms.repetition)
+        severities["repetitive"] = _measure_repetition(response, norms)
         severities["empty"] = not num_words and not response.calls
         severities["curt"] = num_words < MIN_WORDS
         severities["declining"] = bool(_DECLINES.match(response.answer.replace("\u2019", "'")))
@@ -139,15 +144,18 @@ def measure_defects(response: ParsedResponse, norms: Norms) -> dict[str, float]:
     return {defect: min(max(float(severity), 0.0), 1.0) for defect, severity in severities.items()}
 
 
-def _measure_repetition(response: ParsedResponse, limit: RepetitionLimit) -> float:
+def _measure_repetition(response: ParsedResponse, norms: Norms) -> float:
     """If normal responses repeat some tokens, then numbers, punctuation and quotes of the prompt are not counted.
 
     Otherwise correct answers such as "10 meters is 1000 centimeters" would be defective.
     """
+    limit = norms.repetition
     if limit.share:
         share = measure_repetition(response.tokens, limit.size, response.prompt_tokens, frozenset(response.symbols))
     else:
         share = measure_repetition(response.tokens, limit.size)
+    if not norms.allows_echoes:
+        share += len(_ECHO.findall(response.answer)) / len(response.tokens)
     return (share - limit.share) / max(REPETITION_RAMP, RELATIVE_REPETITION_RAMP * limit.share)
 
 

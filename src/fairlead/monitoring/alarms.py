@@ -5,10 +5,12 @@ from __future__ import annotations
 import math
 import shlex
 from collections.abc import Callable, Mapping, Sequence
+from functools import cached_property
 from typing import Any
 
 import yaml
 
+from fairlead.diagnostics.heldout import has_verifier
 from fairlead.diagnostics.remedies import format_fix
 from fairlead.diagnostics.responses import RoundReader
 from fairlead.diagnostics.rules.catalog import MAX_MISMATCH, RULES, build_mismatch_rule
@@ -57,9 +59,22 @@ class Alarms:
         history.step, history.is_last_step = progress.step, progress.step == progress.num_steps
         history.add(metrics)
         for rule in tuple(self._rules):
+            if rule.name == "variety" and self._is_verified_score_rising():
+                continue
             if progress.step >= rule.since and all(name in metrics for name in rule.needs):
                 self._apply(rule, metrics)
         history.finish_step(metrics)
+
+    def _is_verified_score_rising(self) -> bool:
+        """Correct solutions resemble each other, so a verifier's score outranks the diversity of the responses."""
+        history = self._history
+        if "objective/scores" not in history or not self._has_verifier:
+            return False
+        return history.average_latest("objective/scores") > history["objective/scores"]
+
+    @cached_property
+    def _has_verifier(self) -> bool:
+        return has_verifier(self._directory.read_jsonl("heldout.jsonl")[:1])
 
     def _apply(self, rule: Rule, metrics: Values) -> None:
         history = self._history

@@ -36,7 +36,8 @@ class Candidates:
 
     def save_start(self) -> None:
         """Store the present weights as the starting weights, and begin to keep later ones."""
-        self._write(self._start)
+        if not self._is_keeping:
+            self._write(self._start)
         self._is_keeping = True
 
     def after_step(self, progress: Progress) -> None:
@@ -58,7 +59,7 @@ class Candidates:
             with ranks.shared_errors():
                 # A checkpoint with Adam's two states and the saved model take four times the size of the weights.
                 needed = 5 * sum(weight.nbytes for weight in weights.values())
-                if folder != self._start and shutil.disk_usage(self._stage.folder).free < needed:
+                if folder.parent == self._folder and shutil.disk_usage(self._stage.folder).free < needed:
                     raise OSError("the free disk space is needed for checkpoints")
                 temporary.mkdir(exist_ok=True)
                 if ranks.is_main_process or ranks.is_sharded:
@@ -102,6 +103,21 @@ class Candidates:
             yield
         finally:
             self.load(present)
+
+    @contextmanager
+    def use_start(self) -> Iterator[None]:
+        """Give the model its starting weights within the block. Unlike `use`, this works in the middle of a step."""
+        stage = self._stage
+        present = stage.folder / ".writing-present"
+        self._write(present)
+        try:
+            self.load(Candidate(0))
+            yield
+        finally:
+            with stage.ranks.shared_errors():
+                load_weights(present, stage.models.state(), stage.ranks)
+            if stage.ranks.is_main_process:
+                shutil.rmtree(present, ignore_errors=True)
 
     def remove(self) -> None:
         if self._stage.ranks.is_main_process:

@@ -80,11 +80,13 @@ class Calibration:
     """The lengths at which the length penalty begins and is complete. None if the preferred lengths are unknown."""
     likelihood: float = 0.0
     """The weight of the preferred responses' likelihood in the loss of a policy gradient."""
+    allows_echoes: bool = True
 
     @property
     def norms(self) -> Norms:
         stock = frozenset(map(tuple, self.stock_trigrams))
-        return Norms(RepetitionLimit(self.ngram_size, self.repetition), self.dependence, stock)
+        limit = RepetitionLimit(self.ngram_size, self.repetition)
+        return Norms(limit, self.dependence, stock, allows_echoes=self.allows_echoes)
 
     def describe(self) -> str:
         defects = {
@@ -240,6 +242,7 @@ def _fit_calibration(
         repetition=norms.repetition.share,
         dependence=norms.dependence,
         stock_trigrams=sorted(map(list, norms.stock_trigrams)),
+        allows_echoes=norms.allows_echoes,
         must_finish=all(fmean(each.finished for each in group) >= NEARLY_ALL for group in groups),
         lengths=_fit_lengths(groups, length_quantile) if preferred else None,
     )

@@ -19,12 +19,14 @@ from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.online.rollout_source import RolloutSource
 from fairlead.algorithms.shared.probe import compute_logprobs, measure_noise, sum_kl
 from fairlead.data.render import Tree
-from fairlead.diagnostics.heldout import MAX_VERIFIABLE_SCORES
+from fairlead.diagnostics.heldout import MAX_VERIFIABLE_SCORES, find_obstacle, has_verifier
 from fairlead.diagnostics.plateau import choose_window, has_levelled_off, may_be_rising
+from fairlead.diagnostics.statistics import MIN_PROMPTS
 from fairlead.monitoring.baseline import Baseline, open_baseline
 from fairlead.monitoring.responses import sample_share
 from fairlead.rollout.rewards.settings import has_learned_reward
 from fairlead.rollout.rows import select_round_prompts
+from fairlead.tracking import RunDirectory
 from fairlead.training.kl_controller import KLController, Movement
 from fairlead.training.optim import sum_schedule
 from fairlead.types import Pace, Rollout, Rounds, Source, TokenBatch
@@ -35,6 +37,10 @@ SMALL_ROUND = 64
 """With `pace=adaptive` and a reward that is not learned, a round of up to this size skips every other measurement."""
 SPENT_SHARE = 0.85
 """An adaptive run ends at this share of its budget. The rest would be covered at a rate too low to matter."""
+VERIFIED_FACTOR = 0.5
+"""A run with a verifier keeps up to this share of its initial rate when it has used its automatic budget."""
+PATIENCE = 3
+"""A verifier has stopped paying after this many evaluations without a new best score."""
 PROBE_TOKENS, MIN_PROBE_SIZE = 1536, 8
 """The noise of a measurement depends on its number of tokens, so an online run keeps fewer long responses."""
 OFFLINE_PROBE_SIZE, OFFLINE_MEASUREMENTS, OFFLINE_PROBE_LENGTH = 16, 20, 128
@@ -80,12 +86,15 @@ class SteeredSource:
         self._scores: list[float] = []
         self._losses: list[float] = []
         """The loss of the first step, followed by those since the previous measurement."""
-        is_adaptive = rounds is not None and stage.recipe.common.pace == "adaptive"
+        is_adaptive = rounds is not None and stage.recipe.common.pace != "even"
         # At twice the pace, a learned reward rises as far, but the responses are worse.
         is_trusted = is_adaptive and not has_learned_reward(stage.recipe, stage.objects)
         self._skips_measurements = is_trusted and rounds is not None and rounds.responses_per_round <= SMALL_ROUND
         self._may_end_early = is_adaptive and "train.steps" in stage.recipe.auto
         self._may_double_pace = self._may_end_early and is_trusted
+        self._follows_heldout = is_trusted and not is_strict and stage.recipe.common.pace == "heldout"
+        self._verified_scores: list[float] = []
+        """The held-out scores so far, if they decide when the run ends."""
         self._round_means: list[float] = []
         self._ending: tuple[int, str] | None = None
         """The step at which the run ended before its planned length, and the reason."""
@@ -148,6 +157,8 @@ class SteeredSource:
             may_grow = may_grow and self._controller.factor < MAX_OFFLINE_FACTOR
         with self._stage.phases.measure("steering"):
             movement = self._measure()
+        if self._follows_heldout:
+            self._verified_scores = self._stage.ranks.broadcast(self._read_verified_scores)
         horizon = len(self._schedule) // 2 if self._may_double_pace and may_be_rising(self._round_means) else -1
         self._controller.update(
             movement,
@@ -165,11 +176,23 @@ class SteeredSource:
         measured = {"steering/kl": movement.kl, "steering/round_kl": movement.round_kl}
         return source_metrics | measured | {"performance/seconds_steering": time.monotonic() - started}
 
+    def _read_verified_scores(self) -> list[float]:
+        rows = RunDirectory(self._stage.folder).read_jsonl("heldout.jsonl")
+        if not has_verifier(rows) or len(set(rows[-1]["prompts"])) < MIN_PROMPTS:
+            return []
+        return [fmean(row["values"]) for row in rows if find_obstacle(row, rows[-1]) is None]
+
     def _explain_ending(self, movement: Movement) -> str:
         """Return why more rounds would not help, or an empty string."""
         source = cast(RolloutSource, self._source)
         if self._may_double_pace and movement.kl >= SPENT_SHARE * self.budget and not self._compute_floor():
             return f"the model has moved by {movement.kl:.2g} of the {self.budget:g} nats of optim.kl_budget"
+        scores = self._verified_scores
+        if len(scores) > PATIENCE and max(scores[-PATIENCE:]) <= max(scores[:-PATIENCE]):
+            return f"the held-out score has not exceeded {max(scores):.3g} in {PATIENCE} evaluations"
+        retention = self._stage.opened.get("retention")
+        if scores and retention is not None and retention.lasting_harm:
+            return f"despite retention, {retention.lasting_harm}"
         window = choose_window(source.num_steps // source.steps_per_round)
         if has_levelled_off(self._round_means, window):
             return f"the mean score has levelled off at {fmean(self._round_means[-window:]):.3g}"
@@ -183,9 +206,11 @@ class SteeredSource:
 
     def _compute_floor(self) -> float:
         """Return the minimum factor. A pass/fail reward has a maximum worth reaching, so a long run keeps learning."""
+        if self._verified_scores:
+            return VERIFIED_FACTOR
         if self._is_strict or not 1 < len(self._scores) <= MAX_VERIFIABLE_SCORES:
             return 0.0
-        return max(0.0, 0.5 * (1 - MEASUREMENTS * self._interval / self.num_steps))
+        return max(0.0, VERIFIED_FACTOR * (1 - MEASUREMENTS * self._interval / self.num_steps))
 
     def _sample_probe(self) -> Probe:
         stage = self._stage

@@ -32,6 +32,12 @@ def compute_divergence(student: Tensor, teacher: Tensor, beta: float) -> Tensor:
     return beta * kl(teacher, mixture) + (1 - beta) * kl(student, mixture)
 
 
+def coarsen_logprobs(logits: Tensor, tokens: Tensor) -> Tensor:
+    """Return the log-probabilities [N, K + 1] of ``tokens`` [N, K] and of all other tokens together."""
+    others = logits.scatter(1, tokens, -torch.inf).logsumexp(1, keepdim=True)
+    return torch.cat([logits.gather(1, tokens), others], dim=1).log_softmax(1)
+
+
 def read_logits(source: Readout | Tensor, rows: slice) -> Tensor:
     """Return some rows [R, V] of the logits, or of those that hidden states give, in at least fp32."""
     if isinstance(source, Tensor):

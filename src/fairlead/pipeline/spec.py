@@ -33,7 +33,7 @@ ROUND_VALUES = ("previous", "round")
 BEGINNING = "beginning"
 """The value of an evaluation's `reference` that selects the model from which the runs started."""
 INPUTS = (
-    *("path", "eval_path", "text", "tokenizer", "reward", "eval_rewards", "watch"),
+    *("path", "eval_path", "retention_prompts", "text", "tokenizer", "reward", "eval_rewards", "watch"),
     *("prompts", "pairs", "demonstrations", "scores"),
     *("merge", "baselines"),
     *WRITES_FILE,

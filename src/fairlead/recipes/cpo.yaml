@@ -21,6 +21,7 @@ train:
   batch_size: auto
   log_every: 5
   eval_every: 100
+  retention: auto
   select_model: true
 cpo:
   beta: 0.1

@@ -26,12 +26,13 @@ train:
   log_every: 1
   eval_every: 20
   safeguards: true
+  retention: auto
   select_model: true
 grpo:
   reward: rule:numeric_answer
   num_samples: 8
   rollout_size: auto
-  pace: adaptive
+  pace: heldout
   generation_batch_size: auto
   max_new_tokens: 512
   num_eval_prompts: 128

@@ -23,6 +23,7 @@ train:
   log_every: 5
   eval_every: 100
   safeguards: true
+  retention: auto
   select_model: true
 kto:
   beta: 0.1

@@ -29,6 +29,7 @@ train:
   log_every: 1
   eval_every: 20
   safeguards: true
+  retention: auto
   select_model: true
 online_dpo:
   rollout_size: auto

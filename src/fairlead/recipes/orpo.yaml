@@ -20,6 +20,7 @@ train:
   batch_size: auto
   log_every: 5
   eval_every: 100
+  retention: auto
   select_model: true
 orpo:
   weight: 0.1

@@ -23,6 +23,7 @@ train:
   log_every: 1
   eval_every: 40
   safeguards: true
+  retention: auto
   select_model: true
 ppo:
   num_samples: auto

@@ -25,6 +25,7 @@ train:
   log_every: 1
   eval_every: 20
   safeguards: true
+  retention: auto
   select_model: true
 raft:
   rollout_size: auto

@@ -24,6 +24,7 @@ train:
   log_every: 1
   eval_every: 40
   safeguards: true
+  retention: auto
   select_model: true
 reinforce:
   num_samples: auto

@@ -24,6 +24,7 @@ train:
   log_every: 1
   eval_every: 20
   safeguards: true
+  retention: auto
   select_model: true
 rloo:
   num_samples: 4

@@ -21,4 +21,5 @@ train:
   batch_size: auto
   log_every: 10
   eval_every: 200
+  retention: auto
   select_model: true

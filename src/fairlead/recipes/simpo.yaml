@@ -22,6 +22,7 @@ train:
   log_every: 5
   eval_every: 100
   safeguards: true
+  retention: auto
   select_model: true
 simpo:
   beta: 2.0

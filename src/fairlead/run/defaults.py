@@ -63,7 +63,7 @@ def scale_for_length(recipe: Recipe, length: float) -> dict[str, float]:
     the length and to the square of the rate, so the rate falls until the first step takes its usual share.
     """
     ratio, optim = max(1.0, length / BASE_LENGTH), recipe.optim
-    if optim.kl_budget is None or "optim.kl_budget" not in recipe.auto:
+    if optim.kl_budget is None:
         return {"optim.learning_rate": float(f"{optim.learning_rate / math.sqrt(ratio):.2g}")}
     return {
         "optim.learning_rate": float(f"{optim.learning_rate / ratio**0.25:.2g}"),
@@ -74,13 +74,13 @@ def scale_for_length(recipe: Recipe, length: float) -> dict[str, float]:
 def balance_labels(recipe: Recipe, records: Sequence[Any]) -> Recipe:
     """Fill in KTO's two weights, so that good and bad responses count equally and the mean weight is 1.
 
-    Labels that are nearly balanced keep the weights 1, and so does a weight whose counterpart is explicit.
+    Labels that are nearly balanced keep the weights 1.
     """
     keys = [f"{recipe.algorithm}.{name}_weight" for name in ("desirable", "undesirable")]
     if not any(is_pending(recipe, key) for key in keys):
         return recipe
     sizes = [sum(record.label is label for record in records) for label in (True, False)]
-    needs_weights = all(is_pending(recipe, key) for key in keys) and max(sizes) > MAX_LABEL_RATIO * min(sizes) > 0
+    needs_weights = max(sizes) > MAX_LABEL_RATIO * min(sizes) > 0
     weights = [float(f"{len(records) / (2 * size):.3g}") if needs_weights else 1.0 for size in sizes]
     return fill_pending(recipe, dict(zip(keys, weights, strict=True)))
 
@@ -89,15 +89,12 @@ def _choose_group_size(recipe: Recipe, section: str, *, is_reward_learned: bool)
     """Fill in `num_samples` for the algorithms that can do with one response per prompt.
 
     Most of the variance of a learned reward can be between prompts, and only a group's mean removes that in a short
-    run. If the user gave the size of a round or of a step, a group would multiply its cost.
+    run.
     """
     group_size = get_tuning(recipe.settings).group_size
     if group_size is None:
         return recipe
-    has_automatic_sizes = {f"{section}.rollout_size", "train.batch_size"} <= recipe.auto.keys()
-    return fill_pending(
-        recipe, {f"{section}.num_samples": group_size if is_reward_learned and has_automatic_sizes else 1}
-    )
+    return fill_pending(recipe, {f"{section}.num_samples": group_size if is_reward_learned else 1})
 
 
 def _choose_offline_sizes(recipe: Recipe, num_rows: int) -> tuple[Recipe, float]:

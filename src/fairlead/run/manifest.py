@@ -47,6 +47,7 @@ def fingerprint_inputs(
     locations = {
         "data.path": recipe.data.path if given.data is None else None,
         "data.eval_path": recipe.data.eval_path if given.eval_data is None else None,
+        "train.retention_prompts": recipe.train.retention_prompts,
         "model.path": recipe.model.path,
         "model.tokenizer": recipe.model.tokenizer,
         **{key: reward if isinstance(reward, str) else model_paths(reward) for key, reward in inputs.rewards.items()},

@@ -24,6 +24,7 @@ from fairlead.errors import FairleadError, describe_error
 from fairlead.models.precision import choose_matmul_precision, use_matmul_precision
 from fairlead.models.saving.save import check_saveable
 from fairlead.monitoring import safeguards
+from fairlead.monitoring.retention import load_retained_prompts
 from fairlead.rollout.rewards.settings import RewardLike
 from fairlead.rollout.store import RolloutStore
 from fairlead.run import own_base
@@ -183,6 +184,7 @@ def _build_and_train(
     with use_matmul_precision(precision), stage.toolbox or contextlib.nullcontext():
         if not ranks.broadcast(lambda: bool(manifest)):
             stage = raise_length_limit(stage, resolved)
+        retained = load_retained_prompts(stage)
         fresh = [key for key in recipe.auto if is_pending(recipe, key)]
         source = add_steering(algorithm.source(stage), stage, fresh)
         stage.num_steps = source.num_steps
@@ -198,7 +200,7 @@ def _build_and_train(
             write_manifest(directory, stage, algorithm, hashes, (*notes, *stage.notes), steps=source.num_steps)
             if stage.recipe.auto != recipe.auto:
                 directory.write_text("recipe.yaml", replace(resolved, recipe=stage.recipe).as_yaml())
-        trainer = Trainer(directory, stage, algorithm, source, evaluate, Callbacks(inputs.callbacks, stage))
+        trainer = Trainer(directory, stage, algorithm, source, evaluate, Callbacks(inputs.callbacks, stage), retained)
         summary = trainer.train(progress)
     if inputs.model is not None:
         mark_finished(inputs.model, directory.path)

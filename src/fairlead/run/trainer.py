@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import math
 import shutil
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
@@ -24,6 +24,7 @@ from fairlead.monitoring.candidates import Candidates
 from fairlead.monitoring.movement import MovementCheck
 from fairlead.monitoring.overoptimisation import OveroptimisationMonitor
 from fairlead.monitoring.previews import SampledResponses
+from fairlead.monitoring.retention import Retention
 from fairlead.run.callbacks import Callbacks
 from fairlead.run.ending import Ending
 from fairlead.run.manifest import BudgetNote, FastPathRecorder
@@ -35,7 +36,7 @@ from fairlead.training.early_stopping import EarlyStopping
 from fairlead.training.loop import Clock, run
 from fairlead.training.loss_scale import LossScale
 from fairlead.training.optim import Optimizer
-from fairlead.types import Algorithm, Observer, Progress, Ranks, Rounds, Sink, Source
+from fairlead.types import Algorithm, Observer, Progress, Prompt, Ranks, Rounds, Sink, Source
 
 
 def ignore_message(_: str) -> None:
@@ -53,6 +54,7 @@ class Trainer:
         source: Source,
         evaluate: Callable[[], dict[str, float]],
         callbacks: Callbacks,
+        retained: Sequence[Prompt] = (),
     ) -> None:
         self._directory, self._stage, self._algorithm = directory, stage, algorithm
         self._source, self._callbacks = source, callbacks
@@ -101,13 +103,20 @@ class Trainer:
             best=self._best_metric,
             pinned_step=lambda: self._monitor.best_step,
         )
-        may_end_early = stage.recipe.common.pace == "adaptive" and "train.steps" in stage.recipe.auto
+        may_end_early = stage.recipe.common.pace != "even" and "train.steps" in stage.recipe.auto
         self._candidates = Candidates(stage, self._checkpointer, may_end_early=may_end_early)
+        self._retention: Retention | None = None
+        if retained:
+            self._retention = Retention(stage, retained, self._candidates.use_start)
+            parts["retention"] = self._retention
+            stage.opened["retention"] = self._retention
 
     def train(self, progress: ProgressLines) -> dict[str, Any]:
         """Train from the newest checkpoint, if there is one, and return the content of summary.json."""
         ending = Ending(self._stage, self._checkpointer, self._candidates, self._monitor, self._evaluate)
         try:
+            if self._retention is not None:
+                self._candidates.save_start()
             is_resumed = self._resume()
             observers = self._open_observers(progress)
         except BaseException:
@@ -151,6 +160,8 @@ class Trainer:
         """Return this rank's observers. The monitor reads what the log wrote, and the checkpointer must be last."""
         directory, stage, recipe = self._directory, self._stage, self._stage.recipe
         shared: list[Observer] = [self._movement, self._patience, self._monitor, self._callbacks]
+        if self._retention is not None:
+            shared.append(self._retention)
         shared += [self._candidates, self._checkpointer]
         if not stage.ranks.is_main_process:
             # The main rank needs this rank's shards in order to sample.
@@ -190,6 +201,7 @@ class Trainer:
                 budget=stage.budget,
                 stop=lambda: self._patience.is_over or self._monitor.should_stop or self._callbacks.has_stopped,
                 ranks=stage.ranks,
+                regulariser=self._retention,
             )
 
     def _end_training(self, observers: list[Observer]) -> str:

@@ -11,8 +11,8 @@ import math
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import islice
-from typing import Any
+from itertools import chain, islice
+from typing import Any, Protocol
 
 import torch
 
@@ -48,6 +48,19 @@ class Clock:
         self.step, self.tokens, self.seconds = int(state["step"]), int(state["tokens"]), float(state["seconds"])
 
 
+class Regulariser(Protocol):
+    """A pass over batches of its own, which a run adds to the passes of any algorithm while it is active."""
+
+    model_pass: Pass
+
+    @property
+    def is_active(self) -> bool: ...
+
+    def build_batches(self, step: int) -> list[TokenBatch]:
+        """Return this rank's micro-batches for a step."""
+        ...
+
+
 def run(
     models: Models,
     passes: Sequence[Pass],
@@ -62,6 +75,7 @@ def run(
     budget: TokenBudget | None = None,
     stop: Callable[[], bool] = lambda: False,
     ranks: Ranks = SINGLE_PROCESS,
+    regulariser: Regulariser | None = None,
 ) -> None:
     """Train from the current state of ``source`` and ``clock`` until the source is exhausted.
 
@@ -88,8 +102,11 @@ def run(
         factor = 1.0 if scale is None else scale.value
 
         def accumulate(micro_batches: Sequence[TokenBatch], factor: float = factor) -> dict[str, float]:
+            added = None
+            if regulariser is not None and regulariser.is_active:
+                added = (regulariser.model_pass, regulariser.build_batches(clock.step))
             torch.manual_seed(stream_key(seed, "dropout", clock.step, *([ranks.rank] if ranks.rank else ())))
-            return backward(models, passes, micro_batches, ranks, step=clock.step, loss_scale=factor)
+            return backward(models, passes, micro_batches, ranks, step=clock.step, loss_scale=factor, added=added)
 
         metrics = _accumulate_within_memory(accumulate, micro_batches, source, optimizer, budget, clock.step, ranks)
         norm = float(optimizer.clip(factor))
@@ -167,16 +184,25 @@ def backward(
     *,
     step: int = 0,
     loss_scale: float = 1.0,
+    added: tuple[Pass, Sequence[TokenBatch]] | None = None,
 ) -> dict[str, float]:
-    """Accumulate one step's gradient over all ``ranks``, multiplied by ``loss_scale``. Return the step's metrics."""
-    counts = ranks.sums(total_counts(micro_batches))
+    """Accumulate one step's gradient over all ``ranks``, multiplied by ``loss_scale``. Return the step's metrics.
+
+    ``added`` is a regulariser's pass with its micro-batches, which the other passes do not see.
+    """
+    added_passes = [added[0]] if added else []
+    added_batches = added[1] if added else []
+    counts = ranks.sums(total_counts([*micro_batches, *added_batches]))
     _check_counts(passes, counts, step)
     pass_metrics: dict[int, Metrics] = {}
     with ranks.shared_errors():
         prepared = _prepare_batches(models, passes, micro_batches, ranks)
         while True:
             try:
-                pass_metrics = _accumulate(models, _schedule_passes(passes, prepared, ranks), counts, loss_scale)
+                schedule = chain(
+                    _schedule_passes(passes, prepared, ranks), _schedule_passes(added_passes, added_batches, ranks)
+                )
+                pass_metrics = _accumulate(models, schedule, counts, loss_scale)
                 break
             except Exception as error:  # Ranks exchange nothing here unless they are sharded, so one can start again.
                 if ranks.is_sharded or not models.fall_back(error):

@@ -49,7 +49,9 @@ def _describe_collapse(first: Sequence[Response], latest: Sequence[Response], hi
     slack = HYSTERESIS if "variety" in history.active else 1.0
     is_short = _are_short(latest)
     before, after = measure_overlap(first), measure_overlap(latest)
-    if after - before >= slack * (MAX_SHORT_OVERLAP if is_short else MAX_OVERLAP) * (1 - before):
+    if before < MAX_SHORT_OVERLAP and after - before >= slack * (MAX_SHORT_OVERLAP if is_short else MAX_OVERLAP) * (
+        1 - before
+    ):
         return f"responses to different prompts share {after:.0%} of their word pairs, up from {before:.0%}"
     if is_short or min(count_prompts(first), count_prompts(latest)) < MIN_VOCABULARY_PROMPTS:
         return None

@@ -31,22 +31,20 @@ class TextSource:
         self._stage, self._trees, self._batch_size = stage, trees, batch_size
 
     def batches(self, step: int) -> list[TokenBatch]:
-        count, trees = len(self._trees), list[Tree]()
-        offset = step * self._batch_size
-        while len(trees) < min(self._batch_size, count):
-            epoch, position = divmod(offset, count)
-            order = shuffle_indices(stream_key(self._stage.recipe.seed, "mixed", epoch), count)
-            indices = order[position : position + self._batch_size - len(trees)].tolist()
-            trees += [self._trees[i] for i in indices]
-            offset += len(indices)
-        packed, sizes = self._stage.packed, [tree.num_tokens for tree in trees]
-        groups = group_step_items(
-            sizes, self._stage.budget.tokens, packed=packed, share=self._stage.ranks.split_by_size
-        )
-        return [self._build_batch([trees[i] for i in group], packed) for group in groups]
+        stage = self._stage
+        count = len(self._trees)
+        indices: list[int] = []
+        while len(indices) < min(self._batch_size, count):
+            epoch, position = divmod(step * self._batch_size + len(indices), count)
+            order = shuffle_indices(stream_key(stage.recipe.seed, "mixed", epoch), count)
+            indices += order[position : position + self._batch_size - len(indices)].tolist()
+        sizes = [self._trees[index].num_tokens for index in indices]
+        groups = group_step_items(sizes, stage.budget.tokens, packed=stage.packed, share=stage.ranks.split_by_size)
+        return [self._build_batch([indices[i] for i in group]) for group in groups]
 
-    def _build_batch(self, trees: list[Tree], packed: bool) -> MixedBatch:
-        fields = token_fields(trees, packed=packed, pad_id=self._stage.pad_id)
+    def _build_batch(self, indices: Sequence[int]) -> TokenBatch:
+        trees = [self._trees[index] for index in indices]
+        fields = token_fields(trees, packed=self._stage.packed, pad_id=self._stage.pad_id)
         fields["counts"] = {"mixed_token": fields["counts"]["token"]}
         return MixedBatch(**fields)
 

@@ -1,0 +1,206 @@
+"""Decides on which prompts, and from which step, a run keeps the behaviour of its starting model.
+
+A preference for a tone or a format should carry over to other requests, and the retention term would prevent that. So
+with `train.retention=auto`, the term begins only when the verdict's measures find harm on other requests.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
+from functools import cached_property
+from importlib import resources
+from itertools import chain
+from typing import Any
+
+from fairlead import messages
+from fairlead.algorithms.shared.context import RunContext
+from fairlead.algorithms.shared.retention import RetentionSource, build_retention_pass
+from fairlead.data.heldout import prompt_key
+from fairlead.data.records import load_records
+from fairlead.data.render import Tree
+from fairlead.data.sources import clip
+from fairlead.diagnostics.damage import EVERYDAY, CheckRecord, Finding, Intent, assess_responses
+from fairlead.diagnostics.defects import DESCRIPTIONS, Measurement, Norms, ParsedResponse, build_measurement, fit_norms
+from fairlead.diagnostics.statistics import MIN_PROMPTS
+from fairlead.errors import ConfigError, DataError
+from fairlead.monitoring.baseline import open_baseline
+from fairlead.monitoring.responses import BATCH_SIZE, sample_share
+from fairlead.monitoring.steering import PATIENCE
+from fairlead.rollout.rows import select_round_prompts
+from fairlead.types import Demonstration, Progress, Prompt, Sampling, Text, TokenBatch
+
+MAX_PROMPTS = 1024
+NUM_LOOKS = 8
+"""A run that has not begun retention looks for harm this many times."""
+
+
+def load_retained_prompts(stage: RunContext) -> list[Prompt]:
+    """Return the prompts on which a run may retain behaviour, and add notes on them. Without any, there is no term."""
+    train = stage.recipe.train
+    is_requested = train.retention is True or train.retention_prompts is not None
+    if train.retention is False or not (is_requested or stage.renderer.template == "chat"):
+        return []
+    if "policy" not in stage.models.roles or isinstance(stage.records[0], Text):
+        raise ConfigError(
+            f"train.retention keeps a model's responses to prompts, which does not apply to {stage.recipe.algorithm}",
+            hint="set train.retention=false",
+        )
+    prompts = _remove_unusable(stage, _read_prompts(train.retention_prompts), is_reported=is_requested)
+    if not is_requested and len(prompts) < MIN_PROMPTS:
+        return []
+    if not prompts:
+        raise DataError(
+            f"none of {train.retention_prompts or 'the built-in prompts'} is left for retention: each prompt is in "
+            f"the run's data, or leaves no room for {train.retention_tokens} tokens",
+            hint="set train.retention_prompts to a file of other prompts, or raise data.max_length",
+        )
+    if len(prompts) > MAX_PROMPTS:
+        stage.notes.append(f"retention uses {MAX_PROMPTS:,} random prompts of the {len(prompts):,}")
+        prompts = select_round_prompts(prompts, MAX_PROMPTS, 0, stage.recipe.seed)
+    condition = "" if is_requested else "if the responses to other requests show harm, "
+    stage.notes.append(
+        f"retention: {condition}the loss includes {train.retention_weight:g} times the KL from the starting model on "
+        f"{len(prompts):,} other prompts (metric loss/retention; train.retention=false disables this)"
+    )
+    return prompts
+
+
+def _read_prompts(path: str | None) -> Sequence[Prompt]:
+    if path is None:
+        text = resources.files("fairlead.monitoring").joinpath("retained.txt").read_text("utf-8")
+        return list(map(Prompt, text.splitlines()))
+    try:
+        return load_records(path, Prompt)[0]
+    except DataError as error:
+        hint = 'give a file with rows such as {"prompt": "..."}, or remove the setting to use the built-in prompts'
+        raise DataError(f"train.retention_prompts: {error.message}", hint=hint) from error
+
+
+def _remove_unusable(stage: RunContext, prompts: Sequence[Prompt], *, is_reported: bool) -> list[Prompt]:
+    """Leave out the prompts on which the run should change the model, and those that leave no room for a response."""
+    by_key = {prompt_key(prompt).strip(): prompt for prompt in prompts}
+    data_keys = (prompt_key(record).strip() for record in chain(stage.records, stage.eval_records))
+    in_data = by_key.keys() & data_keys
+    room = stage.renderer.max_length - stage.recipe.train.retention_tokens
+    rendered = stage.renderer.prompt_ids(list(by_key.values()))
+    too_long = {key for key, ids in zip(by_key, rendered, strict=True) if len(ids) > room}
+    for keys, reason in ((in_data, "are also in the run's data"), (too_long, "are too long for data.max_length")):
+        if keys and is_reported:
+            names = ", ".join(map(clip, sorted(keys)[:5])) + (", ..." if len(keys) > 5 else "")
+            note = f"warning: {len(keys):,} of the retention prompts {reason}, and are left out: {names}"
+            stage.notes.append(messages.WarningText(note))
+    return [prompt for key, prompt in by_key.items() if key not in in_data and key not in too_long]
+
+
+class Retention:
+    """The `Regulariser` of a run, and the observer that starts it. All ranks must use it together.
+
+    Checkpoints contain only what the looks for harm have found. Everything else follows from the starting weights.
+    """
+
+    def __init__(
+        self, stage: RunContext, prompts: Sequence[Prompt], use_start: Callable[[], AbstractContextManager[None]]
+    ) -> None:
+        train = stage.recipe.train
+        self._stage = stage
+        self._prompts = prompts
+        self._use_start = use_start
+        self._is_requested = train.retention is True or train.retention_prompts is not None
+        self._harm_step: int | None = None
+        self._num_harmful_looks = 0
+        self.lasting_harm = ""
+        """Describes harm that several looks in a row have found. It ends a run with `pace=heldout`."""
+        self.model_pass = build_retention_pass(train.retention_weight)
+
+    @property
+    def is_active(self) -> bool:
+        return self._is_requested or self._harm_step is not None
+
+    def build_batches(self, step: int) -> list[TokenBatch]:
+        return self._source.batches(step - 1)
+
+    @cached_property
+    def _source(self) -> RetentionSource:
+        """Sample the starting model's responses. Each step retains as many prompts as it trains on, up to a batch."""
+        stage = self._stage
+        train = stage.recipe.train
+        batch_size = min(train.batch_size, BATCH_SIZE)
+        prompts = self._prompts[: batch_size * stage.num_steps]
+        with stage.phases.measure("retention"), stage.progress("preparing retention"), self._use_start():
+            rollouts = sample_share(stage, prompts, Sampling(train.retention_tokens), has_tools=False)
+            gathered = stage.ranks.gather([(each.prompt_ids, each.response_ids) for each in rollouts])
+            trees = [Tree(prompt, [response]) for part in gathered for prompt, response in part]
+            return RetentionSource(stage, trees, batch_size)
+
+    def after_step(self, progress: Progress) -> None:
+        stage = self._stage
+        steps = {look * stage.num_steps // NUM_LOOKS for look in range(NUM_LOOKS)}
+        if progress.step not in steps or not 0 < progress.step < progress.num_steps:
+            return
+        if self.is_active and stage.recipe.common.pace != "heldout":
+            return
+        with stage.phases.measure("retention"):
+            finding = self._find_harm()
+        self._num_harmful_looks = 0 if finding is None else self._num_harmful_looks + 1
+        if finding is None:
+            return
+        harm = (
+            f"{finding.after:.0%} of the responses to other requests {DESCRIPTIONS[finding.defect]} "
+            f"({finding.before:.0%} before training)"
+        )
+        if self._num_harmful_looks >= PATIENCE:
+            self.lasting_harm = harm
+        if not self.is_active:
+            self._harm_step = progress.step
+            if stage.ranks.is_main_process:
+                messages.log(f"retention begins after step {progress.step}: {harm}")
+
+    def _find_harm(self) -> Finding | None:
+        stage = self._stage
+        start, preferred = self._start
+        norms = fit_norms(start)
+        record: CheckRecord = {
+            "step": stage.step(),
+            "scale": 1.0,
+            "start": {EVERYDAY: _measure_openings(start, norms)},
+            "model": {EVERYDAY: _measure_openings(self._sample_openings(), norms)},
+            "preferred": preferred,
+            "teacher": {},
+        }
+        imitates = isinstance(stage.records[0], Demonstration)
+        assessment = assess_responses(record, Intent(imitates=imitates, accepted=stage.recipe.train.accept_defects))
+        return next(iter(assessment.select("damage", "suspected", "loss")), None)
+
+    @cached_property
+    def _start(self) -> tuple[list[ParsedResponse], list[Measurement]]:
+        """The starting model's openings, and the responses that the data prefer."""
+        baseline = open_baseline(self._stage)
+        with self._use_start():
+            return self._sample_openings(), [build_measurement(each, baseline.norms) for each in baseline.preferred]
+
+    def _sample_openings(self) -> list[ParsedResponse]:
+        stage = self._stage
+        sampling = Sampling(stage.recipe.train.retention_tokens, top_k=1)
+        return open_baseline(stage).parse(sample_share(stage, self._prompts[:BATCH_SIZE], sampling, has_tools=False))
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"harm_step": self._harm_step, "harmful_looks": self._num_harmful_looks, "harm": self.lasting_harm}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        self._harm_step = state["harm_step"]
+        self._num_harmful_looks = state["harmful_looks"]
+        self.lasting_harm = state["harm"]
+
+    def close(self) -> None:
+        """There is nothing to release."""
+
+
+def _measure_openings(responses: Sequence[ParsedResponse], norms: Norms) -> list[Measurement]:
+    """A response that was cut off is not curt, and is not the same as another one that merely begins like it."""
+    measurements = [build_measurement(each, norms) for each in responses]
+    for index, measurement in enumerate(measurements):
+        if not measurement["finished"]:
+            measurement["defects"] = {**measurement["defects"], "curt": 0.0}
+            measurement["checksum"] = index
+    return measurements
