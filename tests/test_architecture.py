@@ -35,6 +35,7 @@ LAYERS = [
     {"evaluation", "inspection"},
     {"samples", "export", "chat", "serving"},
     {"cli", "pipeline", "sweep", "conformance", "demo", "migration", "studio", "doctor", "api", "__main__"},
+    {"trl"},
 ]
 """The layers, from lowest to highest. A component may import from itself and from the layers listed before its own."""
 

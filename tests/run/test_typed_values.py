@@ -20,7 +20,7 @@ def choose(name, typed, num_rows, is_learned):
 
 
 @pytest.mark.parametrize(("num_rows", "is_learned"), [(23, True), (300, False), (300, True), (50_000, True)])
-@pytest.mark.parametrize("name", [*SHIPPED_7B97F86, "reward"])
+@pytest.mark.parametrize("name", SHIPPED_7B97F86)
 def test_a_typed_value_changes_only_itself(name, num_rows, is_learned):
     automatic = choose(name, [], num_rows, is_learned)
     for setting in describe_choices(automatic)[0].removeprefix("automatic settings: ").split():

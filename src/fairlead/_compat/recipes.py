@@ -32,7 +32,9 @@ def resolve_as_releases(resolved: ResolvedRecipe) -> dict[str, dict[str, Any]]:
     settings = _update(settings, get_shipped_values(releases.SHIPPED_5A49E98))
     readings["5a49e98"] = settings = _update(settings, _list_coupled_defaults(resolved, settings[resolved.section]))
     defaults = {
-        key: old for key, old in releases.FORMER_DEFAULTS.items() if resolved.origins.get(key) in (None, "default")
+        key: old
+        for key, old in releases.FORMER_DEFAULTS.items()
+        if resolved.origins.get(key) in (None, "default") or key in get_shipped_values(releases.SHIPPED_7B97F86)
     }
     settings = _update(settings, defaults | dict(resolved.inherited) | get_shipped_values(releases.SHIPPED_64BF5CB))
     if settings[resolved.section].get("teacher"):  # With a teacher, early stopping was off by default.

@@ -30,6 +30,8 @@ ADDED: dict[str, Any] = {
     "ppo.group_baseline": False,
     "train.accept_defects": [],
     "train.select_model": False,
+    "optim.timing": "inclusive",
+    "orpo.sft_on_prompt": False,
     "train.retention": False,
     "train.retention_prompts": None,
     "train.retention_weight": 0.3,
@@ -80,6 +82,9 @@ SHIPPED_7B97F86: dict[str, dict[str, Any]] = {
     for name in (*WITH_SAFEGUARDS, "sft", "cpo", "orpo", "distill")
 }
 """The values of the built-in recipes at 7b97f86, for the settings that have changed since."""
+for _name in (*SHIPPED_7B97F86, "reward", "pretrain"):
+    SHIPPED_7B97F86.setdefault(_name, {})["optim.timing"] = "inclusive"
+SHIPPED_7B97F86["sft"]["data.loss_on"] = "auto"
 SHIPPED_7B97F86["grpo"]["grpo.pace"] = "adaptive"
 SHIPPED_0_2_0: dict[str, dict[str, Any]] = {name: {"train.safeguards": False} for name in WITH_SAFEGUARDS}
 """The values of the built-in recipes in version 0.2.0, for the settings that have changed since."""

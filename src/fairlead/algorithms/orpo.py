@@ -1,7 +1,7 @@
 """ORPO (Hong et al. 2024): an SFT loss on the chosen responses plus an odds-ratio loss on the pair.
 
-It needs neither a reference model nor a preceding SFT stage. The SFT loss covers only the response, whereas the
-paper's code also includes the prompt.
+It needs neither a reference model nor a preceding SFT stage. The SFT loss covers only the response, unless
+`sft_on_prompt` is set.
 """
 
 from __future__ import annotations
@@ -30,9 +30,15 @@ def odds_ratio_term(outputs: Outputs, batch: PreferenceBatch, *, settings: Setti
     return odds_ratio(chosen, rejected).sum(), {**metrics, "log_odds_ratio": odds}
 
 
+def nll_with_prompts(outputs: Outputs, batch: PreferenceBatch) -> tuple[Tensor, Metrics]:
+    """Return the negative log-likelihood of the chosen responses, and of the prompts that follow the pairs."""
+    logprobs = response_logprobs(outputs, batch)
+    return -logprobs[batch.chosen].sum() - logprobs[2 * len(batch.chosen) :].sum(), {}
+
+
 def passes(settings: Settings) -> tuple[Pass, ...]:
     terms = (
-        Term("sft", "chosen_token", chosen_nll),
+        Term("sft", "chosen_token", nll_with_prompts if settings.sft_on_prompt else chosen_nll),
         Term("odds_ratio", "pair", partial(odds_ratio_term, settings=settings), settings.weight),
     )
     return (Pass("policy", terms, frozenset({"logprobs"})),)

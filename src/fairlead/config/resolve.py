@@ -114,6 +114,11 @@ def load_recipe(
     automatic = extract_automatic(merged, section, settings_class.model_fields, overridden)
     algorithm_values = merged.pop(section, None)
     problems: list[str] = []
+
+    def describe_origin(key: str) -> str:
+        origin = find_origin(key)
+        return "the given settings" if origin == "command line" and isinstance(overrides, Mapping) else origin
+
     suggest_key = partial(
         suggest_equivalent_key,
         section=section,
@@ -123,13 +128,13 @@ def load_recipe(
         settings_class,
         {} if algorithm_values is None else algorithm_values,
         f"{section}.",
-        find_origin,
+        describe_origin,
         problems,
         None,
         suggest_key,
     )
     top_level = [*(name for name in Recipe.model_fields if name not in ("settings", "auto")), section]
-    recipe = validate(Recipe, merged, "", find_origin, problems, top_level, suggest_key)
+    recipe = validate(Recipe, merged, "", describe_origin, problems, top_level, suggest_key)
     if problems or recipe is None or settings is None:
         raise ConfigError("\n".join(problems))
     recipe = recipe.model_copy(update={"settings": settings, "auto": automatic})

@@ -200,8 +200,10 @@ class OptimSection(Section):
     weight_decay: float = Field(default=0.0, ge=0)
     """The weight decay. It applies to weight matrices, but not to norms and biases."""
     schedule: Literal["constant", "linear", "cosine"] = "cosine"
-    """The learning rate schedule after the warm-up. `linear` and `cosine` decay to `min_learning_rate_ratio` at the
-    last step.
+    """The learning rate schedule after the warm-up. `linear` and `cosine` decay to `min_learning_rate_ratio`."""
+    timing: Literal["inclusive", "exclusive", "transformers"] = "inclusive"
+    """With `inclusive`, the last step has the final rate, which may be 0. With `exclusive`, which the generic recipes
+    set, the decay ends just after it. `transformers` is the same, but its warm-up begins with a step at the rate 0.
     """
     min_learning_rate_ratio: float = Field(default=0.0, ge=0, le=1)
     """The final learning rate as a fraction of the peak learning rate."""

@@ -56,7 +56,9 @@ class DatasetSource:
         epochs: float,
         steps: int | None = None,
         share: Callable[[Sequence[int]], list[int]] = lambda sizes: list(range(len(sizes))),
+        order: Callable[[int], Sequence[int]] | None = None,
     ) -> None:
+        self._order = order
         self._sizes, self._collate, self._packed = sizes, collate, packed
         self._batch_size, self._budget, self._seed = batch_size, micro_batch_tokens, seed
         self._steps_per_epoch = math.ceil(len(sizes) / batch_size)
@@ -68,12 +70,17 @@ class DatasetSource:
     def __iter__(self) -> Iterator[list[TokenBatch]]:
         while self._step < self.num_steps:
             epoch, position = divmod(self._step, self._steps_per_epoch)
-            order = shuffle_indices(stream_key(self._seed, "order", epoch), len(self._sizes))
+            order = self._list_order(epoch)
             while self._step < self.num_steps and position < self._steps_per_epoch:
                 indices = order[position * self._batch_size : (position + 1) * self._batch_size].tolist()
                 position += 1
                 self._step += 1
                 yield self.batch(indices)
+
+    def _list_order(self, epoch: int) -> NDArray[np.int32]:
+        if self._order is not None:
+            return np.array(self._order(epoch), np.int32)
+        return shuffle_indices(stream_key(self._seed, "order", epoch), len(self._sizes))
 
     def batch(self, indices: Sequence[int]) -> list[TokenBatch]:
         """Return this rank's micro-batches for the step that consists of the given examples."""
@@ -93,7 +100,7 @@ class DatasetSource:
         """Return the sorted indices of the examples that training uses at least once."""
         if self.num_steps >= self._steps_per_epoch:
             return range(len(self._sizes))
-        order = shuffle_indices(stream_key(self._seed, "order", 0), len(self._sizes))
+        order = self._list_order(0)
         return array("i", np.sort(order[: self.num_steps * self._batch_size]).tobytes())
 
     def after_step(self, metrics: Mapping[str, float]) -> dict[str, float]:

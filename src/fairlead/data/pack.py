@@ -223,16 +223,19 @@ def preference_batch(
     pad_id: int,
     margins: Sequence[float | None] | None = None,
     reference_logprobs: Sequence[Tensor] | None = None,
+    with_prompts: bool = False,
 ) -> PreferenceBatch:
     """Collate preference pairs. The first response of each tree is the chosen one.
 
     ``reference_logprobs`` contains one tensor per response, with one value per token in the loss.
+    ``with_prompts`` appends each prompt as one more sequence, whose tokens count as chosen ones.
     """
-    fields = token_fields(trees, packed=packed, pad_id=pad_id)
+    prompts = [Tree(tree.prompt[:1], [tree.prompt[1:]]) for tree in trees if with_prompts and len(tree.prompt) > 1]
+    fields = token_fields([*trees, *prompts], packed=packed, pad_id=pad_id)
     chosen = torch.arange(0, 2 * len(trees), 2)
     fields["counts"] |= {
         "pair": float(len(trees)),
-        "chosen_token": float(sum(len(tree.responses[0]) for tree in trees)),
+        "chosen_token": float(sum(len(tree.responses[0]) for tree in (*trees, *prompts))),
     }
     margin = None
     if margins is not None and any(m is not None for m in margins):

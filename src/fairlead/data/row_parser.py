@@ -172,6 +172,8 @@ def _build_conversion_error(row: Row, actual: Format, record: RecordType) -> Dat
     if actual.record is Prompt and (pair := find_response_columns(tuple(row.data))) is not None:
         return build_missing_verdict_error(row, pair)
     hint = f"as it is, the data can be used as {', '.join(PLURALS[kind] for kind in get_target_types(actual.record))}"
+    if actual.record is Text and record is Demonstration:
+        hint += ". To train on every token of such texts, use `fairlead train pretrain` or set algorithm=pretrain"
     formats = [format for format in FORMATS.values() if format.record is record]
     missing = {f.name: [names for names in f.fields if not row.data.keys() & {*names.split("|")}] for f in formats}
     if record is Preference and actual.record in (Demonstration, Labelled):

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from array import array
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from itertools import accumulate, pairwise
-from typing import cast
+from typing import Any, cast
 
 from fairlead.types import Inserts
 
@@ -117,3 +117,16 @@ class LengthCounts:
 
 Rendered = tuple[list[Tree], list[int], LengthCounts]
 """The trees, the index of the record that each tree came from, and the length counts."""
+
+
+@dataclass(frozen=True, slots=True)
+class GivenSplit:
+    """Records that the caller has read itself. Unless they are prompts, it has also rendered them."""
+
+    records: Sequence[Any]
+    trees: Sequence[Tree] = ()
+    counts: LengthCounts = field(default_factory=LengthCounts)
+    order: Callable[[int], Sequence[int]] | None = None
+    """Returns the indices of the records in the order of an epoch."""
+    mismatched: Sequence[Tree] = ()
+    """For KTO: each prompt with the response to another one."""

@@ -32,10 +32,11 @@ def diagnose(run: Run, result: str, comparison: PairedChange | None) -> Advice:
         return "No data were held out, so the model was not compared with its starting point.", suggest_evaluation(run)
     if result == TOO_LITTLE:
         count, rows = comparison.change.n, dict(flatten(run.manifest)).get("data.train.kept")
-        cause = (
-            f"Only {count} prompt{' was' if count == 1 else 's were'} held out, and {rows} rows were trained on. A "
-            f"verdict needs at least {MIN_PROMPTS} held-out prompts, and a small change needs about 100."
-        )
+        cause = f"Only {count} prompt{' was' if count == 1 else 's were'} held out, and {rows} rows were trained on. "
+        if (count or 0) < MIN_PROMPTS:
+            cause += f"A verdict needs at least {MIN_PROMPTS} held-out prompts, and a small change needs about 100."
+        else:
+            cause += "That shows only a large change; a small one needs about 100 held-out prompts."
         if comparison.is_at_chance and (count or 0) >= MIN_PROMPTS:
             cause += " The result is also consistent with random labels."
         return cause, suggest_retry(run, {"data.eval_path": "MORE_ROWS.jsonl"})

@@ -104,6 +104,7 @@ def _convert_schedule(draft: Draft, dialect: Dialect) -> None:
     name = draft.word(key, default)
     schedule = SCHEDULES.get(name, NEAREST.get(name, "cosine"))
     draft.put("optim.schedule", schedule, key if key in draft.given else f"{dialect.library}'s default")
+    draft.put("optim.timing", "transformers", f"{dialect.library}'s default")
     rate, options = draft.seen_number("learning_rate"), draft.under("lr_scheduler_kwargs.")
     draft.take("lr_scheduler_kwargs")
     for option in options:

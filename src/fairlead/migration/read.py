@@ -26,6 +26,11 @@ def read_configuration(path: Path) -> tuple[dict[str, Any], str]:
     Strings that spell numbers or booleans are converted. Raises ConfigError if the file is empty or is not a
     configuration.
     """
+    if path.suffix in (".py", ".ipynb"):
+        raise ConfigError(
+            f"{path} is a program, and only configurations and launch commands can be imported",
+            "a TRL script runs on Fairlead if you replace `from trl import` with `from fairlead.trl import`",
+        )
     try:
         text = path.read_text("utf-8-sig")
     except (UnicodeDecodeError, OSError):

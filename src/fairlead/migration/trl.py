@@ -1,6 +1,6 @@
 """Convert a TRL configuration to a recipe. The one-to-one rules are in `trl_keys`.
 
-Supports `trl sft|dpo|reward|kto|grpo|rloo` in TRL 1.20, and the setting names of earlier releases.
+Supports `trl sft|dpo|reward|kto|grpo|rloo` and ORPO in TRL 1.20, and the setting names of earlier releases.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from fairlead.migration.draft import Draft, Imported, Rule, choice, format_heade
 from fairlead.migration.preference import put_dpo_losses
 from fairlead.migration.trl_keys import (
     COMMON,
+    DPO,
     FIXED_REFERENCE,
     KNOWN,
     LEARNING_RATES,
@@ -31,6 +32,15 @@ from fairlead.migration.trl_online import take_rounds
 
 TRL = Dialect("TRL")
 LORA = Lora("TRL", ("lora_r", 16), 32, 0.05, "lora_target_modules", "lora_modules_to_save")
+NOT_IMPORTED = {
+    "cpo": "cpo",
+    "bco": "bco",
+    "online_dpo": "online-dpo",
+    "dpo_online": "online-dpo",
+    "gkd": "distill",
+    "ppo": "ppo",
+}
+"""Maps TRL's other trainers to Fairlead's recipes."""
 LORA_DEFAULTS = {
     **{"lora_r": 16, "lora_alpha": 32, "lora_dropout": 0.05, "lora_target_modules": None, "use_dora": False},
     **{"lora_modules_to_save": None, "use_rslora": False, "load_in_4bit": False, "load_in_8bit": False},
@@ -58,7 +68,9 @@ def import_trl(
         size, origin = take_batch_size(draft, TRL)
         draft.put("train.batch_size", size, origin)
         _convert_max_length(draft, trainer)
-        {"sft": _convert_sft, "dpo": _convert_dpo, "kto": _convert_kto, "reward": lambda _: None}[trainer](draft)
+        {"sft": _convert_sft, "dpo": _convert_dpo, "kto": _convert_kto, "orpo": _convert_orpo}.get(
+            trainer, lambda _: None
+        )(draft)
         draft.apply(TRAINERS[trainer])
     if trainer != "dpo":
         draft.apply(FIXED_REFERENCE)
@@ -69,6 +81,12 @@ def import_trl(
 
 
 def _detect_trainer(draft: Draft, requested: str | None, script: str) -> str:
+    for name, recipe in NOT_IMPORTED.items():
+        if f"{requested or script.lower()}_".startswith(f"{name}_"):
+            raise ConfigError(
+                f"the settings of TRL's {name} trainer cannot be imported",
+                f"Fairlead has this algorithm: fairlead train {recipe} model.path=MODEL data.path=DATA",
+            )
     if requested is not None:
         if requested not in TRAINERS:
             raise ConfigError(
@@ -251,6 +269,12 @@ def _convert_dpo(draft: Draft) -> None:
     if syncs_reference:
         draft.put("dpo.ref_model_sync_steps", int(steps), REFERENCE_SYNC_KEYS[2])
         draft.put("dpo.ref_model_mixup_alpha", mixup_alpha, REFERENCE_SYNC_KEYS[1])
+
+
+def _convert_orpo(draft: Draft) -> None:
+    draft.settle("beta", "orpo.weight", 0.1, "TRL")
+    draft.put("orpo.sft_on_prompt", True, "TRL's default")
+    draft.apply({"max_prompt_length": DPO["max_prompt_length"]})
 
 
 def _convert_kto(draft: Draft) -> None:

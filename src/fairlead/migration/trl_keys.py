@@ -154,6 +154,7 @@ TRAINERS = {
     "dpo": DPO,
     "reward": REWARD,
     "kto": KTO,
+    "orpo": {},
     "grpo": {**ONLINE, **GRPO},
     "rloo": {**ONLINE, **RLOO},
 }

@@ -15,6 +15,7 @@ data:
   train_on_empty_reasoning: false
 optim:
   learning_rate: auto
+  timing: exclusive
   warmup_ratio: 0.03
 train:
   steps: auto

@@ -18,6 +18,7 @@ data:
   train_on_empty_reasoning: false
 optim:
   learning_rate: auto
+  timing: exclusive
   kl_budget: auto
   schedule: constant
 train:

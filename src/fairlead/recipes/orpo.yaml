@@ -14,6 +14,7 @@ data:
   train_on_empty_reasoning: false
 optim:
   learning_rate: auto
+  timing: exclusive
   warmup_ratio: 0.1
 train:
   steps: auto

@@ -14,6 +14,7 @@ data:
   eval_fraction: auto
 optim:
   learning_rate: auto
+  timing: exclusive
   weight_decay: 0.1
   warmup_ratio: 0.02
   min_learning_rate_ratio: 0.1

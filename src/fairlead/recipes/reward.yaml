@@ -13,6 +13,7 @@ data:
   eval_fraction: auto
 optim:
   learning_rate: auto
+  timing: exclusive
   schedule: linear
   warmup_ratio: 0.03
 train:

@@ -12,9 +12,11 @@ data:
   max_length: 1024
   eval_fraction: auto
   min_score: best
+  loss_on: assistant
   train_on_empty_reasoning: false
 optim:
   learning_rate: auto
+  timing: exclusive
   warmup_ratio: 0.03
 train:
   steps: auto

@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import os
+import shutil
+import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
+from tempfile import mkdtemp
 from typing import Any
 
 from fairlead.config import AdapterSection
-from fairlead.config.files import parse_override
+from fairlead.config.files import parse_override, read_mapping
 from fairlead.config.resolve import ResolvedRecipe
 from fairlead.errors import ConfigError, DataError, ModelError
-from fairlead.models.lora.adapters import remove_untrained_adapter
+from fairlead.models.lora.adapters import StartAdapter, move_adapter, remove_untrained_adapter
 from fairlead.rollout.rewards.loaded import LoadedReward
 from fairlead.run.callbacks import create_callbacks
 from fairlead.run.data import PythonInputs
@@ -35,10 +39,13 @@ def read_arguments(
     reward_tokenizer: Any,
     callbacks: Any,
     episodes: Mapping[str, Any] = {},
+    *,
+    keeps_adapter: bool = False,
 ) -> tuple[ResolvedRecipe, PythonInputs]:
     """Return the resolved recipe and the loaded objects. ``inputs`` has a value or None for each of `KEYS`.
 
-    ``episodes`` has the arguments ``tools`` and ``environment_factory``.
+    ``episodes`` has the arguments ``tools`` and ``environment_factory``. With ``keeps_adapter``, training continues
+    from the weights of a peft model's adapter.
     """
     callbacks = create_callbacks(callbacks)
     overrides, objects = read_settings(settings), dict[str, Any]()
@@ -51,7 +58,9 @@ def read_arguments(
     if inputs["model"] is not None:
         overrides["model.scratch"] = None
     if "model" in objects:
-        objects["model"], adapter = _unwrap(objects["model"])
+        given = objects["model"]
+        objects["model"], adapter, objects["start_adapter"] = _unwrap(given, keeps_adapter=keeps_adapter)
+        objects["peft_model"] = None if objects["model"] is given else given
         overrides = ({"model.adapter": adapter.model_dump()} if adapter else {}) | overrides
     resolved, reward = resolve(recipe, overrides), convert_paths(reward)
     objects["objects"] = {name: value for name, value in episodes.items() if value}
@@ -61,6 +70,8 @@ def read_arguments(
         )
     if "environment_factory" in objects["objects"]:
         resolved = resolve(recipe, overrides := overrides | list_example_task(resolved))
+    run = resolved.recipe.run
+    folder = Path(run.directory) / (run.name or resolved.section)
     if isinstance(reward, str):
         resolved = resolve(recipe, overrides | {f"{resolved.section}.reward": reward})
     elif reward is not None:
@@ -68,16 +79,29 @@ def read_arguments(
         if "reward" not in type(resolved.recipe.settings).model_fields:
             warning = f"reward= has no effect: {resolved.section} does not use a reward"
             resolved = replace(resolved, warnings=(*resolved.warnings, warning))
+        elif not _has_stored_reward(folder, resolved.section):
+            resolved = resolve(recipe, overrides | {f"{resolved.section}.reward": None})
     if "model" in objects:
-        run = resolved.recipe.run
-        objects["model_sha256"] = restore_start(objects["model"], Path(run.directory) / (run.name or resolved.section))
+        objects["model_sha256"] = restore_start(objects["model"], folder)
     return resolved, PythonInputs(**objects, callbacks=callbacks)
+
+
+def _has_stored_reward(folder: Path, section: str) -> bool:
+    """Earlier releases stored the recipe's own reward next to a Python one, and such a run must still resume."""
+    with suppress(ConfigError):
+        return read_mapping(folder / "recipe.yaml")[0].get(section, {}).get("reward") is not None
+    return False
 
 
 def read_settings(settings: Mapping[str, Any] | Sequence[str]) -> dict[str, Any]:
     """Return the values by dotted key, from a mapping or from `key=value` strings."""
     if isinstance(settings, Mapping):
         return {key: convert_paths(value) for key, value in settings.items()}
+    if not isinstance(settings, Iterable):
+        raise ConfigError(
+            f"settings must be a dictionary or a list of key=value strings, got a {type(settings).__name__}",
+            hint="to use training arguments or a LoraConfig, import a trainer from fairlead.trl",
+        )
     return dict(map(parse_override, [settings] if isinstance(settings, str) else settings))
 
 
@@ -106,22 +130,29 @@ def _is_path_list(value: Any) -> bool:
     return isinstance(value, list | tuple) and bool(value) and all(isinstance(item, str) for item in value)
 
 
-def _unwrap(model: Any) -> tuple[Any, AdapterSection | None]:
-    """Return the base model and the settings of the adapter that the user put on it, also in a repeated call."""
+def _unwrap(model: Any, *, keeps_adapter: bool) -> tuple[Any, AdapterSection | None, StartAdapter | None]:
+    """Return the base model and the settings and kept weights of the user's adapter, also in a repeated call."""
     if not hasattr(model, "config") or not hasattr(model, "state_dict"):
         raise ModelError(
             f"model cannot be of type {type(model).__name__}",
             hint="pass a path, a Hub ID, the result of fairlead.train, or a transformers model",
         )
-    base, adapter = vars(model).get(_UNWRAPPED, (model, None))
+    base, adapter, start = vars(model).get(_UNWRAPPED, (model, None, None))
     if get_unfinished(base) is None and hasattr(base, "peft_config"):
-        if (path := get_finished(base)) is not None:
+        if keeps_adapter:
+            folder = mkdtemp()
+            weakref.finalize(model, shutil.rmtree, folder, ignore_errors=True)
+            base, start = move_adapter(model, Path(folder))
+            adapter = start.settings
+        elif (path := get_finished(base)) is not None:
             raise ModelError(
                 f"the given model contains the adapter that was trained in {path}",
                 hint=f"to continue from it, pass model={str(path)!r}; to start over, load the model again",
             )
-        base, adapter = vars(model)[_UNWRAPPED] = remove_untrained_adapter(model)
-    return base, adapter
+        else:
+            base, adapter = remove_untrained_adapter(model)
+        vars(model)[_UNWRAPPED] = (base, adapter, start)
+    return base, adapter, start
 
 
 def _wrap_models(reward: Any, tokenizer: Any) -> Any:

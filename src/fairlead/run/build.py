@@ -51,7 +51,13 @@ from fairlead.run.automatic import count_rows, describe_choices
 from fairlead.run.data import PythonInputs, load_splits
 from fairlead.run.defaults import BASE_WIDTH, balance_labels, choose_settings
 from fairlead.run.own_base import keep_base
-from fairlead.run.rendering import build_renderer, choose_template, describe_template, warn_of_unread_arguments
+from fairlead.run.rendering import (
+    build_renderer,
+    choose_template,
+    describe_template,
+    refuse_rendered_prompts,
+    warn_of_unread_arguments,
+)
 from fairlead.run.resolve import resolve
 from fairlead.run.starting_model import LOADER_VERSION, check_attention, choose_device, handle_untrained_end, load_start
 from fairlead.tracking.progress import redirect_transformers_bars
@@ -117,7 +123,9 @@ def assemble(
         say(f"system prompt: {clip(renderer.system_prompt)} (saved with the model; data.system_prompt replaces it)")
     for line in warn_of_unread_arguments(renderer, records):
         say(messages.WarningText(line))
-    if record is not Prompt:
+    if not manifest and not given.splits:
+        refuse_rendered_prompts(renderer, records)
+    if record is not Prompt and not given.splits:
         check_trainable(renderer, records)
     if any(is_pending(recipe, key) for key in recipe.auto):
         recipe = balance_labels(recipe, records)
@@ -142,13 +150,16 @@ def assemble(
         recipe, models, renderer, records, heldout, folder, budget, given.objects, rows, ranks=ranks, progress=progress
     )
     stage.toolbox = toolbox
+    stage.given_splits = given.splits
     if has_safeguards(recipe, given.objects):
         stage.open_safeguards = Safeguards
     if plan is not None:
         stage.fits_in_memory = partial(_fits_in_memory, setup, plan, records)
-    stage.closes_responses = role == "reward" and not models.is_encoder and not setup.predates_checks
+    stage.closes_responses = role == "reward" and not (models.is_encoder or setup.predates_checks or given.splits)
     data_notes = (summarise_counts(count, record) for count in counts.values())
-    if given.data is None and recipe.data.path is None:
+    if given.splits:
+        data_notes = ()
+    elif given.data is None and recipe.data.path is None:
         data_notes = ("no data is given, so the environment creates the problems",)
     warnings = map(messages.WarningText, counts["train"].warnings)
     return stage, (*data_notes, *warnings, *model_notes, *models.notes, *describe_choices(recipe))
@@ -209,6 +220,8 @@ def _load_models(
         base = load_start(
             recipe, setup.inputs.model, renderer, setup.role, paths, device, in_shards=in_shards, is_legacy=is_legacy
         )
+    if setup.inputs.start_adapter is not None:
+        base = replace(base, start=setup.inputs.start_adapter)
     trained_recipe, end_notes = recipe, ()
     if setup.role == "policy" and setup.algorithm.record(recipe.settings) is not Text and not is_legacy:
         trained_recipe, end_notes = handle_untrained_end(recipe, base, renderer)

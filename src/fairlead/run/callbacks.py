@@ -73,6 +73,7 @@ class _TrainingArguments:
     output_dir: str
     seed: int
     device: torch.device
+    steps_per_epoch: float
 
     def __getattr__(self, name: str) -> Any:
         raise AttributeError(f"Fairlead has no TrainingArguments.{name}; args has output_dir, seed and device")
@@ -149,7 +150,7 @@ class Callbacks:
         from transformers import TrainerControl
 
         stage, control = self._stage, TrainerControl()
-        args = _TrainingArguments(str(stage.folder), stage.recipe.seed, stage.models.device)
+        args = _TrainingArguments(str(stage.folder), stage.recipe.seed, stage.models.device, stage.steps_per_epoch)
         kwargs |= {"model": stage.models.network, "processing_class": stage.models.tokenizer}
         for method in filter(None, (getattr(callback, event, None) for callback in self._callbacks)):
             control = method(args, stage.get_trainer_state(), control, **kwargs) or control

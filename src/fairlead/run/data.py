@@ -16,6 +16,7 @@ from fairlead.data.heldout import find_heldout_fraction, prompt_key, split_recor
 from fairlead.data.record_sources import has_heldout
 from fairlead.data.records import RecordType, load_records
 from fairlead.data.sources import Counts, has_revisions, pin_revision
+from fairlead.data.trees import GivenSplit
 from fairlead.errors import ConfigError, DataError
 from fairlead.run.defaults import choose_heldout_size
 from fairlead.run.environment_rows import ENVIRONMENT_ROWS, mark_empty_prompt, remove_mark, split_problems
@@ -42,6 +43,12 @@ class PythonInputs:
     callbacks: Sequence[Any] = ()
     model_sha256: str | None = None
     """The hash of `model` before an interrupted call changed it."""
+    peft_model: Any = None
+    """The user's wrapper around `model`, which gets the trained adapter."""
+    start_adapter: Any = None
+    """A `StartAdapter` to continue on `model`."""
+    splits: Mapping[str, GivenSplit] = field(default_factory=dict[str, GivenSplit])
+    """The splits `train` and `eval`, if they have been read already. They replace `data` and `eval_data`."""
 
 
 def load_data(
@@ -59,6 +66,9 @@ def load_splits(
 
     The records of a large data set are not lists, but are mapped from files in `data.cache`.
     """
+    if given.splits:
+        sizes = {name: Counts(read=len(each.records), kept=len(each.records)) for name, each in given.splits.items()}
+        return recipe, given.splits["train"].records, given.splits.get("eval", GivenSplit(())).records, sizes
     data = prepare_data(recipe, given).data
     source = _pin_revisions(data.path, given) if given.data is None else given.data
     has_environment = "environment_factory" in given.objects or bool(recipe.common.environment_factory)

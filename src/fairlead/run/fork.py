@@ -72,7 +72,7 @@ def resume(path: Path, settings: Sequence[str] = ()) -> RunResult:
     with _enter_project(directory) as folder:
         directory = RunDirectory(folder)
         if step is not None:
-            _rewind(directory, _parse_step(step))
+            rewind(directory, _parse_step(step))
         return run_stage(_filter_warnings(resolve(recipe), directory), folder=folder)
 
 
@@ -141,7 +141,7 @@ def _filter_warnings(resolved: ResolvedRecipe, original: RunDirectory, changed: 
     return replace(resolved, warnings=tuple(kept))
 
 
-def _rewind(directory: RunDirectory, step: int) -> None:
+def rewind(directory: RunDirectory, step: int) -> None:
     """Remove everything that a run wrote after a step. If this is killed, the run can still be resumed."""
     with directory.lock(), messages.recording_to(directory.log):
         checkpoint = _find_checkpoint(directory, step)

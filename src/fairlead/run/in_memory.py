@@ -22,6 +22,7 @@ from fairlead import messages
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.errors import RunError
 from fairlead.files import move
+from fairlead.models.lora.adapters import remove_adapters
 from fairlead.models.roles import Models
 from fairlead.run.data import IN_MEMORY, PythonInputs
 
@@ -75,7 +76,7 @@ def restore_start(model: Any, path: Path) -> str | None:
     model.zero_grad()
     if run.peft_model is not None:
         if hasattr(model, "peft_config"):  # The adapter is in the run's checkpoint, so nothing is lost.
-            for parameter in run.peft_model.unload().parameters():
+            for parameter in remove_adapters(run.peft_model).parameters():
                 parameter.requires_grad_(parameter.is_floating_point())
     elif initial.is_file():
         with safe_open(initial, "pt") as file:
@@ -98,6 +99,8 @@ def mark_finished(model: Any, path: Path) -> None:
 def fingerprint_rows(stage: RunContext, inputs: PythonInputs) -> dict[str, dict[str, str]]:
     """Return the manifest's entries for the data that were passed as objects."""
     entries: dict[str, dict[str, str]] = {}
+    for name, split in inputs.splits.items():
+        entries["data" if name == "train" else "eval_data"] = _fingerprint(chain(split.records, split.trees))
     if inputs.data is not None:
         is_split = inputs.eval_data is None and stage.recipe.data.eval_path is None
         entries["data"] = _fingerprint(chain(stage.records, stage.eval_records if is_split else ()))

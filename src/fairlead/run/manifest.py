@@ -65,14 +65,14 @@ def fingerprint_inputs(
             elif path.exists():
                 entries[setting] = {"path": name, "sha256": tree_sha256(path) if path.is_dir() else file_sha256(path)}
     if given.model is not None:
-        entries["model"] = {"path": IN_MEMORY, "sha256": given.model_sha256 or _hash_weights(given.model)}
+        entries["model"] = {"path": IN_MEMORY, "sha256": given.model_sha256 or hash_weights(given.model)}
     # These cannot be hashed. Recording them keeps a resumed run from falling back to the recipe's values.
     for name in (*given.objects, *(["tokenizer"] if given.tokenizer is not None and given.model is None else [])):
         entries[name] = {"path": IN_MEMORY}
     return entries
 
 
-def _hash_weights(model: torch.nn.Module) -> str:
+def hash_weights(model: torch.nn.Module) -> str:
     digest = hashlib.sha256()
     for name, tensor in model.state_dict().items():
         digest.update(name.encode())

@@ -10,8 +10,9 @@ from fairlead import messages
 from fairlead.config import Recipe
 from fairlead.data.jinja import find_template_arguments, with_system_prompt
 from fairlead.data.render import SYSTEM_PROMPT_KEY, Renderer
+from fairlead.data.sources import clip
 from fairlead.data.text_pair import create_renderer
-from fairlead.errors import ConfigError
+from fairlead.errors import ConfigError, DataError
 from fairlead.types import PAIR_TEMPLATE, Record, Text
 
 
@@ -85,3 +86,25 @@ def warn_of_unread_arguments(renderer: Renderer, records: Sequence[Record]) -> I
     names = {name for turn in first_turns for name in turn.get("chat_template_kwargs", ())}
     if names and (unread := sorted(names - find_template_arguments(renderer.chat_template))):
         yield f"warning: the rows' chat_template_kwargs have {', '.join(unread)}, which the template does not read"
+
+
+def refuse_rendered_prompts(renderer: Renderer, records: Sequence[Record]) -> None:
+    """Raise DataError for a prompt that `apply_chat_template` has rendered, because it would be wrapped again."""
+    if renderer.template != "chat" or isinstance(records[0], Text):
+        return
+    try:
+        before, _, after = (part.strip() for part in renderer.prompt_text("\ue000").partition("\ue000"))
+    except DataError:  # The template needs more than a user's turn.
+        return
+    if not before or not after:
+        return
+    # A default system message, and the token that ends it, may precede the header.
+    user_header = before.splitlines()[-1].rpartition(after.split()[0])[2] or before
+    turn_end = after.splitlines()[0]
+    for record in islice(records, 1000):
+        prompt = getattr(record, "prompt", None)
+        if isinstance(prompt, str) and turn_end in prompt.partition(user_header)[2]:
+            raise DataError(
+                f"this prompt is already in the chat template, which would be applied again: {clip(prompt)}",
+                hint="pass the messages without apply_chat_template, or set data.template=plain to keep the texts",
+            )

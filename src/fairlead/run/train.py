@@ -15,6 +15,7 @@ import torch
 from fairlead import messages
 from fairlead.algorithms import find
 from fairlead.algorithms.shared.context import RunContext
+from fairlead.algorithms.shared.offline import reference
 from fairlead.algorithms.shared.offline.anchor import describe_anchor, find_anchor
 from fairlead.config.automatic import is_pending
 from fairlead.config.resolve import ResolvedRecipe
@@ -32,6 +33,7 @@ from fairlead.run.arguments import EnvironmentFactory, Location, read_arguments
 from fairlead.run.build import PythonInputs, assemble
 from fairlead.run.callbacks import Callback, Callbacks
 from fairlead.run.data import describe_unpinned, require_prepared
+from fairlead.run.handover import hand_over
 from fairlead.run.in_memory import INITIAL_WEIGHTS, fingerprint_rows, mark_finished, remember_start
 from fairlead.run.inherit import describe_inherited, fetch_config
 from fairlead.run.length_limit import raise_length_limit
@@ -65,7 +67,7 @@ class RunResult:
     summary: dict[str, Any]
     """The content of summary.json: the status, the last value of each metric and the verdict."""
     model: Any
-    """The transformers or peft model that the run saved, still on its device."""
+    """The transformers or peft model that the run saved, on its device and in evaluation mode."""
     tokenizer: Any
     """The tokenizer that the model was trained with."""
 
@@ -204,8 +206,24 @@ def _build_and_train(
         summary = trainer.train(progress)
     if inputs.model is not None:
         mark_finished(inputs.model, directory.path)
-    stage.models.restore_attention()
-    return RunResult(directory.path, summary, stage.models.network, stage.models.tokenizer)
+    if ranks.is_main_process:
+        shutil.rmtree(directory.path / reference.FOLDER_NAME, ignore_errors=True)
+    model, tokenizer = hand_over(stage, inputs)
+    return RunResult(directory.path, summary, model, tokenizer)
+
+
+def evaluate_stage(resolved: ResolvedRecipe, inputs: PythonInputs, folder: Path) -> dict[str, float]:
+    """Return the held-out metrics of the model that a run would start from. ``folder`` is for temporary files."""
+    recipe = resolved.recipe
+    algorithm = find(recipe.algorithm)
+    with start(pick_device(recipe.model.device), recipe.train.timeout_seconds) as ranks:
+        stage, _ = assemble(recipe, algorithm, inputs, folder, ranks=ranks)
+        stage.is_logging = False
+        try:
+            with stage.toolbox or contextlib.nullcontext():
+                return algorithm.evaluation(stage)()
+        finally:
+            hand_over(stage, inputs)
 
 
 def _choose_precision(stage: RunContext, manifest: Mapping[str, Any]) -> str:
@@ -219,11 +237,11 @@ def _choose_precision(stage: RunContext, manifest: Mapping[str, Any]) -> str:
 def _remove_empty_run(directory: RunDirectory) -> None:
     """Remove a run that failed before its first step, so that the corrected command can use the same name."""
     names = [directory.log.name, directory.manifest.name, directory.recipe.name, safeguards.FILE_NAME]
-    if all(
-        entry.name in (*names, own_base.FOLDER_NAME) or entry.name.startswith(".") for entry in directory.path.iterdir()
-    ):
+    folders = (own_base.FOLDER_NAME, reference.FOLDER_NAME)
+    if all(entry.name in (*names, *folders) or entry.name.startswith(".") for entry in directory.path.iterdir()):
         with contextlib.suppress(OSError):  # A pipeline's marker remains, and so does an open lock file on Windows.
-            shutil.rmtree(directory.path / own_base.FOLDER_NAME, ignore_errors=True)
+            for name in folders:
+                shutil.rmtree(directory.path / name, ignore_errors=True)
             for name in (*names, INITIAL_WEIGHTS, ".lock"):
                 (directory.path / name).unlink(missing_ok=True)
             directory.path.rmdir()

@@ -59,6 +59,7 @@ class Optimizer:
             schedule=self._section.schedule,
             warmup_steps=self.warmup_steps,
             floor=self._section.min_learning_rate_ratio,
+            timing=self._section.timing,
         )
         for group in self._torch.param_groups:
             group["lr"] = rate
@@ -143,17 +144,20 @@ class BitsAndBytesOptimizer(Protocol):
     def init_state(self, group: dict[str, Any], p: Tensor, gindex: int, pindex: int) -> None: ...
 
 
-def learning_rate_factor(step: int, num_steps: int, *, schedule: str, warmup_steps: int, floor: float) -> float:
+def learning_rate_factor(
+    step: int, num_steps: int, *, schedule: str, warmup_steps: int, floor: float, timing: str = "inclusive"
+) -> float:
     """Return the fraction of the peak learning rate at ``step``, which runs from 1 to ``num_steps``.
 
     It rises linearly to 1 during the warm-up. It then stays constant, or decays linearly or along a cosine to
-    ``floor`` at the last step.
+    ``floor`` at the end. `optim.timing` describes ``timing``.
     """
     if step <= warmup_steps:
-        return step / warmup_steps
+        return (step - 1 if timing == "transformers" else step) / warmup_steps
     if schedule == "constant" or num_steps <= warmup_steps + 1:
         return 1.0
-    progress = min(1.0, (step - warmup_steps - 1) / (num_steps - warmup_steps - 1))
+    floor_step = num_steps if timing == "inclusive" else num_steps + 1
+    progress = min(1.0, (step - warmup_steps - 1) / (floor_step - warmup_steps - 1))
     decay = 1 - progress if schedule == "linear" else 0.5 * (1 + math.cos(math.pi * progress))
     return floor + (1 - floor) * decay
 
@@ -162,14 +166,19 @@ def sum_schedule(section: OptimSection, num_steps: int) -> list[float]:
     """Return the cumulative sum of `learning_rate_factor` after 0 to ``num_steps`` steps."""
     warmup, floor = _count_warmup_steps(section, num_steps), section.min_learning_rate_ratio
     factors = (
-        learning_rate_factor(step, num_steps, schedule=section.schedule, warmup_steps=warmup, floor=floor)
+        learning_rate_factor(
+            step, num_steps, schedule=section.schedule, warmup_steps=warmup, floor=floor, timing=section.timing
+        )
         for step in range(1, num_steps + 1)
     )
     return list(accumulate(factors, initial=0.0))
 
 
 def _count_warmup_steps(section: OptimSection, num_steps: int) -> int:
-    return round(section.warmup_ratio * num_steps) if section.warmup_steps is None else section.warmup_steps
+    if section.warmup_steps is not None:
+        return section.warmup_steps
+    steps = section.warmup_ratio * num_steps
+    return math.ceil(steps) if section.timing == "transformers" else round(steps)
 
 
 def _build_optimizer(

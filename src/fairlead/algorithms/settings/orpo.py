@@ -16,3 +16,5 @@ class Settings(Section):
 
     weight: float = Field(default=0.1, gt=0)
     """Weight of the odds-ratio loss, which is added to the SFT loss. This is lambda in the paper."""
+    sft_on_prompt: bool = False
+    """Whether the SFT loss also covers the prompt, as in the paper's code and in TRL."""

@@ -23,7 +23,7 @@ from fairlead.data.lazy import select, transform
 from fairlead.data.loader import Collate, DatasetSource
 from fairlead.data.render import LengthCounts, Renderer, Tree
 from fairlead.data.splits import keyed_hash
-from fairlead.data.trees import LengthLimit
+from fairlead.data.trees import GivenSplit, LengthLimit
 from fairlead.devices import is_out_of_memory, release_memory
 from fairlead.diagnostics.causes import FEW_STEPS
 from fairlead.diagnostics.doubts import Doubt
@@ -96,6 +96,8 @@ class RunContext(Generic[S]):
     """Returns whether the run would fit with other length limits. It is None if memory could not be estimated."""
     toolbox: Toolbox | None = None
     """The tools and environments of a run whose responses are episodes."""
+    given_splits: Mapping[str, GivenSplit] = field(default_factory=dict[str, GivenSplit])
+    """The splits that the caller rendered itself."""
     phases: PhaseTimer = field(default_factory=PhaseTimer)
 
     def get_trainer_state(self) -> Any:
@@ -136,9 +138,14 @@ class RunContext(Generic[S]):
     def trees(self, records: Sequence[Any], split: str) -> tuple[Sequence[Tree], Sequence[int]]:
         """Render records, and return the trees and each tree's record index. Counts are recorded under ``split``."""
         data = self.recipe.data
-        trees, kept, counts = tokenize.tokenize_records(
-            self.renderer, records, workers=data.workers, cache=data.cache, progress=self.progress
-        )
+        if given := self.given_splits.get(split):
+            trees = given.trees
+            kept = range(len(trees))
+            counts = given.counts
+        else:
+            trees, kept, counts = tokenize.tokenize_records(
+                self.renderer, records, workers=data.workers, cache=data.cache, progress=self.progress
+            )
         self.count(split, counts)
         if self.closes_responses:
             trees = transform(self.renderer.close_responses, trees)
@@ -247,6 +254,7 @@ class RunContext(Generic[S]):
             epochs=train.passes(steps_per_epoch),
             steps=train.steps,
             share=self.ranks.split_by_size,
+            order=self.given_splits["train"].order if self.given_splits else None,
         )
 
     def run_within_memory(self, activity: str, compute: Callable[[], T]) -> T:

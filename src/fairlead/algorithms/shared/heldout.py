@@ -41,7 +41,9 @@ class HeldoutCollector:
                 tensors["length_differences"] = lengths[batch.chosen] - lengths[batch.rejected]
             tensors.setdefault("sequences", torch.arange(batch.num_sequences))
             columns = {name: to_list(tensor) for name, tensor in tensors.items()}
-            self._batches.append({"index": index, "kind": kind, "size": batch.num_sequences, "columns": columns})
+            # Sequences after the pairs are not responses.
+            size = 2 * len(batch.chosen) if type(batch) is PreferenceBatch else batch.num_sequences
+            self._batches.append({"index": index, "kind": kind, "size": size, "columns": columns})
 
     def _extract(self, outputs: Outputs, batch: TokenBatch) -> tuple[str, dict[str, Tensor]] | None:
         if outputs.has("scores"):

@@ -32,6 +32,18 @@ from fairlead.models.lora.targets import (
 
 SCORE = "base_model.model.score.weight"
 """The key under which peft saves the head of a sequence classifier in an adapter file."""
+UNSUPPORTED_OPTIONS = (
+    "rank_pattern",
+    "alpha_pattern",
+    "layer_replication",
+    "target_parameters",
+    "trainable_token_indices",
+    "lora_bias",
+    "use_qalora",
+    "use_bdlora",
+    "alora_invocation_tokens",
+    "arrow_config",
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,6 +181,15 @@ def _cast_around_saved_modules(wrapped: Any, dtype: torch.dtype) -> None:
             module.register_forward_hook(lambda _, __, result: result.to(dtype))
 
 
+def remove_adapters(wrapped: Any) -> Any:
+    """Return the base model as it was before peft wrapped it. `unload` alone keeps the trained `modules_to_save`."""
+    base = wrapped.get_base_model()
+    for name, module in list(base.named_modules()):
+        if "original_module" in module._modules:
+            base.set_submodule(name, module.original_module)
+    return wrapped.unload()
+
+
 # --- saved adapters ---
 
 
@@ -179,33 +200,63 @@ def remove_untrained_adapter(model: Any) -> tuple[Any, AdapterSection | None]:
     """
     if not hasattr(model, "peft_config"):
         return model, None
-    if not hasattr(model, "unload"):  # An adapter from transformers' `add_adapter` cannot be removed completely.
-        raise ModelError(
-            "the model has an adapter from transformers' add_adapter, which is not supported",
-            hint="pass the model without it and set model.adapter, or use peft.get_peft_model",
-        )
+    _require_supported(model)
     if any(weight.any() for name, weight in model.named_parameters() if ".lora_B." in name):
         raise ModelError(
             "the adapter of the model you passed has already been trained",
             hint="save it with model.save_pretrained(DIR), and pass model=DIR to continue training it",
         )
     with TemporaryDirectory() as folder:
-        model.save_pretrained(folder)
-        settings = read_adapter_settings(Path(folder))
-    return model.unload(), settings
+        base, saved = move_adapter(model, Path(folder))
+    return base, saved.settings
+
+
+def move_adapter(model: Any, folder: Path) -> tuple[Any, StartAdapter]:
+    """Move the adapter of a peft model to ``folder``, and return the base model and the saved adapter."""
+    _require_supported(model)
+    save_adapter(model, model.active_adapter, folder)
+    saved = StartAdapter.read(folder)
+    return model.unload(), saved
+
+
+def _require_supported(model: Any) -> None:
+    if not hasattr(model, "unload"):  # An adapter from transformers' `add_adapter` cannot be removed completely.
+        raise ModelError(
+            "the model has an adapter from transformers' add_adapter, which is not supported",
+            hint="pass the model without it and set model.adapter, or use peft.get_peft_model",
+        )
+    if len(model.peft_config) > 1:
+        raise ModelError(
+            f"the model has several adapters: {', '.join(model.peft_config)}",
+            hint="remove the others with delete_adapter; Fairlead creates the reference itself",
+        )
+    config = model.active_peft_config.to_dict()
+    unsupported = _list_unsupported(config)
+    if config.get("init_lora_weights", True) not in (True, False, "gaussian"):  # The others change the base weights.
+        unsupported.append(f"init_lora_weights={config['init_lora_weights']}")
+    if unsupported:
+        raise ModelError(
+            f"the model's adapter uses {', '.join(unsupported)}, which is not supported",
+            hint="use a LoraConfig without that; modules_to_save trains whole modules, such as the embeddings",
+        )
+
+
+def _list_unsupported(config: Mapping[str, Any]) -> list[str]:
+    """Return the options of a peft configuration that `AdapterSection` cannot express."""
+    if config.get("peft_type") != "LORA":
+        return [str(config.get("peft_type"))]
+    unsupported = [key for key in config if config[key] and key in UNSUPPORTED_OPTIONS]
+    unsupported += ["bias"] if config.get("bias", "none") != "none" else []
+    unsupported += ["use_rslora with use_dora"] if config.get("use_rslora") and config.get("use_dora") else []
+    return unsupported
 
 
 def read_adapter_settings(folder: Path) -> AdapterSection:
     """Return the settings of an adapter saved by Fairlead or peft, with the targets that occur in its file."""
     config = json.loads((folder / "adapter_config.json").read_text("utf-8"))
-    unsupported = [
-        key for key in ("rank_pattern", "alpha_pattern", "layer_replication", "target_parameters") if config.get(key)
-    ]
-    unsupported += ["bias"] if config.get("bias", "none") != "none" else []
-    unsupported += ["use_rslora with use_dora"] if config.get("use_rslora") and config.get("use_dora") else []
-    if config.get("peft_type") != "LORA" or unsupported:
+    if unsupported := _list_unsupported(config):
         raise ModelError(
-            f"cannot continue the adapter {folder}, which uses {', '.join(unsupported) or config.get('peft_type')}",
+            f"cannot continue the adapter {folder}, which uses {', '.join(unsupported)}",
             hint=f"merge it into its base model first: fairlead merge {folder} --out DIR",
         )
     names = {

@@ -136,6 +136,13 @@ class RoleNetworks(nn.Module):
             for network in {id(network): network for network, _ in self._by_role.values()}.values():
                 role_layout.recompute_activations(network)
 
+    def disable_checkpointing(self) -> None:
+        """Undo `enable_checkpointing` in the main network. transformers 5.20 renamed the method that does this."""
+        if self._uses_checkpointing:
+            self._uses_checkpointing = False
+            causal = self.causal
+            (getattr(causal, "activation_checkpointing_disable", None) or causal.gradient_checkpointing_disable)()
+
     def _pair_with_policy(self) -> dict[str, tuple[nn.Parameter, nn.Parameter]]:
         role_network, adapter = self._by_role["reference"]
         network = self.network if adapter is not None else self.reference or role_network

@@ -14,7 +14,15 @@ EXPORT = "export.json"
 """The manifest that identifies a folder of GGUF files, which contains no transformers model."""
 
 
-def push(folder: str | os.PathLike[str], repo_id: str, *, private: bool = False) -> str:
+def push(
+    folder: str | os.PathLike[str],
+    repo_id: str,
+    *,
+    private: bool = False,
+    token: str | None = None,
+    revision: str | None = None,
+    message: str = "Upload by fairlead",
+) -> str:
     """Upload a model to the Hub and return the URL of its repository. Calling it again resumes an interrupted upload.
 
     Args:
@@ -22,6 +30,9 @@ def push(folder: str | os.PathLike[str], repo_id: str, *, private: bool = False)
         repo_id: the repository, as owner/name. It is created if it does not exist.
         private: upload only to a private repository. If False, an existing repository keeps its visibility, and a new
             one gets its owner's default.
+        token: the Hub token. The default is the one that you logged in with.
+        revision: the branch to commit to. The default is the main branch.
+        message: the commit message.
 
     Raises:
         ConfigError: if ``repo_id`` is invalid, or ``private`` is set and the repository is public.
@@ -39,9 +50,9 @@ def push(folder: str | os.PathLike[str], repo_id: str, *, private: bool = False)
         )
     warn_if_unusable(folder)
     _reject_local_base(path)
-    if get_token() is None:
+    if token is None and get_token() is None:
         raise RunError(f"cannot push {path}: no Hub token was found", hint="run `hf auth login`, or set HF_TOKEN")
-    api = HfApi()
+    api = HfApi(token=token)
     try:
         # None keeps an organisation's default visibility. The Hub ignores the argument for an existing repository.
         repo_id = api.create_repo(repo_id, private=private or None, exist_ok=True).repo_id
@@ -50,7 +61,7 @@ def push(folder: str | os.PathLike[str], repo_id: str, *, private: bool = False)
                 f"--private is set, but the repository {repo_id} is public. Nothing was uploaded",
                 hint="make it private in its settings on the Hub, or choose a different name",
             )
-        api.upload_folder(repo_id=repo_id, folder_path=path, commit_message="Upload by fairlead")
+        api.upload_folder(repo_id=repo_id, folder_path=path, commit_message=message, revision=revision)
     except ConfigError:
         raise
     except HFValidationError as error:

@@ -68,7 +68,7 @@ def save_model(
     if models.is_peft:
         save_adapter(models.network, role, folder, score=score)
     elif score is not None:
-        _build_classifier(models, score).save_pretrained(folder)
+        build_classifier(models, score).save_pretrained(folder)
     else:
         causal.config.use_cache = True
         with contextlib.nullcontext() if models.is_encoder else without_generation_config(causal):
@@ -78,7 +78,7 @@ def save_model(
     if "value" in models.heads:
         _save_value(models, folder)
     ends = ends if eos is None else (eos, *ends)
-    _replace_template(models.tokenizer, chat_template).save_pretrained(folder)
+    replace_template(models.tokenizer, chat_template).save_pretrained(folder)
     if role == "policy" and causal.generation_config is not None:
         _save_generation(models, folder, ends)
     meta: dict[str, Any] = {"template": template, "role": role}
@@ -251,7 +251,7 @@ def _convert_tokenizer_for_v4(config: dict[str, Any], file: Path) -> dict[str, A
     return config
 
 
-def _replace_template(tokenizer: Any, chat_template: str | None) -> Any:
+def replace_template(tokenizer: Any, chat_template: str | None) -> Any:
     """Return the tokenizer with ``chat_template``. If it already has this template, its named templates are kept."""
     existing = tokenizer.chat_template
     if chat_template is None or chat_template in (existing.values() if isinstance(existing, dict) else (existing,)):
@@ -261,6 +261,14 @@ def _replace_template(tokenizer: Any, chat_template: str | None) -> Any:
     return tokenizer
 
 
+def list_end_tokens(models: Models, ends: Sequence[int]) -> int | list[int]:
+    """Return the `eos_token_id` of a generation config: ``ends``, the tokenizer's and the model's previous ones."""
+    configured = models.causal.generation_config.eos_token_id
+    previous_ends = configured if isinstance(configured, list) else [] if configured is None else [configured]
+    all_ends = list(dict.fromkeys([*ends, models.tokenizer.eos_token_id, *previous_ends]))
+    return all_ends[0] if len(all_ends) == 1 else all_ends
+
+
 def _save_generation(models: Models, folder: Path, ends: Sequence[int]) -> None:
     """Write generation_config.json with all end tokens and the sampling defaults.
 
@@ -268,10 +276,7 @@ def _save_generation(models: Models, folder: Path, ends: Sequence[int]) -> None:
     sampling.
     """
     config = copy.deepcopy(models.causal.generation_config)
-    configured = config.eos_token_id
-    previous_ends = configured if isinstance(configured, list) else [] if configured is None else [configured]
-    all_ends = list(dict.fromkeys([*ends, models.tokenizer.eos_token_id, *previous_ends]))
-    config.eos_token_id = all_ends[0] if len(all_ends) == 1 else all_ends
+    config.eos_token_id = list_end_tokens(models, ends)
     if all(getattr(config, name, None) is None for name in ("temperature", "top_p", "top_k")):
         config.update(do_sample=True, **SAMPLING)
     config.to_json_file(folder / "generation_config.json", use_diff=True)
@@ -304,7 +309,7 @@ def _build_empty_classifier(models: Models) -> Any:
     return classifier
 
 
-def _build_classifier(models: Models, score: Tensor) -> Any:
+def build_classifier(models: Models, score: Tensor) -> Any:
     """Return a sequence classifier that shares the trained weights, without copying them."""
     classifier = _build_empty_classifier(models)
     setattr(classifier, classifier.base_model_prefix, models.causal.base_model)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from array import array
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import TypeVar
 
 from pydantic import BaseModel
@@ -18,10 +20,10 @@ C = TypeVar("C", bound=BaseModel)
 
 def pair_source(stage: RunContext, records: Sequence[Preference], split: str) -> DatasetSource:
     trees, _ = stage.trees(records, split)
-    return stage.dataset_source(
-        count_tokens(trees),
-        lambda indices: preference_batch([trees[i] for i in indices], packed=stage.packed, pad_id=stage.pad_id),
-    )
+    with_prompts = getattr(stage.settings, "sft_on_prompt", False)
+    sizes = array("i", (tree.num_tokens + len(tree.prompt) for tree in trees)) if with_prompts else count_tokens(trees)
+    collate = partial(preference_batch, packed=stage.packed, pad_id=stage.pad_id, with_prompts=with_prompts)
+    return stage.dataset_source(sizes, lambda indices: collate([trees[i] for i in indices]))
 
 
 def pair_algorithm(

@@ -1,6 +1,6 @@
 """Precomputes the reference model's log-probabilities for a data set, before the first step.
 
-If that is expensive, they are cached on disk under a hash of everything that they depend on.
+If that is expensive, they are stored in the run and in the cache, under a hash of everything that they depend on.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fairlead import __version__
+from fairlead import __version__, messages
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.data.cache import cache_folder, read_with_checksum, write_with_checksum
 from fairlead.data.codec import decode_value, encode_value
@@ -34,10 +34,11 @@ from fairlead.models.roles import Models
 from fairlead.ops import onednn
 from fairlead.types import Advance, TokenBatch
 
+FOLDER_NAME = "reference"
 SHARD_SIZE = 4096
 """Examples per cache file. An interrupted run recomputes at most this many."""
 MIN_CACHED_FLOPS = 1e14
-"""The user's cache folder is used only above this many FLOPs, counted as 2 per parameter and token."""
+"""The run's folder and the user's cache are used only above this many FLOPs, counted as 2 per parameter and token."""
 OP_VERSION = 1
 """The version of the computation. Incrementing it invalidates all cached files."""
 
@@ -60,21 +61,7 @@ def reference_logprobs(
             return computed[position] if index in indices[position : position + 1] else []
 
         return derive(trees, len(trees), find)
-    cache = stage.recipe.data.cache
-    flops = 2.0 * stage.models.parameter_counts()["total"] * sum(tree.num_tokens for tree in trees)
-    folder = None
-    if cache != "none" and (cache is not None or flops >= MIN_CACHED_FLOPS):
-        with stage.progress("hashing the reference and its data"):
-            facts = {
-                "op_version": OP_VERSION,
-                **_describe_numerics(stage),
-                **_hash_weights(stage.models),
-                "rows": _hash_trees(trees),
-            }
-        key = hashlib.sha256(json.dumps(facts, sort_keys=True).encode()).hexdigest()
-        parent = cache_folder() if cache is None else Path(cache).expanduser()
-        folder = parent / "reference" / key
-        _check_cache_entry(folder, facts)
+    folders = _open_folders(stage, trees)
     source = stage.dataset_source(
         count_tokens(trees),
         lambda indices: token_batch([trees[i] for i in indices], packed=stage.packed, pad_id=stage.pad_id),
@@ -83,20 +70,51 @@ def reference_logprobs(
     def iter_logprobs(advance: Advance) -> Iterator[list[Tensor]]:
         for first in range(0, len(trees), SHARD_SIZE):
             last = min(first + SHARD_SIZE, len(trees))
-            path = None if folder is None else folder / f"{first:09d}.safetensors"
+            paths = [folder / f"{first:09d}.safetensors" for folder in folders]
             num_responses = [len(tree.responses) for tree in trees[first:last]]
-            shard = None if path is None else _read_shard(path, num_responses)
+            shard = next(filter(None, (_read_shard(path, num_responses) for path in paths)), None)
             if all(stage.ranks.gather(shard is not None)):
                 advance(sum(num_responses))
             else:
                 shard = _compute_shard(stage, source, trees, range(first, last), num_responses, advance)
-                if path is not None and stage.ranks.is_main_process:
-                    _write_shard(path, shard)
             assert shard is not None
+            for path in paths if stage.ranks.is_main_process else ():
+                if read_with_checksum(path) is None:
+                    with suppress(DataError):  # The values are in memory, so the run can do without the file.
+                        _write_shard(path, shard)
             yield from shard
 
     with stage.progress("reference log-probabilities", sum(len(tree.responses) for tree in trees), "texts") as advance:
         return MappedStore(stage.cache, _encode_logprobs, _decode_logprobs).collect(iter_logprobs(advance))
+
+
+def _open_folders(stage: RunContext, trees: Sequence[Tree]) -> list[Path]:
+    """Return the folders that keep the values: in the run, which may resume elsewhere, and in the cache."""
+    cache = stage.recipe.data.cache
+    flops = 2.0 * stage.models.parameter_counts()["total"] * sum(tree.num_tokens for tree in trees)
+    parents = [stage.folder] if flops >= MIN_CACHED_FLOPS else []
+    if cache is None and parents:
+        parents.append(cache_folder())
+    elif cache is not None and cache != "none":
+        parents.append(Path(cache).expanduser())
+    if not parents:
+        return []
+    with stage.progress("hashing the reference and its data"), stage.models.gathered_weights():
+        facts = {
+            "op_version": OP_VERSION,
+            **_describe_numerics(stage),
+            **_hash_weights(stage.models),
+            "rows": _hash_trees(trees),
+        }
+    key = hashlib.sha256(json.dumps(facts, sort_keys=True).encode()).hexdigest()
+    # Another machine rounds differently, but a resumed run should keep the values that it began with.
+    folders = [
+        parent / FOLDER_NAME / (facts["weights"][:16] + facts["rows"] if parent == stage.folder else key)
+        for parent in parents
+    ]
+    if stage.ranks.is_main_process and parents[-1] != stage.folder:
+        _check_cache_entry(folders[-1], facts)
+    return folders
 
 
 def _encode_logprobs(rows: list[Tensor]) -> bytes:
@@ -238,8 +256,11 @@ def _check_cache_entry(folder: Path, facts: dict[str, Any]) -> None:
                 hint=f"remove {folder}, or set data.cache to another folder",
             )
         return
-    with atomic_write(path) as file:
-        file.write(json.dumps(facts, indent=1).encode())
+    try:
+        with atomic_write(path) as file:
+            file.write(json.dumps(facts, indent=1).encode())
+    except DataError as error:
+        messages.warn(f"warning: the reference log-probabilities are not cached: {error.message}")
 
 
 def _write_shard(path: Path, shard: Sequence[Sequence[Tensor]]) -> None:

@@ -40,6 +40,8 @@ def label_source(stage: RunContext, records: Sequence[Labelled], split: str, *, 
     mismatched_trees = (
         _mismatch_responses(trees, stage.recipe.seed, stage.recipe.data.max_length) if mismatch else list[Tree]()
     )
+    if mismatch and split in stage.given_splits:
+        mismatched_trees = stage.given_splits[split].mismatched
     reference: Sequence[list[Tensor]] | None = None
 
     def build_batch(

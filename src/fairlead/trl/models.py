@@ -1,0 +1,104 @@
+"""Loads a trainer's model, tokenizer and reward models as TRL does."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Any
+
+import torch
+from transformers import AutoModelForCausalLM, AutoModelForSequenceClassification, AutoTokenizer
+
+from fairlead.errors import ConfigError
+from fairlead.rollout.rewards.loaded import LoadedReward
+from fairlead.types import Rollout
+
+
+def load_model(model: Any, args: Any, *, is_reward: bool, quantization_config: Any = None) -> Any:
+    """Load a model from its path or Hub ID. An adapter is loaded with its base, so that training continues it."""
+    if not isinstance(model, str | os.PathLike):
+        if quantization_config is not None:
+            raise ConfigError("quantization_config cannot be applied to a loaded model", hint="pass the model's name")
+        return model
+    from peft import AutoPeftModelForCausalLM, AutoPeftModelForSequenceClassification
+
+    options: dict[str, Any] = {"dtype": torch.float32, "trust_remote_code": args.trust_remote_code}
+    options |= args.model_init_kwargs or {}
+    if quantization_config is not None:
+        options["quantization_config"] = quantization_config
+    if is_reward:
+        options["num_labels"] = 1
+    if (Path(model) / "adapter_config.json").is_file():
+        peft_class = AutoPeftModelForSequenceClassification if is_reward else AutoPeftModelForCausalLM
+        return peft_class.from_pretrained(os.fspath(model), is_trainable=True, **options)
+    model_class = AutoModelForSequenceClassification if is_reward else AutoModelForCausalLM
+    return model_class.from_pretrained(os.fspath(model), **options)
+
+
+def load_tokenizer(tokenizer: Any, origin: Any, args: Any) -> Any:
+    """Return the tokenizer with the configuration's tokens and template. ``origin`` is the model or its path."""
+    if tokenizer is None:
+        tokenizer = AutoTokenizer.from_pretrained(getattr(origin, "name_or_path", origin))
+    tokenizer = getattr(tokenizer, "tokenizer", tokenizer)  # A processor contains one.
+    if path := getattr(args, "chat_template_path", None):
+        if not os.path.isfile(path):
+            raise ConfigError(
+                f"chat_template_path={path!r} is not a file, and another tokenizer's template cannot be cloned",
+                hint="give a .jinja file, or add the template and its tokens to the tokenizer and the model yourself",
+            )
+        tokenizer.chat_template = Path(path).read_text("utf-8")
+    for name in ("eos_token", "pad_token"):
+        if (token := getattr(args, name, None)) is not None:
+            if token not in tokenizer.get_vocab():
+                raise ConfigError(
+                    f"{name}={token!r} is not in the vocabulary", hint="use one of the tokenizer's tokens"
+                )
+            setattr(tokenizer, name, token)
+    tokenizer.pad_token = tokenizer.pad_token or tokenizer.eos_token
+    return tokenizer
+
+
+def require_same_weights(model: Any, reference: Any) -> None:
+    """Raise ConfigError unless a `ref_model` is a copy of the starting model."""
+    ours, theirs = (
+        [weight for name, weight in each.named_parameters() if ".lora_A." not in name and weight.any()]
+        for each in (model, reference)
+    )
+    if len(ours) != len(theirs) or not all(torch.equal(a.cpu(), b.cpu()) for a, b in zip(ours, theirs, strict=True)):
+        raise ConfigError(
+            "ref_model has other weights than model, but the reference is always the starting model",
+            hint="remove ref_model",
+        )
+
+
+class ClassifierReward(LoadedReward):
+    """A reward model that reads a string prompt and its completion as one text, without a template."""
+
+    def _encode(self, rollout: Rollout) -> dict[str, list[int]]:
+        prompt = rollout.prompt.prompt
+        if not isinstance(prompt, str):
+            return super()._encode(rollout)
+        renderer = self.policy_renderer
+        completion = rollout.text if renderer is None else renderer.text(rollout.response_ids)
+        return {
+            "input_ids": self._tokenizer(prompt + completion, add_special_tokens=False).input_ids[-self._max_length :]
+        }
+
+
+def combine_rewards(functions: Any, tokenizers: Any, args: Any) -> list[dict[str, Any]]:
+    """Return `reward_funcs` with their weights, as the argument `reward` of `fairlead.train`."""
+    functions = functions if isinstance(functions, list | tuple) else [] if functions is None else [functions]
+    tokenizers = tokenizers if isinstance(tokenizers, list | tuple) else [tokenizers] * len(functions)
+    weights = args.reward_weights or [1.0] * len(functions)
+    for name, values in (("reward_weights", weights), ("reward_processing_classes", tokenizers)):
+        if len(values) != len(functions):
+            raise ConfigError(
+                f"{name} has {len(values)} entries, but reward_funcs has {len(functions)}", hint="give one for each"
+            )
+    rewards: list[dict[str, Any]] = []
+    for source, tokenizer, weight in zip(functions, tokenizers, weights, strict=True):
+        function = load_model(source, args, is_reward=True)
+        if hasattr(function, "can_generate"):
+            function = ClassifierReward(function.to(args.device), load_tokenizer(tokenizer, source, args))
+        rewards.append({"function": function, "weight": weight})
+    return rewards
