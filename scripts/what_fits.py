@@ -1,4 +1,4 @@
-"""Plans SFT, DPO and GRPO for three model sizes on five machines, and writes the table of what fits where.
+"""Plans SFT, DPO and GRPO for four models on five machines, and writes the table of what fits where.
 
 python scripts/what_fits.py
 """
@@ -22,7 +22,9 @@ from fairlead.run.resolve import resolve
 
 GUIDE = Path(__file__).parents[1] / "benchmarks" / "methods" / "memory.md"
 NUM_ROWS, NUM_HELDOUT = 10_000, 200
-MODELS = {"0.5B": "qwen2.5-0.5b", "7B": "llama-2-7b", "70B": "llama-2-70b"}
+REASONING = "1.7B, reasoning"
+REASONING_TOKENS = 4096
+MODELS = {"0.5B": "qwen2.5-0.5b", REASONING: "qwen3-1.7b", "7B": "llama-2-7b", "70B": "llama-2-70b"}
 METHODS = {
     "QLoRA": ("model.adapter=lora", "model.quantize=4bit"),
     "LoRA": ("model.adapter=lora",),
@@ -45,12 +47,16 @@ def plan_cell(model: str, method: str, algorithm: str, machine: str) -> Plan:
 @functools.cache
 def _plan(path: str, method: str, algorithm: str, size: int, num_gpus: int) -> Plan:
     prompt_length, num_responses = ALGORITHMS[algorithm]
-    texts = [Tree([0] * prompt_length, [[0] * 512] * num_responses)] * 128
+    length = REASONING_TOKENS if path == MODELS[REASONING] else 512
+    texts = [Tree([0] * prompt_length, [[0] * length] * num_responses)] * 128
     settings = [
         f"model.path={path}",
         *METHODS[method],
         *["train.shard=full"] * (method == "all weights" and num_gpus > 1),
     ]
+    if path == MODELS[REASONING]:
+        settings.append(f"data.max_length={prompt_length + length}")
+        settings += [f"grpo.max_new_tokens={length}"] if algorithm == "grpo" else []
 
     def plan_with(more: Sequence[str] = ()) -> tuple[Recipe, Plan]:
         recipe, width = resolve(algorithm, [*settings, *more]).recipe, model_config(path).hidden_size

@@ -75,7 +75,8 @@ class FakeVllm(ThreadingHTTPServer):
                 {f"token_id:{i}": float(reported[i]) for i in reported.topk(body["logprobs"])[1].tolist()}
             )
         of_prompt = [{str(token): {"logprob": float(raw[i, token])}} for i, token in enumerate(prompt[1:])]
-        choice = {"token_ids": ids, "finish_reason": "length", "prompt_logprobs": [None, *of_prompt]}
+        reason = "length" if len(ids) == body["max_tokens"] else "stop"
+        choice = {"token_ids": ids, "finish_reason": reason, "prompt_logprobs": [None, *of_prompt]}
         return {"choices": [choice | {"logprobs": {"token_logprobs": logprobs, "top_logprobs": candidates}}]}
 
 

@@ -188,3 +188,11 @@ def test_a_server_that_is_not_a_judge_is_reported(reply, message):
 def test_a_judge_must_be_a_url(url):
     with pytest.raises(ConfigError, match=r"the judge must be a URL, got .*\nhint: for example, http://127"):
         Endpoint(url)
+
+
+def test_a_token_limit_that_is_reported_as_an_error_is_raised():
+    def reasoning_model(request):
+        return "A" if request.body["max_tokens"] > 3000 else error("max_tokens or model output limit was reached")
+
+    with serve_mock_api(reasoning_model) as (url, _):
+        assert Endpoint(url).replies(["q"], longest=256) == ["A"]

@@ -14,6 +14,8 @@ import fairlead
 from fairlead.algorithms.settings.grpo import Settings
 from fairlead.errors import TrainingError
 from fairlead.rollout.engines import remote
+from fairlead.rollout.engines.snapshots import Snapshot
+from fairlead.rollout.engines.vllm_server import Server
 
 LORA = {"rank": 2, "alpha": 6}
 
@@ -159,3 +161,26 @@ def test_the_other_online_algorithms_use_servers_too(algorithm, serve, train):
 def test_a_setting_that_would_have_no_effect_is_refused(settings, message):
     with pytest.raises(ValueError, match=message):
         Settings(**settings)
+
+
+def test_servers_load_at_the_same_time_and_are_paused_meanwhile(serve, train):
+    both_paused = threading.Barrier(2, timeout=20)
+    servers = [serve(), serve()]
+    calls = []
+    for server in servers:
+        server.routes |= {"/pause": lambda _: both_paused.wait(), "/resume": calls.append}
+    assert_on_policy(train(*(server.url for server in servers), adapter=None))
+    assert len(calls) == 6
+
+
+def test_a_server_that_shortens_responses_is_refused(serve, train):
+    server = serve()
+    server.routes["/v1/completions"] = lambda body: server.complete(body | {"max_tokens": 1})
+    with pytest.raises(TrainingError, match=r"after 1 of 3 tokens\nhint: .*--max-model-len"):
+        train(server.url)
+
+
+def test_a_gap_to_a_quantised_trainer_names_the_quantisation(serve, tmp_path):
+    snapshot = Snapshot(tmp_path, "", True, "base", [3, 4], [-100.0], 0.6, is_quantised=True)
+    with pytest.raises(TrainingError, match="quantisation causes this gap"):
+        Server(serve().url, 10)._check(snapshot, {"model": None}, "label")

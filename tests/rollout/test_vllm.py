@@ -204,3 +204,7 @@ def test_the_installed_vllm_has_the_worker_method_and_output_fields_that_are_use
     assert {"token_ids", "logprobs", "sampling_mask"} <= _get_fields(outputs, "CompletionOutput")
     assert "token_ids" in _get_fields(outputs, "SamplingMask")
     assert "logprob" in _get_fields(_parse_vllm_source("logprobs.py"), "Logprob")
+
+
+def test_a_gpu_reserves_no_memory_for_other_tokens_logprobs():
+    assert [vllm.choose_max_logprobs(torch.device(name)) for name in ("cuda", "cpu")] == [0, -1]

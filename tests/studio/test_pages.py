@@ -101,7 +101,7 @@ def test_a_run_page_has_the_verdict_four_charts_samples_settings_and_the_log(pag
     expect(page.locator(".chart .annotation")).to_have_count(4)  # Each main chart marks the alarm.
     page.locator(".chart .nsewdrag").first.hover(position={"x": 265, "y": 60})
     expect(page.locator(".hoverlayer").first).to_contain_text("train: 0.625")
-    for title in ("Samples", "All other metrics", "Settings", "Log"):
+    for title in ("All other metrics", "Settings", "Log"):
         page.locator("summary", has_text=title).click()
     expect(page.locator(".section .chart h3")).to_have_text(["grad_norm"])
     expect(page.locator(".sample .prose")).to_have_text([HOSTILE, "written at 0", "written at 10"])

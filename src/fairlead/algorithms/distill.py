@@ -20,7 +20,7 @@ from fairlead.algorithms.settings.distill import BASE, Settings
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.online.components import open_policy_sampler
 from fairlead.algorithms.shared.teacher import Teacher
-from fairlead.data.pack import micro_batches, split_by_response, token_fields
+from fairlead.data.pack import micro_batches, split_by_response, split_large_trees, token_fields
 from fairlead.rollout.buffer import group_by_prompt
 from fairlead.rollout.episodes.metrics import measure_episodes
 from fairlead.rollout.rows import build_episode_fields, select_round_prompts
@@ -83,6 +83,7 @@ class _Student:
     def collate(self, rollouts: Sequence[Rollout]) -> list[DistillationBatch]:
         stage, trees = self._stage, group_by_prompt(rollouts, self._stage.settings.num_samples)
         packed = stage.packed and self._teacher.reads_packed_rows
+        trees = split_large_trees(trees, stage.budget.tokens, packed=packed)
         return [
             DistillationBatch(
                 **token_fields([trees[i] for i in group], packed=packed, pad_id=stage.pad_id),

@@ -70,7 +70,13 @@ def source(stage: RunContext[Settings]) -> RolloutSource:
         )
     prompts, collector = build_collector(stage, sampler=teacher, logprobs=_measures_kl(settings))
     return RolloutSource(
-        stage, collector, prompts, Shaper(settings), partial(estimate, settings=settings), collate=collate
+        stage,
+        collector,
+        prompts,
+        Shaper(settings),
+        partial(estimate, settings=settings),
+        collate=collate,
+        may_split_groups=True,
     )
 
 

@@ -93,7 +93,9 @@ def source(stage: RunContext[Settings]) -> RolloutSource:
     settings = stage.settings
     prompts, collector = build_collector(stage, logprobs=settings.measure_kl)
     estimator = partial(estimate, settings=settings, pool=Pool(collector.store))
-    return RolloutSource(stage, collector, prompts, Shaper(NoKLSettings()), estimator, collate=collate)
+    return RolloutSource(
+        stage, collector, prompts, Shaper(NoKLSettings()), estimator, collate=collate, may_split_groups=True
+    )
 
 
 ALGORITHM = Algorithm(

@@ -22,7 +22,7 @@ Seed = Annotated[int, typer.Option(help="Random seed.")]
 Device = Annotated[str, typer.Option(help="Device to run on: auto, cpu, cuda or mps.")]
 NumPrompts = Annotated[int, typer.Option(help="Number of prompts to use.")]
 MaxNewTokens = Annotated[int, typer.Option(help="Maximum length of a response, in tokens.")]
-Temperature = Annotated[float, typer.Option(help="Sampling temperature.")]
+Temperature = Annotated[float, typer.Option(help="Sampling temperature; 0 is greedy.")]
 JudgeModel = Annotated[
     str | None, typer.Option(help="Name of the judge model on its server. Default: the first one listed.")
 ]

@@ -203,6 +203,25 @@ def token_fields(trees: Sequence[Tree], *, packed: bool, pad_id: int, share_pref
     }
 
 
+def group_responses(tree: Tree, budget: int, *, packed: bool) -> list[list[int]]:
+    """Split the responses of a tree into consecutive groups that fit in ``budget`` tokens with their prompt."""
+    indices = range(len(tree.inserts))
+    if len(indices) == 1 or (packed and tree.num_tokens <= budget):
+        return [list(indices)]
+    shared = len(tree.prompt) if packed else 0
+    sizes = [tree.select([index]).num_tokens - shared for index in indices]
+    return [list(group) for group in micro_batches(sizes, max(1, budget - shared), packed=packed)]
+
+
+def split_large_trees(trees: Sequence[Tree], budget: int, *, packed: bool) -> list[Tree]:
+    """Apply `group_responses` to each tree. The responses keep their order."""
+    parts: list[Tree] = []
+    for tree in trees:
+        groups = group_responses(tree, budget, packed=packed)
+        parts += [tree] if len(groups) == 1 else map(tree.select, groups)
+    return parts
+
+
 def split_responses(trees: Sequence[Tree]) -> list[Tree]:
     """Split trees so that each response has its own copy of the prompt."""
     return [

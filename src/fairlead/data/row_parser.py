@@ -22,6 +22,7 @@ from fairlead.data.formats import (
     normalise_fields,
     to_snake_case,
 )
+from fairlead.data.formats.context import join_context
 from fairlead.data.formats.scores import convert_thumbs, find_score_column
 from fairlead.data.formats.turns import attach_template_arguments
 from fairlead.data.label_audit import LabelAudit
@@ -73,6 +74,8 @@ def normalise_row(
     named = row if audit is None else audit.remove_ignored(row)
     named = rename_columns(named, columns) if columns else named
     result = normalise_fields(named, notes)
+    if columns and "context" in columns and not isinstance(result, str):
+        result = join_context(result)
     if audit is not None and not isinstance(result, str):
         # Flattening an annotation tool's layout can reveal more columns to ignore.
         result = audit.remove_ignored(result, keep=columns or ())

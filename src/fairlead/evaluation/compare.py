@@ -131,7 +131,7 @@ def compare(
         demonstrations=[],
         scores={} if reward is None else {SCORE: reward},
         win_score=None,
-        sampling=Sampling(max_new_tokens, temperature, 0, top_p),
+        sampling=Sampling(max_new_tokens, temperature, 0, top_p) if temperature else Sampling(max_new_tokens, top_k=1),
         draws=1,
         seed=seed,
         device=pick_device(device),

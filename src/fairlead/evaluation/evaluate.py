@@ -169,7 +169,9 @@ def evaluate(
         **data.load(opened, reference_run, max_new_tokens, num_prompts),
         scores=scores if label is None else select_label(label, scores, opened),
         win_score=win_score or next(iter(scores), None),
-        sampling=Sampling(max_new_tokens, temperature, top_k, top_p),
+        sampling=Sampling(max_new_tokens, temperature, top_k, top_p)
+        if temperature
+        else Sampling(max_new_tokens, top_k=1),
         draws=num_samples,
         seed=seed,
         device=pick_device(device),
@@ -223,8 +225,8 @@ def _evaluate_all(
 
 
 def _check_sampling(temperature: float, **counts: int) -> None:
-    if temperature <= 0:
-        raise ConfigError(f"temperature must be above 0, got {temperature:g}")
+    if temperature < 0:
+        raise ConfigError(f"temperature must be at least 0, got {temperature:g}")
     for name, count in counts.items():
         if count < 1:
             raise ConfigError(f"{name} must be at least 1, got {count}")

@@ -31,10 +31,12 @@ from fairlead.ops.kl import k1
 from fairlead.rollout.buffer import group_by_prompt
 from fairlead.rollout.collect import measure_tokens
 from fairlead.rollout.engines.native import NativeSampler
+from fairlead.rollout.episodes.batches import sample_and_score
 from fairlead.rollout.episodes.sampler import EpisodeSampler
 from fairlead.rollout.episodes.toolbox import Toolbox
 from fairlead.rollout.rewards import EnsembleReward, ModelReward, open_reward
 from fairlead.rollout.rewards.settings import RewardLike
+from fairlead.rollout.rewards.validate import fill_missing
 from fairlead.rollout.rows import build_episode_fields, build_reasoning_fields
 from fairlead.tracking import RunDirectory
 from fairlead.tracking.results import get_model_name
@@ -176,13 +178,20 @@ def sample_responses(run: Run, plan: Plan, models: Models, *, draws: int, purpos
     )
     if plan.toolbox is not None:
         sampler = EpisodeSampler(sampler, plan.toolbox, plan.max_turns)
+    # A reward may read the environments, so it is called while they are open. Other rewards are loaded one at a time.
+    sources = plan.scores if plan.toolbox is not None and plan.toolbox.environment_types else {}
+    rewards = {name: open_reward(source, renderer, device=plan.device) for name, source in sources.items()}
     by_sample = [
-        sampler.generate(plan.prompts, sampling=plan.sampling, key=(plan.seed, purpose, sample))
+        sample_and_score(sampler, plan.prompts, rewards, sampling=plan.sampling, key=(plan.seed, purpose, sample))
         for sample in range(draws)
     ]
-    rollouts = [rollout for group in zip(*by_sample, strict=True) for rollout in group]
+    rollouts = [rollout for group in zip(*(each for each, _ in by_sample), strict=True) for rollout in group]
     scores: dict[str, list[float]] = {}
     for name, source in plan.scores.items():
+        if name in rewards:
+            values = [fill_missing(scored[name], sampled).values for sampled, scored in by_sample]
+            scores[name] = [value for group in zip(*values, strict=True) for value in group]
+            continue
         reward = plan.opened.get(name) or open_reward(source, renderer, device=plan.device)
         with plan.progress(f"{run.name}: {name} of responses"):
             scores[name] = list(reward(rollouts).values)

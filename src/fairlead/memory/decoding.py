@@ -41,10 +41,12 @@ class Decoding:
     """The name of the setting that determines the number of rows."""
     kept_copies: int = 0
     """The float16 copies of frozen weights, if they are used. They stay in memory during training."""
+    casts: int = 0
+    """The 16-bit copies of float32 weights that autocast keeps while it samples."""
 
     @property
     def bytes(self) -> int:
-        return self.cache + max(self.prompts, self.copies)
+        return self.cache + self.casts + max(self.prompts, self.copies)
 
     def with_rows(self, rows: int) -> Decoding:
         cache, prompts = (size * rows // self.rows for size in (self.cache, self.prompts))
@@ -85,7 +87,10 @@ def plan_decoding(
         longest = min(longest, max(len(tree.prompt) for tree in texts))
     prompt_length = max(1, min(longest, get_position_limit(models) - new_tokens))
     cache = memory.cache_bytes(
-        models.causal.config.get_text_config(), rows=rows, length=prompt_length + new_tokens, dtype=models.causal.dtype
+        models.causal.config.get_text_config(),
+        rows=rows,
+        length=prompt_length + new_tokens,
+        dtype=models.multiplies_in or models.causal.dtype,
     )
     prefill = trace.decoding_peak(models, -(-rows // num_samples), prompt_length) if rows else 0
     copies = _count_prepacked_bytes(models) if rows and device.type == "cpu" else 0

@@ -5,10 +5,11 @@ from __future__ import annotations
 import torch
 from torch import nn
 
-from fairlead.config import ModelSection, Recipe
+from fairlead.config import AdapterSection, ModelSection, QuantizeSection, Recipe
 from fairlead.memory import sizes as memory
-from fairlead.memory.meta import META, build_meta_base, model_config
+from fairlead.memory.meta import META, build_meta_base, find_bundled_config, model_config
 from fairlead.models.architecture import get_classifier_class, is_encoder
+from fairlead.models.loading.inference import read_run_settings
 from fairlead.models.loading.load import read_meta, resolve_folder
 from fairlead.models.lora.adapters import read_adapter_settings
 from fairlead.models.roles import Models
@@ -20,7 +21,9 @@ VLLM = "vLLM"
 """The name of vLLM's share in `Plan.others`."""
 
 
-def count_other_model_bytes(inputs: Inputs, models: Models, device: torch.device) -> dict[str, int]:
+def count_other_model_bytes(
+    inputs: Inputs, models: Models, device: torch.device, quantize: QuantizeSection | None = None
+) -> dict[str, int]:
     """Return the weight bytes of the reward models and other models that are loaded in addition to ``models``."""
     shared = models.shared_reward and models.shared_reward.path
     reward_paths = {
@@ -30,10 +33,17 @@ def count_other_model_bytes(inputs: Inputs, models: Models, device: torch.device
     reward_bytes = {
         name: sum(_count_reward_bytes(path, device) for path in paths) for name, paths in reward_paths.items() if paths
     }
-    return reward_bytes | {
-        name: count_weight_bytes(build_meta_base(ModelSection(path=path), device).model)
-        for name, path in inputs.models.items()
-    }
+    return reward_bytes | {name: _count_teacher_bytes(path, device, quantize) for name, path in inputs.models.items()}
+
+
+def _count_teacher_bytes(path: str, device: torch.device, quantize: QuantizeSection | None) -> int:
+    """Count a model as `load_policy` loads it: frozen, except that a fully trained run keeps its dtype."""
+    folder = None if find_bundled_config(path) else resolve_folder(path)
+    section = ModelSection(path=path) if folder is None else read_run_settings(path, device)
+    is_run = folder is not None and (folder.parent / "recipe.yaml").is_file()
+    if quantize is not None or not is_run:  # A base under an adapter is loaded like a frozen model.
+        section = section.model_copy(update={"adapter": AdapterSection(), "quantize": quantize or section.quantize})
+    return count_weight_bytes(build_meta_base(section, device).model)
 
 
 def _count_reward_bytes(path: str, device: torch.device) -> int:

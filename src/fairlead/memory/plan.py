@@ -14,10 +14,11 @@ from typing import Any
 import torch
 from torch import nn
 
+from fairlead.algorithms.settings.tuning import get_tuning
 from fairlead.config import Recipe
 from fairlead.config.automatic import is_pending
 from fairlead.config.schema import DEFAULT_TOKENS
-from fairlead.data.pack import token_batch
+from fairlead.data.pack import group_responses, token_batch
 from fairlead.data.render import Tree
 from fairlead.devices import pick_device
 from fairlead.errors import FairleadError
@@ -31,6 +32,7 @@ from fairlead.memory.sizes import Part
 from fairlead.memory.texts import largest_batch
 from fairlead.memory.trace import Peaks
 from fairlead.memory.tree import Node, build_tree
+from fairlead.models.heads import get_hidden_size
 from fairlead.models.loading.load import Base
 from fairlead.models.lora.targets import find_decoder_layers
 from fairlead.models.roles import Models
@@ -216,7 +218,8 @@ def plan_run(
         trainable=sum(part.trainable for part in parts),
         buffers=buffers,
         gathered=gathered,
-        others=count_other_model_bytes(inputs, models, device) | count_vllm_bytes(recipe, models, device, size),
+        others=count_other_model_bytes(inputs, models, device, getattr(recipe.settings, "teacher_quantize", None))
+        | count_vllm_bytes(recipe, models, device, size),
         rollouts=0 if inputs.sampling is None else _count_rollout_bytes(recipe, inputs.sampling),
         checkpointing=recipe.model.gradient_checkpointing,
         step=None,
@@ -246,15 +249,21 @@ def _add_working_memory(
     inputs, rows_setting = algorithm.inputs(recipe.settings), f"{algorithm.name}.generation_batch_size"
     try:
         if "policy" in models.roles:
-            plan = replace(plan, decoding=plan_decoding(recipe, inputs.sampling, models, texts, device))
+            decoding = plan_decoding(recipe, inputs.sampling, models, texts, device)
+            casts = _count_autocast_bytes(models) if decoding.rows and not plan.gathered else 0
+            plan = replace(plan, decoding=replace(decoding, casts=casts))
         if inputs.sampling is not None and plan.decoding and is_pending(recipe, rows_setting):
             plan = _fit_generation_batch(plan, plan.decoding, inputs.sampling, device, num_ranks)
         copies = _count_unsharded_bytes(models) if plan.gathered else _count_autocast_bytes(models)
+        stored_size = models.causal.dtype.itemsize
         if models.multiplies_in is not None:
             models.to(models.multiplies_in)
 
         def plan_step(recipe: Recipe, texts: Sequence[Tree]) -> Step:
-            return _plan_training_step(recipe, algorithm, models, texts, device, copies)
+            step = _plan_training_step(recipe, algorithm, models, texts, device, copies)
+            # The trace is in the autocast dtype, but the input that each layer keeps has the dtype of the weights.
+            missing = (stored_size - models.causal.dtype.itemsize) * get_hidden_size(models.causal) * plan.layers
+            return replace(step, peaks=replace(step.peaks, kept=step.peaks.kept + missing * step.tokens))
 
         if recipe.train.micro_batch_tokens == "auto":
             recipe = with_budget(
@@ -303,7 +312,9 @@ def adjust_defaults(plan: Plan, recipe: Recipe, models: Models, step_of: Callabl
             step = step_of(tokens)
     room -= MAX_MEMORY_FRACTION * plan.gathered
     if (decoding := plan.decoding) and decoding.bytes > room and decoding.rows > 1:
-        rows = adjusted[decoding.setting] = max(1, int(decoding.rows * room / decoding.bytes))
+        rows = adjusted[decoding.setting] = max(
+            1, int(decoding.rows * (room - decoding.casts) / (decoding.bytes - decoding.casts))
+        )
         decoding = decoding.with_rows(rows)
     return replace(plan, step=step, decoding=decoding, micro_batch_tokens=tokens, adjusted=adjusted)
 
@@ -381,6 +392,9 @@ def _build_largest_batch(recipe: Recipe, models: Models, texts: Sequence[Tree], 
     packed = recipe.data.packing != "none" and models.forest
     if texts:
         largest = largest_batch(recipe, texts, packed=packed, epochs=epochs)
+        if recipe.common.max_new_tokens is not None and len(largest) == 1:  # A large group takes several passes.
+            size = len(group_responses(largest[0], recipe.train.tokens_or_default, packed=packed)[0])
+            largest = [largest[0].select(range(max(size, get_tuning(recipe.settings).compared_responses)))]
         # Prefix sharing is ignored, because another batch of the same size may have no common prefixes.
         return token_batch(largest, packed=packed, pad_id=0, share_prefixes=False)
     budget = recipe.train.tokens_or_default

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from fairlead import messages
 from fairlead.algorithms.shared.context import RunContext
+from fairlead.config import Recipe
 from fairlead.diagnostics.selection import Candidate
 from fairlead.errors import describe_error
 from fairlead.files import fsync, move
@@ -20,18 +21,21 @@ from fairlead.types import Progress, Ranks
 NUM_PARTS = 4
 
 
+def count_parts(recipe: Recipe) -> int:
+    """A run that may end early keeps each eighth of its planned steps, because it aims at half of them."""
+    may_end_early = recipe.common.pace != "even" and "train.steps" in recipe.auto
+    return 2 * NUM_PARTS if may_end_early else NUM_PARTS
+
+
 class Candidates:
-    """An observer that stores trainable weights on disk until the run has finished. All ranks must use it together.
+    """An observer that stores trainable weights until the run has finished. All ranks must use it together."""
 
-    With ``may_end_early``, it keeps each eighth of the planned steps, because such a run aims at half of them.
-    """
-
-    def __init__(self, stage: RunContext, checkpointer: Checkpointer, *, may_end_early: bool = False) -> None:
+    def __init__(self, stage: RunContext, checkpointer: Checkpointer) -> None:
         self._stage = stage
         self._checkpointer = checkpointer
         self._folder = RunDirectory(stage.folder).candidates
         self._start = stage.folder / ".writing-start"  # The prefix marks it as a leftover after a crash.
-        self._num_parts = 2 * NUM_PARTS if may_end_early else NUM_PARTS
+        self._num_parts = count_parts(stage.recipe)
         self._is_keeping = False
 
     def save_start(self) -> None:

@@ -16,8 +16,10 @@ from fairlead.data.render import Renderer
 from fairlead.diagnostics.defects import MAX_LABEL_TOKENS, ParsedResponse
 from fairlead.models.roles import Models
 from fairlead.rollout.engines.native import NativeSampler
+from fairlead.rollout.episodes.batches import sample_and_score
 from fairlead.rollout.rewards.answers import UnreadableAnswer, choice_answer, numeric_answer, text_answer
 from fairlead.rollout.rewards.numbers import read_only_number
+from fairlead.rollout.rewards.signatures import read_column
 from fairlead.types import Prompt, Rollout, Sampling, interleave
 from fairlead.words import split_text
 
@@ -39,12 +41,15 @@ def sample_share(
     rows = stage.recipe.common.generation_batch_size or BATCH_SIZE
     sampler = NativeSampler(models or stage.models, stage.renderer, rows=rows, progress=stage.progress)
     with stage.models.gathered_weights(), stage.ranks.shared_errors():
-        return (add_episodes(stage, sampler) if has_tools else sampler).generate(
+        rollouts, _ = sample_and_score(
+            add_episodes(stage, sampler) if has_tools else sampler,
             prompts[share.start : share.stop],
+            {},
             sampling=sampling,
             key=(stage.recipe.seed, "probe"),
             first_item=first_item + share.start,
         )
+    return rollouts
 
 
 def gather_responses(stage: RunContext, local: Sequence[ParsedResponse]) -> list[ParsedResponse]:
@@ -79,7 +84,7 @@ def _is_word(token: int, renderer: Renderer) -> bool:
 
 def grade_row(response: ParsedResponse, prompt: Prompt) -> bool | None:
     """Return whether a response ends on the number in its row's `answer`, or contains its label, if it has one."""
-    expected = prompt.columns.get("answer")
+    expected = read_column(prompt.columns, "answer")
     if expected is None or not response.tokens:
         return None
     text = str(expected).strip()

@@ -93,7 +93,9 @@ def _format_phases(run: Run) -> Iterator[str]:
         if name.startswith(PREFIX)
     }
     if phases := [phase for phase in sorted(shares, key=lambda each: -shares[each]) if shares[phase] >= 0.01]:
-        yield f"time: {', '.join(f'{phase} {shares[phase]:.0%}' for phase in phases)}"
+        total = finite(as_mapping(run.summary["metrics"].get("performance/total_seconds")).get("mean"))
+        listed = ", ".join(f"{phase} {shares[phase]:.0%}" for phase in phases)
+        yield f"time: {listed}" if total is None else f"time: {listed} of {duration(total)} in all"
 
 
 def _find_best_run(run: Run) -> Path:

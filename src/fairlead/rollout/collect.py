@@ -17,7 +17,7 @@ from typing import TypedDict
 import torch
 from torch import Tensor
 
-from fairlead.data.pack import micro_batches, split_by_response, token_batch
+from fairlead.data.pack import micro_batches, split_by_response, split_large_trees, token_batch
 from fairlead.data.render import Renderer, Tree
 from fairlead.diagnostics.diversity import measure_diversity
 from fairlead.models.roles import Models
@@ -354,6 +354,7 @@ def measure_tokens(
     if whole_kl:
         tokens.full_kl = []
     trees, distinct, copies = _remove_copies(trees)
+    trees = split_large_trees(trees, budget, packed=models.forest)
     offsets = list(accumulate((len(tree.responses) for tree in trees), initial=0))
     models.eval()
 

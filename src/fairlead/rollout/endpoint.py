@@ -41,6 +41,7 @@ MAX_REPLY_TOKENS, MAX_REASONING_TOKENS = 2048, 16384
 """The largest token limits. The first is lower because a small model may repeat itself forever."""
 
 _REJECTED_PROMPT = re.compile(r"content.?(filter|policy|management)|invalid_prompt|context.(length|size|window)", re.I)
+_LIMIT_REACHED = re.compile(r"(tokens|output limit) (was|has been) reached|higher `?max_(completion_)?tokens", re.I)
 _TOKEN_LIMIT = re.compile(r"max_(completion_)?tokens")
 
 
@@ -189,6 +190,8 @@ class Endpoint:
                 break
             except (openai.BadRequestError, openai.UnprocessableEntityError) as error:
                 complaint = error.response.text
+                if _LIMIT_REACHED.search(complaint):
+                    return _Completion("", "length", has_reasoning=True)
                 if is_raised and _TOKEN_LIMIT.search(complaint):
                     return Failure.TRUNCATED  # The server does not allow a longer reply.
                 if _REJECTED_PROMPT.search(complaint):

@@ -33,6 +33,7 @@ from fairlead.run.arguments import EnvironmentFactory, Location, read_arguments
 from fairlead.run.build import PythonInputs, assemble
 from fairlead.run.callbacks import Callback, Callbacks
 from fairlead.run.data import describe_unpinned, require_prepared
+from fairlead.run.disk import describe_disk
 from fairlead.run.handover import hand_over
 from fairlead.run.in_memory import INITIAL_WEIGHTS, fingerprint_rows, mark_finished, remember_start
 from fairlead.run.inherit import describe_inherited, fetch_config
@@ -199,6 +200,8 @@ def _build_and_train(
         if ranks.is_main_process:
             hashes |= fingerprint_rows(stage, inputs)
             check_saveable(stage.models, directory.path)
+            for line in describe_disk(stage):
+                report(line)
             write_manifest(directory, stage, algorithm, hashes, (*notes, *stage.notes), steps=source.num_steps)
             if stage.recipe.auto != recipe.auto:
                 directory.write_text("recipe.yaml", replace(resolved, recipe=stage.recipe).as_yaml())

@@ -103,8 +103,7 @@ class Trainer:
             best=self._best_metric,
             pinned_step=lambda: self._monitor.best_step,
         )
-        may_end_early = stage.recipe.common.pace != "even" and "train.steps" in stage.recipe.auto
-        self._candidates = Candidates(stage, self._checkpointer, may_end_early=may_end_early)
+        self._candidates = Candidates(stage, self._checkpointer)
         self._retention: Retention | None = None
         if retained:
             self._retention = Retention(stage, retained, self._candidates.use_start)
@@ -135,7 +134,7 @@ class Trainer:
         finally:
             for observer in observers:
                 observer.close()
-            shares = self._stage.phases.compute_shares()
+            shares = self._stage.phases.compute_shares() | {"performance/total_seconds": self._stage.phases.seconds}
             summary = build_summary(self._directory, self._algorithm.name, self._clock, status, stop_reason, shares)
             summary |= {"verdict": verdict} if verdict else {}
             if self._stage.ranks.is_main_process:

@@ -68,6 +68,13 @@ class GenerateSettings(EpisodeSettings, GenerationSettings):
     best_of: int | None = Field(default=None, ge=1)
     """Sample this many responses per prompt and write the best, with the mean score of all."""
 
+    @model_validator(mode="before")
+    @classmethod
+    def _convert_greedy(cls, values: Any) -> Any:
+        """A temperature of 0 means greedy decoding."""
+        is_greedy = isinstance(values, Mapping) and values.get("temperature") == 0
+        return {**values, "temperature": 1.0, "top_k": 1} if is_greedy else values
+
     @model_validator(mode="after")
     def _check_best_of(self) -> GenerateSettings:
         if (self.best_of is None) != (self.reward is None):

@@ -62,12 +62,15 @@ class Console:
         self._lines = progress or ProgressLines(stream=stream)
         self._window = deque([(0, 0, 0.0)], maxlen=_RATE_STEPS + 1)
         self._values: dict[str, float] = {}
+        self._evaluated_step = 0
         self._line = self._printed = ""
 
     def after_step(self, progress: Progress) -> None:
         if self._quiet:
             return
         self._values |= {name: progress.metrics[name] for name in self._headline if name in progress.metrics}
+        if any(name.startswith("eval/") for name in progress.metrics):
+            self._evaluated_step = progress.step
         if progress.step == 0:  # The time of the first evaluation must not count towards the first steps.
             self._window.clear()
         self._window.append((progress.step, progress.tokens, progress.seconds))
@@ -90,14 +93,20 @@ class Console:
             f"{steps_per_second:.3g} steps/s",
             f"{(now.tokens - tokens) / elapsed:,.0f} tokens/s",
             f"{format_duration(now.seconds)} elapsed",
-            f"{format_duration((now.num_steps - now.step) / max(steps_per_second, 1e-9))} left",
         ]
+        if now.step < now.num_steps:  # The check of the responses may follow the last step.
+            rates.append(f"{format_duration((now.num_steps - now.step) / max(steps_per_second, 1e-9))} left")
         parts = [
             f"{self._title}  {now.step}/{now.num_steps}",
             *(rates if now.step > step else ()),
-            *(f"{name} {self._values[name]:.4g}" for name in self._headline if name in self._values),
+            *(self._format_metric(name, now.step) for name in self._headline if name in self._values),
         ]
         return "  ".join(parts)
+
+    def _format_metric(self, name: str, step: int) -> str:
+        text = f"{name} {self._values[name]:.4g}"
+        is_old = name.startswith("eval/") and self._evaluated_step != step
+        return f"{text} (step {self._evaluated_step})" if is_old else text
 
     def _print(self) -> None:
         self._lines.print_line(self._line)

@@ -35,3 +35,7 @@ class PhaseTimer:
         total = max(time.monotonic() - self._started, 1e-9)
         seconds = {**self._seconds, "training": total - sum(self._seconds.values())}
         return {f"{PREFIX}{phase}": round(duration / total, 4) for phase, duration in seconds.items()}
+
+    @property
+    def seconds(self) -> float:
+        return time.monotonic() - self._started

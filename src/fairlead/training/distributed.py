@@ -110,6 +110,10 @@ class Group(Ranks):
         self._wait = timedelta(seconds=timeout)
         backend = devices.get_distributed_backend(device)
         os.environ |= NCCL_ENVIRONMENT
+        # transformers' TrainingArguments open a group. This one replaces it, and stays open for the rest of the script.
+        self._stays_open = dist.is_initialized()
+        if self._stays_open:
+            dist.destroy_process_group()
         try:
             dist.init_process_group(backend, store=store, rank=rank, world_size=size, timeout=self._wait)
         except RuntimeError as error:
@@ -119,8 +123,9 @@ class Group(Ranks):
             ) from error
 
     def close(self) -> None:
-        with suppress(Exception):
-            dist.destroy_process_group()
+        if not self._stays_open:
+            with suppress(Exception):
+                dist.destroy_process_group()
 
     # --- communication ---
 
@@ -184,12 +189,13 @@ class Group(Ranks):
     @contextmanager
     def shared_errors(self) -> Iterator[None]:
         started = time.monotonic()
+        is_blocking = self.is_sharded and not self.has_whole_weights
         try:
             yield
-            if self.is_sharded:  # A device would wait silently for a failed rank, so wait here with a timeout.
+            if is_blocking:  # A device would wait silently for a failed rank, so wait here with a timeout.
                 self._all_reduce(torch.zeros(1, device=self._device))
         except Exception as error:
-            if self.is_sharded:  # The other ranks are blocked inside a forward pass and cannot receive a message.
+            if is_blocking:  # The other ranks are blocked inside a forward pass and cannot receive a message.
                 if _is_network_error(error):
                     raise self._diagnose_failure(time.monotonic() - started) from error
                 raise

@@ -67,7 +67,7 @@ def shard(models: Models, ranks: Ranks) -> None:
         module.set_gradient_divide_factor(1.0)
         module.set_force_sum_reduction_for_comms(True)
     models.exchanged()
-    models.gathered_weights = GatheredWeights(models)
+    models.gathered_weights = GatheredWeights(models, ranks)
     ranks.is_sharded = True
 
 
@@ -100,14 +100,19 @@ def sharded_modules(models: Models) -> list[FSDPModule]:
 class GatheredWeights:
     """A re-entrant context that gathers all weights. Inside it, forward passes need no communication."""
 
-    def __init__(self, models: Models) -> None:
-        self._models, self._depth = models, 0
+    def __init__(self, models: Models, ranks: Ranks | None = None) -> None:
+        self._models = models
+        self._ranks = ranks or Ranks()
+        self._depth = 0
 
     @contextmanager
     def __call__(self) -> Generator[None]:
         with ExitStack() as stack:
             if not self._depth:
                 stack.enter_context(_gather_weights(self._models))
+                self._ranks.has_whole_weights = True
+                stack.callback(setattr, self._ranks, "has_whole_weights", False)
+                stack.enter_context(self._ranks.shared_errors())
             self._depth += 1
             try:
                 yield

@@ -31,6 +31,8 @@ class Ranks:
 
     rank = 0
     size = 1
+    has_whole_weights = False
+    """Whether sharded weights are gathered at present, so that no rank waits inside a forward pass."""
     is_sharded = False
     """Whether the weights are sharded across ranks. If so, all ranks must join every forward and backward pass."""
 

@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from dataclasses import replace
+from typing import ClassVar, Literal
 
 from pydantic import Field
 
 from fairlead.algorithms.settings.dpo import LossSettings
 from fairlead.algorithms.settings.online import SamplingSettings
+from fairlead.algorithms.settings.tuning import ONLINE, Tuning
 from fairlead.rollout.filters import FilterSettings
 
 PairStrategy = Literal["max_min", "max_max", "max_random", "random"]
 
 
 class Settings(LossSettings, SamplingSettings, FilterSettings):
+    tuning: ClassVar[Tuning] = replace(ONLINE, compared_responses=2)
+
     num_samples: int = Field(default=2, ge=2)
     """Responses sampled per prompt."""
     epochs: int = Field(default=1, ge=1)

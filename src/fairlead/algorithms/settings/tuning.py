@@ -36,6 +36,8 @@ class Tuning:
     kl_budget: float = KL_BUDGET
     group_size: int | None = None
     """The responses per prompt with a learned reward, if the algorithm can otherwise do with one."""
+    compared_responses: int = 1
+    """The responses to one prompt that an online loss needs in the same forward pass."""
     length_quantile: float = 0.5
     """The quantile of the normal lengths at which the safeguards' length penalty begins."""
 

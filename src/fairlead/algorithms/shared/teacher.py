@@ -43,7 +43,7 @@ class Teacher:
         policy = _load(settings.teacher, stage)
         self._models, self._activate = policy.models, lambda: policy.models.use("policy")
         self._foreign = _compare_vocabularies(stage.renderer, policy.renderer, settings.teacher)
-        _check_end_token(stage.renderer, add_model_end_tokens(policy.models, policy.renderer), settings.teacher)
+        _check_end_token(add_model_end_tokens(stage.models, stage.renderer), policy.renderer, settings.teacher)
         if (limit := get_max_positions(policy.models.causal.config)) and limit < stage.renderer.max_length:
             raise ConfigError(
                 f"data.max_length={stage.renderer.max_length}, but the teacher supports at most {limit} tokens",
@@ -77,7 +77,7 @@ class Teacher:
                 teacher = teacher.log_softmax(1)
             else:
                 teacher = F.pad(teacher, (0, width - teacher.shape[1]), value=-torch.inf)
-                teacher[:, self._foreign] = -torch.inf
+                teacher[:, [token for token in self._foreign if token < width]] = -torch.inf
                 teacher = teacher.log_softmax(1).nan_to_num(nan=torch.nan, neginf=UNKNOWN_LOGPROB)
             return compute_divergence((logits / settings.temperature).log_softmax(1), teacher, settings.beta)
 
@@ -105,7 +105,7 @@ def _load(path: str, stage: RunContext[Settings]) -> Policy:
 
 
 def _compare_vocabularies(student: Renderer, teacher: Renderer, path: str) -> list[int]:
-    """Return the ids of the student's added tokens that the teacher lacks. Every other token must be the same."""
+    """Return the ids of the added tokens that only one of the two has. Every other token must be the same."""
     ours, theirs = student.tokenizer.get_vocab(), teacher.tokenizer.get_vocab()
     different = {number: token for token, number in ours.items() if theirs.get(token) != number}
     optional = student.tokenizer.added_tokens_decoder.keys() - {student.eos}
@@ -117,11 +117,12 @@ def _compare_vocabularies(student: Renderer, teacher: Renderer, path: str) -> li
             f"token {conflicts[0]}, {token!r}, {meaning} there",
             hint="choose a teacher of the student's family, or train on the teacher's own responses with raft.teacher",
         )
-    return sorted(different)
+    return sorted(different.keys() | (set(theirs.values()) - set(ours.values())))
 
 
 def _check_end_token(student: Renderer, teacher: Renderer, path: str) -> None:
-    if set(student.ends).isdisjoint(teacher.ends):
+    """The teacher's other end tokens do not count, because it may never write them."""
+    if teacher.eos not in student.ends:
         ours, theirs = (student.tokenizer.decode([each.eos]) for each in (student, teacher))
         raise ConfigError(
             f"the student ends a response with {ours}, but the teacher {path} with {theirs}, so the student would "

@@ -13,7 +13,7 @@ from typing import IO, TYPE_CHECKING, Any, cast
 
 from fairlead.data.sources.arrow import remove_arrow_padding
 from fairlead.data.sources.limits import MAX_EXPANDED_BYTES, MAX_ROW_BYTES, build_size_error, iter_chunks, read_rest
-from fairlead.data.sources.rows import Row, check_row_size, clip
+from fairlead.data.sources.rows import MAX_ROW_CHARACTERS, Row, check_row_size, clip
 from fairlead.data.sources.text_rows import decode_lines
 from fairlead.errors import DataError
 
@@ -34,6 +34,10 @@ _FIELD_NAME = re.compile(
 """Column names that distinguish a table's header from notes above it or on another sheet."""
 _HEADER_ROWS = 8
 _BATCH_SIZE = 1024
+_MAX_RATIO = 100
+_SCANNED_BYTES = 2**24
+_COMPRESSED_BUFFER = re.compile(rb"\0\0\0(?:\x28\xb5\x2f\xfd|\x04\x22\x4d\x18)")
+"""In an Arrow file, a buffer's 8-byte length precedes its Zstandard or LZ4 frame. pyarrow does not expose it."""
 _END_OF_STREAM = b"\xff\xff\xff\xff\x00\x00\x00\x00"
 
 Line = tuple[int, Sequence[Any]]
@@ -291,10 +295,20 @@ def parquet_rows(file: io.BufferedReader, name: str, notes: Counter[str]) -> Ite
     try:
         # With pre-buffering, memory use would grow with the size of the file.
         with pq.ParquetFile(_make_seekable(file, name), pre_buffer=False) as table:
-            groups = map(table.metadata.row_group, range(table.num_row_groups))
+            groups = list(map(table.metadata.row_group, range(table.num_row_groups)))
             if any(group.total_byte_size > MAX_ROW_BYTES * max(1, group.num_rows) for group in groups):
                 raise build_size_error(name)
-            yield from _read_batches(table.iter_batches(_BATCH_SIZE, use_threads=False), name)
+            chunks = [group.column(index) for group in groups for index in range(group.num_columns)]
+            for chunk in chunks:
+                _check_expansion(chunk.total_compressed_size, chunk.total_uncompressed_size, name)
+            # A long value that is stored once may be repeated in every row of a batch.
+            inflated = [
+                each.total_uncompressed_size
+                for each in chunks
+                if each.total_uncompressed_size > _MAX_RATIO * each.total_compressed_size
+            ]
+            size = max(1, min(_BATCH_SIZE, MAX_ROW_BYTES // max(inflated, default=1)))
+            yield from _read_batches(table.iter_batches(size, use_threads=False), name)
     except (pyarrow.ArrowException, UnicodeDecodeError) as error:
         raise _build_damage_error(name, "Parquet", error) from error
 
@@ -306,8 +320,13 @@ def arrow_rows(file: io.BufferedReader, name: str, notes: Counter[str]) -> Itera
     import pyarrow
 
     source = _make_seekable(file, name)
+    head = source.read(_SCANNED_BYTES)
+    size = source.seek(0, io.SEEK_END)
+    source.seek(0)
+    for match in _COMPRESSED_BUFFER.finditer(head):
+        _check_expansion(size, int.from_bytes(head[match.start() - 5 : match.start()], "little"), name)
     try:
-        if file.peek(6).startswith(b"ARROW1"):
+        if head.startswith(b"ARROW1"):
             with pyarrow.ipc.open_file(source) as reader:
                 batches = (reader.get_batch(index) for index in range(reader.num_record_batches))
                 yield from _read_batches(map(_validate, batches), name)
@@ -322,6 +341,16 @@ def arrow_rows(file: io.BufferedReader, name: str, notes: Counter[str]) -> Itera
         raise _build_damage_error(name, "Arrow", error) from error
 
 
+def _check_expansion(compressed: int, expanded: int, name: str) -> None:
+    """Raise DataError for a block that must be decompressed whole, and is far larger than any text of its size."""
+    if expanded > max(MAX_ROW_BYTES, _MAX_RATIO * compressed):
+        raise DataError(
+            f"{name}: {compressed:,} bytes expand to {expanded / 1e6:,.0f} MB, so a row is probably above the limit of "
+            f"{MAX_ROW_CHARACTERS / 1e6:.0f} million characters",
+            "remove that row; if the rows are only very repetitive, save them without compression or as JSONL",
+        )
+
+
 def _validate(batch: pyarrow.RecordBatch) -> pyarrow.RecordBatch:
     """Validate a batch. Arrow trusts the offsets in a file, so damaged ones would cause out-of-bounds reads."""
     batch.validate(full=True)
@@ -334,9 +363,21 @@ def _make_seekable(file: io.BufferedReader, name: str) -> io.BufferedIOBase:
 
 
 def _read_batches(batches: Iterable[pyarrow.RecordBatch], name: str) -> Iterator[Row]:
-    rows = chain.from_iterable(cast("Iterable[dict[str, object]]", batch.to_pylist()) for batch in batches)
-    for number, row in enumerate(rows, start=1):
-        yield Row(remove_arrow_padding(row), f"{name}:row {number}")
+    number = 0
+    for batch in batches:
+        is_large = batch.nbytes > MAX_ROW_CHARACTERS
+        for part in (batch.slice(index, 1) for index in range(len(batch))) if is_large else [batch]:
+            for row in cast("Iterable[dict[str, object]]", part.to_pylist()):
+                number += 1
+                if is_large:
+                    check_row_size(_count_characters(row), f"{name}:row {number}")
+                yield Row(remove_arrow_padding(row), f"{name}:row {number}")
+
+
+def _count_characters(value: Any) -> int:
+    if isinstance(value, dict | list):
+        return sum(map(_count_characters, value.values() if isinstance(value, dict) else value))
+    return len(value) if isinstance(value, str | bytes) else 1
 
 
 def _build_damage_error(name: str, kind: str, error: Exception) -> DataError:

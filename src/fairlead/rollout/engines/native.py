@@ -64,7 +64,7 @@ class NativeSampler:
         progress: ShowProgress = no_progress,
     ) -> None:
         self._models, self.renderer = models, add_model_end_tokens(models, renderer)
-        self._role, self._rows, self._progress = role, rows, progress
+        self._role, self.rows, self._progress = role, rows, progress
         self.on_finished: Callable[[list[Rollout]], None] | None = None
         """If set, this receives the rollouts in small groups as they finish."""
 
@@ -110,9 +110,9 @@ class NativeSampler:
         ):
             if requests and allows_continuous_batching(self._models, network):
                 # If memory runs out, the unfinished responses are sampled again with half as many slots.
-                next(limits.map("sampling", sample_continuously, range(min(self._rows, len(requests)))))
+                next(limits.map("sampling", sample_continuously, range(min(self.rows, len(requests)))))
             else:
-                list(limits.map("sampling", sample_batch, by_length, self._rows))
+                list(limits.map("sampling", sample_batch, by_length, self.rows))
         return [rollouts[request.item] for request in requests]
 
     def sample_turns(self, turns: Turns, *, sampling: Sampling, key: tuple[int | str, ...]) -> None:
@@ -150,9 +150,9 @@ class NativeSampler:
             self._progress("sampling", turns.size, "episodes") as advance,
         ):
             if allows_continuous_batching(self._models, network):
-                next(limits.map("sampling", sample_continuously, range(min(self._rows, turns.size))))
+                next(limits.map("sampling", sample_continuously, range(min(self.rows, turns.size))))
             while requests := list_requests():
-                list(limits.map("sampling", sample_batch, requests, self._rows))
+                list(limits.map("sampling", sample_batch, requests, self.rows))
             report()
 
     def _get_value_head(self) -> Callable[[Tensor], Tensor] | None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 import shutil
+import zlib
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -39,16 +40,17 @@ class Snapshot:
     probe_logprobs: Sequence[float]
     """The trainer's log-probabilities of ``probe_ids[1:]``."""
     tolerance: float
+    is_quantised: bool = False
 
     @property
     def name(self) -> str:
         return self.folder.name
 
     @contextmanager
-    def lock(self) -> Iterator[None]:
-        """Keep the run's other processes from writing or loading the same weights at the same time."""
+    def lock(self, server: str = "") -> Iterator[None]:
+        """Keep the run's other processes from writing the weights, or from loading them into ``server``, meanwhile."""
         self.folder.parent.mkdir(exist_ok=True)
-        with (self.folder.parent / "lock").open("a+", encoding="utf-8") as file:
+        with (self.folder.parent / f"lock-{zlib.crc32(server.encode()):08x}").open("a+", encoding="utf-8") as file:
             acquire(file, wait=True)
             yield
 
@@ -66,7 +68,16 @@ def take_snapshot(models: Models, parent: Path, probe_ids: Sequence[int], *, as_
     models.train()
     tolerance = TOLERANCE if models.quantize is None else QUANTISED_TOLERANCE
     expected = to_list(split_by_response(logprobs, batch)[0])
-    snapshot = Snapshot(folder, prefix, as_adapter, str(models.origin), list(probe_ids), expected, tolerance)
+    snapshot = Snapshot(
+        folder,
+        prefix,
+        as_adapter,
+        str(models.origin),
+        list(probe_ids),
+        expected,
+        tolerance,
+        models.quantize is not None,
+    )
     try:
         with snapshot.lock():
             if not folder.is_dir():

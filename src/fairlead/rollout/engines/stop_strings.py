@@ -6,6 +6,7 @@ The search uses decoded text, because a stop string can begin or end inside a to
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from itertools import compress
 
 from fairlead.data.render import Renderer
 from fairlead.errors import ConfigError
@@ -34,7 +35,9 @@ class Stops:
                 self._tails[row] = [*self._tails[row][1 - self._window :], token]
         texts = self._tokenizer.batch_decode([self._tails[row] for row in rows], skip_special_tokens=False)
         has_stop = [any(text in tail for text in self._strings) for tail in texts]
-        self.stopped.update(row for row, hit in zip(rows, has_stop, strict=True) if hit)
+        for row in compress(rows, has_stop):
+            self.stopped.add(row)
+            self._tails[row] = []  # An episode may continue in this row.
         return has_stop
 
 

@@ -190,7 +190,7 @@ class _Engine:
                 enable_prefix_caching=True,
                 logprobs_mode="processed_logprobs",
                 return_sampling_mask=has_masks,
-                max_logprobs=-1,
+                max_logprobs=choose_max_logprobs(device),
                 **options,
             )
         if is_rank:
@@ -228,6 +228,11 @@ def _preserve_process_state() -> Iterator[None]:
         if allowed is not None:
             os.sched_setaffinity(0, allowed)
         torch.set_num_threads(threads)
+
+
+def choose_max_logprobs(device: torch.device) -> int:
+    """Only a CPU needs other tokens' log-probabilities. On a GPU, vLLM takes the memory for them from its cache."""
+    return -1 if device.type == "cpu" else 0
 
 
 def _cache_size(config: Any, rows: int, length: int, dtype: torch.dtype) -> int:
@@ -303,7 +308,10 @@ def save_merged(models: Models, folder: Path) -> None:
     from safetensors.torch import save_file
 
     _save_config(models, folder)
-    weights = {name: weight.detach().cpu().clone() for name, weight in merge_policy_weights(models).items()}
+    weights: dict[str, Tensor] = {}
+    for name, weight in iter_policy_weights(models):
+        dtype = models.multiplies_in if weight.is_floating_point() and weight.ndim > 1 else None
+        weights[name] = weight.detach().to("cpu", dtype or weight.dtype, copy=True)
     save_file(weights, folder / "model.safetensors", metadata={"format": "pt"})
 
 

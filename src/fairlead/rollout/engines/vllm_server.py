@@ -25,6 +25,8 @@ from fairlead.web import TRANSIENT_STATUSES, WebError, send_request
 KEY_VARIABLE = "VLLM_API_KEY"
 CONCURRENCY = 256
 """The number of requests that one process has open at a server. This is vLLM's default batch size."""
+STATUS_TIMEOUT = 30.0
+"""Seconds for a request that computes nothing. A hung server must be noticed before the other ranks stop waiting."""
 NEUTRAL_PARAMETERS = {"min_p": 0.0, "repetition_penalty": 1.0, "frequency_penalty": 0.0, "presence_penalty": 0.0}
 """A server takes any parameter that is not sent from the model's generation config."""
 Choice = dict[str, Any]
@@ -53,7 +55,7 @@ class Server:
         Raises Unavailable if the server is down, is too slow or loses the weights, and TrainingError if it is not set
         up for this run.
         """
-        with snapshot.lock():
+        with snapshot.lock(self.url):
             label = self._find_label(snapshot) or self._load(snapshot)
         # The salt keeps the server from reusing keys and values that other weights computed.
         common = {"model": snapshot.name if snapshot.is_adapter else None, "cache_salt": label, **NEUTRAL_PARAMETERS}
@@ -96,7 +98,14 @@ class Server:
             return snapshot.name
         label = f"{snapshot.name}-{uuid.uuid4().hex[:8]}"
         self._call("/update_weight_version", {"new_version": "loading"})
-        self._call("/collective_rpc", {"method": "reload_weights", "kwargs": {"weights_path": path}}, hint)
+        can_pause = self._has_route("/pause")  # Only a paused server can use its cache's memory for loading.
+        try:
+            if can_pause:
+                self._call("/pause", {})
+            self._call("/collective_rpc", {"method": "reload_weights", "kwargs": {"weights_path": path}}, hint)
+        finally:
+            if can_pause:
+                self._call("/resume", {})
         self._call("/update_weight_version", {"new_version": label})
         return label
 
@@ -108,9 +117,15 @@ class Server:
         rows = zip(snapshot.probe_ids[1:], choice["prompt_logprobs"][1:], snapshot.probe_logprobs, strict=True)
         difference = fmean(abs(candidates[str(token)]["logprob"] - expected) for token, candidates, expected in rows)
         if not difference <= snapshot.tolerance:
+            hint = f"start it with the run's base model, {snapshot.base}"
+            if snapshot.is_quantised:
+                hint = (
+                    f"if it runs {snapshot.base}, then the trainer's quantisation causes this gap: remove "
+                    "model.quantize, start it with --quantization bitsandbytes, or set engine=native"
+                )
             raise self._build_error(
                 f"does not compute the policy: its log-probabilities differ by {difference:.2f} nats per token",
-                f"start it with the run's base model, {snapshot.base}",
+                hint,
             )
         # With top_k=1, the processed probability of the sampled token is 1.
         self._processes_logprobs, self._checked = choice["logprobs"]["token_logprobs"][0] > -1e-6, label
@@ -133,6 +148,11 @@ class Server:
         choice = self._call("/v1/completions", request | as_ids)["choices"][0]
         if choice["finish_reason"] not in ("stop", "length") or not choice["token_ids"]:
             raise Unavailable(f"ended a response with the reason {choice['finish_reason']!r}")
+        if choice["finish_reason"] == "length" and len(choice["token_ids"]) < request.get("max_tokens", 0):
+            raise self._build_error(
+                f"cut a response off after {len(choice['token_ids'])} of {request['max_tokens']} tokens",
+                "start it with a --max-model-len of at least data.max_length",
+            )
         return choice
 
     def _list_models(self) -> list[str]:
@@ -167,7 +187,7 @@ class Server:
             self.url + route,
             None if body is None else json.dumps(body).encode(),
             {"Content-Type": "application/json"} | ({"Authorization": f"Bearer {key}"} if key else {}),
-            timeout=self._timeout,
+            timeout=self._timeout if body else min(self._timeout, STATUS_TIMEOUT),
             on_this_machine=urlsplit(self.url).hostname in ("localhost", "127.0.0.1", "::1"),
         )
 

@@ -8,7 +8,6 @@ from collections import Counter
 from collections.abc import Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, wait
 from dataclasses import dataclass, field, replace
-from functools import partial
 from itertools import chain
 from typing import Any
 
@@ -87,8 +86,7 @@ class EpisodeSampler:
             parts = [getattr(turn, name) for turn in turns]
             return None if None in parts else tuple(chain.from_iterable(parts))
 
-        get_reward = None if worker.is_stuck else getattr(worker.environment, "get_reward", None)
-        get_reward = get_reward and partial(worker.call, f"{type(worker.environment).__name__}.get_reward", get_reward)
+        get_reward = worker.get_reward if hasattr(worker.environment, "get_reward") and not worker.is_stuck else None
         episode = Episode(tuple(state.messages), state.ending, dict(state.counts), worker.environment, get_reward)
         if worker.environment is None:
             self.toolbox.release(worker)
@@ -142,10 +140,11 @@ class _Turns:
         turn = build_rollout(self._renderer, self._sampling, state.prompt, self.open.pop(item).prompt, response)
         message, calls = self._sampler.format.read_turn(state.prompt, response.ids, turn.finished)
         state.turns.append(turn)
-        state.messages.append(Message(role="assistant", content=turn.text) if response.stopped else message)
+        is_final = response.stopped and not calls and not callable(state.worker.environment)
+        state.messages.append(Message(role="assistant", content=turn.text) if is_final else message)
         if not turn.finished:
             return self._end(state, "max_new_tokens")
-        if response.stopped:
+        if is_final:
             return self._end(state, "answered")
         if calls is None:
             return self._end(state, "malformed_call")
@@ -204,6 +203,8 @@ class _Turns:
             if not state.calls:
                 raise
             return self._end(state, "malformed_call")  # Some templates allow only one call per turn.
+        if sampled[-1] not in self._renderer.ends:  # The turn ended at a stop string.
+            ids = (self._renderer.eos, *ids)
         if len(ids) >= room:
             return self._end(state, "max_new_tokens")
         state.messages += replies

@@ -59,14 +59,26 @@ class Worker:
         self._tasks.put((function, future := Future[Any]()))
         return future
 
-    def call(self, name: str, function: Function) -> Any:
+    def call(self, name: str, function: Function, *, is_local: bool = False) -> Any:
         """Return the result of a function that must not fail. Raises TrainingError, with its ``name``, if it does."""
         try:
+            if is_local:
+                return _resolve(function())
             return self.submit(lambda: _resolve(function())).result()
         except Exception as error:
             raise TrainingError(
                 f"{name} raised {describe_error(error)}", hint="fix it, and run the same command to resume"
             ) from error
+
+    def get_reward(self) -> Any:
+        """Call the environment's method. If it needs signals, as math-verify does, call it again on this thread."""
+        name = f"{type(self.environment).__name__}.get_reward"
+        try:
+            return self.call(name, self.environment.get_reward)
+        except TrainingError as error:
+            if not isinstance(error.__cause__, ValueError) or "signal" not in str(error.__cause__):
+                raise
+        return self.call(name, self.environment.get_reward, is_local=True)
 
     def close(self) -> Future[Any] | None:
         """End the thread and clean up the environment. That needs another thread if a call has not returned."""

@@ -10,7 +10,7 @@ import json
 import math
 import re
 import unicodedata
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from decimal import Decimal
 from fractions import Fraction
@@ -18,24 +18,31 @@ from typing import Annotated, Any, Literal
 
 from pydantic import Field
 
-from fairlead.rollout.rewards.expressions import are_equivalent, parse_expression
+from fairlead.rollout.rewards.expressions import can_parse, match_latex, parse_expression
 from fairlead.rollout.rewards.numbers import (
+    HEDGE,
     Number,
     normalize_notation,
     read_leading_number,
     read_numbers,
     read_only_number,
 )
-
-_BOX = re.compile(r"\\(?:boxed|fbox)\s*\{")
-_TAG = re.compile(r"<answer>((?:(?!<answer>).)*?)</answer>", re.DOTALL | re.IGNORECASE)
-_HASHES = re.compile(r"(?<!#)####(?!#)[ \t]*\n?(.*)")
-_NUMBERED_HEADING = re.compile(r"[*_]*\d+(?:\.\d+)*[.):][*_]*\s+\S")
-_PHRASE = re.compile(
-    r"(?:\banswer[*_]*\s+(?P<verb>is)\b|(?:\banswer|^A)[*_]*\s*[:\uff1a]|\u7b54\u6848\s*(?P<copula>[\u662f\u4e3a\u70ba])"
-    r"|(?:\u7b54\u6848|\u7b54\u3048)[:\uff1a\u306f])[*_]*[:\uff1a]?(?:[*_]+(?=\s))?\s*(?=(?P<rest>.*))",
-    re.IGNORECASE | re.MULTILINE,
+from fairlead.rollout.rewards.stated import (
+    find_marked_answer,
+    find_phrase,
+    find_stated_answer,
+    iter_without_remarks,
+    offers_another_number,
 )
+
+_UNIT = re.compile(
+    r"\\(?:text\w*|mathrm|mbox)\{[^{}\d]*\}|(?<=\d)(?: ?(?:[kcm][mgl]|ft|lbs?|mph|st|nd|rd|th)| [mgsLh])\b\S*"
+)
+_SYMBOLIC = re.compile(
+    r"\d ?!|\||\d\(|\d(?![eE][-+]\d)[A-Za-z]+\b|(?<![\w\u00b0'/])[A-Za-z](?![\w'.]| [A-Za-z]{2})"
+    r"|\b(?:sin|cos|tan|log|ln|exp|pi)\b"
+)
+"""A factorial, an absolute value, a variable or a function, which makes a number only a part of an expression."""
 MAX_UNIT_WORDS = 3
 """If more words follow the number after "Answer:", the line is the start of a solution and not its result."""
 
@@ -47,48 +54,6 @@ class UnreadableAnswer(ValueError):
         text = repr(cell)
         super().__init__(f"the answer column {problem}: {text if len(text) <= 80 else f'...{text[-77:]}'}")
         self.hint = hint
-
-
-# --- finding the answer in a text ------------------------------------------------------------------------------------
-
-
-def find_marked_answer(text: str, *, is_numeric: bool = False) -> str | None:
-    """Return the content of the last `\\boxed{}`, `<answer>` element or `####` line, or None if there is none.
-
-    With ``is_numeric``, a `####` line must start with a number, which tells it from a Markdown heading.
-    """
-    marked = [*_iter_boxes(text), *((match.start(), match[1]) for match in _TAG.finditer(text))]
-    for match in _HASHES.finditer(text):
-        line, is_last = match[1].rpartition("####")[2].strip(), not text[match.end() :].strip()
-        if _NUMBERED_HEADING.match(line):
-            continue
-        if is_numeric and read_leading_number(plain := normalize_notation(line).strip()):
-            marked.append((match.start(), re.split(r"(?<=\d) (?:and|[(]|[A-Za-z]+ .*\d)", plain)[0]))
-        elif is_last:
-            marked.append((match.start(), line))
-    return max(((start, content.strip()) for start, content in marked if content.strip()), default=(0, None))[1]
-
-
-def _iter_boxes(text: str) -> Iterator[tuple[int, str]]:
-    for match in list(_BOX.finditer(text))[-8:]:
-        depth = 1
-        for brace in re.compile(r"\\.|[{}]").finditer(text, match.end()):
-            depth += {"{": 1, "}": -1}.get(brace[0], 0)
-            if not depth:
-                yield match.start(), text[match.end() : brace.start()]
-                break
-
-
-def _find_phrase(text: str) -> re.Match[str] | None:
-    """Return the last "the answer is" or "Answer:". Its group `rest` is the remainder of the line."""
-    return next(reversed([match for match in _PHRASE.finditer(text) if match["rest"].strip()]), None)
-
-
-def _find_stated_answer(text: str) -> str | None:
-    """Return the marked answer, or else what follows "the answer is"."""
-    answer = find_marked_answer(text)
-    phrase = _find_phrase(answer or text)
-    return phrase["rest"].strip() if phrase else answer
 
 
 # --- numbers and expressions -----------------------------------------------------------------------------------------
@@ -116,10 +81,15 @@ def math_answer(text: str, answer: Any) -> float:
     """Return 1 if the response's final answer is equivalent to the column's LaTeX expression, set or interval."""
     answer = _unwrap_cell(answer)
     with suppress(UnreadableAnswer):
-        if _read_numeric_cell(answer, None, allows_words=False) is not None:
-            return numeric_answer(text, answer)
-    expected = parse_expression(_extract_latex(answer)) if isinstance(answer, str) else None
-    if expected is None:
+        if (number := _read_numeric_cell(answer, None, allows_words=False)) is not None:
+            is_formula = bool(re.search(r"\$.*\$|\\[(\[]", text)) or len(text.split()) == 1
+            if not text.strip() or (
+                find_final_number(text) and not (is_formula and _is_symbolic(_extract_latex(text)))
+            ):
+                return numeric_answer(text, answer)
+            return _match_expression(text, str(number.value)) if can_parse() else 0.0
+    expected = _extract_latex(answer) if isinstance(answer, str) else ""
+    if parse_expression(expected) is None:
         raise UnreadableAnswer("contains no mathematical expression", answer)
     return _match_expression(text, expected)
 
@@ -127,14 +97,21 @@ def math_answer(text: str, answer: Any) -> float:
 def find_final_number(text: str, decimal: str | None = None) -> Number | None:
     """Return the number that a response gives as its answer: the marked one, the stated one, or else the last one."""
     if (marked := find_marked_answer(text, is_numeric=True)) is not None:
-        return read_only_number(normalize_notation(marked), decimal)
+        return None if _is_symbolic(marked) else read_only_number(normalize_notation(marked), decimal)
     text = normalize_notation(text)
-    if (phrase := _find_phrase(text)) and (leading := read_leading_number(phrase["rest"].strip(), decimal)):
-        if re.match(r"[^\d.]{0,20}\bor -?\.?\d", leading[1]):
+    if (phrase := find_phrase(text)) and (leading := read_leading_number(phrase["rest"].strip(), decimal)):
+        if offers_another_number(leading[1]):
             return None
         if phrase["verb"] or phrase["copula"] or len(leading[1].split()) <= MAX_UNIT_WORDS:
             return leading[0]
+    if re.search(rf"\d[^\d.]{{0,20}}(?:\. )?{HEDGE},? (?:[a-z] ?= ?)?-?[\d.,/]+\D*$", text[-200:]):
+        return None
     return next(reversed(read_numbers(text, decimal)), None)
+
+
+def _is_symbolic(latex: str) -> bool:
+    """Return whether the value of a formula, or of the right side of an equation, is more than a number and a unit."""
+    return bool(_SYMBOLIC.search(normalize_notation(_UNIT.sub("", latex)).rpartition("=")[2]))
 
 
 def extract_final_number(text: str) -> Decimal | None:
@@ -153,8 +130,12 @@ def _read_numeric_cell(cell: Any, decimal: str | None, *, allows_words: bool = T
         return Number(Fraction(str(cell)))
     if not isinstance(cell, str):
         raise UnreadableAnswer("has several values" if cell and isinstance(cell, list) else "contains no number", cell)
-    stated = find_marked_answer(cell, is_numeric=True) or (phrase["rest"] if (phrase := _find_phrase(cell)) else cell)
+    stated = find_marked_answer(cell, is_numeric=True) or (phrase["rest"] if (phrase := find_phrase(cell)) else cell)
     stated = normalize_notation(stated)
+    if re.fullmatch(r"\( ?\d[\d,.']* ?%?\)%?|\d[\d,.' ]*-", stated.strip()):
+        raise UnreadableAnswer("may be a negative number in accounting notation", cell, "write it as -7 or as 7")
+    if re.search(r"\d!|\|", stated):
+        return None
     number = read_only_number(stated, decimal) if allows_words or not re.search("[A-Za-z]", stated) else None
     if number is not None and number.is_ambiguous:
         hint = "if the comma is a decimal mark, use {rule: numeric_answer, arguments: {decimal: ','}}"
@@ -162,11 +143,11 @@ def _read_numeric_cell(cell: Any, decimal: str | None, *, allows_words: bool = T
     return number
 
 
-def _read_constant_cell(cell: str) -> Any:
-    """Return the SymPy form of a cell such as `\\sqrt{2}`."""
+def _read_constant_cell(cell: str) -> str:
+    """Return the LaTeX of a cell such as `\\sqrt{2}`."""
     is_expression = re.search(r"\\[a-z]|[\^\u221a\u03c0]", latex := _extract_latex(cell))
-    if is_expression and getattr(expected := parse_expression(latex), "is_number", False):
-        return expected
+    if is_expression and getattr(parse_expression(latex), "is_number", False):
+        return latex
     if not is_expression and not any(character.isnumeric() for character in cell):
         raise UnreadableAnswer("contains no number", cell, "for words use rule:text_answer or rule:choice_answer")
     hint = "put the result after ####; for expressions, lists and intervals, use rule:math_answer"
@@ -176,17 +157,22 @@ def _read_constant_cell(cell: str) -> Any:
 def _extract_latex(text: str) -> str:
     """Return the stated answer, or else the last formula, or else the text, without its delimiters."""
     marked = find_marked_answer(text)
-    text = marked or _find_stated_answer(text) or text
+    text = marked or find_stated_answer(text) or text
+    text = re.sub(
+        rf"(?:\$|\\\))((?:,|\s|(?:\. )?{HEDGE}|and)+)(?:\$|\\\()", r"\1", text
+    )  # Adjacent formulas are one list.
     formulas = re.findall(r"(?<!\\)\$+([^$]+)\$+|\\\((.+?)\\\)|\\\[(.+?)\\\]", text, re.DOTALL)
     latex = "".join(formulas[-1]) if formulas else text.strip().rstrip(".").strip("*` ")
+    if not re.search(r"[<>]|\\[lg]eq?\b", latex):  # Between inequalities, "and" and "or" differ.
+        latex = re.sub(rf"[,.]?\s*(?:\\text\{{\s*(?:or|and)\s*\}}|(?:{HEDGE}\s*)+|\band\b)\s*", ", ", latex)
     return re.sub(r"\u221a(\d+|\w)", r"\\sqrt{\1}", latex).replace("\u03c0", r"\pi ").replace("\u2212", "-")
 
 
-def _match_expression(text: str, expected: Any, tolerance: float = 0.0) -> float:
+def _match_expression(text: str, latex: str, tolerance: float = 0.0) -> float:
+    expected: Any = parse_expression(latex)
     if tolerance and expected.is_real and (number := find_final_number(text)) is not None:
         return float(bool(abs(expected - number.value) <= tolerance))
-    actual = parse_expression(_extract_latex(text))
-    return float(actual is not None and are_equivalent(expected, actual))
+    return float(bool(text) and match_latex(latex, _extract_latex(text)))
 
 
 # --- texts -----------------------------------------------------------------------------------------------------------
@@ -197,11 +183,25 @@ def text_answer(text: str, answer: Any, *, normalize: bool = True) -> float:
 
     ``normalize`` ignores case, spacing, punctuation around words and a leading English article.
     """
-    prepare = _normalize_text if normalize else str.strip
-    aliases = {prepare(alias) or alias.strip() for alias in _list_aliases(answer)} - {""}
+    aliases = [alias.strip() for alias in _list_aliases(answer) if alias.strip()]
     if not aliases:
         raise UnreadableAnswer("contains no text", answer)
-    return float(any((prepare(each) or each.strip()) in aliases for each in (text, _find_stated_answer(text) or "")))
+    responses = [each.strip() for each in (text, *iter_without_remarks(find_stated_answer(text) or ""))]
+    are_same = _are_same_text if normalize else str.__eq__
+    return float(any(are_same(response, alias) for response in responses for alias in aliases))
+
+
+def _are_same_text(response: str, alias: str) -> bool:
+    """Punctuation is ignored between words. In a formula or a code, such as `x*y` or `AB-`, every symbol counts."""
+    texts = [
+        re.sub(r"\\text(?:bf)?\{([^{}]*)\}", r"\1", unicodedata.normalize("NFKC", each)) for each in (response, alias)
+    ]
+    texts = [each.rstrip(".").strip("*_`\"' ").rstrip(".") or each for each in texts]
+    has_words = re.search(r"[^\W\d]{3}|[^\x00-\u2e7f]", texts[1])
+    symbols = r"\S ?[*^=] ?\S|\[.*,.*\]|\w-$|\)/" if has_words else r"[-/\\*()\[\]{}<>]"
+    if any(re.search(symbols, each) for each in texts):
+        return len({"".join(each.casefold().split()) for each in texts}) == 1
+    return len({_normalize_text(each) or each for each in texts}) == 1
 
 
 def _list_aliases(cell: Any) -> list[str]:
@@ -222,8 +222,7 @@ def _list_aliases(cell: Any) -> list[str]:
 
 def _normalize_text(text: str) -> str:
     """Keep the punctuation that changes a meaning, as in `3.5`, `-3` and `C#`."""
-    text = unicodedata.normalize("NFKC", re.sub(r"\\text(?:bf)?\{([^{}]*)\}", r"\1", text)).casefold()
-    text = re.sub(r"(?<=[^\W\d])[.'\u2019](?=[^\W\d])", "", text)
+    text = re.sub(r"(?<=[^\W\d])[.'\u2019](?=[^\W\d])", "", text.casefold())
 
     def replace(match: re.Match[str]) -> str:
         is_punctuation = unicodedata.category(match[0]).startswith(("P", "Cf")) or match[0] == "`"
@@ -268,9 +267,22 @@ def _read_leading_label(text: str, labels: str) -> str | None:
     return match[1].upper()
 
 
+def _offers_several_labels(text: str, labels: str) -> bool:
+    """Return whether a label is followed by another one as an alternative, as in "(A) Oslo or (B) Rome"."""
+    text = re.split(r"\b(?:because|since|not|neither)\b", text[:500])[0]
+    other = rf"(?!\1)[{labels}](?![\w'])(?! (?!or\b|and\b)[a-z])"
+    joints = rf"[^.\n]*?(?:\.\s+)?(?:{HEDGE}\W*)+(?i:option )?|[ ,;/&*(){{}}\[\]]+(?:and\W+)?|\)[^.\n()]*\("
+    return bool(re.match(rf"\W*(?i:option |choice )?([{labels}])\b(?:\.(?= \w+ {HEDGE}))?(?:{joints}){other}", text))
+
+
 def _find_choice(text: str, labels: str) -> str | None:
-    stated = _find_stated_answer(text)
+    stated = find_stated_answer(text)
+    phrase = find_phrase(text)
+    if stated and phrase and not re.search(rf"\b[{labels}]\b", stated) and not find_marked_answer(phrase["rest"]):
+        stated = phrase["rest"].strip() if text.rfind(stated) < phrase.start() else stated  # The box was only a step.
     text = unicodedata.normalize("NFKC", stated or text)
+    if _offers_several_labels(re.sub(r"\\text\w*", "", text), labels):
+        return None
     listed = {label for line in text.splitlines() if (label := _read_leading_label(line, labels))}
     if len(listed) == 1 and (leading := _read_leading_label(text, labels)):
         return leading

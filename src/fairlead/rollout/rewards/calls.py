@@ -90,26 +90,42 @@ def _call_in_time(call: Callable[[], Any], timeout: float | None) -> Any:
         return call()
     can_interrupt = hasattr(signal, "setitimer") and threading.current_thread() is threading.main_thread()
     try:
-        return _call_with_alarm(call, timeout) if can_interrupt else _call_in_thread(call, timeout)
+        return _call_with_watchdog(call, timeout) if can_interrupt else _call_in_thread(call, timeout)
     except TimedOut:
         return TimedOut()
 
 
-def _call_with_alarm(call: Callable[[], Any], timeout: float) -> Any:
-    """Interrupt the call after ``timeout`` seconds, and again every tenth of a second if it catches that."""
+def _call_with_watchdog(call: Callable[[], Any], timeout: float) -> Any:
+    """Interrupt the call after ``timeout`` seconds, and again every tenth of a second if it catches that.
+
+    Libraries such as math-verify cancel SIGALRM's timer, so this uses another signal. A thread sends it while the call
+    waits, and a timer of CPU time does so while the call holds the interpreter's lock, as a regular expression does.
+    """
+    deadline = time.monotonic() + timeout
+    finished = threading.Event()
+    caller = threading.get_ident()
+    is_running = True
 
     def interrupt(*_: object) -> None:
-        raise TimedOut
+        if is_running and time.monotonic() >= deadline:
+            raise TimedOut
 
-    handler, started = signal.signal(signal.SIGALRM, interrupt), time.monotonic()
-    delay, interval = signal.setitimer(signal.ITIMER_REAL, timeout, 0.1)
+    def watch() -> None:
+        while not finished.wait(max(deadline - time.monotonic(), 0.0) or 0.1):
+            signal.pthread_kill(caller, signal.SIGVTALRM)
+
+    handler = signal.signal(signal.SIGVTALRM, interrupt)
+    watchdog = threading.Thread(target=watch, daemon=True)
     try:
+        watchdog.start()
+        signal.setitimer(signal.ITIMER_VIRTUAL, min(timeout, 0.1), 0.1)
         return call()
     finally:
-        signal.setitimer(signal.ITIMER_REAL, 0)
-        signal.signal(signal.SIGALRM, handler)
-        if delay:
-            signal.setitimer(signal.ITIMER_REAL, max(delay - (time.monotonic() - started), 1e-3), interval)
+        is_running = False
+        signal.setitimer(signal.ITIMER_VIRTUAL, 0)
+        finished.set()
+        watchdog.join()
+        signal.signal(signal.SIGVTALRM, handler if callable(handler) else signal.SIG_IGN)
 
 
 def _call_in_thread(call: Callable[[], Any], timeout: float) -> Any:

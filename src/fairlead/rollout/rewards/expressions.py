@@ -3,15 +3,34 @@
 from __future__ import annotations
 
 import functools
+import importlib.util
 import logging
 import os
+import re
+import signal
 import threading
+from concurrent.futures import ProcessPoolExecutor
+from concurrent.futures.process import BrokenProcessPool
+from contextlib import suppress
+from dataclasses import replace
 from typing import Any
 
+from fairlead import messages
 from fairlead.extras import require_extra
+from fairlead.spawn import create_process_pool
 
 MAX_CHARACTERS = 500
 TIME_LIMIT_SECONDS = 5
+_WORKER_LOCK = threading.Lock()
+
+
+@functools.cache
+def can_parse() -> bool:
+    """Return whether math-verify is installed, and warn once if it is not."""
+    is_installed = importlib.util.find_spec("math_verify") is not None
+    if not is_installed:
+        messages.warn("warning: an answer such as 2^{10} scores 0 without math-verify; install the extra `math`")
+    return is_installed
 
 
 @functools.lru_cache(maxsize=16_384)
@@ -20,9 +39,12 @@ def parse_expression(latex: str) -> Any | None:
     library = _import_library()
     if not latex.strip() or len(latex) > MAX_CHARACTERS:
         return None
+    config = library.LatexExtractionConfig(boxed_match_priority=0)
+    if re.search(r"(?<![A-Za-z\\])[A-Za-z]\s*$", latex):  # The library would remove the h of 2h as a unit.
+        config = replace(config, normalization_config=replace(config.normalization_config, units=False))
     parsed = library.parse(
         f"\\boxed{{{latex}}}",
-        [library.LatexExtractionConfig(boxed_match_priority=0)],
+        [config],
         fallback_mode="no_fallback",
         extraction_mode="first_match",
         parsing_timeout=_get_time_limit(),
@@ -32,6 +54,33 @@ def parse_expression(latex: str) -> Any | None:
 
 def are_equivalent(expected: Any, actual: Any) -> bool:
     return bool(_import_library().verify(expected, actual, timeout_seconds=_get_time_limit()))
+
+
+def match_latex(expected: str, actual: str) -> bool:
+    """Return whether two texts are equivalent. They are not if that cannot be decided in time."""
+    if _get_time_limit() is not None:
+        return _parse_and_compare(expected, actual)
+    with _WORKER_LOCK:
+        pool, process_id = _start_worker()
+        try:
+            return pool.submit(_parse_and_compare, expected, actual).result(TIME_LIMIT_SECONDS)
+        except (TimeoutError, BrokenProcessPool):
+            with suppress(OSError):
+                os.kill(process_id, signal.SIGTERM)
+            _start_worker.cache_clear()
+            return False
+
+
+@functools.cache
+def _start_worker() -> tuple[ProcessPoolExecutor, int]:
+    """Without SIGALRM, only a process can be stopped. Return it once it has imported the library."""
+    pool = create_process_pool(1, _import_library)
+    return pool, pool.submit(os.getpid).result()
+
+
+def _parse_and_compare(expected: str, actual: str) -> bool:
+    parsed = parse_expression(actual)
+    return parsed is not None and are_equivalent(parse_expression(expected), parsed)
 
 
 def _get_time_limit() -> int | None:

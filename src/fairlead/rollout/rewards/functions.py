@@ -29,6 +29,7 @@ from fairlead.rollout.rewards.signatures import (
     find_ground_truth,
     get_parameters,
     has_var_keyword,
+    read_column,
 )
 from fairlead.rollout.rewards.validate import fill_missing, parse_scores, quote_sample, require_one_per_sample
 from fairlead.rollout.rows import get_unstripped_text
@@ -106,6 +107,11 @@ class RewardInputs:
                 )
         return texts | self.columns
 
+    def read_column(self, name: str) -> list[Any]:
+        """Return a column's value for each response. The name may refer to a field inside a column."""
+        rows = ({key: values[index] for key, values in self.columns.items()} for index in range(len(self.outputs)))
+        return [read_column(row, name) for row in rows]
+
     def parts(self, size: int) -> Iterator[RewardInputs]:
         indices = range(len(self.outputs))
         return (self.select(indices[start : start + size]) for start in indices[::size])
@@ -138,7 +144,10 @@ class TextReward:
     def check(self, columns: Collection[str]) -> None:
         """Raise ConfigError if the prompts lack a required column. This is called before anything is sampled."""
         for column in getattr(self._judge, "columns", ()):
-            if column not in columns:
+            is_verl_answer = (
+                column == "answer" and isinstance(self._judge, RuleScorer) and {*GROUND_TRUTH_COLUMNS} & {*columns}
+            )
+            if column not in columns and column.partition(".")[0] not in columns and not is_verl_answer:
                 raise ConfigError(
                     f"the reward {self.name} needs the column {column!r}, but the prompts' extra columns are: "
                     f"{', '.join(sorted(columns)) or 'none'}",
@@ -186,6 +195,7 @@ class FunctionScorer:
         get_state: Callable[[], Any] | None = None,
     ) -> None:
         self._get_state, self._name = get_state or build_trainer_state, name
+        self._tokenizer = tokenizer
         self._source = source = source or ObjectSource(function=function)
         parameters, self._convention = get_parameters(function), find_convention(function)
         if parameters is not None and not has_var_keyword(parameters):
@@ -245,7 +255,11 @@ class FunctionScorer:
 
     def _build_arguments(self, batch: RewardInputs) -> dict[str, Any]:
         kwargs, signature = batch.texts(), self._signature or {}
-        kwargs |= {name: kwargs[column] for name, column in self._source.columns.items() if column in kwargs}
+        kwargs |= {
+            name: kwargs.get(column) or batch.read_column(column)
+            for name, column in self._source.columns.items()
+            if {column, column.partition(".")[0]} & kwargs.keys()
+        }
         if self._signature is not None and not has_var_keyword(signature):
             kwargs = {name: values for name, values in kwargs.items() if name in signature}
         on_request: dict[str, Any] = {"response_ids": batch.response_ids, "conversations": batch.conversations}
@@ -262,6 +276,11 @@ class FunctionScorer:
                 "completion_ids": [interleave(each.response_ids, each.inserts)[0] for each in batch.episodes],
                 **(environments if any(episode.environment is not None for episode in episodes) else {}),
             }
+            if self._convention == "verl":  # It reads the whole episode, with the calls and their results.
+                ids = on_request["trl_arguments"]["completion_ids"]
+                on_request["unstripped_outputs"] = [
+                    self._tokenizer.decode(each, skip_special_tokens=True) for each in ids
+                ]
         if "trainer_state" in signature:
             on_request["trainer_state"] = self._get_state()
         return kwargs | self._fixed_arguments | {name: on_request[name] for name in on_request if name in signature}
@@ -307,7 +326,7 @@ class RuleScorer:
         problems: list[tuple[str, UnreadableAnswer]] = []
         for number, prompt in enumerate(prompts if self.columns else (), start=1):
             try:
-                self._rule("", *map(prompt.columns.get, self.columns), **self._arguments)
+                self._rule("", *(read_column(prompt.columns, name) for name in self.columns), **self._arguments)
             except UnreadableAnswer as error:
                 problems.append((prompt.place or f"prompt {number}", error))
         if not problems:
@@ -323,7 +342,7 @@ class RuleScorer:
 
     def __call__(self, asked: RewardInputs) -> list[Any]:
         for column in self.columns:
-            if column not in asked.columns:
+            if column not in asked.columns and all(value is None for value in asked.read_column(column)):
                 raise TrainingError(
                     f"the reward {self._name} needs the column {column!r}, but the prompts' extra columns are: "
                     f"{', '.join(asked.columns) or 'none'}",
@@ -333,7 +352,7 @@ class RuleScorer:
         answers = asked.answers_without_calls if self.columns else []
         parts = {"answer": answers or asked.final_answers, "reasoning": asked.reasonings}
         texts = parts.get(self._part) or asked.outputs
-        rows = zip(texts, *(asked.columns[column] for column in self.columns), strict=True)
+        rows = zip(texts, *map(asked.read_column, self.columns), strict=True)
         return [self._score(*row) for row in rows]
 
     def _score(self, text: str, *columns: Any) -> Any:

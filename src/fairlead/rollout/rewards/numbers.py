@@ -56,11 +56,16 @@ _NUMBER = re.compile(
 _OPERATOR = r"(?:[-+*/x\u00d7\u00f7\u00b7]|\\times|\\cdot|\\div)"
 _BEFORE_OPERAND = re.compile(
     rf"(?:[\d)}}%] ?{_OPERATOR} ?|\d:|\d[\u767e\u5343\u4e07\u842c\u4ebf\u5104]|[A-Za-z][-+]|/"
+    r"|(?<![\w'])[a-z] [-+] "
     r"|(?:[_^\u221a\u00b1]|\\pm|\\?sqrt|\\[a-z]*frac|\\overline|\\log|\\ln|\}(?=\{)) ?[{(]?)$"
 )
 _AFTER_OPERAND = re.compile(
     rf" ?(?:\^|\\pi|\u03c0|\\sqrt|\u221a|{_OPERATOR} ?[\d(\\])|:\d|[abikntxyzK](?![A-Za-z])|/[a-z]\b(?<![hsmgl])"
+    r"| ?[-+] ?[b-z](?![\w'.]\w|\w)"
 )
+HEDGE = r"(?i:\b(?:or|maybe|perhaps|possibly|alternatively)\b|\u6216\u8005?)"
+"""A word that introduces another answer."""
+_SEVERAL_EQUATIONS = re.compile(rf"\d\W*(?:{HEDGE}|\band\b|[,;](?= ?[a-z]))[^=]*=")
 _INEXACT = re.compile(r"[\\^+*<>\u221a\u03c0\u00b1\u2264\u2265\u221e]|\b(?:or|not|than|least|most|between)\b")
 
 
@@ -117,6 +122,8 @@ def read_leading_number(text: str, decimal: str | None = None) -> tuple[Number, 
 
 def read_only_number(text: str, decimal: str | None = None) -> Number | None:
     """Return the value of a normalised text that is one number, with any words, or an equation that ends in one."""
+    if _SEVERAL_EQUATIONS.search(text[:MAX_DIGITS]):
+        return None
     text = re.sub(r"^([-+]) ", r"\1", re.split(r"(?<![<>!])=", text)[-1].strip())
     numbers = read_numbers(text, decimal)
     return numbers[0] if len(numbers) == 1 and not _INEXACT.search(_NUMBER.sub("", text)) else None

@@ -134,3 +134,13 @@ def _wrap_verl(call: Callable[[Mapping[str, Any]], Any], parameters: Parameters)
         return gather(results) if any(map(inspect.isawaitable, results)) else results
 
     return score
+
+
+def read_column(row: Mapping[str, Any], name: str) -> Any:
+    """Return a column, or a nested field such as `reward_model.ground_truth`. verl's ground truth is an `answer`."""
+    if name in row and (name != "answer" or row[name] is not None):
+        return row[name]
+    if name == "answer":
+        return find_ground_truth(row)
+    column, _, rest = name.partition(".")
+    return read_column(row[column], rest) if isinstance(row.get(column), Mapping) else None

@@ -52,11 +52,14 @@ def _unwrap_column(entries: list[Any]) -> list[Any]:
 def fill_missing(scores: Scores, rollouts: Sequence[Rollout], ranks: Ranks | None = None) -> Scores:
     """Give an unscored response the mean score of its prompt, or else of the batch, so that it gets no advantage.
 
+    An episode that timed out gets no advantage either.
     With ``ranks``, the batch consists of the shares of all ranks, which must call this together.
     """
-    ranks, values = ranks or Ranks(), list(scores.values)
-    if not any(ranks.gather(bool(scores.missing))):
+    ranks = ranks or Ranks()
+    timed_out = [index for index, each in enumerate(rollouts) if each.episode and each.episode.ending == "timeout"]
+    if not any(ranks.gather(bool(scores.missing or timed_out))):
         return scores
+    values = list(scores.values)
     keys = [keyed_hash(0, repr((rollout.prompt_ids, rollout.prompt.prompt))) for rollout in rollouts]
     local = [[keys[i], value] for i, value in enumerate(values) if i not in scores.missing and not math.isnan(value)]
     scored = [pair for part in ranks.gather(local) for pair in part]
@@ -64,7 +67,21 @@ def fill_missing(scores: Scores, rollouts: Sequence[Rollout], ranks: Ranks | Non
         group = [value for key, value in scored if key == keys[index]] or [value for _, value in scored]
         if group and not math.isnan(values[index]):  # NaN marks a discarded response.
             values[index] = math.fsum(group) / len(group)
-    return replace(scores, values=tuple(values))
+    return _cap_timeouts(replace(scores, values=tuple(values)), timed_out, ranks)
+
+
+def _cap_timeouts(scores: Scores, timed_out: Sequence[int], ranks: Ranks) -> Scores:
+    """An episode that timed out has escaped its penalties, so it gets at most the lowest score of the others."""
+    values = list(scores.values)
+    tokens = list(scores.tokens or ())
+    others = [value for index, value in enumerate(values) if index not in timed_out and not math.isnan(value)]
+    lowest = min(ranks.gather(min(others, default=math.inf)))
+    for index in timed_out:
+        if values[index] > lowest:
+            if tokens:
+                tokens[index] = (*tokens[index][:-1], tokens[index][-1] + lowest - values[index])
+            values[index] = lowest
+    return replace(scores, values=tuple(values), tokens=tuple(tokens) or None)
 
 
 def score_share(reward: Reward, rollouts: Sequence[Rollout], ranks: Ranks) -> list[float]:

@@ -1,9 +1,19 @@
 // The page on which a task is labelled, by keyboard or with buttons.
 import { button, element, fill, formatNumber, guarded, isTyping, labeller, note, percent, plural, query, request, row, section, table, taskUrl, user } from "./common.js";
 import { SHORTCUTS, comparisonForm, withKey } from "./comparison.js";
+import { describeProgress } from "./runs.js";
 import { exportSection, orderingForm, renameSection, taskForm, trainingSection } from "./tasks.js";
 
 const MAX_SECONDS_PER_LABEL = 300; // A longer time means that the labeller took a break.
+
+// What the round of a busy task is doing. Only the owner of the studio may list runs.
+async function describeActivity(task) {
+  const { runs } = await request("/api/runs");
+  const run = runs.find((each) => each.task === task && ["starting", "running"].includes(each.status));
+  if (!run) return "The models are loading or generating responses";
+  if (!run.step) return `Preparing to train ${run.name}`;
+  return run.step < run.steps ? `Training ${run.name}: ${describeProgress(run)}` : `Checking the responses of ${run.name}`;
+}
 
 export async function fetchTask(name) {
   const task = (await request(`/api/tasks?${query({ person: labeller() })}`)).find((task) => task.name === name);
@@ -51,6 +61,7 @@ export async function showLabelling(view, name, signal) {
   async function reload() {
     const item = await request("/api/next", { task: name, person: labeller() });
     task = await fetchTask(name); // Fetched second, so that the counts include comparisons that have just arrived.
+    if (!item && task.is_busy && !user.name) task.activity = await describeActivity(name);
     show(item);
   }
 
@@ -71,7 +82,7 @@ export async function showLabelling(view, name, signal) {
     if (!item) {
       current = null;
       const idle = task.items ? "You have labelled every comparison." : "This task has no comparisons yet. Add some below.";
-      const message = task.problem ?? (task.is_busy ? "The models are training or generating responses. New comparisons will appear here." : idle);
+      const message = task.problem ?? (task.is_busy ? `${task.activity ?? "The models are training or generating responses"}. New comparisons will appear here.` : idle);
       if (content.querySelector(".notice p")?.textContent !== message) {
         const results = !user.name && element("a", { class: "button", href: `${taskUrl(name)}/results` }, "See the results");
         fill(content, element("div", { class: "notice card" }, element("p", {}, message), task.done > 0 && row(results, undoButton)));

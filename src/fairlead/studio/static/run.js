@@ -111,6 +111,8 @@ export async function showRun(view, name, signal) {
   const header = element("div", { class: "page-header" }, element("div", {}, element("h1", {}, name), facts), actions);
   await poll(`/api/dashboard?${query({ name })}`, REFRESH_MILLISECONDS, async (data) => {
     const [run] = data.runs;
+    // The card of a damaged run has examples of its own.
+    if (!header.isConnected) samples.node.open = Boolean(run.verdict) && !run.verdict.examples.length;
     if (!header.isConnected) fill(view, header, verdict, alarms, board.charts, samples.node, board.more, settings.node, log.node);
     const details = [run.algorithm.toUpperCase(), shortModelName(run), describeProgress(run), run.status !== "running" && run.seconds && formatDuration(run.seconds), formatDate(run.created), taskLink(run)];
     fill(facts, statusLabel(run), details.filter(Boolean).map((text) => element("span", {}, text)));

@@ -81,12 +81,17 @@ export async function showRuns(view, signal) {
       return words.every((word) => text.includes(word));
     };
     const order = (a, b) => (typeof a === "number" ? a - b : a.localeCompare(b, "en", { numeric: true }));
-    const shown = runs.filter(matches).sort((a, b) => direction * order(COLUMNS[column].key(a), COLUMNS[column].key(b)));
+    const byColumn = (a, b) => direction * order(COLUMNS[column].key(a), COLUMNS[column].key(b));
+    // The stages of a pipeline and the trials of a sweep follow its own row.
+    const groups = runs.filter((run) => run.algorithm in GROUP_UNITS);
+    const groupOf = (run) => groups.find((group) => run.name.startsWith(`${group.name}/`)) ?? run;
+    const byGroup = (a, b) => byColumn(groupOf(a), groupOf(b)) || order(groupOf(a).name, groupOf(b).name);
+    const shown = runs.filter(matches).sort((a, b) => byGroup(a, b) || groups.includes(b) - groups.includes(a) || byColumn(a, b));
     const header = ([name, { title }]) =>
       element("th", { scope: "col", "aria-sort": name === column && (direction > 0 ? "ascending" : "descending") }, button(title, () => sortBy(name)));
     sortMenu.value = column;
     fill(head, Object.entries(COLUMNS).map(header), element("td"));
-    fill(body, shown.map((run) => runRow(run, selected.has(run.name), () => toggle(run.name))));
+    fill(body, shown.map((run) => runRow(run, runs, selected.has(run.name), () => toggle(run.name))));
     if (!shown.length) fill(body, element("tr", {}, element("td", { colspan: 6 }, note("No run matches the filter."))));
   }
 
@@ -101,10 +106,12 @@ export async function showRuns(view, signal) {
   }, signal);
 }
 
-function runRow(run, isSelected, onchange) {
+function runRow(run, runs, isSelected, onchange) {
   const hasPage = !(run.algorithm in GROUP_UNITS) && run.status !== "starting";
   const checkbox = element("input", { type: "checkbox", checked: isSelected, disabled: !hasPage, "aria-label": `Select ${run.name}`, onchange });
-  const name = element("div", {}, hasPage ? element("a", { href: runUrl(run.name) }, run.name) : run.name, note(run.algorithm, run.task && " on the ", taskLink(run)));
+  const members = runs.filter((each) => each.name.startsWith(`${run.name}/`) && each.status !== "starting").map((each) => each.name);
+  const href = hasPage ? runUrl(run.name) : members.length > 0 && `#/compare?${query({ name: members })}`;
+  const name = element("div", {}, href ? element("a", { href }, run.name) : run.name, note(run.algorithm, run.task && " on the ", taskLink(run)));
   const progress = run.status === "running" && Boolean(run.steps) && element("progress", { max: run.steps, value: run.step, "aria-label": "Progress" });
   return element("tr", {},
     element("th", { scope: "row" }, element("div", { class: "run-name" }, checkbox, name)),

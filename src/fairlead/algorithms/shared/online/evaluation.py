@@ -26,10 +26,11 @@ from fairlead.ops.convert import to_list
 from fairlead.ops.kl import k1
 from fairlead.rollout.buffer import group_by_prompt, select_support, support_of
 from fairlead.rollout.collect import measure_tokens
+from fairlead.rollout.episodes.batches import sample_and_score
 from fairlead.rollout.episodes.metrics import measure_episodes
 from fairlead.rollout.rewards.rules import RULES, get_rule_columns
 from fairlead.rollout.rewards.settings import RuleSource, has_learned_reward, sources
-from fairlead.rollout.rewards.validate import score_share
+from fairlead.rollout.rewards.validate import fill_missing
 from fairlead.rollout.rows import build_episode_fields, compute_discard_rates
 from fairlead.tracking.run_directory import RunDirectory
 from fairlead.types import Demonstration, Prompt, Ranks, Rollout
@@ -98,8 +99,10 @@ def evaluation(stage: RunContext[SamplingSettings]) -> Callable[[], dict[str, fl
     def measure() -> dict[str, float]:
         key, share = (stage.recipe.seed, "evaluation"), stage.ranks.split_range(len(prompts))
         with stage.models.gathered_weights(), stage.progress("evaluation"):
-            rollouts = sampler.generate(
+            rollouts, scores = sample_and_score(
+                sampler,
                 prompts[share.start : share.stop],
+                rewards,
                 sampling=sampling,
                 key=key,
                 first_item=share.start,
@@ -107,7 +110,7 @@ def evaluation(stage: RunContext[SamplingSettings]) -> Callable[[], dict[str, fl
             )
             kl, reference_logprobs = _compare_with_start(stage, start, rollouts, num_samples, sampling.temperature)
             local = _Results(
-                scores={name: score_share(reward, rollouts, stage.ranks) for name, reward in rewards.items()},
+                scores={name: list(fill_missing(each, rollouts, stage.ranks).values) for name, each in scores.items()},
                 kl=kl,
                 reference_logprobs=reference_logprobs,
                 lengths=[len(rollout.response_ids) for rollout in rollouts],

@@ -23,7 +23,7 @@ from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.online.pretrain_mix import TextSource
 from fairlead.algorithms.shared.online.redundancy import remove_redundant
 from fairlead.algorithms.shared.online.reward_shaping import ShapedRewards, Shaper
-from fairlead.data.pack import group_step_items, rollout_batch
+from fairlead.data.pack import group_responses, group_step_items, rollout_batch
 from fairlead.data.render import Tree
 from fairlead.diagnostics.plateau import Plateau, mean_with_margin
 from fairlead.errors import CheckpointError, TrainingError
@@ -79,10 +79,12 @@ class RolloutSource:
         warm_up: int = 0,
         collate: Collate = rollout_batch,
         skips_redundant: bool = False,
+        may_split_groups: bool | None = None,
     ) -> None:
         """During the first ``warm_up`` steps, advantages are set to zero so that only the value model learns.
 
-        ``skips_redundant`` applies `remove_redundant` to each minibatch.
+        ``skips_redundant`` applies `remove_redundant` to each minibatch. ``may_split_groups`` allows the responses to
+        one prompt in several passes. By default, a custom ``collate`` gets them together, since it may compare them.
         """
         settings, train = stage.settings, stage.recipe.train
         self._stage, self._collector, self.prompts = stage, collector, prompts
@@ -90,6 +92,7 @@ class RolloutSource:
         self._round_size = len(prompts) if settings.rollout_size == "all" else min(settings.rollout_size, len(prompts))
         self._batch_size, self._epochs = train.batch_size, settings.epochs
         self._collate, self._skips_redundant = collate, skips_redundant
+        self._may_split_groups = collate is rollout_batch if may_split_groups is None else may_split_groups
         self._ratio_threshold = stage.recipe.common.ratio_threshold
         self._target_kl = stage.recipe.common.target_kl
         self.sampling = collector.sampling
@@ -224,8 +227,16 @@ class RolloutSource:
             prompt = experience.trees[owners[indices[0]]].prompt
             return Tree(prompt, [all_responses[i] for i in indices], inserts=[all_inserts[i] for i in indices])
 
+        packed = self._stage.packed
+        budget = self._stage.budget.tokens
+        if self._may_split_groups:
+            selected = [
+                [responses[index] for index in group]
+                for responses in selected
+                for group in group_responses(build_tree(responses), budget, packed=packed)
+            ]
         parts = [(build_tree(responses), responses) for responses in selected]
-        sizes, packed, budget = [tree.num_tokens for tree, _ in parts], self._stage.packed, self._stage.budget.tokens
+        sizes = [tree.num_tokens for tree, _ in parts]
         groups = group_step_items(sizes, budget, packed=packed, share=self._stage.ranks.split_by_size)
         batches: list[TokenBatch] = []
         for group in groups:

@@ -1,0 +1,52 @@
+"""Samples for measurement without holding an environment open for each response, since one may be a container."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+
+from fairlead.rollout.episodes.sampler import EpisodeSampler
+from fairlead.types import Prompt, Reward, Rollout, Sampler, Sampling, Scores
+
+
+def sample_and_score(
+    sampler: Sampler,
+    prompts: Sequence[Prompt],
+    rewards: Mapping[str, Reward],
+    *,
+    sampling: Sampling,
+    key: tuple[int | str, ...],
+    first_item: int = 0,
+    num_samples: int = 1,
+) -> tuple[list[Rollout], dict[str, Scores]]:
+    """Return the rollouts, and each reward's values for `fill_missing`.
+
+    Episodes in environments are sampled and scored one generation batch at a time, and then lose their environments.
+    """
+    size = len(prompts)
+    if isinstance(sampler, EpisodeSampler) and sampler.toolbox.environment_types:
+        size = sampler.engine.rows // num_samples
+    size = max(1, size)
+    rollouts: list[Rollout] = []
+    scores = dict.fromkeys(rewards, Scores(()))
+    for first in range(0, len(prompts), size):
+        batch = sampler.generate(
+            prompts[first : first + size],
+            sampling=sampling,
+            key=key,
+            first_item=first_item + first,
+            num_samples=num_samples,
+        )
+        for name, reward in rewards.items():
+            added = reward(batch)
+            missing = [len(rollouts) + index for index in added.missing]
+            scores[name] = Scores((*scores[name].values, *added.values), missing=(*scores[name].missing, *missing))
+        batch = list(map(_release_environment, batch))
+        rollouts += batch
+    return rollouts, scores
+
+
+def _release_environment(rollout: Rollout) -> Rollout:
+    if rollout.episode is None:
+        return rollout
+    return replace(rollout, episode=replace(rollout.episode, environment=None, get_reward=None))
