@@ -34,8 +34,7 @@ LAYERS = [
     {"run"},
     {"evaluation", "inspection"},
     {"samples", "export", "chat", "serving"},
-    {"cli", "pipeline", "sweep", "conformance", "demo", "migration", "studio", "doctor", "api", "__main__"},
-    {"trl"},
+    {"cli", "pipeline", "sweep", "conformance", "demo", "migration", "studio", "doctor", "api", "trl", "__main__"},
 ]
 """The layers, from lowest to highest. A component may import from itself and from the layers listed before its own."""
 

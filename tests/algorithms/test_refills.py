@@ -58,9 +58,9 @@ def test_two_processes_refill_with_the_same_responses(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("settings", "is_learned", "expected"), [([], True, 4), ([], False, 1), (["ppo.rollout_size=64"], True, 1)]
+    ("settings", "is_learned", "expected"), [([], True, 4), ([], False, 1), (["ppo.rollout_size=64"], True, 4)]
 )
-def test_ppo_samples_groups_only_for_a_learned_reward_and_automatic_sizes(settings, is_learned, expected):
+def test_ppo_samples_groups_only_for_a_learned_reward(settings, is_learned, expected):
     sizes = {"width": 768, "num_rows": 400, "num_heldout": 80}
     recipe = choose_settings(resolve("ppo", settings).recipe, "ppo", **sizes, is_reward_learned=is_learned)
     assert recipe.settings.num_samples == expected

@@ -92,6 +92,7 @@ QLORA_RECIPE: dict[str, Any] = {
         "betas": [0.9, 0.999],
         "weight_decay": 0.01,
         "schedule": "cosine",
+        "timing": "transformers",
         "warmup_steps": 10,
     },
     "train": {"batch_size": 8, "epochs": 4},

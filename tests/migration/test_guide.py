@@ -1,4 +1,4 @@
-"""Tests that the Fairlead settings in docs/guides/migrate.md exist and that its tables agree with `fairlead import`."""
+"""Tests that the settings in docs/reference/other-toolkits.md exist and agree with `fairlead import`."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from fairlead.migration.draft import Rule
 from fairlead.migration.trlx_keys import COMMON, PEFT, PPO, RFT, SAMPLING
 from fairlead.run.resolve import resolve
 
-GUIDE = Path(__file__).parents[2] / "docs" / "guides" / "migrate.md"
+GUIDE = Path(__file__).parents[2] / "docs" / "reference" / "other-toolkits.md"
 SECTIONS = re.split(r"^## ", GUIDE.read_text("utf-8"), flags=re.MULTILINE)[1:]
 ROWS = [
     (section.splitlines()[0], *(cell.strip() for cell in line.strip("|").split("|")))
@@ -67,7 +67,7 @@ def test_the_schema_lookup_finds_only_existing_settings() -> None:
 
 def test_all_tables_were_read() -> None:
     counts = [sum(row[0] == section.splitlines()[0] for row in ROWS) for section in SECTIONS]
-    assert counts == [0, 54, 9, 8, 21]
+    assert counts == [55, 9, 8, 21]
     assert {len(row) for row in ROWS} == {4}
 
 

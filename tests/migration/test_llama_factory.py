@@ -118,7 +118,13 @@ def test_a_dpo_configuration_becomes_a_complete_recipe(project: Path) -> None:
             "limit": 1000,
             "workers": 16,
         },
-        "optim": {"learning_rate": 5e-6, "betas": [0.9, 0.999], "schedule": "cosine", "warmup_ratio": 0.1},
+        "optim": {
+            "learning_rate": 5e-6,
+            "betas": [0.9, 0.999],
+            "schedule": "cosine",
+            "timing": "transformers",
+            "warmup_ratio": 0.1,
+        },
         "train": {"batch_size": 8, "epochs": 3, "log_every": 10, "save_every": 500, "eval_every": 500},
         "dpo": {"beta": 0.2, "loss": {"sigmoid": 1, "sft": 0.5}},
     }

@@ -99,6 +99,7 @@ optim:
   learning_rate: 0.0002  # learning_rate
   betas: [0.9, 0.999]  # TRL's default
   schedule: cosine  # lr_scheduler_type
+  timing: transformers  # TRL's default
   warmup_ratio: 0.1  # warmup_ratio
 train:
   batch_size: 16  # per_device_train_batch_size x gradient_accumulation_steps
@@ -144,7 +145,7 @@ GRPO_RECIPE: dict[str, Any] = {
     "algorithm": "grpo",
     "model": {"path": "Qwen/Qwen2.5-0.5B-Instruct"},
     "data": {"path": "trl-lib/DeepMath-103K", "max_length": 2048},
-    "optim": {"learning_rate": 1e-5, "betas": [0.9, 0.999], "schedule": "linear"},
+    "optim": {"learning_rate": 1e-5, "betas": [0.9, 0.999], "schedule": "linear", "timing": "transformers"},
     "train": {"batch_size": 16, "epochs": 3, "shard": "full"},
     "grpo": {
         "num_samples": 8,
@@ -252,7 +253,7 @@ def test_the_trainer_is_inferred_from_the_settings(settings: dict[str, Any], tra
     [
         (
             {"learning_rate": 1e-5},
-            "cannot determine the TRL trainer.*sft, dpo, reward, kto, grpo or rloo\nhint: .*--trainer sft",
+            "cannot determine the TRL trainer.*sft, dpo, reward, kto, orpo, grpo or rloo\nhint: .*--trainer sft",
         ),
         ({"beta": 0.1, "max_length": 512}, "dpo or kto\nhint: .*--trainer dpo"),
         ({"num_generations": 4}, "grpo or rloo"),
@@ -262,7 +263,7 @@ def test_ambiguous_settings_require_an_explicit_trainer(settings: dict[str, Any]
     with pytest.raises(ConfigError, match=message):
         import_trl(settings)
     assert import_trl(settings, trainer="kto").recipe["algorithm"] == "kto"
-    with pytest.raises(ConfigError, match="--trainer ppo is not a TRL trainer"):
+    with pytest.raises(ConfigError, match=r"TRL's ppo trainer cannot be imported\n.*fairlead train ppo"):
         import_trl(settings, trainer="ppo")
 
 

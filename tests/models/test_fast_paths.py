@@ -68,6 +68,7 @@ def test_failing_previews_and_forecasts_do_not_end_a_run(base, tmp_path, monkeyp
     result = train("sft", base, tmp_path / "sft", SGD)
     assert result.summary["status"] == "finished" and read_fallbacks(result.path) == {"memory_trace": "injected"}
     assert caplog.text.count("sample previews are skipped") == 1
+    assert caplog.text.count("retention cannot look for harm") == 1
 
 
 def test_a_full_disk_is_detected_before_the_first_step(base, tmp_path, monkeypatch):

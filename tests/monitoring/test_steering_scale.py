@@ -44,17 +44,12 @@ def train(folder, length, steps, **settings):
     return path, yaml.safe_load((path / "recipe.yaml").read_text()), [row for row in metrics if "steering/kl" in row]
 
 
-@pytest.mark.parametrize("budget", ["auto", 8.0])
-def test_the_first_step_takes_the_same_share_of_the_budget_at_any_length(budget):
+def test_the_first_step_takes_the_same_share_of_the_budget_at_any_length():
     recipe = resolve("grpo", ["optim.learning_rate=4e-4", "optim.kl_budget=8"]).recipe
-    recipe = recipe.model_copy(update={"auto": {"optim.kl_budget": 8.0} if budget == "auto" else {}})
     values = {length: scale_for_length(recipe, length) for length in (12, 32, 256, 2048)}
     assert values[12] == values[32] and values[12]["optim.learning_rate"] == 4e-4
-    budgets = [each.get("optim.kl_budget", 8.0) for each in values.values()]
-    assert budgets == ([8.0, 8.0, 22.6, 64.0] if budget == "auto" else [8.0] * 4)
-    shares = [
-        n * values[n]["optim.learning_rate"] ** 2 / values[n].get("optim.kl_budget", 8.0) for n in (32, 256, 2048)
-    ]
+    assert [each["optim.kl_budget"] for each in values.values()] == [8.0, 8.0, 22.6, 64.0]
+    shares = [n * values[n]["optim.learning_rate"] ** 2 / values[n]["optim.kl_budget"] for n in (32, 256, 2048)]
     assert shares == pytest.approx([shares[0]] * 3, rel=0.06)
 
 

@@ -391,7 +391,7 @@
 
 - name: the first step of the warm-up does nothing
   file: training/optim.py
-  old: return step / warmup_steps
+  old: return (step - 1 if timing == "transformers" else step) / warmup_steps
   new: return (step - 1) / warmup_steps
 
 - name: biases and norms decay
@@ -715,7 +715,7 @@
 
 - name: the cached reference may be another model
   file: algorithms/shared/offline/reference.py
-  old: "{\n                \"op_version\": OP_VERSION,\n                **_describe_numerics(stage),\n                **_hash_weights(stage.models),"
+  old: "{\n            \"op_version\": OP_VERSION,\n            **_describe_numerics(stage),\n            **_hash_weights(stage.models),"
   new: '{"op_version": OP_VERSION, **_describe_numerics(stage),'
   peers: 26
 

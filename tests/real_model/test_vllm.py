@@ -9,6 +9,7 @@ import signal
 import subprocess
 import sys
 import time
+import weakref
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -17,6 +18,10 @@ import pytest
 import torch
 from benchmarks.servers import serve
 from safetensors.torch import load_file
+
+from fairlead.rollout.engines import vllm
+from fairlead.rollout.policy import load_policy
+from fairlead.types import Prompt, Sampling
 
 pytestmark = [
     pytest.mark.skipif(find_spec("vllm") is None, reason="vLLM is not installed: make test-vllm"),
@@ -148,3 +153,14 @@ def test_a_real_server_and_the_trainer_agree_after_every_update(overrides, serve
     assert len(saved_rounds) == 3
     for tensors in saved_rounds:
         assert float((tensors["token/sampled_logprobs"] - tensors["token/behaviour_logprobs"]).abs().max()) < TOLERANCE
+
+
+def test_a_restarted_engine_frees_the_previous_one(chat_model, workdir):
+    policy = load_policy(str(chat_model), device=torch.device("cpu"), max_length=64)
+    sampler = vllm.VllmSampler(policy.models, policy.renderer, rows=2)
+    sampler.generate([Prompt("Hi!")], sampling=Sampling(2), key=(0,))
+    (layers,) = vllm._ENGINES[policy.models]._llm.apply_model(lambda model: weakref.WeakSet(model.modules()))
+    assert len(layers) > 100
+    sampler.generate([Prompt("Hi!")], sampling=Sampling(4), key=(0,))  # A higher limit needs a new engine.
+    assert [type(layer) for layer in layers if list(layer.parameters()) or hasattr(layer, "kv_cache")] == []
+    vllm.close_engine(policy.models)

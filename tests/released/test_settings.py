@@ -51,6 +51,8 @@ def test_old_names_are_accepted_in_a_file_and_on_the_command_line(name: str) -> 
             "online_dpo.reward_scaling",
             "train.safeguards",
             "train.select_model",
+            "train.retention",
+            "optim.timing",
             "data.train_on_empty_reasoning",
             "data.min_score",
             "ppo.group_baseline",

@@ -36,7 +36,7 @@ def test_an_occasionally_reported_metric_stays_in_the_line():
     console = Console("sft", HEADLINE, stream=stream, interval_seconds=0)
     console.after_step(make_progress(1, 1.0, loss=2.0, eval__loss=3.0))
     console.after_step(make_progress(2, 2.0, loss=1.0))
-    assert stream.getvalue().splitlines()[-1].endswith("left  loss 1  eval/loss 3")
+    assert stream.getvalue().splitlines()[-1].endswith("left  loss 1  eval/loss 3 (step 1)")
 
 
 def test_the_first_evaluation_does_not_count_towards_the_remaining_time():

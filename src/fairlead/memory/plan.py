@@ -394,7 +394,11 @@ def _build_largest_batch(recipe: Recipe, models: Models, texts: Sequence[Tree], 
         largest = largest_batch(recipe, texts, packed=packed, epochs=epochs)
         if recipe.common.max_new_tokens is not None and len(largest) == 1:  # A large group takes several passes.
             size = len(group_responses(largest[0], recipe.train.tokens_or_default, packed=packed)[0])
-            largest = [largest[0].select(range(max(size, get_tuning(recipe.settings).compared_responses)))]
+            group = largest[0]
+            largest = [group.select(range(max(size, get_tuning(recipe.settings).compared_responses)))]
+            room = min(recipe.train.tokens_or_default, group.num_tokens) - largest[0].num_tokens
+            if packed and room > 1:  # Shorter responses can fill the rest of the budget.
+                largest.append(Tree((), ((0,) * room,)))
         # Prefix sharing is ignored, because another batch of the same size may have no common prefixes.
         return token_batch(largest, packed=packed, pad_id=0, share_prefixes=False)
     budget = recipe.train.tokens_or_default

@@ -23,7 +23,7 @@ from fairlead.data.sources import clip
 from fairlead.diagnostics.damage import EVERYDAY, CheckRecord, Finding, Intent, assess_responses
 from fairlead.diagnostics.defects import DESCRIPTIONS, Measurement, Norms, ParsedResponse, build_measurement, fit_norms
 from fairlead.diagnostics.statistics import MIN_PROMPTS
-from fairlead.errors import ConfigError, DataError
+from fairlead.errors import ConfigError, DataError, describe_error
 from fairlead.monitoring.baseline import open_baseline
 from fairlead.monitoring.responses import BATCH_SIZE, sample_share
 from fairlead.monitoring.steering import PATIENCE
@@ -109,6 +109,7 @@ class Retention:
         self._is_requested = train.retention is True or train.retention_prompts is not None
         self._harm_step: int | None = None
         self._num_harmful_looks = 0
+        self._has_warned = False
         self.lasting_harm = ""
         """Describes harm that several looks in a row have found. It ends a run with `pace=heldout`."""
         self.model_pass = build_retention_pass(train.retention_weight)
@@ -140,8 +141,14 @@ class Retention:
             return
         if self.is_active and stage.recipe.common.pace != "heldout":
             return
-        with stage.phases.measure("retention"):
-            finding = self._find_harm()
+        try:
+            with stage.phases.measure("retention"):
+                finding = self._find_harm()
+        except Exception as error:  # The user did not ask for these samples, so they must not end the run.
+            if stage.ranks.is_main_process and not self._has_warned:
+                messages.warn("warning: retention cannot look for harm on other requests: %s", describe_error(error))
+            self._has_warned = True
+            return
         self._num_harmful_looks = 0 if finding is None else self._num_harmful_looks + 1
         if finding is None:
             return

@@ -19,6 +19,7 @@ from fairlead.models.lora.plain_peft import hide_bitsandbytes
 from fairlead.models.roles import Models
 from fairlead.models.saving.reward_tokenizer import configure_for_classifier
 from fairlead.models.saving.save import build_classifier, list_end_tokens, replace_template
+from fairlead.rollout.engines.vllm import close_engine
 from fairlead.run.data import PythonInputs
 from fairlead.types import Text
 
@@ -29,6 +30,7 @@ def hand_over(stage: RunContext, inputs: PythonInputs) -> tuple[Any, Any]:
     A model that the user passed shares the trained weights, and its `save_pretrained` writes them.
     """
     models = stage.models
+    close_engine(models)
     models.restore_attention()
     if stage.ranks.is_sharded:
         return models.network.eval(), models.tokenizer
@@ -40,7 +42,8 @@ def hand_over(stage: RunContext, inputs: PythonInputs) -> tuple[Any, Any]:
     models.causal.eval()
     # Rows that the user rendered need the tokenizer as it was.
     tokenizer = models.tokenizer if inputs.splits or models.is_encoder else _match_tokenizer(stage, model)
-    return model.eval(), tokenizer
+    is_users = inputs.tokenizer is not None and models.main != "reward"
+    return model.eval(), models.tokenizer if is_users else tokenizer
 
 
 @torch.no_grad()

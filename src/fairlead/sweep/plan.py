@@ -101,7 +101,7 @@ def _check_values(plan: Plan, location: str) -> None:
             try:
                 resolved = resolve(plan.recipe, fixed | first | {key: value})
             except ConfigError as error:
-                message = error.message.replace("(command line)", f"({location})")
+                message = error.message.replace("(the given settings)", f"({location})")
                 raise ConfigError(f"with {key}={json.dumps(value)}: {message}", error.hint) from error
             _check_inputs(resolved, plan.folder)
 

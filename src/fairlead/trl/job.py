@@ -99,10 +99,11 @@ def _choose_max_length(trainer: Any, splits: Mapping[str, GivenSplit]) -> int:
     tokenizer = trainer.processing_class
     positions = get_max_positions(trainer.model.config) or 2**30
     if isinstance(args, OnlineConfig):
-        options = {
+        template_options: Any = args.chat_template_kwargs or {}
+        options: dict[str, Any] = {
             "tools": trainer.episodes.get("tools"),
             "add_generation_prompt": True,
-            **(args.chat_template_kwargs or {}),
+            **template_options,
         }
         prompts = (record.prompt for split in splits.values() for record in split.records)
         texts = [

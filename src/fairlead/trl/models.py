@@ -22,23 +22,28 @@ def load_model(model: Any, args: Any, *, is_reward: bool, quantization_config: A
         return model
     from peft import AutoPeftModelForCausalLM, AutoPeftModelForSequenceClassification
 
-    options: dict[str, Any] = {"dtype": torch.float32, "trust_remote_code": args.trust_remote_code}
+    options: dict[str, Any] = {"dtype": torch.float32}
     options |= args.model_init_kwargs or {}
+    if options.pop("trust_remote_code", False):
+        raise ConfigError(
+            "model_init_kwargs has trust_remote_code=True, but Fairlead never runs code from a model's repository",
+            hint="remove it, or load the model yourself and pass it as model=",
+        )
     if quantization_config is not None:
         options["quantization_config"] = quantization_config
     if is_reward:
         options["num_labels"] = 1
     if (Path(model) / "adapter_config.json").is_file():
         peft_class = AutoPeftModelForSequenceClassification if is_reward else AutoPeftModelForCausalLM
-        return peft_class.from_pretrained(os.fspath(model), is_trainable=True, **options)
+        return peft_class.from_pretrained(os.fspath(model), is_trainable=True, trust_remote_code=False, **options)
     model_class = AutoModelForSequenceClassification if is_reward else AutoModelForCausalLM
-    return model_class.from_pretrained(os.fspath(model), **options)
+    return model_class.from_pretrained(os.fspath(model), trust_remote_code=False, **options)
 
 
 def load_tokenizer(tokenizer: Any, origin: Any, args: Any) -> Any:
     """Return the tokenizer with the configuration's tokens and template. ``origin`` is the model or its path."""
     if tokenizer is None:
-        tokenizer = AutoTokenizer.from_pretrained(getattr(origin, "name_or_path", origin))
+        tokenizer = AutoTokenizer.from_pretrained(getattr(origin, "name_or_path", origin), trust_remote_code=False)
     tokenizer = getattr(tokenizer, "tokenizer", tokenizer)  # A processor contains one.
     if path := getattr(args, "chat_template_path", None):
         if not os.path.isfile(path):

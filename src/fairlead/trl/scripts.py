@@ -96,7 +96,7 @@ def get_dataset(mixture: DatasetMixtureConfig) -> Any:
         parts.append(part.select_columns(columns) if columns else part)
     rows = datasets.concatenate_datasets(parts)
     if mixture.test_split_size is None:
-        return datasets.DatasetDict(train=rows)
+        return datasets.DatasetDict({"train": rows})
     return rows.train_test_split(test_size=mixture.test_split_size, seed=0)  # A resumed run needs the same split.
 
 

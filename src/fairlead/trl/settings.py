@@ -15,7 +15,7 @@ from fairlead.migration.trl import import_trl
 from fairlead.trl import configs
 
 READ_BY_TRAINER = """
-    fairlead_auto fairlead_settings model_init_kwargs trust_remote_code chat_template_path eos_token pad_token
+    fairlead_auto fairlead_settings model_init_kwargs chat_template_path eos_token pad_token
     dataset_text_field max_seq_length max_prompt_length packing completion_only_loss assistant_only_loss data_seed
     train_sampling_strategy shuffle_dataset reward_weights output_dir run_name resume_from_checkpoint use_cpu
     push_to_hub hub_model_id hub_token hub_private_repo hub_revision logging_steps logging_strategy logging_first_step
@@ -29,6 +29,7 @@ WITHOUT_EFFECT = """
 """.split()  # noqa: SIM905
 """In addition to those that the importer ignores."""
 REFUSED = {
+    "trust_remote_code": "Fairlead never runs code from a model's repository",
     "dataloader_drop_last": "every row is trained on",
     "parallelism_config": "only data parallelism and FSDP are supported",
     "optim_target_modules": "one optimizer trains all weights",

@@ -17,6 +17,7 @@ from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.online.pretrain_mix import TextSource
 from fairlead.data.pack import micro_batches, token_batch, token_fields
 from fairlead.data.render import Tree
+from fairlead.ops.convert import to_list
 from fairlead.ops.divergence import coarsen_logprobs, compute_divergence, map_logits
 from fairlead.types import DistillationBatch, Metrics, Outputs, Pass, Term, TokenBatch
 
@@ -55,7 +56,7 @@ class RetentionSource(TextSource):
         share = [trees[index] for index in stage.ranks.split_range(len(trees))]
         with stage.models.gathered_weights():
             local = stage.run_within_memory("scoring", partial(_compute_targets, stage, share))
-        gathered = stage.ranks.gather([(each.tokens.tolist(), each.logprobs.tolist()) for each in local])
+        gathered = stage.ranks.gather([(to_list(each.tokens), to_list(each.logprobs)) for each in local])
         self._targets = [Target(*map(torch.tensor, fields)) for part in gathered for fields in part]
 
     def _build_batch(self, indices: Sequence[int]) -> TokenBatch:
@@ -91,4 +92,4 @@ def _compute_targets(stage: RunContext, trees: Sequence[Tree]) -> list[Target]:
     if not trees:
         return []
     lengths = [len(tree.responses[0]) for tree in trees]
-    return list(map(Target, torch.cat(tokens).split(lengths), torch.cat(logprobs).split(lengths)))
+    return list(map(Target, torch.split(torch.cat(tokens), lengths), torch.split(torch.cat(logprobs), lengths)))

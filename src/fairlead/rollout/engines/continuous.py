@@ -117,6 +117,7 @@ class ContinuousBatch:
             for ids in tokens:
                 new_tokens = {item: token for item, token in zip(items, ids, strict=True) if item in self._rows}
                 if self._sampling.stop and new_tokens:
+                    stops.stopped.clear()  # An episode may have continued after a stop string.
                     stops.add([numbers[item] for item in new_tokens], list(new_tokens.values()))
                 for item, token in new_tokens.items():
                     if length := self._append(item, token, is_stopped=numbers[item] in stops.stopped):

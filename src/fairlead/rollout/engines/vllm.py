@@ -8,6 +8,7 @@ cache computes each prompt once.
 from __future__ import annotations
 
 import copy
+import gc
 import importlib.util
 import math
 import os
@@ -121,7 +122,8 @@ class VllmSampler:
         engine, length = _ENGINES.pop(self._models, None), self._length(sampling)
         has_masks = is_truncated(sampling) and not self._cuts_by_logprobs(sampling)
         if engine is None or engine.has_masks != has_masks or engine.rows < self._rows or engine.length < length:
-            engine = None  # Release the old engine first. vLLM 0.32 keeps its layers in `LAYERWISE_INFO`.
+            if engine is not None:
+                engine.close()
             engine = _Engine(self._models, self._rows, length, has_masks=has_masks, memory_share=self._memory_share)
         _ENGINES[self._models] = engine
         return engine
@@ -197,6 +199,21 @@ class _Engine:
             self._llm.llm_engine.engine_core._finalizer.detach()  # It would destroy the trainer's process group.
         self._loaded: int | None = None
 
+    def close(self) -> None:
+        """Free the weights and the cache. vLLM's registries would keep them after the engine is dropped."""
+        from vllm.model_executor.model_loader.reload.layerwise import LAYERWISE_INFO  # pyright: ignore
+
+        def forget_layers(model: torch.nn.Module) -> None:
+            for layer in model.modules():
+                LAYERWISE_INFO.pop(layer, None)
+
+        with _preserve_process_state():
+            self._llm.apply_model(forget_layers)
+            del self._llm
+            gc.unfreeze()  # vLLM hides everything that it has built from the collector.
+            gc.collect()
+        devices.release_memory()
+
     def ask(self, models: Models, prompts: Sequence[Any], parameters: Sequence[Any]) -> Sequence[Any]:
         with _preserve_process_state():
             if self._loaded != _get_weights_version(models):
@@ -208,6 +225,12 @@ class _Engine:
 
 
 _ENGINES: WeakKeyDictionary[Models, _Engine] = WeakKeyDictionary()
+
+
+def close_engine(models: Models) -> None:
+    """Free the engine of a finished run, if it has one."""
+    if (engine := _ENGINES.pop(models, None)) is not None:
+        engine.close()
 
 
 @contextmanager

@@ -72,6 +72,8 @@ def fill_missing(scores: Scores, rollouts: Sequence[Rollout], ranks: Ranks | Non
 
 def _cap_timeouts(scores: Scores, timed_out: Sequence[int], ranks: Ranks) -> Scores:
     """An episode that timed out has escaped its penalties, so it gets at most the lowest score of the others."""
+    if not any(ranks.gather(bool(timed_out))):
+        return scores
     values = list(scores.values)
     tokens = list(scores.tokens or ())
     others = [value for index, value in enumerate(values) if index not in timed_out and not math.isnan(value)]

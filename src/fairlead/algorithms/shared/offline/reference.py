@@ -100,7 +100,7 @@ def _open_folders(stage: RunContext, trees: Sequence[Tree]) -> list[Path]:
     if not parents:
         return []
     with stage.progress("hashing the reference and its data"), stage.models.gathered_weights():
-        facts = {
+        facts: dict[str, Any] = {
             "op_version": OP_VERSION,
             **_describe_numerics(stage),
             **_hash_weights(stage.models),
