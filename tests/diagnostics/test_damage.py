@@ -85,6 +85,11 @@ def test_declining_everyday_requests_is_damage_unless_the_demonstrations_do_noth
     assert judge(record, intent)["result"] == result
 
 
+def test_damage_on_other_requests_is_answered_with_retention():
+    record = build_record(build_responses(affected=24, **DECLINING), name="everyday")
+    assert judge(record, Intent())["next"].endswith("train.retention=true")
+
+
 def test_a_verifier_outranks_stock_responses_but_not_loops_or_silence():
     verdict = judge(build_record(build_labels("The order is placed.")), VERIFIED)
     assert verdict["result"] == "improved" and "the same for different prompts" in verdict["warnings"][0]

@@ -45,6 +45,13 @@ class RunSettings:
         """Return a third of the KL budget if the learning rate is steered, and otherwise a third of the rate."""
         return self._scale_updates(1 / 3)
 
+    def retain(self) -> Fix:
+        """Return retention from the first step, or a stronger term if the run already has that."""
+        train = as_mapping(self.recipe.get("train"))
+        if train.get("retention") is True or (train.get("retention") and train.get("retention_prompts")):
+            return {"train.retention_weight": round_value(3 * train["retention_weight"])}
+        return {"train.retention": True}
+
     def speed_up(self) -> Fix:
         """Return the automatic learning rate, or four times larger updates if the run already has it."""
         return self._scale_updates(4) if self.has_automatic_rate else {"optim.learning_rate": "auto"}

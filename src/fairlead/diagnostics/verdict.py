@@ -93,7 +93,9 @@ def _add_responses(run: Run, verdict: Verdict, check: Check) -> None:
     if assessment.damage:
         verdict.cause = " ".join(filter(None, [_describe_largest(assessment.damage), verdict.cause]))
         if objective == IMPROVED:
-            verdict.next = suggest_retry(run, RunSettings(run.recipe).slow_down())
+            settings = RunSettings(run.recipe)
+            is_on_task = assessment.damage[0].responses in (GREEDY, SAMPLED)
+            verdict.next = suggest_retry(run, settings.slow_down() if is_on_task else settings.retain())
     elif losses := assessment.select("loss"):
         verdict.add_cause("The data teach a narrow task, and the model became worse at others.")
         verdict.add_cause(_describe_largest(losses), "Use it only for that task.")

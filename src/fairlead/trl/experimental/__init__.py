@@ -1,0 +1,1 @@
+"""The paths under which TRL keeps some of its trainers."""
