@@ -5,7 +5,10 @@ import re
 import threading
 import time
 
+import pytest
+
 from fairlead.tracking import Console, ProgressLines
+from fairlead.tracking import progress as progress_module
 from fairlead.types import Progress, ShowProgress, no_progress, track_progress
 
 
@@ -121,3 +124,11 @@ def test_groups_are_counted_after_they_are_processed():
     assert seen == [102, 2, 101, 1, -1]
     with no_progress("anything", 3) as advance:
         advance(1)
+
+
+@pytest.mark.parametrize(
+    ("done", "seconds", "is_shown"), [(0.1, 10, False), (1, 90, True), (20, 10, True), (100, 10, False)]
+)
+def test_the_remaining_time_is_not_shown_during_set_up_or_at_the_end(done, seconds, is_shown):
+    phase = progress_module._Phase("sampling", 100, "responses", progress_module.time.monotonic() - seconds, done)
+    assert str(phase).endswith("left") == is_shown

@@ -77,7 +77,11 @@ class _Phase:
         elif self.unit and self.done:
             parts.insert(1, f"{int(self.done):,} {self.unit}")
         if self.total is not None and self.done > 0:
-            parts.append(f"{format_duration(elapsed * max(0.0, self.total / self.done - 1))} left")
+            remaining = elapsed * (self.total / self.done - 1)
+            # Early on, the time is mostly that of setting up, such as reading the prompts, and predicts nothing.
+            is_predictable = self.done >= self.total / 10 or elapsed >= 60
+            if is_predictable and remaining >= 1:
+                parts.append(f"{format_duration(remaining)} left")
         return "  ".join(parts)
 
 

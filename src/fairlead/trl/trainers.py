@@ -6,6 +6,7 @@ import itertools
 import json
 import re
 import shutil
+import warnings
 from collections.abc import Mapping
 from dataclasses import fields, replace
 from pathlib import Path
@@ -23,6 +24,7 @@ from fairlead.config.resolve import ResolvedRecipe
 from fairlead.diagnostics.wording import format_verdict
 from fairlead.errors import ConfigError, RunError
 from fairlead.files import atomic_write
+from fairlead.models.lora.adapters import PEFT_DEPRECATION
 from fairlead.models.saving.push import push
 from fairlead.run.fork import rewind
 from fairlead.run.manifest import hash_weights
@@ -115,9 +117,11 @@ class Trainer:
             raise ConfigError(
                 "peft_config is given, but the model has an adapter", hint="merge it, or remove peft_config"
             )
-        self.model = get_peft_model(
-            self.model, replace(config, task_type="SEQ_CLS") if self.algorithm == "reward" else config
-        )
+        if self.algorithm == "reward":
+            config = replace(config, task_type="SEQ_CLS")
+        with warnings.catch_warnings():
+            warnings.filterwarnings("ignore", PEFT_DEPRECATION, FutureWarning)
+            self.model = get_peft_model(self.model, config)
 
     def add_callback(self, callback: Any) -> None:
         self.callbacks.append(create_callback(callback))

@@ -10,7 +10,7 @@ import json
 import types
 import warnings
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, cast
@@ -45,6 +45,9 @@ UNSUPPORTED_OPTIONS = (
     "arrow_config",
 )
 
+PEFT_DEPRECATION = "`is_gradient_checkpointing` is deprecated"
+"""peft reads this property of a model, which the user can do nothing about."""
+
 
 @dataclass(frozen=True, slots=True)
 class StartAdapter:
@@ -54,6 +57,11 @@ class StartAdapter:
     sha256: str
     settings: AdapterSection
     """Its settings. The targets are the full module names that occur in the file."""
+    is_passed: bool = False
+    """Whether it belongs to a model that was passed in Python. ``path`` is then temporary."""
+
+    def describe(self) -> str:
+        return "of the given model" if self.is_passed else str(self.path)
 
     @classmethod
     def read(cls, folder: Path) -> StartAdapter:
@@ -87,7 +95,7 @@ def add_adapters(model: Any, wanted: Mapping[str, Adapter], dtype: torch.dtype) 
     with warnings.catch_warnings():
         # peft ties the embeddings of only one adapter, so all of them are tied below.
         warnings.filterwarnings("ignore", "Model has `tie_word_embeddings=True`")
-        warnings.filterwarnings("ignore", "`is_gradient_checkpointing` is deprecated", FutureWarning)  # peft uses it.
+        warnings.filterwarnings("ignore", PEFT_DEPRECATION, FutureWarning)
         wrapped = get_peft_model(model, configs[first], adapter_name=first, autocast_adapter_dtype=False)
         for name in others:
             wrapped.add_adapter(name, configs[name], autocast_adapter_dtype=False)
@@ -215,7 +223,7 @@ def move_adapter(model: Any, folder: Path) -> tuple[Any, StartAdapter]:
     """Move the adapter of a peft model to ``folder``, and return the base model and the saved adapter."""
     _require_supported(model)
     save_adapter(model, model.active_adapter, folder)
-    saved = StartAdapter.read(folder)
+    saved = replace(StartAdapter.read(folder), is_passed=True)
     return model.unload(), saved
 
 

@@ -182,7 +182,7 @@ def describe(networks: Networks, base: Base, forms: RoleLayout, roles: Iterable[
     notes: list[str] = []
     start = base.start if forms.adapter is not None else None
     if start is not None:
-        notes.append(f"policy: continues the adapter {start.path} on its base model {name}, without merging")
+        notes.append(f"policy: continues the adapter {start.describe()} on its base model {name}, without merging")
     if "reference" in roles:
         if networks.reference is None and forms.adapter is None:
             description = "log-probabilities of the initial model, computed before the first step"
@@ -232,7 +232,7 @@ def unwrap_peft(network: Any) -> Any:
 def _describe_frozen(saved: StartAdapter, base: Base) -> str:
     trained_with = read_meta(saved.path).get("base", {}).get("quantize")
     loaded_with = base.quantize and base.quantize.model_dump()
-    description = f"the frozen adapter {saved.path}, sha256 {saved.sha256}"
+    description = f"the frozen adapter {saved.describe()}, sha256 {saved.sha256}"
     if trained_with == loaded_with:
         return description
     before, now = (f"in {config['bits']} bits" if config else "unquantised" for config in (trained_with, loaded_with))

@@ -1,0 +1,1 @@
+"""The jobs that users bring most often: a published chat model, one file and one command."""
