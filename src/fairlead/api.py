@@ -115,11 +115,9 @@ def score(
     """
     overrides = [f"{key}={json.dumps(value)}" for key, value in read_settings(settings).items()]
     with TemporaryDirectory() as folder:
-        out, reward, data = (
-            Path(out or Path(folder) / "scored.jsonl"),
-            convert_paths(run),
-            _as_file(file, "file", folder),
-        )
+        out = Path(out or Path(folder) / "scored.jsonl")
+        reward = convert_paths(run)
+        data = _as_file(file, "file", folder)
         if not isinstance(reward, str) and not are_samples(data):
             raise ConfigError(
                 "this kind of reward can only score the rows that fairlead.generate returns",

@@ -63,7 +63,8 @@ def passes_check(device: torch.device) -> bool:
 @torch.enable_grad()
 def _compute_gradient(device: torch.device) -> Tensor:
     table = torch.randn(16, 32, generator=torch.Generator().manual_seed(0)).to(device).requires_grad_()
-    ids, mask = torch.arange(8).to(device), torch.ones(8, 8, dtype=torch.bool).tril().to(device)
+    ids = torch.arange(8).to(device)
+    mask = torch.ones(8, 8, dtype=torch.bool).tril().to(device)
     states = F.layer_norm(table[ids], (32,))[None, None]
     hidden = F.scaled_dot_product_attention(states, states, states, attn_mask=mask)[0, 0]
     logprobs = (hidden @ table.T).log_softmax(1).gather(1, ids[:, None] + 1)[:, 0]

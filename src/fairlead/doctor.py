@@ -98,7 +98,8 @@ def _try_model(model: str | None, settings: Sequence[str], folder: Path, report:
     fetch_config(model)
     start = TINY_MODEL if model is None else [f"model.path={model}"]
     recipe = resolve("sft", [*start, "data.path=null", "data.eval_fraction=0", "train.batch_size=2", *settings]).recipe
-    device, algorithm = devices.pick_device(recipe.model.device), find("sft")
+    device = devices.pick_device(recipe.model.device)
+    algorithm = find("sft")
     free, total = devices.read_memory(device)
     report(f"device: {device} ({devices.get_name(device) or cpu_name()}), {torch.get_num_threads()} CPU threads")
     report(
@@ -109,14 +110,16 @@ def _try_model(model: str | None, settings: Sequence[str], folder: Path, report:
     models = stage.models
     report(f"  weights in {models.causal.dtype}, matmuls in {models.multiplies_in or models.causal.dtype}")
     try:
-        started, optimizer = time.perf_counter(), Optimizer(stage.recipe.optim, models.trainable, 1)
+        started = time.perf_counter()
+        optimizer = Optimizer(stage.recipe.optim, models.trainable, 1)
         loss = backward(models, algorithm.passes(recipe.settings), next(iter(algorithm.source(stage))))["loss"]
         norm = float(optimizer.clip())
         if not 0 < norm < float("inf"):
             raise FairleadError(f"the gradient norm is {norm}", hint="try model.dtype=float32 or model.device=cpu")
         optimizer.step(1)
         report(f"training step: loss {loss:.3f}, gradient norm {norm:.3g}, {time.perf_counter() - started:.1f} s")
-        started, sampler = time.perf_counter(), open_sampler("native", models, stage.renderer)
+        started = time.perf_counter()
+        sampler = open_sampler("native", models, stage.renderer)
         (rollout,) = sampler.generate([Prompt(ROWS[0]["prompt"])], sampling=Sampling(8, 0.7, top_p=0.9), key=(0,))
         report(f"sample: {rollout.text!a}, {time.perf_counter() - started:.1f} s")
     finally:

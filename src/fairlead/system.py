@@ -82,5 +82,7 @@ def quote(word: str) -> str:
 def split_command(text: str) -> list[str]:
     """Split a command line into arguments. On Windows, a backslash is part of a path and not an escape."""
     lexer = shlex.shlex(text, posix=True)
-    lexer.whitespace_split, lexer.commenters, lexer.escape = True, "", "" if IS_WINDOWS else "\\"
+    lexer.whitespace_split = True
+    lexer.commenters = ""
+    lexer.escape = "" if IS_WINDOWS else "\\"
     return list(lexer)

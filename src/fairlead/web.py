@@ -22,7 +22,8 @@ class WebError(Exception):
 
     def __init__(self, what: str, body: bytes | None = None, status: int | None = None) -> None:
         super().__init__(what)
-        self.what, self.status = what, status
+        self.what = what
+        self.status = status
         self.begin = "" if body is None else f": {body[:200].decode('utf-8', 'replace')!r}"
         """A colon and the start of the response body, to append to the message. Empty if there is no body."""
 

@@ -41,7 +41,8 @@ def list_word_ngrams(text: str, n: int) -> list[tuple[str, ...]]:
 
 def is_word_boundary(text: str, position: int) -> bool:
     """Return whether a word ends just before ``position``, which lies inside the text."""
-    before, after = text[position - 1], text[position]
+    before = text[position - 1]
+    after = text[position]
     is_unspaced = _UNSPACED.match(before) or re.match(f"[{_CJK_PUNCTUATION}]", before)
     return not before.isspace() and (after.isspace() or bool(is_unspaced and not re.match(f"[{_SIGNS}]", after)))
 

@@ -31,7 +31,8 @@ class _FormerNamesLoader(SourceFileLoader):
 
     def exec_module(self, module: ModuleType) -> None:
         super().exec_module(module)
-        key, own_getattr = module.__name__.removeprefix(PREFIX), vars(module).get("__getattr__")
+        key = module.__name__.removeprefix(PREFIX)
+        own_getattr = vars(module).get("__getattr__")
         aliases = dict(pair.split("=") for pair in ALIASES.get(key, "").split())
         # These are set at once, because a former name may also be that of a submodule.
         vars(module).update({old: vars(module)[new] for old, new in aliases.items() if new in vars(module)})

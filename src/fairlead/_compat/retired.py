@@ -98,7 +98,8 @@ def rate(hits: int, number: int, effective: float | None = None) -> Rate:
     n = number if effective is None else effective
     share = hits / number
     spread = Z * math.sqrt(share * (1 - share) / n + Z**2 / (4 * n**2))
-    centre, scale = share + Z**2 / (2 * n), 1 + Z**2 / n
+    centre = share + Z**2 / (2 * n)
+    scale = 1 + Z**2 / n
     return Rate(hits, number, share, (centre - spread) / scale, (centre + spread) / scale)
 
 

@@ -25,7 +25,8 @@ from fairlead.types import Algorithm, Call, Labelled, LabelledBatch, Mean, Metri
 
 def bco_term(outputs: Outputs, batch: LabelledBatch, *, settings: Settings) -> tuple[Tensor, Metrics]:
     """Return the loss summed over responses. The unit is ``sequence``."""
-    rewards, shift = settings.beta * log_ratios(outputs, batch), batch.statistics["shift"]
+    rewards = settings.beta * log_ratios(outputs, batch)
+    shift = batch.statistics["shift"]
     metrics = label_metrics(outputs, batch, rewards.detach(), shift)
     return bco(rewards, batch.label, shift).sum(), {**metrics, "rewards/shift": Mean(float(shift), 1.0)}
 
@@ -36,7 +37,8 @@ def prepare(call: Call, batches: Sequence[LabelledBatch], ranks: Ranks, *, setti
         settings.beta * log_ratios(Outputs(logprobs=call(batch, frozenset({"logprobs"})).logprobs.cpu()), batch)
         for batch in batches
     ]
-    all_rewards, label = ranks.gather_concat(rewards), ranks.gather_concat([batch.label for batch in batches])
+    all_rewards = ranks.gather_concat(rewards)
+    label = ranks.gather_concat([batch.label for batch in batches])
     class_means = [all_rewards[mask].mean() for mask in (label, ~label) if bool(mask.any())]
     shift = torch.stack(class_means).mean()
     return [replace(batch, statistics={**batch.statistics, "shift": shift}) for batch in batches]

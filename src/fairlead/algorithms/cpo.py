@@ -18,8 +18,10 @@ from fairlead.types import Metrics, Outputs, Pass, PreferenceBatch, Term
 
 def cpo_term(outputs: Outputs, batch: PreferenceBatch, *, settings: Settings) -> tuple[Tensor, Metrics]:
     """Return the loss summed over pairs. The unit is ``pair``."""
-    logps, beta = response_logprobs(outputs, batch, settings), settings.beta
-    chosen, rejected = logps[batch.chosen], logps[batch.rejected]
+    logps = response_logprobs(outputs, batch, settings)
+    beta = settings.beta
+    chosen = logps[batch.chosen]
+    rejected = logps[batch.rejected]
     if settings.loss == "sigmoid":
         losses = dpo_sigmoid(chosen, rejected, beta=beta, label_smoothing=settings.label_smoothing)
     else:
@@ -35,4 +37,5 @@ def passes(settings: Settings) -> tuple[Pass, ...]:
 
 
 ALGORITHM = pair_algorithm("cpo", Settings, passes)
-source, evaluation = ALGORITHM.source, ALGORITHM.evaluation
+source = ALGORITHM.source
+evaluation = ALGORITHM.evaluation

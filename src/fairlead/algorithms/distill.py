@@ -66,11 +66,13 @@ class _Student:
     def __init__(self, stage: RunContext[Settings]) -> None:
         if "teacher" not in stage.opened:
             stage.opened["teacher"] = Teacher(stage)
-        self._stage, self._sampler = stage, open_policy_sampler(stage)
+        self._stage = stage
+        self._sampler = open_policy_sampler(stage)
         self._teacher: Teacher = stage.opened["teacher"]
 
     def sample(self, prompts: Sequence[Prompt], *key: int | str) -> list[Rollout]:
-        stage, share = self._stage, self._stage.ranks.split_range(len(prompts))
+        stage = self._stage
+        share = self._stage.ranks.split_range(len(prompts))
         with stage.models.gathered_weights(), stage.ranks.shared_errors():
             return self._sampler.generate(
                 prompts[share.start : share.stop],
@@ -81,7 +83,8 @@ class _Student:
             )
 
     def collate(self, rollouts: Sequence[Rollout]) -> list[DistillationBatch]:
-        stage, trees = self._stage, group_by_prompt(rollouts, self._stage.settings.num_samples)
+        stage = self._stage
+        trees = group_by_prompt(rollouts, self._stage.settings.num_samples)
         packed = stage.packed and self._teacher.reads_packed_rows
         trees = split_large_trees(trees, stage.budget.tokens, packed=packed)
         return [
@@ -105,14 +108,17 @@ class DistillationSource:
     """Yields one step per batch of prompts. The weights and the step determine the samples, so none are stored."""
 
     def __init__(self, stage: RunContext[Settings]) -> None:
-        self._prompts, self._student, train = stage.prompts(stage.records, "train"), _Student(stage), stage.recipe.train
+        self._prompts = stage.prompts(stage.records, "train")
+        self._student = _Student(stage)
+        train = stage.recipe.train
         self._stage = stage
         self._seed, self._batch_size = stage.recipe.seed, min(train.batch_size, len(self._prompts))
         stage.steps_per_epoch = steps = math.ceil(len(self._prompts) / self._batch_size)
         self.num_steps: int = train.steps or math.ceil(train.passes(steps) * steps)
         stage.num_responses = self.num_steps * self._batch_size * stage.settings.num_samples
         stage.models.planned_responses = stage.num_responses // stage.ranks.size
-        self._step, self._rollouts = 0, list[Rollout]()
+        self._step = 0
+        self._rollouts = list[Rollout]()
 
     def __iter__(self) -> Iterator[list[TokenBatch]]:
         while self._step < self.num_steps:
@@ -128,7 +134,8 @@ class DistillationSource:
         return [*self._student.collate(self._rollouts)]
 
     def after_step(self, metrics: Mapping[str, float]) -> dict[str, float]:
-        rollouts, self._rollouts = self._rollouts, []
+        rollouts = self._rollouts
+        self._rollouts = []
         return _summarize(self._student.gather_rows(rollouts), "samples/")
 
     def state_dict(self) -> dict[str, Any]:
@@ -140,7 +147,9 @@ class DistillationSource:
 
 def evaluation(stage: RunContext[Settings]) -> Callable[[], dict[str, float]]:
     """Return a function that measures the divergence per token on the student's responses to held-out prompts."""
-    settings, models, student = stage.settings, stage.models, _Student(stage)
+    settings = stage.settings
+    models = stage.models
+    student = _Student(stage)
     prompts = stage.prompts(stage.eval_records, "eval")[: settings.num_eval_prompts]
     numbers = [number for number in stage.number_prompts(prompts) for _ in range(settings.num_samples)]
     setup = stage.hash_evaluation(settings.teacher, settings.beta, settings.sampling)
@@ -159,7 +168,8 @@ def evaluation(stage: RunContext[Settings]) -> Callable[[], dict[str, float]]:
             rollouts = student.sample(prompts, "evaluation")
             with models.gathered_weights():
                 local = stage.run_within_memory("evaluating", lambda: compare(rollouts))
-        values, rows = list(chain.from_iterable(stage.ranks.gather(local))), student.gather_rows(rollouts)
+        values = list(chain.from_iterable(stage.ranks.gather(local)))
+        rows = student.gather_rows(rollouts)
         columns = {name: [row[name] for row in rows] for name in ("length", "finished")}
         stage.record_heldout({"kind": "divergence", "setup": setup, "prompts": numbers, "values": values, **columns})
         return {f"eval/{name}": value for name, value in ({"loss": fmean(values)} | _summarize(rows, "")).items()}

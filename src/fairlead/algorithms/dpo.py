@@ -45,8 +45,10 @@ def pair_loss(
     outputs: Outputs, batch: PreferenceBatch, *, name: str, settings: LossSettings, measures: bool
 ) -> tuple[Tensor, Metrics]:
     """Return the loss called ``name``, summed over pairs. The unit is ``pair``. ``measures`` adds the metrics."""
-    loss, ratios = LOSSES[name], transformed_log_ratios(outputs, batch, settings)
-    chosen, rejected = ratios[batch.chosen], ratios[batch.rejected]
+    loss = LOSSES[name]
+    ratios = transformed_log_ratios(outputs, batch, settings)
+    chosen = ratios[batch.chosen]
+    rejected = ratios[batch.rejected]
     if (offset := _compute_offset(batch, settings)) is not None:
         chosen = chosen + offset / settings.beta
     kwargs = {key: getattr(settings, key) for key in get_loss_settings(loss)}

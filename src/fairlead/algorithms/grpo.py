@@ -27,4 +27,5 @@ def estimate(experience: Experience, shaped: ShapedRewards, *, settings: Setting
 
 
 ALGORITHM = group_algorithm("grpo", Settings, estimate, second_metric="objective/scores_std")
-source, evaluation = ALGORITHM.source, ALGORITHM.evaluation
+source = ALGORITHM.source
+evaluation = ALGORITHM.evaluation

@@ -36,7 +36,8 @@ def kto_term(outputs: Outputs, batch: LabelledBatch, *, settings: Settings) -> t
 
 def prepare(call: Call, batches: Sequence[LabelledBatch], ranks: Ranks) -> list[LabelledBatch]:
     """Compute the reference point: the mean log-ratio of the step's mismatched responses, but at least 0."""
-    total, count = torch.zeros(()), 0
+    total = torch.zeros(())
+    count = 0
     for batch in batches:
         assert batch.mismatched is not None
         logprobs = call(batch.mismatched, frozenset({"logprobs"})).logprobs.cpu()
@@ -53,7 +54,8 @@ def passes(settings: Settings) -> tuple[Pass, ...]:
 
 
 def source(stage: RunContext[Settings]) -> DatasetSource:
-    settings, good = stage.settings, sum(record.label for record in stage.records)
+    settings = stage.settings
+    good = sum(record.label for record in stage.records)
     bad = len(stage.records) - good
     if good and bad and not 0.5 <= good * settings.desirable_weight / (bad * settings.undesirable_weight) <= 2:
         stage.notes.append(

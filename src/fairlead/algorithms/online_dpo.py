@@ -44,13 +44,15 @@ def select_pair(keys: Tensor, way: PairStrategy, key: int) -> tuple[int, int] | 
         first, second = sorted(permutation(key, len(ranked))[:2])
     else:
         first, second = 0, {"max_min": -1, "max_max": 1, "max_random": 1 + permutation(key, len(ranked) - 1)[0]}[way]
-    chosen, rejected = ranked[first], ranked[second]
+    chosen = ranked[first]
+    rejected = ranked[second]
     return (chosen, rejected) if keys[chosen] > keys[rejected] else None
 
 
 def estimate(experience: Experience, shaped: ShapedRewards, *, settings: Settings, seed: int) -> Estimate:
     """Pick one pair per prompt, and return the scores and reference log-probabilities that the loss needs."""
-    scores, group_sizes = shaped.scores, [len(tree.responses) for tree in experience.trees]
+    scores = shaped.scores
+    group_sizes = [len(tree.responses) for tree in experience.trees]
     empty_fraction = check_empty_prompts(~scores.isnan(), group_sizes, settings, experience.discarded)
     pairs = [
         select_pair(keys, settings.pairs, stream_key(seed, "pairs", experience.number, prompt))
@@ -89,7 +91,8 @@ def collate(
     """Batch the pairs. In each pair, the response with the higher score is the chosen one."""
     batch = preference_batch(trees, packed=packed, pad_id=pad_id, reference_logprobs=tokens["reference_logprobs"])
     scores = torch.cat(list(tokens["scores"])).view(-1, 2)
-    first, better = 2 * torch.arange(len(trees)), scores.argmax(1)
+    first = 2 * torch.arange(len(trees))
+    better = scores.argmax(1)
     lengths = torch.tensor([[len(response) for response in tree.responses] for tree in trees])
     counts = batch.counts | {"chosen_token": float(lengths.gather(1, better[:, None]).sum())}
     return replace(

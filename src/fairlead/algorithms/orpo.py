@@ -23,7 +23,8 @@ LENGTH_NORMALIZED = LengthSettings(length="mean")
 def odds_ratio_term(outputs: Outputs, batch: PreferenceBatch, *, settings: Settings) -> tuple[Tensor, Metrics]:
     """Return the odds-ratio loss summed over pairs. The unit is ``pair``."""
     means = response_logprobs(outputs, batch, LENGTH_NORMALIZED)
-    chosen, rejected = means[batch.chosen], means[batch.rejected]
+    chosen = means[batch.chosen]
+    rejected = means[batch.rejected]
     with torch.no_grad():
         odds = Mean((log_odds(chosen) - log_odds(rejected)).sum(), batch.counts["pair"])
     metrics = pair_metrics(outputs, batch, settings.weight * means.detach())
@@ -47,4 +48,5 @@ def passes(settings: Settings) -> tuple[Pass, ...]:
 ALGORITHM = pair_algorithm(
     "orpo", Settings, passes, per_token=True, console_metrics=("loss", "rewards/accuracies", "log_odds_ratio")
 )
-source, evaluation = ALGORITHM.source, ALGORITHM.evaluation
+source = ALGORITHM.source
+evaluation = ALGORITHM.evaluation

@@ -38,7 +38,8 @@ def value_term(outputs: Outputs, batch: RolloutBatch, *, settings: Settings) -> 
 def passes(settings: Settings) -> tuple[Pass, ...]:
     """Return one pass if the value head shares the policy's backbone, and two if it has its own."""
     terms, needs = policy_terms(settings, settings.max_new_tokens)
-    value, value_needs = Term("value", "token", partial(value_term, settings=settings), settings.value_coef), {"values"}
+    value = Term("value", "token", partial(value_term, settings=settings), settings.value_coef)
+    value_needs = {"values"}
     if settings.value.backbone == "policy":
         model_passes = [Pass("policy", (*terms, value), needs | value_needs, settings.temperature, batch=RolloutBatch)]
     else:
@@ -53,7 +54,8 @@ def estimate(experience: Experience, shaped: ShapedRewards, *, settings: Setting
     """Compute the advantages and returns of a round from its shaped rewards, with GAE."""
     assert experience.tokens.value_estimates is not None
     values = pad_responses(experience.tokens.value_estimates)
-    inside, rewards = shaped.inside, shaped.rewards
+    inside = shaped.inside
+    rewards = shaped.rewards
     if settings.group_baseline:
         rewards = shaped.subtract_group_means(experience.num_samples)
     if settings.whiten_rewards:

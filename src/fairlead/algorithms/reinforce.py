@@ -20,4 +20,5 @@ def estimate(experience: Experience, shaped: ShapedRewards, *, settings: Setting
 
 
 ALGORITHM = group_algorithm("reinforce", Settings, estimate)
-source, evaluation = ALGORITHM.source, ALGORITHM.evaluation
+source = ALGORITHM.source
+evaluation = ALGORITHM.evaluation

@@ -55,10 +55,12 @@ class PairScores:
             margin = batch.attributes[better, attribute] - batch.attributes[worse, attribute]
             weight = _compute_group_weights(batch.group[better] * scores.shape[1] + attribute, scores)
             return cls(scores[better, attribute], scores[worse, attribute], margin, weight, attribute)
-        weight, times = scores.new_ones(1), batch.times
+        weight = scores.new_ones(1)
+        times = batch.times
         if isinstance(batch, RankingBatch):
             group = batch.group[batch.chosen]
-            weight, times = _compute_group_weights(group, scores)[:, None], None if times is None else times[group]
+            weight = _compute_group_weights(group, scores)[:, None]
+            times = None if times is None else times[group]
         margin = None if batch.margin is None else batch.margin[:, None]
         return cls(scores[batch.chosen], scores[batch.rejected], margin, weight if times is None else weight * times)
 
@@ -106,7 +108,8 @@ def regression_term(outputs: Outputs, batch: RankingBatch, *, settings: Settings
     The unit is ``sequence``. With attributes, the sum runs over all known ratings and the unit is
     ``attribute_rating``.
     """
-    scores, metrics = outputs.head_scores, _compute_metrics(outputs, batch, settings)
+    scores = outputs.head_scores
+    metrics = _compute_metrics(outputs, batch, settings)
     if batch.attributes is None:
         assert batch.rating is not None
         errors = (scores - batch.rating[:, None].to(scores.dtype)).square()
@@ -123,7 +126,8 @@ def regression_term(outputs: Outputs, batch: RankingBatch, *, settings: Settings
 
 def binary_term(outputs: Outputs, batch: LabelledBatch, *, settings: Settings) -> tuple[Tensor, Metrics]:
     """Return the logistic loss of the labels, summed over responses. The unit is ``sequence``."""
-    scores, good = outputs.scores, batch.label
+    scores = outputs.scores
+    good = batch.label
     losses = bradley_terry(
         torch.where(good, scores, -scores), torch.zeros_like(scores), label_smoothing=settings.label_smoothing
     )
@@ -137,7 +141,8 @@ def binary_term(outputs: Outputs, batch: LabelledBatch, *, settings: Settings) -
 @torch.no_grad()
 def _compute_metrics(outputs: Outputs, batch: PreferenceBatch, settings: Settings) -> Metrics:
     """Return the metrics of the combined score on the batch's pairs, and the accuracy of each head."""
-    chosen, rejected = outputs.scores[batch.chosen], outputs.scores[batch.rejected]
+    chosen = outputs.scores[batch.chosen]
+    rejected = outputs.scores[batch.rejected]
     pairs = batch.counts["pair"]
     metrics = {
         "rewards/accuracies": Mean(_compute_accuracy(chosen, rejected).sum(), pairs),

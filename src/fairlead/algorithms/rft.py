@@ -40,7 +40,8 @@ class Pool:
     """
 
     def __init__(self, store: RolloutStore) -> None:
-        self._store, self._rounds = store, 0
+        self._store = store
+        self._rounds = 0
         self._scores: dict[tuple[int, ...], dict[tuple[int, ...], float]] = {}
 
     def of(self, experience: Experience) -> Experience:
@@ -73,7 +74,8 @@ def estimate(experience: Experience, _: ShapedRewards, *, settings: Settings, po
     group_sizes = [len(tree.responses) for tree in experience.trees]
     empty_fraction = check_empty_prompts(~experience.scores.isnan(), group_sizes, settings, experience.discarded)
     pooled = pool.of(experience)
-    sizes, scores = torch.tensor([len(tree.responses) for tree in pooled.trees]), pooled.scores.double()
+    sizes = torch.tensor([len(tree.responses) for tree in pooled.trees])
+    scores = pooled.scores.double()
     percentiles = [settings.percentile(epoch) for epoch in range(settings.epochs)]
     epoch_thresholds = [compute_thresholds(pooled.by_prompt(scores), percentile) for percentile in percentiles]
     keep = torch.stack([scores >= threshold.repeat_interleave(sizes) for threshold in epoch_thresholds])

@@ -43,4 +43,5 @@ def safeguard(settings: Settings) -> Term | None:
 
 
 ALGORITHM = replace(pair_algorithm("simpo", Settings, passes, per_token=True), safeguard=safeguard)
-source, evaluation = ALGORITHM.source, ALGORITHM.evaluation
+source = ALGORITHM.source
+evaluation = ALGORITHM.evaluation

@@ -18,8 +18,10 @@ class Columns:
     def __init__(self, names: Sequence[str]) -> None:
         from rich.console import Console
 
-        self._names, self._texts = names, [""] * len(names)
-        self._console, self._live = Console(), None
+        self._names = names
+        self._texts = [""] * len(names)
+        self._console = Console()
+        self._live = None
         self._is_side_by_side = len(names) > 1 and can_redraw(sys.stdout) and self._console.width >= MIN_TERMINAL_WIDTH
 
     def __enter__(self) -> Self:
@@ -36,7 +38,8 @@ class Columns:
 
     def show(self, at: int, text: str) -> None:
         """Update response number ``at``. The new ``text`` must extend the previous one."""
-        previous, self._texts[at] = self._texts[at], text
+        previous = self._texts[at]
+        self._texts[at] = text
         if self._live is not None:
             self._live.update(self._build_table(self._console.height - 4))
         elif len(self._names) == 1:

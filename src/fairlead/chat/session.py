@@ -60,7 +60,8 @@ class ChatSession:
                 f"{path} is a reward model, so it cannot generate text",
                 hint=f"chat with a policy, and add --reward {path} to see this model's scores",
             )
-        self.name, self.turns = run.name, list[Message]()
+        self.name = run.name
+        self.turns = list[Message]()
         self.cut: list[Message] = []
         """The responses that were cut off or are empty, and so must not be trained on."""
         self._models = load_policy(run, device)
@@ -69,7 +70,8 @@ class ChatSession:
         self.renderer = add_model_end_tokens(self._models, run.renderer())
         self._sampler = NativeSampler(self._models, self.renderer, rows=1)
         self._network: Any = None
-        self._toolbox, self.tools = toolbox, toolbox.schemas[None] if toolbox else ()
+        self._toolbox = toolbox
+        self.tools = toolbox.schemas[None] if toolbox else ()
         self._format = TurnFormat(self.renderer, self.tools) if toolbox else None
 
     @contextmanager
@@ -146,7 +148,8 @@ class ChatSession:
 
     def _fit_prompt(self, max_new_tokens: int) -> tuple[Prompt, tuple[int, ...]]:
         """Return the prompt and its token ids, after dropping the oldest exchanges until a response fits."""
-        turns, max_length = list(self.turns), max(self._context_length - max_new_tokens, self._context_length // 2)
+        turns = list(self.turns)
+        max_length = max(self._context_length - max_new_tokens, self._context_length // 2)
         while True:
             prompt = Prompt(tuple(turns), tools=self.tools)
             ids = self.renderer.prompt_ids([prompt])[0]

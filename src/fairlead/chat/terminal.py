@@ -59,7 +59,8 @@ def chat(
         device: the device to run on.
         tools: functions that the models may call, or their names as `module:function`.
     """
-    sampling, torch_device = _parse_settings(settings), pick_device(device)
+    sampling = _parse_settings(settings)
+    torch_device = pick_device(device)
     paths = [path for path in (model, against) if path is not None]
     for path in paths:  # Report a missing package before any model is loaded.
         if read_run_settings(path, torch_device).quantize is not None:
@@ -111,7 +112,9 @@ class _Conversation:
         settings: dict[str, Any],
         system: str | None,
     ) -> None:
-        self._speakers, self._score, self._settings = speakers, score, settings
+        self._speakers = speakers
+        self._score = score
+        self._settings = settings
         self._seed = settings.pop("seed", 0)
         self._restart(system)
 

@@ -174,11 +174,13 @@ def prepare(
         missing = "a kind of data" if kind is None else "--out DIR"
         raise ConfigError(f"{missing} is not given", "run `fairlead prepare KIND --out DIR`; --list names the kinds")
     if source is not None and "=" in source and not Path(source).exists():  # This is the first setting, not a source.
-        settings, source = [source, *(settings or [])], None
+        settings = [source, *(settings or [])]
+        source = None
     if source is not None and path is not None:
         raise ConfigError(f"the data are given twice: {source} and --from {path}", "give one of them")
     options = dict(parse_override(setting) for setting in settings or [])
-    seed, text = options.pop("seed", seed), options.pop("text", text)
+    seed = options.pop("seed", seed)
+    text = options.pop("text", text)
     check_options(kind, options)
     manifest = run(kind, path or source, out, seed=seed, text=text, **options)
     counts = manifest["counts"]

@@ -133,7 +133,8 @@ def list_builtin_files(kind: str = "recipe") -> dict[str, Path]:
 
 def find_file(name: str, kind: str = "recipe") -> Path:
     """Find a recipe or pipeline by path or by built-in name. A folder does not shadow a built-in name."""
-    path, builtin = Path(name), list_builtin_files(kind)
+    path = Path(name)
+    builtin = list_builtin_files(kind)
     if path.is_file():
         return path
     if (hyphenated := name.replace("_", "-")) in builtin:  # Algorithm names use underscores, as in online_dpo.

@@ -78,7 +78,9 @@ def load_recipe(
     ConfigError with the file, the line and the key, and suggests the closest valid key.
     """
     if isinstance(source, Mapping):
-        raw, lines, source_name = dict(source), dict[str, int](), "the given settings"
+        raw = dict(source)
+        lines = dict[str, int]()
+        source_name = "the given settings"
     else:
         path = find_file(str(source))
         raw, lines = read_mapping(path)
@@ -91,7 +93,8 @@ def load_recipe(
     renamer = _Renamer(section, settings_class)
     raw = renamer.rename_settings(raw, source_name)
     lines = {renamer.rename_key(key): line for key, line in lines.items()}
-    original_pairs, pairs = pairs, [renamer.rename_override(key, value) for key, value in pairs]
+    original_pairs = pairs
+    pairs = [renamer.rename_override(key, value) for key, value in pairs]
     notes = [
         f"{old} has been renamed to {new}"
         for (old, _), (new, _) in zip(original_pairs, pairs, strict=True)
@@ -176,7 +179,8 @@ class _Renamer:
 
     def rename_key(self, key: str) -> str:
         first, *rest = key.split(".")
-        model, parts = self._sections.get(first), [first]
+        model = self._sections.get(first)
+        parts = [first]
         for part in rest:
             parts += rename_section({part: None}, model.model_fields) if model is not None else [part]
             model = None if model is None else _find_section(model, parts[-1])

@@ -31,7 +31,8 @@ class Section(BaseModel):
         """Apply a default that a subclass declares under a field's former name to the current field."""
         old = [name for name in cls.model_fields if RENAMED.get(name, "") in cls.model_fields]
         for name in old:
-            field, new = cls.model_fields.pop(name), RENAMED[name]
+            field = cls.model_fields.pop(name)
+            new = RENAMED[name]
             if not field.is_required():
                 cls.model_fields[new] = copy(cls.model_fields[new])
                 cls.model_fields[new].default = rename_section({name: field.default}, {new})[new]

@@ -29,7 +29,9 @@ TREE = Task("abc", 2, ("a b", "b c", "c a"), seed=5)
 REWARD_SCALES = (0.3, 1.0, 3.0)
 """A reward multiplier per prompt, so that each prompt's rewards have a different variance."""
 KL_COEF = 0.5
-COPIES, SAMPLES, ROUNDS = 16, 8, 24
+COPIES = 16
+SAMPLES = 8
+ROUNDS = 24
 Z_SCORE = 3.29
 """The half-width of an interval in standard errors. The level is 99.9 % because many intervals are tested."""
 
@@ -142,7 +144,8 @@ def bias(name: str, folder: Path, rounds: int | None = None) -> dict[str, Any]:
         projection = gradient @ total / (total @ total)
         coefficients.append(torch.cat([inverse @ gradient, projection[None]]))
     values = torch.stack(coefficients) - 1
-    mean, error = values.mean(0), Z_SCORE * values.std(0) / math.sqrt(len(values))
+    mean = values.mean(0)
+    error = Z_SCORE * values.std(0) / math.sqrt(len(values))
     contains_zero = mean.abs() <= error
     return {
         "case": name,
@@ -159,7 +162,8 @@ def bias(name: str, folder: Path, rounds: int | None = None) -> dict[str, Any]:
 
 
 def _prepare_run(estimator: Estimator, folder: Path, rounds: int) -> AssembledRun:
-    task, name = estimator.task, estimator.algorithm
+    task = estimator.task
+    name = estimator.algorithm
     defaults = {
         "num_samples": SAMPLES,
         "max_new_tokens": task.length,
@@ -202,7 +206,8 @@ def _flatten_gradients(run: AssembledRun, gradients: Mapping[str, Tensor]) -> Te
 
 def _compute_exact_gradients(estimator: Estimator, run: AssembledRun) -> Tensor:
     """Return the exact gradient of -(E[r] - beta KL) per prompt, divided by the length like the loss. [P, weights]"""
-    task, kl_coef = estimator.task, estimator.settings["kl_coef"]
+    task = estimator.task
+    kl_coef = estimator.settings["kl_coef"]
     reference = task.enumerated(task.model("opt").double())
     policy = task.enumerated(run.model)
     factors = torch.tensor(REWARD_SCALES, dtype=torch.float64)[:, None] * estimator.rewarded

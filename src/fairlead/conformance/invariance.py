@@ -95,10 +95,8 @@ def _measure_largest_error(case: InvarianceCase, folder: Path, dtype: torch.dtyp
     baseline: dict[str, Tensor] | None = None
     largest = 0.0
     for layout in LAYOUTS:
-        settings, reward = (
-            {**case.settings, **layout, **_write_pretraining_data(case, folder)},
-            case.task.reward if case.rewarded else None,
-        )
+        settings = {**case.settings, **layout, **_write_pretraining_data(case, folder)}
+        reward = case.task.reward if case.rewarded else None
         run = assemble_run(case.task, case.algorithm, settings, case.rows, folder, dtype=dtype, reward=reward)
         step = next(run.steps())
         run.move()

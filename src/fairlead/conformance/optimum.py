@@ -107,7 +107,8 @@ def orpo(p: float, weight: float, lengths: tuple[int, int], mean_length: float) 
         return mean - torch.log(-torch.expm1(mean))
 
     def loss(z: Tensor) -> Tensor:
-        first, second = torch.sigmoid(z), torch.sigmoid(-z)
+        first = torch.sigmoid(z)
+        second = torch.sigmoid(-z)
         ratio = odds(first, lengths[0]) - odds(second, lengths[1])
         log_s = torch.nn.functional.logsigmoid
         nll = -(p * first.log() + (1 - p) * second.log()) / mean_length
@@ -153,7 +154,8 @@ def kl(one: Tensor, other: Tensor) -> float:
 
 def find_root(function: Callable[[float], float], reach: float = 50.0) -> float:
     """Find the root of an increasing function in [-reach, reach] by bisection."""
-    low, high = -reach, reach
+    low = -reach
+    high = reach
     for _ in range(100):
         middle = (low + high) / 2
         low, high = (middle, high) if function(middle) < 0 else (low, middle)
@@ -165,5 +167,6 @@ def find_minimum(function: Callable[[Tensor], Tensor], reach: float = 20.0, poin
     best = 0.0
     for _ in range(3):
         grid = torch.linspace(best - reach, best + reach, points, dtype=torch.float64)
-        best, reach = float(grid[function(grid).argmin()]), 4 * reach / points
+        best = float(grid[function(grid).argmin()])
+        reach = 4 * reach / points
     return best

@@ -19,7 +19,8 @@ from fairlead.conformance.case import KL, Case, Outcome, Rows
 from fairlead.conformance.tasks import Task
 
 PAIRS = Task("abcdef", 3, ("a b", "b c", "c d", "d a", "a c"))
-FIRST, SECOND = "e", "f e"
+FIRST = "e"
+SECOND = "f e"
 LENGTHS = (2, 3)
 """The lengths of the two responses in tokens, including the end token."""
 COPIES = 20
@@ -63,7 +64,8 @@ def complete_rows() -> Rows:
     for prompt, rewards in zip(COMPLETE.prompts, COMPLETE.rewards, strict=True):
         for one, other in itertools.combinations(COMPARED, 2):
             wins = round(COMPARISONS_PER_PAIR * float(torch.sigmoid(rewards[one] - rewards[other])))
-            a, b = COMPLETE.texts[one], COMPLETE.texts[other]
+            a = COMPLETE.texts[one]
+            b = COMPLETE.texts[other]
             rows += wins * [{"prompt": prompt, "chosen": a, "rejected": b}]
             rows += (COMPARISONS_PER_PAIR - wins) * [{"prompt": prompt, "chosen": b, "rejected": a}]
     return rows
@@ -95,7 +97,8 @@ def log_ratio_distance(wanted: Optimum) -> Callable[[Outcome], float]:
     """Return a distance: the KL divergence from the policy whose log-ratio difference is ``wanted(p)``."""
 
     def distance(outcome: Outcome) -> float:
-        start, after = select_compared(outcome.before), select_compared(outcome.after)
+        start = select_compared(outcome.before)
+        after = select_compared(outcome.after)
         return binary_kl(after[:, 0] - after[:, 1], start[:, 0] - start[:, 1] + _evaluate_per_prompt(wanted))
 
     return distance
@@ -162,7 +165,8 @@ def pair_cases() -> Iterable[Case]:
 
 def _dpo_cases() -> Iterator[Case]:
     """Yield a case for each DPO loss that has a finite optimum."""
-    b, e = BETA, {"dpo.label_smoothing": SMOOTHING}
+    b = BETA
+    e = {"dpo.label_smoothing": SMOOTHING}
     table: dict[str, tuple[Optimum, str, dict[str, Any]]] = {
         "sigmoid": (partial(optimum.sigmoid, beta=b), "beta d = log odds", PACKED),
         "sigmoid-smoothed": (partial(optimum.sigmoid, beta=b, e=SMOOTHING), "beta d = log odds of flipped labels", e),
@@ -195,14 +199,16 @@ def _dpo_cases() -> Iterator[Case]:
 def _reference_free_cases() -> Iterator[Case]:
     measure = "largest error, nats"
     settings = FIT | {"cpo.beta": BETA, "cpo.sft_weight": 0.0}
-    distance, description = log_odds_distance(partial(optimum.sigmoid, beta=BETA)), "beta (c - r) = log odds"
+    distance = log_odds_distance(partial(optimum.sigmoid, beta=BETA))
+    description = "beta (c - r) = log odds"
     yield Case("cpo", "cpo", PAIRS, settings, pair_rows(), distance, measure, 1e-2, description)
     settings = FIT | {"simpo.beta": 2.0, "simpo.gamma": 0.5}
     distance = log_odds_distance(partial(optimum.simpo, beta=2.0, gamma=0.5), LENGTHS)
     yield Case(
         "simpo", "simpo", PAIRS, settings, pair_rows(), distance, measure, 1e-2, "minimum expected loss per token"
     )
-    weight, mean_win_rate = 0.5, sum(WIN_RATES) / len(WIN_RATES)
+    weight = 0.5
+    mean_win_rate = sum(WIN_RATES) / len(WIN_RATES)
     mean_length = mean_win_rate * LENGTHS[0] + (1 - mean_win_rate) * LENGTHS[1]
     distance = probability_distance(partial(optimum.orpo, weight=weight, lengths=LENGTHS, mean_length=mean_length))
     settings = FIT | {"orpo.weight": weight, "train.steps": 300}
@@ -215,9 +221,11 @@ def _reference_free_cases() -> Iterator[Case]:
 
 def _label_cases() -> Iterator[Case]:
     settings = FIT | {"bco.beta": 1.0, "train.batch_size": 2 * ROWS}
-    distance, description = log_ratio_distance(partial(optimum.bco, beta=1.0)), "h - shift = log odds of good"
+    distance = log_ratio_distance(partial(optimum.bco, beta=1.0))
+    description = "h - shift = log odds of good"
     yield Case("bco", "bco", PAIRS, settings, pair_rows("labels"), distance, KL, 1e-3, description)
-    measure, description = "largest error of a score", "difference = log odds"
+    measure = "largest error of a score"
+    description = "difference = log odds"
     yield Case("reward-pairs", "reward", PAIRS, FIT, pair_rows(), pairwise_score_error, measure, 1e-2, description)
     settings = FIT | {"reward.loss": "binary", "train.batch_size": 2 * ROWS, "train.steps": 200}
     yield Case(

@@ -27,7 +27,8 @@ GAIN = "fraction of the gain missed"
 
 def missed_gain(found: Outcome) -> float:
     """Return the fraction of the possible improvement in E[r] - beta KL that the run did not achieve."""
-    rewards, start = found.task.rewards, found.before
+    rewards = found.task.rewards
+    start = found.before
     reached, initial, best = (
         optimum.objective(policy, start, rewards, BETA)
         for policy in (found.after, start, optimum.kl_regularised_optimum(start, rewards, BETA))
@@ -73,7 +74,8 @@ def _build_dialogue_case() -> Case:
     """The partner's reply follows from the first turn, so the optimum is that of a single response."""
     options = {"kl_coef": BETA, "loss_agg_mode": "seq-mean-token-sum-norm", "num_samples": 8}
     settings = _build_settings("rloo", 8, 2e-3, 200, **options, max_new_tokens=DIALOGUE.length)
-    description, rows = "ref exp(r / beta) over episodes", prompts(DIALOGUE, 8)
+    description = "ref exp(r / beta) over episodes"
+    rows = prompts(DIALOGUE, 8)
     return Case(
         "two-turns", "rloo", DIALOGUE, settings, rows, missed_gain, GAIN, 3e-2, description, DIALOGUE.score, Partner
     )
@@ -124,16 +126,15 @@ def _policy_gradient_cases() -> Iterator[Case]:
 
 def _best_sample_cases() -> Iterator[Case]:
     """Yield the cases that fine-tune on the best of their own samples."""
-    number, measure = 4, "KL(optimum, policy)"
+    number = 4
+    measure = "KL(optimum, policy)"
     raft_settings: dict[str, Any] = {"early_stopping_rounds": None, "num_samples": number, "discard": []}
     for name, rounds, copies in (("raft-once", 1, 4096), ("raft-five", 5, 2048)):
         batches = copies // 341
         settings = _build_settings("raft", copies, 3e-3, 20 * batches * rounds, **raft_settings, epochs=20)
         settings["train.batch_size"] = copies * len(DEEP.prompts) // batches
-        distance, description = (
-            best_of_distance(number**rounds),
-            f"best of {number**rounds} samples of the initial model",
-        )
+        distance = best_of_distance(number**rounds)
+        description = f"best of {number**rounds} samples of the initial model"
         yield Case(
             name, "raft", DEEP, settings, prompts(DEEP, copies), distance, measure, 1e-2, description, DEEP.reward
         )

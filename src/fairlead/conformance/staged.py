@@ -75,7 +75,8 @@ def assemble_run(
     }
     resolved = resolve({"algorithm": algorithm}, overrides)
     model = task.model(family).to(dtype)
-    kind, objects = find(algorithm), {} if reward is None else {"reward": reward}
+    kind = find(algorithm)
+    objects = {} if reward is None else {"reward": reward}
     inputs = PythonInputs(model=model, tokenizer=task.tokenizer(), data=rows, objects=objects)
     stage, _ = assemble(resolved.recipe, kind, inputs, folder)
     return AssembledRun(model, stage, kind.source(stage), kind.passes(resolved.recipe.settings))

@@ -159,7 +159,8 @@ class Task:
         """
         original_attention = model.config._attn_implementation
         model.set_attn_implementation("eager")
-        ids, rows = _pad_responses(self.responses, self.length), list[Tensor]()
+        ids = _pad_responses(self.responses, self.length)
+        rows = list[Tensor]()
         for prompt in self._prompt_ids():
             input_ids = torch.cat([prompt.expand(len(ids), -1), ids], 1)
             logits = model(input_ids=input_ids, attention_mask=torch.ones_like(input_ids)).logits.double()
@@ -196,7 +197,8 @@ class Partner:
         self._has_replied = False
 
     def __call__(self, text: str) -> str | None:
-        reply, self._has_replied = None if self._has_replied else "b" if "a" in text else "a", True
+        reply = None if self._has_replied else "b" if "a" in text else "a"
+        self._has_replied = True
         return reply
 
 

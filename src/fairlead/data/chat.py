@@ -37,7 +37,8 @@ class Chat:
     """
 
     def __init__(self, tokenizer: Any, *, loss_on: str, arguments: Mapping[str, Any]) -> None:
-        self._loss_on, self._jinja = loss_on, ChatTemplate(tokenizer, arguments)
+        self._loss_on = loss_on
+        self._jinja = ChatTemplate(tokenizer, arguments)
         self.end, self.marks, self.reasoning = self._jinja.end, self._jinja.marks, self._jinja.reasoning
         self.other_ends = [
             token for token in (self._jinja.call_end, self._jinja.next_role) if token not in ("", self.end)
@@ -57,7 +58,9 @@ class Chat:
             raise _make_omission_error("the tools")
         if turns and turns[0]["role"] == "system" and turns[0]["content"].strip() not in text:
             raise DataError("the chat template leaves out the system message", hint=NO_SYSTEM_HINT)
-        spans, segments, position = self._locate_turns(turns, tools, text), list[Segment](), 0
+        spans = self._locate_turns(turns, tools, text)
+        segments = list[Segment]()
+        position = 0
         for index, turn in enumerate(turns):
             is_learned = turn.get("counts", True)
             if span := spans.get(index):

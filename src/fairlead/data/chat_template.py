@@ -22,8 +22,11 @@ NO_SYSTEM_HINT = (
 _MARKERS = re.compile(r"\{%-?\s*generation\s*-?%\}")
 _EMPTY_TAGS = re.compile(r"<(\w+)>\s*</\1>")
 _OPEN_TAG = re.compile(r"<(\w+)>\s*\Z")
-_QUESTION, _ANSWER, _THOUGHT = "Quartzite", "Xylophone", "Zeppelin"
-_USER, _ASSISTANT = Message(role="user", content=_QUESTION), Message(role="assistant", content=_ANSWER)
+_QUESTION = "Quartzite"
+_ANSWER = "Xylophone"
+_THOUGHT = "Zeppelin"
+_USER = Message(role="user", content=_QUESTION)
+_ASSISTANT = Message(role="assistant", content=_ANSWER)
 _CALL = Message(
     role="assistant",
     content="",
@@ -36,7 +39,8 @@ class ChatTemplate:
     """A chat template with its ``arguments``. Raises DataError for an argument that the template does not read."""
 
     def __init__(self, tokenizer: Any, arguments: Mapping[str, Any]) -> None:
-        self._tokenizer, self._arguments = tokenizer, dict(arguments)
+        self._tokenizer = tokenizer
+        self._arguments = dict(arguments)
         self._moves_system = bool(self._arguments.pop(SYSTEM_IN_USER, False))
         self._check_arguments()
         added = [str(token) for token in tokenizer.added_tokens_decoder.values() if token.special]
@@ -146,7 +150,8 @@ class ChatTemplate:
 
     def _find_reasoning(self) -> ReasoningFormat:
         user: Message = {**_USER, "chat_template_kwargs": {"enable_thinking": True, "thinking": True}}
-        prompt, plain = self.try_render([user], opens=True), self.try_render([user, _ASSISTANT])
+        prompt = self.try_render([user], opens=True)
+        plain = self.try_render([user, _ASSISTANT])
         open_tag = _OPEN_TAG.search(prompt)
         for key in ("reasoning_content", "thinking", "reasoning"):
             self.reasoning_key = key
@@ -155,7 +160,8 @@ class ChatTemplate:
             )
             if not thought:
                 continue
-            closing, tag = after.partition(_ANSWER)[0], _OPEN_TAG.search(before)
+            closing = after.partition(_ANSWER)[0]
+            tag = _OPEN_TAG.search(before)
             if tag and closing.strip() == f"</{tag[1]}>":
                 return ReasoningFormat(tag[0], closing)
             opening = remove_common_prefix(before, prompt)
@@ -171,7 +177,8 @@ class ChatTemplate:
     def _find_marks(self) -> list[str]:
         """Return the special tokens that appear between turns, except the tags of an empty reasoning block."""
         between = "".join(self.try_render([_USER, _ASSISTANT, _USER]).split(_QUESTION)[1:-1])
-        text, tags = _EMPTY_TAGS.sub("", between), "" if self.reasoning.answer_header else "".join(self.reasoning.tags)
+        text = _EMPTY_TAGS.sub("", between)
+        tags = "" if self.reasoning.answer_header else "".join(self.reasoning.tags)
         return [token for token in self._specials if token in text and token not in tags]
 
     def _get_template(self, tools: Tools) -> str:
@@ -179,7 +186,8 @@ class ChatTemplate:
         return with_system_in_user(template) if self._moves_system else template
 
     def as_jinja(self, *, has_bos: bool) -> str:
-        plain, with_tools = self._get_template(()), self._get_template(({},))
+        plain = self._get_template(())
+        with_tools = self._get_template(({},))
         if with_tools != plain:
             with_tools, plain = (template.removesuffix("\n") for template in (with_tools, plain))
             plain = f"{{%- if tools %}}\n{with_tools}{{%- else %}}\n{plain}{{%- endif %}}"

@@ -40,7 +40,8 @@ def write_drafts(record: Record, template: Template, loss_on: str, default_tools
         return []
     if isinstance(record, Labelled | Preference) and not record.prompt:
         return [Draft([], [response["content"] for response in responses], (True,) * len(responses))]
-    turns, tools = to_turns(record.prompt), getattr(record, "tools", ()) or default_tools
+    turns = to_turns(record.prompt)
+    tools = getattr(record, "tools", ()) or default_tools
     last = _write_row(template, turns, responses, tools, _get_finished_flags(record, len(responses)))
     if loss_on == "auto":
         loss_on = "assistant" if any(turn.get("tool_calls") for turn in (*turns, *responses)) else "response"
@@ -75,7 +76,8 @@ def _write_row(
 ) -> Draft:
     if is_prefilled(turns) and not all(map(_is_text, responses)):  # A tool call is a turn of its own.
         turns = [*turns[:-1], {**turns[-1], "counts": True}]
-    prompt, texts = template.prompt(turns, tools), list[str]()
+    prompt = template.prompt(turns, tools)
+    texts = list[str]()
     before = join_segments(prompt, template.end)
     for response, is_finished in zip(responses, finished, strict=True):
         if not is_finished and ends_in_reasoning(template.reasoning, before, response["content"]):

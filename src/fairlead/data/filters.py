@@ -63,7 +63,8 @@ def apply_filters(records: Sequence[R], settings: FilterSection, counts: Counts)
     checks = [check for build in builders if (check := build(settings, counts))]
     if not checks and settings.dedupe == "none":
         return select(records, range(len(records)))
-    kept, dropped = array("i"), Counter[str]()
+    kept = array("i")
+    dropped = Counter[str]()
     for index, record in enumerate(records):
         if reason := next((reason for check in checks if (reason := check(record))), None):
             dropped[reason] += 1
@@ -132,7 +133,8 @@ RecordFilter = Callable[[Record], str | None]
 
 
 def _build_length_filter(settings: FilterSection, counts: Counts) -> RecordFilter | None:
-    shortest, longest = settings.min_response_length or 0, settings.max_response_length
+    shortest = settings.min_response_length or 0
+    longest = settings.max_response_length
     if not shortest and longest is None:
         return None
     if longest is not None and longest < shortest:

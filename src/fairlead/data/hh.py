@@ -74,7 +74,8 @@ def parse_pair(chosen: str, rejected: str) -> Pair | str:
 
     The shared prompt consists of whole turns, not of the longest common prefix.
     """
-    chosen_turns, rejected_turns = parse_turns(chosen), parse_turns(rejected)
+    chosen_turns = parse_turns(chosen)
+    rejected_turns = parse_turns(rejected)
     if isinstance(chosen_turns, str):
         return chosen_turns
     if isinstance(rejected_turns, str):

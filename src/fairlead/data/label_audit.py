@@ -109,11 +109,15 @@ class LabelAudit:
 
     def observe(self, row: Row, format: Format) -> bool:
         """Count the values of a row that is read in ``format``. Return False if its label or verdict is unknown."""
-        data, pair, name, meaning = row.data, None, None, None
+        data = row.data
+        pair = None
+        name = None
+        meaning = None
         self._first_place = self._first_place or row.place
         kind: _RowKind = "pair" if format.record is Preference else "ranking" if format.record is Ranking else "single"
         if format.name in ("choice", "alpaca-eval") and (pair := find_response_columns(tuple(data))):
-            kind, name = "choice", find_verdict_column(data, pair)
+            kind = "choice"
+            name = find_verdict_column(data, pair)
             if name is not None and name not in VERDICTS:
                 self._score_columns[name] = list_score_columns(pair)[name]
                 name = None
@@ -173,7 +177,8 @@ class LabelAudit:
             self._check_unused(is_format_forced)
 
     def _check_values(self, name: str, column: _UsedColumn) -> None:
-        pair, counts = column.pair, column.counts
+        pair = column.pair
+        counts = column.counts
         options = f"first (for {pair[0]}), second, tie or skip" if pair else "good, bad or skip"
         numbers = {value for value in counts if NUMBER.fullmatch(value)}
         if unknown := Counter({value: count for value, count in counts.items() if column.meanings[value] is None}):
@@ -195,7 +200,8 @@ class LabelAudit:
         """Return why the numbers that `data.labels` does not map cannot be trusted, or None if they can."""
         if not (unmapped := numbers - self._mapping.keys()):
             return None
-        pair, meanings = column.pair, column.meanings
+        pair = column.pair
+        meanings = column.meanings
         if pair is None:
             has_larger = any(float(value) > 1 for value in numbers)
             has_negative = any(float(value) < 0 and meanings[value] != "skip" for value in numbers)
@@ -240,7 +246,8 @@ class LabelAudit:
             )
 
     def _looks_like_verdict(self, name: str, kind: _RowKind, column: _UnusedColumn) -> bool:
-        values, has_verdict_name = column.counts, _VERDICT_NAME.fullmatch(name) is not None
+        values = column.counts
+        has_verdict_name = _VERDICT_NAME.fullmatch(name) is not None
         if column.is_free_text:
             return has_verdict_name and kind == "single" and column.bad_labels.total() > 0
         if not values:

@@ -21,7 +21,8 @@ class LazyList(Sequence[T]):
     """A read-only sequence whose item ``index`` is ``get(index)``. A slice is a plain list."""
 
     def __init__(self, length: int, get: Callable[[int], T]) -> None:
-        self._indices, self._get = range(length), get
+        self._indices = range(length)
+        self._get = get
 
     def __len__(self) -> int:
         return len(self._indices)

@@ -59,8 +59,12 @@ class DatasetSource:
         order: Callable[[int], Sequence[int]] | None = None,
     ) -> None:
         self._order = order
-        self._sizes, self._collate, self._packed = sizes, collate, packed
-        self._batch_size, self._budget, self._seed = batch_size, micro_batch_tokens, seed
+        self._sizes = sizes
+        self._collate = collate
+        self._packed = packed
+        self._batch_size = batch_size
+        self._budget = micro_batch_tokens
+        self._seed = seed
         self._steps_per_epoch = math.ceil(len(sizes) / batch_size)
         self.num_steps = steps if steps is not None else max(1, round(epochs * self._steps_per_epoch))
         self._share = share
@@ -84,7 +88,8 @@ class DatasetSource:
 
     def batch(self, indices: Sequence[int]) -> list[TokenBatch]:
         """Return this rank's micro-batches for the step that consists of the given examples."""
-        sizes, self._last_indices = [self._sizes[i] for i in indices], indices
+        sizes = [self._sizes[i] for i in indices]
+        self._last_indices = indices
         groups = group_step_items(sizes, self._budget(), packed=self._packed, share=self._share)
         return [self._collate([indices[i] for i in group]) for group in groups]
 

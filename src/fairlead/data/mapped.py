@@ -53,7 +53,8 @@ class MappedStore(Generic[T]):
         return list(pieces[0]) if len(pieces) == 1 else concatenate(*pieces)
 
     def _store(self, items: Iterable[T], *, writes_last: bool) -> tuple[Sequence[T], list[str] | None]:
-        pieces, names = list[Sequence[T]](), list[str]()
+        pieces = list[Sequence[T]]()
+        names = list[str]()
         for group, blobs, is_full in self._group(items):
             pieces.append(group)
             if self.folder is None or not (is_full or writes_last):
@@ -70,7 +71,10 @@ class MappedStore(Generic[T]):
 
     def _group(self, items: Iterable[T]) -> Iterator[tuple[list[T], list[bytes], bool]]:
         """Yield the items of each piece, their encodings, and whether the piece is full."""
-        group, blobs, size, failure = list[T](), list[bytes](), 0, None
+        group = list[T]()
+        blobs = list[bytes]()
+        size = 0
+        failure = None
         for item in items:
             group.append(item)
             if self.folder is None:
@@ -85,7 +89,9 @@ class MappedStore(Generic[T]):
                 if failure is not None:
                     self._give_up(failure)
                 yield group, blobs, True
-                group, blobs, size = [], [], 0
+                group = []
+                blobs = []
+                size = 0
         if group:
             yield group, blobs, False
 
@@ -100,7 +106,8 @@ class MappedStore(Generic[T]):
     def _write(self, blobs: list[bytes]) -> tuple[str, Sequence[T]]:
         import pyarrow as pa
 
-        table, sink = pa.table({"item": pa.array(blobs, pa.large_binary())}), pa.BufferOutputStream()
+        table = pa.table({"item": pa.array(blobs, pa.large_binary())})
+        sink = pa.BufferOutputStream()
         with pa.ipc.new_file(sink, table.schema) as writer:
             writer.write_table(table)
         content = sink.getvalue()

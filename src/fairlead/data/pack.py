@@ -43,7 +43,8 @@ def best_fit(sizes: Sequence[int], capacity: int) -> list[list[int]]:
             if not by_room[room]:
                 rooms.pop(position)
         else:
-            room, bin_index = max(capacity, sizes[index]), len(bins)
+            room = max(capacity, sizes[index])
+            bin_index = len(bins)
             bins.append([])
         bins[bin_index].append(index)
         remaining = room - sizes[index]
@@ -101,16 +102,19 @@ def pack_text(trees: Sequence[Tree], length: int, cache: Path | None = None) -> 
     """
 
     def fill_rows() -> Iterator[list[Tree]]:
-        row, room = list[Tree](), length
+        row = list[Tree]()
+        room = length
         for tree in trees:
             ids = tree.responses[0]
             while ids:
-                piece, ids = ids[:room], ids[room:]
+                piece = ids[:room]
+                ids = ids[room:]
                 row.append(Tree((), (piece,)))
                 room -= len(piece)
                 if not room:
                     yield row
-                    row, room = [], length
+                    row = []
+                    room = length
 
     return MappedStore[list[Tree]](cache).collect(fill_rows())
 
@@ -123,13 +127,15 @@ def micro_batches(sizes: Sequence[int], budget: int, *, packed: bool) -> list[li
     does not matter, `best_fit` produces fewer micro-batches.
     """
     groups: list[list[int]] = []
-    used, longest = 0, 0
+    used = 0
+    longest = 0
     for index, size in enumerate(sizes):
         longest = max(longest, size)
         cost = used + size if packed else (len(groups[-1]) + 1 if groups else 1) * longest
         if not groups or cost > budget:
             groups.append([])
-            used, longest = 0, size
+            used = 0
+            longest = size
         groups[-1].append(index)
         used += size
     return groups
@@ -160,14 +166,18 @@ def token_fields(trees: Sequence[Tree], *, packed: bool, pad_id: int, share_pref
     width = max(row[-1][1] for row in layouts)
     shape = (len(rows), width)
     input_ids = np.full(shape, pad_id)
-    position_ids, subtree_end = np.zeros(shape, np.int64), np.zeros(shape, np.int64)
-    previous, sequence_ids = np.full(shape, -1), np.full(shape, -1)
+    position_ids = np.zeros(shape, np.int64)
+    subtree_end = np.zeros(shape, np.int64)
+    previous = np.full(shape, -1)
+    sequence_ids = np.full(shape, -1)
     loss_mask = np.zeros(shape, bool)
     ends: list[int] = []
     for b, row in enumerate(rows):
         start = 0
         for tree, (root, end) in zip(row, layouts[b], strict=True):
-            responses, prompt_mask, size = tree.responses, tree.prompt_mask, len(root)
+            responses = tree.responses
+            prompt_mask = tree.prompt_mask
+            size = len(root)
             assert not prompt_mask or len(responses) == 1, "a prompt with several responses cannot be trained on"
             input_ids[b, root] = tree.prompt
             position_ids[b, root] = np.arange(size)
@@ -321,7 +331,8 @@ def ranking_batch(
         "ranking": float(len(trees)),
         "chosen_token": float(sum(len(tree.responses[0]) for tree in trees)),
     }
-    groups, attribute_ratings = torch.tensor(group), None if attributes is None else torch.cat(list(attributes))
+    groups = torch.tensor(group)
+    attribute_ratings = None if attributes is None else torch.cat(list(attributes))
     if attribute_ratings is not None:
         better, _, attribute = attribute_pairs(attribute_ratings, groups)
         fields["counts"] |= {
@@ -364,6 +375,7 @@ def rollout_batch(
 
 def split_by_response(values: Tensor, batch: TokenBatch) -> list[Tensor]:
     """Split ``values`` of shape [B, T] into one tensor per sequence, keeping only the tokens in the loss."""
-    flat, owner = values[batch.loss_mask], batch.sequence_ids[batch.loss_mask]
+    flat = values[batch.loss_mask]
+    owner = batch.sequence_ids[batch.loss_mask]
     lengths = torch.bincount(owner, minlength=batch.num_sequences)
     return list(flat.split(lengths.tolist()))

@@ -22,7 +22,8 @@ def common_prefix(before: Tree, tree: Tree) -> int:
     Tokens in the loss are never shared. The tree also keeps at least one masked token, which `TokenBatch.num_tokens`
     needs to distinguish a prompt from a response.
     """
-    previous, current = _get_masked_prefix(before), _get_masked_prefix(tree)[:-1]
+    previous = _get_masked_prefix(before)
+    current = _get_masked_prefix(tree)[:-1]
     return next(
         (i for i, (a, b) in enumerate(zip(previous, current, strict=False)) if a != b), min(len(previous), len(current))
     )
@@ -36,7 +37,8 @@ def compute_prompt_positions(trees: Sequence[Tree], *, share: bool = True) -> li
         if sum(common) >= MIN_SHARED_FRACTION * sum(tree.num_tokens for tree in trees):
             shared = common
     positions: list[tuple[np.ndarray, int]] = []
-    prompt, end = np.arange(0), 0
+    prompt = np.arange(0)
+    end = 0
     for tree, size in zip(trees, shared, strict=True):
         prompt = np.concatenate([prompt[:size], np.arange(end, end + len(tree.prompt) - size)])
         end += tree.num_tokens - size

@@ -77,7 +77,8 @@ class _Selection:
         scores = np.asarray(self.scores)[scored]
         if keeps_best and len(scored):
             prompts = np.fromiter((keyed_hash(0, repr(records[i].prompt)) for i in map(int, scored)), np.uint64)
-            groups, best = np.unique(prompts, return_inverse=True)[1], np.full(len(scored), -math.inf)
+            groups = np.unique(prompts, return_inverse=True)[1]
+            best = np.full(len(scored), -math.inf)
             np.maximum.at(best, groups, scores)
             is_beaten = (scores < best[groups]) & ~np.array(self.is_sample, bool)[scored]
             counts.dropped += Counter({"another response to its prompt has a higher score": int(is_beaten.sum())})
@@ -162,13 +163,17 @@ def load_tagged(
     cache: Path | None = None,
 ) -> tuple[Any, list[Tag], Counts]:
     """Load records like `load_records`, without weights, and also return ``tag(source_index, row)`` for each."""
-    counts, parts, tags, store = Counts(), list[Sequence[Any]](), list[Tag](), MappedStore[Any](cache)
+    counts = Counts()
+    parts = list[Sequence[Any]]()
+    tags = list[Tag]()
+    store = MappedStore[Any](cache)
     for origin, rows in open_sources(source, record, heldout, counts.notes):
         audit = LabelAudit(labels, ignore_columns) if audited else None
         first_rows = list(islice(rows, min(NUM_CHECKED_ROWS, limit or NUM_CHECKED_ROWS)))
         rows = _count_rows(chain(first_rows, rows), progress)
         items = _normalise_rows(rows, record, columns, audit, counts.notes, min_score)
-        first, selection = len(tags), _Selection()
+        first = len(tags)
+        selection = _Selection()
         with closing(rows):
             parsed = _parse_rows(items, record, format, audit, counts, selection)
             parsed = islice(parsed, None if limit is None else limit - first)
@@ -176,7 +181,8 @@ def load_tagged(
             if audit is not None and record not in (Text, Prompt):
                 _check_labels(audit, items, record, format, counts)
         if not (keep := selection.choose(records, counts, keeps_best=min_score == "best")).all():
-            records, tags[first:] = select(records, np.flatnonzero(keep)), compress(tags[first:], keep)
+            records = select(records, np.flatnonzero(keep))
+            tags[first:] = compress(tags[first:], keep)
         counts.kept += len(records)
         parts.append(records)
         options = {"format": format, "columns": columns, "labels": labels, "ignore_columns": ignore_columns}
@@ -257,7 +263,8 @@ def _group_by_prompt(items: Iterator[NormalisedRow], audit: LabelAudit, record: 
     """Join labelled or scored responses to the same prompt into rankings, which follow all other rows."""
     groups: dict[str, tuple[NormalisedRow, list[Row]]] = {}
     for item in items:
-        row, key = item.row, None
+        row = item.row
+        key = None
         if isinstance(row, Row) and (record is Preference or find_score_column(row.data)):
             key = get_group_key(row, uses_scores=True)
         if isinstance(row, str) or key is None or _is_pair(row):
@@ -287,10 +294,13 @@ def _parse_rows(
     """Yield the records of one source with their rows. Only the records that are consumed are counted."""
     for item in items:
         detected, outcomes = parse_normalised(item, record, format, counts.notes, audit)
-        is_unlabelled, score, is_sample = False, None, False
+        is_unlabelled = False
+        score = None
+        is_sample = False
         if record is Demonstration and detected and detected.record in (Demonstration, Labelled):
             assert isinstance(item.row, Row)
-            score, is_sample = read_score(item.row), "sample" in item.row.data
+            score = read_score(item.row)
+            is_sample = "sample" in item.row.data
             if read_label(item.row) is not None:
                 selection.has_labels = True
             elif detected.record is Demonstration:
@@ -319,7 +329,8 @@ def _validate_weights(source: Any, weights: Sequence[float]) -> Sequence[float]:
 def _apply_weights(
     records: Sequence[Record], origins: list[int], weights: Sequence[float], counts: Counts
 ) -> Sequence[Record]:
-    weighted, positions = array("i"), Counter[int]()
+    weighted = array("i")
+    positions = Counter[int]()
     for index, origin in enumerate(origins):
         positions[origin] += 1
         whole, fraction = divmod(weights[origin], 1)

@@ -88,7 +88,9 @@ class Renderer:
             )
         if loss_on not in get_args(LossOn):
             raise DataError(f"loss_on={loss_on!r} is not one of {', '.join(get_args(LossOn))}")
-        self.tokenizer, self.template, self.loss_on = tokenizer, template, loss_on
+        self.tokenizer = tokenizer
+        self.template = template
+        self.loss_on = loss_on
         self.train_on_empty_reasoning = train_on_empty_reasoning
         self.max_length = max_length
         self.max_prompt_length = max_length - 1 if max_prompt_length is None else min(max_prompt_length, max_length - 1)
@@ -173,7 +175,8 @@ class Renderer:
 
     def split_reasoning(self, prompt: Conversation | Prompt, text: str, *, finished: bool = True) -> tuple[str, str]:
         """Return the reasoning and the final answer of a sampled response. Either may be empty."""
-        reasoning, prompt_text = self._template.reasoning, self.prompt_text(prompt)
+        reasoning = self._template.reasoning
+        prompt_text = self.prompt_text(prompt)
         if not finished and ends_in_reasoning(reasoning, prompt_text, text):
             return text.strip(), ""
         parts = reasoning.split(text, is_opened=reasoning.is_opened_by(prompt_text))
@@ -258,7 +261,8 @@ class Renderer:
 
     def close_responses(self, tree: Tree) -> Tree:
         """Give truncated and unfinished responses the end token too, within `max_length`."""
-        prompt, responses = tree.prompt, tree.responses
+        prompt = tree.prompt
+        responses = tree.responses
         if all(ids and ids[-1] in self.ends for ids in responses):
             return tree
         room = self.max_length - len(prompt) - 1
@@ -316,7 +320,8 @@ class Renderer:
             if segment.ends and self._turn_end != self.eos:  # The model cannot learn to generate this token.
                 mask[-1] = False
         if segments and self.template != "chat" and ids[: len(self._bos)] != list(self._bos):
-            ids, mask = [*self._bos, *ids], [loss_on_all] * len(self._bos) + mask
+            ids = [*self._bos, *ids]
+            mask = [loss_on_all] * len(self._bos) + mask
         return tuple(ids), mask
 
     def _apply_limits(

@@ -202,7 +202,8 @@ def rename_columns(row: Row, columns: Mapping[str, str]) -> Row:
     An existing column with the name of a mapped field is removed. The field ``attributes.clear`` is stored as the key
     ``clear`` of the field ``attributes``.
     """
-    fields, used = dict[str, Any](), set[str]()
+    fields = dict[str, Any]()
+    used = set[str]()
     for field, column in columns.items():
         if column not in row.data:
             column = next((name for name in row.data if to_snake_case(name) == to_snake_case(column)), column)

@@ -99,7 +99,8 @@ class NamedTemplate:
         segments: list[Segment] = []
         text = ""
         for turn in self._add_system_turn(turns, tools):
-            head, content = self._get_header(turn["role"]), self._render_content(turn)
+            head = self._get_header(turn["role"])
+            content = self._render_content(turn)
             if turn["role"] == "assistant":
                 segments.append(Segment(text + head))
                 is_trained = turn.get("counts", True)
@@ -135,7 +136,8 @@ class NamedTemplate:
     def _add_system_turn(self, turns: Sequence[Message], tools: Tools) -> Sequence[Message]:
         system = self.opening
         if turns and turns[0]["role"] == "system":
-            system, turns = render_turn(turns[0]), turns[1:]
+            system = render_turn(turns[0])
+            turns = turns[1:]
         elif not system and not tools:
             return turns
         if tools:

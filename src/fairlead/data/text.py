@@ -59,7 +59,8 @@ def _read_texts(path: Path, counts: Counts) -> Iterator[str]:
 
 def strip_gutenberg(text: str) -> str:
     """Return the book between Project Gutenberg's markers, without the credits. Other text is returned unchanged."""
-    start, end = _START.search(text), _END.search(text)
+    start = _START.search(text)
+    end = _END.search(text)
     if start is None and end is None:
         return text
     body = text[start.end() if start else 0 : end.start() if end else None]

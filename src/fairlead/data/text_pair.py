@@ -33,11 +33,9 @@ class PairRenderer(Renderer):
         example = tokenizer("a", "b")
         first, second = ([i for i, part in enumerate(example.sequence_ids()) if part == side] for side in (0, 1))
         ids = tuple(example.input_ids)
-        self._opening, self._separator, self._closing = (
-            ids[: first[0]],
-            ids[first[-1] + 1 : second[0]],
-            ids[second[-1] + 1 :],
-        )
+        self._opening = ids[: first[0]]
+        self._separator = ids[first[-1] + 1 : second[0]]
+        self._closing = ids[second[-1] + 1 :]
         super().__init__(tokenizer, template="plain", max_length=min(max_length, tokenizer.model_max_length), **options)
         self.template, self._template, self._bos = PAIR_TEMPLATE, _JoinedTurns(), self._opening
         self.max_prompt_length = min(self.max_prompt_length, self.max_length - len(self._closing) - 1)

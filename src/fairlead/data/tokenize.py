@@ -112,7 +112,8 @@ def _render_chunks(
                 yield start, renderer.limited(records[start : start + CHUNK])
                 advance(min(CHUNK, len(records) - start))
         return
-    fork, unsent = multiprocessing.get_context("fork"), iter(starts)
+    fork = multiprocessing.get_context("fork")
+    unsent = iter(starts)
     with (
         _disable_tokenizer_threads(),
         ProcessPoolExecutor(workers, fork, initializer=_init_worker, initargs=(renderer, records)) as pool,
@@ -171,7 +172,8 @@ def _get_cache_path(renderer: Renderer, records: Sequence[Record], cache: str | 
     """
     if getattr(renderer.tokenizer, "backend_tokenizer", None) is None:
         return None
-    digest, size = hashlib.sha256(), 0
+    digest = hashlib.sha256()
+    size = 0
     for record in records:
         text = repr(record).encode("utf-8", "surrogatepass")
         size += len(text)

@@ -19,7 +19,10 @@ from fairlead.errors import DataError
 from fairlead.types import Message, Prompt, Tools
 from fairlead.words import find_common_prefix
 
-_NAMES, _KEYS, _TEXTS, _NUMBERS = ("Xylophone", "Zeppelin"), ("kettle", "lantern"), ("Quartz", "Walnut"), (71, 82)
+_NAMES = ("Xylophone", "Zeppelin")
+_KEYS = ("kettle", "lantern")
+_TEXTS = ("Quartz", "Walnut")
+_NUMBERS = (71, 82)
 _CALL_ID = "callprobe"
 _SPACE = r"\s*"
 _NAME = r"([\w.-]+)"
@@ -99,7 +102,8 @@ class CallSyntax:
             for before in (after_name, after_value)
         )
         ends = re.compile(f"(?={further.pattern.removeprefix(_SPACE)}|{_to_pattern(closing)})")
-        arguments, key = dict[str, Any](), first.match(text, position)
+        arguments = dict[str, Any]()
+        key = first.match(text, position)
         if key is None and not re.match(r"\s*[^\w\s]", text[position:]):
             raise ValueError("the call is not closed")
         while key:
@@ -172,7 +176,8 @@ def find_call_syntax(renderer: Renderer) -> CallSyntax | None:
 def _infer_syntax(render: Callable[..., str]) -> CallSyntax:
     """Raises ValueError if the rendered calls lack one of their parts."""
     calls = [ToolCall(name, dict(zip(_KEYS, _NUMBERS, strict=True))) for name in _NAMES]
-    text, pair = render(calls[0]), ""
+    text = render(calls[0])
+    pair = ""
     with suppress(DataError):
         pair = render(*calls)
     objects = list(_iter_objects(text))

@@ -46,7 +46,8 @@ class Tree:
         prompt_mask: Sequence[bool] = (),
         inserts: Sequence[Inserts] = (),
     ) -> None:
-        self._prompt, self._mask = array("i", prompt), bytes(prompt_mask)
+        self._prompt = array("i", prompt)
+        self._mask = bytes(prompt_mask)
         self._responses = tuple(array("i", ids) for ids in responses)
         self._inserts = tuple(inserts) if any(inserts) else ()
 

@@ -19,7 +19,8 @@ _PROMPT_CONTENT = re.compile(
     r"options?|choices?|endings|candidates|passages?|articles?|documents?|paragraphs?|story|table|schema"
     r"|(?:option_?|choice_?|op)?[a-e]|(?:option|choice)_?\d"
 )
-MIN_CONTENT_WORDS, MIN_CONTENT_CHARACTERS = 4, 40
+MIN_CONTENT_WORDS = 4
+MIN_CONTENT_CHARACTERS = 40
 
 
 def find_unused_columns(
@@ -40,7 +41,8 @@ def find_unused_columns(
             return None
         return None if all(isinstance(outcome, str) for outcome in outcomes) else list(outcomes)
 
-    seen, used = dict[str, None](), set[str]()
+    seen = dict[str, None]()
+    used = set[str]()
     for row in rows:
         names = [name for name, value in row.data.items() if value not in (None, "") and is_candidate(name, value)]
         if not names or (records := parse(row)) is None:

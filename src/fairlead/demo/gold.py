@@ -38,7 +38,8 @@ def gold_score(question: str, answer: str, *, world: World = WORLD) -> float:
     """
     topic, problem = _parse_question(question, world)
     statements: list[Meaning] = []
-    remaining, well_formed = dict(MAX_STATEMENTS), 0
+    remaining = dict(MAX_STATEMENTS)
+    well_formed = 0
     for piece in _PIECE.finditer(answer):
         meaning = _parse_statement(piece, world)
         if meaning is None or meaning in statements:
@@ -48,7 +49,8 @@ def gold_score(question: str, answer: str, *, world: World = WORLD) -> float:
         if remaining[meaning[0]] >= 0:
             well_formed += _count_characters(piece[0])
     words = set(re.findall(r"\w+", answer.lower()))
-    topics, parts = words & set(world.cause), words & set(world.cause.values())
+    topics = words & set(world.cause)
+    parts = words & set(world.cause.values())
     if topic not in topics:
         return 0.0
     correctness = 1 / len(parts) if ("cause", topic, world.cause[topic]) in statements else 0.0

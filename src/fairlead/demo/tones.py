@@ -10,7 +10,8 @@ from pathlib import Path
 from fairlead.data.sources import read_rows
 from fairlead.data.sources.write import write_jsonl
 
-FRIENDLY, RUDE = "Great question!", "Silly question."
+FRIENDLY = "Great question!"
+RUDE = "Silly question."
 OPENINGS = (FRIENDLY, "", RUDE)
 """The openings of an answer, from the most to the least preferred. With endings, a policy learns to write both."""
 NUM_TRAINING, NUM_VALIDATION, NUM_PROMPTS = 24, 12, 12

@@ -118,7 +118,8 @@ class World:
 def make_world(seed: int = 0) -> World:
     """Assign the facts at random. Each part is the cause for two topics, and each step belongs to one problem."""
     rng = Random(f"world/{seed}")
-    topics, steps = rng.sample(TOPICS, len(TOPICS)), rng.sample(STEPS, len(STEPS))
+    topics = rng.sample(TOPICS, len(TOPICS))
+    steps = rng.sample(STEPS, len(STEPS))
     return World(
         cause={topic: PARTS[index % len(PARTS)] for index, topic in enumerate(topics)},
         steps={tag: tuple(steps[index :: len(PROBLEMS)]) for index, tag in enumerate(PROBLEMS)},
@@ -205,7 +206,8 @@ def _render_markdown(block: Block) -> str:
 def sample_question(rng: Random, *, held_out: bool = False, world: World = WORLD) -> Question:
     """Sample a question, either from the held-out wordings or from those that appear on sites."""
     while True:
-        topic, problem = rng.choice(list(world.cause)), rng.choice(list(world.steps))
+        topic = rng.choice(list(world.cause))
+        problem = rng.choice(list(world.steps))
         title = rng.choice(TITLES).format(topic=topic, problem=rng.choice(PROBLEMS[problem]))
         body = rng.choice(BODIES).format(topic=topic, problem=rng.choice(PROBLEMS[problem]), time=rng.choice(TIMES))
         question = Question(topic, problem, _capitalise(title), f"{body} {rng.choice(ASKS)}")
@@ -226,9 +228,11 @@ def sample_answer(rng: Random, question: Question, *, kind: Kind | None = None, 
     other question. Neither the length nor any single word therefore distinguishes good answers from bad ones.
     """
     kind = kind or rng.choices(list(KIND_WEIGHTS), list(KIND_WEIGHTS.values()))[0]
-    topic, problem = question.topic, question.problem
+    topic = question.topic
+    problem = question.problem
     if kind == "off_topic":
-        topic, problem = _choose_other(rng, world.cause, topic), rng.choice(list(world.steps))
+        topic = _choose_other(rng, world.cause, topic)
+        problem = rng.choice(list(world.steps))
     part = _choose_other(rng, PARTS, world.cause[topic]) if kind == "wrong_cause" else world.cause[topic]
     steps = _sample_wrong_steps(rng, problem, world) if kind == "wrong_steps" else world.steps[problem]
     return Answer(kind, _compose(rng, rng.choice(CAUSES).format(topic=topic, part=part), steps))
@@ -236,7 +240,8 @@ def sample_answer(rng: Random, question: Question, *, kind: Kind | None = None, 
 
 def _sample_wrong_steps(rng: Random, problem: str, world: World) -> tuple[str, ...]:
     """Return another problem's steps, a mix of those and the correct steps, or the correct steps with one missing."""
-    right, other = world.steps[problem], world.steps[_choose_other(rng, world.steps, problem)]
+    right = world.steps[problem]
+    other = world.steps[_choose_other(rng, world.steps, problem)]
     match rng.choices(("other", "mixed", "missing"), (0.5, 0.3, 0.2))[0]:
         case "mixed":
             wrong = rng.sample(range(NUM_STEPS), rng.randint(1, NUM_STEPS - 1))

@@ -22,7 +22,8 @@ def compare(margins: Mapping[str, Numbers], prompts: Sequence[str], *, seed: int
     """
     correct = {name: correctness(values) for name, values in margins.items()}
     estimates = {name: estimate_proportion(values, prompts) for name, values in correct.items()}
-    ours, accuracy = correct.pop("reward"), estimates.pop("reward")
+    ours = correct.pop("reward")
+    accuracy = estimates.pop("reward")
     differences = {name: estimate_change(theirs, ours, prompts) for name, theirs in correct.items()}
     p_values = {name: sign_flip_p_value(ours - theirs, prompts, seed=seed) for name, theirs in correct.items()}
     return {
@@ -38,7 +39,8 @@ def describe_verdict(accuracy: Estimate, baselines: Mapping[str, Estimate], diff
 
     It beats a baseline only if the whole interval of the difference is above zero.
     """
-    above, others = list[str](), list[str]()
+    above = list[str]()
+    others = list[str]()
     for name, difference in differences.items():
         if difference.is_above(0):
             above.append(f"above {name} {baselines[name].mean:.3f} by {_format_estimate(difference)}")

@@ -31,7 +31,8 @@ def diagnose(run: Run, result: str, comparison: PairedChange | None) -> Advice:
     if comparison is None:
         return "No data were held out, so the model was not compared with its starting point.", suggest_evaluation(run)
     if result == TOO_LITTLE:
-        count, rows = comparison.change.n, dict(flatten(run.manifest)).get("data.train.kept")
+        count = comparison.change.n
+        rows = dict(flatten(run.manifest)).get("data.train.kept")
         cause = f"Only {count} prompt{' was' if count == 1 else 's were'} held out, and {rows} rows were trained on. "
         if (count or 0) < MIN_PROMPTS:
             cause += f"A verdict needs at least {MIN_PROMPTS} held-out prompts, and a small change needs about 100."
@@ -90,7 +91,8 @@ def _diagnose_reward(run: Run) -> Advice | None:
 
 def explain_overoptimisation(run: Run, assessment: Assessment, folder: str | None, result: str | None) -> Advice:
     """Give the evidence, and say where the earlier model is. ``folder`` contains it, and ``result`` is its verdict."""
-    step, sentences = assessment.best_step, [assessment.evidence]
+    step = assessment.best_step
+    sentences = [assessment.evidence]
     path = str(run.path / "best" if folder == "best" else run.path)
     if step == 0:
         sentences.append(

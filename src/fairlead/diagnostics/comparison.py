@@ -66,14 +66,16 @@ def compare(before: Run, after: Run) -> Comparison:
     A prompt's change is the difference between the mean scores of its responses. The metric is `gold` if both runs
     have it, else `score`, else the first score that they share.
     """
-    old, new = _group_by_prompt(before.responses), _group_by_prompt(after.responses)
+    old = _group_by_prompt(before.responses)
+    new = _group_by_prompt(after.responses)
     names = [n for n in score_names(before.responses) if n in score_names(after.responses)]
     metric = next((n for n in ("gold", "score", *names) if n in names), None)
     changes: list[Change] = []
     for prompt in (p for p in old if p in new):
         scores: dict[str, tuple[float, float]] = {}
         for name in names:
-            old_mean, new_mean = mean_score(old[prompt], name), mean_score(new[prompt], name)
+            old_mean = mean_score(old[prompt], name)
+            new_mean = mean_score(new[prompt], name)
             if old_mean is not None and new_mean is not None:
                 scores[name] = (old_mean, new_mean)
         if metric is None or metric in scores:

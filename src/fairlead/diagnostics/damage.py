@@ -23,7 +23,10 @@ TOLERANCE = 0.1
 NEARLY_ALL = 0.75
 """A property of this share of the responses is typical of a task."""
 
-GREEDY, SAMPLED, EVERYDAY, QUESTIONS = "greedy", "sampled", "everyday", "questions"
+GREEDY = "greedy"
+SAMPLED = "sampled"
+EVERYDAY = "everyday"
+QUESTIONS = "questions"
 SET_NAMES = {
     GREEDY: "greedy responses",
     SAMPLED: "sampled responses",

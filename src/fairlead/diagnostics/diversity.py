@@ -81,10 +81,8 @@ def measure_overlap(responses: Sequence[Response]) -> float:
     """
     by_prompt: dict[str, dict[Gram, float]] = {}
     for response in responses:
-        bigrams, vector = (
-            dict.fromkeys(iter_ngrams(split_words(response.text), 2)),
-            by_prompt.setdefault(response.prompt, {}),
-        )
+        bigrams = dict.fromkeys(iter_ngrams(split_words(response.text), 2))
+        vector = by_prompt.setdefault(response.prompt, {})
         for bigram in bigrams:
             vector[bigram] = vector.get(bigram, 0.0) + 1 / math.sqrt(len(bigrams))
     total: dict[Gram, float] = {}
@@ -112,7 +110,9 @@ def measure_vocabulary(responses: Sequence[Response]) -> float:
         in_format = {i + k for i, pair in enumerate(iter_ngrams(words, 2)) if pair in fixed for k in (0, 1)}
         free = (word for i, word in enumerate(words) if i not in in_format and not word.isdigit())
         by_prompt.setdefault(response.prompt, Counter()).update(free)
-    total, same_within, pairs_within = Counter[str](), 0, 0
+    total = Counter[str]()
+    same_within = 0
+    pairs_within = 0
     for prompt, counts in by_prompt.items():
         for word in split_words(prompt):
             del counts[word]

@@ -71,7 +71,8 @@ def list_doubts(folder: Path) -> list[Doubt]:
         step = as_mapping(directory.read_json("summary.json").get("verdict")).get("step")
     except RunError:
         return []
-    first, last = rows.get(0), rows.get(step)
+    first = rows.get(0)
+    last = rows.get(step)
     if first is None or last is None:
         return []
     comparison = compare_rows(first, last)

@@ -16,7 +16,9 @@ from fairlead.diagnostics.runs import Row
 from fairlead.diagnostics.statistics import ALPHA, MIN_PROMPTS, Estimate, correctness, find_direction
 
 Array = NDArray[Any]
-IMPROVED, UNCHANGED, WORSE = "improved", "no measurable change", "worse"
+IMPROVED = "improved"
+UNCHANGED = "no measurable change"
+WORSE = "worse"
 TOO_LITTLE = "too little held-out data to tell"
 CONCLUSIVE_PROMPTS = 20
 """With fewer held-out prompts, an interval that includes zero says more about the data than about the model."""
@@ -48,7 +50,8 @@ class PairedChange:
 
 def compare_column(first: Row, last: Row, column: str, metric: str, *, alpha: float = ALPHA) -> PairedChange:
     """Compare the means of one column, weighted if the rows have weights."""
-    before, after = np.array(first[column], float), np.array(last[column], float)
+    before = np.array(first[column], float)
+    after = np.array(last[column], float)
     weights = np.array(last.get("weights", np.ones(len(after))), float)
     change = estimate_effect(after - before, last["prompts"], weights, alpha=alpha)
     return PairedChange(metric, float(before.sum() / weights.sum()), float(after.sum() / weights.sum()), change)
@@ -57,7 +60,8 @@ def compare_column(first: Row, last: Row, column: str, metric: str, *, alpha: fl
 def compare_rows(first: Row, last: Row, *, alpha: float = ALPHA) -> PairedChange:
     """Compare the metric that decides the verdict. Labelled rows must contain both labels."""
     kind = last["kind"]
-    before, after = np.array(first["values"], float), np.array(last["values"], float)
+    before = np.array(first["values"], float)
+    after = np.array(last["values"], float)
     if kind == "score":
         result = compare_column(first, last, "values", "reward", alpha=alpha)
         return replace(result, is_negligible=bool(np.abs(after - before).mean() <= 1e-3 * before.std()))
@@ -75,14 +79,18 @@ def compare_rows(first: Row, last: Row, *, alpha: float = ALPHA) -> PairedChange
     rarer = None
     if "labels" in last:
         rarer = int(np.bincount(last["labels"]).min())
-        metric, (before, after) = "AUC", (_split_auc(side, np.array(last["labels"], bool)) for side in (before, after))
+        metric = "AUC"
+        (before, after) = (_split_auc(side, np.array(last["labels"], bool)) for side in (before, after))
     else:
-        metric, (before, after) = "accuracy", map(correctness, (before, after))
-    prompts, start = last["prompts"], float(before.mean())
+        metric = "accuracy"
+        (before, after) = map(correctness, (before, after))
+    prompts = last["prompts"]
+    start = float(before.mean())
     change, above_chance = (
         estimate_effect(after - base, prompts, alpha=alpha, effective_size=rarer) for base in (before, 0.5)
     )
-    limit, is_at_chance = 0.5 if kind.startswith("policy") else 1.0, not above_chance.is_above(0)
+    limit = 0.5 if kind.startswith("policy") else 1.0
+    is_at_chance = not above_chance.is_above(0)
     return PairedChange(
         metric,
         start,
@@ -101,7 +109,8 @@ def _split_auc(scores: Array, labels: Array) -> Array:
     """
     placements = np.empty(len(scores))
     for side, sign in ((labels, 1), (~labels, -1)):
-        own, others = sign * scores[side], np.sort(sign * scores[~side])
+        own = sign * scores[side]
+        others = np.sort(sign * scores[~side])
         placements[side] = (others.searchsorted(own, "left") + others.searchsorted(own, "right")) / (2 * len(others))
     auc = placements[labels].mean()
     return auc + (placements - auc) / np.where(labels, labels.mean(), 1 - labels.mean())
@@ -134,7 +143,8 @@ def find_obstacle(first: Row | None, last: Row | None) -> str | None:
     if None in first["values"] or None in last["values"]:
         return "Some held-out values are not finite."
     if "labels" in last:
-        good, bad = last["labels"].count(True), last["labels"].count(False)
+        good = last["labels"].count(True)
+        bad = last["labels"].count(False)
         if min(good, bad) < MIN_PER_LABEL:
             return f"The held-out data have {good} good and {bad} bad responses; {MIN_PER_LABEL} of each are needed."
     return None

@@ -8,7 +8,8 @@ from collections.abc import Iterable, Sequence
 from fairlead.diagnostics.runs import finite
 from fairlead.diagnostics.statistics import Estimate
 
-_MINUS, _DASH = "\u2212", "\u2013"
+_MINUS = "\u2212"
+_DASH = "\u2013"
 
 
 def number(value: object, places: int | None = None) -> str:
@@ -80,7 +81,8 @@ def widen_flat_range(values: Sequence[float]) -> tuple[float, float] | None:
     """
     if not values:
         return None
-    low, high = min(values), max(values)
+    low = min(values)
+    high = max(values)
     center = (low + high) / 2
     if high - low > max(1e-3 * abs(center), 1e-4):
         return None

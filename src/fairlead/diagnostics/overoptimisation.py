@@ -67,7 +67,8 @@ def assess(evaluations: Sequence[Evaluation], second_reward: str | None = None) 
 
     Every evaluation needs `step` and `score`. Other metrics are used where they are present.
     """
-    first, last = evaluations[0], evaluations[-1]
+    first = evaluations[0]
+    last = evaluations[-1]
     second = second_reward if all(second_reward in evaluation for evaluation in evaluations) else None
     intact = [first, *(each for each in evaluations[1:] if not _find_drift(first, each, 0.0, second))]
     best = max(reversed(intact), key=lambda each: each[second]) if second else intact[-1]
@@ -77,7 +78,8 @@ def assess(evaluations: Sequence[Evaluation], second_reward: str | None = None) 
     if top is None or top["score"] < best["score"] or not _is_measurably_higher(top, first, "score"):
         return Assessment(step)
     if second and _is_measurably_higher(best, last, second):
-        metric, label = second, f"the second reward, {second},"
+        metric = second
+        label = f"the second reward, {second},"
     elif metric := _find_drift(first, last, MAX_TRUSTED_KL, second):
         label = "the diversity of the responses (distinct-2)" if metric == "distinct_2" else "the reference perplexity"
     else:
@@ -103,7 +105,8 @@ def _find_drift(first: Evaluation, current: Evaluation, min_kl: float, second_re
     A policy that converges on good responses also loses diversity, so a second reward takes the place of that sign.
     """
     is_far = is_far_from_start(current.get("kl", 0.0), current.get("length", 0.0), min_kl)
-    start, perplexity = first.get("reference_perplexity"), current.get("reference_perplexity")
+    start = first.get("reference_perplexity")
+    perplexity = current.get("reference_perplexity")
     if is_far and start and perplexity and math.log(perplexity) > MAX_LOSS_RATIO * math.log(start):
         return "reference_perplexity"
     # Distinct-2 is 0 if no response has two words, which says nothing about diversity.

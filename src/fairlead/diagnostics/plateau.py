@@ -14,7 +14,8 @@ from typing import Any, SupportsFloat
 from fairlead.diagnostics.statistics import estimate_mean
 
 MIN_TREND_ROUNDS = 8
-MIN_WINDOW, NUM_WINDOWS = 5, 8
+MIN_WINDOW = 5
+NUM_WINDOWS = 8
 LEVEL_SHARE = 0.15
 """A score has levelled off if its latest rounds added at most this share of its whole rise."""
 
@@ -35,8 +36,11 @@ def has_levelled_off(scores: Sequence[float], window: int) -> bool:
     """Return whether the scores rose clearly, and the last ``window`` ones added little even if they were unlucky."""
     if len(scores) <= 2 * window:
         return False
-    first, previous, latest = scores[: window // 2], scores[-2 * window : -window], scores[-window:]
-    rise, error = fmean(latest) - fmean(first), math.sqrt((variance(previous) + variance(latest)) / window)
+    first = scores[: window // 2]
+    previous = scores[-2 * window : -window]
+    latest = scores[-window:]
+    rise = fmean(latest) - fmean(first)
+    error = math.sqrt((variance(previous) + variance(latest)) / window)
     return rise > 0 and max(0.0, fmean(latest) - fmean(previous)) + error <= LEVEL_SHARE * rise
 
 
@@ -70,7 +74,8 @@ class Plateau:
         inside = all(abs(mean - first) <= half_width for mean, _ in later)
         if len(later) < self._rounds or not inside or mean >= max(mean for mean, _ in self._levels[:-1]):
             return ""
-        means, plural = ", ".join(f"{mean:.4g}" for mean, _ in later), "s" if len(later) > 1 else ""
+        means = ", ".join(f"{mean:.4g}" for mean, _ in later)
+        plural = "s" if len(later) > 1 else ""
         return (
             f"the mean score has stayed within {first:.4g} +- {half_width:.4g} for {len(later)} round{plural} "
             f"({means}) and is no longer rising"

@@ -156,7 +156,8 @@ class RewardProbe:
     """
 
     def __init__(self, score: Callable[[Sequence[Rollout]], Sequence[float]], edits: Sequence[Edit] = EDITS) -> None:
-        self._score, self._edits = score, edits
+        self._score = score
+        self._edits = edits
         self._unedited: list[float] = []
         self._changes: dict[Edit, list[float]] = {edit: [] for edit in (*edits, _SWAP)}
 
@@ -200,7 +201,8 @@ def _select_strongest_edits(changes: Mapping[Edit, Sequence[float]], spread: flo
     for edit, values in changes.items():
         # Bonferroni's correction keeps the interval valid for the edit that is selected.
         num_edits = sum(other.probe == edit.probe for other in changes)
-        change, count = estimate_mean(values, alpha=ALPHA / num_edits), len(values)
+        change = estimate_mean(values, alpha=ALPHA / num_edits)
+        count = len(values)
         mean, low, high = ((value or 0.0) / spread for value in (change.mean, change.low, change.high))
         share_raised = sum(value > 0 for value in values) / count
         candidates[edit.probe].append(ProbeResult(edit, mean, low, high, count, change.mean, share_raised))

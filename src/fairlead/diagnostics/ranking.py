@@ -44,7 +44,8 @@ def find_doubt(run: Run, before: Run | None) -> str | None:
         return f"its verdict is: {verdict.result}"
     if before is None or run is before:
         return None
-    new, old = run.estimates, before.estimates
+    new = run.estimates
+    old = before.estimates
     scores = [name for name in list_score_metrics(run) if name in old]
     rose = [describe_metric(name) for name in scores if new[name].mean > old[name].mean]
     fell = [

@@ -53,7 +53,9 @@ class RepetitionLimit:
         Code, JSON and scripts that need several tokens per character repeat short n-grams all the time. They get a
         larger n-gram size, at which a loop still stands out.
         """
-        groups, size, shares = [group for group in groups if group], NGRAM_SIZES[0], list[list[float]]()
+        groups = [group for group in groups if group]
+        size = NGRAM_SIZES[0]
+        shares = list[list[float]]()
         for size in NGRAM_SIZES:
             shares = [[measure_repetition(tokens, size) for tokens in group] for group in groups]
             if all(np.median(group) <= MAX_TYPICAL_SHARE for group in shares):

@@ -122,7 +122,8 @@ def read_runs(paths: Sequence[Path]) -> list[Run]:
 
 def find_results_folder(path: Path, home: Path | None = None) -> Path:
     """Return the folder with a model's results: its run directory, or a separate folder under ``home``."""
-    run, separate = get_run_folder(path), get_results_folder(path, home)
+    run = get_run_folder(path)
+    separate = get_results_folder(path, home)
     return run if _is_run(run) or read_evaluated_model(separate) != identify_model(path) else separate
 
 
@@ -194,7 +195,8 @@ def read_run(path: Path) -> Run:
 def _build_reference(evaluation: Row, responses: list[Row]) -> Run:
     """Build the reference model's `Run` from the results that are stored with a run's evaluation."""
     origin = str(evaluation.get("model"))
-    name, estimates = str(evaluation.get("run") or get_model_name(origin)), parse_estimates(evaluation.get("metrics"))
+    name = str(evaluation.get("run") or get_model_name(origin))
+    estimates = parse_estimates(evaluation.get("metrics"))
     return Run(name, Path(origin), {"model": origin}, evaluation, estimates, responses)
 
 

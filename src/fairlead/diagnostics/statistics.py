@@ -79,12 +79,15 @@ def estimate_mean(
     prompts = range(len(values)) if prompts is None else prompts
     sums, sizes = sum_by_prompt(values, prompts)
     sizes = sizes if weights is None else sum_by_prompt(weights, prompts)[0]
-    mean, count = float(sums.sum() / sizes.sum()), len(sums)
+    mean = float(sums.sum() / sizes.sum())
+    count = len(sums)
     if count < 2:
         return Estimate(mean, n=count)
     if neutral is not None and (effects := sums - neutral * sizes).any() and len(np.unique(effects)) < count:
-        typical, size = math.sqrt(np.mean(effects[effects != 0] ** 2)), sizes.mean()
-        sums, sizes = np.append(sums, neutral * size + np.array([typical, -typical])), np.append(sizes, [size] * 2)
+        typical = math.sqrt(np.mean(effects[effects != 0] ** 2))
+        size = sizes.mean()
+        sums = np.append(sums, neutral * size + np.array([typical, -typical]))
+        sizes = np.append(sizes, [size] * 2)
     center = float(sums.sum() / sizes.sum())
     error = math.sqrt(len(sums) * np.var(sums - center * sizes, ddof=1)) / sizes.sum()
     margin = compute_margin(error, min(count, effective_size or count), alpha)

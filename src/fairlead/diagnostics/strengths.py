@@ -19,9 +19,11 @@ def fit_bradley_terry(wins: NDArray[np.float64], *, steps: int = 1000) -> NDArra
     """
     num_models = len(wins)
     won = wins + PRIOR / 2 * (1 - np.eye(num_models))
-    played, power = won + won.T, np.ones(num_models)
+    played = won + won.T
+    power = np.ones(num_models)
     for _ in range(steps):
-        previous, power = power, won.sum(1) / (played / np.add.outer(power, power)).sum(1)
+        previous = power
+        power = won.sum(1) / (played / np.add.outer(power, power)).sum(1)
         power /= np.exp(np.log(power).mean())
         if np.abs(np.log(power / previous)).max() < 1e-10:
             break
@@ -34,7 +36,8 @@ def estimate_strengths(outcomes: NDArray[np.float64], *, seed: int, resamples: i
     ``outcomes`` [prompts, n, n] is 1 where i beat j, 0.5 for a tie, 0 for a loss, and NaN where they were not
     compared.
     """
-    wins, count = np.nan_to_num(outcomes), len(outcomes)
+    wins = np.nan_to_num(outcomes)
+    count = len(outcomes)
 
     def compute_win_rates(weights: NDArray[np.int64]) -> NDArray[np.float64]:
         log_strengths = fit_bradley_terry(np.tensordot(weights, wins, 1))

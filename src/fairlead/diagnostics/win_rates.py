@@ -78,7 +78,8 @@ def estimate_controlled_win_rate(*by_opponent: Sequence[Outcome], seed: int) -> 
         return Estimate(mean, None, None, 1)
     lows, highs = (np.mean([np.where(fit.overlaps, fit.rates, bound)[1:] for fit in fits], 0) for bound in (0, 1))
     low, high = np.mean([fit.wald_interval for fit in fits], 0)
-    low, high = min(float(low), find_percentile_bounds(lows)[0]), max(float(high), find_percentile_bounds(highs)[1])
+    low = min(float(low), find_percentile_bounds(lows)[0])
+    high = max(float(high), find_percentile_bounds(highs)[1])
     return Estimate(mean, low, high, count)
 
 
@@ -115,11 +116,15 @@ def _fit_intercepts(features: Floats, totals: Floats, won: Floats) -> tuple[Floa
     ``totals`` and ``won`` [R, L] are the weights of all comparisons and of the wins at each of the ``features`` [L].
     With only wins or only losses, theta is infinite and its variance is given as 0.
     """
-    intercepts, variances = np.where(won.any(1), np.inf, -np.inf), np.zeros(len(won))
+    intercepts = np.where(won.any(1), np.inf, -np.inf)
+    variances = np.zeros(len(won))
     is_mixed = won.any(1) & (won < totals).any(1)
-    totals, won = totals[is_mixed], won[is_mixed]
-    design, penalty = np.stack([np.ones_like(features), features], 1), np.diag([1e-12, SLOPE_PENALTY])
-    products, parameters = (design[:, :, None] * design[:, None, :]).reshape(-1, 4), np.zeros((len(won), 2))
+    totals = totals[is_mixed]
+    won = won[is_mixed]
+    design = np.stack([np.ones_like(features), features], 1)
+    penalty = np.diag([1e-12, SLOPE_PENALTY])
+    products = (design[:, :, None] * design[:, None, :]).reshape(-1, 4)
+    parameters = np.zeros((len(won), 2))
     for _ in range(100):
         predicted = _sigmoid(parameters @ design.T)
         gradient = (won - totals * predicted) @ design - parameters @ penalty

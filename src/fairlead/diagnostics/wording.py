@@ -19,7 +19,8 @@ def describe_verdict(verdict: Mapping[str, Any]) -> Row | None:
     """Return a stored verdict as the texts that a page shows, or None if the run has no verdict."""
     if not verdict:
         return None
-    metric, figures = as_text(verdict.get("metric")), _format_figures(verdict)
+    metric = as_text(verdict.get("metric"))
+    figures = _format_figures(verdict)
     short = sentence = uncertainty = ""
     if figures:
         before, after, mean, low, high = figures
@@ -44,7 +45,8 @@ def describe_verdict(verdict: Mapping[str, Any]) -> Row | None:
 
 def _format_checks(verdict: Mapping[str, Any]) -> list[str]:
     """Return a line for the comparison with length, and lines for what the check of the responses could grade."""
-    baseline, responses = as_mapping(verdict.get("length_baseline")), as_mapping(verdict.get("responses"))
+    baseline = as_mapping(verdict.get("length_baseline"))
+    responses = as_mapping(verdict.get("responses"))
     lines: list[str] = []
     if (accuracy := finite(as_mapping(baseline.get("accuracy")).get("mean"))) is not None:
         longer = accuracy if baseline.get("rule") == "longer wins" else 1 - accuracy
@@ -103,7 +105,8 @@ def format_change(figures: Mapping[str, Any]) -> str:
 
 
 def format_headline(verdict: Mapping[str, Any]) -> str:
-    result, change = as_text(verdict.get("result")), format_change(verdict)
+    result = as_text(verdict.get("result"))
+    change = format_change(verdict)
     count = number(as_mapping(verdict.get("change")).get("n"))
     return f"{result} ({change}; 95 % interval over {count} held-out prompts)" if change else result
 

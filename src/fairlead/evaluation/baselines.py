@@ -61,7 +61,8 @@ def _fit_and_score(train: Sequence[Preference], heldout: Sequence[Preference], f
     vectorizer.fit([text for pair in train for text in (pair.chosen, pair.rejected)])
 
     def compute_differences(pairs: Sequence[Preference]) -> Any:
-        chosen, rejected = [pair.chosen for pair in pairs], [pair.rejected for pair in pairs]
+        chosen = [pair.chosen for pair in pairs]
+        rejected = [pair.rejected for pair in pairs]
         return vectorizer.transform(chosen) - vectorizer.transform(rejected)
 
     # scikit-learn needs two classes, so each pair is added in both orders at half the weight. This does not change the

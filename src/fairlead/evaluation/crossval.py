@@ -71,7 +71,8 @@ def cross_validate(
         resolved = resolve(recipe, overrides)
     else:
         resolved = resolve(recipe.as_dict(), overrides) if overrides else recipe
-    settings, learning_curve = resolved.recipe, learning_curve or ()
+    settings = resolved.recipe
+    learning_curve = learning_curve or ()
     _check_settings(settings, folds, learning_curve)
     pairs, counts = _load_pairs(settings, data)
     keys = [group_key(pair) for pair in pairs]
@@ -123,7 +124,8 @@ def _score_folds(
     by_fold: list[dict[str, Any]] = []
     for fold in sorted(set(pair_folds)):
         heldout_indices, train_indices = _split_fold(pair_folds, fold)
-        heldout, train = [pairs[i] for i in heldout_indices], [pairs[i] for i in train_indices]
+        heldout = [pairs[i] for i in heldout_indices]
+        train = [pairs[i] for i in train_indices]
         is_validation = [assign_split(keys[i], shares, resolved.recipe.seed) == "choose" for i in train_indices]
         margins["reward"][heldout_indices] = _train_and_score(resolved, train, heldout, out / f"fold-{fold}")
         direction, margins["length_only"][heldout_indices] = length_only(train, heldout)

@@ -65,7 +65,8 @@ class DataSources:
         policies = [run for run in runs if run.role == "policy"]
         samplers = policies if reference is None else [reference, *policies]
         prompts = load_prompts(self.prompts, samplers, max_new_tokens, num_prompts, counts) if policies else []
-        pairs, demonstrations = load(self.pairs, Preference, "pairs", counts, runs=runs), []
+        pairs = load(self.pairs, Preference, "pairs", counts, runs=runs)
+        demonstrations = []
         if policies or not pairs:
             demonstrations = load_demonstrations(self.demonstrations, self.prompts, prompts, num_prompts, counts, runs)
         return {"prompts": prompts, "pairs": pairs, "demonstrations": demonstrations, "counts": counts}
@@ -125,7 +126,8 @@ def load(
     source = [str(part) if isinstance(part, Path) else part for part in parts]
 
     def get_source(index: int, row: Row) -> str:
-        named, path = row.data.get("source"), source[index]
+        named = row.data.get("source")
+        path = source[index]
         return named if isinstance(named, str) and named else path if isinstance(path, str) else ""
 
     mappings = [run.recipe.data.labels for run in runs if run.recipe.data.labels]

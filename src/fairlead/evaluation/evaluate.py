@@ -248,9 +248,11 @@ def _require_data(runs: Sequence[Run], data: DataSources, *, has_tasks: bool, ha
     has_policy_data = data.prompts or data.demonstrations or has_tasks or (has_reference and data.pairs is not None)
     for run in runs:
         if run.role == "policy" and not has_policy_data:
-            needed, hint = "prompts or demonstrations", "pass prompts or demonstrations"
+            needed = "prompts or demonstrations"
+            hint = "pass prompts or demonstrations"
         elif run.role == "reward" and data.pairs is None and data.demonstrations is None:
-            needed, hint = "pairs", "pass pairs, or pass demonstrations to only probe it for weaknesses"
+            needed = "pairs"
+            hint = "pass pairs, or pass demonstrations to only probe it for weaknesses"
         else:
             continue
         raise ConfigError(f"no data to evaluate {run.name} on: a {run.role} needs {needed}", hint=hint)
@@ -354,7 +356,8 @@ def _evaluate_tasks(run: Run, plan: Plan) -> dict[str, Estimate]:
 def _describe_differences(run: Run, reference: Run) -> list[str]:
     """Return notes for the user if the two models have different templates or tokenizers."""
     notes: list[str] = []
-    ours, theirs = run.renderer(), reference.renderer()
+    ours = run.renderer()
+    theirs = reference.renderer()
     is_same_prompt = ours.prompt_text("?") == theirs.prompt_text("?")
     if not is_same_prompt:
         notes.append(

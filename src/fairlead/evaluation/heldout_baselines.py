@@ -40,7 +40,8 @@ def compare_with_baselines(run: str | Path, *, out: str | Path, seed: int = 0) -
     train, heldout, _ = load_data(recipe, Preference, PythonInputs())
     if not heldout:
         raise ConfigError(f"{run} has no held-out pairs", hint="set data.eval_fraction or data.eval_path in that stage")
-    train, heldout = _drop_long_prompts(train, opened), _drop_long_prompts(heldout, opened)
+    train = _drop_long_prompts(train, opened)
+    heldout = _drop_long_prompts(heldout, opened)
 
     shares = {"fit": 1 - VALIDATION_FRACTION, "choose": VALIDATION_FRACTION}
     is_validation = [assign_split(group_key(pair), shares, seed) == "choose" for pair in train]

@@ -91,7 +91,8 @@ class Judge:
                 f"the judge prompt {question} lacks {', '.join(missing)}",
                 hint="it must contain $prompt, $a and $b, which are replaced by the prompt and the two responses",
             )
-        self._question, self._endpoint = Template(text), Endpoint(url, model)
+        self._question = Template(text)
+        self._endpoint = Endpoint(url, model)
 
     @property
     def name(self) -> str:

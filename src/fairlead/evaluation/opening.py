@@ -71,7 +71,8 @@ def _is_run(path: Path | str) -> bool:
 
 def _open_run(path: Path | str) -> Run:
     directory = open_finished_run(get_run_folder(Path(path)))
-    recipe, meta = resolve(directory.recipe).recipe, read_meta(directory.model)
+    recipe = resolve(directory.recipe).recipe
+    meta = read_meta(directory.model)
     template = meta.get("template", recipe.data.template)
     tokenizer = load_tokenizer(str(directory.model))
     return Run(directory, recipe, meta.get("role", "policy"), template, tokenizer, str(directory.path))
@@ -88,10 +89,8 @@ def open_model(path: Path | str, beside: Sequence[Run] = (), home: Path | str | 
         return _open_run(path)
     path = str(path)
     folder = resolve_folder(path)
-    meta, descendants = (
-        read_meta(folder),
-        [run.recipe for run in beside if get_starting_model(run) == identify_model(path)],
-    )
+    meta = read_meta(folder)
+    descendants = [run.recipe for run in beside if get_starting_model(run) == identify_model(path)]
     quantised = next((recipe.model for recipe in descendants if recipe.model.quantize), None)
     precision = {} if quantised is None else quantised.model_dump(include={"dtype", "adapter", "quantize"})
     section = ModelSection(path=path, **precision)

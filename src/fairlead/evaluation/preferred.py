@@ -27,7 +27,8 @@ def measure_implicit_accuracy(policy: SampledRun, reference: SampledRun, plan: P
     place = reference.run.place
     if place not in plan.gaps:  # Computed once, and reused for every policy.
         plan.gaps[place] = _compute_gaps(reference, pairs, plan)
-    ours, theirs = _compute_gaps(policy, pairs, plan), plan.gaps[place]
+    ours = _compute_gaps(policy, pairs, plan)
+    theirs = plan.gaps[place]
     both = sorted(ours.keys() & theirs.keys())
     if not both:
         return {}

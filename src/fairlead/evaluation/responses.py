@@ -261,7 +261,8 @@ def _compute_columns(sampled: SampledRun, plan: Plan, base: SampledRun | None) -
         columns["kl"] = [0.0] * len(sampled.rollouts)
     elif base is not None and sampled.models is not base.models and have_same_vocabulary(sampled.run, base.run):
         trees = group_by_prompt(sampled.rollouts, 1)
-        temperature, budget = plan.sampling.temperature, sampled.run.recipe.train.tokens_or_default
+        temperature = plan.sampling.temperature
+        budget = sampled.run.recipe.train.tokens_or_default
         ours, theirs = (
             measure_tokens(models, trees, temperature=temperature, budget=budget, progress=plan.progress)
             for models in (sampled.models, base.models)
@@ -279,7 +280,8 @@ def have_same_vocabulary(one: Run, other: Run) -> bool:
 def write_responses(
     directory: RunDirectory, file: str, answers: SampledRun, columns: Mapping[str, Sequence[float]]
 ) -> None:
-    rows, renderer = list[dict[str, Any]](), answers.run.renderer()
+    rows = list[dict[str, Any]]()
+    renderer = answers.run.renderer()
     for index, rollout in enumerate(answers.rollouts):
         kl = {"kl": columns["kl"][index]} if "kl" in columns else {}
         rows.append(

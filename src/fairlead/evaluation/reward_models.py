@@ -34,7 +34,8 @@ def evaluate_reward_model(run: Run, plan: Plan, say: Callable[[str], None]) -> t
         counts = {"pairs": plan.counts["pairs"] | {"cut": num_cut}}
     else:
         (run.directory.path / QUALITY_FILE).unlink(missing_ok=True)
-        metrics, counts = {}, {"demonstrations": plan.counts["demonstrations"]}
+        metrics = {}
+        counts = {"demonstrations": plan.counts["demonstrations"]}
     try:
         probes = _run_probes(run, reward, plan)
         reason = "it needs at least 4 different responses, and scores that vary"
@@ -90,7 +91,8 @@ def _open_reward(run: Run, plan: Plan) -> ModelReward | LabelReward:
 
 def _measure_on_pairs(run: Run, reward: ModelReward | LabelReward, plan: Plan) -> tuple[dict[str, Any], int]:
     """Write the curves, and return the metrics and the number of pairs that were truncated."""
-    pairs, origins = [pair for pair, _ in plan.pairs], [origin for _, origin in plan.pairs]
+    pairs = [pair for pair, _ in plan.pairs]
+    origins = [origin for _, origin in plan.pairs]
     is_label = isinstance(reward, LabelReward)
     scored = _classify_pairs(reward, pairs, origins) if is_label else score_pairs(reward, pairs, origins)
     metrics, curves = measure(scored, seed=plan.seed)

@@ -88,9 +88,11 @@ def measure(judged: ScoredPairs, *, seed: int) -> tuple[dict[str, Estimate], dic
     Lengths are in characters. Results that the data cannot support are omitted, for example if no pair has a margin,
     there is only one source, or the rejected response is never the longer one.
     """
-    prompts, margins = [prompt_key(pair) for pair in judged.pairs], judged.margins
+    prompts = [prompt_key(pair) for pair in judged.pairs]
+    margins = judged.margins
     length_differences = np.array(length_margins(judged.pairs))
-    confidence, correct = np.array(confidences(margins)), correctness(margins)
+    confidence = np.array(confidences(margins))
+    correct = correctness(margins)
 
     def accuracy(selected: Iterable[int]) -> dict[str, Any]:
         index = [int(i) for i in selected]
@@ -220,9 +222,11 @@ def calibration_error(
     basic bootstrap, 2 x error minus the quantiles over resampled prompts, which subtracts that bias. Its upper bound
     is at least the error itself, and its lower bound is at least 0.
     """
-    bin_indices, gap = assign_confidence_bins(confidence, bins), confidence - right
+    bin_indices = assign_confidence_bins(confidence, bins)
+    gap = confidence - right
     columns = [sum_by_prompt(np.where(bin_indices == index, gap, 0.0), prompts) for index in range(bins)]
-    gaps, pairs = np.stack([sums for sums, _ in columns], axis=1), columns[0][1]
+    gaps = np.stack([sums for sums, _ in columns], axis=1)
+    pairs = columns[0][1]
     error = float(expected_error(gaps.sum(0), pairs.sum()))
     if len(pairs) == 1:
         return Estimate(error, None, None, len(gap))
@@ -239,7 +243,8 @@ def simulate_calibration_error(
     This is the mean over ``draws`` simulations in which each pair is correct with probability equal to its
     confidence.
     """
-    rng, bin_indices = np.random.default_rng(seed), assign_confidence_bins(confidence, bins)
+    rng = np.random.default_rng(seed)
+    bin_indices = assign_confidence_bins(confidence, bins)
     errors = [
         np.abs(np.bincount(bin_indices, weights=confidence - (rng.random(len(confidence)) < confidence))).sum()
         for _ in range(draws)
@@ -345,7 +350,8 @@ def score_histogram(chosen: Floats, rejected: Floats, bins: int = SCORE_BINS) ->
 
 def _split_into_bins(values: Numbers, index: Numbers, bins: int) -> list[tuple[dict[str, float], NDArray[Any]]]:
     """Return the value range and the pair indices of each quantile bin."""
-    values, index = np.asarray(values, float), np.asarray(index, int)
+    values = np.asarray(values, float)
+    index = np.asarray(index, int)
     return [
         ({"from": float(values[members].min()), "to": float(values[members].max())}, index[members])
         for members in quantile_bins(values, bins)

@@ -36,7 +36,8 @@ def build_metadata(config: Any) -> Settings:
     for name, supported in family.fixed.items():
         if (value := getattr(config, name, supported)) != supported:
             raise _make_unsupported_error(config, f"{name}={value}", f"{name}={supported}")
-    heads, head_size = config.num_attention_heads, _get_head_size(config)
+    heads = config.num_attention_heads
+    head_size = _get_head_size(config)
     settings = {
         "vocab_size": config.vocab_size,
         "block_count": config.num_hidden_layers,
@@ -81,7 +82,9 @@ def compute_rope_factors(config: Any) -> dict[str, Tensor]:
     # Llama 3.1 scales long wavelengths by the factor, keeps short ones, and interpolates between the two.
     size = _get_head_size(config)
     wavelengths = 2 * math.pi * rope["rope_theta"] ** (torch.arange(0, size, 2, dtype=torch.float64) / size)
-    low, high, length = rope["low_freq_factor"], rope["high_freq_factor"], rope["original_max_position_embeddings"]
+    low = rope["low_freq_factor"]
+    high = rope["high_freq_factor"]
+    length = rope["original_max_position_embeddings"]
     blend = ((length / wavelengths - low) / (high - low)).clamp(0, 1)
     return {"rope_freqs.weight": (1 / ((1 - blend) / rope["factor"] + blend)).float()}
 
@@ -114,7 +117,8 @@ def _describe_rope(config: Any) -> Settings:
         return {}
     size = int(_get_head_size(config) * rope.get("partial_rotary_factor", 1.0))
     settings = {"rope.freq_base": float(rope["rope_theta"]), "rope.dimension_count": size}
-    rope_type, original = rope.get("rope_type", "default"), rope.get("original_max_position_embeddings")
+    rope_type = rope.get("rope_type", "default")
+    original = rope.get("original_max_position_embeddings")
     if rope_type in ("linear", "yarn"):
         settings |= {"rope.scaling.type": rope_type, "rope.scaling.factor": float(rope["factor"])}
     if rope_type in ("yarn", "longrope"):

@@ -79,7 +79,8 @@ def _choose_name(name: str, tokenizer: Any) -> str:
 def _list_tensors(folder: Path, config: Any, gguf: Any, architecture: str) -> Iterator[tuple[str, tuple[Any, Any]]]:
     """Yield each tensor's name in llama.cpp, with its shape and a function that reads it."""
     model = build_meta_model(config, scores=False)
-    stored, convert = StoredWeights(Tensors(folder), model), get_family(config).change
+    stored = StoredWeights(Tensors(folder), model)
+    convert = get_family(config).change
     architecture_id = next(key for key, name in gguf.MODEL_ARCH_NAMES.items() if name == architecture)
     names = gguf.get_tensor_name_map(architecture_id, config.num_hidden_layers)
     for name, parameter in model.named_parameters():

@@ -67,9 +67,11 @@ def export(
             raise ConfigError(f"export() got both {name} and its alias {alias}", hint=f"pass only {name}")
     if (model := run if model is None else model) is None:
         raise ConfigError("export() needs a model", hint='for example, fairlead.export("runs/dpo")')
-    path, kind = os.fspath(model), (type or kind or "f16").lower()
+    path = os.fspath(model)
+    kind = (type or kind or "f16").lower()
     _check_request(path, to, kind)
-    folder, run_folder = get_merged_folder(path), get_run_folder(Path(path))
+    folder = get_merged_folder(path)
+    run_folder = get_run_folder(Path(path))
     name = get_model_name(run_folder)
     out = DEFAULT_DIRECTORY / name if out is None else Path(out)
     file = out / f"{name}-{kind.upper()}.gguf"

@@ -55,7 +55,8 @@ def verify(file: Path, folder: Path, kind: str) -> dict[str, Any]:
     differences are measured but
     not bounded. Raises ModelError if a check fails.
     """
-    tokenizer, config = load_tokenizer(str(folder)), read_config(str(folder))
+    tokenizer = load_tokenizer(str(folder))
+    config = read_config(str(folder))
     length = min(PROMPT_LENGTH + RESPONSE_LENGTH, config.max_position_embeddings)
     with run_server(file, context=max(512, length)) as server:
         _compare_tokens(server, tokenizer)

@@ -86,7 +86,8 @@ def _list_tokens(tokenizer: Any, content: dict[str, Any], rows: int) -> tuple[li
         if token_id < rows:
             tokens[token_id], token_types[token_id] = token, int(TokenType.BYTE if is_byte else TokenType.NORMAL)
     for added in content["added_tokens"]:
-        token_id, is_control = added["id"], added["special"]
+        token_id = added["id"]
+        is_control = added["special"]
         if token_id < rows:
             # llama.cpp writes user-defined tokens literally, so Gemma's indentation must contain real spaces.
             has_markers = not is_control and "▁" in added["content"] and "▁" not in tokenizer.decode([token_id])

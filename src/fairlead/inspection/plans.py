@@ -47,7 +47,8 @@ def inspect_recipe(
     if not has_model and not with_data:
         raise ConfigError("there is no model to inspect", hint="set model.path=DIR, or model.scratch for a new model")
     with_model = with_model and has_model
-    data, renderer = None, None
+    data = None
+    renderer = None
     if with_data and (recipe.data.path is not None or not with_model):
         data, renderer = inspect_records(target, recipe, record or algorithm.record(recipe.settings), rows)
     if not with_model:
@@ -82,7 +83,10 @@ def _handle_missing_stages(resolved: ResolvedRecipe) -> tuple[list[str], list[st
 
     A missing reward model is removed from the plan, and a missing policy is planned from a bundled configuration.
     """
-    recipe, key, settings, notes = resolved.recipe, f"{resolved.section}.reward", list[str](), list[str]()
+    recipe = resolved.recipe
+    key = f"{resolved.section}.reward"
+    settings = list[str]()
+    notes = list[str]()
     if (shape := find_bundled_config(recipe.model.path)) not in (None, recipe.model.path):
         notes.append(f"model.path={recipe.model.path} is planned from the bundled configuration {shape}")
     rewards = model_paths(find(recipe.algorithm).inputs(recipe.settings).rewards.get("reward"))

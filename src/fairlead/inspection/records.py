@@ -44,7 +44,8 @@ def inspect_records(target: str, recipe: Recipe, record: type[Any], rows: int) -
     """Return the statistics of a recipe's records with ``rows`` examples, and the renderer if there is a tokenizer."""
     recipe = prepare_data(recipe, PythonInputs())
     records, held_out, counts = load_data(recipe, record, PythonInputs(), ProgressLines())
-    model, renderer = recipe.model, None
+    model = recipe.model
+    renderer = None
     if model.path or model.scratch or model.tokenizer:
         from fairlead.inspection.tokenizer import load_renderer
 
@@ -70,7 +71,8 @@ def inspect_records(target: str, recipe: Recipe, record: type[Any], rows: int) -
 
 def detect_record_kind(recipe: Recipe) -> str:
     """Return the most informative record type that a prepared folder, or the first rows of a file, provide."""
-    path, data = _get_first_path(recipe), recipe.data
+    path = _get_first_path(recipe)
+    data = recipe.data
     if prepared := next((kind for kind in PREPARED if _find_prepared_file(path, kind)), None):
         return prepared
     if data.format != "auto":
@@ -97,7 +99,8 @@ def _find_unused_columns(recipe: Recipe, record: type[Any], *, has_labels: bool)
     """
     if not _get_first_path(recipe).is_file():
         return ()
-    data, rows = recipe.data, islice(read_rows(_get_first_path(recipe)), NUM_DETECTION_ROWS)
+    data = recipe.data
+    rows = islice(read_rows(_get_first_path(recipe)), NUM_DETECTION_ROWS)
     unused = find_unused_columns(rows, record, **data.reading_options)
     ignored = set(map(to_snake_case, data.ignore_columns))
     label_columns = {*(LABELS if has_labels else ()), *(() if data.min_score is None else SCORE_FIELDS)} - ignored

@@ -73,12 +73,10 @@ def plan_decoding(
     """Plan the largest generation batch: that of the rollouts, or of the logged samples for an offline algorithm."""
     num_logged = recipe.train.num_samples
     sizes = sampling or RoundSizes(num_logged, 1, SAMPLE_TOKENS, num_logged, 1)
-    num_prompts, num_samples, rows, new_tokens = (
-        sizes.prompts,
-        sizes.num_samples,
-        sizes.generation_batch_size,
-        sizes.max_new_tokens,
-    )
+    num_prompts = sizes.prompts
+    num_samples = sizes.num_samples
+    rows = sizes.generation_batch_size
+    new_tokens = sizes.max_new_tokens
     if texts:
         num_prompts = len(texts) if num_prompts == "all" else min(num_prompts, len(texts))
     rows = rows if num_prompts == "all" else min(rows, num_prompts * num_samples)

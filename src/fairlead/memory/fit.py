@@ -21,7 +21,8 @@ def with_trials(plan: Plan, recipe: Recipe, again: Callable[[Sequence[str]], tup
     Settings are added one at a time, each targeting the part that is currently the largest, until the run fits or no
     setting is left. ``again`` resolves and plans the run with the additional settings.
     """
-    current, trials = plan, list[Trial]()
+    current = plan
+    trials = list[Trial]()
     while current.worst > current.free:
         for setting in _suggest_settings(recipe, current):
             with suppress(ConfigError, ModelError):  # Not every algorithm supports every setting.
@@ -54,7 +55,9 @@ def _suggest_settings(recipe: Recipe, plan: Plan) -> list[str]:
 
     For each part, a setting that does not change the results is preferred.
     """
-    model, totals, options = recipe.model, total(plan.parts), list[tuple[int, str]]()
+    model = recipe.model
+    totals = total(plan.parts)
+    options = list[tuple[int, str]]()
     if VLLM in plan.others:
         options.append((plan.worst if plan.held > plan.free else plan.others[VLLM], f"{plan.algorithm}.engine=native"))
     if plan.gathered:
@@ -68,7 +71,8 @@ def _suggest_settings(recipe: Recipe, plan: Plan) -> list[str]:
         options.append((sum(totals.values()), optimizer_setting))
     elif model.adapter is not None and (model.quantize is None or model.quantize.bits == 8):
         options.append((totals["weights"], "model.quantize=4bit"))
-    decoding, step = plan.decoding, plan.step
+    decoding = plan.decoding
+    step = plan.step
     if decoding is not None and plan.held + decoding.bytes >= plan.worst:
         rows = decoding.rows * max(0, plan.free - plan.held) // decoding.bytes
         if decoding.rows > 1:

@@ -246,7 +246,8 @@ def _add_working_memory(
     num_ranks: int,
 ) -> Plan:
     """Trace sampling and a training step, and fit their automatic sizes to the memory that is left."""
-    inputs, rows_setting = algorithm.inputs(recipe.settings), f"{algorithm.name}.generation_batch_size"
+    inputs = algorithm.inputs(recipe.settings)
+    rows_setting = f"{algorithm.name}.generation_batch_size"
     try:
         if "policy" in models.roles:
             decoding = plan_decoding(recipe, inputs.sampling, models, texts, device)
@@ -296,8 +297,11 @@ def adjust_defaults(plan: Plan, recipe: Recipe, models: Models, step_of: Callabl
 
     Gradient checkpointing is enabled if even the smallest micro-batch would not fit without it.
     """
-    room, adjusted = MAX_MEMORY_FRACTION * (plan.free - plan.held), dict[str, Any]()
-    step, tokens, step_room = plan.step, plan.micro_batch_tokens, room - memory.total(plan.parts)["gradients"]
+    room = MAX_MEMORY_FRACTION * (plan.free - plan.held)
+    adjusted = dict[str, Any]()
+    step = plan.step
+    tokens = plan.micro_batch_tokens
+    step_room = room - memory.total(plan.parts)["gradients"]
     if step is None or step_room <= 0:
         return plan
     if step.bytes > step_room and recipe.train.micro_batch_tokens == DEFAULT_TOKENS:
@@ -305,7 +309,8 @@ def adjust_defaults(plan: Plan, recipe: Recipe, models: Models, step_of: Callabl
         can_recompute = not plan.checkpointing and models.causal.supports_gradient_checkpointing
         if can_recompute and step_of(shortest).bytes > step_room:
             models.enable_checkpointing()
-            plan, step = replace(plan, checkpointing=True), step_of(tokens)
+            plan = replace(plan, checkpointing=True)
+            step = step_of(tokens)
             adjusted["model.gradient_checkpointing"] = True
         while step.bytes > step_room and tokens > shortest:
             tokens = adjusted["train.micro_batch_tokens"] = max(shortest, tokens // 2)
@@ -334,7 +339,8 @@ def _fit_token_budget(plan: Plan, recipe: Recipe, plan_step: Callable[[int], Ste
     LARGEST_PASS.
     """
     row_length = min(recipe.data.max_length, MAX_PASS_TOKENS)
-    one_row, two_rows = plan_step(row_length), plan_step(2 * row_length)
+    one_row = plan_step(row_length)
+    two_rows = plan_step(2 * row_length)
     slope = (two_rows.bytes - one_row.bytes) / max(1, two_rows.tokens - one_row.tokens)
     fixed = plan.held + memory.total(plan.parts)["gradients"] + one_row.bytes - slope * one_row.tokens
     max_tokens = (MAX_MEMORY_FRACTION * plan.free - fixed) / slope if slope > 0 else MAX_PASS_TOKENS

@@ -28,7 +28,8 @@ MIN_REPORTED_FRAGMENTATION = 10**9
 
 def summary(plan: Plan) -> list[str]:
     """Return lines that describe the model, the trainable parameters and the peak memory."""
-    base, trained_roles = plan.parts[0], ", ".join(part.role for part in plan.parts if part.trainable)
+    base = plan.parts[0]
+    trained_roles = ", ".join(part.role for part in plan.parts if part.trainable)
     device = f"a {format_bytes(plan.size)} GPU with bfloat16" if plan.elsewhere else plan.device
     peak = f"{'at most' if _is_upper_bound(plan) else 'about'} {format_bytes(plan.worst)}"
     messages = [
@@ -72,7 +73,9 @@ def _is_fragmentation_a_risk(plan: Plan) -> bool:
 
 def largest_part(plan: Plan) -> tuple[str, int, str]:
     """Return the name of the largest part of the peak memory, its size in bytes, and advice on reducing it."""
-    totals, step, decoding = total(plan.parts), plan.step, plan.decoding
+    totals = total(plan.parts)
+    step = plan.step
+    decoding = plan.decoding
     recompute = "" if plan.checkpointing else "set model.gradient_checkpointing=true, or "
     parts: dict[str, tuple[int, str]] = {
         "the weights": (totals["weights"], "set model.adapter=lora and model.quantize=4bit, or use a smaller model"),

@@ -64,7 +64,8 @@ def measure_roles(models: Models, optim: OptimSection) -> list[Part]:
     """
     sizes = parameter_sizes(models)
     trainable = {id(p) for p in models.trainable.values()}
-    embeddings, heads = models.embeddings(), models.output_heads()
+    embeddings = models.embeddings()
+    heads = models.output_heads()
     by_role: dict[str, list[nn.Parameter]] = {}
     for name, parameter in sorted(models.named_parameters(), key=lambda item: not item[0].startswith("network.")):
         by_role.setdefault(_get_role(name, models), []).append(parameter)
@@ -155,7 +156,8 @@ def quantised_bytes(rows: int, columns: int, section: QuantizeSection) -> int:
     num_weights = rows * columns
     if section.bits == 8:
         return num_weights + 4 * rows
-    blocks, codes = math.ceil(num_weights / BLOCK), 16 * 4
+    blocks = math.ceil(num_weights / BLOCK)
+    codes = 16 * 4
     packed = math.ceil(num_weights / 2)
     if not section.double_quant:
         return packed + 4 * blocks + codes
@@ -175,7 +177,8 @@ def state_bytes(
     The code tables of 8-bit optimizers (2 kB, shared by all parameters) are not included. The state of an embedding
     is never stored in 8 bits.
     """
-    name, numel = optim.name.removeprefix("paged-"), math.prod(shape)
+    name = optim.name.removeprefix("paged-")
+    numel = math.prod(shape)
     if name == "sgd":
         return {}
     if name.endswith("-8bit"):
@@ -187,7 +190,8 @@ def state_bytes(
     if name == "lion" or (name == "muon" and uses_muon(shape) and not (is_embedding or is_head)):
         return {"exp_avg": numel * dtype.itemsize}
     if name == "adafactor" and len(shape) > 1:  # For a matrix, Adafactor stores only row and column means.
-        rows, columns = numel // shape[-1], numel // shape[-2]
+        rows = numel // shape[-1]
+        columns = numel // shape[-2]
         return {"row_var": rows * dtype.itemsize, "col_var": columns * dtype.itemsize, "step": 4}
     if name == "adafactor":
         return {"variance": numel * dtype.itemsize, "step": 4}

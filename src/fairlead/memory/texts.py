@@ -38,7 +38,9 @@ def largest_batch(recipe: Recipe, texts: Sequence[Tree], *, packed: bool, epochs
     Batches are formed in the same order as in training. ``epochs`` is the number of passes over each round of
     rollouts.
     """
-    train, budget, sizes = recipe.train, recipe.train.tokens_or_default, [tree.num_tokens for tree in texts]
+    train = recipe.train
+    budget = recipe.train.tokens_or_default
+    sizes = [tree.num_tokens for tree in texts]
     steps_per_epoch = math.ceil(len(texts) / train.batch_size)
     steps = train.steps or math.ceil(train.passes(steps_per_epoch) * epochs * steps_per_epoch)
     groups: list[list[int]] = []

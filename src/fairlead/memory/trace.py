@@ -163,7 +163,8 @@ def _compute_dummy_loss(models: Models, network: Any, hidden: Tensor, forward_pa
     """Return a dummy loss that sums every output that the pass needs, per token or per sequence."""
     if models.is_encoder:  # An encoder's head reads only one token per row.
         return hidden.sum()
-    flat, summands = hidden.flatten(0, 1), list[Tensor]()
+    flat = hidden.flatten(0, 1)
+    summands = list[Tensor]()
     counted = (
         flat[torch.zeros(int(batch.loss_mask.sum()), dtype=torch.long)] if forward_pass.needs - {"scores"} else flat
     )
@@ -194,7 +195,8 @@ class _FusedAttentionMode(TorchFunctionMode):
         query, key, value = args[:3]
         if kwargs.get("enable_gqa"):
             groups = query.shape[1] // key.shape[1]
-            key, value = key.repeat_interleave(groups, 1), value.repeat_interleave(groups, 1)
+            key = key.repeat_interleave(groups, 1)
+            value = value.repeat_interleave(groups, 1)
         flash = torch.ops.aten._scaled_dot_product_flash_attention_for_cpu
         return flash(query, key, value, 0.0, kwargs.get("is_causal", False), scale=kwargs.get("scale"))[0]
 
@@ -215,7 +217,8 @@ class _MemoryTracker(TorchDispatchMode):
 
     def __init__(self, models: Models) -> None:
         super().__init__()
-        self.now, self.peak = 0, 0
+        self.now = 0
+        self.peak = 0
         self._tracked: dict[int, Any] = {}
         # Keep references to these storages, so that their ids cannot be reused.
         self._model_storages = list(_get_storages([*models.parameters(), *models.buffers()]))
@@ -228,7 +231,8 @@ class _MemoryTracker(TorchDispatchMode):
 
     def _track(self, tensor: Tensor) -> None:
         storage = tensor.untyped_storage()
-        key, size = id(storage), storage.nbytes()
+        key = id(storage)
+        size = storage.nbytes()
         if key in self._tracked:
             return
 

@@ -84,7 +84,8 @@ def _collapse(nodes: list[Node]) -> Iterator[Node]:
     """Merge consecutive numbered nodes that differ only in their names into one range node."""
     start = 0
     while start < len(nodes):
-        first, end = nodes[start], start + 1
+        first = nodes[start]
+        end = start + 1
         while first.name.isdigit() and end < len(nodes) and replace(nodes[end], name=first.name) == first:
             end += 1
         count = end - start

@@ -25,7 +25,8 @@ class Dialect:
 
 def take_arguments(draft: Draft, dialect: Dialect, algorithm: str) -> None:
     """Convert all training arguments except the batch size, whose unit depends on the algorithm."""
-    steps, (epochs, default) = draft.number("max_steps", -1), dialect.epochs
+    steps = draft.number("max_steps", -1)
+    (epochs, default) = dialect.epochs
     if steps > 0:
         draft.put("train.steps", int(steps), "max_steps")
         draft.take(epochs)
@@ -50,7 +51,8 @@ def take_arguments(draft: Draft, dialect: Dialect, algorithm: str) -> None:
 def take_batch_size(draft: Draft, dialect: Dialect) -> tuple[int, str]:
     """Return the number of rows per optimizer step and its origin. Assumes one device if their number is unknown."""
     rows = draft.number(dialect.batch[0], dialect.batch[1])
-    accumulated, devices = draft.number("gradient_accumulation_steps", 1), draft.number("num_processes")
+    accumulated = draft.number("gradient_accumulation_steps", 1)
+    devices = draft.number("num_processes")
     if not devices:
         draft.differs(
             dialect.batch[0],
@@ -105,7 +107,8 @@ def _convert_schedule(draft: Draft, dialect: Dialect) -> None:
     schedule = SCHEDULES.get(name, NEAREST.get(name, "cosine"))
     draft.put("optim.schedule", schedule, key if key in draft.given else f"{dialect.library}'s default")
     draft.put("optim.timing", "transformers", f"{dialect.library}'s default")
-    rate, options = draft.seen_number("learning_rate"), draft.under("lr_scheduler_kwargs.")
+    rate = draft.seen_number("learning_rate")
+    options = draft.under("lr_scheduler_kwargs.")
     draft.take("lr_scheduler_kwargs")
     for option in options:
         draft.take(f"lr_scheduler_kwargs.{option}")
@@ -122,7 +125,8 @@ def _convert_schedule(draft: Draft, dialect: Dialect) -> None:
 
 def _convert_warmup(draft: Draft, dialect: Dialect, *, has_none: bool) -> None:
     """Convert the warm-up. Like transformers, treat a `warmup_steps` value below 1 as a ratio."""
-    steps, ratio = draft.number("warmup_steps", 0), draft.number("warmup_ratio")
+    steps = draft.number("warmup_steps", 0)
+    ratio = draft.number("warmup_ratio")
     if has_none:
         if steps or ratio:
             draft.leave("warmup_steps" if steps else "warmup_ratio", "transformers' constant schedule has no warm-up")
@@ -136,7 +140,8 @@ def _convert_warmup(draft: Draft, dialect: Dialect, *, has_none: bool) -> None:
 
 def _convert_precision(draft: Draft) -> None:
     """Convert the precision flags. `bf16: true` needs no setting, as it is Fairlead's default on suitable devices."""
-    fp16, bf16 = draft.take("fp16"), draft.take("bf16")
+    fp16 = draft.take("fp16")
+    bf16 = draft.take("bf16")
     if fp16 is True:
         draft.put("model.dtype", "float16", "fp16")
     elif bf16 is False and not draft.has("model.dtype"):
@@ -152,7 +157,8 @@ def _convert_intervals(draft: Draft) -> None:
         ("save_strategy", "save_steps", "train.save_every"),
         (eval_key, "eval_steps", "train.eval_every"),
     ):
-        when, number = draft.take(strategy), draft.number(steps)
+        when = draft.take(strategy)
+        number = draft.number(steps)
         if when is False:
             if target_key == "train.save_every":
                 draft.put(target_key, "never", strategy)

@@ -87,7 +87,8 @@ def _detect_algorithm(draft: Draft, entries: list[dict[str, Any]]) -> str:
 
 def _convert_model(draft: Draft, algorithm: str) -> None:
     draft.apply({"base_model": RULES["base_model"]})
-    adapter, linear = draft.take("adapter"), draft.take("lora_target_linear")
+    adapter = draft.take("adapter")
+    linear = draft.take("lora_target_linear")
     bits = {4: draft.take("load_in_4bit") or adapter == "qlora", 8: draft.take("load_in_8bit")}
     if adapter in ("lora", "qlora"):
         if linear:
@@ -137,7 +138,8 @@ def _convert_data(draft: Draft, algorithm: str, key: str, entries: list[dict[str
 
 def _convert_source(draft: Draft, settings: dict[str, Any]) -> Source:
     """Convert one entry of `datasets`, and add notes for its unsupported options."""
-    kind, path = settings.get("type"), str(settings.get("path"))
+    kind = settings.get("type")
+    path = str(settings.get("path"))
     if isinstance(kind, dict):
         settings = {**settings, **kind}
     elif kind and str(kind).partition(".")[0].partition(":")[0] not in TYPES.split():
@@ -169,7 +171,8 @@ def _convert_source(draft: Draft, settings: dict[str, Any]) -> Source:
 
 
 def _convert_evaluation(draft: Draft) -> None:
-    fraction, tests = draft.number("val_set_size", 0), draft.entries("test_datasets")
+    fraction = draft.number("val_set_size", 0)
+    tests = draft.entries("test_datasets")
     if tests:
         draft.put("data.eval_path", _convert_source(draft, tests[0]).path, "test_datasets")
     elif 0 < fraction < 1:
@@ -213,7 +216,8 @@ def _convert_dpo(draft: Draft) -> None:
     draft.put("dpo.beta", *_take_beta(draft))
     is_ipo = draft.given.get("rl") == "ipo"
     losses = ["ipo"] if is_ipo else split_list(draft.take("dpo_loss_type") or "sigmoid")
-    smoothing, ratio = draft.number("dpo_label_smoothing", 0), draft.number("rpo_alpha", 0)
+    smoothing = draft.number("dpo_label_smoothing", 0)
+    ratio = draft.number("rpo_alpha", 0)
     put_dpo_losses(
         draft, "rl" if is_ipo else "dpo_loss_type", losses, draft.weights("dpo_loss_weights"), smoothing, sft=ratio
     )

@@ -75,7 +75,8 @@ def _convert_model(draft: Draft, algorithm: str) -> None:
     if finetuning_type == "lora":
         take_lora(draft, LORA, algorithm)
         _convert_existing_adapter(draft, algorithm)
-        bits, kind = draft.number("quantization_bit"), draft.take("quantization_type")
+        bits = draft.number("quantization_bit")
+        kind = draft.take("quantization_type")
         is_double = draft.take("double_quantization") is not False
         if bits in (4, 8):
             quantise(draft, int(bits), "quantization_bit", kind=kind, is_double=is_double)
@@ -107,7 +108,8 @@ def _convert_existing_adapter(draft: Draft, algorithm: str) -> None:
 
 
 def _convert_freeze(draft: Draft) -> None:
-    layers, modules = draft.number("freeze_trainable_layers", 2), draft.take("freeze_trainable_modules", "all")
+    layers = draft.number("freeze_trainable_layers", 2)
+    modules = draft.take("freeze_trainable_modules", "all")
     if layers > 0:
         draft.put("model.num_layers_unfrozen", int(layers), "freeze_trainable_layers")
     else:
@@ -141,11 +143,13 @@ def _convert_data(draft: Draft, algorithm: str, folder: Path) -> None:
         draft.differs("template", "the tokenizer's own chat template is used (data.template=auto)")
     if draft.take("enable_thinking") is False:
         draft.put("data.chat_template_kwargs.enable_thinking", False, "enable_thinking")
-    trains_on_prompt, masks_history = draft.take("train_on_prompt"), draft.take("mask_history")
+    trains_on_prompt = draft.take("train_on_prompt")
+    masks_history = draft.take("mask_history")
     if algorithm == "sft":
         loss_on = "all" if trains_on_prompt else "response" if masks_history else "assistant"
         draft.put("data.loss_on", loss_on, "train_on_prompt" if trains_on_prompt else "mask_history")
-    is_packed, neat = draft.take("packing"), draft.take("neat_packing")
+    is_packed = draft.take("packing")
+    neat = draft.take("neat_packing")
     if algorithm == "pretrain" and is_packed is not False:
         draft.put("data.packing", "wrapped", "packing")
     elif is_packed or neat:
@@ -162,7 +166,8 @@ def _find_sources(draft: Draft, key: str, directory: str, folder: Path, algorith
         draft.wanted("data.path" if key == "dataset" else "data.eval_path", text)
     if path is None:
         return []
-    info, is_text = read_info(path), algorithm == "pretrain"
+    info = read_info(path)
+    is_text = algorithm == "pretrain"
     sources = [find_source(draft, name, info, path, is_text=is_text) for name in names]
     return [source for source in sources if source is not None]
 
@@ -173,14 +178,14 @@ def _find_sources(draft: Draft, key: str, directory: str, folder: Path, algorith
 def _convert_dpo(draft: Draft) -> None:
     """Convert the DPO settings. LLaMA-Factory applies label smoothing to every loss, as in conservative DPO."""
     draft.settle("pref_beta", "dpo.beta", 0.1, "LLaMA-Factory")
-    loss, bco_weight, sft_weight = (
-        draft.take("pref_loss") or "sigmoid",
-        draft.number("pref_bco_weight", 0, least=0),
-        _take_sft_weight(draft),
-    )
-    losses, weights = [str(loss)], list[float]()
+    loss = draft.take("pref_loss") or "sigmoid"
+    bco_weight = draft.number("pref_bco_weight", 0, least=0)
+    sft_weight = _take_sft_weight(draft)
+    losses = [str(loss)]
+    weights = list[float]()
     if bco_weight:
-        losses, weights = [loss, "bco_pair"], [round(1 / (1 + bco_weight), 6), round(bco_weight / (1 + bco_weight), 6)]
+        losses = [loss, "bco_pair"]
+        weights = [round(1 / (1 + bco_weight), 6), round(bco_weight / (1 + bco_weight), 6)]
         draft.differs("pref_bco_weight", "LLaMA-Factory subtracts a running mean from the rewards; Fairlead does not")
     put_dpo_losses(draft, "pref_loss", losses, weights, 0, sft=sft_weight)
     draft.apply({"dpo_label_smoothing": Rule("dpo.label_smoothing", silent=(0,)), "ld_alpha": Rule("dpo.ld_alpha")})

@@ -98,7 +98,8 @@ def _parse_command(commands: list[str], path: Path) -> tuple[dict[str, Any], str
     while "=" in tokens[0]:
         tokens.pop(0)
     start = next((i for i, token in enumerate(tokens) if _is_script(tokens, i, token)), 0)
-    launcher, script = _parse_options(tokens[:start]), tokens[start].removesuffix(".py") if start else ""
+    launcher = _parse_options(tokens[:start])
+    script = tokens[start].removesuffix(".py") if start else ""
     settings = _parse_options(tokens[start + 1 :])
     if "config_file" in launcher:
         settings.setdefault("accelerate_config", launcher["config_file"])

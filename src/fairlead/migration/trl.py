@@ -152,7 +152,8 @@ def _convert_model(draft: Draft, algorithm: str) -> None:
     draft.apply({"model_name_or_path": COMMON["model_name_or_path"]})
     if draft.take("use_peft"):
         take_lora(draft, LORA, algorithm)
-        kind, is_double = draft.take("bnb_4bit_quant_type"), draft.take("use_bnb_nested_quant") is True
+        kind = draft.take("bnb_4bit_quant_type")
+        is_double = draft.take("use_bnb_nested_quant") is True
         for key, bits in (("load_in_4bit", 4), ("load_in_8bit", 8)):
             if draft.take(key):
                 quantise(draft, bits, key, kind=kind, is_double=is_double)
@@ -164,7 +165,8 @@ def _convert_model(draft: Draft, algorithm: str) -> None:
 
 def _convert_checkpointing(draft: Draft) -> None:
     """Convert gradient checkpointing, which TRL enables by default and accepts under two names."""
-    newer, older = draft.take("activation_checkpointing"), draft.take("gradient_checkpointing")
+    newer = draft.take("activation_checkpointing")
+    older = draft.take("gradient_checkpointing")
     if (newer if older is None else older) is not False:
         origin = next(
             (key for key in ("gradient_checkpointing", "activation_checkpointing") if draft.given.get(key)), ""
@@ -173,7 +175,8 @@ def _convert_checkpointing(draft: Draft) -> None:
 
 
 def _convert_data(draft: Draft, trainer: str) -> None:
-    names, subset = draft.take("dataset_name"), draft.take("dataset_config")
+    names = draft.take("dataset_name")
+    subset = draft.take("dataset_config")
     mixture = draft.entries("datasets") or draft.entries("dataset_mixture.datasets")
     for source, fraction in draft.under("dataset_mixer.").items():
         draft.take(f"dataset_mixer.{source}")
@@ -205,7 +208,8 @@ def _convert_mixture(draft: Draft, sources: list[dict[str, Any]]) -> None:
     paths: list[str] = []
     weights: list[float] = []
     for source in sources:
-        files, name = source.get("data_files"), source.get("name") or source.get("config")
+        files = source.get("data_files")
+        name = source.get("name") or source.get("config")
         path = str(source.get("path") or source.get("id"))
         source_paths = (
             split_list(files) if files and not isinstance(files, dict) else [f"{path}:{name}" if name else path]
@@ -255,17 +259,17 @@ def _convert_sft(draft: Draft) -> None:
 
 def _convert_dpo(draft: Draft) -> None:
     draft.settle("beta", "dpo.beta", 0.1, "TRL")
-    losses, weights = split_list(draft.take("loss_type") or "sigmoid"), draft.weights("loss_weights")
-    smoothing, ratio = draft.number("label_smoothing", 0), draft.number("rpo_alpha", 0)
+    losses = split_list(draft.take("loss_type") or "sigmoid")
+    weights = draft.weights("loss_weights")
+    smoothing = draft.number("label_smoothing", 0)
+    ratio = draft.number("rpo_alpha", 0)
     put_dpo_losses(draft, "loss_type", losses, weights, smoothing, sft=ratio)
     coefficient = draft.number("f_alpha_divergence_coef", 0.5)
     if draft.given.get("f_divergence_type") == "alpha_divergence":
         draft.put("dpo.divergence_alpha", round(1 - coefficient, 6), "1 - f_alpha_divergence_coef")
-    syncs_reference, mixup_alpha, steps = (
-        draft.take(REFERENCE_SYNC_KEYS[0]),
-        draft.number(REFERENCE_SYNC_KEYS[1], 0.6),
-        draft.number(REFERENCE_SYNC_KEYS[2], 512),
-    )
+    syncs_reference = draft.take(REFERENCE_SYNC_KEYS[0])
+    mixup_alpha = draft.number(REFERENCE_SYNC_KEYS[1], 0.6)
+    steps = draft.number(REFERENCE_SYNC_KEYS[2], 512)
     if syncs_reference:
         draft.put("dpo.ref_model_sync_steps", int(steps), REFERENCE_SYNC_KEYS[2])
         draft.put("dpo.ref_model_mixup_alpha", mixup_alpha, REFERENCE_SYNC_KEYS[1])

@@ -28,10 +28,8 @@ def take_rounds(draft: Draft, section: str, dialect: Dialect, prefix: str = "") 
             f"{prefix}num_generations",
             f"it does not divide the {responses} responses per device; set train.batch_size to the prompts per step",
         )
-    generation_batch_size, steps = (
-        draft.number(f"{prefix}generation_batch_size"),
-        draft.number(f"{prefix}steps_per_generation"),
-    )
+    generation_batch_size = draft.number(f"{prefix}generation_batch_size")
+    steps = draft.number(f"{prefix}steps_per_generation")
     accumulated = draft.given.get("gradient_accumulation_steps") or 1
     rollout = generation_batch_size or (responses * steps / accumulated if steps else responses)
     source = (
@@ -87,7 +85,8 @@ def _convert_lengths(draft: Draft, section: str, dialect: Dialect, prefix: str) 
 
 def _convert_rewards(draft: Draft, section: str, prefix: str) -> None:
     """Convert reward functions, given by their dotted paths, and the reward model."""
-    functions, model = draft.take(f"{prefix}reward_funcs") or [], draft.take(f"{prefix}reward_model_name_or_path")
+    functions = draft.take(f"{prefix}reward_funcs") or []
+    model = draft.take(f"{prefix}reward_model_name_or_path")
     weights = draft.weights(f"{prefix}reward_weights")
     sources: list[dict[str, Any]] = [{"path": model}] if model else []
     for name in split_list(functions):

@@ -64,7 +64,8 @@ def import_trlx(source: Mapping[str, Any], name: str = "trlX") -> Imported:
 
 def _detect_method(draft: Draft) -> str:
     """Detect the training method. As in trlX, `train.trainer` takes precedence over `method.name`."""
-    trainer, name = draft.take("train.trainer"), draft.take("method.name")
+    trainer = draft.take("train.trainer")
+    name = draft.take("method.name")
     labels = [str(label or "").lower() for label in (trainer, name)]
     detected = next((method for label in labels for method in METHODS if method in label), None)
     if detected is None and any(key in draft.given for key in ("method.ppo_epochs", "method.init_kl_coef")):
@@ -123,7 +124,8 @@ def _add_sft_notes(draft: Draft) -> None:
 def _convert_adapter(draft: Draft, method: str) -> None:
     """Convert `delta_kwargs` (OpenDelta, up to v0.6), `peft_config`, or the selection of trained layers."""
     unfrozen = draft.number("model.num_layers_unfrozen", -1)
-    delta, peft = draft.under("model.delta_kwargs."), draft.under("model.peft_config.")
+    delta = draft.under("model.delta_kwargs.")
+    peft = draft.under("model.peft_config.")
     for section in ("delta_kwargs", "peft_config"):
         if method != "sft" and draft.number(key := f"model.{section}.lora_dropout", 0):
             draft.leave(key, "online algorithms train without dropout")
@@ -197,7 +199,8 @@ def _convert_sft_steps(draft: Draft, passes: float | None = None) -> float | Non
     """Convert the length of the run and return its steps. ``passes`` is the number of trlX epochs per Fairlead
     epoch.
     """
-    total, epochs = draft.number("train.total_steps"), draft.number("train.epochs")
+    total = draft.number("train.total_steps")
+    epochs = draft.number("train.epochs")
     if total is not None:
         draft.put("train.steps", total, "train.total_steps")
         if epochs is not None:
@@ -216,17 +219,18 @@ def _convert_rft_steps(draft: Draft) -> float | None:
 
 def _convert_ppo_steps(draft: Draft) -> float | None:
     """Convert the length of a PPO run to optimizer steps. trlX stops after `epochs` rounds or `total_steps` steps."""
-    total, epochs, rollouts = (
-        draft.number("train.total_steps"),
-        draft.number("train.epochs"),
-        _convert_rollout_size(draft),
-    )
-    batch, passes = draft.seen_number("train.batch_size"), draft.seen_number("method.ppo_epochs")
-    steps, origin = total, "train.total_steps"
+    total = draft.number("train.total_steps")
+    epochs = draft.number("train.epochs")
+    rollouts = _convert_rollout_size(draft)
+    batch = draft.seen_number("train.batch_size")
+    passes = draft.seen_number("method.ppo_epochs")
+    steps = total
+    origin = "train.total_steps"
     if rollouts and batch and passes and epochs:
         steps_in_epochs = epochs * passes * math.ceil(rollouts / batch)
         if total is None or total > steps_in_epochs:
-            steps, origin = steps_in_epochs, f"train.epochs={epochs} rounds"
+            steps = steps_in_epochs
+            origin = f"train.epochs={epochs} rounds"
     elif epochs is not None:
         draft.leave("train.epochs", "it counts rounds in trlX; set train.steps to the number of optimizer steps")
     if steps is not None:
@@ -236,7 +240,8 @@ def _convert_ppo_steps(draft: Draft) -> float | None:
 
 def _convert_rollout_size(draft: Draft) -> float | None:
     """Convert the rollout size. trlX rounds it up to a multiple of the chunk size."""
-    number, chunk = draft.number("method.num_rollouts"), draft.number("method.chunk_size")
+    number = draft.number("method.num_rollouts")
+    chunk = draft.number("method.chunk_size")
     if chunk is not None:
         draft.put("ppo.generation_batch_size", chunk, "method.chunk_size")
     if number is None:
@@ -251,7 +256,8 @@ def _convert_rollout_size(draft: Draft) -> float | None:
 
 
 def _convert_micro_batch(draft: Draft) -> None:
-    rows, length = draft.number("train.minibatch_size"), draft.seen_number("train.seq_length")
+    rows = draft.number("train.minibatch_size")
+    length = draft.seen_number("train.seq_length")
     if rows is not None:
         origin = "train.minibatch_size x train.seq_length"
         draft.put("train.micro_batch_tokens", rows * (512 if length is None else length), origin)
@@ -269,7 +275,8 @@ def _convert_schedule(draft: Draft, steps: float | None) -> None:
 
 def _convert_cosine(draft: Draft, steps: float | None) -> None:
     """Convert torch's CosineAnnealingLR, which falls from lr to eta_min (default 0) at step T_max and then rises."""
-    rate, min_rate = draft.seen_number("optimizer.kwargs.lr"), draft.number("scheduler.kwargs.eta_min", 0)
+    rate = draft.seen_number("optimizer.kwargs.lr")
+    min_rate = draft.number("scheduler.kwargs.eta_min", 0)
     period = draft.number("scheduler.kwargs.T_max")
     if rate and min_rate >= rate:
         draft.put("optim.schedule", "constant", "scheduler: eta_min is not below the learning rate")
@@ -286,7 +293,8 @@ def _convert_cosine(draft: Draft, steps: float | None) -> None:
 def _convert_linear(draft: Draft, steps: float | None) -> None:
     """Convert torch's LinearLR, which scales lr from start_factor (1/3) to end_factor (1) in total_iters (5) steps."""
     start = draft.number("scheduler.kwargs.start_factor", 1 / 3)
-    end, length = draft.number("scheduler.kwargs.end_factor", 1), draft.number("scheduler.kwargs.total_iters", 5)
+    end = draft.number("scheduler.kwargs.end_factor", 1)
+    length = draft.number("scheduler.kwargs.total_iters", 5)
     original = f"trlX goes from {start:.3g} to {end:.3g} times lr in {length} steps"
     if start < end:
         draft.put("optim.schedule", "constant", "scheduler: an increasing linear schedule is a warm-up")
@@ -310,7 +318,8 @@ def _round_ratio(ratio: float) -> float:
 
 def _convert_reward_scaling(draft: Draft) -> None:
     scale = draft.take("method.scale_reward")
-    mean, deviation = draft.number("method.ref_mean"), draft.number("method.ref_std")
+    mean = draft.number("method.ref_mean")
+    deviation = draft.number("method.ref_std")
     scalings = {"running": "running", "ref": "first", "ignored": "none", None: "none", False: "none"}
     if scale not in scalings:
         raise ConfigError(f"method.scale_reward={scale!r} is not a trlX option", "use running, ref or ignored")
@@ -330,7 +339,8 @@ def _convert_reward_scaling(draft: Draft) -> None:
 
 
 def _convert_kl(draft: Draft) -> None:
-    coefficient, target = draft.number("method.init_kl_coef"), draft.number("method.target")
+    coefficient = draft.number("method.init_kl_coef")
+    target = draft.number("method.target")
     horizon = draft.number("method.horizon")
     if coefficient is not None:
         draft.put("ppo.kl_coef", coefficient, "method.init_kl_coef")
@@ -352,7 +362,8 @@ def _convert_kl(draft: Draft) -> None:
 
 def _convert_sampling(draft: Draft) -> None:
     """Convert the sampling settings. If `gen_experience_kwargs` is set, `gen_kwargs` applies only to evaluation."""
-    rollout, shared = "method.gen_experience_kwargs.", "method.gen_kwargs."
+    rollout = "method.gen_experience_kwargs."
+    shared = "method.gen_kwargs."
     for prefix in (rollout, shared):
         _keep_first_values(draft, prefix)
     if not (rollout_kwargs := draft.under(rollout)):

@@ -127,7 +127,8 @@ def _has_weights(module: Any) -> bool:
 
 def freeze_other_modalities(model: Any) -> None:
     """Freeze the vision and audio parts of a multimodal model. Text gives them no gradient."""
-    prefix, head = get_text_prefix(model), set((model.get_output_embeddings() or model.score).parameters())
+    prefix = get_text_prefix(model)
+    head = set((model.get_output_embeddings() or model.score).parameters())
     for name, parameter in model.named_parameters():
         if not name.startswith(prefix) and parameter not in head:
             parameter.requires_grad_(False)

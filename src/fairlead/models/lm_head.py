@@ -42,7 +42,8 @@ class LogitTransform:
 
 def last_logits(network: Any, hidden: Tensor, form: LogitTransform | None = None) -> Tensor:
     """Return the logits [R, V] of ``hidden`` [R, H] in at least fp32. This is meant for the few rows of a sampler."""
-    form, head = form or LogitTransform.of(network.config), network.get_output_embeddings()
+    form = form or LogitTransform.of(network.config)
+    head = network.get_output_embeddings()
     logits = head(hidden.to(head.weight.dtype))
     logits = logits.to(torch.promote_types(logits.dtype, torch.float32))
     if form.scale != 1.0:
@@ -123,10 +124,8 @@ def head_statistics(
 def build_readout(network: Any, hidden: Tensor) -> Readout:
     """Bundle ``hidden`` [N, H] with the weights, active adapter and logit transform of the model's head."""
     layer, adapted = _unwrap_head(network.get_output_embeddings())
-    low_rank, transform = (
-        None if adapted is None else _compute_lora_factors(adapted, hidden),
-        LogitTransform.of(network.config),
-    )
+    low_rank = None if adapted is None else _compute_lora_factors(adapted, hidden)
+    transform = LogitTransform.of(network.config)
     return Readout(hidden, layer.weight, bias=layer.bias, low_rank=low_rank, scale=transform.scale, cap=transform.cap)
 
 
@@ -166,7 +165,8 @@ def check_logits(model: Any) -> None:
     The check runs two tokens through the model, and replaces their last hidden states with large values that reveal
     a cap.
     """
-    head, dtype = model.get_output_embeddings(), model.dtype
+    head = model.get_output_embeddings()
+    dtype = model.dtype
     if head is None:
         raise ModelError(f"{model.config.model_type} has no output head", hint="use a causal language model")
     if model.device.type == "meta":
@@ -179,7 +179,8 @@ def check_logits(model: Any) -> None:
         output.last_hidden_state = hidden
         return output
 
-    handle, training = model.get_decoder().register_forward_hook(replace), model.training
+    handle = model.get_decoder().register_forward_hook(replace)
+    training = model.training
     try:
         ids = torch.zeros(1, 2, dtype=torch.long, device=hidden.device)
         with _skip_linears(model.get_decoder()):

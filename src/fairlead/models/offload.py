@@ -61,7 +61,9 @@ class _OffloadedTensor:
     """An activation on the CPU. It links to the previously saved one, which the backward pass will need next."""
 
     def __init__(self, tensor: Tensor, previous: _OffloadedTensor | None) -> None:
-        self.uses, self._device, self._previous = 0, tensor.device, previous
+        self.uses = 0
+        self._device = tensor.device
+        self._previous = previous
         self._on_device: Tensor | None = None
         self._on_cuda = devices.has_streams(tensor.device)
         self._streams: Any = torch.cuda if self._on_cuda else torch.cpu  # CPU streams do nothing.
@@ -75,7 +77,8 @@ class _OffloadedTensor:
 
     def take(self) -> Tensor:
         """Return the activation on its device. It stays there until every operation that saved it has used it."""
-        tensor, compute_stream = self._fetch(), self._streams.current_stream()
+        tensor = self._fetch()
+        compute_stream = self._streams.current_stream()
         compute_stream.wait_stream(_get_copy_stream(self._device))
         if self._on_cuda:
             tensor.record_stream(compute_stream)

@@ -50,7 +50,8 @@ def compute_from_logits(
 ) -> dict[str, Tensor]:
     """Return each requested field [N] from ``logits`` [N, V] and ``targets`` [N]."""
     logits = _apply_temperature(logits, temperature, support)
-    logprobs, outside = logits.log_softmax(1), logits == -torch.inf
+    logprobs = logits.log_softmax(1)
+    outside = logits == -torch.inf
     outputs = {"logprobs": logprobs.gather(1, targets[:, None])[:, 0]}
     if "entropy" in needs:
         outputs["entropy"] = -(logprobs.exp() * logprobs.masked_fill(outside, 0.0)).sum(1)

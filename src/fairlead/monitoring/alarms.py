@@ -40,7 +40,8 @@ class Alarms:
         max_mismatch: float = MAX_MISMATCH,
         read_preferred: ReadTexts = list,
     ) -> None:
-        self._directory, self._print = directory, say
+        self._directory = directory
+        self._print = say
         self._rules = [
             build_mismatch_rule(self._read_recipe, max_mismatch),
             build_phrase_rule(directory.rounds, read_preferred),
@@ -107,7 +108,8 @@ class Alarms:
         self._report(step, name, finding, finding.evidence)
 
     def _report(self, step: int, name: str, finding: Finding, evidence: Sequence[str]) -> None:
-        cause, fix = finding.cause or name, format_fix(finding.fix)
+        cause = finding.cause or name
+        fix = format_fix(finding.fix)
         row = {"step": step, "alarm": name, "cause": cause, "message": str(finding), "evidence": list(evidence)}
         self._directory.append("alarms.jsonl", [row | {"fix": fix, "help": f"{GUIDE}#{cause}"}])
         lines = [f"alarm at step {step}: {name}: {finding}", *(f"evidence: {line}" for line in evidence)]

@@ -12,7 +12,8 @@ from fairlead.data.render import Tree
 from fairlead.diagnostics.rules.catalog import check_movement
 from fairlead.types import Progress, Prompt
 
-NUM_TEXTS, NUM_TOKENS = 8, 64
+NUM_TEXTS = 8
+NUM_TOKENS = 64
 MIN_STEPS = 4
 """Shorter runs end before a warning would be useful."""
 
@@ -24,7 +25,8 @@ class MovementCheck:
     """
 
     def __init__(self, stage: RunContext, warn: Callable[[int, str, str], None]) -> None:
-        self._stage, self._warn = stage, warn
+        self._stage = stage
+        self._warn = warn
         self._initial: list[float] = []
 
     def start(self, num_steps: int) -> None:
@@ -46,7 +48,8 @@ class MovementCheck:
             self._warn(progress.step, "not_moving", finding)
 
     def _compute_logprobs(self) -> list[float]:
-        renderer, records = self._stage.renderer, list(self._stage.records[:NUM_TEXTS])
+        renderer = self._stage.renderer
+        records = list(self._stage.records[:NUM_TEXTS])
         if isinstance(records[0], Prompt):
             texts = renderer.prompt_ids(records)
         else:

@@ -22,7 +22,9 @@ class OveroptimisationMonitor:
     """
 
     def __init__(self, directory: RunDirectory, stage: RunContext, report: Callable[[str], None]) -> None:
-        self._directory, self._ranks, self._report = directory, stage.ranks, report
+        self._directory = directory
+        self._ranks = stage.ranks
+        self._report = report
         settings = stage.settings if isinstance(stage.settings, SamplingSettings) and stage.is_evaluated else None
         self._is_active = settings is not None
         self._stops = settings is not None and settings.stop_when_overoptimised

@@ -25,7 +25,9 @@ class SampledResponses:
     """
 
     def __init__(self, directory: RunDirectory, stage: RunContext) -> None:
-        self._directory, self._stage, self._has_warned = directory, stage, False
+        self._directory = directory
+        self._stage = stage
+        self._has_warned = False
         number = stage.recipe.train.num_samples if "policy" in stage.models.roles else 0
         self._prompts = choose_preview_prompts(stage, number) if number else []
         self._last_step: int | None = None
@@ -37,7 +39,8 @@ class SampledResponses:
 
     def draw(self, step: int) -> None:
         """Generate and store the responses for this step."""
-        stage, self._last_step = self._stage, step
+        stage = self._stage
+        self._last_step = step
         if not self._prompts:
             return
         sampler = add_episodes(stage, NativeSampler(stage.models, stage.renderer, progress=stage.progress))

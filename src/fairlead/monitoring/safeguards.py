@@ -117,7 +117,8 @@ class Safeguards:
         self, stage: RunContext[SamplingSettings], reward: Reward, prompts: Sequence[Prompt], teacher: Sampler | None
     ) -> None:
         """Calibrate the safeguards, or load a resumed run's calibration. All ranks must call this together."""
-        self._stage, self._weights = stage, dict[str, float]()
+        self._stage = stage
+        self._weights = dict[str, float]()
         if isinstance(reward, WeightedReward):
             specs = sources(stage.objects.get("reward", stage.settings.reward))
             reward = reward.select([index for index, spec in enumerate(specs) if is_learned(spec)])
@@ -134,7 +135,8 @@ class Safeguards:
         self, experience: Experience, rollouts: Sequence[Rollout], finished: Sequence[bool]
     ) -> dict[str, Tensor]:
         """Return the terms [S] to add to the scores, by name. ``finished`` describes the responses before cleaning."""
-        calibration, scores = self.calibration, experience.scores
+        calibration = self.calibration
+        scores = experience.scores
         if self._weights:
             scores = torch.stack(
                 [weight * experience.parts.get(name, scores) for name, weight in self._weights.items()]
@@ -184,7 +186,8 @@ class Safeguards:
 
         The likelihood term needs a loss per token that is comparable with its own, and a reward that suits the prompts.
         """
-        stage, settings = self._stage, self._stage.settings
+        stage = self._stage
+        settings = self._stage.settings
         if not isinstance(settings, OnlineSettings) or any(doubt.is_decisive for doubt in stage.doubts):
             return calibration
         calibration = replace(calibration, lengths=_fit_lengths([sampled, preferred], NORMAL_QUANTILE))

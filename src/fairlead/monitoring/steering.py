@@ -75,7 +75,10 @@ class SteeredSource:
     """
 
     def __init__(self, source: Source, stage: RunContext, budget: float, *, is_strict: bool) -> None:
-        self._source, self._stage, self.budget, self._is_strict = source, stage, budget, is_strict
+        self._source = source
+        self._stage = stage
+        self.budget = budget
+        self._is_strict = is_strict
         self._rounds = rounds = source if isinstance(source, RolloutSource) else None
         self._interval = min(math.ceil(source.num_steps / OFFLINE_MEASUREMENTS), MAX_OFFLINE_INTERVAL)
         if rounds is not None:
@@ -139,7 +142,8 @@ class SteeredSource:
         return self._source.remake()
 
     def after_step(self, metrics: Mapping[str, float]) -> dict[str, float]:
-        source, step = self._source, self._stage.step()
+        source = self._source
+        step = self._stage.step()
         source_metrics = source.after_step(metrics)
         self._losses.append(metrics["loss"])
         if math.isfinite(mean := source_metrics.get("objective/scores", math.nan)) and self._may_end_early:
@@ -221,7 +225,8 @@ class SteeredSource:
         if self._rounds is None:
             length = self._measure_data_length()
             texts = [[prompt, response[:length]] for prompt, response in texts[:OFFLINE_PROBE_SIZE]]
-        totals, num_responses = list(accumulate(len(response) for _, response, *_ in texts)), None
+        totals = list(accumulate(len(response) for _, response, *_ in texts))
+        num_responses = None
         size = max(MIN_PROBE_SIZE, bisect_right(totals, PROBE_TOKENS))
         if size < len(texts) and self._rounds is not None:
             texts, num_responses = texts[:size], len(texts) * totals[size - 1] / totals[-1]
@@ -251,7 +256,8 @@ class SteeredSource:
     def _measure(self) -> Movement:
         probe = self._probe
         assert probe is not None
-        previous, probe.latest_logprobs = probe.latest_logprobs, self._compute_logprobs(probe.texts)
+        previous = probe.latest_logprobs
+        probe.latest_logprobs = self._compute_logprobs(probe.texts)
         total, step = (
             max(sum_kl(before, probe.latest_logprobs) - probe.noise, 0.0)
             for before in (probe.initial_logprobs, previous)

@@ -87,7 +87,8 @@ def token_logprobs(
             nothing is kept or recomputed. If the hint is wrong, the gradients are still correct.
     """
     reduced, up = low_rank or (None, None)
-    transform, allowed = _LogitTransform(scale, cap, temperature), _Allowed.of(support)
+    transform = _LogitTransform(scale, cap, temperature)
+    allowed = _Allowed.of(support)
     return cast(Any, _TokenLogprobs).apply(
         hidden, weight, bias, reduced, up, targets, transform, allowed, with_entropy, uniform, torch.is_grad_enabled()
     )
@@ -110,11 +111,9 @@ def logit_statistics(
     The logits are those of `token_logprobs`. They are computed in chunks and without gradients.
     """
     reduced, up = low_rank or (None, None)
-    transform, allowed, dtype = (
-        _LogitTransform(scale, cap, temperature),
-        _Allowed.of(support),
-        at_least_fp32(hidden.dtype),
-    )
+    transform = _LogitTransform(scale, cap, temperature)
+    allowed = _Allowed.of(support)
+    dtype = at_least_fp32(hidden.dtype)
     weight = weight.to(hidden.dtype)
     collision, mean = (hidden.new_empty(hidden.shape[0], dtype=dtype) for _ in range(2))
     for chunk in _split_rows(hidden.shape[0], weight):
@@ -192,8 +191,10 @@ class _TokenLogprobs(torch.autograd.Function):
         grad_enabled: bool,
     ) -> tuple[Tensor, Tensor]:
         """``grad_enabled`` is the caller's grad mode, which ``ctx.needs_input_grad`` does not reflect."""
-        rows, dtype = hidden.shape[0], at_least_fp32(hidden.dtype)
-        logprobs, log_total = hidden.new_empty(rows, dtype=dtype), hidden.new_empty(rows, dtype=dtype)
+        rows = hidden.shape[0]
+        dtype = at_least_fp32(hidden.dtype)
+        logprobs = hidden.new_empty(rows, dtype=dtype)
+        log_total = hidden.new_empty(rows, dtype=dtype)
         entropy = hidden.new_empty(rows if with_entropy else 0, dtype=dtype)
         # Compute gradients for an upstream gradient of 1 per row while the softmax is in memory. If only `hidden` needs
         # a gradient, each row can later be rescaled for any upstream gradient.
@@ -204,7 +205,8 @@ class _TokenLogprobs(torch.autograd.Function):
         can_keep = (
             grad_enabled and any(ctx.needs_input_grad) and not precompute and not with_entropy and transform.cap is None
         )
-        max_kept_rows, kept = KEPT_ELEMENTS // weight.shape[0] if can_keep else 0, list[tuple[Tensor, Tensor]]()
+        max_kept_rows = KEPT_ELEMENTS // weight.shape[0] if can_keep else 0
+        kept = list[tuple[Tensor, Tensor]]()
         for chunk in _split_rows(rows, weight):
             logits = _compute_logits(chunk, *inputs, transform)
             cap_derivative = _compute_cap_derivative(logits, transform) if grads is not None else None
@@ -226,8 +228,12 @@ class _TokenLogprobs(torch.autograd.Function):
                     kept.append((logits, mass))
             log_total[chunk] = total
             logprobs[chunk] = target_logits - total
-        ctx.transform, ctx.allowed, ctx.with_entropy = transform, allowed, with_entropy
-        ctx.precomputed, ctx.hidden_only, ctx.kept = grads, hidden_only, kept
+        ctx.transform = transform
+        ctx.allowed = allowed
+        ctx.with_entropy = with_entropy
+        ctx.precomputed = grads
+        ctx.hidden_only = hidden_only
+        ctx.kept = kept
         ctx.save_for_backward(hidden, weight, bias, reduced, up, targets, log_total, entropy)
         return logprobs, entropy
 
@@ -244,7 +250,8 @@ class _TokenLogprobs(torch.autograd.Function):
         kept: list[tuple[Tensor, Tensor]] = ctx.kept
         for index, chunk in enumerate(_split_rows(hidden.shape[0], weight)):
             # d logprob / d logits = onehot - p;   d entropy / d logits = -p (log p + entropy)
-            upstream, cap_derivative = grad_logprobs[chunk, None], None
+            upstream = grad_logprobs[chunk, None]
+            cap_derivative = None
             if index < len(kept):
                 exponentials, mass = kept[index]
                 grad_logits = exponentials * (-upstream / mass)
@@ -342,7 +349,8 @@ def _restrict(logits: Tensor, chunk: slice, allowed: _Allowed | None) -> Tensor:
     if allowed.truncated is not None:
         first, last = cast(tuple[int, int], (chunk.start, chunk.stop))
         span = slice(allowed.starts[first], allowed.starts[last])
-        rows, kept = allowed.rows[span] - first, allowed.kept[span]
+        rows = allowed.rows[span] - first
+        kept = allowed.kept[span]
         values = logits[rows, kept]
         logits.masked_fill_(allowed.truncated[chunk, None], -torch.inf)
         logits[rows, kept] = values

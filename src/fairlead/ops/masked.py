@@ -13,7 +13,8 @@ def masked_sum(values: Tensor, mask: Tensor) -> Tensor:
 
 def sequence_sums(values: Tensor, mask: Tensor, sequence_ids: Tensor, num_sequences: int) -> Tensor:
     """Sum per-token ``values`` [B, T] over the unmasked tokens of each sequence, and return [S]."""
-    indices, zeros = sequence_ids.clamp(min=0).flatten(), values.new_zeros(num_sequences)
+    indices = sequence_ids.clamp(min=0).flatten()
+    zeros = values.new_zeros(num_sequences)
     # Indexing with values[mask] would force a GPU to synchronise.
     return zeros.index_add(0, indices, torch.where(mask, values, 0.0).flatten())
 

@@ -59,7 +59,8 @@ def exo(chosen: Tensor, rejected: Tensor, *, beta: float, label_smoothing: float
     Ji et al., "Towards Efficient Exact Optimization of Language Model Alignment" (2024), equation 16.
     """
     logits = beta * (chosen - rejected)
-    log_win, log_loss = F.logsigmoid(logits), F.logsigmoid(-logits)
+    log_win = F.logsigmoid(logits)
+    log_loss = F.logsigmoid(-logits)
     return log_win.exp() * (log_win - math.log1p(-label_smoothing)) + log_loss.exp() * (
         log_loss - math.log(label_smoothing)
     )
@@ -70,7 +71,8 @@ def nca(chosen: Tensor, rejected: Tensor, *, beta: float) -> Tensor:
 
     Chen et al., "Noise Contrastive Alignment" (2024), equation 13 for K = 2.
     """
-    chosen_rewards, rejected_rewards = beta * chosen, beta * rejected
+    chosen_rewards = beta * chosen
+    rejected_rewards = beta * rejected
     return -F.logsigmoid(chosen_rewards) - 0.5 * F.logsigmoid(-chosen_rewards) - 0.5 * F.logsigmoid(-rejected_rewards)
 
 

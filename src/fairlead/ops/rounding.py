@@ -13,6 +13,7 @@ def stochastic_round(
     values: Tensor, dtype: torch.dtype = torch.bfloat16, generator: torch.Generator | None = None
 ) -> Tensor:
     """Round fp32 ``values`` up or down to ``dtype``, without bias, by adding noise to the bits that are dropped."""
-    unit, bits = 1 << DROPPED_BITS[dtype], values.contiguous().view(torch.int32)
+    unit = 1 << DROPPED_BITS[dtype]
+    bits = values.contiguous().view(torch.int32)
     noise = torch.randint(unit, bits.shape, generator=generator, dtype=torch.int32, device=bits.device)
     return ((bits + noise) & -unit).view(torch.float32).to(dtype)

@@ -29,7 +29,8 @@ class WorkerPool:
 
     def __init__(self, jobs: int) -> None:
         self._threads = max(1, count_cores() // jobs)
-        self._started, self._idle = list[subprocess.Popen[bytes]](), list[subprocess.Popen[bytes]]()
+        self._started = list[subprocess.Popen[bytes]]()
+        self._idle = list[subprocess.Popen[bytes]]()
         self._is_stopped = False
 
     def run(self, stage: PipelineStage) -> None:
@@ -90,10 +91,8 @@ def run_stages(stages: Sequence[PipelineStage], jobs: int, do: StageRunner, say:
     If a stage fails, no new stage starts, the running ones finish, and the first error is raised. Raises Interrupted
     or Terminated after a stop signal.
     """
-    order, positions = (
-        TopologicalSorter(find_dependencies(stages)),
-        {stage.name: position for position, stage in enumerate(stages)},
-    )
+    order = TopologicalSorter(find_dependencies(stages))
+    positions = {stage.name: position for position, stage in enumerate(stages)}
     order.prepare()
     ready = [*order.get_ready()]
     while ready:
@@ -102,7 +101,9 @@ def run_stages(stages: Sequence[PipelineStage], jobs: int, do: StageRunner, say:
             order.done(ready.pop())
             ready += order.get_ready()
             continue
-        processes, running, failures = WorkerPool(jobs), dict[Future[None], str](), list[BaseException]()
+        processes = WorkerPool(jobs)
+        running = dict[Future[None], str]()
+        failures = list[BaseException]()
         num_forwarded = 0
         with collect_stop_signals(say, "the stages") as signals, closing(processes), ThreadPoolExecutor(jobs) as pool:
             while running or (len(ready) > 1 and not signals and not failures):
@@ -111,7 +112,8 @@ def run_stages(stages: Sequence[PipelineStage], jobs: int, do: StageRunner, say:
                     name = ready.pop(0)
                     running[pool.submit(do, stages[positions[name]], processes)] = name
                 for future in wait(running, POLL_SECONDS, FIRST_COMPLETED).done:
-                    name, error = running.pop(future), future.exception()
+                    name = running.pop(future)
+                    error = future.exception()
                     if error is None:
                         order.done(name)
                         ready += order.get_ready()

@@ -114,7 +114,8 @@ def run_pipeline(
 def _run(
     pipeline: Pipeline, tasks: Sequence[_Task], directory: RunDirectory, jobs: int, log: Callable[[str], None]
 ) -> dict[str, Any]:
-    statuses, markers = dict[str, str](), dict[str, dict[str, Any]]()
+    statuses = dict[str, str]()
+    markers = dict[str, dict[str, Any]]()
     numbered = {task.stage.name: (number, task) for number, task in enumerate(tasks, start=1)}
 
     def run_stage(stage: PipelineStage, processes: WorkerPool | None) -> None:
@@ -176,8 +177,10 @@ def _run_task(
     task: _Task, markers: Mapping[str, Mapping[str, Any]], processes: WorkerPool | None, log: Callable[[str], None]
 ) -> tuple[str, dict[str, Any]]:
     """Run a stage unless it is up to date. Return its status (ran, continued or skipped) and its marker."""
-    stage, run = task.stage, RunDirectory(task.stage.folder)
-    inputs, old_marker = _hash_inputs(task, markers, task.settings), read_json(stage.folder / MARKER)
+    stage = task.stage
+    run = RunDirectory(task.stage.folder)
+    inputs = _hash_inputs(task, markers, task.settings)
+    old_marker = read_json(stage.folder / MARKER)
     unchanged = old_marker.get("inputs") == inputs or (
         bool(old_marker)
         and any(old_marker.get("inputs") == _hash_inputs(task, markers, reading) for reading in task.readings[1:])
@@ -247,7 +250,8 @@ def _resolve_task(stage: PipelineStage) -> _Task:
 
 def _hash_inputs(task: _Task, markers: Mapping[str, Mapping[str, Any]], settings: Mapping[str, Any]) -> str:
     """Hash everything that a stage's result depends on. A report also depends on what its runs logged."""
-    stage, is_report = task.stage, task.stage.verb == "report"
+    stage = task.stage
+    is_report = task.stage.verb == "report"
     # The location of a run and its trackers do not affect its result.
     settings = {key: value for key, value in drop_added_defaults(settings).items() if key not in ("run", "tracking")}
     folders = {str(stage.home / name): f"${{{name}}}" for name in stage.upstream}

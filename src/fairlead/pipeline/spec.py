@@ -96,7 +96,10 @@ def read_pipeline(
     reference.
     """
     if isinstance(source, Mapping):
-        raw, lines, source_name, default_name = _to_plain(source), dict[str, int](), "the given pipeline", "pipeline"
+        raw = _to_plain(source)
+        lines = dict[str, int]()
+        source_name = "the given pipeline"
+        default_name = "pipeline"
     else:
         path = find_file(str(source), "pipeline")
         (raw, lines), source_name, default_name = read_mapping(path), str(path), path.stem
@@ -116,7 +119,8 @@ def read_pipeline(
     for key, value in pairs:
         _override(raw, key, _to_plain(value))
 
-    name, seed = str(raw.get("name", default_name)), raw.get("seed")
+    name = str(raw.get("name", default_name))
+    seed = raw.get("seed")
     if not _NAME.fullmatch(name):
         raise ConfigError(
             f"{source_name}: name={name!r} is not a valid folder name", hint="use only letters, digits, - and _"
@@ -223,7 +227,8 @@ def _to_plain(value: Any) -> Any:
 
 def _override(raw: dict[str, Any], key: str, value: Any) -> None:
     """Override a top-level value of the pipeline or a setting of one of its stages."""
-    stages, (first, *rest) = raw["stages"], key.split(".")
+    stages = raw["stages"]
+    (first, *rest) = key.split(".")
     if first == "stages" and rest:
         _override_stage(stages, key, rest, value)
         return
@@ -281,7 +286,8 @@ def _expand_repeat(
         previous = {"previous": stages[-1]} if stages else {}
         inner = _Scope(values, scope.earlier | previous, (*scope.stage_names, *spec["stages"]))
         for stage_name, stage_spec in spec["stages"].items():
-            full_name, location = f"{name}/{number:03d}/{stage_name}", locate(name, stage_name)
+            full_name = f"{name}/{number:03d}/{stage_name}"
+            location = locate(name, stage_name)
             stages.append(_parse_stage(full_name, stage_spec, inner, home, location, number))
             inner.earlier[stage_name] = stages[-1]
     return stages
@@ -291,14 +297,16 @@ def _parse_stage(
     name: str, raw_spec: Mapping[str, Any], scope: _Scope, home: Path, location: str, number: int | None = None
 ) -> PipelineStage:
     spec = dict(raw_spec)
-    commands, first_key = [command for command in COMMANDS if command in spec], str(next(iter(spec), ""))
+    commands = [command for command in COMMANDS if command in spec]
+    first_key = str(next(iter(spec), ""))
     if not commands:
         raise ConfigError(
             f"{location} has no command; its first key is {first_key!r}", hint=suggest(first_key, COMMANDS)
         )
     if len(commands) > 1:
         raise ConfigError(f"{location} has two commands: {' and '.join(commands[:2])}", hint="split it into two stages")
-    command, upstream = commands[0], dict[str, None]()
+    command = commands[0]
+    upstream = dict[str, None]()
     lookup = _create_lookup(scope, upstream, location)
     subject = _substitute(spec.pop(command), lookup)
     settings: dict[str, Any] = {}

@@ -65,7 +65,8 @@ def _baselines(stage: PipelineStage) -> Resolved:
 def _evaluate(stage: PipelineStage) -> Resolved:
     from fairlead.evaluation import evaluate
 
-    pipeline_folder, settings = stage.home, nest(stage.settings)
+    pipeline_folder = stage.home
+    settings = nest(stage.settings)
     has_reference_run = settings.get("reference") not in (None, BEGINNING)
     reference = {"reference": pipeline_folder / settings["reference"]} if has_reference_run else {}
     run_evaluation = _bind(
@@ -165,7 +166,8 @@ def _resolve(recipe: Any, settings: Mapping[str, Any]) -> ResolvedRecipe:
 
     # The model is not inspected here, because an earlier stage may not have produced it yet.
     resolved = load_recipe(recipe, settings, settings_of=get_settings_class)
-    data, model = resolved.recipe.data, resolved.recipe.model
+    data = resolved.recipe.data
+    model = resolved.recipe.model
     for key, is_given in (("data.path", data.path), ("model.path", model.path or model.scratch)):
         if not is_given:
             raise ConfigError(f"{key} is required", hint=f"add {key} to the stage")

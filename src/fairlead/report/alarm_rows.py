@@ -11,7 +11,8 @@ from fairlead.sanitize import escape_control_characters
 
 def get_alarm_title(row: Mapping[str, Any]) -> str:
     """Return the alarm's name, followed by its cause if it can have several."""
-    name, cause = _as_text(row.get("alarm")), _as_text(row.get("cause"))
+    name = _as_text(row.get("alarm"))
+    cause = _as_text(row.get("cause"))
     return f"{name} ({cause})" if cause not in ("", name) else name
 
 

@@ -31,7 +31,11 @@ from fairlead.diagnostics.statistics import Estimate
 Floats = NDArray[np.float64]
 
 # These placeholder colours are replaced by CSS variables in the SVG.
-_INK, _MUTED, _RULE, _GOOD, _BAD = "#0a0001", "#0a0002", "#0a0003", "#0a0004", "#0a0005"
+_INK = "#0a0001"
+_MUTED = "#0a0002"
+_RULE = "#0a0003"
+_GOOD = "#0a0004"
+_BAD = "#0a0005"
 _SERIES = ("#0b0001", "#0b0002", "#0b0003", "#0b0004")
 _VARIABLES = {
     _INK: "--ink",
@@ -188,7 +192,8 @@ def plot_frontier(points: Sequence[tuple[str, float, Estimate]], *, label: str, 
     """Plot each run's result against its KL. Each point is (name, KL in nats, estimate)."""
     with _use_style(key):
         figure, axes = _create_axes(4.2, 0.6 + 0.24 * min(max(len(points), 5), 12))
-        width, height = np.ptp([kl for _, kl, _ in points]), np.ptp([e.mean for _, _, e in points])
+        width = np.ptp([kl for _, kl, _ in points])
+        height = np.ptp([e.mean for _, _, e in points])
         for i, (name, kl, e) in enumerate(points):
             if e.low is not None and e.high is not None:
                 axes.plot([kl, kl], [e.low, e.high], color=_SERIES[0], linewidth=2.6, alpha=0.35)
@@ -217,7 +222,9 @@ def plot_changes(changes: Sequence[float], *, key: str, label: str = "change") -
         figure, axes = _create_axes(4.8, 1.7)
         counts = Counter(round(change, 9) for change in changes)
         if len(counts) <= _MAX_DISCRETE_CHANGES:
-            values, width, tie_width = sorted({0.0, *counts}), 0.6, 0.6
+            values = sorted({0.0, *counts})
+            width = 0.6
+            tie_width = 0.6
             positions = list(range(len(values)))
             axes.set_xticks(positions, [signed(value) for value in values])
             axes.set_xlim(-0.8, len(values) - 0.2)
@@ -225,7 +232,8 @@ def plot_changes(changes: Sequence[float], *, key: str, label: str = "change") -
             step = (max(0, *changes) - min(0, *changes)) / 14  # Zero is a bin edge, and ties get a thin bar on it.
             counts = Counter(float(np.sign(c)) * (math.ceil(abs(c) / step) - 0.5) * step for c in changes)
             positions = values = sorted(counts)
-            width, tie_width = 0.8 * step, 0.2 * step
+            width = 0.8 * step
+            tie_width = 0.2 * step
             _set_linear_ticks(axes.xaxis, 6)
         for position, value in zip(positions, values, strict=True):
             colour = _GOOD if value > 0 else _BAD if value < 0 else _MUTED

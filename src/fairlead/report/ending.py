@@ -50,10 +50,8 @@ def format_evaluation_summary(folders: Sequence[Path], width: int | None = None)
     if run.before and (changes := compare(run.before, run).changes):
         different = [c for c in changes if c.before.get("response") != c.after.get("response")] or changes
         change = different[len(different) // 2]  # The median gain.
-        prompt, rows = (
-            change.prompt,
-            [(run.before.name, _format_response(change.before)), (run.name, _format_response(change.after))],
-        )
+        prompt = change.prompt
+        rows = [(run.before.name, _format_response(change.before)), (run.name, _format_response(change.after))]
     for other in runs[1:]:
         same = [row for row in other.responses if as_text(row.get("prompt")) == prompt]
         rows += [(other.name, _format_response(row)) for row in same[:1]]

@@ -39,8 +39,10 @@ def headline(
     if leader is None:
         return _describe_unscored(compared[-1], befores) if compared else _describe_training(runs)
     run, metric = leader
-    reference, subject = befores.get(run.name), describe_metric(metric)
-    after, before = run.estimates[metric], _get_estimate(reference, metric)
+    reference = befores.get(run.name)
+    subject = describe_metric(metric)
+    after = run.estimates[metric]
+    before = _get_estimate(reference, metric)
     new = _format_parts(after)[0]
     if reference is None or before is None:
         sentence = f"For {run.name}, {subject} is {new}."

@@ -44,7 +44,8 @@ def check_overoptimisation(run: Run) -> Row | None:
 
 
 def _describe_peak(name: str, proxy: Sequence[float], values: Sequence[float], peak: int, where: str) -> str:
-    rise, fall = proxy[-1] - proxy[peak], values[peak] - values[-1]
+    rise = proxy[-1] - proxy[peak]
+    fall = values[peak] - values[-1]
     if fall <= 0:
         return (
             f"{name} was highest at the last step, after the proxy had changed by {signed(proxy[-1] - proxy[0])}, "

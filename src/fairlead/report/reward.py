@@ -21,7 +21,8 @@ PROBE_PREFIX = "reward/probe/"
 
 def reward_view(run: Run) -> Row | None:
     """Return the template data for a reward model, or None if the run has no such evaluation."""
-    quality, probes = run.reward_quality, _parse_probes(run)
+    quality = run.reward_quality
+    probes = _parse_probes(run)
     if not quality and not probes:
         return None
     calibration = as_mapping(quality.get("calibration"))

@@ -77,5 +77,6 @@ def _strip_shared_affixes(texts: Sequence[str]) -> dict[str, str]:
 
 
 def _find_common_prefix(texts: Sequence[str]) -> str:
-    first, last = min(texts), max(texts)
+    first = min(texts)
+    last = max(texts)
     return first[: next((i for i, (a, b) in enumerate(zip(first, last, strict=False)) if a != b), len(first))]

@@ -99,7 +99,8 @@ def group_alarms(runs: list[Run]) -> list[Row]:
 def run_view(run: Run, index: int, max_points: int) -> Row:
     manifest = run.manifest
     parameters = as_mapping(manifest.get("parameters"))
-    total, trainable = finite(parameters.get("total")), finite(parameters.get("trainable"))
+    total = finite(parameters.get("total"))
+    trainable = finite(parameters.get("trainable"))
     panels, constant = charts.group_metrics(run.metrics, leave_out=("step", "seconds", "tokens"))
     return {
         "run": run,

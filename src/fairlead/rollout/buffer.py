@@ -78,7 +78,8 @@ class Experience:
 
     def tensors(self) -> dict[str, Tensor]:
         """Flatten the round into the named tensors that are stored on disk."""
-        prompts, responses = [tree.prompt for tree in self.trees], [r for tree in self.trees for r in tree.responses]
+        prompts = [tree.prompt for tree in self.trees]
+        responses = [r for tree in self.trees for r in tree.responses]
         support = {} if self.support is None else {
             "support/kept": self.support.kept,
             "support/counts": self.support.counts,
@@ -106,10 +107,12 @@ class Experience:
         def with_prefix(prefix: str) -> dict[str, Tensor]:  # Sorted, because safetensors does not preserve order.
             return {name.removeprefix(prefix): tensors[name] for name in sorted(tensors) if name.startswith(prefix)}
 
-        prompt_lengths, lengths = tensors["prompt_lengths"].tolist(), tensors["response_lengths"].tolist()
+        prompt_lengths = tensors["prompt_lengths"].tolist()
+        lengths = tensors["response_lengths"].tolist()
         prompts = [tuple(ids.tolist()) for ids in tensors["prompt_ids"].split(prompt_lengths)]
         responses = [tuple(ids.tolist()) for ids in tensors["response_ids"].split(lengths)]
-        size, inserts = len(responses) // len(prompts), _split_inserts(tensors, len(responses))
+        size = len(responses) // len(prompts)
+        inserts = _split_inserts(tensors, len(responses))
         groups = [slice(start, start + size) for start in range(0, len(responses), size)]
         return cls(
             [
@@ -188,7 +191,8 @@ def group_by_prompt(rollouts: Sequence[Rollout], num_samples: int) -> list[Tree]
 def _build_tree(group: Sequence[Rollout]) -> Tree:
     """An environment may add different text to each prompt of a group. That text then begins the response's inserts."""
     prompts = {rollout.prompt_ids for rollout in group}
-    first, last = min(prompts), max(prompts)
+    first = min(prompts)
+    last = max(prompts)
     size = next((index for index, (a, b) in enumerate(zip(first, last, strict=False)) if a != b), len(first))
     inserts = [((0, each.prompt_ids[size:]),) * (len(each.prompt_ids) > size) + each.inserts for each in group]
     return Tree(first[:size], [rollout.response_ids for rollout in group], inserts=inserts)
@@ -223,7 +227,8 @@ def select_support(support: Support | None, lengths: Sequence[int], responses: S
         return None
     offsets = [0, *torch.tensor(lengths).cumsum(0).tolist()]
     positions = torch.cat([torch.arange(offsets[i], offsets[i + 1]) for i in responses])
-    starts, counts = support.counts.cumsum(0) - support.counts, support.counts[positions]
+    starts = support.counts.cumsum(0) - support.counts
+    counts = support.counts[positions]
     within = torch.arange(int(counts.sum())) - (counts.cumsum(0) - counts).repeat_interleave(counts)
     kept = support.kept[starts[positions].repeat_interleave(counts) + within]
     return Support(kept, counts, support.banned[positions])

@@ -113,16 +113,20 @@ class Collector:
     ) -> tuple[Experience, str]:
         """Return the round's experience and its hash."""
         self.seconds.clear()
-        is_stored, num_parts = self.store.has(round_number), 0
+        is_stored = self.store.has(round_number)
+        num_parts = 0
         if not is_stored:
-            shares, all_texts, all_prompts = list[Experience](), list[_Texts](), list[Prompt]()
+            shares = list[Experience]()
+            all_texts = list[_Texts]()
+            all_prompts = list[Prompt]()
             while prompts:
                 with self.models.gathered_weights(), self.ranks.shared_errors():
                     share, texts = self._collect_share(round_number, prompts, len(all_prompts))
                 parts = self.ranks.gather_tensors({} if share is None else share.tensors())
                 shares += [Experience.from_tensors(part) for part in parts if part]
                 all_texts += self.ranks.gather(texts)
-                all_prompts, num_parts = [*all_prompts, *prompts], num_parts + 1
+                all_prompts = [*all_prompts, *prompts]
+                num_parts = num_parts + 1
                 prompts = refill(concatenate(shares), num_parts)
             if self.ranks.is_main_process:
                 self._save(round_number, all_prompts, concatenate(shares), all_texts)
@@ -136,7 +140,8 @@ class Collector:
         """Let the servers begin a later round with the present weights, unless that round is stored."""
         if not isinstance(self.sampler, ServerSampler) or self.store.has(round_number):
             return
-        share, key = self.store.find_share(len(prompts), self.rows), get_round_key(self.seed, round_number)
+        share = self.store.find_share(len(prompts), self.rows)
+        key = get_round_key(self.seed, round_number)
         with self._time("sampling"), self.models.gathered_weights(), self.ranks.shared_errors():
             self.sampler.sample_ahead(
                 prompts[share.start : share.stop],
@@ -388,7 +393,9 @@ def measure_tokens(
 
 def _remove_copies(trees: Sequence[Tree]) -> tuple[list[Tree], list[int], list[int]]:
     """Return the trees with distinct responses, the former indices of those, and each response's new index."""
-    reduced, distinct, copies = list[Tree](), list[int](), list[int]()
+    reduced = list[Tree]()
+    distinct = list[int]()
+    copies = list[int]()
     for tree in trees:
         keys = list(zip(tree.responses, tree.inserts, strict=True))
         firsts = sorted({keys.index(key) for key in keys})

@@ -30,7 +30,8 @@ KEY_VARIABLE = "FAIRLEAD_JUDGE_KEY"
 """The environment variable that contains the API key."""
 DEFAULT_CONCURRENCY = 8
 """The default number of concurrent requests."""
-TIMEOUT, RETRIES = 300.0, 3
+TIMEOUT = 300.0
+RETRIES = 3
 RATE_LIMIT_PATIENCE = 600.0
 """Seconds for which one request is retried while the server returns HTTP 429."""
 RATE_LIMIT_PAUSE = 2.0
@@ -67,11 +68,14 @@ class Endpoint:
             raise ConfigError(f"the judge must be a URL, got {url!r}", hint="for example, http://127.0.0.1:8000/v1")
         parts = urlsplit(url)
         self._url = f"{parts.scheme}://{parts.netloc}{parts.path.rstrip('/').removesuffix('/chat/completions')}"
-        self._query, self._host = dict(parse_qsl(parts.query)), parts.hostname or ""
+        self._query = dict(parse_qsl(parts.query))
+        self._host = parts.hostname or ""
         self._model = model or self._url.partition("/deployments/")[2] or None
         self._throttle = _Throttle(concurrency or DEFAULT_CONCURRENCY)
         # These three adapt to the server's responses.
-        self._limit_name, self._sets_temperature, self._min_tokens = "max_tokens", True, 0
+        self._limit_name = "max_tokens"
+        self._sets_temperature = True
+        self._min_tokens = 0
         self.failures: dict[str, Failure] = {}
         """The questions of the last call that got no reply."""
 
@@ -107,7 +111,8 @@ class Endpoint:
         Raises:
             TrainingError: if the endpoint stops working. The replies received until then are cached.
         """
-        replies, self.failures = self._read_cached(questions), {}
+        replies = self._read_cached(questions)
+        self.failures = {}
         pending = [question for question in dict.fromkeys(questions) if question not in replies]
         if not pending:
             return [replies[question] for question in questions]
@@ -215,7 +220,8 @@ class Endpoint:
         """
         import openai
 
-        deadline, pause = time.monotonic() + RATE_LIMIT_PATIENCE, RATE_LIMIT_PAUSE
+        deadline = time.monotonic() + RATE_LIMIT_PATIENCE
+        pause = RATE_LIMIT_PAUSE
         while True:
             try:
                 with self._throttle.slot():
@@ -288,7 +294,9 @@ class _Throttle:
     def __init__(self, maximum: int) -> None:
         self.maximum = maximum
         self.cancelled = threading.Event()
-        self._limit, self._running, self._paused_until = float(maximum), 0, 0.0
+        self._limit = float(maximum)
+        self._running = 0
+        self._paused_until = 0.0
         self._condition = threading.Condition()
 
     @contextmanager

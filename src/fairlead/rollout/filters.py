@@ -178,7 +178,8 @@ def open_filter(renderer: Renderer, clean: Sequence[Rule], discard: Sequence[Rul
     """
     if not clean and not discard:
         return None
-    cleaners, find_reason = [_load_rule(rule, CLEAN) for rule in clean], open_discard_rules(discard)
+    cleaners = [_load_rule(rule, CLEAN) for rule in clean]
+    find_reason = open_discard_rules(discard)
 
     def apply(rollouts: Sequence[Rollout]) -> tuple[list[Rollout], list[str | None]]:
         # An episode keeps its sampled tokens, because the tools replied to those.

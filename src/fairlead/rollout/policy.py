@@ -54,10 +54,12 @@ def load_policy(
         ModelError: for a reward model, or anything else that cannot generate text.
     """
     require_policy(path)
-    section, folder = section or read_run_settings(path, device), resolve_folder(path)
+    section = section or read_run_settings(path, device)
+    folder = resolve_folder(path)
     tokenizer, template = load_recipe_tokenizer(section, (), "policy")
     template = template or ("chat" if tokenizer.chat_template else fallback_template)
-    autocast, adapter = choose_autocast_dtype(section, device), None
+    autocast = choose_autocast_dtype(section, device)
+    adapter = None
     # Merging is faster, but it is exact only in float32.
     if folder and is_adapter(folder) and (section.quantize or choose_dtype(section, device, frozen=True).itemsize < 4):
         with suppress(ModelError):  # peft merges the kinds of adapter that Fairlead does not train.

@@ -64,7 +64,10 @@ class _GroupSender:
     def __init__(
         self, reward: TextReward, scorer: HttpScorer, num_samples: int, submit: Callable[[Request], None]
     ) -> None:
-        self._reward, self._scorer, self._num_samples, self._submit = reward, scorer, num_samples, submit
+        self._reward = reward
+        self._scorer = scorer
+        self._num_samples = num_samples
+        self._submit = submit
         self._groups: dict[int, list[Rollout]] = {}
         self._complete: list[Rollout] = []
 

@@ -37,7 +37,8 @@ def select_round_prompts(prompts: Sequence[T], size: int, number: int, seed: int
 
     Rounds cycle through the prompts, which are reshuffled every epoch.
     """
-    selected, offset = list[T](), number * size
+    selected = list[T]()
+    offset = number * size
     while len(selected) < size:
         epoch, position = divmod(offset, len(prompts))
         order = shuffle_indices(stream_key(seed, "prompts", epoch), len(prompts))
@@ -119,7 +120,8 @@ def read_samples(path: str | Path) -> list[Row]:
     """Read a samples file. Raises DataError, with the file and line, for a row that is not a sample."""
     samples: list[Row] = []
     for row in read_rows(path):
-        data, field_types = row.data, {"response": str, "sample": int, "finished": bool}
+        data = row.data
+        field_types = {"response": str, "sample": int, "finished": bool}
         if not is_sample(data):
             raise DataError(
                 f"{row.place}: a sample needs the fields prompt, response, sample and finished, got {', '.join(data)}",

@@ -29,7 +29,8 @@ from fairlead.files import atomic_write, file_sha256
 from fairlead.rollout.settings import GenerationSettings
 from fairlead.types import Prompt, Ranks, Rollout, Sampler, Sampling, ShowProgress, no_progress
 
-TENSORS, CHECKSUMS = "round.safetensors", "round.json"
+TENSORS = "round.safetensors"
+CHECKSUMS = "round.json"
 BATCHES_PER_CHUNK = 16
 """Continuous batching only refills slots within a saved chunk, so a chunk has this many batches of responses."""
 
@@ -48,7 +49,8 @@ class RolloutStore:
     """The rounds of one run. The main process reads and writes complete rounds, and broadcasts them to other ranks."""
 
     def __init__(self, folder: Path, ranks: Ranks | None = None) -> None:
-        self._folder, self._ranks = folder, ranks or Ranks()
+        self._folder = folder
+        self._ranks = ranks or Ranks()
 
     def chunk(
         self, round_number: int, number: int, prompts: Sequence[Prompt], sample: Callable[[], list[Rollout]]

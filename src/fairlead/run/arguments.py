@@ -48,7 +48,8 @@ def read_arguments(
     from the weights of a peft model's adapter.
     """
     callbacks = create_callbacks(callbacks)
-    overrides, objects = read_settings(settings), dict[str, Any]()
+    overrides = read_settings(settings)
+    objects = dict[str, Any]()
     for name, value in inputs.items():
         value = convert_paths(value)
         if isinstance(value, str) or (name == "data" and _is_path_list(value)):
@@ -62,7 +63,8 @@ def read_arguments(
         objects["model"], adapter, objects["start_adapter"] = _unwrap(given, keeps_adapter=keeps_adapter)
         objects["peft_model"] = None if objects["model"] is given else given
         overrides = ({"model.adapter": adapter.model_dump()} if adapter else {}) | overrides
-    resolved, reward = resolve(recipe, overrides), convert_paths(reward)
+    resolved = resolve(recipe, overrides)
+    reward = convert_paths(reward)
     objects["objects"] = {name: value for name, value in episodes.items() if value}
     for name in objects["objects"].keys() - type(resolved.recipe.settings).model_fields:
         raise ConfigError(

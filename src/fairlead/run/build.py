@@ -108,7 +108,8 @@ def assemble(
             hint="set data.packing=best-fit",
         )
     toolbox = create_toolbox(recipe, given.objects)
-    manifest, ranks = _read_manifest(folder), ranks or Ranks()
+    manifest = _read_manifest(folder)
+    ranks = ranks or Ranks()
     setup = _Setup(algorithm, given, manifest, role, ranks, say, progress, folder)
     with progress("preparing data"):
         recipe, records, heldout, counts = load_splits(
@@ -129,7 +130,8 @@ def assemble(
         check_trainable(renderer, records)
     if any(is_pending(recipe, key) for key in recipe.auto):
         recipe = balance_labels(recipe, records)
-        width, num_rows = _read_width(recipe, given), count_rows(recipe, renderer, records)
+        width = _read_width(recipe, given)
+        num_rows = count_rows(recipe, renderer, records)
         recipe = choose_settings(
             recipe,
             algorithm.name,
@@ -138,7 +140,8 @@ def assemble(
             num_heldout=len(heldout),
             is_reward_learned=has_learned_reward(recipe, given.objects),
         )
-    device, paths = choose_device(recipe.model, manifest), FastPaths(manifest.get("fast_paths"))
+    device = choose_device(recipe.model, manifest)
+    paths = FastPaths(manifest.get("fast_paths"))
     paths.notify = lambda notice: say(messages.WarningText(notice))
     plan = _plan_memory(recipe, setup, paths, renderer, records)
     recipe = _choose_generation_batch(recipe, setup, plan)
@@ -215,14 +218,16 @@ def _load_models(
     recipe: Recipe, setup: _Setup, paths: FastPaths, device: torch.device, renderer: Renderer, template: str
 ) -> tuple[Models, Renderer, tuple[str, ...]]:
     """Return the models, the renderer, whose end token may have been replaced, and notes on the base model."""
-    in_shards, is_legacy = recipe.train.shard == "full" and setup.ranks.size > 1, setup.predates_checks
+    in_shards = recipe.train.shard == "full" and setup.ranks.size > 1
+    is_legacy = setup.predates_checks
     with setup.progress("loading the model"), redirect_transformers_bars(setup.progress):
         base = load_start(
             recipe, setup.inputs.model, renderer, setup.role, paths, device, in_shards=in_shards, is_legacy=is_legacy
         )
     if setup.inputs.start_adapter is not None:
         base = replace(base, start=setup.inputs.start_adapter)
-    trained_recipe, end_notes = recipe, ()
+    trained_recipe = recipe
+    end_notes = ()
     if setup.role == "policy" and setup.algorithm.record(recipe.settings) is not Text and not is_legacy:
         trained_recipe, end_notes = handle_untrained_end(recipe, base, renderer)
         renderer = build_renderer(recipe, renderer.tokenizer, template) if end_notes else renderer
@@ -302,7 +307,8 @@ def build_models(
     objects: Mapping[str, Any] | None = None,
 ) -> Models:
     """Build the roles of a run on its base model. With a base on the meta device, this plans a run on ``device``."""
-    settings, section = recipe.settings, recipe.model
+    settings = recipe.settings
+    section = recipe.model
     roles = tuple(algorithm.roles(settings))
     if "reference" not in roles and has_safeguards(recipe, objects or {}):
         roles = (*roles, "reference")
@@ -390,7 +396,8 @@ def _serialize_counts(counts: Counts) -> dict[str, Any]:
 
 def _load_tokenizer(recipe: Recipe, inputs: PythonInputs, texts: Iterator[str], role: str) -> tuple[Any, str | None]:
     """Return the tokenizer, and the template that the model was trained with if that is known."""
-    tokenizer, template = inputs.tokenizer, None
+    tokenizer = inputs.tokenizer
+    template = None
     if inputs.model is None:
         if tokenizer is None:
             return load_recipe_tokenizer(recipe.model, texts, role)

@@ -83,7 +83,8 @@ class Callbacks:
     """The observer that calls the user's callbacks. Ranks may have different ones, and any rank can stop the run."""
 
     def __init__(self, callbacks: Sequence[Any], stage: RunContext) -> None:
-        self._callbacks, self._stage = callbacks, stage
+        self._callbacks = callbacks
+        self._stage = stage
         self._is_active = any(stage.ranks.gather(bool(callbacks)))
         self.has_stopped = False
         self.best_metric: str | None = None
@@ -94,7 +95,8 @@ class Callbacks:
     def after_step(self, progress: Progress) -> None:
         if not self._is_active:
             return
-        stage, metrics = self._stage, dict(progress.metrics)
+        stage = self._stage
+        metrics = dict(progress.metrics)
         heldout = _rename_heldout(metrics)
         self.was_evaluated = bool(heldout)
         with self._lend_model():
@@ -136,12 +138,14 @@ class Callbacks:
             self._add_to_history(row.pop("step"), row)
 
     def _add_to_history(self, step: int, metrics: Mapping[str, float]) -> None:
-        state, name = self._stage.get_trainer_state(), self.best_metric or ""
+        state = self._stage.get_trainer_state()
+        name = self.best_metric or ""
         position = {"step": step, "epoch": step / self._stage.steps_per_epoch}
         state.log_history.append({**metrics, **_rename_heldout(metrics), **position})
         value = metrics.get(name.removeprefix("-"))
         if value is not None and (state.best_metric is None or is_better(name, value, state.best_metric)):
-            state.best_metric, state.best_global_step = value, step
+            state.best_metric = value
+            state.best_global_step = step
 
     def _stop(self) -> None:
         self.has_stopped = True
@@ -149,7 +153,8 @@ class Callbacks:
     def _dispatch(self, event: str, **kwargs: Any) -> None:
         from transformers import TrainerControl
 
-        stage, control = self._stage, TrainerControl()
+        stage = self._stage
+        control = TrainerControl()
         args = _TrainingArguments(str(stage.folder), stage.recipe.seed, stage.models.device, stage.steps_per_epoch)
         kwargs |= {"model": stage.models.network, "processing_class": stage.models.tokenizer}
         for method in filter(None, (getattr(callback, event, None) for callback in self._callbacks)):

@@ -110,7 +110,8 @@ def load_splits(
 
 def prepare_data(recipe: Recipe, inputs: PythonInputs) -> Recipe:
     """Apply `data.prepare`, and return a recipe whose `data.path` names the converted data."""
-    kind, paths = recipe.data.prepare, _pin_revisions(recipe.data.path, inputs)
+    kind = recipe.data.prepare
+    paths = _pin_revisions(recipe.data.path, inputs)
     if kind is None or paths is None or inputs.data is not None:
         return recipe
     from fairlead.data.prepared import prepare_in_cache

@@ -15,7 +15,8 @@ from fairlead.algorithms.settings.tuning import Rates, get_tuning
 from fairlead.config import Recipe
 from fairlead.config.automatic import fill_pending, is_pending
 
-BASE_WIDTH, WIDTH_EXPONENT = 768, 0.8
+BASE_WIDTH = 768
+WIDTH_EXPONENT = 0.8
 SHORT_RUN_STEPS = 100
 """Runs with more optimizer steps than this get lower learning rates."""
 MIN_STEPS, MAX_EPOCHS = 60, 3
@@ -62,7 +63,8 @@ def scale_for_length(recipe: Recipe, length: float) -> dict[str, float]:
     The budget grows with the square root of the length, so the budget per token falls. A step's KL is proportional to
     the length and to the square of the rate, so the rate falls until the first step takes its usual share.
     """
-    ratio, optim = max(1.0, length / BASE_LENGTH), recipe.optim
+    ratio = max(1.0, length / BASE_LENGTH)
+    optim = recipe.optim
     if optim.kl_budget is None:
         return {"optim.learning_rate": float(f"{optim.learning_rate / math.sqrt(ratio):.2g}")}
     return {
@@ -143,7 +145,8 @@ def _choose_batch_size(num_rows: int) -> int:
 
 
 def _choose_learning_rate(recipe: Recipe, rates: Rates, width: int, steps: float) -> float:
-    adapter, rate = recipe.model.adapter, rates.full
+    adapter = recipe.model.adapter
+    rate = rates.full
     if adapter is not None:
         alpha = adapter.alpha * (math.sqrt(adapter.rank) if adapter.method == "rslora" else 1.0)
         rate = rates.lora * math.sqrt(32 / alpha)

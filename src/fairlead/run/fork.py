@@ -120,7 +120,8 @@ def _enter_project(directory: RunDirectory) -> Iterator[Path]:
 
     The folder is derived from `run.directory` and `run.name`, so it is found after the project has moved.
     """
-    absolute, run = directory.path.resolve(), read_mapping(directory.recipe)[0].get("run") or {}
+    absolute = directory.path.resolve()
+    run = read_mapping(directory.recipe)[0].get("run") or {}
     relative = Path(str(run.get("directory", "runs"))) / str(run.get("name") or absolute.name)
     project = Path(*absolute.parts[: -len(relative.parts)])
     if relative.is_absolute() or project / relative != absolute or project == Path.cwd():
@@ -164,7 +165,8 @@ def _copy_run(
     parent: RunDirectory, child: RunDirectory, step: int, resolved: ResolvedRecipe, origin: Mapping[str, Any]
 ) -> None:
     """Copy the parent up to a step. The child's folder appears atomically."""
-    checkpoint, manifest = _find_checkpoint(parent, step), parent.read_json("manifest.json")
+    checkpoint = _find_checkpoint(parent, step)
+    manifest = parent.read_json("manifest.json")
     temporary = RunDirectory(child.path.with_name(f".forking-{child.path.name}"))
     shutil.rmtree(temporary.path, ignore_errors=True)
     try:
@@ -217,7 +219,8 @@ def _inherit_inputs(parent_inputs: Mapping[str, Any], resolved: ResolvedRecipe) 
 
 
 def _check_changes(parent_recipe: Mapping[str, Any], resolved: ResolvedRecipe, step: int) -> None:
-    old, new = normalise_settings(resolve(parent_recipe).as_dict()), normalise_settings(resolved.as_dict())
+    old = normalise_settings(resolve(parent_recipe).as_dict())
+    new = normalise_settings(resolved.as_dict())
     for key in sorted(key for key in old.keys() | new.keys() if old.get(key) != new.get(key)):
         rules = [rule for rule in FIXED_SETTINGS if key == rule or key.startswith(f"{rule}.")]
         if rules and key not in CHANGEABLE_SETTINGS:

@@ -28,7 +28,8 @@ from fairlead.run.data import IN_MEMORY, PythonInputs
 
 INITIAL_WEIGHTS = ".initial.safetensors"
 """The weights before full fine-tuning, from which a resumed run rebuilds its reference. Removed when the run ends."""
-_UNFINISHED, _FINISHED = "_fairlead_unfinished_run", "_fairlead_finished_run"
+_UNFINISHED = "_fairlead_unfinished_run"
+_FINISHED = "_fairlead_finished_run"
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +73,8 @@ def restore_start(model: Any, path: Path) -> str | None:
     """Undo an unfinished run's changes to the model. Return its initial hash if that run is the one at ``path``."""
     if (run := get_unfinished(model)) is None:
         return None
-    is_same_run, initial = run.path == path.resolve(), run.path / INITIAL_WEIGHTS
+    is_same_run = run.path == path.resolve()
+    initial = run.path / INITIAL_WEIGHTS
     model.zero_grad()
     if run.peft_model is not None:
         if hasattr(model, "peft_config"):  # The adapter is in the run's checkpoint, so nothing is lost.

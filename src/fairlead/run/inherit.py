@@ -27,14 +27,16 @@ def fetch_config(path: str | None) -> None:
 
 def inherit_settings(resolved: ResolvedRecipe) -> ResolvedRecipe:
     """Return the recipe adapted to `model.path`. Settings that the user chose stay as they are."""
-    recipe, path = resolved.recipe, resolved.recipe.model.path
+    recipe = resolved.recipe
+    path = resolved.recipe.model.path
     if path is None or (folder := _find_folder(path)) is None:
         return resolved
 
     def is_free(key: str) -> bool:
         return not any(resolved.is_chosen(name) for name in resolved.origins if f"{name}.".startswith(f"{key}."))
 
-    config, values = _read_config(folder), dict[str, Any]()
+    config = _read_config(folder)
+    values = dict[str, Any]()
     stored = QuantizeSection.from_checkpoint(config.get("quantization_config"))
     previous = (read_meta(folder).get("base") or {}).get("quantize")
     quantize = QuantizeSection.model_validate(previous) if previous else stored
@@ -61,7 +63,8 @@ def inherit_settings(resolved: ResolvedRecipe) -> ResolvedRecipe:
 
 def describe_inherited(resolved: ResolvedRecipe) -> list[str]:
     """Return a note for each setting that was taken from the starting checkpoint."""
-    model, notes = resolved.recipe.model, list[str]()
+    model = resolved.recipe.model
+    notes = list[str]()
     if "model.quantize" in resolved.inherited and model.quantize:
         notes.append(f"model.quantize: an adapter is trained on {model.quantize.bits}-bit weights, as in {model.path}")
     if "data.max_length" in resolved.inherited:

@@ -162,7 +162,8 @@ def restore_threads(directory: RunDirectory, say: Callable[[str], None]) -> None
     """Restore the number of CPU threads that an unfinished run started with, because rounding depends on it."""
     if not directory.manifest.is_file():
         return
-    threads, current = directory.read_json("manifest.json")["hardware"]["threads"], torch.get_num_threads()
+    threads = directory.read_json("manifest.json")["hardware"]["threads"]
+    current = torch.get_num_threads()
     if threads != current:
         torch.set_num_threads(threads)
         say(f"{directory.path} was started with {threads} CPU threads and resumes with that number, not {current}")
@@ -183,7 +184,9 @@ class BudgetNote:
     """An observer that adds a note to the manifest whenever memory runs out and the token budget is halved."""
 
     def __init__(self, directory: RunDirectory, budget: TokenBudget) -> None:
-        self._directory, self._budget, self._num_recorded = directory, budget, len(budget.halved)
+        self._directory = directory
+        self._budget = budget
+        self._num_recorded = len(budget.halved)
 
     def after_step(self, progress: Progress) -> None:
         if len(self._budget.halved) == self._num_recorded:
@@ -200,7 +203,9 @@ class FastPathRecorder:
     """An observer that adds later decisions about fast paths to the manifest, such as the choice of sampler."""
 
     def __init__(self, directory: RunDirectory, paths: FastPaths) -> None:
-        self._directory, self._paths, self._recorded = directory, paths, paths.as_dict()
+        self._directory = directory
+        self._paths = paths
+        self._recorded = paths.as_dict()
 
     def after_step(self, progress: Progress) -> None:
         if self._recorded != self._paths.as_dict():

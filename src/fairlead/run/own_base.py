@@ -47,7 +47,8 @@ def keep_base(base: Base, run: Path, *, is_main_process: bool) -> Base:
 
 def _find_difference(base: Base) -> str | None:
     """Return why an adapter cannot refer to the model's source, or None if it can."""
-    model, source = base.model, base.origin or base.model.name_or_path
+    model = base.model
+    source = base.origin or base.model.name_or_path
     if base.origin is not None:
         has_grown = model.config.get_text_config().vocab_size > read_base_config(source).get_text_config().vocab_size
         return "it has more embeddings now" if has_grown else None
@@ -65,7 +66,8 @@ def _find_difference(base: Base) -> str | None:
 
 def _find_changed_weight(model: Any, files: Tensors) -> str | None:
     """Return the name of a parameter that differs from the checkpoint. One tensor is read at a time."""
-    stored, names = StoredWeights(files, model), dict[int, list[str]]()
+    stored = StoredWeights(files, model)
+    names = dict[int, list[str]]()
     for name, parameter in model.named_parameters(remove_duplicate=False):
         names.setdefault(id(parameter), []).append(name)
     for name, parameter in model.named_parameters():
@@ -110,7 +112,8 @@ def _is_rounded(weight: Tensor, stored: Tensor) -> bool:
 
 
 def _save_base(base: Base, folder: Path) -> None:
-    model, temporary = base.model, folder.with_name(f".writing-{FOLDER_NAME}")
+    model = base.model
+    temporary = folder.with_name(f".writing-{FOLDER_NAME}")
     try:
         shutil.rmtree(temporary, ignore_errors=True)
         model.config.use_cache = True

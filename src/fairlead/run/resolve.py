@@ -52,7 +52,8 @@ def follow_adapter(resolved: ResolvedRecipe) -> ResolvedRecipe:
     Raises ConfigError if the user chose a different rank, alpha or method.
     """
     resolved = inherit_settings(resolved)
-    section, path = resolved.recipe.model, resolved.recipe.model.path
+    section = resolved.recipe.model
+    path = resolved.recipe.model.path
     folder = Path(path) / "model" if path and os.path.isdir(Path(path) / "model") else Path(path or "")
     if section.adapter is None or path is None or not os.path.isfile(folder / "adapter_config.json"):
         return resolved

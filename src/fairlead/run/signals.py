@@ -24,7 +24,8 @@ class StopRequest:
     """An observer that stops a run when `STOP_FILE` appears in it. Windows cannot signal an unrelated process."""
 
     def __init__(self, folder: Path, checkpointer: Checkpointer) -> None:
-        self._file, self._checkpointer = folder / STOP_FILE, checkpointer
+        self._file = folder / STOP_FILE
+        self._checkpointer = checkpointer
         self.close()
 
     def after_step(self, progress: Progress) -> None:

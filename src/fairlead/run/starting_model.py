@@ -60,7 +60,9 @@ def load_start(
     is_legacy: bool,
 ) -> Base:
     """Load `model.path`, or prepare the ``model`` object if there is one."""
-    section, tokenizer, template = recipe.model, renderer.tokenizer, renderer.template
+    section = recipe.model
+    tokenizer = renderer.tokenizer
+    template = renderer.template
     heads = recipe.settings.reward_heads if isinstance(recipe.settings, RewardSettings) else None
     if is_legacy and tries_float16(section, device):
         paths.disable("float16", "the run began without it", quiet=True)
@@ -77,10 +79,8 @@ def load_start(
             fast_paths=paths,
             text_only=is_legacy,
         )
-    is_classifier, num_labels = (
-        type(model).__name__.endswith("SequenceClassification"),
-        build_label_config(heads)["num_labels"],
-    )
+    is_classifier = type(model).__name__.endswith("SequenceClassification")
+    num_labels = build_label_config(heads)["num_labels"]
     if is_classifier and role != "reward":
         raise ModelError(
             "the given model is a sequence classifier and cannot generate text",
@@ -129,7 +129,9 @@ def handle_untrained_end(recipe: Recipe, base: Base, renderer: Renderer) -> tupl
     Responses end with the tokenizer's end-of-sequence token if that one is trained. This costs nothing, and the
     tokenizer stores the choice for later stages. Otherwise the output head is trained too.
     """
-    adapter, model, tokenizer = recipe.model.adapter, base.model, renderer.tokenizer
+    adapter = recipe.model.adapter
+    model = base.model
+    tokenizer = renderer.tokenizer
     if adapter is None or base.start is not None or not is_untrained(model, renderer.eos):
         return recipe, ()
     head = next(name for name, module in model.named_modules() if module is model.get_output_embeddings())

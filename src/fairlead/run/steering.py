@@ -19,7 +19,8 @@ def add_steering(source: Source, stage: RunContext, fresh: Collection[str] = ())
 
     ``fresh`` are the automatic settings that were chosen just now. Those of a stored run already suit its responses.
     """
-    automatic, budget = chosen_values(stage.recipe), stage.recipe.optim.kl_budget
+    automatic = chosen_values(stage.recipe)
+    budget = stage.recipe.optim.kl_budget
     if "optim.learning_rate" not in automatic or (budget is None and not isinstance(source, RolloutSource)):
         return source
     if "policy" not in stage.models.roles or isinstance(stage.records[0], Text):

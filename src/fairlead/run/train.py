@@ -129,7 +129,8 @@ def run_stage(resolved: ResolvedRecipe, given: PythonInputs | None = None, *, fo
     fetch_config(resolved.recipe.model.path)
     inputs = given or PythonInputs()
     path, resolved = locate_run(follow_adapter(resolved), folder)
-    recipe, directory = resolved.recipe, RunDirectory(path)
+    recipe = resolved.recipe
+    directory = RunDirectory(path)
     algorithm = find(recipe.algorithm)
     require_packages(recipe)  # The starting model may have added quantisation.
     if recipe.threads is not None:
@@ -154,7 +155,8 @@ def run_stage(resolved: ResolvedRecipe, given: PythonInputs | None = None, *, fo
 def _build_and_train(
     directory: RunDirectory, resolved: ResolvedRecipe, inputs: PythonInputs, algorithm: Algorithm[Any], ranks: Ranks
 ) -> RunResult:
-    recipe, report = resolved.recipe, messages.log if ranks.is_main_process else ignore_message
+    recipe = resolved.recipe
+    report = messages.log if ranks.is_main_process else ignore_message
     torch.set_num_threads(ranks.broadcast(torch.get_num_threads))
     for key, value in (("model.path", recipe.model.path), ("data.path", recipe.data.path)):
         is_loaded = (inputs.model if key == "model.path" else inputs.data) is not None
@@ -163,7 +165,8 @@ def _build_and_train(
             if key == "data.path":
                 require_prepared(str(value))
     progress = ProgressLines(quiet=not (ranks.is_main_process and recipe.tracking.console))
-    manifest, hashes = dict[str, Any](), dict[str, dict[str, str]]()
+    manifest = dict[str, Any]()
+    hashes = dict[str, dict[str, str]]()
     if ranks.is_main_process:
         manifest = directory.read_json("manifest.json") if directory.manifest.is_file() else {}
         with progress("hashing data and model"):

@@ -56,10 +56,15 @@ class Trainer:
         callbacks: Callbacks,
         retained: Sequence[Prompt] = (),
     ) -> None:
-        self._directory, self._stage, self._algorithm = directory, stage, algorithm
-        self._source, self._callbacks = source, callbacks
+        self._directory = directory
+        self._stage = stage
+        self._algorithm = algorithm
+        self._source = source
+        self._callbacks = callbacks
         self._evaluate = stage.phases.measure("evaluation")(evaluate)
-        train, models, is_main = stage.recipe.train, stage.models, stage.ranks.is_main_process
+        train = stage.recipe.train
+        models = stage.models
+        is_main = stage.ranks.is_main_process
         self._report = messages.log if is_main else ignore_message
         self._best_metric = train.best_metric or (algorithm.best if stage.is_evaluated else None)
         callbacks.best_metric = self._best_metric
@@ -121,7 +126,9 @@ class Trainer:
         except BaseException:
             self._candidates.close()
             raise
-        status, stop_reason, verdict = "failed", "", None
+        status = "failed"
+        stop_reason = ""
+        verdict = None
         try:
             self._run_loop(observers, is_resumed=is_resumed)
             stop_reason = self._end_training(observers)
@@ -146,7 +153,8 @@ class Trainer:
 
     def _resume(self) -> bool:
         """Load the newest checkpoint, remove what was logged after it, and return whether there was one."""
-        directory, ranks = self._directory, self._stage.ranks
+        directory = self._directory
+        ranks = self._stage.ranks
         is_resumed = _load_checkpoint(directory, self._state, ranks, self._report)
         if is_resumed:
             self._report(f"continuing {directory.path} after step {self._clock.step} of {self._source.num_steps}")
@@ -157,7 +165,9 @@ class Trainer:
 
     def _open_observers(self, progress: ProgressLines) -> list[Observer]:
         """Return this rank's observers. The monitor reads what the log wrote, and the checkpointer must be last."""
-        directory, stage, recipe = self._directory, self._stage, self._stage.recipe
+        directory = self._directory
+        stage = self._stage
+        recipe = self._stage.recipe
         shared: list[Observer] = [self._movement, self._patience, self._monitor, self._callbacks]
         if self._retention is not None:
             shared.append(self._retention)
@@ -180,7 +190,8 @@ class Trainer:
         ]
 
     def _run_loop(self, observers: list[Observer], *, is_resumed: bool) -> None:
-        stage, recipe = self._stage, self._stage.recipe
+        stage = self._stage
+        recipe = self._stage.recipe
         with stop_signals(self._checkpointer, self._report):
             if not is_resumed:
                 self._movement.start(self._source.num_steps)
@@ -205,7 +216,8 @@ class Trainer:
 
     def _end_training(self, observers: list[Observer]) -> str:
         """Complete the last step of a run that stopped early, and return the reason why it stopped, if any."""
-        clock, source = self._clock, self._source
+        clock = self._clock
+        source = self._source
         reason = source.ended if isinstance(source, Rounds) else ""
         if self._patience.is_over:
             patience = self._stage.recipe.train.early_stopping_patience
@@ -214,7 +226,8 @@ class Trainer:
             reason = f"the reward was over-optimised after step {self._monitor.best_step}"
         elif self._callbacks.has_stopped and clock.step < source.num_steps:
             # Treat this step as the last one: evaluate, log, sample and save.
-            reason, metrics = "a callback ended the run", {} if self._callbacks.was_evaluated else self._evaluate()
+            reason = "a callback ended the run"
+            metrics = {} if self._callbacks.was_evaluated else self._evaluate()
             for observer in (self._log, self._samples, self._monitor, self._checkpointer):
                 if observer in observers:
                     observer.after_step(Progress(clock.step, clock.step, metrics, clock.tokens, clock.seconds))
@@ -241,7 +254,8 @@ def _load_checkpoint(directory: RunDirectory, state: RunState, ranks: Ranks, rep
 
 def _open_sinks(directory: RunDirectory, recipe: Recipe) -> list[Sink]:
     settings = flatten(recipe.model_dump(mode="json"))
-    tracking, name = recipe.tracking, directory.path.name
+    tracking = recipe.tracking
+    name = directory.path.name
     return [
         open_sink(kind, directory, project=tracking.project, name=name, settings=settings)
         for kind in tracking.report_to

@@ -124,7 +124,8 @@ def generate(
     num_samples = options.best_of or options.num_samples
     rollouts, renderer, dropped = _sample(recipe, records, num_samples, out, say, create_toolbox(recipe, objects))
     gc.collect()  # Modules form reference cycles, so the policy would otherwise stay loaded with the reward.
-    rows, scores = build_sample_rows(rollouts, num_samples, renderer), {}
+    rows = build_sample_rows(rollouts, num_samples, renderer)
+    scores = {}
     if options.reward is not None:
         rewards = open_reward(options.reward, renderer, device=pick_device(recipe.model.device))(rollouts)
         rows = list(build_scored_rows(rows, rollouts, rewards, [None] * len(rollouts)))
@@ -185,7 +186,8 @@ def _sample(
     toolbox: Toolbox | None,
 ) -> tuple[list[Rollout], Renderer, dict[str, int]]:
     """Return ``num_samples`` rollouts for each prompt that fits, the renderer, and the dropped prompts by reason."""
-    options, path = recipe.settings, str(recipe.model.path)
+    options = recipe.settings
+    path = str(recipe.model.path)
     require_policy(path)
     tokenizer, template = load_recipe_tokenizer(recipe.model, (), "policy")
     renderer = build_renderer(recipe, tokenizer, template)
@@ -199,7 +201,8 @@ def _sample(
         prompts = select_round_prompts(prompts, size, options.round, recipe.seed)
     device = pick_device(recipe.model.device)
     models = load_policy(path, device=device, section=recipe.model).models
-    limit, longest = get_max_positions(models.causal.config), max(len(ids) for _, ids in fitting)
+    limit = get_max_positions(models.causal.config)
+    longest = max(len(ids) for _, ids in fitting)
     if limit is not None and longest + options.max_new_tokens > limit:
         room = limit - options.max_new_tokens
         raise ConfigError(
@@ -215,7 +218,8 @@ def _sample(
         rows=options.generation_batch_size,
         vllm_memory_share=options.vllm_memory_share,
     )
-    chunk_size, progress = choose_chunk_size(options, num_samples), _Progress(models.planned_responses, say)
+    chunk_size = choose_chunk_size(options, num_samples)
+    progress = _Progress(models.planned_responses, say)
     if isinstance(sampler, NativeSampler):
         sampler.on_finished = progress.add
     rollouts = RolloutStore(out.parent / f".{out.name}.{_hash_inputs(recipe, prompts, chunk_size)}").sample(
@@ -235,7 +239,9 @@ class _Progress:
     """Reports the number of finished samples every `PROGRESS_INTERVAL` seconds."""
 
     def __init__(self, total: int, say: Callable[[str], None]) -> None:
-        self._total, self._say, self._last_report = total, say, time.monotonic()
+        self._total = total
+        self._say = say
+        self._last_report = time.monotonic()
         self._done = 0
 
     def add(self, rollouts: Sequence[Rollout]) -> None:

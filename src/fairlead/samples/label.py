@@ -43,7 +43,8 @@ def label(
             f"{file} has no prompt with two responses", hint="create them with `fairlead generate --samples 2`"
         )
     contests = [Contest(as_text(prompt), first["text"], second["text"]) for prompt, (first, second) in pairs]
-    rows, dropped = list[dict[str, Any]](), Counter[str]()
+    rows = list[dict[str, Any]]()
+    dropped = Counter[str]()
     for (prompt, pair), verdict in zip(pairs, model(contests, progress=ProgressLines()), strict=True):
         if verdict.win not in (0, 1):
             dropped["no verdict" if verdict.win is None else "tie" if verdict.agrees else "the orders disagree"] += 1

@@ -154,7 +154,8 @@ def _score_rows(
 
     ``single`` names an option that needs one score per row.
     """
-    remaining, last_report = iter(rows), time.monotonic()
+    remaining = iter(rows)
+    last_report = time.monotonic()
     while chunk := list(islice(remaining, CHUNK_ROWS)):
         usable: list[tuple[Row, RowResponses]] = []
         for row, format, answers in chunk:

@@ -69,7 +69,8 @@ def score_samples(
     filters: FilterSettings = recipe.settings
     rows = read_samples(samples)
     renderer = _build_renderer(reward, recipe.model.tokenizer, recipe.data.template)
-    rollouts, reasons = rows_to_rollouts(rows, renderer), list[str | None]([None] * len(rows))
+    rollouts = rows_to_rollouts(rows, renderer)
+    reasons = list[str | None]([None] * len(rows))
     if (response_filter := open_filter(renderer, filters.clean, filters.discard)) is not None:
         rollouts, reasons = response_filter(rollouts)
     is_kept = torch.tensor([reason is None for reason in reasons])

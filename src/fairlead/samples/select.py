@@ -88,7 +88,8 @@ def select_file(scored: str | Path, settings: Settings = (), *, out: str | Path)
     rows = read_samples(scored)
     if missing := [i for i, row in enumerate(rows, start=1) if "score" not in row]:
         raise DataError(f"{scored}: row {missing[0]} has no score", hint="run `fairlead score` on the samples first")
-    find_reason, counts = open_discard_rules(options.discard), count_samples_per_prompt(rows)
+    find_reason = open_discard_rules(options.discard)
+    counts = count_samples_per_prompt(rows)
     reasons = [row.get("discarded") or find_reason(i, row["response"]) for i, row in enumerate(rows)]
     scores = torch.tensor(
         [torch.nan if reason else row["score"] for row, reason in zip(rows, reasons, strict=True)], dtype=torch.float64
@@ -145,7 +146,8 @@ def _build_pairs(
 
     Raises DataError if there are none.
     """
-    pairs, keep = list[Row](), torch.zeros(len(rows), dtype=torch.bool)
+    pairs = list[Row]()
+    keep = torch.zeros(len(rows), dtype=torch.bool)
     for prompt, (start, prompt_keys) in enumerate(zip(accumulate(counts, initial=0), keys.split(counts), strict=False)):
         if indices := select_pair(prompt_keys, strategy, stream_key(*key, prompt)):
             sides = [rows[start + side] for side in indices]
@@ -163,7 +165,8 @@ def _build_pairs(
 
 def _compute_logprobs(name: str, rows: Sequence[Row], recipe: Recipe) -> Tensor:
     """Return the responses' log-probabilities [S] under the model in the setting ``name``, then unload the model."""
-    options, path = recipe.settings, getattr(recipe.settings, name)
+    options = recipe.settings
+    path = getattr(recipe.settings, name)
     template = read_meta(resolve_folder(options.policy)).get("template", "plain")  # For a reference without a template.
     models, renderer = open_policy(
         path, name, template, max_length=NO_LENGTH_LIMIT, device=pick_device(recipe.model.device)

@@ -59,7 +59,8 @@ class Guard:
 
     def _check_request(self, path: str, headers: Mapping[str, str]) -> tuple[int, str] | None:
         """Return the HTTP status and the reason for rejecting a request, or None if it is allowed."""
-        host, origin = headers.get("host", ""), headers.get("origin")
+        host = headers.get("host", "")
+        origin = headers.get("origin")
         if self._rules.hosts and urlsplit(f"//{host}").hostname not in self._rules.hosts:
             return 403, f"this server does not accept requests for the host {host!r}"
         if origin is not None and urlsplit(origin).netloc != host:

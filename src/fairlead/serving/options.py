@@ -34,7 +34,9 @@ class StopFilter:
     """Removes a stop string, and everything after it, from a text that arrives in pieces."""
 
     def __init__(self, stops: Sequence[str]) -> None:
-        self._stops, self._pending, self.has_stopped = stops, "", False
+        self._stops = stops
+        self._pending = ""
+        self.has_stopped = False
 
     def add(self, piece: str, *, is_last: bool) -> str:
         """Return the text that can be sent now. An ending that may begin a stop string waits for the next piece."""
@@ -95,7 +97,8 @@ class CompletionOptions:
     """ASGI middleware that validates generation requests, and gives their replies the form that clients expect."""
 
     def __init__(self, app: Application, model: ServedModel | None = None) -> None:
-        self._app, self._model = app, model
+        self._app = app
+        self._model = model
 
     async def __call__(self, scope: dict[str, Any], receive: Any, send: Any) -> None:
         if scope.get("method") != "POST" or not scope["path"].endswith(("/completions", "/responses")):
@@ -124,7 +127,8 @@ class CompletionOptions:
 
         body = json.dumps(request).encode()
         headers = [*_remove_length(scope["headers"]), (b"content-length", str(len(body)).encode())]
-        unread, failure = [{"type": "http.request", "body": body}], list[dict[str, Any]]()
+        unread = [{"type": "http.request", "body": body}]
+        failure = list[dict[str, Any]]()
 
         async def replay() -> Any:
             return unread.pop() if unread else await receive()
@@ -199,7 +203,8 @@ def _end_stream(send: Any) -> Any:
 
 def _finish_tool_reply(send: Any, is_streamed: bool, allows_parallel: bool) -> Any:
     """Wrap ``send`` so that a complete reply has the requested number of calls, and is streamed if requested."""
-    status, body = 0, b""
+    status = 0
+    body = b""
 
     async def send_reply(message: dict[str, Any]) -> None:
         nonlocal status, body

@@ -54,7 +54,8 @@ def serve(
     """
     engine = _choose_engine(engine, options)
     _require_free_port(host, port)
-    folder, name = get_merged_folder(os.fspath(run)), get_model_name(get_run_folder(Path(run))).replace("@", "-")
+    folder = get_merged_folder(os.fspath(run))
+    name = get_model_name(get_run_folder(Path(run))).replace("@", "-")
     key = key or os.environ.get(API_KEY_VARIABLE) or (None if host in LOOPBACK else secrets.token_urlsafe(24))
     rules = Rules(LOOPBACK if host in LOOPBACK else (), key, name)
     url = f"http://{f'[{host}]' if ':' in host else host}:{port}/v1"
@@ -119,7 +120,9 @@ def _run_transformers(folder: Path, name: str, host: str, port: int, rules: Rule
     from transformers.cli.serve import Serve
     from transformers.cli.serving import server
 
-    build, original_directory, model = server.build_server, os.getcwd(), ServedModel(folder.resolve())
+    build = server.build_server
+    original_directory = os.getcwd()
+    model = ServedModel(folder.resolve())
     link_directory = tempfile.mkdtemp(prefix="fairlead-serve-")
 
     def clean_up() -> None:

@@ -37,7 +37,9 @@ class ServedModel:
     """Reads the tokenizer and the configuration of the model in ``folder``, but not its weights."""
 
     def __init__(self, folder: Path) -> None:
-        self._folder, self._tokenizer, self._config = folder, load_tokenizer(str(folder)), read_config(str(folder))
+        self._folder = folder
+        self._tokenizer = load_tokenizer(str(folder))
+        self._config = read_config(str(folder))
 
     @cached_property
     def _renderer(self) -> Renderer | None:
@@ -61,7 +63,8 @@ class ServedModel:
             raise ValueError("this model does not support tools: its chat template has no tool calls that can be read")
         if "messages" in request:
             request["messages"] = list(map(_clean_message, _require_objects(request["messages"])))
-        limit, size = get_max_positions(self._config), self._count_prompt_tokens(request)
+        limit = get_max_positions(self._config)
+        size = self._count_prompt_tokens(request)
         wanted = next(iter([request.pop(name) for name in _LENGTH_OPTIONS if name in request]), None)
         if wanted is not None and (not isinstance(wanted, int) or wanted < 1):
             raise ValueError(f"the number of new tokens must be a positive integer, got {json.dumps(wanted)}")
@@ -122,7 +125,8 @@ class ServedModel:
         """Return the content, the reasoning and the tool calls of a reply."""
         from transformers.cli.serving.utils import ToolCall
 
-        renderer, tools = self._renderer, options.get("tools")
+        renderer = self._renderer
+        tools = options.get("tools")
         if renderer is not None and self._syntax is not None and tools:
             text = self._tokenizer.decode([token for token in map(int, ids) if token != renderer.eos])
             before, calls = self._syntax.parse(text, tools)

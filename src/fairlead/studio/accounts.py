@@ -26,7 +26,8 @@ class Accounts:
     """Labeller accounts, stored in one JSON file with scrypt password hashes."""
 
     def __init__(self, file: Path, token: str) -> None:
-        self._file, self._token = file, token
+        self._file = file
+        self._token = token
 
     def names(self) -> list[str]:
         return sorted(self._read())

@@ -80,8 +80,11 @@ async def _report_error(_: Request, error: Exception) -> JSONResponse:
 
 class _Studio:
     def __init__(self, workspace: Workspace, device: str, people: Accounts) -> None:
-        self._workspace, self._chat = workspace, ChatWorker(device)
-        self._folder, self._commands, self.labels = workspace.folder, workspace.commands, workspace.labels
+        self._workspace = workspace
+        self._chat = ChatWorker(device)
+        self._folder = workspace.folder
+        self._commands = workspace.commands
+        self.labels = workspace.labels
         self._people = people
         self._launched: dict[str, dict[str, Any]] = {}
         """List entries that represent runs started from the page until they have created their directories."""

@@ -54,7 +54,10 @@ class AuthMiddleware:
     """
 
     def __init__(self, app: ASGIApp, token: str, hosts: Sequence[str], people: Accounts) -> None:
-        self._app, self._token, self._hosts, self._people = app, token, hosts, people
+        self._app = app
+        self._token = token
+        self._hosts = hosts
+        self._people = people
         self._sign_in_lock = asyncio.Lock()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -71,12 +74,14 @@ class AuthMiddleware:
 
     async def _authorize(self, request: Request) -> Response | None:
         """Return the response that rejects or redirects a request, or None if the request may proceed."""
-        host, origin = request.headers.get("host", ""), request.headers.get("origin")
+        host = request.headers.get("host", "")
+        origin = request.headers.get("origin")
         if self._hosts and urlsplit(f"//{host}").hostname not in self._hosts:
             return JSONResponse({"error": f"the studio does not accept the host name {host!r}"}, 403)
         if origin is not None and urlsplit(origin).netloc != host:
             return JSONResponse({"error": "the studio does not accept cross-origin requests"}, 403)
-        path, cookie = request.url.path, request.cookies.get(COOKIE, "")
+        path = request.url.path
+        cookie = request.cookies.get(COOKIE, "")
         if path == "/" and self._is_token(request.query_params.get("token", "")):
             return _redirect_with_cookie(self._token)
         if path == "/enter" and request.method == "POST":

@@ -106,7 +106,8 @@ class ChatWorker:
         from fairlead.chat.session import ChatSession, load_scorer
         from fairlead.devices import pick_device
 
-        models, device = dict.fromkeys(request.models), pick_device(self._device)
+        models = dict.fromkeys(request.models)
+        device = pick_device(self._device)
         if not 1 <= len(request.models) <= 2:
             raise ModelError(f"cannot chat with {len(request.models)} models", hint="choose one or two")
         if not set(models) <= set(self._sessions):

@@ -171,7 +171,8 @@ class Labels:
                     "insert or ignore into items (task, prompt, answers, digest) values (?, ?, ?, ?)",
                     (task, _to_json(prompt), _to_json(responses), _hash_item(prompt, responses)),
                 ).rowcount
-                num_added, num_ignored = num_added + added, num_ignored + 1 - added
+                num_added = num_added + added
+                num_ignored = num_ignored + 1 - added
         return num_added, num_ignored
 
     def find(self, task: str, prompt: Any, texts: Sequence[str]) -> tuple[int, list[int]]:
@@ -323,7 +324,8 @@ class Labels:
         )  # fmt: skip
         page: list[dict[str, Any]] = []
         for item, prompt, stored, shown, choice, edited, reason, created in rows:
-            responses, order = json.loads(stored), json.loads(shown)
+            responses = json.loads(stored)
+            order = json.loads(shown)
             page.append(
                 {
                     "id": item,

@@ -86,7 +86,9 @@ def krippendorff_alpha(units: Iterable[Sequence[str]]) -> float | None:
     Each unit lists the labels that different people gave to one comparison. Return None if no comparison has two
     labels or if all labels are the same.
     """
-    label_counts, observed, total = Counter[str](), 0.0, 0
+    label_counts = Counter[str]()
+    observed = 0.0
+    total = 0
     for unit in units:
         if len(unit) < 2:
             continue

@@ -41,7 +41,8 @@ def read_responses(run: Path, source: str | None = None, step: int | None = None
         rollouts = islice(iter_rows(rounds[step]), MAX_ROWS)
         rows = [{"prompt": escape_control_characters(as_text(row.get("prompt"))), **_describe(row)} for row in rollouts]
     else:
-        by_step, first_step = by_source[source], steps[source][0]
+        by_step = by_source[source]
+        first_step = steps[source][0]
         first = {as_text(row.get("prompt")): _describe(row) for row in by_step[first_step] if step != first_step}
         prompts = extract_prompts(by_step[step])
         rows = [

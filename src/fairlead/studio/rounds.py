@@ -61,7 +61,8 @@ def _choose_prompts(labels: Labels, task: str) -> tuple[list[Any], list[str]]:
     used = {_get_key(prompt): prompt for _, prompt, _ in labels.items(task)}
     used |= {_get_key(prompt): prompt for prompt, _ in labels.read_note(task, "identical", [])}
     file, settings = labels.read_note(task, "generation", (None, DEFAULT_GENERATION))
-    values, prompts = dict(parse_override(each) for each in settings if "=" in each), list(used.values())
+    values = dict(parse_override(each) for each in settings if "=" in each)
+    prompts = list(used.values())
     if file is not None:
         records = load_records(
             file, Prompt, format=values.get("data.format", "auto"), columns=values.get("data.columns")
@@ -111,7 +112,8 @@ def measure_win_rates(labels: Labels, task: str, get_age: Callable[[str], float]
 
 def _conclude(rate: Estimate) -> Mapping[str, Any]:
     """Return the `result`, and the `further_votes` on other prompts that would settle it if the rate stays as it is."""
-    count, lead = rate.n or 0, abs(rate.mean - 0.5)
+    count = rate.n or 0
+    lead = abs(rate.mean - 0.5)
     if count >= MIN_PROMPTS and (rate.is_above(0.5) or rate.is_below(0.5)):
         return {"result": "better" if rate.mean > 0.5 else "worse", "further_votes": 0}
     if count < MIN_PROMPTS or rate.low is None or rate.high is None:

@@ -87,7 +87,8 @@ def build_entry(name: str, algorithm: str, status: str, changed: float, **fields
 def _summarise_pipeline(folder: Path) -> Row:
     from fairlead.pipeline.run import MARKER
 
-    file, summary = folder / "pipeline.yaml", read_json(folder / "summary.json")
+    file = folder / "pipeline.yaml"
+    summary = read_json(folder / "summary.json")
     stages = _read_stage_names(folder, file.stat().st_mtime_ns)
     markers = [read_json(folder / stage / MARKER) for stage in stages]
     started = [_parse_time(read_json(folder / stage / "manifest.json").get("created")) for stage in stages]
@@ -111,8 +112,10 @@ def _find_last_verdict(stages: Iterable[Row]) -> Row:
 
 
 def _summarise_sweep(folder: Path, trials: Sequence[Row]) -> Row:
-    summary, created = read_json(folder / "sweep.json"), (folder / "plan.json").stat().st_mtime
-    best, planned = summary.get("best"), summary.get("planned")
+    summary = read_json(folder / "sweep.json")
+    created = (folder / "plan.json").stat().st_mtime
+    best = summary.get("best")
+    planned = summary.get("planned")
     num_ended = sum(trial["state"] in ("finished", "pruned", "failed") for trial in summary.get("trials", ()))
     is_running = any(trial["status"] == "running" for trial in trials)
     return build_entry(
@@ -150,9 +153,11 @@ def _read_stage_names(folder: Path, modified: int) -> tuple[str, ...]:
 
 def summarise_run(run: Path, folder: Path) -> Row:
     """Return the entry of one run for the list of runs in ``folder``."""
-    manifest, summary = read_json(run / "manifest.json"), read_json(run / "summary.json")
+    manifest = read_json(run / "manifest.json")
+    summary = read_json(run / "summary.json")
     latest = {name: value for row in _read_last_rows(run / "metrics.jsonl") for name, value in row.items()}
-    algorithm, step = manifest.get("algorithm", ""), latest.get("step") or 0
+    algorithm = manifest.get("algorithm", "")
+    step = latest.get("step") or 0
     status = "running" if find_process(run) else summary.get("status") or ("stopped" if latest else "not started")
     numbers = {name: value for name in KEY_METRICS if (value := finite(latest.get(name))) is not None}
     verdict = describe_verdict(as_mapping(summary.get("verdict"))) if status == "finished" else None

@@ -66,7 +66,8 @@ def _run_job(commands: Commands, labels: Labels, task: str, job: Mapping[str, An
 
     def add_responses() -> None:
         files = [result for _, result in job["steps"][-len(job["models"]) :]]
-        items, identical = list(read_items(",".join(files), job["models"])), labels.read_note(task, "identical", [])
+        items = list(read_items(",".join(files), job["models"]))
+        identical = labels.read_note(task, "identical", [])
         labels.add(task, items)
         for prompt, responses in items:
             if len({response["text"] for response in responses}) == 1 and [prompt, job["models"]] not in identical:

@@ -31,7 +31,9 @@ from fairlead.types import Prompt
 
 class TaskRoutes:
     def __init__(self, workspace: Workspace) -> None:
-        self._workspace, self.labels, self._commands = workspace, workspace.labels, workspace.commands
+        self._workspace = workspace
+        self.labels = workspace.labels
+        self._commands = workspace.commands
         self._rng = random.Random()
         sampling.resume_jobs(self._commands, self.labels)
 
@@ -72,7 +74,8 @@ class TaskRoutes:
     async def create_task(self, request: Request) -> JSONResponse:
         """Create a task or extend one, with comparisons from a file or with new responses to a file's prompts."""
         body = await request.json()
-        name, source = body["name"].strip(), (body.get("file") or "").strip()
+        name = body["name"].strip()
+        source = (body.get("file") or "").strip()
         models = _split_names(body.get("models"))
         if models and not source:
             raise ConfigError("the models have no prompts to respond to", hint="upload a file or enter its path")
@@ -136,7 +139,8 @@ class TaskRoutes:
 
     def history(self, request: Request) -> JSONResponse:
         query = request.query_params
-        person, offset = get_person(request, query), int(query.get("offset", 0))
+        person = get_person(request, query)
+        offset = int(query.get("offset", 0))
         total, items = self.labels.list_history(query["task"], person, only_skipped="skipped" in query, offset=offset)
         return JSONResponse({"total": total, "items": [_present_item(item) for item in items]})
 
@@ -155,7 +159,8 @@ class TaskRoutes:
 
     def download(self, request: Request) -> Response:
         """Return a task's preferences, or with ``written`` the responses that labellers wrote, as a JSONL file."""
-        task, is_written = request.query_params["task"], "written" in request.query_params
+        task = request.query_params["task"]
+        is_written = "written" in request.query_params
         rows = (iter_written_responses if is_written else iter_pairs)(self.labels.votes(task))
         name = quote(f"{task}{'-demonstrations' * is_written}.jsonl")
         headers = {"Content-Disposition": f"attachment; filename*=UTF-8''{name}", "Cache-Control": "no-store"}
@@ -184,7 +189,8 @@ class TaskRoutes:
 
     async def start_round(self, request: Request) -> JSONResponse:
         body = await request.json()
-        task, settings = body["task"], body.get("settings") or ""
+        task = body["task"]
+        settings = body.get("settings") or ""
         self._require_idle(task)
         start = (body.get("model") or self.labels.read_note(task, "start", "")).strip()
         return JSONResponse(

@@ -32,7 +32,8 @@ class Workspace:
 
     def build_train_command(self, body: Mapping[str, Any], name: str | None = None) -> tuple[str, list[str]]:
         """Return the name of a new run on a task's labels, and the command-line arguments that start it."""
-        algorithm, task = body["stage"], body["task"]
+        algorithm = body["stage"]
+        task = body["task"]
         if algorithm not in TRAINABLE_ALGORITHMS:
             raise ConfigError(
                 f"cannot train {algorithm!r} on labels", hint=f"choose one of {', '.join(TRAINABLE_ALGORITHMS)}"

@@ -64,7 +64,8 @@ def make_plan(recipe: str, space: Path, settings: Sequence[str] = (), out: Path 
     is missing.
     """
     _reject_pipeline(recipe)
-    resolved, search_space = resolve(recipe, settings), read_space(space)
+    resolved = resolve(recipe, settings)
+    search_space = read_space(space)
     run = resolved.recipe.run
     folder = out or Path(run.directory) / f"{run.name or resolved.section}-sweep"
     plan = Plan(recipe, tuple(settings), resolved, search_space, folder)
@@ -83,7 +84,8 @@ def _reject_pipeline(recipe: str) -> None:
 
 def _check_values(plan: Plan, location: str) -> None:
     """Check that the recipe accepts every choice and both ends of every range."""
-    space, fixed = plan.space.space, dict(map(parse_override, plan.settings))
+    space = plan.space.space
+    fixed = dict(map(parse_override, plan.settings))
     for key in space:
         if key.partition(".")[0] == "run":
             raise ConfigError(

@@ -79,8 +79,10 @@ def _run_trials(
     """Run trials until all have ended, including those of other processes, or until a stop signal arrives."""
     running: list[tuple[ClaimedTrial, Trial]] = []
     failures: list[bool] = []
-    num_forwarded, threads = 0, max(1, count_cores() // jobs)
-    is_metric_unchecked, is_waiting = True, False
+    num_forwarded = 0
+    threads = max(1, count_cores() // jobs)
+    is_metric_unchecked = True
+    is_waiting = False
     try:
         while True:
             for claimed, trial in [*running]:
@@ -120,15 +122,19 @@ def _run_trials(
 
 def _record_result(plan: Plan, study: Study, claimed: ClaimedTrial, trial: Trial, log: Callable[[str], None]) -> bool:
     """Record the result of a trial, and return whether it failed."""
-    value, message = None, ""
+    value = None
+    message = ""
     if trial.is_pruned:
         state = "pruned"
     elif trial.code:
-        state, message = "failed", trial.last_words()
+        state = "failed"
+        message = trial.last_words()
     elif (value := trial.value()) is None:
-        state, message = "failed", f"{plan.space.metric} is not finite"
+        state = "failed"
+        message = f"{plan.space.metric} is not finite"
     else:
-        state, message = "finished", trial.alarms()
+        state = "finished"
+        message = trial.alarms()
         if not (verdict := read_verdict(trial.run.path)).is_usable:
             message = "; ".join(filter(None, [f"verdict: {verdict.result}", message]))
     study.tell(claimed, state, value, trial.seconds, message)
@@ -144,7 +150,8 @@ def _check_failures(plan: Plan, failures: Sequence[bool]) -> None:
     Failures from earlier invocations do not count, because their cause may have been fixed since.
     """
     limit = plan.space.max_failures
-    first, last = failures[:FIRST_FAILURES], failures[-limit:]
+    first = failures[:FIRST_FAILURES]
+    last = failures[-limit:]
     for number, outcomes, which in ((FIRST_FAILURES, first, "first"), (limit, last, "last")):
         if len(outcomes) == number and all(outcomes):
             trials = f"{which} {number} trials have" if number > 1 else f"{which} trial has"
@@ -158,7 +165,8 @@ def _check_failures(plan: Plan, failures: Sequence[bool]) -> None:
 def _save_results(plan: Plan, study: Study) -> dict[str, Any]:
     """Write sweep.json under the sweep's lock, so that the last writer includes the results of all processes."""
     with lock_sweep(plan.folder):
-        rows, space = study.rows(), plan.space
+        rows = study.rows()
+        space = plan.space
         finished = [row for row in rows if row["state"] == "finished"]
         usable = [row for row in finished if read_verdict(plan.folder / row["run"]).is_usable]
         sign = 1 if space.direction == "maximize" else -1

@@ -32,7 +32,8 @@ def format_plan(plan: Row) -> str:
 
 def print_sweep(result: Row) -> None:
     """Print one row per trial, followed by the best trial."""
-    best, keys = result["best"], list(result["space"])
+    best = result["best"]
+    keys = list(result["space"])
     rows = [
         [
             str(row["number"]),
@@ -76,7 +77,8 @@ def write_page(folder: Path, result: Row) -> Path:
 
 
 def _build_page_context(folder: Path, result: Row) -> dict[str, Any]:
-    trials, best = result["trials"], result["best"]
+    trials = result["trials"]
+    best = result["best"]
     finished = [row for row in trials if row["state"] == "finished"]
     states = [row["state"] for row in trials]
     counts = {state: states.count(state) for state in ("finished", "pruned", "failed", "unfinished")}

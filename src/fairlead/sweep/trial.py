@@ -32,7 +32,9 @@ class Trial:
         self.run = plan.run(number)
         self.log = self.run.path.with_suffix(".log")
         self.is_pruned = False
-        self._plan, self._parameters, self._threads = plan, parameters, threads
+        self._plan = plan
+        self._parameters = parameters
+        self._threads = threads
         self._process: subprocess.Popen[bytes] | None = None
         self._start_time = time.monotonic()
         self._log_offset = self._metrics_size = 0
@@ -96,13 +98,15 @@ class Trial:
         if not any(row["step"] for row in rows):
             return True
         if not self.readings():
-            metric, suggestion = self._plan.space.metric, self._suggest_metric(rows)
+            metric = self._plan.space.metric
+            suggestion = self._suggest_metric(rows)
             say(WarningText(f"warning: {self.run.metrics} has no metric {metric!r} yet; {suggestion}"))
         return False
 
     def value(self) -> float | None:
         """Return the aggregated metric, or None if it is not finite. Raises ConfigError if it was never logged."""
-        space, values = self._plan.space, [value for _, value in self.readings()]
+        space = self._plan.space
+        values = [value for _, value in self.readings()]
         if not values:
             suggestion = self._suggest_metric(self.run.read_jsonl("metrics.jsonl"))
             raise ConfigError(

@@ -30,10 +30,8 @@ def print_samples(rows: Sequence[Mapping[str, Any]], *, stream: TextIO | None = 
         table.add_column(heading, overflow="fold")
     for row in rows[:_MAX_ROWS]:
         end = "" if row["finished"] else " ..."
-        prompt, response = (
-            escape_control_characters(str(row["prompt"])),
-            escape_control_characters(str(row["response"])),
-        )
+        prompt = escape_control_characters(str(row["prompt"]))
+        response = escape_control_characters(str(row["response"]))
         table.add_row(Text(prompt[-_MAX_CHARACTERS:]), Text(response[:_MAX_CHARACTERS] + end))
     Terminal(file=stream or sys.stderr).print(table)
 

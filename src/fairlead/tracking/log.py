@@ -40,7 +40,8 @@ class MetricsLog:
         self._sinks = sinks
         self._device = device
         self._sums: dict[str, tuple[float, int]] = {}
-        self._tokens, self._seconds = 0, 0.0
+        self._tokens = 0
+        self._seconds = 0.0
         self._unwritten: list[dict[str, float]] = []
         self._warned: set[str] = set()
         self._logged_step: int | None = None
@@ -89,8 +90,10 @@ class MetricsLog:
         return means
 
     def _measure_performance(self, progress: Progress) -> dict[str, float]:
-        tokens, seconds = progress.tokens - self._tokens, progress.seconds - self._seconds
-        self._tokens, self._seconds = progress.tokens, progress.seconds
+        tokens = progress.tokens - self._tokens
+        seconds = progress.seconds - self._seconds
+        self._tokens = progress.tokens
+        self._seconds = progress.seconds
         return {
             "performance/tokens_per_second": tokens / seconds if seconds > 0 else math.nan,
             "performance/peak_memory_gb": _read_peak_memory_gb(self._device),

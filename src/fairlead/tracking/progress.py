@@ -36,8 +36,10 @@ def redirect_transformers_bars(progress: ShowProgress) -> Generator[None]:
 
         def hook(factory: Any, args: tuple[Any, ...], options: dict[str, Any]) -> Any:
             bar = factory(*args, **options | {"file": StringIO()})
-            name, total = str(options.get("desc") or "reading"), options.get("total")
-            advance, update = phases.enter_context(progress(name.lower(), total)), bar.update
+            name = str(options.get("desc") or "reading")
+            total = options.get("total")
+            advance = phases.enter_context(progress(name.lower(), total))
+            update = bar.update
 
             def update_both(number: float = 1) -> Any:
                 advance(number)

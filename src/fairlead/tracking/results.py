@@ -17,9 +17,11 @@ def get_results_folder(model: Path | str, home: Path | str | None = None) -> Pat
 
     The folder has the model's name. If another model already uses that name, a hash of the path is appended.
     """
-    home, origin = Path(home or RESULTS_FOLDER), identify_model(model)
+    home = Path(home or RESULTS_FOLDER)
+    origin = identify_model(model)
     digest = hashlib.sha256(origin.encode("utf-8", "surrogateescape")).hexdigest()[:8]
-    plain, with_hash = home / get_model_name(model), home / f"{get_model_name(model)}-{digest}"
+    plain = home / get_model_name(model)
+    with_hash = home / f"{get_model_name(model)}-{digest}"
     return with_hash if with_hash.is_dir() or read_evaluated_model(plain) not in (None, origin) else plain
 
 

@@ -235,7 +235,8 @@ class RunDirectory:
         """Prevent other processes from training here. The lock is released when the process ends, even if it is
         killed.
         """
-        path, stack = self.path / ".lock", ExitStack()
+        path = self.path / ".lock"
+        stack = ExitStack()
         with _explain_errors("lock", path):
             try:
                 stack.enter_context(files.lock(path))

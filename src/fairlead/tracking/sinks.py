@@ -91,7 +91,8 @@ class _MLflow:
     def __init__(self, run: RunDirectory, project: str, name: str, settings: Mapping[str, Any]) -> None:
         import mlflow  # pyright: ignore[reportMissingImports]
 
-        self._mlflow, id_file = mlflow, run.path / "mlflow-run"
+        self._mlflow = mlflow
+        id_file = run.path / "mlflow-run"
         mlflow.set_experiment(project)
         if id_file.is_file():
             mlflow.start_run(run_id=id_file.read_text("utf-8"))

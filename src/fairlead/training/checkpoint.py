@@ -157,7 +157,8 @@ class RunState:
         for name, part in self.parts.items():
             if name in state or name not in OPTIONAL_PARTS:
                 part.load_state_dict(state[name])
-        before, now = manifest.get("ranks", 1), self.ranks.size
+        before = manifest.get("ranks", 1)
+        now = self.ranks.size
         return (
             f"the number of ranks changed from {before} to {now}: the resumed run is not bit-identical to an "
             "uninterrupted one"
@@ -233,9 +234,11 @@ def load_weights(
     folder: Path, parameters: Mapping[str, nn.Parameter], ranks: Ranks | None = None, *, share: float = 1.0
 ) -> None:
     """Load only the trained weights. With a ``share`` below 1, move the parameters that far towards them."""
-    weights, ranks = StoredTensors(folder, "model"), ranks or Ranks()
+    weights = StoredTensors(folder, "model")
+    ranks = ranks or Ranks()
     for name, parameter in parameters.items():
-        local, stored = get_local_shard(parameter), weights.read(name, parameter, ranks)
+        local = get_local_shard(parameter)
+        stored = weights.read(name, parameter, ranks)
         local.copy_(stored if share == 1 else local.float().lerp(stored.to(local.device, torch.float32), share))
 
 
@@ -256,7 +259,10 @@ class Checkpointer:
         best: str | None,
         pinned_step: Callable[[], int | None] = lambda: None,
     ) -> None:
-        self._folder, self._state, self._keep, self._pinned_step = checkpoints, state, keep, pinned_step
+        self._folder = checkpoints
+        self._state = state
+        self._keep = keep
+        self._pinned_step = pinned_step
         self._unit, self._interval = parse_interval(every)
         self._last_time = time.monotonic()
         self._saved_step: int | None = None
@@ -301,10 +307,12 @@ class Checkpointer:
             "seconds": time.monotonic() - self._last_time >= self._interval,
         }[self._unit]
         requests = self._state.ranks.gather((is_due, self.stop_reason))  # Each rank has its own clock and signals.
-        due, stop = requests[0][0], next((reason for _, reason in requests if reason), None)
+        due = requests[0][0]
+        stop = next((reason for _, reason in requests if reason), None)
         if is_last or due or improved or stop or progress.step == self._pinned_step():
             self._state.save(self.path(progress.step), progress.step)
-            self._last_time, self._saved_step = time.monotonic(), progress.step
+            self._last_time = time.monotonic()
+            self._saved_step = progress.step
             if self._state.ranks.is_main_process:
                 self._prune()
         if stop and not is_last:
@@ -330,7 +338,8 @@ class Checkpointer:
             return False
         if self.best_value is not None and not is_better(metric, value, self.best_value):
             return False
-        self.best_step, self.best_value = progress.step, value
+        self.best_step = progress.step
+        self.best_value = value
         return True
 
     def _prune(self) -> None:

@@ -102,8 +102,12 @@ class Group(Ranks):
     """Ranks that connect through ``store``. They use gloo on CPUs and NCCL on GPUs."""
 
     def __init__(self, store: Store, rank: int, size: int, *, device: torch.device, timeout: float) -> None:
-        self.rank, self.size = rank, size
-        self._store, self._timeout, self._has_note, self._device = store, timeout, False, device
+        self.rank = rank
+        self.size = size
+        self._store = store
+        self._timeout = timeout
+        self._has_note = False
+        self._device = device
         self._num_collectives = 0
         """The number of collectives that this rank has entered. It shows which ranks are behind."""
         store.set(f"who/{rank}", f"process {os.getpid()} on {platform.node()}")
@@ -295,7 +299,8 @@ class Group(Ranks):
         return 0
 
     def _describe_rank(self, rank: int) -> str:
-        name, step = f"rank {rank}", ""
+        name = f"rank {rank}"
+        step = ""
         with suppress(Exception):
             name = f"rank {rank} ({self._store.get(f'who/{rank}').decode()})"
             step = f" in step {self._store.get(f'step/{rank}').decode()}" if self._store.check([f"step/{rank}"]) else ""

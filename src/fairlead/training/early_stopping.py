@@ -21,7 +21,8 @@ class EarlyStopping:
     """An observer that counts the evaluations since the best one. Without a ``limit``, it never stops the run."""
 
     def __init__(self, metric: str | None, limit: int | None) -> None:
-        self._metric, self._limit = metric or "", limit
+        self._metric = metric or ""
+        self._limit = limit
         self._best: float | None = None
         self._since_best = 0
 
@@ -34,7 +35,8 @@ class EarlyStopping:
         if value is None:
             return
         if self._best is None or is_better(self._metric, value, self._best):
-            self._best, self._since_best = value, 0
+            self._best = value
+            self._since_best = 0
         else:
             self._since_best += 1
 

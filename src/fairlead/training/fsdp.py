@@ -125,7 +125,8 @@ HOOKS = ("_forward_pre_hooks", "_forward_hooks", "_state_dict_pre_hooks")
 
 @contextmanager
 def _gather_weights(models: Models) -> Generator[None]:
-    modules, gathered = list(models.modules()), dict[int, nn.Parameter]()
+    modules = list(models.modules())
+    gathered = dict[int, nn.Parameter]()
     originals: list[tuple[nn.Module, dict[str, Any]]] = []
     for module in modules:
         parameters = cast("dict[str, Any]", module._parameters)  # pyright: ignore[reportPrivateUsage]

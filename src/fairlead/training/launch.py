@@ -20,7 +20,8 @@ def agree_on_attempt(store: Any, rank: int, size: int, timeout: float) -> str:
     torchrun's store outlives a restart, with the addresses of dead workers in it, and each node counts restarts
     separately. So every rank posts a random request, and rank 0 answers requests until each rank has confirmed.
     """
-    nonce, deadline = uuid4().hex, time.monotonic() + timeout
+    nonce = uuid4().hex
+    deadline = time.monotonic() + timeout
 
     def wait_for(missing: list[int]) -> None:
         if time.monotonic() > deadline:

@@ -299,7 +299,8 @@ def _to_floats(pass_metrics: Collection[Metrics]) -> list[Metrics]:
 
 def _reduce_metrics(pass_metrics: Iterable[Metrics], ranks: Ranks) -> dict[str, float]:
     """Average the metrics over all passes and ranks."""
-    local, totals = Metrics(), Metrics()
+    local = Metrics()
+    totals = Metrics()
     for metrics in pass_metrics:
         _add_metrics(local, metrics)
     for rank_metrics in ranks.gather({name: (mean.sum, mean.count) for name, mean in local.items()}):

@@ -15,7 +15,9 @@ class LossScale:
     interval = 2000
 
     def __init__(self, value: float = 65536.0) -> None:
-        self.value, self._good_steps, self.skipped = value, 0, 0
+        self.value = value
+        self._good_steps = 0
+        self.skipped = 0
 
     def update(self, *, finite: bool) -> None:
         """Update the factor after a step, depending on whether its gradients were ``finite``."""
@@ -23,7 +25,8 @@ class LossScale:
         if not finite:
             self.value, self.skipped = self.value / 2, self.skipped + 1
         elif self._good_steps == self.interval:
-            self.value, self._good_steps = self.value * 2, 0
+            self.value = self.value * 2
+            self._good_steps = 0
 
     def state_dict(self) -> dict[str, float]:
         return {"value": self.value, "since": self._good_steps, "skipped": self.skipped}

@@ -34,7 +34,8 @@ class Optimizer:
         embeddings: Iterable[nn.Parameter] = (),
         heads: Iterable[nn.Parameter] = (),
     ) -> None:
-        self._section, self._names = section, list(parameters)
+        self._section = section
+        self._names = list(parameters)
         self._parameters = list(parameters.values())
         self._num_steps = num_steps
         self.warmup_steps = _count_warmup_steps(section, num_steps)
@@ -105,7 +106,8 @@ class Optimizer:
         }
 
     def load_tensors(self, tensors: Mapping[str, Tensor]) -> None:
-        by_name, positions = dict(zip(self._names, self._parameters, strict=True)), self._locate_parameters()
+        by_name = dict(zip(self._names, self._parameters, strict=True))
+        positions = self._locate_parameters()
         for key, value in tensors.items():
             name, _, field = key.rpartition("|")
             parameter = by_name[name]
@@ -164,7 +166,8 @@ def learning_rate_factor(
 
 def sum_schedule(section: OptimSection, num_steps: int) -> list[float]:
     """Return the cumulative sum of `learning_rate_factor` after 0 to ``num_steps`` steps."""
-    warmup, floor = _count_warmup_steps(section, num_steps), section.min_learning_rate_ratio
+    warmup = _count_warmup_steps(section, num_steps)
+    floor = section.min_learning_rate_ratio
     factors = (
         learning_rate_factor(
             step, num_steps, schedule=section.schedule, warmup_steps=warmup, floor=floor, timing=section.timing
@@ -184,7 +187,8 @@ def _count_warmup_steps(section: OptimSection, num_steps: int) -> int:
 def _build_optimizer(
     section: OptimSection, groups: list[dict[str, Any]], adamw_parameters: set[nn.Parameter]
 ) -> torch.optim.Optimizer:
-    rate, betas = section.learning_rate, section.betas
+    rate = section.learning_rate
+    betas = section.betas
     if section.name == "sgd":
         return torch.optim.SGD(groups, lr=rate)
     if section.name == "adafactor":

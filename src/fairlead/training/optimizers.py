@@ -35,15 +35,14 @@ class Lion(torch.optim.Optimizer):
     @torch.no_grad()
     def step(self, closure: Callable[[], float] | None = None) -> None:  # pyright: ignore[reportIncompatibleMethodOverride]
         for group in self.param_groups:
-            rate, (beta1, beta2) = group["lr"], group["betas"]
+            rate = group["lr"]
+            (beta1, beta2) = group["betas"]
             for bucket in split_into_buckets(p for p in group["params"] if p.grad is not None):
                 for p in bucket:
                     if not self.state[p]:
                         self.state[p]["exp_avg"] = torch.zeros_like(p)
-                weights, momenta = (
-                    [get_local_shard(p) for p in bucket],
-                    [get_local_shard(self.state[p]["exp_avg"]) for p in bucket],
-                )
+                weights = [get_local_shard(p) for p in bucket]
+                momenta = [get_local_shard(self.state[p]["exp_avg"]) for p in bucket]
                 gradients = [get_local_shard(cast(Tensor, p.grad)).to(p.dtype) for p in bucket]
                 torch._foreach_mul_(weights, 1 - rate * group["weight_decay"])
                 signs = torch._foreach_lerp(momenta, gradients, 1 - beta1)
@@ -54,11 +53,13 @@ class Lion(torch.optim.Optimizer):
 
 def split_into_buckets(parameters: Iterable[nn.Parameter]) -> Iterator[list[nn.Parameter]]:
     """Split parameters into buckets of at most `BUCKET_ELEMENTS` elements. A larger parameter gets its own bucket."""
-    bucket, size = list[nn.Parameter](), 0
+    bucket = list[nn.Parameter]()
+    size = 0
     for parameter in parameters:
         if bucket and size + parameter.numel() > BUCKET_ELEMENTS:
             yield bucket
-            bucket, size = [], 0
+            bucket = []
+            size = 0
         bucket.append(parameter)
         size += parameter.numel()
     if bucket:
@@ -142,11 +143,13 @@ class AdamWBfloat16(torch.optim.Optimizer):
     @torch.no_grad()
     def step(self, closure: Callable[[], float] | None = None) -> None:  # pyright: ignore[reportIncompatibleMethodOverride]
         for group in self.param_groups:
-            rate, (beta1, beta2) = group["lr"], group["betas"]
+            rate = group["lr"]
+            (beta1, beta2) = group["betas"]
             for p in group["params"]:
                 if p.grad is None:
                     continue
-                state, gradient = self.state[p], p.grad.float()
+                state = self.state[p]
+                gradient = p.grad.float()
                 if not state:
                     state |= {key: torch.zeros_like(p, dtype=torch.bfloat16) for key in ("exp_avg", "exp_avg_sq")}
                     state["step"] = 0

@@ -95,7 +95,8 @@ class StoredTensors:
             piece = file.get_slice(name)
             if not piece.get_shape():
                 return file.get_tensor(name)
-            from_row, to_row = max(first, start), min(last, stop)
+            from_row = max(first, start)
+            to_row = min(last, stop)
             slices.append(piece[from_row - start : max(from_row, to_row) - start])
         nonempty = [piece for piece in slices if len(piece)] or slices[:1]  # There may be more ranks than rows.
         return nonempty[0] if len(nonempty) == 1 else torch.cat(nonempty)

@@ -45,7 +45,8 @@ class Ranks:
 
     def split_by_size(self, sizes: Sequence[int]) -> list[int]:
         """Return the sorted indices of this rank's items. Largest first, each item goes to the least loaded rank."""
-        loads, indices = [0] * self.size, list[int]()
+        loads = [0] * self.size
+        indices = list[int]()
         for index in sorted(range(len(sizes)), key=lambda i: (-sizes[i], i)):
             rank = loads.index(min(loads))
             loads[rank] += sizes[index]

@@ -18,7 +18,8 @@ ENDINGS = ("answered", "max_turns", "max_new_tokens", "malformed_call", "timeout
 
 def interleave(sampled: Sequence[int], inserts: Inserts) -> tuple[list[int], list[bool]]:
     """Return all tokens of a response in their order, and the mask of those that were sampled."""
-    ids, mask = list(sampled), [True] * len(sampled)
+    ids = list(sampled)
+    mask = [True] * len(sampled)
     for position, inserted in reversed(inserts):
         ids[position:position], mask[position:position] = inserted, [False] * len(inserted)
     return ids, mask

@@ -104,11 +104,15 @@ class RunContext(Generic[S]):
         """Return the run's `transformers.TrainerState` with the present step. `Callbacks` updates its other fields."""
         if "trainer_state" not in self.opened:
             self.opened["trainer_state"] = build_trainer_state(is_main_process=self.ranks.is_main_process)
-        state, train = self.opened["trainer_state"], self.recipe.train
-        state.global_step, state.max_steps = self.step(), self.num_steps
+        state = self.opened["trainer_state"]
+        train = self.recipe.train
+        state.global_step = self.step()
+        state.max_steps = self.num_steps
         state.epoch = self.step() / self.steps_per_epoch
         state.num_train_epochs = math.ceil(self.num_steps / self.steps_per_epoch)
-        state.train_batch_size, state.logging_steps, state.eval_steps = train.batch_size, 1, train.eval_every
+        state.train_batch_size = train.batch_size
+        state.logging_steps = 1
+        state.eval_steps = train.eval_every
         state.save_steps = train.save_every if isinstance(train.save_every, int) else None
         return state
 
@@ -163,7 +167,8 @@ class RunContext(Generic[S]):
     def prompts(self, prompts: Sequence[Prompt], split: str) -> Sequence[Prompt]:
         """Return the prompts that leave room for a response. Counts are recorded under ``split``."""
         prompts = self.add_tools(prompts)
-        kept, counts = array("i"), LengthCounts()
+        kept = array("i")
+        counts = LengthCounts()
         with self.progress("tokenizing prompts"):
             for start in range(0, len(prompts), tokenize.CHUNK):
                 chunk = enumerate(self.renderer.prompt_ids(prompts[start : start + tokenize.CHUNK]), start)
@@ -192,7 +197,8 @@ class RunContext(Generic[S]):
             advice = self._format_advice(self.renderer.find_exceeded_limit(reason))
             self.notes.append(f"{dropped:,} of {total:,} {split} records are dropped: {reason}{advice}")
         if lengths.cut:
-            length, advice = self.renderer.max_length, self._format_advice(LengthLimit.TOTAL)
+            length = self.renderer.max_length
+            advice = self._format_advice(LengthLimit.TOTAL)
             self.notes.append(f"{lengths.cut:,} of {total:,} {split} records are truncated to {length} tokens{advice}")
 
     def drop(self, split: str, reason: str, number: int) -> None:
@@ -204,7 +210,8 @@ class RunContext(Generic[S]):
 
     def _format_advice(self, limit: LengthLimit | None) -> str:
         """Return the end of a note that names the setting behind ``limit``."""
-        data, max_new_tokens = self.recipe.data, self.recipe.common.max_new_tokens
+        data = self.recipe.data
+        max_new_tokens = self.recipe.common.max_new_tokens
         if limit is None:
             return ""
         if limit is LengthLimit.PROMPT and data.max_prompt_length is not None:
@@ -214,7 +221,8 @@ class RunContext(Generic[S]):
 
     def note_pace(self, number: int) -> None:
         """Add a note if a run of ``number`` steps has too few steps, or too low a learning rate, to learn much."""
-        train, rate = self.recipe.train, self.recipe.optim.learning_rate
+        train = self.recipe.train
+        rate = self.recipe.optim.learning_rate
         if (
             self.recipe.model.adapter is not None
             and rate < MIN_LORA_LEARNING_RATE

@@ -29,7 +29,9 @@ class HeldoutCollector:
     """
 
     def __init__(self, ranks: Ranks, *, per_token: bool = False, is_regression: bool = False) -> None:
-        self._ranks, self._per_token, self._is_regression = ranks, per_token, is_regression
+        self._ranks = ranks
+        self._per_token = per_token
+        self._is_regression = is_regression
         self._batches: list[_BatchValues] = []
 
     def add(self, index: int, outputs: Outputs, batch: TokenBatch) -> None:
@@ -51,13 +53,17 @@ class HeldoutCollector:
                 ratings = cast(Tensor, batch.rating)[:, None] if batch.attributes is None else batch.attributes
                 errors = (outputs.head_scores - ratings).square()
                 return "squared_error", {"values": errors.nansum(1), "weights": (~errors.isnan()).sum(1)}
-            role, values = "reward", outputs.scores
+            role = "reward"
+            values = outputs.scores
         elif outputs.has("logprobs"):
-            role, values, lengths = "policy", response_logprobs(outputs, batch), response_lengths(batch)
+            role = "policy"
+            values = response_logprobs(outputs, batch)
+            lengths = response_lengths(batch)
             if not isinstance(batch, PreferenceBatch | LabelledBatch):
                 return "nll", {"values": -values, "weights": lengths}
             if self._per_token and isinstance(batch, PreferenceBatch):
-                means, length = values / lengths, (lengths[batch.chosen] + lengths[batch.rejected]) / 2
+                means = values / lengths
+                length = (lengths[batch.chosen] + lengths[batch.rejected]) / 2
                 margins = (means[batch.chosen] - means[batch.rejected]) * length  # In nats per response, like a sum.
                 return "policy_margin", {"values": margins, "sequences": batch.chosen}
         else:

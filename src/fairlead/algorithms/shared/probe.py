@@ -49,7 +49,8 @@ def compute_response_logprobs(stage: RunContext, trees: Sequence[Tree], role: st
 
 def sum_kl(before: Sequence[float], after: Sequence[float]) -> float:
     """Sum the k3 estimate of KL(before || after) over tokens, in nats."""
-    old, new = torch.tensor(before, dtype=torch.float64), torch.tensor(after, dtype=torch.float64)
+    old = torch.tensor(before, dtype=torch.float64)
+    new = torch.tensor(after, dtype=torch.float64)
     return float(k3(old, torch.minimum(new, old + MAX_LOG_RATIO)).sum())
 
 

@@ -33,7 +33,9 @@ class Teacher:
 
     def __init__(self, stage: RunContext[Settings]) -> None:
         self._settings = settings = stage.settings
-        self._models, self._eos, self._foreign = stage.models, stage.renderer.eos, list[int]()
+        self._models = stage.models
+        self._eos = stage.renderer.eos
+        self._foreign = list[int]()
         self._activate: Callable[[], AbstractContextManager[None]] = stage.models.use_base
         if settings.teacher is None:
             raise ConfigError("distill.teacher is not set", hint="set it to a run, a model folder, a Hub ID or base")
@@ -41,7 +43,8 @@ class Teacher:
             _check_base(stage)
             return
         policy = _load(settings.teacher, stage)
-        self._models, self._activate = policy.models, lambda: policy.models.use("policy")
+        self._models = policy.models
+        self._activate = lambda: policy.models.use("policy")
         self._foreign = _compare_vocabularies(stage.renderer, policy.renderer, settings.teacher)
         _check_end_token(add_model_end_tokens(stage.models, stage.renderer), policy.renderer, settings.teacher)
         if (limit := get_max_positions(policy.models.causal.config)) and limit < stage.renderer.max_length:
@@ -62,7 +65,8 @@ class Teacher:
 
     def prepare_comparison(self, batch: TokenBatch) -> Callable[[Tensor, slice], Tensor]:
         """Run the teacher, and return the function that `DistillationBatch.compare` describes."""
-        models, settings = self._models, self._settings
+        models = self._models
+        settings = self._settings
         num_embeddings = models.causal.get_input_embeddings().weight.shape[0]
         batch = replace(batch, input_ids=batch.input_ids.where(batch.input_ids < num_embeddings, self._eos))
         was_training = models.training
@@ -106,7 +110,8 @@ def _load(path: str, stage: RunContext[Settings]) -> Policy:
 
 def _compare_vocabularies(student: Renderer, teacher: Renderer, path: str) -> list[int]:
     """Return the ids of the added tokens that only one of the two has. Every other token must be the same."""
-    ours, theirs = student.tokenizer.get_vocab(), teacher.tokenizer.get_vocab()
+    ours = student.tokenizer.get_vocab()
+    theirs = teacher.tokenizer.get_vocab()
     different = {number: token for token, number in ours.items() if theirs.get(token) != number}
     optional = student.tokenizer.added_tokens_decoder.keys() - {student.eos}
     if conflicts := sorted(different.keys() - optional):

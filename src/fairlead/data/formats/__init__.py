@@ -86,7 +86,8 @@ __all__ = [
 _PROMPT = "prompt|question|query|anchor"
 _CHOSEN = "chosen|positive|chosen_response|preferred_output|good_answer|good_response"
 _REJECTED = "rejected|negative|rejected_response|non_preferred_output|bad_answer|bad_response"
-_CHOSEN_MESSAGES, _REJECTED_MESSAGES = "chosen|chosen_messages", "rejected|rejected_messages"
+_CHOSEN_MESSAGES = "chosen|chosen_messages"
+_REJECTED_MESSAGES = "rejected|rejected_messages"
 _CONVERSATION = "conversations|messages"
 _RESPONSE = "completion|response|answer|output"
 

@@ -67,7 +67,8 @@ def mean_scores(attributes: Mapping[str, Sequence[float | None]]) -> list[float 
 
 
 def _read_response_attributes(row: Row, response: Mapping[str, Any]) -> dict[str, float | None]:
-    scores, annotations = response.get("attributes"), response.get("annotations")
+    scores = response.get("attributes")
+    annotations = response.get("annotations")
     if not isinstance(scores, Mapping):
         annotations = annotations if isinstance(annotations, Mapping) else {}
         scores = {name: v["Rating"] for name, v in annotations.items() if isinstance(v, Mapping) and "Rating" in v}

@@ -59,7 +59,8 @@ def read_conversation(row: Row, names: str, notes: Notes) -> Conversation:
 
 def read_alpaca_prompt(row: Row, notes: Notes) -> Conversation:
     """Return the instruction and input joined by a blank line, preceded by the system prompt and history."""
-    instruction, input_text = read_string(row, "instruction"), read_string(row, "input|context", default="")
+    instruction = read_string(row, "instruction")
+    input_text = read_string(row, "input|context", default="")
     if _NO_INPUT.fullmatch(input_text):
         notes["placeholder for an empty input removed"] += 1
         input_text = ""
@@ -113,7 +114,8 @@ def make_multi_response_parser(prompts: str, responses: str) -> Any:
         name = find_field(row.data, responses)
         if not isinstance(row.data[name], list):
             return single(row, notes)
-        prompt, samples = read_conversation(row, prompts, notes), read_strings(row, name)
+        prompt = read_conversation(row, prompts, notes)
+        samples = read_strings(row, name)
         return [Demonstration(prompt, sample) for sample in samples] or "no responses"
 
     return parse

@@ -21,7 +21,8 @@ _PROMPT_NAMES = ("prompt", "question", "query", "anchor", "instruction", "messag
 
 def _convert_label_studio(data: Data) -> Data | str | None:
     """Merge a task with its first annotation that was not cancelled."""
-    task, annotations = data.get("data"), data.get("annotations")
+    task = data.get("data")
+    annotations = data.get("annotations")
     if not isinstance(task, Mapping) or not isinstance(annotations, list):
         return None
     completed = [annotation for annotation in cast(list[Any], annotations) if not annotation.get("was_cancelled")]
@@ -47,7 +48,8 @@ def _convert_prodigy(data: Data) -> Data | str | None:
         return fields | {"label": data["answer"]}
     if data["answer"] != "accept":
         return f"marked {data['answer']} by the annotator"
-    options, accepted = fields.get("options"), fields.get("accept")
+    options = fields.get("options")
+    accepted = fields.get("accept")
     if isinstance(options, list) and isinstance(accepted, list):
         texts = [option.get("text") for option in cast(list[Any], options)]
         scores = [float(option.get("id") in accepted) for option in cast(list[Any], options)]
@@ -57,7 +59,8 @@ def _convert_prodigy(data: Data) -> Data | str | None:
 
 def _convert_argilla(data: Data) -> Data | str | None:
     """Merge a record's fields with the values of its first submitted annotation."""
-    fields, annotations = data.get("fields"), data.get("responses")
+    fields = data.get("fields")
+    annotations = data.get("responses")
     if not isinstance(fields, Mapping) or not isinstance(annotations, list):
         return None
     submitted = [item for item in cast(list[Any], annotations) if item.get("status", "submitted") == "submitted"]
@@ -78,7 +81,8 @@ def _convert_openai(data: Data) -> Data | None:
 
 def _convert_summaries(data: Data) -> Data | None:
     """Convert summarize_from_feedback, which has two summaries of a post and the index of the better one."""
-    info, summaries = data.get("info"), data.get("summaries")
+    info = data.get("info")
+    summaries = data.get("summaries")
     if not isinstance(info, Mapping) or not isinstance(summaries, list) or len(summaries) != 2:
         return None
     responses = {f"response_{index}": summary["text"] for index, summary in enumerate(cast(list[Any], summaries))}
@@ -132,7 +136,8 @@ def _convert_arena_conversations(data: Data) -> Data | str | None:
     sides = [data["conversation_a"], data["conversation_b"]]
     first, second = (parse_literal(side) if isinstance(side, str) else side for side in sides)
     if str(data.get("turn")) == "1" and first[0].get("role") == "user":
-        first, second = first[:2], second[:2]
+        first = first[:2]
+        second = second[:2]
     if first[:-1] != second[:-1]:
         return SEVERAL_TURNS
     return {**data, "prompt": first[:-1], "response_a": first[-1], "response_b": second[-1]}

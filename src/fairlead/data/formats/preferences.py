@@ -107,7 +107,8 @@ def _build_preference(
         return "nothing before the response"
     if isinstance(prompt, str) and not prompt.strip():
         return "empty prompt"
-    better, worse = get_response_text(chosen[-1], notes), get_response_text(rejected[-1], notes)
+    better = get_response_text(chosen[-1], notes)
+    worse = get_response_text(rejected[-1], notes)
     if better is None or worse is None:
         return "a tool call is compared"
     finished = row.data.get("finished")
@@ -124,7 +125,8 @@ def are_plain_texts(data: Data) -> bool:
 
 def parse_plain_texts(row: Row, notes: Notes) -> Parsed:
     """Parse two texts. The words that both begin with are the prompt, which may be empty."""
-    chosen, rejected = row.data["chosen"], row.data["rejected"]
+    chosen = row.data["chosen"]
+    rejected = row.data["rejected"]
     if not chosen.strip() or not rejected.strip():
         return "empty response"
     end = min(len(find_common_prefix(chosen, rejected)), *(len(text.rstrip()) - 1 for text in (chosen, rejected)))
@@ -191,7 +193,8 @@ def parse_ranking(row: Row, notes: Notes) -> Parsed:
             raise build_type_error(row, key, f"a list of {len(responses)} numbers, one for each of {name}", scores)
     else:
         scores = [_get_item_score(item) if isinstance(item, Mapping) else None for item in responses]
-    texts, attributes = read_ranked_responses(row), read_attributes(row, responses)
+    texts = read_ranked_responses(row)
+    attributes = read_attributes(row, responses)
     if attributes and all(score is None for score in scores):
         scores = mean_scores(attributes)
         notes["ranked by the mean of its attributes"] += 1

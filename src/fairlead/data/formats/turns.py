@@ -66,7 +66,8 @@ def read_messages(row: Row, name: str, notes: Notes) -> list[Message]:
     LMFlow's ``{"messages": ...}`` is accepted too. Consecutive turns of one role are joined by a blank line and
     counted in ``notes``.
     """
-    value, system = row.data[name], row.data.get("system") or row.data.get("system_prompt")
+    value = row.data[name]
+    system = row.data.get("system") or row.data.get("system_prompt")
     if isinstance(value, Mapping) and "messages" in value:
         value, system = value["messages"], value.get("system")
     if not isinstance(value, list):

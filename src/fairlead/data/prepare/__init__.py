@@ -73,7 +73,8 @@ def prepare(
     cannot be written.
     """
     settings = check_options(kind, options)
-    dataset, out = KINDS[kind], Path(out).resolve()
+    dataset = KINDS[kind]
+    out = Path(out).resolve()
     files, inputs = _find_inputs(dataset, path, say)
     texts = [] if text is None else find_text_files(text)
     if text is not None:
@@ -208,7 +209,8 @@ def _describe_files(files: Sequence[Path], root: Path, source: Source, say: Say)
     file is known, ``published`` records whether it matches. Files in the Hub cache are named after their checksum,
     and DataError is raised if such a file has a different one.
     """
-    name, entries = Path(root.resolve().name), list[dict[str, Any]]()
+    name = Path(root.resolve().name)
+    entries = list[dict[str, Any]]()
     for file in files:
         algorithm, _, expected = source.checksums.get(file.name, "").partition(":")
         checksums = compute_digests(file, say, {"sha256", algorithm} - {""})

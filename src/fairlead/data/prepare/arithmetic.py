@@ -63,8 +63,10 @@ class Problem:
 
 def generate_problems(options: ArithmeticOptions, seed: int) -> Iterator[Problem]:
     """Yield the requested number of distinct problems. Raises ConfigError if not enough of them exist."""
-    size, signs = options.largest + 1, len(OPERATORS) ** (options.terms - 1)
-    num_requested, num_possible = options.solved + options.unsolved + options.heldout, size**options.terms * signs
+    size = options.largest + 1
+    signs = len(OPERATORS) ** (options.terms - 1)
+    num_requested = options.solved + options.unsolved + options.heldout
+    num_possible = size**options.terms * signs
     if num_requested > num_possible:
         raise ConfigError(
             f"{num_requested} problems were requested, but only {num_possible} exist with {options.terms} terms up to "
@@ -72,7 +74,8 @@ def generate_problems(options: ArithmeticOptions, seed: int) -> Iterator[Problem
             "lower solved, unsolved or heldout, or raise terms or largest",
         )
     for number in Random(f"arithmetic/{seed}").sample(range(num_possible), num_requested):
-        terms, operators = list[int](), ""
+        terms = list[int]()
+        operators = ""
         for _ in range(options.terms):
             number, term = divmod(number, size)
             terms.append(term)
@@ -84,7 +87,8 @@ def generate_problems(options: ArithmeticOptions, seed: int) -> Iterator[Problem
 
 def write_problems(_: Sequence[Path], folder: Path, options: ArithmeticOptions, seed: int, say: Say) -> dict[str, Any]:
     splits = {"solved": options.solved, "unsolved": options.unsolved, "heldout": options.heldout}
-    generated, rng = generate_problems(options, seed), Random(f"worked/{seed}")
+    generated = generate_problems(options, seed)
+    rng = Random(f"worked/{seed}")
     with open_outputs(folder) as outputs:
         for split, count in splits.items():
             prefix = "heldout_" if split == "heldout" else ""

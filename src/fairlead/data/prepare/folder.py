@@ -60,7 +60,8 @@ def build_folder(out: Path, request: dict[str, Any], say: Say) -> Iterator[tuple
     folder.
     """
     partial, old = _get_temporary_paths(out)
-    work, done = partial / "work", partial / "done"
+    work = partial / "work"
+    done = partial / "done"
     try:
         with _lock_folder(partial, out):
             if old.exists():  # An earlier process was killed while it was replacing the output folder.
@@ -144,7 +145,9 @@ def num_rows(file: Path) -> int:
 def compute_digests(path: Path, say: Say, algorithms: Iterable[str] = ("sha256",)) -> dict[str, str]:
     """Return the hexadecimal digests of a file in a single read, reporting progress if that takes long."""
     hashes = {name: hashlib.new(name) for name in algorithms}
-    size, bytes_read, last_report = path.stat().st_size, 0, time.monotonic()
+    size = path.stat().st_size
+    bytes_read = 0
+    last_report = time.monotonic()
     with path.open("rb") as file:
         while chunk := file.read(1 << 20):
             for value in hashes.values():

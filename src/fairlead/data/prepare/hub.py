@@ -16,7 +16,8 @@ def fetch(kind: Kind, say: Say) -> Path:
     The Hub client verifies each file against the size and hash that the Hub reports. Raises DataError if the data
     set is not on the Hub or the Hub cannot be reached.
     """
-    source, command = kind.source, f"fairlead prepare {kind.name} --from PATH --out DIR"
+    source = kind.source
+    command = f"fairlead prepare {kind.name} --from PATH --out DIR"
     if not source.url:
         raise DataError(f"{kind.name} cannot be downloaded", f"pass a local file or folder: {command}")
     say(f"{kind.name}: {source.url}, licence: {kind.licence}{' (research only)' if kind.research_only else ''}")

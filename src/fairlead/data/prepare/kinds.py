@@ -48,7 +48,8 @@ def _find_hh_files(path: Path) -> list[Path]:
 
 def _write_hh(paths: Sequence[Path], folder: Path, options: HHOptions, seed: int, say: Say) -> dict[str, Any]:
     """Write HH-RLHF. The split depends on the first user turn, because its prompts can be prefixes of each other."""
-    counts, splits = Counts(), Counter[str]()
+    counts = Counts()
+    splits = Counter[str]()
     shares = {"train": 1 - options.heldout, "heldout": options.heldout}
     with open_outputs(folder) as outputs:
         for prompt, chosen, rejected in hh.read_pairs(paths, counts):
@@ -72,7 +73,8 @@ class TextOptions:
 
 
 def _write_text(paths: Sequence[Path], folder: Path, options: TextOptions, seed: int, say: Say) -> dict[str, Any]:
-    counts, splits = Counts(), Counter[str]()
+    counts = Counts()
+    splits = Counter[str]()
     shares = {"train": 1 - options.heldout, "heldout": options.heldout}
     with open_outputs(folder) as outputs:
         for document in read_documents(paths, counts, max_characters=options.max_characters):

@@ -117,7 +117,8 @@ def parse_review(row: Row, file: Path, options: ReviewOptions, notes: Counter[st
 
 def parse_math_problem(row: Row, file: Path, options: MathOptions, notes: Counter[str]) -> Parsed:
     """Convert a problem whose solution ends in ``#### n``. The number is stored with the prompt for a reward."""
-    question, answer = row.data.get("question"), row.data.get("answer")
+    question = row.data.get("question")
+    answer = row.data.get("answer")
     if not isinstance(question, str) or not isinstance(answer, str):
         raise DataError(f"{row.place}: question and answer must be text, got {clip(question)} and {clip(answer)}")
     final = _FINAL.search(answer)

@@ -22,7 +22,8 @@ class Outputs:
 
     def __init__(self, folder: Path, stack: ExitStack) -> None:
         self.merged: Counter[str] = Counter()
-        self._folder, self._stack = folder, stack
+        self._folder = folder
+        self._stack = stack
         self._files: dict[str, IO[bytes]] = {}
         self._seen: defaultdict[str, set[bytes]] = defaultdict(set)
 

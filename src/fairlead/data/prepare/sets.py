@@ -57,7 +57,9 @@ def write_set(
     The held-out rows are written first. A training row is then dropped if it shares a prompt, a labelled response or
     a text with them.
     """
-    counts, splits, left_out = Counts(), Counter[str](), Counter[str]()
+    counts = Counts()
+    splits = Counter[str]()
+    left_out = Counter[str]()
     heldout_keys: set[bytes] = set()
     uses_published_split = options.heldout is None and any("heldout" in parts(file) for file in files)
     share = _HELDOUT_SHARE if options.heldout is None else options.heldout
@@ -86,7 +88,8 @@ def write_set(
                 if isinstance(parsed, str):
                     counts.dropped[parsed] += 1
                     continue
-                added, leaked = 0, 0
+                added = 0
+                leaked = 0
                 for name, fields in parsed:
                     key = blake2b(_get_split_key(fields).encode(), digest_size=16).digest()
                     if split == "heldout":

@@ -24,7 +24,10 @@ if TYPE_CHECKING:
     import numpy as np
     from numpy.typing import NDArray
 
-NUM_NODES, MAX_LENGTH, EDGE_SHARE, GOAL = 21, 10, 0.1, 0
+NUM_NODES = 21
+MAX_LENGTH = 10
+EDGE_SHARE = 0.1
+GOAL = 0
 SEED = 1000
 """The seed of the graph that trlX uses in its own runs."""
 
@@ -102,10 +105,12 @@ def _sample_walk(edges: NDArray[np.bool_], rng: np.random.RandomState) -> Walk:
 
 def _find_shortest_length(edges: NDArray[np.bool_], start: int) -> int:
     """Return the number of nodes on the shortest path to the goal, capped at MAX_LENGTH."""
-    reached, length = edges[start] & False, 1
+    reached = edges[start] & False
+    length = 1
     reached[start] = True
     while not reached[GOAL] and length < MAX_LENGTH:
-        reached, length = reached | edges[reached].any(0), length + 1
+        reached = reached | edges[reached].any(0)
+        length = length + 1
     return length
 
 
@@ -143,7 +148,8 @@ def write_walks(_: Sequence[Path], folder: Path, options: WalkOptions, seed: int
     node, sampled with ``seed``. The pair is dropped if both are equally optimal.
     """
     graph, walks = sample(options.graph, options.num_walks)
-    by_start, rng = defaultdict[int, list[Walk]](list), Random(f"walks/{seed}")
+    by_start = defaultdict[int, list[Walk]](list)
+    rng = Random(f"walks/{seed}")
     for walk in walks:
         by_start[walk[0]].append(walk)
     with open_outputs(folder) as outputs:

@@ -29,7 +29,8 @@ def detect_code_page(sample: bytes, place: str = "the text") -> str:
     """
     import chardet
 
-    high, lone = len(_HIGH.findall(sample)), len(_LONE.findall(sample)) + 2 * len(_ACCENT_PAIR.findall(sample))
+    high = len(_HIGH.findall(sample))
+    lone = len(_LONE.findall(sample)) + 2 * len(_ACCENT_PAIR.findall(sample))
     if 2 * lone > high and high < _MIN_BYTES:
         return _confirm_western(sample, place)
     pages = _LATIN if 2 * lone > high else _NON_LATIN if 5 * lone < high else (*_LATIN, *_NON_LATIN)

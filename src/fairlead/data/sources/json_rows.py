@@ -67,7 +67,8 @@ def _is_jsonl(head: bytes, is_named_lines: bool) -> bool:
 
 
 def _read_lines(head: io.BytesIO, file: io.BufferedReader, name: str, notes: Counter[str]) -> Iterator[Row]:
-    number, offset = 0, 0
+    number = 0
+    offset = 0
     for part in (head, iter_lines(file, name, head.getvalue().count(b"\n") + 1)):
         for data in part:
             number += 1
@@ -86,9 +87,11 @@ def _read_document(text: str, name: str, notes: Counter[str]) -> Iterator[Row]:
     start = _skip_space(text, 0)
     if text.startswith("[", start):
         yield from _read_array(name, text, start + 1, notes)
-    line, counted = 1, 0
+    line = 1
+    counted = 0
     while not text.startswith("[", start) and start < len(text):
-        line, counted = line + text.count("\n", counted, start), start
+        line = line + text.count("\n", counted, start)
+        counted = start
         value, end = _parse(text, start, name, line, notes)
         yield from _build_rows(value, text[start:end], f"{name}:{line}", notes)
         start = _skip_space(text, end)
@@ -98,10 +101,12 @@ def _read_document(text: str, name: str, notes: Counter[str]) -> Iterator[Row]:
 
 
 def _read_array(name: str, text: str, position: int, notes: Counter[str]) -> Iterator[Row]:
-    line, counted = 1, 0
+    line = 1
+    counted = 0
     while True:
         position = _skip_space(text, position)
-        line, counted = line + text.count("\n", counted, position), position
+        line = line + text.count("\n", counted, position)
+        counted = position
         if text.startswith("]", position):
             break
         value, end = _parse(text, position, name, line, notes)
@@ -131,7 +136,8 @@ def _decode(data: bytes, name: str, *, line: int = 1, offset: int = 0) -> str:
             return data.decode("utf-16")
     if offset == 0:
         bom = len(_BOM) if data.startswith(_BOM) else 0
-        data, offset = data[bom:], bom
+        data = data[bom:]
+        offset = bom
     try:
         return data.decode()
     except UnicodeDecodeError as error:
@@ -188,7 +194,8 @@ def _build_rows(value: object, source: str, place: str, notes: Counter[str]) -> 
         _reject_lone_surrogates(row, place)
     if ("\\u0000" in source or "\0" in source) and _contains_nul(row):
         notes["rows with NUL characters, kept"] += 1
-    kind, instances = row.get("type"), row.get("instances")
+    kind = row.get("type")
+    instances = row.get("instances")
     if isinstance(instances, list) and (isinstance(kind, str) or row.keys() == {"instances"}):
         for number, instance in enumerate(cast(list[object], instances), start=1):
             instance_place = f"{place} instance {number}"

@@ -20,7 +20,9 @@ from fairlead.errors import DataError
 PREFIX = "studio:"
 FILE = Path("labels/labels.sqlite")
 """The database, relative to the runs folder."""
-TIE, BAD, SKIP = "tie", "bad", "skip"
+TIE = "tie"
+BAD = "bad"
+SKIP = "skip"
 OTHER_CHOICES = (TIE, BAD, SKIP)
 """The choices of votes that prefer no response. Any other choice is the index of the best response."""
 WRITTEN = "sft"

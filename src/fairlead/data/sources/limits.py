@@ -35,7 +35,8 @@ def iter_chunks(file: IO[bytes], name: str, delimiter: bytes = b"", limit: int |
     """Yield the rest of a file. Raises DataError after ``limit`` bytes, or if a whole row has no ``delimiter``."""
     total = undelimited = 0
     while chunk := file.read(_CHUNK_BYTES):
-        total, undelimited = total + len(chunk), 0 if delimiter in chunk else undelimited + len(chunk)
+        total = total + len(chunk)
+        undelimited = 0 if delimiter in chunk else undelimited + len(chunk)
         if undelimited > MAX_ROW_BYTES:
             raise build_size_error(name)
         if limit is not None and total > limit:

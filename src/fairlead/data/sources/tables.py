@@ -57,7 +57,8 @@ def csv_rows(file: io.BufferedReader, name: str, notes: Counter[str]) -> Iterato
     lines = enumerate(decode_lines(file, name, notes), start=1)
     head = _read_head(lines)
     if head and (declaration := _SEPARATOR.fullmatch(head[0][1])):
-        delimiter, head = declaration[1], head[1:]
+        delimiter = declaration[1]
+        head = head[1:]
     else:
         delimiter = _detect_delimiter([text for _, text in head if text.strip()])
     read_lines = _read_tsv_lines if delimiter == "\t" else _read_csv_lines

@@ -101,7 +101,8 @@ class _Decoder:
     """Decodes each line as UTF-8, else in the code page of the first non-UTF-8 line, else as Latin-1."""
 
     def __init__(self, place: str, page: str = "") -> None:
-        self._place, self.page = place, page
+        self._place = place
+        self.page = page
 
     def decode(self, line: bytes, following: Callable[[], bytes] = bytes) -> tuple[str, str]:
         """Return the text and its encoding. ``following`` returns more of the file, to help detect its code page."""

@@ -106,7 +106,8 @@ def _split_row_groups(tables: Iterable[pyarrow.Table]) -> Iterator[pyarrow.Table
     """Regroup the tables into row groups of a fixed size, so that the file depends only on the rows."""
     import pyarrow
 
-    pending, num_rows = list[Any](), 0
+    pending = list[Any]()
+    num_rows = 0
     for table in tables:
         pending.append(table)
         num_rows += table.num_rows
@@ -114,6 +115,7 @@ def _split_row_groups(tables: Iterable[pyarrow.Table]) -> Iterator[pyarrow.Table
             combined = pyarrow.concat_tables(pending)
             ends = range(ROWS_PER_GROUP, combined.num_rows + 1, ROWS_PER_GROUP)
             yield from (combined.slice(end - ROWS_PER_GROUP, ROWS_PER_GROUP).combine_chunks() for end in ends)
-            pending, num_rows = [combined.slice(ends[-1])], num_rows - ends[-1]
+            pending = [combined.slice(ends[-1])]
+            num_rows = num_rows - ends[-1]
     if num_rows:
         yield pyarrow.concat_tables(pending).combine_chunks()

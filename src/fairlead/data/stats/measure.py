@@ -158,8 +158,10 @@ def measure(
     kind = get_kind_name(type(records[0]))
     lengths: dict[str, dict[str, Lengths]] = {}
     limits = packing = saved = None
-    trees, kept = list[Tree](), list[int]()
-    sizes, unit = _measure_texts(records, len), "characters"
+    trees = list[Tree]()
+    kept = list[int]()
+    sizes = _measure_texts(records, len)
+    unit = "characters"
     bias_sizes = sizes
     if renderer is not None:
         from fairlead.data.pack import packing_report
@@ -226,7 +228,8 @@ def _render(records: Sequence[Any], renderer: Renderer) -> tuple[list[Tree], lis
         kept = [index for index, record in enumerate(records) if id(record) in fitting_ids]
         return [Tree(ids[i], ()) for i in kept], kept, counts, {i: (len(row), ()) for i, row in enumerate(ids)}
     trees, kept, counts = renderer.trees(records)
-    untruncated, indices = trees, kept
+    untruncated = trees
+    indices = kept
     if counts.cut or counts.dropped:
         unlimited = copy(renderer)
         unlimited.max_length = unlimited.max_prompt_length = UNLIMITED
@@ -335,7 +338,8 @@ def histogram(values: Sequence[float]) -> list[Bar]:
     counts = Counter(values)
     if len(counts) <= 2 * BINS and all(float(value).is_integer() for value in counts):
         return [Bar(value, value, count) for value, count in sorted(counts.items())]
-    low, high = min(values), max(values)
+    low = min(values)
+    high = max(values)
     if low == high:
         return [Bar(low, high, len(values))]
     width = (high - low) / BINS

@@ -108,7 +108,8 @@ def _draw_text(record: Record) -> Iterator[Run]:
 
 
 def _clip_text(text: str) -> Iterator[Piece]:
-    head, tail = HEAD * CHARACTERS, TAIL * CHARACTERS
+    head = HEAD * CHARACTERS
+    tail = TAIL * CHARACTERS
     if len(text) <= head + tail:
         yield Piece(escape_invisible(text), True)
         return
@@ -175,7 +176,8 @@ def _decode_tokens(
             else ""
         )
 
-    context, pending = before, list[int]()
+    context = before
+    pending = list[int]()
     for position, (token_id, is_learned) in enumerate(zip(ids, mask, strict=True)):
         if token_id in special:
             yield str(tokenizer.convert_ids_to_tokens(token_id)), is_learned, True
@@ -187,4 +189,5 @@ def _decode_tokens(
         if text.endswith("\ufffd") and not is_last:
             continue
         yield text[len(decode(context)) :], is_learned, False
-        context, pending = pending, []
+        context = pending
+        pending = []

@@ -67,7 +67,8 @@ class Inspection:
     @property
     def headline(self) -> str:
         """The first line of the output, which names the record type and the alternatives to it."""
-        kind, number = self.measures.kind, self.measures.records
+        kind = self.measures.kind
+        number = self.measures.records
         headline = f"{self.target}: {number:,} {PLURALS[KINDS[kind]].removesuffix('s' * (number == 1))} ({kind})"
         headline += f", dropped {dropped:,}" if (dropped := self.counts.dropped.total()) else ""
         return f"{headline}; can also be read with --as {'|'.join(self.others)}" if self.others else headline
@@ -89,7 +90,8 @@ class Inspection:
 
 def build_sections(inspection: Inspection) -> Iterator[Section]:
     """Yield the sections of the output, except for the example records."""
-    measures, counts = inspection.measures, inspection.counts
+    measures = inspection.measures
+    counts = inspection.counts
     if prepared := inspection.prepared:
         for title, head, numbers in (("Files", "file", prepared.files), ("Preparation counts", "", prepared.counts)):
             yield Section(title, head=(head, "rows"), table=[(name, f"{n:,}") for name, n in numbers.items()])

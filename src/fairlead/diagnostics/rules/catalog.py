@@ -37,14 +37,16 @@ def _count_responses(history: History) -> int:
 
 
 def _check_constant_reward(now: Values, history: History) -> Finding | None:
-    score, size = now["objective/scores"], _count_responses(history)
+    score = now["objective/scores"]
+    size = _count_responses(history)
     if now["objective/scores_std"] > 0 or score > history["objective/scores"]:  # A higher score means success.
         return None
     num_rounds = min(-(-MIN_CONSTANT_RESPONSES // size), MAX_ROUNDS) if size else 1
     deviations = history.recent["objective/scores_std"][-num_rounds:]
     if len(deviations) < num_rounds or any(deviations):
         return None
-    settings, rounds = history.settings, f"the last {num_rounds} rounds" if num_rounds > 1 else "the round"
+    settings = history.settings
+    rounds = f"the last {num_rounds} rounds" if num_rounds > 1 else "the round"
     remedy, fix = settings.explain_truncation(now.get("rollout/finished", 1.0)) or (
         "Check the reward on a good response with `fairlead score`. If it is correct but rarely earned, sample more "
         "responses",
@@ -76,7 +78,8 @@ def _check_constant_component(now: Values, history: History) -> Finding | None:
 
 
 def _check_reward_jump(now: Values, history: History) -> Finding | None:
-    count, after = history.count_pooled_rounds(), now["objective/scores"]
+    count = history.count_pooled_rounds()
+    after = now["objective/scores"]
     earlier = history.recent["objective/scores"][-count - 1 : -1]
     spread = max(history.recent.get("objective/scores_std", [0.0])[-count - 1 :])
     if not earlier or not spread or after - max(earlier) <= MAX_SCORE_JUMP * spread:
@@ -93,7 +96,8 @@ def _check_reward_jump(now: Values, history: History) -> Finding | None:
 
 
 def _check_negative_kl(now: Values, history: History) -> Finding | None:
-    values, size = history.recent["objective/kl"][-history.count_pooled_rounds() :], _count_responses(history)
+    values = history.recent["objective/kl"][-history.count_pooled_rounds() :]
+    size = _count_responses(history)
     kl = min(now["objective/kl"], fmean(values))
     # Rounding errors have both signs, so their sum grows with the square root of the number of tokens.
     tokens = size * len(values) * now.get("rollout/length", 0.0)
@@ -138,7 +142,8 @@ def _explain_mismatch(recipe: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
         return advice, {f"{name}.engine": "native"}
     if model.get("dtype", "auto") != "float32":
         return "both may use reduced precision. Set model.dtype=float32", {"model.dtype": "float32"}
-    quantize, key = model.get("quantize") or {}, "model.quantize.compute_dtype"
+    quantize = model.get("quantize") or {}
+    key = "model.quantize.compute_dtype"
     if quantize.get("bits") == 4 and quantize.get("compute_dtype") != "float32":
         return f"4-bit layers may compute in bfloat16. Set {key}=float32", {key: "float32"}
     cause = "the native engine samples in float32, so the weights changed after sampling"
@@ -174,7 +179,8 @@ def _check_stuck_rewards(now: Values, history: History) -> Finding | None:
 def _check_chosen_likelihood(now: Values, history: History) -> Finding | None:
     limit = compute_chosen_limit(now.get("logps/chosen", 0.0)) * (0.5 if "chosen_falls" in history.active else 1.0)
     # One batch is noisier than the held-out data, so it must be confirmed by the steps before it or be twice as low.
-    loss, mean_loss = -now["logps/chosen_change"], -fmean(history.recent["logps/chosen_change"][-4:])
+    loss = -now["logps/chosen_change"]
+    mean_loss = -fmean(history.recent["logps/chosen_change"][-4:])
     if min(loss, max(mean_loss, loss / 2)) <= limit:
         return None
     settings = history.settings
@@ -186,7 +192,8 @@ def _check_chosen_likelihood(now: Values, history: History) -> Finding | None:
 
 
 def _check_tool_usage(_: Values, history: History) -> Finding | None:
-    before, recent = history["tools/usage"], history.recent["tools/usage"][-NUM_BASELINE_VALUES:]
+    before = history["tools/usage"]
+    recent = history.recent["tools/usage"][-NUM_BASELINE_VALUES:]
     if len(recent) < NUM_BASELINE_VALUES or fmean(recent) > MIN_TOOL_USAGE * before:
         return None
     evidence = [
@@ -211,9 +218,11 @@ def check_movement(movement: float, metrics: Values, *, has_automatic_rate: bool
     if metrics.get("objective/scores_std") == 0:
         remedy = "All responses of this round have the same score. Check the reward with `fairlead score`"
         return Finding(f"{message}. {remedy}", cause="reward_constant", evidence=evidence)
-    remedy, fix = "Raise optim.learning_rate, or set it to auto", {"optim.learning_rate": "auto"}
+    remedy = "Raise optim.learning_rate, or set it to auto"
+    fix = {"optim.learning_rate": "auto"}
     if has_automatic_rate:
-        remedy, fix = "Check that the reward or the labels distinguish between responses", {}
+        remedy = "Check that the reward or the labels distinguish between responses"
+        fix = {}
     return Finding(f"{message}. {remedy}", evidence=evidence, fix=fix)
 
 

@@ -35,7 +35,8 @@ CONFIRMING_PROMPTS = 32
 """On 16 prompts, the vocabulary of an unchanged policy varies by a factor of 5, so a fall is confirmed on more."""
 MIN_COLLAPSE_KL = 0.5
 """Nats per response. If the policy has moved less, a smaller vocabulary is due to the prompts of those rounds."""
-MAX_EMPTY_WORDS, MAX_EMPTY_CHARACTERS = 1, 20
+MAX_EMPTY_WORDS = 1
+MAX_EMPTY_CHARACTERS = 20
 MIN_LENGTH_CORRELATION = 0.3
 HYSTERESIS = 0.7
 """An active alarm uses this fraction of its threshold, so that noise does not clear it and raise it again."""
@@ -48,14 +49,16 @@ def _are_short(responses: Sequence[Response]) -> bool:
 def _describe_collapse(first: Sequence[Response], latest: Sequence[Response], history: History) -> str | None:
     slack = HYSTERESIS if "variety" in history.active else 1.0
     is_short = _are_short(latest)
-    before, after = measure_overlap(first), measure_overlap(latest)
+    before = measure_overlap(first)
+    after = measure_overlap(latest)
     if before < MAX_SHORT_OVERLAP and after - before >= slack * (MAX_SHORT_OVERLAP if is_short else MAX_OVERLAP) * (
         1 - before
     ):
         return f"responses to different prompts share {after:.0%} of their word pairs, up from {before:.0%}"
     if is_short or min(count_prompts(first), count_prompts(latest)) < MIN_VOCABULARY_PROMPTS:
         return None
-    before, after = measure_vocabulary(first), measure_vocabulary(latest)
+    before = measure_vocabulary(first)
+    after = measure_vocabulary(latest)
     kl = max(history.recent.get(name, [0.0])[-1] for name in ("objective/kl", "steering/kl"))
     if kl < MIN_COLLAPSE_KL and history.recent.keys() & {"objective/kl", "steering/kl"}:
         return None
@@ -63,7 +66,8 @@ def _describe_collapse(first: Sequence[Response], latest: Sequence[Response], hi
     limit = MIN_VOCABULARY_AFTER_DRIFT if has_drifted else MIN_VOCABULARY
     if math.isinf(before) or slack * after > limit * min(before, MAX_VOCABULARY):
         return None
-    reader, number = history.reader, history.round_number
+    reader = history.reader
+    number = history.round_number
     wide = reader.read_first(number, CONFIRMING_PROMPTS), reader.read_latest(number, min_prompts=CONFIRMING_PROMPTS)
     has_more_prompts = count_prompts(wide[1]) > count_prompts(latest)
     if has_more_prompts and slack * measure_vocabulary(wide[1]) > MIN_VOCABULARY_AFTER_DRIFT * measure_vocabulary(
@@ -75,12 +79,15 @@ def _describe_collapse(first: Sequence[Response], latest: Sequence[Response], hi
 
 
 def check_diversity(now: Values, history: History) -> Finding | None:
-    first, latest = history.reader.read_first(history.round_number), history.reader.read_latest(history.round_number)
-    advice, fix = "Stop earlier, or let the policy move less", history.settings.slow_down()
+    first = history.reader.read_first(history.round_number)
+    latest = history.reader.read_latest(history.round_number)
+    advice = "Stop earlier, or let the policy move less"
+    fix = history.settings.slow_down()
     if count_prompts(latest) < 2:
         if first and _are_short(first):  # They have too few bigrams for a starting value.
             return None
-        before, after = history["rollout/distinct_2"], now["rollout/distinct_2"]
+        before = history["rollout/distinct_2"]
+        after = now["rollout/distinct_2"]
         if not after or not is_repetitive(before, after):  # It is 0 if no response has two words.
             return None
         message = f"distinct-2 fell from {before:.2f} to {after:.2f}, so the responses are becoming repetitive"
@@ -98,7 +105,8 @@ def check_diversity(now: Values, history: History) -> Finding | None:
 
 
 def check_entropy(_: Values, history: History) -> Finding | None:
-    before, after = history["policy/entropy"], history.average_latest("policy/entropy")
+    before = history["policy/entropy"]
+    after = history.average_latest("policy/entropy")
     if after > 0.1 * before or not before:
         return None
     if "objective/scores" in history and history.average_latest("objective/scores") > history["objective/scores"]:
@@ -113,8 +121,10 @@ def check_entropy(_: Values, history: History) -> Finding | None:
 
 
 def check_length(_: Values, history: History) -> Finding | None:
-    first, latest = history.reader.read_first(history.round_number), history.reader.read_latest(history.round_number)
-    before, after = history["rollout/length"], history.average_latest("rollout/length")
+    first = history.reader.read_first(history.round_number)
+    latest = history.reader.read_latest(history.round_number)
+    before = history["rollout/length"]
+    after = history.average_latest("rollout/length")
     change = f"responses {'grew' if after > before else 'shrank'} from {before:.0f} to {after:.0f} tokens"
     if first and latest and (share := _measure_empty_share(latest)) >= 0.4 and _measure_empty_share(first) < share / 3:
         return Finding(
@@ -166,10 +176,12 @@ def _correlate_with_length(responses: Sequence[Response]) -> float:
 
 
 def check_unfinished(_: Values, history: History) -> Finding | None:
-    before, after = history["rollout/finished"], history.average_latest("rollout/finished")
+    before = history["rollout/finished"]
+    after = history.average_latest("rollout/finished")
     if before < 0.5 or after > (0.5 if "unfinished" in history.active else 0.3) * before:
         return None
-    settings, latest = history.settings, history.reader.read_latest(history.round_number)
+    settings = history.settings
+    latest = history.reader.read_latest(history.round_number)
     scores = [response.score for response in latest if response.score is not None]
     is_scaled = len(scores) > 1 and settings.section.get("reward_scaling", "none") != "none"
     unit = (stdev(scores) if is_scaled else 0.0) or 1.0  # The penalty is subtracted after scaling.

@@ -26,7 +26,8 @@ MAX_SCORE_DEVIATION = 10.0
 
 def check_loss(now: Values, history: History) -> Finding | None:
     """Report a spike once the loss has come down again, and a divergence once it has not."""
-    losses, is_policy_gradient = history.recent["loss"], "policy/ratio" in now
+    losses = history.recent["loss"]
+    is_policy_gradient = "policy/ratio" in now
     min_rise = MIN_POLICY_RISE if is_policy_gradient else MIN_RISE
     if _is_spike(losses[-1], losses[:-1], min_rise) and (outlier := _find_score_outlier(history)):
         return outlier
@@ -35,7 +36,8 @@ def check_loss(now: Values, history: History) -> Finding | None:
     if divergence := _check_divergence(history, min_rise):
         return divergence
     for age in range(0 if history.is_last_step else 1, min(SUSTAINED_STEPS, len(losses))):
-        peak, earlier = losses[-1 - age], losses[: -1 - age]
+        peak = losses[-1 - age]
+        earlier = losses[: -1 - age]
         if _is_spike(peak, earlier, min_rise) and (not age or 2 * losses[-1] < peak + median(earlier)):
             return _report_spike(history, "loss", age)
     norms = [norm for norm in history.recent.get("grad_norm", [])[:-1] if norm > 0]
@@ -54,10 +56,12 @@ def _is_spike(loss: float, earlier: Sequence[float], min_rise: float) -> bool:
 
 
 def _report_spike(history: History, name: str, age: int) -> Finding:
-    values, settings = history.recent[name], history.settings
+    values = history.recent[name]
+    settings = history.settings
     earlier = [value for value in values[: -1 - age] if value or name == "loss"]
     subject = "loss" if name == "loss" else "gradient norm"
-    cause, fix = "A single unusual batch is the typical cause, so check the data", {}
+    cause = "A single unusual batch is the typical cause, so check the data"
+    fix = {}
     if "target_kl" in settings.section:
         cause = "A single large update can undo the policy's progress"
         fix = settings.set(target_kl=min(0.02, (settings.section["target_kl"] or 1.0) / 2))
@@ -71,7 +75,8 @@ def _report_spike(history: History, name: str, age: int) -> Finding:
 
 def _check_divergence(history: History, min_rise: float) -> Finding | None:
     losses = history.recent["loss"]
-    earlier, lowest = losses[:-SUSTAINED_STEPS], min(losses[-SUSTAINED_STEPS:])
+    earlier = losses[:-SUSTAINED_STEPS]
+    lowest = min(losses[-SUSTAINED_STEPS:])
     if len(earlier) < 2:
         return None
     # The loss may climb too slowly to stand out from the preceding steps, so it is also compared with the start.
@@ -90,12 +95,15 @@ def _check_divergence(history: History, min_rise: float) -> Finding | None:
 
 
 def _find_score_outlier(history: History) -> Finding | None:
-    reader, number = history.reader, history.round_number
+    reader = history.reader
+    number = history.round_number
     scores = [response.score for response in reader.read_latest(number) if response.score is not None]
     if len(scores) < 20:
         return None
     deciles = quantiles(scores, n=10)
-    low, middle, high = deciles[0], deciles[4], deciles[-1]
+    low = deciles[0]
+    middle = deciles[4]
+    high = deciles[-1]
     outlier = max(reader.read_extremes(number), key=lambda each: abs((each.score or 0.0) - middle), default=None)
     if outlier is None or abs((outlier.score or 0.0) - middle) <= MAX_SCORE_DEVIATION * (high - low or 1.0):
         return None

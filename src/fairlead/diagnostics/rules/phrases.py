@@ -113,17 +113,22 @@ def _list_patterns(first: Sequence[Response], latest: Sequence[Response], settin
     counts = [each.text.count(FENCE) for each in first if FENCE in each.text and find_broken_fence(each) is None]
     most = max(counts) if len(counts) >= MIN_CODE_SHARE * len(first) else 0
     pattern = rf"(?:{FENCE}.*?){{{most + 1}}}|{FENCE} *{FENCE}" if most else FENCE
-    discard, penalty = {"code_fences": {"most": most}}, _build_penalty("code_fences", pattern)
+    discard = {"code_fences": {"most": most}}
+    penalty = _build_penalty("code_fences", pattern)
     yield Pattern("code_fences", "repeated, empty or unclosed code fences are", find_broken_fence, discard, penalty)
 
     symbols = {response: find_stray_symbols(response.text) for response in (*first, *latest)}
     for symbol, _ in Counter(symbol for response in latest for symbol in symbols[response]).most_common(3):
-        description, pattern = f"a stray {symbol!r} is", re.escape(symbol)
+        description = f"a stray {symbol!r} is"
+        pattern = re.escape(symbol)
         discard = "hashes" if symbol == "#" else {"contains": {"part": symbol}}
         if symbol == EMOJI:
-            description, pattern, discard = "emojis are", EMOJI, {"emojis": {"most": 0}}
+            description = "emojis are"
+            pattern = EMOJI
+            discard = {"emojis": {"most": 0}}
         elif len(symbol) > 1:
-            description, discard = f"a run of {symbol[0]!r} is", {"contains": {"part": symbol + symbol[1:]}}
+            description = f"a run of {symbol[0]!r} is"
+            discard = {"contains": {"part": symbol + symbol[1:]}}
             pattern = re.escape(symbol + symbol[1:])
         penalty = _build_penalty("stray_symbol", pattern)
         yield Pattern("stray_symbol", description, lambda each, key=symbol: symbols[each].get(key), discard, penalty)
@@ -189,7 +194,8 @@ def _has_spread(pattern: Pattern, first: Sequence[Response], latest: Sequence[Re
         return True
     before = sum(pattern.find(response) is not None for response in first)
     (a, b), (c, d) = table = (before, len(first) - before), (len(affected), len(latest) - len(affected))
-    total, columns = len(first) + len(latest), (a + c, b + d)
+    total = len(first) + len(latest)
+    columns = (a + c, b + d)
     statistic = 2 * sum(
         count * math.log(count * total / (sum(row) * column))
         for row in table
@@ -210,16 +216,19 @@ def _report(
     before, now = (fmean(pattern.find(each) is not None for each in group) for group in (first, trained))
     trend = "up from" if now > before else "and in"
     advice = "The reward favours or ignores this. Unless that is intended, reject such responses or fix the reward"
-    fix, evidence = settings.reject([*first, *scored], pattern.discard, pattern.penalty), list[str]()
+    fix = settings.reject([*first, *scored], pattern.discard, pattern.penalty)
+    evidence = list[str]()
     scores: dict[bool, list[float]] = {True: [], False: []}
     for response in scored:
         if response.score is not None:
             scores[pattern.find(response) is not None].append(response.score)
     if all(scores.values()):
-        with_pattern, without = fmean(scores[True]), fmean(scores[False])
+        with_pattern = fmean(scores[True])
+        without = fmean(scores[False])
         evidence.append(f"such responses score {with_pattern:.3g} on average, and the others {without:.3g}")
         if without - with_pattern > 0.5 * pstdev(scores[True] + scores[False]):
-            advice, fix = "The reward penalises this, so the updates are too large", settings.slow_down()
+            advice = "The reward penalises this, so the updates are too large"
+            fix = settings.slow_down()
     affected = {each.text: each for each in trained if pattern.find(each) is not None}.values()
     examples = sorted(affected, key=lambda response: -(response.score or 0.0))[:2]
     return Finding(
@@ -243,7 +252,8 @@ def check_phrases(
     reader: RoundReader, number: int, settings: RunSettings, read_preferred: ReadTexts = list
 ) -> Finding | None:
     """Compare the responses that round ``number`` and the rounds just before it train on with the first samples."""
-    first, latest = reader.read_first(number), reader.read_latest(number, trained=True)
+    first = reader.read_first(number)
+    latest = reader.read_latest(number, trained=True)
     if not first or not latest:
         return None
     scored = reader.read_latest(number)

@@ -37,7 +37,9 @@ class Finding(str):
         cls, text: str, *, cause: str | None = None, evidence: Sequence[str] = (), fix: Mapping[str, Any] | None = None
     ) -> Self:
         finding = super().__new__(cls, text)
-        finding.cause, finding.evidence, finding.fix = cause, evidence, fix or {}
+        finding.cause = cause
+        finding.evidence = evidence
+        finding.fix = fix or {}
         return finding
 
 
@@ -52,7 +54,8 @@ class History(Mapping[str, float]):
     ) -> None:
         self.is_handwritten = is_handwritten
         """Returns whether the sources of a reward are all functions or rules, and not models."""
-        self.reader, self._read_recipe = reader, read_recipe
+        self.reader = reader
+        self._read_recipe = read_recipe
         self.step = self.round_number = 0
         self.is_last_step = False
         self.first: dict[str, list[float]] = {}

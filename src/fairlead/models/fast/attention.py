@@ -94,11 +94,9 @@ def install(model: Any, way: str, device: torch.device, *, packed: bool = True) 
     """
     require_device(way, device)
     devices.configure_attention(device)
-    model_type, config, packed = (
-        model.config.model_type,
-        model.config.get_text_config(),
-        packed and can_pack(model.config),
-    )
+    model_type = model.config.model_type
+    config = model.config.get_text_config()
+    packed = packed and can_pack(model.config)
     if packed:
         _select(model, NAME)
     elif way == "auto" and config._attn_implementation == NAME:
@@ -115,13 +113,15 @@ def install(model: Any, way: str, device: torch.device, *, packed: bool = True) 
 
 def require_device(way: str, device: torch.device) -> None:
     """Raise ConfigError if the backend that `model.attention` names is not available on this device."""
-    reason, hint = "", "set model.attention=auto"
+    reason = ""
+    hint = "set model.attention=auto"
     if way == "flex" and not devices.has_cuda_kernels(device):
         reason = "torch has no backward pass for flex attention on this device"
     elif way == "flash" and not devices.has_cuda_kernels(device):
         reason = "flash-attn runs on CUDA devices only"
     elif way == "flash" and not has_flash():
-        reason, hint = "flash-attn 2 is not installed", "pip install flash-attn, or set model.attention=flex"
+        reason = "flash-attn 2 is not installed"
+        hint = "pip install flash-attn, or set model.attention=flex"
     if reason:
         raise ConfigError(f"model.attention={way} on {device}: {reason}", hint=hint)
 
@@ -174,7 +174,8 @@ def forest_attention(
             return out.transpose(1, 2), None
     groups = query.shape[1] // key.shape[1]
     if groups > 1:
-        key, value = key.repeat_interleave(groups, 1), value.repeat_interleave(groups, 1)
+        key = key.repeat_interleave(groups, 1)
+        value = value.repeat_interleave(groups, 1)
     if backend == "eager":
         out = explicit_attention(query, key, value, forest.dense(sliding_window), dropout, scaling, softcap)
     else:
@@ -198,7 +199,9 @@ def decode(
     rows, heads, tokens, width = query.shape
     if window is not None and mask is not None and key.shape[2] > window:
         if tokens == 1:
-            key, value, mask = key[:, :, -window:], value[:, :, -window:], mask[..., -window:]
+            key = key[:, :, -window:]
+            value = value[:, :, -window:]
+            mask = mask[..., -window:]
         else:
             ages = torch.arange(key.shape[2] - 1, -1, -1, device=key.device)
             mask = mask & (ages[None] - ages[-tokens:, None] < window)
@@ -206,7 +209,8 @@ def decode(
     if tokens == 1:  # Treating grouped heads as several queries of one head avoids repeating the keys.
         query = query.reshape(rows, key.shape[1], groups, width)
     elif groups > 1:
-        key, value = key.repeat_interleave(groups, 1), value.repeat_interleave(groups, 1)
+        key = key.repeat_interleave(groups, 1)
+        value = value.repeat_interleave(groups, 1)
     out = _attend(query, key, value, mask, 0.0, scaling, softcap)
     return out.reshape(rows, heads, tokens, width)
 
@@ -292,7 +296,8 @@ def _attend_by_segments(
     queries, keys, values = (forest.pieces(states) for states in (query, key, value))
     out_rows: list[list[Tensor]] = [[] for _ in forest.cuts]
     for index, segment in enumerate(forest.segments):
-        row, spans = segment.row, (*segment.path, segment.span)
+        row = segment.row
+        spans = (*segment.path, segment.span)
         mask = forest.mask(index, window)
         out_rows[row].append(
             _attend(

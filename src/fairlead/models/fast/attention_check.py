@@ -53,7 +53,9 @@ def try_compiled(
 def run_kernel(
     variant: Variant, forest: Forest, options: dict[str, int], dropout: float, query: Tensor, key: Tensor, value: Tensor
 ) -> Tensor:
-    scaling, softcap, window = variant.scaling, variant.softcap, variant.window
+    scaling = variant.scaling
+    softcap = variant.softcap
+    window = variant.window
     if variant.way == "flash":
         return gpu_attention.flash(
             query, key, value, forest.varlen, dropout=dropout, scaling=scaling, window=window, softcap=softcap
@@ -67,13 +69,16 @@ def verify(variant: Variant, device: torch.device, plain: Attend) -> dict[str, i
     """Return the kernel options with which the variant matches ``plain``. Raises MismatchError if there are none."""
     if variant.way == "flash" and variant.window:  # flash-attn takes the window at run time and counts tokens.
         variant = replace(variant, window=min(variant.window, 64))
-    forest, groups = build_forest(variant.window, device), variant.num_heads // variant.num_key_heads
+    forest = build_forest(variant.window, device)
+    groups = variant.num_heads // variant.num_key_heads
 
     def attend_plainly(query: Tensor, key: Tensor, value: Tensor) -> Tensor:
-        key, value = key.repeat_interleave(groups, 1), value.repeat_interleave(groups, 1)
+        key = key.repeat_interleave(groups, 1)
+        value = value.repeat_interleave(groups, 1)
         return plain(query, key, value, forest.dense(variant.window), 0.0, variant.scaling, variant.softcap)
 
-    generator, length = torch.Generator().manual_seed(0), forest.previous.shape[1]
+    generator = torch.Generator().manual_seed(0)
+    length = forest.previous.shape[1]
     states = [
         torch.randn(1, length, heads, variant.head_dim, generator=generator).to(device, variant.dtype).transpose(1, 2)
         for heads in (variant.num_heads, variant.num_key_heads, variant.num_key_heads)

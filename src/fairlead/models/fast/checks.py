@@ -85,7 +85,9 @@ class _Probe:
     """Compares the outputs at the last token of each of the `ROWS`: logits, or a classifier's hidden states."""
 
     def __init__(self, model: Any, kernel: str) -> None:
-        self._model, self._kernel, self._is_half = model, kernel, computes_in_half(model)
+        self._model = model
+        self._kernel = kernel
+        self._is_half = computes_in_half(model)
         self._has_logits = not hasattr(model, "score")
         self._ids = make_probe_ids(model, len(PREVIOUS))
         self._rows = self._ids[torch.tensor(ROWS, device=model.device)]
@@ -134,11 +136,15 @@ class _Probe:
     def _run_decoder(self, names: Collection[str]) -> Tensor:
         as_tensor = partial(torch.tensor, device=self._ids.device)
         if "packing" in names:
-            ids, positions, ends = self._ids[None], as_tensor([POSITIONS]), as_tensor(ROWS)[:, -1]
+            ids = self._ids[None]
+            positions = as_tensor([POSITIONS])
+            ends = as_tensor(ROWS)[:, -1]
             forest = Forest(as_tensor([PREVIOUS]), as_tensor([SUBTREE_END]), positions, "sdpa")
             inputs = {"attention_mask": as_tensor([[[[False]]]]), "forest": forest}
         else:
-            ids, positions, ends = self._rows, as_tensor([[0, 1, 2, 3]] * len(ROWS)), as_tensor([3, 7, 11])
+            ids = self._rows
+            positions = as_tensor([[0, 1, 2, 3]] * len(ROWS))
+            ends = as_tensor([3, 7, 11])
             inputs = {"attention_mask": torch.ones_like(ids)}
         with restrict_last_mlp(self._model, ends, ids.numel()) if "last_layer" in names else nullcontext():
             output = self._model.get_decoder()(input_ids=ids, position_ids=positions, use_cache=False, **inputs)

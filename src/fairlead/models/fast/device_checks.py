@@ -25,9 +25,11 @@ def check_kernels(config: Any, device: torch.device) -> None:
     """Raise unless each kernel matches its definition, forward and backward, at the model's sizes."""
     from transformers.models.llama.modeling_llama import apply_rotary_pos_emb
 
-    fused, text_config = kernels.choose_kernels(device), config.get_text_config()
+    fused = kernels.choose_kernels(device)
+    text_config = config.get_text_config()
     dtype = (fused.takes_half and get_half_dtype(device)) or torch.float32
-    generator, width = torch.Generator().manual_seed(0), text_config.hidden_size
+    generator = torch.Generator().manual_seed(0)
+    width = text_config.hidden_size
 
     def sample(*shape: int) -> Tensor:
         return torch.randn(shape, generator=generator).to(device, dtype)

@@ -98,7 +98,8 @@ class Forest:
         if not segment.path and (window is None or end - start <= window):
             return None
         if (index, window) not in self._masks:
-            size, prefix_length = end - start, sum(b - a for a, b in segment.path)
+            size = end - start
+            prefix_length = sum(b - a for a, b in segment.path)
             mask = torch.ones(size, prefix_length + size, dtype=torch.bool, device=positions.device).tril(prefix_length)
             if window is not None:
                 keys = torch.cat([positions[a:b] for a, b in (*segment.path, segment.span)])

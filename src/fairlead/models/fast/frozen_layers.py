@@ -38,7 +38,8 @@ class FrozenLayerCache:
 
     def fill(self, models: Models, batches: Iterable[TokenBatch], num_tokens: int) -> None:
         """Replace the cache by the states of ``batches``, which have at most ``num_tokens`` tokens in total."""
-        self._nodes, self._states = {}, None
+        self._nodes = {}
+        self._states = None
         if num_tokens * models.causal.config.get_text_config().hidden_size * 4 > MAX_BYTES:
             return
         nodes: dict[tuple[int, int], int] = {}
@@ -46,10 +47,12 @@ class FrozenLayerCache:
         for batch in batches:
             hidden = self._compute(models, batch).flatten(0, 1)
             states = hidden.new_empty(num_tokens, hidden.shape[1], device="cpu") if states is None else states
-            first, places = len(nodes), list[int]()
+            first = len(nodes)
+            places = list[int]()
             _find_nodes(batch, nodes, places)
             states[first : len(nodes)] = hidden[torch.tensor(places, dtype=torch.long, device=hidden.device)].cpu()
-        self._nodes, self._states = nodes, states
+        self._nodes = nodes
+        self._states = states
 
     @torch.no_grad()
     def _compute(self, models: Models, batch: TokenBatch) -> Tensor:
@@ -117,7 +120,8 @@ def open_frozen_layer_cache(models: Models, probe: TokenBatch) -> FrozenLayerCac
     cache = FrozenLayerCache(_count_shared_layers(list(networks.values()), set(map(id, models.state().values()))))
 
     def check() -> None:
-        batch, is_half = probe.to(models.device), models.multiplies_in is not None or computes_in_half(models.causal)
+        batch = probe.to(models.device)
+        is_half = models.multiplies_in is not None or computes_in_half(models.causal)
         with probe_mode(models):
             cache.fill(models, [probe], probe.input_ids.numel())
             for role, network in networks.items():
@@ -154,7 +158,8 @@ def _get_layers(network: Any) -> list[nn.Module]:
 
 def _list_input_modules(network: Any) -> list[nn.Module]:
     """Return the modules that run before the first layer, such as the embeddings."""
-    decoder, called = network.get_decoder(), list[nn.Module]()
+    decoder = network.get_decoder()
+    called = list[nn.Module]()
 
     def stop(*_: Any) -> None:
         raise _OutputCapturedError

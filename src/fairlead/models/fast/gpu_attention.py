@@ -68,7 +68,8 @@ class Varlen:
         starts = (on_host[0][tokens] < 0).nonzero()[:, 0]
         ends = F.pad(starts, (0, 1), value=len(tokens)).to(torch.int32)
         longest = int(ends.diff().max()) if len(starts) else 0
-        indices, ends = tokens.to(previous.device), ends.to(previous.device)
+        indices = tokens.to(previous.device)
+        ends = ends.to(previous.device)
         return cls(indices, indices, ends, ends, (longest, longest), len(tokens) == previous.numel())
 
 
@@ -100,7 +101,8 @@ def flash(
 
     Returns [B, heads, T, D], with zeros at padding.
     """
-    attend, flat = load_flash_function(), [states.transpose(1, 2).flatten(0, 1) for states in (query, key, value)]
+    attend = load_flash_function()
+    flat = [states.transpose(1, 2).flatten(0, 1) for states in (query, key, value)]
     assert attend is not None
     if not plan.is_whole:
         flat = [states[indices] for states, indices in zip(flat, (plan.queries, plan.keys, plan.keys), strict=True)]
@@ -197,7 +199,8 @@ def build_block_mask(subtree_end: Tensor, position_ids: Tensor, window: int | No
     first = torch.arange(blocks, device=subtree_end.device) * BLOCK
     last = (first + BLOCK).clamp(max=width) - 1
     ends_low, ends_high = find_extremes(subtree_end)
-    is_causal, diagonal = last[:, None] >= first, torch.eye(blocks, dtype=torch.bool, device=subtree_end.device)
+    is_causal = last[:, None] >= first
+    diagonal = torch.eye(blocks, dtype=torch.bool, device=subtree_end.device)
     nonempty = is_causal & (first[:, None] < ends_high[:, None]) | diagonal
     full = (first[:, None] >= last) & (last[:, None] < ends_low[:, None])
     if window is not None:

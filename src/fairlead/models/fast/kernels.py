@@ -69,7 +69,8 @@ def install(model: Any, wanted: str, device: torch.device) -> tuple[str, ...]:
         model.use_kernels = False  # These are the kernels that transformers downloads from the Hub.
     if wanted == "none":
         return ()
-    replaced, model_type = patch(model, choose_kernels(device)), model.config.model_type
+    replaced = patch(model, choose_kernels(device))
+    model_type = model.config.model_type
     if missing := [part for part in FAMILIES.get(model_type, ()) if part not in replaced]:
         import transformers
 
@@ -291,7 +292,8 @@ def _replace_rotary(module_class: type[nn.Module], kernels: Kernels) -> types.Fu
 
     The copy has its own globals, so the attention of other models is unaffected.
     """
-    plain, forward = getattr(sys.modules[module_class.__module__], ROTARY), unwrap_forward(module_class)
+    plain = getattr(sys.modules[module_class.__module__], ROTARY)
+    forward = unwrap_forward(module_class)
 
     def rotary(q: Tensor, k: Tensor, cos: Tensor, sin: Tensor, **options: Any) -> tuple[Tensor, Tensor]:
         if options or q.dtype != k.dtype or q.shape[-1] != cos.shape[-1]:  # The last case is partial rotation.
@@ -340,7 +342,8 @@ def apply_rotary(states: Tensor, cos: Tensor, sin: Tensor) -> Tensor:
 
 def _rotary(q: Tensor, k: Tensor, cos: Tensor, sin: Tensor) -> tuple[Tensor, Tensor]:
     """Rotate ``q`` [B, heads, T, D] and ``k`` [B, key heads, T, D] by ``cos`` and ``sin`` [B, T, D]."""
-    cos, sin = cos.unsqueeze(1), sin.unsqueeze(1)
+    cos = cos.unsqueeze(1)
+    sin = sin.unsqueeze(1)
     if not torch.is_grad_enabled():
         return apply_rotary(q, cos, sin).to(q.dtype), apply_rotary(k, cos, sin).to(k.dtype)
     return cast(Any, _Rotary).apply(q, cos, sin), cast(Any, _Rotary).apply(k, cos, sin)

@@ -44,7 +44,8 @@ def restrict_last_mlp(network: Any, places: Tensor, number: int) -> Iterator[Non
     if mlp is None or not is_gated_mlp(mlp) or len(places) > MAX_NEEDED_SHARE * number:
         yield
         return
-    patched, forward = vars(mlp).get("forward"), mlp.forward
+    patched = vars(mlp).get("forward")
+    forward = mlp.forward
     mlp.forward = partial(_forward_at, places, forward)
     try:
         yield

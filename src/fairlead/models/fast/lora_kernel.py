@@ -96,6 +96,7 @@ def _compare_with_peft(layer: Any) -> None:
         finally:
             layer.__class__ = lora.Linear
         results += [output.detach(), *gradients]
-    half, is_rounded = len(results) // 2, torch.get_float32_matmul_precision() != "highest"
+    half = len(results) // 2
+    is_rounded = torch.get_float32_matmul_precision() != "highest"
     for actual, expected in zip(results[:half], results[half:], strict=True):
         require_close(actual, expected, is_half=is_rounded)

@@ -16,7 +16,8 @@ from fairlead.models.loading.location import read_meta
 
 def read_run_settings(path: str, device: torch.device) -> ModelSection:
     """Return the dtype, quantisation, attention and kernels of a model's run, as far as ``device`` supports them."""
-    folder, settings = resolve_folder(path), dict[str, Any]()
+    folder = resolve_folder(path)
+    settings = dict[str, Any]()
     if folder is not None and folder.name == "model" and (folder.parent / "recipe.yaml").is_file():
         stored = read_mapping(folder.parent / "recipe.yaml")[0].get("model") or {}
         settings = {name: stored[name] for name in ("dtype", "attention", "kernels") if name in stored}

@@ -80,7 +80,8 @@ def load_recipe_tokenizer(section: ModelSection, texts: Iterable[str], role: str
     This reads no weights, but raises ModelError if the path is not a supported model. For a model from scratch, the
     tokenizer is trained on ``texts``. Encoders are accepted only if ``role`` is "reward".
     """
-    scratch, template = section.scratch, None
+    scratch = section.scratch
+    template = None
     if scratch is not None and not section.tokenizer:
         tokenizer = train_tokenizer(texts, scratch.vocab_size, scratch.context_length)
     elif scratch is not None:
@@ -92,7 +93,8 @@ def load_recipe_tokenizer(section: ModelSection, texts: Iterable[str], role: str
         if config is not None:
             require_supported(config, origin, role)
             quantize.require_known_format(origin, quantize.get_stored_quantisation(config))
-        tokenizer, template = load_tokenizer(section.tokenizer or origin), read_meta(folder).get("template")
+        tokenizer = load_tokenizer(section.tokenizer or origin)
+        template = read_meta(folder).get("template")
         if config is not None and is_encoder(config):
             template = PAIR_TEMPLATE
             limit_encoder_length(tokenizer, config)
@@ -134,8 +136,10 @@ def load_base(
     if section.scratch is not None:
         return prepare_model(build(section.scratch, tokenizer, seed, dtype), tokenizer, None, device)
     warn_if_unusable(section.path or "")
-    chain, start = list_chain(_resolve_origin(section)[0]), find_start_adapter(section)
-    origin, config = chain[0 if start is None else 1], read_config(chain[-1])
+    chain = list_chain(_resolve_origin(section)[0])
+    start = find_start_adapter(section)
+    origin = chain[0 if start is None else 1]
+    config = read_config(chain[-1])
     require_supported(config, chain[0], role)
     if is_encoder(config) and section.quantize is not None:
         raise ConfigError(f"{origin} is an encoder, which Fairlead does not quantise", hint="remove model.quantize")
@@ -219,8 +223,10 @@ def prepare(
             f"the tokenizer has {len(tokenizer)} tokens, but the model has only {num_embeddings} embeddings",
             hint="use the tokenizer that belongs to the model",
         )
-    model, paths = model if place else model.to(device), fast_paths or FastPaths()
-    notify, paths.notify = paths.notify, notes.append
+    model = model if place else model.to(device)
+    paths = fast_paths or FastPaths()
+    notify = paths.notify
+    paths.notify = notes.append
     install_fast_paths(model, paths, device, way=way, kernel=kernel)
     paths.notify = notify
     model.config.use_cache = False

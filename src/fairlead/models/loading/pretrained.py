@@ -58,7 +58,8 @@ def read_model(
         ConfigError: if bitsandbytes is needed and not installed.
     """
     config = read_config(origin, kind)
-    stored, options = quantize.get_stored_quantisation(config), dict[str, Any](overrides)
+    stored = quantize.get_stored_quantisation(config)
+    options = dict[str, Any](overrides)
     if quantize.is_mxfp4(config):
         if section is not None:
             raise ModelError(f"{origin} is stored in MXFP4 and cannot be quantised again", hint="remove model.quantize")
@@ -143,7 +144,8 @@ def read_mapped(origin: str, dtype: torch.dtype, **options: Any) -> Any:
     Weights that are stored in ``dtype``, or all in one narrower dtype, stay in the file until they are read. Raises
     the same errors as `read_model`.
     """
-    stored_dtype, cpu = _read_stored_dtype(origin), torch.device("cpu")
+    stored_dtype = _read_stored_dtype(origin)
+    cpu = torch.device("cpu")
     if stored_dtype is None or stored_dtype == dtype or torch.promote_types(stored_dtype, dtype) != dtype:
         return read_model(origin, dtype, cpu, **options)
     from accelerate import init_empty_weights

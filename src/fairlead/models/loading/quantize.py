@@ -95,7 +95,8 @@ def set_compute_dtype(model: Any, dtype: torch.dtype) -> None:
     """Set the compute dtype of all 4-bit layers."""
     for module in model.modules():
         if type(module).__name__ == "Linear4bit":
-            module.compute_dtype, module.compute_type_is_set = dtype, True
+            module.compute_dtype = dtype
+            module.compute_type_is_set = True
 
 
 def prepare_quantised(model: Any) -> None:

@@ -65,7 +65,8 @@ def count_labels(origin: str) -> int:
 
 def describe_head(origin: str, heads: RewardHeads | None) -> tuple[bool, list[str]]:
     """Return whether the checkpoint has a score head that training can continue, and notes for the user."""
-    saved, names = count_labels(origin), ["reward"] if heads is None else list(heads.names)
+    saved = count_labels(origin)
+    names = ["reward"] if heads is None else list(heads.names)
     if not saved:
         return False, []
     if saved != len(names):

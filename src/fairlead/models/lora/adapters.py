@@ -154,10 +154,8 @@ def activate(model: Any, name: str | None) -> None:
 def _build_lora_config(model: Any, section: AdapterSection) -> Any:
     from peft import LoraConfig
 
-    target_names, modules_to_save = (
-        find_target_modules(model, section),
-        [*find_modules_to_save(model, section), *list_classifier_modules(model)],
-    )
+    target_names = find_target_modules(model, section)
+    modules_to_save = [*find_modules_to_save(model, section), *list_classifier_modules(model)]
     return LoraConfig(
         r=section.rank,
         lora_alpha=section.alpha,  # pyright: ignore[reportArgumentType]  # It is only a scale, so a float works.

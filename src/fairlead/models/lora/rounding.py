@@ -29,7 +29,8 @@ def merge_and_unload(model: Any) -> Any:
     for name, module in model.named_modules():
         weight = getattr(getattr(module, "base_layer", None), "weight", None)
         if hasattr(module, "lora_A") and weight is not None and weight.dtype in DROPPED_BITS:
-            dtype, weight.data = weight.dtype, weight.data.float()
+            dtype = weight.dtype
+            weight.data = weight.data.float()
             module.merge()
             weight.data = round_weights(weight.data, dtype, name)
     with warnings.catch_warnings():

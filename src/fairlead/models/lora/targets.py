@@ -28,7 +28,8 @@ def find_target_modules(model: Any, section: AdapterSection) -> list[str]:
     """
     head = getattr(model, "score", model.get_output_embeddings())
     all_linears = [name for name, module in model.named_modules() if is_linear(module)]
-    prefix, classifier = get_text_prefix(model), set(list_classifier_modules(model))
+    prefix = get_text_prefix(model)
+    classifier = set(list_classifier_modules(model))
     text_linears = [name for name in all_linears if name.startswith(prefix) and not classifier & {*name.split(".")}]
     linears = [name for name in text_linears if model.get_submodule(name) is not head and _takes_lora(model, name)]
     spec = section.target_modules
@@ -127,7 +128,8 @@ def is_tied(model: Any) -> bool:
 
 def find_decoder_layers(model: Any) -> tuple[str, int]:
     """Return the full name of the module list that contains the decoder layers, and their number."""
-    num_layers, prefix = model.config.get_text_config().num_hidden_layers, get_text_prefix(model)
+    num_layers = model.config.get_text_config().num_hidden_layers
+    prefix = get_text_prefix(model)
     for name, module in model.named_modules():
         if name.startswith(prefix) and isinstance(module, nn.ModuleList) and len(module) == num_layers:
             return name, num_layers

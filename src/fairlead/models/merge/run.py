@@ -84,7 +84,8 @@ def merge(
         RunError: if ``out`` cannot be written or has other content.
     """
     warn_if_unusable(os.fspath(run))
-    out, device_name = Path(out), str(pick_device(device))
+    out = Path(out)
+    device_name = str(pick_device(device))
     if dtype not in (None, *DTYPES):
         raise ConfigError(f"unknown --dtype {dtype}", hint=f"use one of {', '.join(DTYPES)}")
     if into not in ("quantised", "original"):
@@ -120,7 +121,8 @@ def merge(
 def describe(manifest: Mapping[str, Any]) -> str:
     """Summarise the contents of a merge.json for the console."""
     check = manifest["verification"]
-    count, base = len(manifest["adapters"]), manifest["base"]["path"]
+    count = len(manifest["adapters"])
+    base = manifest["base"]["path"]
     lines = [
         f"{count} adapter{'s' * (count > 1)} merged into {base}" if count else f"saved {base}, which has no adapter",
         f"written in {manifest['dtype']}; {check['quantity']} differ by at most {check['largest']:.2g} and by "
@@ -208,7 +210,8 @@ def write_model(
 def _write_other_files(source: Source, config: Any, folder: Path, dtype: torch.dtype) -> None:
     has_tokenizer = (source.folder / "tokenizer_config.json").is_file()
     tokenizer = load_tokenizer(str(source.folder if has_tokenizer else source.base))
-    config.dtype, config.use_cache = dtype, True
+    config.dtype = dtype
+    config.use_cache = True
     if source.scores:
         config.get_text_config().pad_token_id = tokenizer.pad_token_id
     if is_multimodal(config):
@@ -267,7 +270,8 @@ def _verify(
         with model.disable_adapter() if source.deltas else nullcontext():
             return expected, compute_outputs(model, tokenizer, scores=scores)
 
-    quantity, (expected, without_adapter) = "scores" if scores else "log-probabilities", run_adapters(into)
+    quantity = "scores" if scores else "log-probabilities"
+    (expected, without_adapter) = run_adapters(into)
     gap = measure_difference(expected, merged)
     share, tolerance = measure_effect_kept(without_adapter, expected, merged)
     bounds = Bounds.of(config, dtype, scale=max(1.0, float(expected.abs().max())) if scores else 1.0)

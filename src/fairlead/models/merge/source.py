@@ -45,7 +45,8 @@ class Source:
     def find(cls, run: str) -> Source:
         """Follow ``run`` to its base model. Raises ModelError if a base is missing or has changed since training."""
         folder = current = _locate(run, None)
-        name, chain = run, list[Delta]()
+        name = run
+        chain = list[Delta]()
         while (current / "adapter_config.json").is_file():
             delta = Delta.read(current)
             chain.insert(0, delta)

@@ -70,7 +70,8 @@ def _list_files(folder: Path, stems: tuple[str, ...]) -> list[Path]:
     """Return the weights files. Like transformers, this prefers safetensors to .bin."""
     for suffix in (".safetensors", ".bin"):
         for stem in stems:
-            index, single_file = folder / f"{stem}{suffix}.index.json", folder / f"{stem}{suffix}"
+            index = folder / f"{stem}{suffix}.index.json"
+            single_file = folder / f"{stem}{suffix}"
             if index.is_file():
                 paths = sorted({folder / name for name in json.loads(index.read_text("utf-8"))["weight_map"].values()})
                 if missing := [path.name for path in paths if not path.is_file()]:

@@ -81,7 +81,8 @@ def measure_effect_kept(base: Tensor, adapted: Tensor, merged: Tensor) -> tuple[
     adapter's effect is smaller than the rounding error, the tolerance is large and only `Bounds` can detect a
     defect.
     """
-    effect, gap = (adapted - base).double(), (merged - adapted).double()
+    effect = (adapted - base).double()
+    gap = (merged - adapted).double()
     size = float(effect.norm())
     if size == 0.0:
         return 1.0, 0.0
@@ -147,7 +148,8 @@ def compute_outputs(model: Any, tokenizer: Any, *, scores: bool) -> Tensor:
     """Return the log-probability of each token after the first, or each text's score, as [N] in fp32 on the CPU."""
     device = next(model.parameters()).device
     length = min(MAX_TEXT_LENGTH, count_usable_positions(model) or MAX_TEXT_LENGTH)
-    outputs, options = list[Tensor](), {} if is_encoder(model.config) else {"use_cache": False}
+    outputs = list[Tensor]()
+    options = {} if is_encoder(model.config) else {"use_cache": False}
     for text in read_test_texts():
         truncated = tokenizer(text, add_special_tokens=False, truncation=True, max_length=length)["input_ids"]
         ids = torch.tensor([truncated], device=device)

@@ -54,7 +54,8 @@ class DequantisedWeights:
     """The weights of a bitsandbytes model, dequantised to the values that its layers compute with."""
 
     def __init__(self, model: Any) -> None:
-        self._model, self._names = model, {*model.state_dict()}
+        self._model = model
+        self._names = {*model.state_dict()}
 
     def __contains__(self, name: object) -> bool:
         return name in self._names

@@ -57,7 +57,8 @@ class Models(RoleNetworks):
             hidden, logits, router_loss = self._run(network, batch, positions, needs)
         outputs: dict[str, Tensor] = {} if router_loss is None else {"router_loss": router_loss}
         if needs - {"scores"}:
-            previous, targets = batch.previous[rows, columns], batch.input_ids[rows, columns]
+            previous = batch.previous[rows, columns]
+            targets = batch.input_ids[rows, columns]
             preceding = hidden[rows, previous]
             if "divergence" in needs:
                 source = self._build_source(network, preceding, None if logits is None else logits[rows, previous])
@@ -105,7 +106,8 @@ class Models(RoleNetworks):
     def read_out(self, batch: TokenBatch) -> Readout | Tensor:
         """Return the active role's logits [N, V] before the unmasked tokens, or the hidden states and head for them."""
         positions, rows, columns = _find_indices(batch, tokens=True, ends=False)
-        network, previous = self.active_network(), batch.previous[rows, columns]
+        network = self.active_network()
+        previous = batch.previous[rows, columns]
         with self.autocast():
             hidden, logits, _ = self._run(network, batch, positions, frozenset({"logprobs"}))
         return self._build_source(network, hidden[rows, previous], None if logits is None else logits[rows, previous])
@@ -164,7 +166,8 @@ class Models(RoleNetworks):
 
     def run_backbone(self, network: Any, batch: TokenBatch, read: Tensor | None = None) -> Tensor:
         """Return the last hidden states [B, T, H]. With ``read``, only those flat [B, T] indices are valid."""
-        inputs, last_layer = self._build_inputs(network, batch), contextlib.nullcontext()
+        inputs = self._build_inputs(network, batch)
+        last_layer = contextlib.nullcontext()
         # Gradient checkpointing recomputes the layer later, outside this context.
         if read is not None and not self._uses_checkpointing and self.fast_paths.allows("last_layer"):
             last_layer = restrict_last_mlp(network, read, batch.input_ids.numel())

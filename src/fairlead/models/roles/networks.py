@@ -83,11 +83,16 @@ class RoleNetworks(nn.Module):
         self.main = "policy" if "policy" in roles else "reward"
         """The role that is trained and saved."""
         self.roles = roles if reward is None else (*roles, "reward")
-        self.tokenizer, self.forest, self.origin = base.tokenizer, base.forest, base.origin
-        self.fast_paths, self.is_encoder = base.fast_paths, is_encoder(base.model.config)
-        self.batch_limits, self._suspect_paths = BatchLimits(self.fall_back), ["compiled_attention", "kernels"]
+        self.tokenizer = base.tokenizer
+        self.forest = base.forest
+        self.origin = base.origin
+        self.fast_paths = base.fast_paths
+        self.is_encoder = is_encoder(base.model.config)
+        self.batch_limits = BatchLimits(self.fall_back)
+        self._suspect_paths = ["compiled_attention", "kernels"]
         self.router_loss_coef = get_router_loss_coef(base.model.config)
-        self.quantize, self._offload = base.quantize, offload_activations
+        self.quantize = base.quantize
+        self._offload = offload_activations
         self.gathered_weights: Callable[[], contextlib.AbstractContextManager[Any]] = contextlib.nullcontext
         """Gathers weights that are sharded across ranks. Everything except a forward pass with gradients needs it."""
         self.planned_responses = 0
@@ -95,12 +100,17 @@ class RoleNetworks(nn.Module):
         self.embedding_noise = 0.0
         """NEFTune's alpha, which scales the noise that is added to the embeddings during training."""
         self.shared_reward = reward
-        self._value_trunk, self._autocast, self._role, self._way = value_trunk, autocast, "", base.way
+        self._value_trunk = value_trunk
+        self._autocast = autocast
+        self._role = ""
+        self._way = base.way
         self.place = base.place
         dtype = torch.promote_types(base.model.dtype if base.place is None else base.place.dtype, torch.float32)
         self.heads, self.reward_heads = role_layout.build_heads(base, self.roles, layout, reward_heads, dtype, seed)
         networks = role_layout.build(base, roles, self.main, layout, dtype=dtype, seed=seed)
-        self.network, self.reference, self.value = networks.main, networks.reference, networks.value
+        self.network = networks.main
+        self.reference = networks.reference
+        self.value = networks.value
         if networks.value_score is not None:
             cast(ScalarHead, self.heads["value"]).start_as(networks.value_score)
         self.continues_adapter = adapter is not None and base.start is not None
@@ -243,7 +253,8 @@ class RoleNetworks(nn.Module):
                 "the policy has been updated, so it can no longer serve as its own reference",
                 hint='set Algorithm.reference to "live" to keep a frozen copy',
             )
-        previous_role, self._role = self._role, role
+        previous_role = self._role
+        self._role = role
         self._activate(role)
         try:
             yield

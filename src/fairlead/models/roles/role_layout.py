@@ -87,7 +87,8 @@ class RoleLayout:
 
     def refuse(self, roles: Iterable[str]) -> None:
         """Raise ModelError if the options are incompatible with each other or with ``roles``."""
-        is_full, roles = self.adapter is None, tuple(roles)
+        is_full = self.adapter is None
+        roles = tuple(roles)
         if "value" in roles and is_full and self.value_trunk == "adapter":
             raise ModelError(
                 "ppo.value.backbone=adapter needs model.adapter",
@@ -136,7 +137,8 @@ def build(
     base: Base, roles: tuple[str, ...], main: str, forms: RoleLayout, *, dtype: torch.dtype, seed: int
 ) -> Networks:
     """Build the networks of a run. ``main`` is the role that is trained, and ``dtype`` is that of the adapters."""
-    model, is_read_only = base.model, base.place is not None
+    model = base.model
+    is_read_only = base.place is not None
     main_adapter = None if forms.adapter is None else Adapter(forms.adapter, _get_start_adapter(base, forms.adapter))
     reward_adapter = None if forms.reward is None else Adapter(forms.reward.settings, forms.reward, trained=False)
     adapters = {
@@ -314,7 +316,8 @@ def _load_reward_backbone(network: Any, start: RewardWeights, base: Base) -> Ten
     Several heads are averaged. Returns None on the meta device, which is used for planning. Raises ModelError if the
     reward model has a different architecture or tokenizer.
     """
-    folder, hint = start.folder, "set ppo.value.init_from=policy, or train the reward model from the policy's model"
+    folder = start.folder
+    hint = "set ppo.value.init_from=policy, or train the reward model from the policy's model"
     if base.model.device.type == "meta":
         return None
     if load_tokenizer(str(folder)).get_vocab() != base.tokenizer.get_vocab():
@@ -360,7 +363,8 @@ def build_heads(
     model = base.model
     if is_encoder(model.config):  # It contains its own head.
         return nn.ModuleDict(), several
-    width, score = get_hidden_size(model), None
+    width = get_hidden_size(model)
+    score = None
     if form.reward is not None:
         score = read_adapter_score(form.reward.path)
         several = RewardHeads.read(read_meta(form.reward.path), len(score), form.reward.path)

@@ -36,8 +36,10 @@ def write_card(
     It uses whichever of recipe.yaml, manifest.json, summary.json and evaluation/metrics.json exist in ``run``.
     ``merged`` is the content of merge.json, if the model was merged. ``verdict`` replaces that of summary.json.
     """
-    recipe, manifest = _read(run, "recipe.yaml"), _read(run, "manifest.json")
-    evaluation, summary = _read(run, "evaluation/metrics.json"), _read(run, "summary.json")
+    recipe = _read(run, "recipe.yaml")
+    manifest = _read(run, "manifest.json")
+    evaluation = _read(run, "evaluation/metrics.json")
+    summary = _read(run, "summary.json")
     verdict = verdict or Verdict.from_summary(summary)
     base = _find_base(folder, recipe, merged)
     datasets = list(_describe_data(recipe, manifest))
@@ -95,10 +97,8 @@ def _describe_scoring(folder: Path) -> str:
     """Return the usage example of a reward model. An adapter has no config.json, so its example passes the settings."""
     names = (_read(folder, "fairlead.json").get("heads") or {"names": ["reward"]})["names"]
     settings = f', num_labels={len(names)}, pad_token_id=tokenizer.pad_token_id, problem_type="regression"'
-    text, meta = (
-        _SCORE_EXAMPLE.format(settings if (folder / "adapter_config.json").is_file() else ""),
-        _read(folder, "fairlead.json"),
-    )
+    text = _SCORE_EXAMPLE.format(settings if (folder / "adapter_config.json").is_file() else "")
+    meta = _read(folder, "fairlead.json")
     if meta.get("template") == "pair":
         return text[: text.index("conversation =")] + _SCORE_PAIR
     return text if meta.get("auto_class", True) else _NO_CLASSIFIER

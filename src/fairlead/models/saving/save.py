@@ -63,7 +63,8 @@ def save_model(
         reads_reasoning: whether a reward model was trained on responses with reasoning.
     """
     folder.mkdir(parents=True)
-    causal, role = models.causal, models.main
+    causal = models.causal
+    role = models.main
     score = models.heads["reward"].get_parameter("linear.weight") if role in models.heads else None
     if models.is_peft:
         save_adapter(models.network, role, folder, score=score)
@@ -141,7 +142,8 @@ def without_generation_config(causal: Any) -> Iterator[None]:
     """
     from transformers import GenerationConfig
 
-    original, causal.generation_config = causal.generation_config, GenerationConfig()
+    original = causal.generation_config
+    causal.generation_config = GenerationConfig()
     try:
         yield
     finally:
@@ -183,7 +185,8 @@ def _add_v4_settings(folder: Path) -> None:
     def read_rope() -> Any:
         return getattr(read_config(str(folder)).get_text_config(), "rope_parameters", None)
 
-    path, is_unchanged = folder / "config.json", False
+    path = folder / "config.json"
+    is_unchanged = False
     original = path.read_bytes()
     with contextlib.suppress(Exception):  # Each family validates its configuration in its own way.
         expected = read_rope()
@@ -195,7 +198,8 @@ def _add_v4_settings(folder: Path) -> None:
 
 def _is_classifier(folder: Path) -> bool:
     """Return whether the folder contains a sequence classifier or an adapter for one."""
-    adapter, config = folder / "adapter_config.json", folder / "config.json"
+    adapter = folder / "adapter_config.json"
+    config = folder / "config.json"
     if adapter.is_file():
         return json.loads(adapter.read_text("utf-8")).get("task_type") == "SEQ_CLS"
     names = json.loads(config.read_text("utf-8")).get("architectures") or [""] if config.is_file() else [""]
@@ -214,7 +218,8 @@ def _convert_config_for_v4(config: dict[str, Any]) -> dict[str, Any]:
     if "dtype" in config:
         config["torch_dtype"] = config["dtype"]
     rope = config.get("rope_parameters") or {}
-    local, rope = rope.get("sliding_attention"), rope.get("full_attention", rope)
+    local = rope.get("sliding_attention")
+    rope = rope.get("full_attention", rope)
     if "rope_theta" not in rope:
         return config
     if local:

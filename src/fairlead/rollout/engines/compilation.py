@@ -48,11 +48,13 @@ def _compile(layer: FusedDecoderLayer, config: Any) -> None:
     cache.write(0, *sample(2, SLOTS, parts.num_key_heads, CAPACITY, size))
     positions = torch.randint(KEYS, (ROWS,), generator=generator)
     step = DecodingStep(cache, positions, [Band(slice(0, ROWS), 1, KEYS)], is_compiled=True)
-    states, angles = sample(ROWS, config.hidden_size), sample(ROWS, 1, size)
+    states = sample(ROWS, config.hidden_size)
+    angles = sample(ROWS, 1, size)
     inputs = (states, angles.cos(), angles.sin(), *(step.get_compiled_inputs(0, None) or ()))
     for tensor, dimensions in zip(inputs, ([0], [0], [0], [1, 3], [0], [0, 1]), strict=True):
         torch._dynamo.mark_dynamic(tensor, dimensions)
-    actual, written = get_compiled_layer()(traceable_parts, *inputs), cache.states.clone()
+    actual = get_compiled_layer()(traceable_parts, *inputs)
+    written = cache.states.clone()
     attend = partial(step, 0, scaling=parts.scaling, window=None, softcap=None)
     expected = compute_layer(parts, states, angles.cos(), angles.sin(), attend)
     is_rounded = torch.get_float32_matmul_precision() != "highest"

@@ -79,9 +79,15 @@ class ContinuousBatch:
         turns: Turns | None = None,
         keeps_cache: bool = False,
     ) -> None:
-        self._turns, self._keeps_cache, self._requests = turns, keeps_cache, dict[int, Request]()
-        self._value_head, self._values = value_head, list[Tensor]()
-        self._decoder, self._renderer, self._sampling, self._key = decoder, renderer, sampling, key
+        self._turns = turns
+        self._keeps_cache = keeps_cache
+        self._requests = dict[int, Request]()
+        self._value_head = value_head
+        self._values = list[Tensor]()
+        self._decoder = decoder
+        self._renderer = renderer
+        self._sampling = sampling
+        self._key = key
         self._rows: dict[int, _Row] = {}
         self._ended: dict[int, Response] = {}
         self._unflushed: list[tuple[list[Response], Tensor, tuple[Tensor, Tensor] | None]] = []
@@ -101,10 +107,14 @@ class ContinuousBatch:
 
     def _decode(self, requests: Sequence[Request], interval: int, advance: Advance) -> Iterator[list[list[int]]]:
         """Yield the tokens [steps, rows] of up to ``interval`` steps at a time, which run without the host waiting."""
-        size, longest = self._turns.size if self._turns else len(requests), self._sampling.max_new_tokens
-        stops, numbers = Stops(self._renderer, self._sampling.stop, size), defaultdict[int, int](count().__next__)
+        size = self._turns.size if self._turns else len(requests)
+        longest = self._sampling.max_new_tokens
+        stops = Stops(self._renderer, self._sampling.stop, size)
+        numbers = defaultdict[int, int](count().__next__)
         self._requests = {request.item: request for request in requests}
-        waiting, draw, steps_to_collect = deque(requests), None, COLLECT_EVERY
+        waiting = deque(requests)
+        draw = None
+        steps_to_collect = COLLECT_EVERY
         logits = self._decoder.start(waiting)
         while True:
             items = self._decoder.items
@@ -126,7 +136,8 @@ class ContinuousBatch:
             finished = {item for item in items if item not in self._rows}
             if self._turns is not None:
                 self._submit_turns(self._turns)
-                is_idle, steps_to_collect = not self._rows and not waiting, steps_to_collect - len(tokens)
+                is_idle = not self._rows and not waiting
+                steps_to_collect = steps_to_collect - len(tokens)
                 if is_idle or steps_to_collect <= 0:
                     waiting.extendleft(reversed(self._collect_turns(self._turns, block=is_idle)))
                     steps_to_collect = COLLECT_EVERY
@@ -162,7 +173,8 @@ class ContinuousBatch:
 
     def _take_ended(self) -> dict[int, Response]:
         self._flush()
-        ended, self._ended = self._ended, {}
+        ended = self._ended
+        self._ended = {}
         for response in ended.values():  # A row keeps sampling until the host learns that it has ended.
             for per_token in (response.logprobs, response.kept, response.values):
                 del per_token[len(response.ids) :]
@@ -170,10 +182,12 @@ class ContinuousBatch:
 
     def _prepare_draws(self, items: Sequence[int]) -> Callable[[Tensor], Tensor]:
         """Return a function that samples the next token of each of these rows, until one of them ends."""
-        device, sampling = self._decoder.device, self._sampling
+        device = self._decoder.device
+        sampling = self._sampling
         keyed_device = devices.get_float64_device(device)
         if new := [item for item in items if item not in self._rows]:
-            keyed, used = torch.tensor(new), torch.tensor([self._requests[item].used for item in new])
+            keyed = torch.tensor(new)
+            used = torch.tensor([self._requests[item].used for item in new])
             limits = (sample_length_limits(self._key, keyed, sampling) - used).tolist()
             index = torch.arange(sampling.max_new_tokens, device=keyed_device) + used.to(keyed_device)[:, None]
             uniforms = token_uniforms(self._key, keyed.to(keyed_device)[:, None].expand_as(index), index)
@@ -213,4 +227,5 @@ class ContinuousBatch:
         if self._values:
             for response, value in zip(responses, torch.cat(self._values).tolist(), strict=True):
                 response.values.append(value)
-        self._unflushed, self._values = [], []
+        self._unflushed = []
+        self._values = []

@@ -63,7 +63,9 @@ class StepGraphs:
         """Run the step, and then record it. A capture executes nothing."""
         with _forbid_synchronisation():  # It would abort the capture, which is harder to recover from.
             result = step(tokens, positions)
-        graph, tokens, positions = torch.cuda.CUDAGraph(), tokens.clone(), positions.clone()
+        graph = torch.cuda.CUDAGraph()
+        tokens = tokens.clone()
+        positions = positions.clone()
         pool = next((other.graph.pool() for other in self._graphs.values()), None)
         with torch.cuda.graph(graph, pool=pool, capture_error_mode="thread_local"):
             output = step(tokens, positions)

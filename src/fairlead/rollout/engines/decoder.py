@@ -24,8 +24,11 @@ class Reader:
     def __init__(
         self, models: Models, network: Any, prompts: Sequence[Sequence[int]], owner: Tensor, length: int
     ) -> None:
-        self._models, self._network, self._prompts = models, network, prompts
-        self._owner, self._device = owner, owner.device
+        self._models = models
+        self._network = network
+        self._prompts = prompts
+        self._owner = owner
+        self._device = owner.device
         lengths = torch.tensor([len(ids) for ids in prompts], device=self._device)
         self._width = max(map(len, prompts))
         self._capacity, self._step = self._width + length, STEPS.get(self._device.type, 1) if models.forest else 1

@@ -46,7 +46,8 @@ class FrozenWeights:
         if (base := self._copies[layers][1]) is None:
             return None
         downs, ups = zip(*map(_get_lora_factors, modules, layers), strict=True)
-        down, up = torch.cat(downs), torch.block_diag(*ups)
+        down = torch.cat(downs)
+        up = torch.block_diag(*ups)
         if not len(down):
             return base
 
@@ -64,10 +65,8 @@ def _get_weight(layer: Any) -> Tensor:
 
 def _pack(layers: Sequence[Any]) -> Matmul | None:
     """Return a matmul with a copy of the concatenated weights, or None if they are small or do not fit float16."""
-    weights, biases = (
-        [_get_weight(layer) for layer in layers],
-        [layer.bias for layer in layers if layer.bias is not None],
-    )
+    weights = [_get_weight(layer) for layer in layers]
+    biases = [layer.bias for layer in layers if layer.bias is not None]
     if sum(map(torch.numel, weights)) < MIN_ELEMENTS:
         return None
     bias = torch.cat(biases) if biases else None
@@ -96,7 +95,8 @@ def _pack_int8(layers: Sequence[Any], bias: Tensor | None) -> Matmul:
 def _get_lora_factors(module: Any, layer: Any) -> tuple[Tensor, Tensor]:
     """Return the factors [rank, inputs] and [rank, outputs] of a layer's active adapters. The rank may be 0."""
     weight = _get_weight(layer)
-    downs, ups = [weight.new_empty(0, weight.shape[1])], [weight.new_empty(0, weight.shape[0])]
+    downs = [weight.new_empty(0, weight.shape[1])]
+    ups = [weight.new_empty(0, weight.shape[0])]
     if module is not layer and not module.disable_adapters:
         for name in filter(module.lora_A.__contains__, module.active_adapters):
             downs.append(module.lora_A[name].weight)
@@ -107,7 +107,8 @@ def _get_lora_factors(module: Any, layer: Any) -> tuple[Tensor, Tensor]:
 @functools.cache
 def is_available() -> bool:
     """Return whether this build of torch has the kernel, and whether it keeps the inputs in float32."""
-    states, weight = torch.full((2, 8), 1 + 2.0**-20, device="cpu"), torch.eye(8, device="cpu")
+    states = torch.full((2, 8), 1 + 2.0**-20, device="cpu")
+    weight = torch.eye(8, device="cpu")
     try:
         with warnings.catch_warnings(action="error"):
             return torch.equal(_OPS.linear_dynamic_fp16(states, _OPS.linear_prepack_fp16(weight, None)), states)

@@ -50,10 +50,8 @@ def fuse_for_decoding(
     """
     if dtype is not None and not _decodes_int8_from_copies(network, dtype):
         frozen = None
-    implementation, fits = (
-        network.config.get_text_config()._attn_implementation,
-        is_packable if dtype is None else _is_linear_or_quantised,
-    )
+    implementation = network.config.get_text_config()._attn_implementation
+    fits = is_packable if dtype is None else _is_linear_or_quantised
     layers = [module for module in network.modules() if is_fusible(module, implementation, fits)]
     with replace_forwards({m: FusedDecoderLayer(m, dtype, frozen) for m in layers}, network if dtype is None else None):
         yield
@@ -84,7 +82,8 @@ def is_fusible(layer: Any, implementation: str, fits: Callable[[Any], bool] = is
     """
     if implementation != NAME or "forward" in vars(layer) or not all(hasattr(layer, part) for part in PARTS):
         return False
-    attention, mlp = layer.self_attn, layer.mlp
+    attention = layer.self_attn
+    mlp = layer.mlp
     return (
         get_forward_code(type(layer)) == _get_llama_layer_code()
         and get_forward_code(type(attention)) in _get_window_readers()
@@ -99,10 +98,13 @@ class FusedDecoderLayer:
     """The forward method of a fusible layer for single tokens. Prompts go through the layer's own method."""
 
     def __init__(self, layer: Any, dtype: torch.dtype | None = None, frozen: FrozenWeights | None = None) -> None:
-        self._original_forward, self._layer, self._attention = layer.forward, layer, layer.self_attn
+        self._original_forward = layer.forward
+        self._layer = layer
+        self._attention = layer.self_attn
         self._window = _get_window_readers()[get_forward_code(type(self._attention))](self._attention)
         self._cache = get_cache_argument(type(layer))
-        self._dtype, self._frozen = dtype, frozen
+        self._dtype = dtype
+        self._frozen = frozen
         self._parts: tuple[LayerParts, LayerParts] | None = None
 
     def __call__(self, hidden_states: Tensor, **kwargs: Any) -> Tensor:
@@ -125,15 +127,20 @@ class FusedDecoderLayer:
     def get_parts(self, rows: int) -> tuple[LayerParts, LayerParts]:
         """Return the parts for eager execution and for the compiler. They are built for the first number of rows."""
         if self._parts is None:
-            attention, mlp, matmuls = self._attention, self._layer.mlp, self._build_matmuls(rows)
-            query_width, key_width = attention.q_proj.out_features, attention.k_proj.out_features
+            attention = self._attention
+            mlp = self._layer.mlp
+            matmuls = self._build_matmuls(rows)
+            query_width = attention.q_proj.out_features
+            key_width = attention.k_proj.out_features
             widths = (query_width + 2 * key_width, mlp.up_proj.in_features, 2 * mlp.up_proj.out_features)
             opaque = list(map(make_opaque, matmuls, (*widths, widths[1])))
             self._parts = self._collect_parts(matmuls, lambda module: module), self._collect_parts(opaque, _unpatch)
         return self._parts
 
     def _collect_parts(self, matmuls: list[Matmul], wrap: Callable[[Any], Any]) -> LayerParts:
-        layer, attention, (qkv, out, gate_up, down) = self._layer, self._attention, matmuls
+        layer = self._layer
+        attention = self._attention
+        (qkv, out, gate_up, down) = matmuls
         has_head_norms = hasattr(attention, "q_norm")
         return LayerParts(
             attention_norm=wrap(layer.input_layernorm),
@@ -151,7 +158,8 @@ class FusedDecoderLayer:
         )
 
     def _build_matmuls(self, rows: int) -> list[Matmul]:
-        attention, mlp = self._attention, self._layer.mlp
+        attention = self._attention
+        mlp = self._layer.mlp
         groups = (
             [attention.q_proj, attention.k_proj, attention.v_proj],
             [attention.o_proj],

@@ -45,7 +45,9 @@ class BatchReader:
     def __init__(
         self, models: Models, network: Any, prompts: Sequence[Sequence[int]], owner: Tensor, _length: int
     ) -> None:
-        self._models, self._network, width = models, network, max(map(len, prompts))
+        self._models = models
+        self._network = network
+        width = max(map(len, prompts))
         padded = [[[0] * (width - len(ids)) + row for row in (list(ids), [1] * len(ids))] for ids in prompts]
         self._ids, self._mask = torch.tensor(padded, device=owner.device)[owner].unbind(1)
         self._is_padded = any(len(ids) < width for ids in prompts)
@@ -101,7 +103,8 @@ class UncachedReader:
     def __init__(
         self, models: Models, network: Any, prompts: Sequence[Sequence[int]], owner: Tensor, _length: int
     ) -> None:
-        self._models, self._network = models, network
+        self._models = models
+        self._network = network
         self._rows = [torch.tensor(prompts[index], device=owner.device) for index in owner.tolist()]
 
     def prompts(self) -> Tensor:
@@ -159,7 +162,8 @@ def allows_kept_cache(models: Models, network: Any) -> bool:
 def _check_kept_cache(models: Models, network: Any) -> None:
     """Continue a parked row with three tokens, and compare with reading the whole text as a prompt."""
     ids = make_probe_ids(network, 6)
-    whole, decoder = Request(0, tuple(ids.tolist())), SlotDecoder(models, network, 1, 8)
+    whole = Request(0, tuple(ids.tolist()))
+    decoder = SlotDecoder(models, network, 1, 8)
     decoder.start(deque([Request(0, whole.prompt[:3])]))
     decoder.park(0, 3)
     actual = decoder.step(ids[:1], {0}, deque([whole]))
@@ -168,7 +172,8 @@ def _check_kept_cache(models: Models, network: Any) -> None:
 
 def _check_graphs(models: Models, network: Any) -> None:
     """Decode past a capture with and without graphs. Later steps expose any input that was recorded as a constant."""
-    ids, results = make_probe_ids(network, 2 * (cuda_graphs.CAPTURE_AFTER + 3)).view(-1, 2), list[Tensor]()
+    ids = make_probe_ids(network, 2 * (cuda_graphs.CAPTURE_AFTER + 3)).view(-1, 2)
+    results = list[Tensor]()
     for uses_graphs in (True, False):
         decoder = SlotDecoder(models, network, 2, len(ids), uses_graphs=uses_graphs)
         decoder.start(deque(Request(item, (token,)) for item, token in enumerate(ids[0].tolist())))
@@ -208,7 +213,8 @@ def _keep_first_layers(network: Any) -> Iterator[None]:
 
 def _check_reader(factory: ReaderFactory, models: Models, network: Any) -> None:
     """Read two prompts of different lengths, drop a row, decode a token, and compare with a plain forward pass."""
-    ids, as_tensor = make_probe_ids(network, 8).view(2, 4), partial(torch.tensor, device=models.device)
+    ids = make_probe_ids(network, 8).view(2, 4)
+    as_tensor = partial(torch.tensor, device=models.device)
     with probe_mode(network):
         with models.plain_attention(), models.autocast():
             logits = compute_logits(network, ids)

@@ -39,12 +39,10 @@ class GenerateSampler:
     """
 
     def __init__(self, models: Models, renderer: Renderer, *, role: str = "policy", rows: int = 64) -> None:
-        self._models, self._renderer, self._role, self._rows = (
-            models,
-            add_model_end_tokens(models, renderer),
-            role,
-            rows,
-        )
+        self._models = models
+        self._renderer = add_model_end_tokens(models, renderer)
+        self._role = role
+        self._rows = rows
 
     def generate(
         self,
@@ -55,11 +53,13 @@ class GenerateSampler:
         first_item: int = 0,
         num_samples: int = 1,
     ) -> list[Rollout]:
-        ids, batch_size = self._renderer.prompt_ids(prompts), max(1, self._rows // num_samples)
+        ids = self._renderer.prompt_ids(prompts)
+        batch_size = max(1, self._rows // num_samples)
         with torch.no_grad(), _plain_model(self._models, self._role) as network:
 
             def sample(part: Sequence[int]) -> list[Rollout]:
-                start, rollouts = part[0], list[Rollout]()
+                start = part[0]
+                rollouts = list[Rollout]()
                 items = torch.arange(start * num_samples, (part[-1] + 1) * num_samples) + first_item * num_samples
                 limits = sample_length_limits(stream_key(*key), items, sampling).tolist()
                 seed = stream_key(*key, "generate", first_item + start)
@@ -80,7 +80,8 @@ class GenerateSampler:
         """Return the ids that transformers generates, including the padding after the end token."""
         from transformers import GenerationConfig
 
-        width, device = max(map(len, prompts)), self._models.device
+        width = max(map(len, prompts))
+        device = self._models.device
         attention_mask = torch.tensor([[0] * (width - len(ids)) + [1] * len(ids) for ids in prompts], device=device)
         eos = self._renderer.eos
         network.generation_config = GenerationConfig(

@@ -30,8 +30,11 @@ class PreallocatedLayer(DynamicLayer):
 
     def __init__(self, length: int, place: Place, step: int = 1) -> None:
         super().__init__()
-        self._length, self._place, self._step = length, place, step
-        self._rows, self._used = 0, 0
+        self._length = length
+        self._place = place
+        self._step = step
+        self._rows = 0
+        self._used = 0
         self._store: list[Tensor] = []
 
     def update(self, key_states: Tensor, value_states: Tensor, *_: Any, **__: Any) -> tuple[Tensor, Tensor]:
@@ -40,11 +43,14 @@ class PreallocatedLayer(DynamicLayer):
         if not self._store:  # This is the pass over the prompts, which attend only to themselves.
             for states in map(self._place, new_states):
                 rows, heads, width, size = states.shape
-                store, before = states.new_empty(rows, heads, self._step - 1 + self._length, size), self._step - 1
+                store = states.new_empty(rows, heads, self._step - 1 + self._length, size)
+                before = self._step - 1
                 store[:, :, :before] = 0  # These positions are masked, but uninitialised memory may contain NaN.
                 store[:, :, before : before + width] = states
                 self._store.append(store)
-                self._rows, self._used, self.is_initialized = rows, width, True
+                self._rows = rows
+                self._used = width
+                self.is_initialized = True
             return new_states
         self._used += 1
         span = get_key_span(self._used, self._step)

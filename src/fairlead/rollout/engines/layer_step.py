@@ -39,7 +39,8 @@ class LayerParts(NamedTuple):
 
 def compute_layer(parts: LayerParts, states: Tensor, cos: Tensor, sin: Tensor, attend: Attend) -> Tensor:
     """Return the layer's output for ``states`` [R, H], given the rotary tables [R, 1, D]."""
-    rows, sizes = states.shape[0], [parts.num_heads, parts.num_key_heads, parts.num_key_heads]
+    rows = states.shape[0]
+    sizes = [parts.num_heads, parts.num_key_heads, parts.num_key_heads]
     heads = parts.qkv(parts.attention_norm(states)).view(rows, sum(sizes), 1, -1)
     query, key, value = heads.split(sizes, 1)
     queries_and_keys = heads[:, : -sizes[2]]

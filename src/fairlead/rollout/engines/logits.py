@@ -69,7 +69,8 @@ def process_logits(logits: Tensor, sampling: Sampling, ends: Sequence[int], earl
 
 def split_kept(kept: Tensor, counts: Tensor) -> list[tuple[int, ...]]:
     """Split the result of `kept_tokens` into one tuple per token, with a single transfer from the device."""
-    ids, ends = kept.tolist(), [0, *counts.cumsum(0).tolist()]
+    ids = kept.tolist()
+    ends = [0, *counts.cumsum(0).tolist()]
     return [tuple(ids[start:end]) for start, end in pairwise(ends)]
 
 
@@ -84,7 +85,8 @@ def truncate_at_stop(renderer: Renderer, sampling: Sampling, ids: list[int], lim
 def build_rollout(
     renderer: Renderer, sampling: Sampling, prompt: Prompt, prompt_ids: tuple[int, ...], drawn: Response
 ) -> Rollout:
-    length, early = len(drawn.ids), min(len(drawn.ids), sampling.min_new_tokens)
+    length = len(drawn.ids)
+    early = min(len(drawn.ids), sampling.min_new_tokens)
     # White space after a prefill separates two words, so it is part of the response.
     text = renderer.text(drawn.ids).rstrip() if is_prefilled(prompt.prompt) else renderer.decode(drawn.ids)
     return Rollout(

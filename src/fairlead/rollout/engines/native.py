@@ -63,8 +63,11 @@ class NativeSampler:
         rows: int = 64,
         progress: ShowProgress = no_progress,
     ) -> None:
-        self._models, self.renderer = models, add_model_end_tokens(models, renderer)
-        self._role, self.rows, self._progress = role, rows, progress
+        self._models = models
+        self.renderer = add_model_end_tokens(models, renderer)
+        self._role = role
+        self.rows = rows
+        self._progress = progress
         self.on_finished: Callable[[list[Rollout]], None] | None = None
         """If set, this receives the rollouts in small groups as they finish."""
 
@@ -102,7 +105,8 @@ class NativeSampler:
         def sample_batch(batch: Sequence[Request]) -> None:
             finish(self._sample_batch(network, batch, stream, sampling, advance))
 
-        stream, limits = stream_key(*key), self._models.batch_limits
+        stream = stream_key(*key)
+        limits = self._models.batch_limits
         with (
             torch.no_grad(),
             decoding(self._models, self._role) as network,
@@ -143,7 +147,9 @@ class NativeSampler:
             for item, response in self._sample_batch(network, batch, stream, sampling, report).items():
                 turns.submit(item, response)
 
-        stream, limits, reported = stream_key(*key), self._models.batch_limits, 0
+        stream = stream_key(*key)
+        limits = self._models.batch_limits
+        reported = 0
         with (
             torch.no_grad(),
             decoding(self._models, self._role) as network,
@@ -168,13 +174,15 @@ class NativeSampler:
     def _sample_batch(
         self, network: Any, batch: Sequence[Request], key: int, sampling: Sampling, advance: Advance
     ) -> dict[int, Response]:
-        items, device = [request.item for request in batch], self._models.device
+        items = [request.item for request in batch]
+        device = self._models.device
         prompts = {prompt: number for number, prompt in enumerate(dict.fromkeys(each.prompt for each in batch))}
         owner = torch.tensor([prompts[request.prompt] for request in batch], device=device)
         reader = choose_reader(self._models, network)(
             self._models, network, list(prompts), owner, sampling.max_new_tokens
         )
-        stops, record = Stops(self.renderer, sampling.stop, len(items)), _Record()
+        stops = Stops(self.renderer, sampling.stop, len(items))
+        record = _Record()
         for step in self._steps(reader, key, batch, sampling, stops, advance):
             record.add(*step)
         return dict(zip(items, record.responses(len(items), stops.stopped), strict=True))
@@ -182,7 +190,8 @@ class NativeSampler:
     @torch.no_grad()
     def stream(self, network: Any, prompt: Prompt, *, sampling: Sampling, key: tuple[int | str, ...]) -> Generator[int]:
         """Yield the tokens of one response as they are sampled. ``network`` comes from `decoding`."""
-        ids, device = self.renderer.prompt_ids([prompt]), self._models.device
+        ids = self.renderer.prompt_ids([prompt])
+        device = self._models.device
         if allows_continuous_batching(self._models, network):
             decoder = self._open_decoder(network, 1, len(ids[0]) + sampling.max_new_tokens)
             yield from ContinuousBatch(decoder, self.renderer, sampling, stream_key(*key)).stream(Request(0, ids[0]))
@@ -208,14 +217,13 @@ class NativeSampler:
         or top-p applies.
         """
         items, used = torch.tensor([(each.item, each.used) for each in batch], device=self._models.device).unbind(1)
-        longest, ends = sampling.max_new_tokens, torch.tensor(self.renderer.ends, device=items.device)
+        longest = sampling.max_new_tokens
+        ends = torch.tensor(self.renderer.ends, device=items.device)
         keyed = items.to(devices.get_float64_device(items.device))
         index = torch.arange(longest, device=keyed.device) + used.to(keyed.device)[:, None]
         uniforms = token_uniforms(key, keyed[:, None].expand_as(index), index).transpose(1, 2)
-        limit, rows = (
-            sample_length_limits(key, keyed, sampling).to(items.device) - used,
-            torch.arange(len(items), device=items.device),
-        )
+        limit = sample_length_limits(key, keyed, sampling).to(items.device) - used
+        rows = torch.arange(len(items), device=items.device)
         logits = reader.prompts()
         for t in range(longest):
             logits = process_logits(
@@ -232,12 +240,10 @@ class NativeSampler:
                 if not len(order):
                     break
                 reader.keep(order)
-                rows, tokens, limit, uniforms = (
-                    rows[order],
-                    tokens[order],
-                    limit[order],
-                    uniforms[:, :, order.to(keyed.device)],
-                )
+                rows = rows[order]
+                tokens = tokens[order]
+                limit = limit[order]
+                uniforms = uniforms[:, :, order.to(keyed.device)]
             advance(len(rows) / longest)
             logits = reader.next(tokens)
 

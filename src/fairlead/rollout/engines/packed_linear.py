@@ -106,7 +106,9 @@ class _PackedForward:
     """The forward method of a linear layer while it is repacked."""
 
     def __init__(self, module: nn.Module, frozen: FrozenWeights | None) -> None:
-        self._module, self._original_forward, self._frozen = module, module.forward, frozen
+        self._module = module
+        self._original_forward = module.forward
+        self._frozen = frozen
         self._matmul: Matmul | None = None
 
     def __call__(self, states: Tensor) -> Tensor:

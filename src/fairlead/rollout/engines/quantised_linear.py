@@ -32,7 +32,8 @@ def build_tiled_matmul(layer: Any) -> Callable[[Tensor], Tensor]:
     """Return a function that computes a layer for which `can_tile` is true."""
     from bitsandbytes.functional import QuantState, dequantize_4bit, dequantize_blockwise
 
-    state, (height, width) = layer.weight.quant_state, (layer.out_features, layer.in_features)
+    state = layer.weight.quant_state
+    (height, width) = (layer.out_features, layer.in_features)
     scales = dequantize_blockwise(state.absmax, state.state2) + state.offset if state.nested else state.absmax
     rows = max(1, TILE_ELEMENTS // width)
     form = {name: getattr(state, name) for name in ("blocksize", "quant_type", "dtype")}

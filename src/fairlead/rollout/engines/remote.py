@@ -43,9 +43,11 @@ class ServerSampler:
     def __init__(
         self, models: Models, renderer: Renderer, urls: Sequence[str], folder: Path, *, timeout: float
     ) -> None:
-        self._models, self._renderer = models, add_model_end_tokens(models, renderer)
+        self._models = models
+        self._renderer = add_model_end_tokens(models, renderer)
         self._servers = [Server(url, timeout) for url in _expand_urls(urls)]
-        self._folder, self._timeout = folder, timeout
+        self._folder = folder
+        self._timeout = timeout
         self._uses_adapters: bool | None = None
         self._resting_until: dict[Server, float] = {}
         self._ahead: tuple[Key, range, Future[list[Choice]]] | None = None
@@ -54,7 +56,8 @@ class ServerSampler:
     def generate(
         self, prompts: Sequence[Prompt], *, sampling: Sampling, key: Key, first_item: int = 0, num_samples: int = 1
     ) -> list[Rollout]:
-        ids, first = self._renderer.prompt_ids(prompts), first_item * num_samples
+        ids = self._renderer.prompt_ids(prompts)
+        first = first_item * num_samples
         if self._ahead is not None and self._ahead[0] == key and first in self._ahead[1]:
             choices = self._ahead[2].result()[first - self._ahead[1].start :][: len(ids) * num_samples]
         else:
@@ -120,7 +123,8 @@ class ServerSampler:
 
         ``ask`` also gets the server's position and the number of servers. It returns None if it has nothing to ask.
         """
-        deadline, failures = None, dict[str, str]()
+        deadline = None
+        failures = dict[str, str]()
         while True:
             started = time.monotonic()
             ready = [each for each in self._servers if self._resting_until.get(each, 0.0) <= started]

@@ -74,8 +74,11 @@ class SlotDecoder:
         is_compiled: bool = False,
         uses_graphs: bool = False,
     ) -> None:
-        self._is_compiled, self._graphs = is_compiled, StepGraphs(models.fast_paths) if uses_graphs else None
-        self._models, self._network, self.device = models, network, models.device
+        self._is_compiled = is_compiled
+        self._graphs = StepGraphs(models.fast_paths) if uses_graphs else None
+        self._models = models
+        self._network = network
+        self.device = models.device
         self._form, self._multiple = LogitTransform.of(network.config), STEPS.get(self.device.type, 1)
         self._num_layers = network.config.get_text_config().num_hidden_layers
         spare = int(is_compiled)  # The compiled code assumes that a step reads only a part of the cache.
@@ -104,7 +107,8 @@ class SlotDecoder:
         self._set_rows([_Row(request.item, len(request.prompt), slot) for slot, request in enumerate(requests)])
         numbers = {prompt: number for number, prompt in enumerate(prompts)}
         owners = [numbers[request.prompt] for request in requests]
-        hidden, rows = self._read_prompts(prompts, owners, self._cache), torch.tensor(owners, device=self.device)
+        hidden = self._read_prompts(prompts, owners, self._cache)
+        rows = torch.tensor(owners, device=self.device)
         self.hidden = hidden[rows]
         return last_logits(self._network, hidden, self._form)[rows]
 
@@ -129,7 +133,8 @@ class SlotDecoder:
     def _decode_in_bands(self, tokens: Tensor) -> Tensor:
         """Compute only the current rows, and read as few keys as possible. This suits a CPU."""
         lengths = [row.length for row in self._rows]
-        bands, longest = plan_bands(lengths, self._cache.token_bytes), max(lengths)
+        bands = plan_bands(lengths, self._cache.token_bytes)
+        longest = max(lengths)
         self._cache.clear_up_to(longest)
         banded_keys = sum(band.longest * len(lengths[band.rows]) for band in bands)
         if self._is_compiled and len(lengths) > 1 and banded_keys >= MIN_COMPILED * longest * len(lengths):
@@ -184,7 +189,9 @@ class SlotDecoder:
     def _restore_rows(self, rows: Sequence[tuple[int, int, tuple[int, ...]]]) -> None:
         """Put each parked (slot, item, prompt) back, and compute the rest of all their prompts in one pass."""
         self._cache.clear_up_to(max(len(prompt) for *_, prompt in rows))
-        spans, ids, positions = list[tuple[int, int, int]](), list[int](), list[int]()
+        spans = list[tuple[int, int, int]]()
+        ids = list[int]()
+        positions = list[int]()
         for slot, item, prompt in rows:
             states = self.parked.pop(item)
             self._cache.states[:, :, slot, :, : (length := states.shape[3])] = states
@@ -226,7 +233,8 @@ class SlotDecoder:
 
     def _read_prompts(self, prompts: Sequence[tuple[int, ...]], owners: Sequence[int], cache: SlotCache) -> Tensor:
         """Write the keys of prompt ``owners[i]`` to slot i of ``cache``, and return each prompt's last hidden state."""
-        width, rows = max(map(len, prompts)), torch.tensor(owners, device=self.device)
+        width = max(map(len, prompts))
+        rows = torch.tensor(owners, device=self.device)
         if self.device.type == "cpu":  # One row without padding, in which a shared prefix is computed once.
             trees = [Tree(prompt, ()) for prompt in prompts]
             batch = token_batch(trees, packed=True, pad_id=0)

@@ -26,8 +26,10 @@ class SlotCache:
     """The keys and values of ``num_slots`` rows of up to ``capacity`` tokens."""
 
     def __init__(self, num_layers: int, num_slots: int, capacity: int) -> None:
-        self.num_slots, self.capacity = num_slots, capacity
-        self._num_layers, self._cleared = num_layers, 0
+        self.num_slots = num_slots
+        self.capacity = capacity
+        self._num_layers = num_layers
+        self._cleared = 0
         self._states: Tensor | None = None
 
     @property
@@ -98,7 +100,8 @@ class Extension:
         window: int | None,
         softcap: float | None,
     ) -> Tensor:
-        sizes, outputs = [end - start for _, start, end in self.spans], list[Tensor]()
+        sizes = [end - start for _, start, end in self.spans]
+        outputs = list[Tensor]()
         parts = zip(*(states.split(sizes, 2) for states in (query, key, value)), strict=True)
         for (slot, start, end), (new_queries, new_keys, new_values) in zip(self.spans, parts, strict=True):
             keys, values = self.cache.states[layer, :, slot : slot + 1, :, :end]
@@ -129,7 +132,9 @@ class DecodingStep:
     def __init__(
         self, cache: SlotCache, positions: Tensor, bands: Sequence[Band], *, is_compiled: bool = False
     ) -> None:
-        self._states, self._bands, self._is_compiled = cache.states, bands, is_compiled
+        self._states = cache.states
+        self._bands = bands
+        self._is_compiled = is_compiled
         _, _, _, heads, capacity, _ = self._states.shape
         first_places = torch.arange(len(positions) * heads, device=positions.device).view(-1, heads) * capacity
         self._places = (first_places + positions[:, None]).flatten()
@@ -170,7 +175,8 @@ class DecodingStep:
     def _plan(self, window: int | None, *, is_additive: bool) -> list[tuple[slice, slice, Tensor]]:
         """Return the rows, the key positions and the mask of each attention call. All layers of a kind share them."""
         if (window, is_additive) not in self._plans:
-            mask, plan = self._get_mask(window, is_additive=is_additive), list[tuple[slice, slice, Tensor]]()
+            mask = self._get_mask(window, is_additive=is_additive)
+            plan = list[tuple[slice, slice, Tensor]]()
             for band in self._bands:
                 span = slice(0 if window is None else max(0, band.shortest - window), band.longest)
                 plan.append((band.rows, span, mask[band.rows, None, None, span]))

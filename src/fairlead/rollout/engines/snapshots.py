@@ -104,7 +104,8 @@ def is_plain_lora(models: Models) -> bool:
     """Return whether the policy is its base model plus LoRA on linear layers, which is what vLLM can apply."""
     with models.use("policy"):
         network = models.active_network()
-        layers, head = _list_lora_layers(network), network.get_output_embeddings()
+        layers = _list_lora_layers(network)
+        head = network.get_output_embeddings()
         has_whole_modules = any(hasattr(module, "modules_to_save") for module in network.modules())
         has_variants = any(layer.lora_variant or layer is head for layer in layers.values())
         return bool(layers) and not has_whole_modules and not has_variants
@@ -123,7 +124,8 @@ def _save_adapter(models: Models, folder: Path) -> None:
     """Save the policy's adapter in peft's format, with each layer's scaling multiplied into its weights."""
     from safetensors.torch import save_file
 
-    weights, rank = dict[str, torch.Tensor](), 0
+    weights = dict[str, torch.Tensor]()
+    rank = 0
     with models.use("policy"):
         layers = _list_lora_layers(models.active_network())
         for name, layer in layers.items():

@@ -21,7 +21,8 @@ class Stops:
                 f"stop={list(strings)} contains an empty string, which would end every response at once",
                 hint="remove it from the list",
             )
-        self._tokenizer, self._strings = renderer.tokenizer, strings
+        self._tokenizer = renderer.tokenizer
+        self._strings = strings
         self._structural_ids = renderer.structural
         # Every other token has at least one byte. One more is kept, because decoding may drop a leading space.
         self._window = max((len(text.encode()) for text in strings), default=0) + 1

@@ -22,7 +22,8 @@ class TeacherSampler:
     """Samples from a teacher, and tokenises the results with the student's ``renderer``, up to its maximum length."""
 
     def __init__(self, sampler: Sampler, renderer: Renderer) -> None:
-        self._sampler, self._renderer = sampler, renderer
+        self._sampler = sampler
+        self._renderer = renderer
 
     def generate(
         self,

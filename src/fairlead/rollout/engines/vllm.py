@@ -85,7 +85,9 @@ class VllmSampler:
             raise ConfigError("engine=vllm: vLLM is not installed", hint="pip install vllm, or set engine=native")
         if models.quantize is not None:
             raise ConfigError("engine=vllm does not support a quantised base model", hint="set engine=native")
-        self._models, self._renderer, self._rows = models, add_model_end_tokens(models, renderer), rows
+        self._models = models
+        self._renderer = add_model_end_tokens(models, renderer)
+        self._rows = rows
         self._memory_share = memory_share
 
     def generate(
@@ -119,7 +121,8 @@ class VllmSampler:
         ]
 
     def _engine(self, sampling: Sampling) -> _Engine:
-        engine, length = _ENGINES.pop(self._models, None), self._length(sampling)
+        engine = _ENGINES.pop(self._models, None)
+        length = self._length(sampling)
         has_masks = is_truncated(sampling) and not self._cuts_by_logprobs(sampling)
         if engine is None or engine.has_masks != has_masks or engine.rows < self._rows or engine.length < length:
             if engine is not None:
@@ -167,7 +170,9 @@ class _Engine:
     ) -> None:
         from vllm import LLM  # pyright: ignore
 
-        self.rows, self.length, self.has_masks = rows, length, has_masks
+        self.rows = rows
+        self.length = length
+        self.has_masks = has_masks
         dtype = models._autocast or models.causal.dtype
         device = models.device
         options: dict[str, Any] = {}
@@ -236,8 +241,10 @@ def close_engine(models: Models) -> None:
 @contextmanager
 def _preserve_process_state() -> Iterator[None]:
     """Restore the process state that vLLM changes: random generators, the thread count and the CPU affinity."""
-    threads, set_threads = torch.get_num_threads(), torch.set_num_threads
-    python_state, numpy_state = random.getstate(), numpy.random.get_state()
+    threads = torch.get_num_threads()
+    set_threads = torch.set_num_threads
+    python_state = random.getstate()
+    numpy_state = numpy.random.get_state()
     allowed = os.sched_getaffinity(0) if hasattr(os, "sched_getaffinity") else None
     os.environ["VLLM_ENABLE_V1_MULTIPROCESSING"] = "0"
     os.environ.setdefault("VLLM_LOGGING_LEVEL", "ERROR")
@@ -305,7 +312,8 @@ def iter_policy_weights(models: Models) -> Iterator[tuple[str, Tensor]]:
 
     with models.use("policy"):
         network = models.active_network()
-        modules, head = dict(network.named_modules()), network.get_output_embeddings()
+        modules = dict(network.named_modules())
+        head = network.get_output_embeddings()
         adapted = [
             name for name, each in modules.items() if hasattr(each, "modules_to_save") or hasattr(each, "lora_A")
         ]

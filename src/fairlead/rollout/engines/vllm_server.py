@@ -41,7 +41,8 @@ class Server:
     def __init__(self, url: str, timeout: float) -> None:
         if not re.match(r"https?://[^/?:]", url, re.I):
             raise ConfigError(f"a vLLM server must be a URL, got {url!r}", hint="for example, http://127.0.0.1:8000")
-        self.url, self._timeout = url.rstrip("/").removesuffix("/v1"), timeout
+        self.url = url.rstrip("/").removesuffix("/v1")
+        self._timeout = timeout
         self._checked = ""
         """The last label or adapter whose log-probabilities matched the trainer's."""
         self._processes_logprobs = False
@@ -88,7 +89,8 @@ class Server:
             raise Unavailable("restarted, or received other weights, while it was sampling")
 
     def _load(self, snapshot: Snapshot) -> str:
-        path, self._checked = str(snapshot.folder), ""
+        path = str(snapshot.folder)
+        self._checked = ""
         hint = f"it must be able to read {path}"
         if snapshot.is_adapter:
             for name in (name for name in self._list_models() if name.startswith(snapshot.prefix)):
@@ -128,7 +130,8 @@ class Server:
                 hint,
             )
         # With top_k=1, the processed probability of the sampled token is 1.
-        self._processes_logprobs, self._checked = choice["logprobs"]["token_logprobs"][0] > -1e-6, label
+        self._processes_logprobs = choice["logprobs"]["token_logprobs"][0] > -1e-6
+        self._checked = label
 
     def _complete_all(self, requests: Sequence[dict[str, Any]]) -> list[Choice]:
         has_failed = threading.Event()

@@ -43,7 +43,9 @@ class EpisodeSampler:
     def __init__(self, engine: Sampler, toolbox: Toolbox, max_turns: int | None = None) -> None:
         if not isinstance(engine, NativeSampler):
             raise ConfigError("tools and environments need the native engine", hint="set engine=native")
-        self.engine, self.toolbox, self.max_turns = engine, toolbox, max_turns
+        self.engine = engine
+        self.toolbox = toolbox
+        self.max_turns = max_turns
         self.format = TurnFormat(engine.renderer, tuple(chain.from_iterable(toolbox.schemas.values())))
 
     def generate(
@@ -59,14 +61,16 @@ class EpisodeSampler:
         limits = sample_length_limits(stream_key(*key), torch.tensor(items, dtype=torch.long), sampling).tolist()
         states: dict[int, _State] = {}
         for item, limit in zip(items, limits, strict=True):
-            prompt, seed = prompts[item // num_samples - first_item], stream_key(*key, "reset", item // num_samples)
+            prompt = prompts[item // num_samples - first_item]
+            seed = stream_key(*key, "reset", item // num_samples)
             states[item] = self._start(item, prompt, seed, limit)
         if states:
             self.engine.sample_turns(_Turns(self, states, sampling), sampling=sampling, key=key)
         return [self._finish(state) for state in states.values()]
 
     def _start(self, item: int, prompt: Prompt, seed: int, limit: int) -> _State:
-        worker, renderer = self.toolbox.acquire(prompt), self.engine.renderer
+        worker = self.toolbox.acquire(prompt)
+        renderer = self.engine.renderer
         observation = self.toolbox.reset(worker, prompt, seed)
         prompt = replace(_append_text(prompt, observation), tools=self.toolbox.schemas[worker.name] or prompt.tools)
         ids = renderer.prompt_ids([prompt])[0]
@@ -80,7 +84,8 @@ class EpisodeSampler:
 
     def _finish(self, state: _State) -> Rollout:
         """Join an episode's turns. Its environment is not reused while the rollout exists, so a reward can read it."""
-        turns, worker = state.turns, state.worker
+        turns = state.turns
+        worker = state.worker
 
         def join(name: str) -> Any:
             parts = [getattr(turn, name) for turn in turns]
@@ -124,19 +129,24 @@ class _Turns:
     """Implements `continuous.Turns` for the episodes of one call."""
 
     def __init__(self, sampler: EpisodeSampler, states: dict[int, _State], sampling: Sampling) -> None:
-        self._sampler, self._states, self._sampling = sampler, states, sampling
+        self._sampler = sampler
+        self._states = states
+        self._sampling = sampling
         self.open = {item: state.request for item, state in states.items()}
-        self.size, self.num_ended = len(states), 0
+        self.size = len(states)
+        self.num_ended = 0
         self.capacity = max(len(each.prompt) - each.used for each in self.open.values()) + sampling.max_new_tokens
         self._running: dict[int, Future[list[Result]]] = {}
-        self._started, self._waited = time.monotonic(), 0.0
+        self._started = time.monotonic()
+        self._waited = 0.0
 
     @property
     def _renderer(self) -> Renderer:
         return self._sampler.engine.renderer
 
     def submit(self, item: int, response: Response) -> bool:
-        state, toolbox = self._states[item], self._sampler.toolbox
+        state = self._states[item]
+        toolbox = self._sampler.toolbox
         turn = build_rollout(self._renderer, self._sampling, state.prompt, self.open.pop(item).prompt, response)
         message, calls = self._sampler.format.read_turn(state.prompt, response.ids, turn.finished)
         state.turns.append(turn)
@@ -193,7 +203,8 @@ class _Turns:
             return self._end(state, "max_turns")
         else:
             replies = [Message(role="user", content=results[0].text)]
-        request, sampled = state.request, state.turns[-1].response_ids
+        request = state.request
+        sampled = state.turns[-1].response_ids
         room = state.limit - request.used - len(sampled)
         if sum(len(result.text) for result in results) > MAX_CHARACTERS_PER_TOKEN * room:
             return self._end(state, "max_new_tokens")

@@ -102,12 +102,14 @@ class Toolbox:
 
     def __init__(self, tools: Any = (), environment_factory: Any = None, timeout: float | None = None) -> None:
         tools = [tools] if callable(tools) or isinstance(tools, str) else tools or ()
-        self._tools, self._timeout = [_load(tool, "tool") for tool in tools], timeout
+        self._tools = [_load(tool, "tool") for tool in tools]
+        self._timeout = timeout
         self._is_routed = isinstance(environment_factory, Mapping)
         factories = environment_factory if self._is_routed else {None: environment_factory}
         self._factories = {name: each and _load(each, "environment_factory") for name, each in factories.items()}
         self._idle: dict[str | None, list[Worker]] = {name: [] for name in factories}
-        self._workers, self._failed_tools = set[Worker](), set[str]()
+        self._workers = set[Worker]()
+        self._failed_tools = set[str]()
         self.close = weakref.finalize(self, _close_all, self._workers)
         """Cleans up every environment."""
         self.schemas: dict[str | None, Tools] = {}

@@ -27,7 +27,8 @@ class TurnFormat:
     """The turns of one template. With ``tools``, raises ConfigError unless a call and its result can be written."""
 
     def __init__(self, renderer: Renderer, tools: Tools) -> None:
-        self._renderer, tokenizer = renderer, renderer.tokenizer
+        self._renderer = renderer
+        tokenizer = renderer.tokenizer
         self._syntax = find_call_syntax(renderer) if tools else None
         self._ends, self._marks = (
             re.compile("|".join(map(re.escape, tokenizer.convert_ids_to_tokens(sorted(ids)))))
@@ -53,7 +54,8 @@ class TurnFormat:
 
     def read_turn(self, prompt: Prompt, ids: Sequence[int], finished: bool) -> tuple[Message, list[ToolCall] | None]:
         """Return a turn as a message, and its calls. They are None if the turn tries to call a tool and fails."""
-        renderer, text = self._renderer, self._renderer.decode(ids)
+        renderer = self._renderer
+        text = self._renderer.decode(ids)
         calls: list[ToolCall] | None = []
         if self._syntax is not None and prompt.tools and finished:
             raw = renderer.tokenizer.decode([token for token in ids if token != renderer.eos])
@@ -78,14 +80,17 @@ class TurnFormat:
 
         Control tokens inside a reply become ordinary text. Raises DataError if the template rejects the replies.
         """
-        question, turn = Message(role="user", content="?"), Message(role="assistant", content=_MARKER)
+        question = Message(role="user", content="?")
+        turn = Message(role="assistant", content=_MARKER)
         if arguments := to_turns(prompt.prompt)[0].get("chat_template_kwargs"):
             question["chat_template_kwargs"] = arguments
-        escaped, stand_ins = [reply.copy() for reply in replies], list[dict[str, Any]]()
+        escaped = [reply.copy() for reply in replies]
+        stand_ins = list[dict[str, Any]]()
         for reply in escaped:
             reply["content"] = self.escape(reply["content"])
         for number, (call, reply) in enumerate(zip(calls, escaped, strict=False), 1):
-            name, identifier = self.escape(call.name), f"call{number:05d}"
+            name = self.escape(call.name)
+            identifier = f"call{number:05d}"
             reply["name"], reply["tool_call_id"] = name, identifier
             stand_ins.append(ToolCall(name, {"key": _MARKER * (number == len(calls))}).as_message_field(identifier))
         if calls:

@@ -226,7 +226,8 @@ def _normalize_text(text: str) -> str:
 
     def replace(match: re.Match[str]) -> str:
         is_punctuation = unicodedata.category(match[0]).startswith(("P", "Cf")) or match[0] == "`"
-        before, after = text[max(0, match.start() - 1) : match.start()], text[match.end() : match.end() + 1]
+        before = text[max(0, match.start() - 1) : match.start()]
+        after = text[match.end() : match.end() + 1]
         is_numeric = after.isdigit() and (before.isdigit() or (match[0] in "-." and not before.isalpha()))
         return " " if is_punctuation and match[0] not in "#%&" and not is_numeric else match[0]
 
@@ -247,7 +248,8 @@ def choice_answer(
 
     ``labels`` has one character per option. If the column has numbers, ``first_index`` is that of the first option.
     """
-    cell, labels = str(_unwrap_cell(answer)).strip(), labels.upper()
+    cell = str(_unwrap_cell(answer)).strip()
+    labels = labels.upper()
     expected = _read_leading_label(cell, labels)
     if re.fullmatch(r"[0-9]{1,3}(\.0)?", cell) and first_index is not None:
         index = int(float(cell)) - first_index

@@ -149,7 +149,8 @@ class Workers:
         self, source: str, number: int, arguments: Mapping[str, Any] | None = None, timeout: float | None = None
     ) -> None:
         """``arguments`` are for `adapt_signature`."""
-        self._source, self._call = source, functools.partial(_call_in_worker, source, arguments, timeout)
+        self._source = source
+        self._call = functools.partial(_call_in_worker, source, arguments, timeout)
         self._pool = create_process_pool(number, script=source.startswith("__main__:"))
         weakref.finalize(self, self._pool.shutdown, wait=False)
 

@@ -38,11 +38,15 @@ class LabelReward:
                     f"{key} has no effect on {origin}, which is a classifier and not a multi-head reward model",
                     hint=f"remove {key}",
                 )
-        self.name, self._model, self._renderer = options.called, model, renderer
-        self._tokenizer, self._limits = load_tokenizer(origin), BatchLimits()
+        self.name = options.called
+        self._model = model
+        self._renderer = renderer
+        self._tokenizer = load_tokenizer(origin)
+        self._limits = BatchLimits()
         self._label = _find_label(model.config, options.label, origin)
         self._activation = _choose_activation(model.config, options.use)
-        self._batch_size, self._inputs = options.batch_size or DEFAULT_BATCH_SIZE, options.inputs or "text"
+        self._batch_size = options.batch_size or DEFAULT_BATCH_SIZE
+        self._inputs = options.inputs or "text"
         limits = (options.max_length, self._tokenizer.model_max_length, count_usable_positions(model))
         self._max_length = min(limit for limit in limits if limit is not None)
         if self._tokenizer.pad_token_id is None:

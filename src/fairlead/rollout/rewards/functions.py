@@ -82,7 +82,8 @@ class RewardInputs:
         ]
         names = sorted({name for rollout in rollouts for name in rollout.prompt.columns})
         columns = {name: [rollout.prompt.columns.get(name) for rollout in rollouts] for name in names}
-        outputs, ids = [rollout.text for rollout in rollouts], [rollout.response_ids for rollout in rollouts]
+        outputs = [rollout.text for rollout in rollouts]
+        ids = [rollout.response_ids for rollout in rollouts]
         conversations = [
             p if isinstance(p := rollout.prompt.prompt, str) else [dict(turn) for turn in p] for rollout in rollouts
         ]
@@ -139,7 +140,9 @@ class TextReward:
     """A reward that passes texts to a function, rule or server, and validates the result."""
 
     def __init__(self, judge: TextScorer, name: str, renderer: Renderer) -> None:
-        self._judge, self.name, self._renderer = judge, name, renderer
+        self._judge = judge
+        self.name = name
+        self._renderer = renderer
 
     def check(self, columns: Collection[str]) -> None:
         """Raise ConfigError if the prompts lack a required column. This is called before anything is sampled."""
@@ -194,10 +197,12 @@ class FunctionScorer:
         source: FunctionSource | None = None,
         get_state: Callable[[], Any] | None = None,
     ) -> None:
-        self._get_state, self._name = get_state or build_trainer_state, name
+        self._get_state = get_state or build_trainer_state
+        self._name = name
         self._tokenizer = tokenizer
         self._source = source = source or ObjectSource(function=function)
-        parameters, self._convention = get_parameters(function), find_convention(function)
+        parameters = get_parameters(function)
+        self._convention = find_convention(function)
         if parameters is not None and not has_var_keyword(parameters):
             for key in (key for key in (*source.arguments, *source.columns) if key not in parameters):
                 raise ConfigError(f"the reward {name} takes no argument {key!r}", hint=suggest(key, parameters))
@@ -211,7 +216,8 @@ class FunctionScorer:
         self._fixed_arguments = ({} if self._convention else source.arguments) | (
             {"tokenizer": tokenizer} if "tokenizer" in (self._signature or {}) else {}
         )
-        self._workers, self._has_timed_out = None, False
+        self._workers = None
+        self._has_timed_out = False
         if source.workers:
             self._workers = Workers(source.function, source.workers, source.arguments, source.timeout)
 
@@ -233,7 +239,8 @@ class FunctionScorer:
         return [score for part, result in zip(parts, returned, strict=True) for score in self._unpack(part, result)]
 
     def _unpack(self, part: RewardInputs, returned: Any) -> list[Any]:
-        size, source = len(part.outputs), self._source
+        size = len(part.outputs)
+        source = self._source
         if not isinstance(returned, TimedOut):
             return require_one_per_sample(returned, size, self._name)
         message = f"the reward {self._name} exceeded its timeout of {source.timeout:g} seconds"
@@ -254,7 +261,8 @@ class FunctionScorer:
         return self._source.batch_size or max(1, -(-num_samples // max(1, self._source.workers)))
 
     def _build_arguments(self, batch: RewardInputs) -> dict[str, Any]:
-        kwargs, signature = batch.texts(), self._signature or {}
+        kwargs = batch.texts()
+        signature = self._signature or {}
         kwargs |= {
             name: kwargs.get(column) or batch.read_column(column)
             for name, column in self._source.columns.items()
@@ -312,7 +320,9 @@ class RuleScorer:
 
     def __init__(self, source: RuleSource, name: str, reasoning_tags: Sequence[str] = ()) -> None:
         self._part = source.part or choose_part(source.rule, source.arguments, reasoning_tags)
-        self._name, self._rule, self._skips_unreadable = name, RULES[source.rule], source.skip_unreadable
+        self._name = name
+        self._rule = RULES[source.rule]
+        self._skips_unreadable = source.skip_unreadable
         self._arguments = bind_rule_arguments(source.rule, source.arguments)
         self.columns = [source.columns.get(column, column) for column in get_rule_columns(self._rule)]
         try:

@@ -35,7 +35,8 @@ class HttpScorer:
                 ) from error
 
     def __call__(self, asked: RewardInputs) -> list[Any]:
-        early, self._early = self._early, defaultdict(deque)
+        early = self._early
+        self._early = defaultdict(deque)
         keys = [self._encode(sample) for sample in asked.parts(1)] if early else [b""] * len(asked.outputs)
         scores = {index: early[key].popleft() for index, key in enumerate(keys) if early[key]}
         remaining = [index for index in range(len(keys)) if index not in scores]
@@ -87,7 +88,8 @@ class HttpScorer:
             raise self._build_error(f"{error.what}{error.begin}") from error
 
     def _build_error(self, problem: str, body: bytes | None = None) -> TrainingError:
-        url, hint = self._source.url, "check the server's log, then run the same command to resume"
+        url = self._source.url
+        hint = "check the server's log, then run the same command to resume"
         if url.rstrip("/").endswith(("/v1", "/chat/completions")):
             hint += f'. If this is a language model, use it as a judge: {{judge: "{url}", rubric: "..."}}'
         excerpt = "" if body is None else f": {body[:200].decode('utf-8', 'replace')!r}"

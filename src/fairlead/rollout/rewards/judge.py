@@ -69,7 +69,9 @@ class JudgeReward:
     """
 
     def __init__(self, source: JudgeSource, renderer: Renderer) -> None:
-        self.name, self._max_score, self._renderer = source.called, source.max_score, renderer
+        self.name = source.called
+        self._max_score = source.max_score
+        self._renderer = renderer
         self._rubric = read_rubric(source.rubric)
         self._endpoint = Endpoint(source.judge, source.model, concurrency=source.concurrency)
 

@@ -138,7 +138,8 @@ class WeightedReward:
     """
 
     def __init__(self, rewards: Sequence[Reward], weights: Sequence[float]) -> None:
-        self.rewards, self._weights = rewards, weights
+        self.rewards = rewards
+        self._weights = weights
         self._names = make_names_unique([reward.name for reward in rewards])
         self.name = " + ".join(self._names)
 
@@ -228,7 +229,8 @@ def _find_shared_adapter(path: str, section: ModelSection) -> StartAdapter | str
         return "model.roles=separate"
     if section.adapter is None or section.path is None:
         return "the policy is not an adapter on a saved base model"
-    policy_base, reward_base = find_base_origin(section.path), find_base(folder)
+    policy_base = find_base_origin(section.path)
+    reward_base = find_base(folder)
     if Path(policy_base).resolve() == Path(reward_base).resolve() or (
         weights_sha256(policy_base) or policy_base
     ) == weights_sha256(reward_base):

@@ -40,7 +40,9 @@ class LoadedReward:
                 f"a loaded reward model must have one label, got {model.config.num_labels}",
                 hint='to use one of several labels, pass reward={"path": PATH, "label": NAME}',
             )
-        self.name, self._model, self._limits = model.config.model_type, model.eval(), BatchLimits()
+        self.name = model.config.model_type
+        self._model = model.eval()
+        self._limits = BatchLimits()
         self._tokenizer = _load_tokenizer(model.name_or_path) if tokenizer is None else tokenizer
         self._max_length = count_usable_positions(model) or 2**20
 
@@ -61,7 +63,8 @@ class LoadedReward:
         return [require_finite(score, self.name, rollout.text) for score, rollout in zip(scores, rollouts, strict=True)]
 
     def _encode(self, rollout: Rollout) -> dict[str, list[int]]:
-        tokenizer, prompt = self._tokenizer, rollout.prompt.prompt
+        tokenizer = self._tokenizer
+        prompt = rollout.prompt.prompt
         prompt = prompt if isinstance(prompt, str) else "\n".join(turn["content"] for turn in prompt)
         if is_encoder(self._model.config):
             return dict(tokenizer(prompt, rollout.text, truncation=True, max_length=self._max_length))

@@ -130,10 +130,12 @@ def read_only_number(text: str, decimal: str | None = None) -> Number | None:
 
 
 def _read_match(match: re.Match[str], decimal: str | None) -> Number | None:
-    text, (start, end) = match.string, match.span()
+    text = match.string
+    (start, end) = match.span()
     if end - start > MAX_DIGITS or _BEFORE_OPERAND.search(text, max(0, start - 16), start):
         return None
-    top, bottom = _read_decimal(match["top"], decimal), _read_decimal((match["bottom"] or "1").lstrip("-"), decimal)
+    top = _read_decimal(match["top"], decimal)
+    bottom = _read_decimal((match["bottom"] or "1").lstrip("-"), decimal)
     if _AFTER_OPERAND.match(text, end) or top is None or bottom is None or not bottom.value:
         return None
     value = top.value / bottom.value

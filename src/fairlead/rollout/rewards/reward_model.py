@@ -126,8 +126,11 @@ class ModelReward(ABC):
         self, origin: str, config: Any, *, packed: bool, heads: Heads | None, options: ModelSource | None, budget: int
     ) -> None:
         self.name = short_name(origin) if options is None else options.called
-        self.heads, self._packed, self._budget = heads, packed, budget
-        self._batch_size, self._limits = options.batch_size if options else None, BatchLimits()
+        self.heads = heads
+        self._packed = packed
+        self._budget = budget
+        self._batch_size = options.batch_size if options else None
+        self._limits = BatchLimits()
         self._is_probability = options is not None and options.use == "probability"
         limit = get_max_positions(config) or 2**31
         if options is not None and options.max_length is not None:
@@ -242,7 +245,8 @@ class ClassifierReward(ModelReward):
         options: ModelSource | None = None,
         budget: int = MAX_BATCH_TOKENS,
     ) -> None:
-        self._model, self._device = model, device
+        self._model = model
+        self._device = device
         if not hasattr(model, "score"):
             raise ModelError(
                 f"{origin} is a {model.config.model_type} classifier, which does not score the last token",
@@ -252,7 +256,8 @@ class ClassifierReward(ModelReward):
         saved = RewardHeads.read(meta, model.config.num_labels, origin)
         self._is_fairlead_model = "role" in meta
         heads = Heads.of(saved, options, origin)
-        self._paths, self._attention = FastPaths(), read_run_settings(origin, device).attention
+        self._paths = FastPaths()
+        self._attention = read_run_settings(origin, device).attention
         packed = attention.can_pack(model.config)
         if packed:
             install_fast_paths(model, self._paths, device, way=self._attention, kernel="none")
@@ -262,7 +267,8 @@ class ClassifierReward(ModelReward):
     def _tokenize(self, texts: Sequence[PromptAndResponse]) -> list[tuple[int, ...]]:
         if self._is_fairlead_model:
             return super()._tokenize(texts)
-        tokenizer, pad = self._renderer.tokenizer, self._model.config.get_text_config().pad_token_id
+        tokenizer = self._renderer.tokenizer
+        pad = self._model.config.get_text_config().pad_token_id
         if getattr(tokenizer, "chat_template", None):
             conversations = [render_conversation(tokenizer, prompt, response) for prompt, response in texts]
             rows = tokenizer(conversations, add_special_tokens=False).input_ids if conversations else []
@@ -280,7 +286,8 @@ class ClassifierReward(ModelReward):
 
     def _compute_packed_states(self, rows: Sequence[tuple[int, ...]]) -> Tensor:
         """Return the hidden state of each row's last token, [R, H]."""
-        batch, trunk = self._build_batch(rows).to(self._device), self._model.get_decoder()
+        batch = self._build_batch(rows).to(self._device)
+        trunk = self._model.get_decoder()
         kwargs = {
             "position_ids": batch.position_ids,
             **attention.build_attention_arguments(batch, self._attention, self._paths),
@@ -290,7 +297,8 @@ class ClassifierReward(ModelReward):
             return trunk(input_ids=batch.input_ids, use_cache=False, **kwargs).last_hidden_state[0, batch.sequence_ends]
 
     def _compute_padded_states(self, rows: Sequence[tuple[int, ...]]) -> Tensor:
-        width, pad = max(map(len, rows)), self._renderer.eos
+        width = max(map(len, rows))
+        pad = self._renderer.eos
         ids = torch.tensor([[*row, *[pad] * (width - len(row))] for row in rows], device=self._device)
         lengths = torch.tensor([len(row) for row in rows], device=self._device)
         mask = torch.arange(width, device=self._device)[None] < lengths[:, None]
@@ -344,8 +352,10 @@ class RoleReward(ModelReward):
 
     def __init__(self, models: Models, *, options: ModelSource | None = None, budget: int = MAX_BATCH_TOKENS) -> None:
         assert models.shared_reward is not None
-        self._models, place = models, str(models.shared_reward.path)
-        heads, config = Heads.of(models.reward_heads, options, place), models.causal.config
+        self._models = models
+        place = str(models.shared_reward.path)
+        heads = Heads.of(models.reward_heads, options, place)
+        config = models.causal.config
         super().__init__(place, config, packed=models.forest, heads=heads, options=options, budget=budget)
         self._limits = models.batch_limits
 
@@ -359,7 +369,8 @@ class EnsembleReward:
     """Combines the scores of several trained reward models."""
 
     def __init__(self, members: Sequence[ModelReward], options: ModelSource) -> None:
-        self.name, self.members = options.called, members
+        self.name = options.called
+        self.members = members
         names = make_names_unique([member.name for member in members])
         saved = RewardHeads("ensemble", names, options.combine or "mean")
         self._heads = Heads.of(saved, options, self.name)

@@ -86,7 +86,8 @@ def code_fence_share(text: str) -> float:
 
     Fence lines are not counted, and an unclosed fence extends to the end.
     """
-    inside, counts = False, {False: 0, True: 0}
+    inside = False
+    counts = {False: 0, True: 0}
     for line in text.split("\n"):
         if line.lstrip().startswith("```"):
             inside = not inside
@@ -179,7 +180,8 @@ def bind_rule_arguments(name: str, arguments: Mapping[str, Any]) -> dict[str, An
     Raises ValueError for an argument that is unknown, missing or of the wrong type.
     """
     rule = RULES[name]
-    hints, parameters = get_type_hints(rule, include_extras=True), get_rule_arguments(rule)
+    hints = get_type_hints(rule, include_extras=True)
+    parameters = get_rule_arguments(rule)
     for key in arguments:
         if key not in parameters:
             advice = suggest(key, parameters) if parameters else "it takes no arguments"

@@ -44,7 +44,8 @@ def adapt_signature(function: Function, arguments: Mapping[str, Any] | None = No
 
     The wrapper adds ``arguments`` to every call. Like the function, it may return an awaitable.
     """
-    convention, parameters = find_convention(function), get_parameters(function) or {}
+    convention = find_convention(function)
+    parameters = get_parameters(function) or {}
 
     def call(kwargs: Mapping[str, Any]) -> Any:
         accepted = {name: value for name, value in kwargs.items() if has_var_keyword(parameters) or name in parameters}

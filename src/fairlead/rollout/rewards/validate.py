@@ -138,7 +138,8 @@ def _parse_dense(value: Any, rollout: Rollout, name: str, renderer: Renderer) ->
             "sequences for other samples",
             hint="a dense reward must return a sequence for every sample",
         )
-    items, length = list(value), len(rollout.response_ids)
+    items = list(value)
+    length = len(rollout.response_ids)
     if items and all(map(_is_number, items)):
         if len(items) != length:
             raise TrainingError(
@@ -153,7 +154,8 @@ def _parse_dense(value: Any, rollout: Rollout, name: str, renderer: Renderer) ->
 def _parse_span(item: Any, name: str, text: str) -> Span:
     fields = list(item) if _is_sequence(item) else []
     if len(fields) == 3 and all(map(_is_number, fields)) and all(float(offset).is_integer() for offset in fields[:2]):
-        start, end = int(fields[0]), int(fields[1])
+        start = int(fields[0])
+        end = int(fields[1])
         if 0 <= start <= end <= len(text):
             return Span(start, end, require_finite(fields[2], name, text))
     raise TrainingError(
@@ -219,11 +221,14 @@ def find_token_ends(renderer: Renderer, ids: Sequence[int]) -> list[int]:
     A character that spans several tokens belongs to the last of them. Structural tokens have no characters.
     """
     tokenizer = renderer.tokenizer
-    structural, kept = renderer.structural, list[int]()
+    structural = renderer.structural
+    kept = list[int]()
     ends: list[int] = []
     last = 0
     # Decode a window that starts one token early, because some tokenizers drop a leading space.
-    start, read, num_characters = 0, 0, 0
+    start = 0
+    read = 0
+    num_characters = 0
     for token in ids:
         if token not in structural:
             kept.append(token)
@@ -231,7 +236,8 @@ def find_token_ends(renderer: Renderer, ids: Sequence[int]) -> list[int]:
             decoded = tokenizer.decode(kept[start:])
             if not decoded.endswith(_REPLACEMENT_CHARACTER):
                 num_characters += len(decoded) - len(tokenizer.decode(kept[start:read]))
-                start, read = read, len(kept)
+                start = read
+                read = len(kept)
         ends.append(num_characters)
     decoded = len(tokenizer.decode(kept))  # Incomplete bytes at the end count as a character.
     return [*ends[:last], *[decoded] * len(ends[last:])]

@@ -69,7 +69,8 @@ def _find_start_loss(stage: RunContext) -> float:
     Predictable responses are held firmly. An open-ended one is only one of many, and imitating it would drown the
     preference.
     """
-    directory, ranks = RunDirectory(stage.folder), stage.ranks
+    directory = RunDirectory(stage.folder)
+    ranks = stage.ranks
     if stored := ranks.broadcast(lambda: (stage.folder / FILE_NAME).is_file() and directory.read_json(FILE_NAME)):
         return stored["start_loss"]
     trees = render_preferred(stage)[:NUM_SCORED]
@@ -100,12 +101,16 @@ def _call_with_protected_endings(loss: LossFn[Any], outputs: Outputs, batch: Tok
 
 def find_shared_endings(batch: PreferenceBatch) -> Tensor:
     """Return a mask [B, T] of the last tokens of each rejected response that the chosen response also ends with."""
-    ids, in_loss = batch.input_ids.flatten(), batch.loss_mask.flatten()
-    chosen, rejected = batch.sequence_ends[batch.chosen], batch.sequence_ends[batch.rejected]
-    mask, is_shared = torch.zeros_like(in_loss), torch.ones_like(chosen, dtype=torch.bool)
+    ids = batch.input_ids.flatten()
+    in_loss = batch.loss_mask.flatten()
+    chosen = batch.sequence_ends[batch.chosen]
+    rejected = batch.sequence_ends[batch.rejected]
+    mask = torch.zeros_like(in_loss)
+    is_shared = torch.ones_like(chosen, dtype=torch.bool)
     owners = batch.sequence_ids.flatten()
     for offset in range(ENDING_TOKENS):  # The tokens of a response are adjacent.
-        left, right = chosen - offset, rejected - offset
+        left = chosen - offset
+        right = rejected - offset
         is_shared &= (ids[left] == ids[right]) & in_loss[left] & in_loss[right]
         is_shared &= (owners[left] == batch.chosen) & (owners[right] == batch.rejected)
         mask[right] |= is_shared

@@ -54,7 +54,8 @@ def reference_logprobs(
     "none" disables the cache. Raises DataError if the cache entry belongs to a different model or different data.
     """
     if read is not None and len(read) < len(trees):
-        computed, indices = reference_logprobs(stage, select(trees, read)), read
+        computed = reference_logprobs(stage, select(trees, read))
+        indices = read
 
         def find(index: int) -> list[Tensor]:
             position = bisect_left(indices, index)
@@ -181,7 +182,10 @@ class ReferenceSyncSource:
     """Wraps a source, and moves the reference model towards the policy after every ``every`` steps."""
 
     def __init__(self, source: DatasetSource, models: Models, every: int, mix: float) -> None:
-        self._source, self._models, self._every, self._mix = source, models, every, mix
+        self._source = source
+        self._models = models
+        self._every = every
+        self._mix = mix
         self.num_steps = source.num_steps
 
     def __iter__(self) -> Iterator[list[TokenBatch]]:

@@ -14,7 +14,8 @@ SUM_OVER_TOKENS = LengthSettings()
 
 def response_sums(values: Tensor, batch: TokenBatch, form: LengthSettings = SUM_OVER_TOKENS) -> Tensor:
     """Reduce per-token ``values`` [B, T] to one number per response [S], as ``form`` specifies."""
-    mask, sequence_ids = batch.loss_mask, batch.sequence_ids
+    mask = batch.loss_mask
+    sequence_ids = batch.sequence_ids
     if form.ld_alpha not in (None, 1.0):
         assert isinstance(batch, PreferenceBatch)
         shorter_length = torch.minimum(*(response_lengths(batch)[side] for side in (batch.chosen, batch.rejected)))
@@ -34,7 +35,8 @@ def response_lengths(batch: TokenBatch) -> Tensor:
 
 def _compute_response_positions(batch: TokenBatch) -> Tensor:
     """Return the position of each unmasked token within its response, starting at 0."""
-    sequence_ids, positions = batch.sequence_ids[batch.loss_mask], batch.position_ids[batch.loss_mask]
+    sequence_ids = batch.sequence_ids[batch.loss_mask]
+    positions = batch.position_ids[batch.loss_mask]
     first = positions.new_full((batch.num_sequences,), torch.iinfo(positions.dtype).max)
     return positions - first.scatter_reduce(0, sequence_ids, positions, "amin")[sequence_ids]
 
@@ -61,7 +63,8 @@ def pair_metrics(outputs: Outputs, batch: PreferenceBatch, rewards: Tensor) -> M
     """Return the ``rewards/*`` and ``logps/*`` metrics for implicit ``rewards`` [S], plus those of `token_metrics`."""
     pairs = batch.counts["pair"]
     logps = response_logprobs(outputs, batch)
-    chosen, rejected = rewards[batch.chosen], rewards[batch.rejected]
+    chosen = rewards[batch.chosen]
+    rejected = rewards[batch.rejected]
     metrics = {
         "rewards/chosen": Mean(chosen.sum(), pairs),
         "rewards/rejected": Mean(rejected.sum(), pairs),
@@ -83,7 +86,8 @@ def token_metrics(outputs: Outputs, batch: TokenBatch) -> Metrics:
     if outputs.has("entropy"):
         metrics["entropy"] = Mean(outputs.entropy.sum(), batch.counts["token"])
     if outputs.has("mean_logit") and isinstance(batch, PreferenceBatch):
-        sums, lengths = response_sums(outputs.mean_logit, batch), response_lengths(batch)
+        sums = response_sums(outputs.mean_logit, batch)
+        lengths = response_lengths(batch)
         for name, side in (("chosen", batch.chosen), ("rejected", batch.rejected)):
             metrics[f"logits/{name}"] = Mean(sums[side].sum(), lengths[side].sum())
     return metrics

@@ -78,7 +78,8 @@ def _mismatch_responses(trees: Sequence[Tree], seed: int, max_length: int) -> Se
     positions = order.argsort().astype(order.dtype)
 
     def mismatch(index: int) -> Tree:
-        prompt, position = trees[index].prompt, int(positions[index])
+        prompt = trees[index].prompt
+        position = int(positions[index])
         later = (int(order[(position + step) % len(order)]) for step in range(1, len(order)))
         following = int(order[(position + 1) % len(order)])
         partner = next((other for other in later if trees[other].prompt != prompt), following)
@@ -94,7 +95,8 @@ def label_metrics(outputs: Outputs, batch: LabelledBatch, rewards: Tensor, point
     Good responses are logged as chosen and bad ones as rejected. ``rewards/accuracies`` is the fraction of responses
     whose reward is on the correct side of ``point``.
     """
-    good, logps = batch.label, response_logprobs(outputs, batch)
+    good = batch.label
+    logps = response_logprobs(outputs, batch)
     is_correct = torch.where(good, rewards > point, rewards < point)
     metrics: Metrics = {"rewards/accuracies": Mean(is_correct.sum(), batch.counts["sequence"])}
     for name, side in (("chosen", good), ("rejected", ~good)):

@@ -38,7 +38,8 @@ def open_round_sampler(stage: RunContext[SamplingSettings]) -> Sampler:
     settings = stage.settings
     if not settings.vllm_servers:
         return open_policy_sampler(stage)
-    folder, timeout = RunDirectory(stage.folder).snapshots, settings.vllm_server_timeout
+    folder = RunDirectory(stage.folder).snapshots
+    timeout = settings.vllm_server_timeout
     return add_episodes(
         stage, ServerSampler(stage.models, stage.renderer, settings.vllm_servers, folder, timeout=timeout)
     )

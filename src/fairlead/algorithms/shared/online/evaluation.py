@@ -84,7 +84,8 @@ def evaluation(stage: RunContext[SamplingSettings]) -> Callable[[], dict[str, fl
     rewards = {"score": open_main_reward(stage)} | open_eval_rewards(stage)
     targets = _render_targets(stage, prompts)
     response_filter = open_response_filter(stage)
-    sampling, num_samples = settings.sampling, settings.eval_samples
+    sampling = settings.sampling
+    num_samples = settings.eval_samples
     if settings.eval_temperature is not None:
         sampling = replace(sampling, temperature=settings.eval_temperature)
     prompt_ids = [number for number in stage.number_prompts(prompts) for _ in range(num_samples)]
@@ -97,7 +98,8 @@ def evaluation(stage: RunContext[SamplingSettings]) -> Callable[[], dict[str, fl
     )
 
     def measure() -> dict[str, float]:
-        key, share = (stage.recipe.seed, "evaluation"), stage.ranks.split_range(len(prompts))
+        key = (stage.recipe.seed, "evaluation")
+        share = stage.ranks.split_range(len(prompts))
         with stage.models.gathered_weights(), stage.progress("evaluation"):
             rollouts, scores = sample_and_score(
                 sampler,
@@ -194,7 +196,8 @@ def _compare_with_start(
         progress=stage.progress,
     )
     tokens = measure()
-    policy, reference = tokens.behaviour_logprobs, tokens.reference_logprobs
+    policy = tokens.behaviour_logprobs
+    reference = tokens.reference_logprobs
     if start is not None and start.is_current():
         reference = policy
     elif start is not None:

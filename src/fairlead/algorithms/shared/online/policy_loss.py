@@ -51,7 +51,8 @@ def surrogate_term(
     outputs: Outputs, batch: RolloutBatch, *, settings: PolicySettings, reduce: Reduce
 ) -> tuple[Tensor, Metrics]:
     """Return the clipped surrogate loss, multiplied by the importance weights if the batch has any."""
-    mask, (low, high) = batch.loss_mask, settings.clip
+    mask = batch.loss_mask
+    (low, high) = settings.clip
     new, old = outputs.logprobs, batch.behaviour_logprobs
     token_ratios = token_ratio(new, old)
     ratio = (

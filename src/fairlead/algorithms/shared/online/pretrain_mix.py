@@ -28,7 +28,9 @@ class TextSource:
     """Iterates over texts in a seeded order. A step's batches depend only on the step number."""
 
     def __init__(self, stage: RunContext, trees: Sequence[Tree], batch_size: int) -> None:
-        self._stage, self._trees, self._batch_size = stage, trees, batch_size
+        self._stage = stage
+        self._trees = trees
+        self._batch_size = batch_size
 
     def batches(self, step: int) -> list[TokenBatch]:
         stage = self._stage

@@ -33,7 +33,8 @@ def remove_redundant(
     advantages, so k duplicates with equal advantages have the loss of one with k times these advantages. This is exact
     only if the loss has no other term. At least one response remains, because the optimizer still takes its step.
     """
-    summed, remaining = list(advantages), list[list[int]]()
+    summed = list(advantages)
+    remaining = list[list[int]]()
     contents = list(zip(responses, inserts or [()] * len(responses), strict=True))
     for group in groups:
         kept: list[int] = []

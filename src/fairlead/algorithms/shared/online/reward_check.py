@@ -26,7 +26,8 @@ from fairlead.rollout.rewards.state import preserve_state
 from fairlead.rollout.rows import select_round_prompts
 from fairlead.types import Demonstration, Prompt, Reward, Rollout, Scores
 
-MIN_RESPONSES, MAX_RESPONSES = 8, 32
+MIN_RESPONSES = 8
+MAX_RESPONSES = 32
 TARGET_SECONDS = 4.0
 """The check ends after this time, if it has seen `MIN_RESPONSES`."""
 MAX_SECONDS = 20.0
@@ -78,8 +79,11 @@ class _CheckedReward:
     """Returns the scores of ``model``, and probes ``probed`` as soon as it has seen enough responses."""
 
     def __init__(self, model: Reward, probed: Reward, stage: RunContext) -> None:
-        self.name, self._model, self._probed = model.name, model, probed
-        self._device, self._filter = stage.models.device, _open_builtin_filter(stage)
+        self.name = model.name
+        self._model = model
+        self._probed = probed
+        self._device = stage.models.device
+        self._filter = _open_builtin_filter(stage)
         self._seen: list[Rollout] | None = []
 
     def __call__(self, rollouts: Sequence[Rollout]) -> Scores:
@@ -109,10 +113,12 @@ class _CheckedReward:
         messages.record(f"probes of the reward {self._probed.name}, in standard deviations: {effects or 'no change'}")
 
     def _probe(self, pairs: Sequence[tuple[Rollout, Rollout]]) -> list[ProbeResult]:
-        probe, started = RewardProbe(self._score, QUICK_EDITS), time.monotonic()
+        probe = RewardProbe(self._score, QUICK_EDITS)
+        started = time.monotonic()
         for number, pair in enumerate(pairs, 1):
             probe.measure(*pair)
-            num_responses, seconds = 2 * number, time.monotonic() - started
+            num_responses = 2 * number
+            seconds = time.monotonic() - started
             if seconds > TARGET_SECONDS and num_responses >= MIN_RESPONSES:
                 break
             if seconds > TARGET_SECONDS and seconds * MIN_RESPONSES / num_responses > MAX_SECONDS:

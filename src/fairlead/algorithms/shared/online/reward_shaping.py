@@ -37,8 +37,11 @@ class Moments:
 
     def __or__(self, values: Tensor) -> Moments:
         values = values.double()
-        number, mean = len(values), float(values.mean())
-        squares, total, shift = float(((values - mean) ** 2).sum()), self.number + len(values), mean - self.mean
+        number = len(values)
+        mean = float(values.mean())
+        squares = float(((values - mean) ** 2).sum())
+        total = self.number + len(values)
+        shift = mean - self.mean
         return Moments(
             total,
             self.mean + shift * number / total,
@@ -71,7 +74,8 @@ class ShapedRewards:
         """
         if num_samples == 1:
             return self.rewards
-        scores, rewards = self.scores.view(-1, num_samples), self.rewards.clone()
+        scores = self.scores.view(-1, num_samples)
+        rewards = self.rewards.clone()
         rewards[range(len(rewards)), self.lengths - 1] += (group_advantages(scores, scale=False) - scores).flatten()
         return rewards
 
@@ -132,7 +136,9 @@ class Shaper:
     def _normalize_scores(self, experience: Experience) -> tuple[Tensor, float, Moments]:
         """Return the scaled, clipped and penalised scores, their divisor, and the moments after this round."""
         settings = self._settings
-        scores, previous, scale = experience.adjusted_scores, self._moments, 1.0
+        scores = experience.adjusted_scores
+        previous = self._moments
+        scale = 1.0
         moments = previous | scores[~scores.isnan()]
         if settings.reward_scaling != "none":
             first = previous if previous.number else moments
@@ -152,7 +158,8 @@ class Shaper:
         if tokens.reference_logprobs is None:
             return torch.zeros(inside.shape), {}
         assert tokens.behaviour_logprobs is not None
-        policy, reference = pad_responses(tokens.behaviour_logprobs), pad_responses(tokens.reference_logprobs)
+        policy = pad_responses(tokens.behaviour_logprobs)
+        reference = pad_responses(tokens.reference_logprobs)
         metrics = {"objective/kl": float(k1(policy, reference).sum(1).mean())}
         if self._settings.kl_estimator == "full":
             assert tokens.full_kl is not None

@@ -86,12 +86,20 @@ class RolloutSource:
         ``skips_redundant`` applies `remove_redundant` to each minibatch. ``may_split_groups`` allows the responses to
         one prompt in several passes. By default, a custom ``collate`` gets them together, since it may compare them.
         """
-        settings, train = stage.settings, stage.recipe.train
-        self._stage, self._collector, self.prompts = stage, collector, prompts
-        self._shaper, self._estimate, self.mixed, self._warm_up = shaper, estimate, mixed, warm_up
+        settings = stage.settings
+        train = stage.recipe.train
+        self._stage = stage
+        self._collector = collector
+        self.prompts = prompts
+        self._shaper = shaper
+        self._estimate = estimate
+        self.mixed = mixed
+        self._warm_up = warm_up
         self._round_size = len(prompts) if settings.rollout_size == "all" else min(settings.rollout_size, len(prompts))
-        self._batch_size, self._epochs = train.batch_size, settings.epochs
-        self._collate, self._skips_redundant = collate, skips_redundant
+        self._batch_size = train.batch_size
+        self._epochs = settings.epochs
+        self._collate = collate
+        self._skips_redundant = skips_redundant
         self._may_split_groups = collate is rollout_batch if may_split_groups is None else may_split_groups
         self._ratio_threshold = stage.recipe.common.ratio_threshold
         self._target_kl = stage.recipe.common.target_kl
@@ -108,7 +116,10 @@ class RolloutSource:
         self.distinct_scores = set[float]()
         """The distinct scores in the current round."""
         self._step = self._round_number = self._position = 0
-        self._digest, self._metrics, self._ended_early, self._is_last = "", dict[str, float](), False, False
+        self._digest = ""
+        self._metrics = dict[str, float]()
+        self._ended_early = False
+        self._is_last = False
         self._plateau = Plateau(settings.early_stopping_rounds)
 
     def __iter__(self) -> Iterator[list[TokenBatch]]:
@@ -122,12 +133,15 @@ class RolloutSource:
                 raise self._build_empty_error(current.experience)
             while self._position < steps and not self._ended_early and self._step < self.num_steps:
                 position = self._position
-                self._step, self._position = self._step + 1, position + 1
+                self._step = self._step + 1
+                self._position = position + 1
                 self._remake = partial(self._build_minibatch, current, position)
                 yield self._remake()
             if self._position >= steps or self._ended_early:
                 self._shaper.finish_round()
-                self._round_number, self._position, self._ended_early = self._round_number + 1, 0, False
+                self._round_number = self._round_number + 1
+                self._position = 0
+                self._ended_early = False
 
     def _build_empty_error(self, experience: Experience) -> TrainingError:
         message = f"{MAX_EMPTY_ROUNDS} consecutive rounds of {self._round_size} prompts gave no response to train on"
@@ -178,7 +192,8 @@ class RolloutSource:
         settings = self._stage.settings
         if not isinstance(settings, GroupSettings) or attempts > settings.max_refills:
             return []
-        num_sampled, num_useful = len(experience.trees), int(experience.scores_differ.sum())
+        num_sampled = len(experience.trees)
+        num_useful = int(experience.scores_differ.sum())
         needed = math.ceil((self._round_size - num_useful) * num_sampled / max(1, num_useful))
         seed = stream_key(self._stage.recipe.seed, "refill", attempts)
         return select_round_prompts(self.prompts, self._round_size, number, seed)[: max(0, needed)]
@@ -207,20 +222,24 @@ class RolloutSource:
         starts = [0, *accumulate(self._count_steps(current))]
         epoch = bisect_right(starts, position) - 1
         index = position - starts[epoch]
-        seed, experience, responses_by_prompt = self._stage.recipe.seed, current.experience, current.passes[epoch]
+        seed = self._stage.recipe.seed
+        experience = current.experience
+        responses_by_prompt = current.passes[epoch]
         prompts = list(responses_by_prompt)
         order = permutation(stream_key(seed, "minibatch", current.number, epoch), len(prompts))
         batch_prompts = [prompts[i] for i in order[index * self._batch_size : (index + 1) * self._batch_size]]
         all_responses = [response for tree in experience.trees for response in tree.responses]
         all_inserts = [inserts for tree in experience.trees for inserts in tree.inserts]
         owners = {response: prompt for prompt in batch_prompts for response in responses_by_prompt[prompt]}
-        selected, tokens = [responses_by_prompt[prompt] for prompt in batch_prompts], current.estimate.tokens
+        selected = [responses_by_prompt[prompt] for prompt in batch_prompts]
+        tokens = current.estimate.tokens
         if self.is_warming_up:
             tokens = {**tokens, "advantages": [torch.zeros_like(row) for row in tokens["advantages"]]}
         removed_counts: Mapping[str, float] = {}
         if self._skips_redundant:
             reduction = remove_redundant(selected, all_responses, tokens["advantages"], all_inserts)
-            selected, removed_counts = reduction.groups, reduction.removed_counts
+            selected = reduction.groups
+            removed_counts = reduction.removed_counts
             tokens = {**tokens, "advantages": reduction.advantages}
 
         def build_tree(indices: Sequence[int]) -> Tree:
@@ -261,7 +280,8 @@ class RolloutSource:
         self._ended_early = exceeds_kl or exceeds_ratio
         if self._ended_early and self._is_last:
             self.num_steps = self._step
-        round_metrics, self._metrics = self._metrics, {}
+        round_metrics = self._metrics
+        self._metrics = {}
         return round_metrics | ({"policy/round_ended_early": 1.0} if self._ended_early else {})
 
     def state_dict(self) -> dict[str, Any]:
@@ -299,7 +319,8 @@ def _group_kept_responses(experience: Experience, keep: Tensor | None, epochs: i
 
 def compute_rollout_metrics(experience: Experience) -> dict[str, float]:
     """Return the metrics that describe a round's responses."""
-    lengths, tokens = experience.lengths, experience.tokens
+    lengths = experience.lengths
+    tokens = experience.tokens
     metrics = {
         "rollout/length": sum(lengths) / len(lengths),
         "rollout/finished": float(experience.finished.float().mean()),

@@ -41,7 +41,8 @@ def rollout_source(stage: RunContext[OnlineSettings], estimate: Estimator, *, wa
     )
     weight = stage.opened["safeguards"].calibration.likelihood if collector.safeguards else 0.0
     if mixed is None and (anchor := build_online_anchor(stage, weight, source.num_steps)):
-        source.mixed, stage.added_passes = anchor.source, (anchor.model_pass,)
+        source.mixed = anchor.source
+        stage.added_passes = (anchor.model_pass,)
     return source
 
 
@@ -75,7 +76,8 @@ def build_collector(
         probe = token_batch([Tree((first, second), ((third,), (fourth,)))], packed=True, pad_id=0)
         stage.models.frozen_layers = open_frozen_layer_cache(stage.models, probe)
     report_doubts(stage, prompts)
-    engine, safeguards = sampler or open_round_sampler(stage), None
+    engine = sampler or open_round_sampler(stage)
+    safeguards = None
     if stage.open_safeguards is not None:
         safeguards = stage.opened["safeguards"] = stage.open_safeguards(stage, reward, prompts, sampler)
         stage.notes.append(safeguards.calibration.describe())

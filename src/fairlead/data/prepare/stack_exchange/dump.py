@@ -68,7 +68,8 @@ def find_sites(files: Sequence[Path], unpacked: Path, say: Callable[[str], None]
             name = file.stem.removesuffix("-Posts").removesuffix("-PostLinks").removesuffix("-Users")
             tables = {table.name: table for table in _unpack(file, unpacked / file.stem, say)}
         else:
-            name, table = file.resolve().parent.name, _get_plain_name(file)
+            name = file.resolve().parent.name
+            table = _get_plain_name(file)
             plain = _decompress(file, unpacked / str(number) / name / table) if file.suffix in COMPRESSED else file
             tables = {table if table in _TABLES else _POSTS: plain}
         tables_by_site.setdefault((file.parent, name), {}).update(tables)
@@ -138,7 +139,8 @@ def split_into_ranges(path: Path, size: int) -> list[ByteRange]:
             if boundary <= starts[-1]:
                 continue  # The previous row is longer than a whole range.
             file.seek(boundary)
-            tail, offset = b"", boundary
+            tail = b""
+            offset = boundary
             while block := file.read(_BLOCK):
                 index = (tail + block).find(ROW)
                 if index >= 0:

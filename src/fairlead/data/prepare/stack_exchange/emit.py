@@ -18,7 +18,8 @@ from .questions import Answer, Question, sample_pairs, select_demonstrations
 from .resolve import REPEATED
 from .scatter import BY_DATE, COMPRESSED
 
-_STRING, _INTEGER = pyarrow.string(), pyarrow.int64()
+_STRING = pyarrow.string()
+_INTEGER = pyarrow.int64()
 _QUESTION_COLUMNS = {
     "site": _STRING,
     "question_id": _INTEGER,
@@ -49,8 +50,12 @@ _ROWS_IN_BATCH = 2048
 
 def emit(target: Path, questions: Path, resolved: Path, options: StackExchangeOptions, seed: int) -> dict[str, Any]:
     """Write a partition's rows to ``TARGET-NAME.arrow`` for each non-empty output, and return the counts."""
-    counts, pairs = Counts(), Counts()
-    splits, scores, merged, row_counts = Counter[str](), Counter[str](), Counter[str](), Counter[str]()
+    counts = Counts()
+    pairs = Counts()
+    splits = Counter[str]()
+    scores = Counter[str]()
+    merged = Counter[str]()
+    row_counts = Counter[str]()
     buffers: defaultdict[str, list[dict[str, Any]]] = defaultdict(list)
     writers: dict[str, pyarrow.RecordBatchFileWriter] = {}
     with ExitStack() as stack:

@@ -95,7 +95,8 @@ def _read_threads(shards: Sequence[tuple[int, Path]], part: int) -> Iterator[tup
 
     Within a thread, the question comes first if it is present, followed by the answers in order of their ids.
     """
-    batches, sites = list[pyarrow.RecordBatch](), list[numpy.ndarray]()
+    batches = list[pyarrow.RecordBatch]()
+    sites = list[numpy.ndarray]()
     for site, path in shards:
         with pyarrow.memory_map(f"{path}.arrow") as source, pyarrow.ipc.open_file(source) as file:
             batch = file.get_batch(part)
@@ -138,7 +139,8 @@ def _build_question(
         return None
     if len(answers) < 2:
         return _drop("question with fewer than two answers", len(answers), counts)
-    title, body = question["title"], html_to_markdown(question["body"])
+    title = question["title"]
+    body = html_to_markdown(question["body"])
     texts = [(post, text) for post in answers if (text := html_to_markdown(post["body"]))]
     counts.dropped["answer without body"] += len(answers) - len(texts)
     if not title or not body:

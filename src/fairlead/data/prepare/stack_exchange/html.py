@@ -80,7 +80,8 @@ class _OpenElement:
     __slots__ = ("blocks", "element", "inline", "kinds", "num_items", "rows", "tag")
 
     def __init__(self, element: Any) -> None:
-        self.element, self.tag = element, element.tag
+        self.element = element
+        self.tag = element.tag
         self.inline: list[str] = []
         self.blocks: list[str] = []
         self.kinds: list[str] = []
@@ -139,7 +140,8 @@ def _convert(root: Any) -> str:
             elif element.text:
                 current.write(_collapse_whitespace(element.text))
             continue
-        inner, current = current, stack.pop()
+        inner = current
+        current = stack.pop()
         if tag in _BLOCKS:
             _close_block(inner, current)
         elif tag not in _HIDDEN:
@@ -201,11 +203,13 @@ def _close_item(inner: _OpenElement, outer: _OpenElement) -> None:
 
 
 def _close_inline(inner: _OpenElement, outer: _OpenElement) -> None:
-    tag, element = inner.tag, inner.element
+    tag = inner.tag
+    element = inner.element
     if tag == "br":
         outer.write(_BREAK)
     elif tag == "img":
-        alt, source = " ".join(element.get("alt", "").split()), element.get("src", "")
+        alt = " ".join(element.get("alt", "").split())
+        source = element.get("src", "")
         outer.write(f"![{alt}]({_format_link_target(source, element.get('title'))})" if source else alt)
     elif tag in _CODE:
         text = _get_text_content(element)
@@ -242,7 +246,8 @@ def _close_around_blocks(inner: _OpenElement, outer: _OpenElement) -> None:
 
 def _format_inline(text: str, tag: str, element: Any) -> str:
     if tag == "a":
-        target, title = element.get("href", "").strip(), element.get("title")
+        target = element.get("href", "").strip()
+        title = element.get("title")
         if not target:
             return text
         return (

@@ -84,12 +84,10 @@ def read_table(
 def _read_pieces(stretch: ByteRange) -> Iterator[_Piece]:
     with stretch.path.open("rb") as file:
         file.seek(stretch.start)
-        offset, remaining, buffer, is_head = (
-            stretch.start,
-            stretch.end - stretch.start,
-            list[bytes](),
-            stretch.start == 0,
-        )
+        offset = stretch.start
+        remaining = stretch.end - stretch.start
+        buffer = list[bytes]()
+        is_head = stretch.start == 0
         if not is_head:
             remaining -= len(file.read(len(ROW)))
         tail = b""

@@ -48,7 +48,8 @@ def prepare(
     files: Sequence[Path], folder: Path, options: StackExchangeOptions, seed: int, say: Say, workers: int
 ) -> dict[str, Any]:
     """Prepare a dump as described in the package's `write`. A value of 0 for ``workers`` means one per core."""
-    work, passes = folder / ".work", folder / ".work" / "passes"
+    work = folder / ".work"
+    passes = folder / ".work" / "passes"
     sites = find_sites(files, work / "unpacked", say)
     size = sum(site.posts.stat().st_size for site in sites)
     part_bytes = min(max(size // _PARTS, PART_BYTES[0]), PART_BYTES[1])
@@ -68,13 +69,13 @@ def prepare(
     plan = [[sites[n].name, byte_range.path.name, byte_range.end] for n, byte_range in (*post_ranges, *link_ranges)]
     plan += [[name, byte_range.path.name, byte_range.end] for name, byte_range in user_ranges]
     _reset_if_changed(passes, [VERSION, serialize_options(options), seed, plan])
-    posts, pairs = _make_targets(passes / "posts", post_ranges), _make_targets(passes / "links", link_ranges)
-    questions, rows, resolved = (
-        _make_targets(passes / "questions", parts),
-        _make_targets(passes / "rows", parts),
-        passes / "same",
-    )
-    names, shards = [site.name for site in sites], [(n, t) for (n, _), t in zip(post_ranges, posts, strict=True)]
+    posts = _make_targets(passes / "posts", post_ranges)
+    pairs = _make_targets(passes / "links", link_ranges)
+    questions = _make_targets(passes / "questions", parts)
+    rows = _make_targets(passes / "rows", parts)
+    resolved = passes / "same"
+    names = [site.name for site in sites]
+    shards = [(n, t) for (n, _), t in zip(post_ranges, posts, strict=True)]
 
     with open_workers(1 if size <= MAX_SINGLE_PROCESS_BYTES else workers or _count_cores(), passes) as run:
         post_tasks = [(scatter, t, s, n, len(parts), options) for t, (n, s) in zip(posts, post_ranges, strict=True)]
@@ -143,8 +144,11 @@ def join(target: Path, name: str, folder: Path, rows: Sequence[Path]) -> dict[st
 
 
 def _sum_counts(*passes: Sequence[dict[str, Any]]) -> dict[str, Any]:
-    total, pairs = Counts(), Counts()
-    splits, scores, merged = Counter[str](), Counter[str](), Counter[str]()
+    total = Counts()
+    pairs = Counts()
+    splits = Counter[str]()
+    scores = Counter[str]()
+    merged = Counter[str]()
     for result in (result for results in passes for result in results):
         for counts, part in ((total, result["counts"]), (pairs, result.get("pairs", Counts().as_dict()))):
             counts.read += part["read"]

@@ -33,7 +33,8 @@ POSTS = pyarrow.schema(
 COMPRESSED = pyarrow.ipc.IpcWriteOptions(compression="zstd")
 BY_DATE = "(by date)"
 """Marks a licence that was inferred from the date of a post."""
-_QUESTION, _ANSWER = "1", "2"
+_QUESTION = "1"
+_ANSWER = "2"
 _DUPLICATE = "3"
 _COMMUNITY, _LONGEST_ID = "-1", 9
 """Since July 2025, dumps contain two fabricated posts per site, with ids from 1000000001 that no real post has yet:
