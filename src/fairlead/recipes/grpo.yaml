@@ -1,5 +1,5 @@
 # Group relative policy optimisation (GRPO) with full fine-tuning. It samples eight responses per prompt and needs no
-# value model, nor a reference model while kl_coef is 0.
+# value model. It needs a reference model only with a learned reward, or if kl_coef is above 0.
 #
 #   fairlead train grpo model.path=runs/sft data.path=prompts.jsonl grpo.reward=runs/reward
 #
