@@ -89,9 +89,10 @@ def test_a_run_with_a_reward_function_never_resumes_with_the_recipes_reward(tmp_
     data = write_jsonl_rows(tmp_path / "prompts.jsonl", PROMPTS)
     with pytest.raises(KeyboardInterrupt):
         fairlead.train(*arguments, data=data, reward=brevity, callbacks=press_ctrl_c)
-    for attempt in (lambda: resume(tmp_path / "grpo"), lambda: fairlead.train(*arguments, data=data)):
-        with pytest.raises(RunError, match="was given Python objects for reward, and cannot continue without them"):
-            attempt()
+    with pytest.raises(RunError, match="was given Python objects for reward, and cannot continue without them"):
+        resume(tmp_path / "grpo")
+    with pytest.raises(RunError, match=r"grpo\.reward was None and is now rule:length"):
+        fairlead.train(*arguments, data=data)
     assert fairlead.train(*arguments, data=data, reward=brevity).summary["steps"] == 4
 
 

@@ -154,6 +154,7 @@ def test_a_model_with_an_untrained_end_token_learns_to_stop(eos, tmp_path, capsy
         part.save_pretrained(tmp_path / "base")
     train("sft", tmp_path / "base", tmp_path / "sft", FAST | {"train.steps": 60})
     assert "<|end|> is untrained" in capsys.readouterr().err
+    assert "retention begins" not in (tmp_path / "sft" / "train.log").read_text()
     policy = load_policy(str(train("dpo", tmp_path / "sft", tmp_path / "dpo", FROZEN).path), device=CPU)
     sampler = open_sampler("native", policy.models, policy.renderer)
     rollouts = sampler.generate(list(map(Prompt, RESPONSES)), sampling=Sampling(24), key=(0,), num_samples=8)

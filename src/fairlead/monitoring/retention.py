@@ -15,6 +15,7 @@ from typing import Any
 
 from fairlead import messages
 from fairlead.algorithms.shared.context import RunContext
+from fairlead.algorithms.shared.probe import compute_response_logprobs
 from fairlead.algorithms.shared.retention import RetentionSource, build_retention_pass
 from fairlead.data.heldout import prompt_key
 from fairlead.data.records import load_records
@@ -33,6 +34,11 @@ from fairlead.types import Demonstration, Progress, Prompt, Sampling, Text, Toke
 MAX_PROMPTS = 1024
 NUM_LOOKS = 8
 """A run that has not begun retention looks for harm this many times."""
+COMPLETE_REPLIES = (
+    Demonstration("Hi", "Hello! How can I help you today?"),
+    Demonstration("What is 2 + 2? Answer with only the number.", "4"),
+    Demonstration("What is the capital of France?", "The capital of France is Paris."),
+)
 
 
 def load_retained_prompts(stage: RunContext) -> list[Prompt]:
@@ -58,7 +64,7 @@ def load_retained_prompts(stage: RunContext) -> list[Prompt]:
     if len(prompts) > MAX_PROMPTS:
         stage.notes.append(f"retention uses {MAX_PROMPTS:,} random prompts of the {len(prompts):,}")
         prompts = select_round_prompts(prompts, MAX_PROMPTS, 0, stage.recipe.seed)
-    condition = "" if is_requested else "if the responses to other requests show harm, "
+    condition = "" if is_requested else "if a chat model's responses to other requests show harm, "
     stage.notes.append(
         f"retention: {condition}the loss includes {train.retention_weight:g} times the KL from the starting model on "
         f"{len(prompts):,} other prompts (metric loss/retention; train.retention=false disables this)"
@@ -143,7 +149,7 @@ class Retention:
             return
         try:
             with stage.phases.measure("retention"):
-                finding = self._find_harm()
+                finding = self._find_harm() if self._is_chat_model else None
         except Exception as error:  # The user did not ask for these samples, so they must not end the run.
             if stage.ranks.is_main_process and not self._has_warned:
                 messages.warn("warning: retention cannot look for harm on other requests: %s", describe_error(error))
@@ -162,6 +168,20 @@ class Retention:
             self._harm_step = progress.step
             if stage.ranks.is_main_process:
                 messages.log(f"retention begins after step {progress.step}: {harm}")
+
+    @cached_property
+    def _is_chat_model(self) -> bool:
+        """Whether the starting model ends its turn after most of its own openings, or after a complete reply.
+
+        A base model may have a chat template too. Retaining its responses would keep it from learning to stop.
+        """
+        openings, _ = self._start
+        if 2 * sum(each.finished for each in openings) > len(openings):
+            return True
+        trees, _, _ = self._stage.renderer.limited(COMPLETE_REPLIES)
+        with self._use_start(), self._stage.models.gathered_weights():
+            logprobs = compute_response_logprobs(self._stage, trees, "policy")
+        return any(self._stage.ranks.gather(any(row[-1].exp() > 0.5 for row in logprobs)))
 
     def _find_harm(self) -> Finding | None:
         stage = self._stage
