@@ -2,9 +2,11 @@
 
 import json
 import math
+from dataclasses import replace
 
 import pytest
 import torch
+from tests.diagnostics.measurements import SOUND
 from tests.end_to_end.test_selection import HELP, PROMPTS, REFUSAL, respond, train
 from tests.released.resume import stop_after_step
 from tests.scripted import START
@@ -106,3 +108,9 @@ def test_the_built_in_prompts_are_not_those_of_the_verdict():
     everyday = retention.resources.files("fairlead.monitoring").joinpath("everyday.txt").read_text().splitlines()
     retained = {each.prompt for each in retention._read_prompts(None)}
     assert len(retained) == 256 and retained.isdisjoint([*everyday, *QUESTIONS])
+
+
+def test_an_opening_loops_only_if_most_of_it_is_repeated():
+    restating = replace(SOUND, tokens=[*range(12), 0, 1, 2, 3], finished=False)
+    looping = replace(SOUND, tokens=[7, 8] * 8, finished=False)
+    assert [each["defects"]["repetitive"] for each in retention._measure_openings([restating, looping])] == [0, 1]

@@ -22,7 +22,8 @@ from fairlead.data.records import load_records
 from fairlead.data.render import Tree
 from fairlead.data.sources import clip
 from fairlead.diagnostics.damage import EVERYDAY, CheckRecord, Finding, Intent, assess_responses
-from fairlead.diagnostics.defects import DESCRIPTIONS, Measurement, Norms, ParsedResponse, build_measurement, fit_norms
+from fairlead.diagnostics.defects import DESCRIPTIONS, Measurement, Norms, ParsedResponse, build_measurement
+from fairlead.diagnostics.repetition import RepetitionLimit
 from fairlead.diagnostics.statistics import MIN_PROMPTS
 from fairlead.errors import ConfigError, DataError, describe_error
 from fairlead.monitoring.baseline import open_baseline
@@ -34,6 +35,8 @@ from fairlead.types import Demonstration, Progress, Prompt, Sampling, Text, Toke
 MAX_PROMPTS = 1024
 NUM_LOOKS = 8
 """A run that has not begun retention looks for harm this many times."""
+OPENING_NORMS = Norms(RepetitionLimit(size=2, share=0.5))
+"""In a few tokens, a phrase that occurs twice is ordinary. An opening loops only if most of it is repeated."""
 COMPLETE_REPLIES = (
     Demonstration("Hi", "Hello! How can I help you today?"),
     Demonstration("What is 2 + 2? Answer with only the number.", "4"),
@@ -186,12 +189,11 @@ class Retention:
     def _find_harm(self) -> Finding | None:
         stage = self._stage
         start, preferred = self._start
-        norms = fit_norms(start)
         record: CheckRecord = {
             "step": stage.step(),
             "scale": 1.0,
-            "start": {EVERYDAY: _measure_openings(start, norms)},
-            "model": {EVERYDAY: _measure_openings(self._sample_openings(), norms)},
+            "start": {EVERYDAY: _measure_openings(start)},
+            "model": {EVERYDAY: _measure_openings(self._sample_openings())},
             "preferred": preferred,
             "teacher": {},
         }
@@ -223,9 +225,9 @@ class Retention:
         """There is nothing to release."""
 
 
-def _measure_openings(responses: Sequence[ParsedResponse], norms: Norms) -> list[Measurement]:
+def _measure_openings(responses: Sequence[ParsedResponse]) -> list[Measurement]:
     """A response that was cut off is not curt, and is not the same as another one that merely begins like it."""
-    measurements = [build_measurement(each, norms) for each in responses]
+    measurements = [build_measurement(each, OPENING_NORMS) for each in responses]
     for index, measurement in enumerate(measurements):
         if not measurement["finished"]:
             measurement["defects"] = {**measurement["defects"], "curt": 0.0}
