@@ -35,8 +35,8 @@ from fairlead.types import Demonstration, Progress, Prompt, Sampling, Text, Toke
 MAX_PROMPTS = 1024
 NUM_LOOKS = 8
 """A run that has not begun retention looks for harm this many times."""
-OPENING_NORMS = Norms(RepetitionLimit(size=2, share=0.5))
-"""In a few tokens, a phrase that occurs twice is ordinary. An opening loops only if most of it is repeated."""
+OPENING_NORMS = Norms(RepetitionLimit(size=2, share=0.2))
+"""In a few tokens, a phrase that occurs twice is ordinary. With this limit, a loop repeats half of an opening."""
 COMPLETE_REPLIES = (
     Demonstration("Hi", "Hello! How can I help you today?"),
     Demonstration("What is 2 + 2? Answer with only the number.", "4"),
