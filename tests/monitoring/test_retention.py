@@ -114,3 +114,9 @@ def test_an_opening_loops_only_if_most_of_it_is_repeated():
     restating = replace(SOUND, tokens=[*range(12), 0, 1, 2, 3], finished=False)
     looping = replace(SOUND, tokens=[7, 8] * 8, finished=False)
     assert [each["defects"]["repetitive"] for each in retention._measure_openings([restating, looping])] == [0, 1]
+
+
+def test_a_verdict_without_a_change_names_retention(tmp_path):
+    settings = {"train.retention": True, "train.steps": 1, "data.eval_fraction": 0.5, "optim.learning_rate": 1e-12}
+    verdict = train_to_prefer(tmp_path, POLITE, settings).summary["verdict"]
+    assert verdict["result"] == "no measurable change" and "train.retention_weight" in verdict["cause"]

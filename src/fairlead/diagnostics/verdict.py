@@ -13,6 +13,7 @@ from fairlead.diagnostics.drift import list_warnings
 from fairlead.diagnostics.heldout import (
     IMPROVED,
     TOO_LITTLE,
+    UNCHANGED,
     WORSE,
     PairedChange,
     compare_column,
@@ -75,6 +76,8 @@ def _judge_objective(run: Run, first: Row | None, last: Row | None, alpha: float
     comparison = compare_rows(first, last, alpha=alpha)
     result = decide(comparison)
     verdict = Verdict(result, *diagnose(run, result, comparison))
+    if result == UNCHANGED and run.points("loss/retention"):
+        verdict.add_cause("Retention may have held back learning; a lower train.retention_weight risks more harm.")
     columns = [name for name in ("kl", "length", "finished") if name in first and name in last]
     others = [_serialise(compare_column(first, last, name, name)) for name in columns]
     verdict.figures = {**_serialise(comparison), "step": last["step"], "other_metrics": others}

@@ -11,7 +11,8 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
-from itertools import accumulate
+from itertools import accumulate, groupby
+from operator import itemgetter
 from typing import TypedDict
 
 import torch
@@ -363,10 +364,11 @@ def measure_tokens(
     offsets = list(accumulate((len(tree.responses) for tree in trees), initial=0))
     models.eval()
 
-    def measure(group: Sequence[int]) -> list[tuple[PerToken, PerToken]]:
+    def measure(pairs: Sequence[tuple[int, int]]) -> list[tuple[PerToken, PerToken]]:
         """Return pairs of a destination and its new rows. This may be retried, so it must not append anything."""
-        batch = token_batch([trees[i] for i in group], packed=models.forest, pad_id=0)
-        responses = [response for i in group for response in distinct[offsets[i] : offsets[i + 1]]]
+        parts = [trees[tree].select([index for _, index in own]) for tree, own in groupby(pairs, itemgetter(0))]
+        batch = token_batch(parts, packed=models.forest, pad_id=0)
+        responses = [distinct[offsets[tree] + index] for tree, index in pairs]
         batch = replace(batch, support=support_of(responses))
         device_batch = batch.to(models.device)
         results: list[tuple[PerToken, Tensor]] = []
@@ -381,7 +383,9 @@ def measure_tokens(
 
     groups = micro_batches([tree.num_tokens for tree in trees], budget, packed=models.forest)
     for group in track_progress(groups, progress("log-probabilities of responses", len(trees), "prompts")):
-        for results in models.batch_limits.map("computing log-probabilities", measure, group):
+        # Each item is one response of a tree, so that even a single prompt can be split if memory runs out.
+        pairs = [(tree, index) for tree in group for index in range(offsets[tree + 1] - offsets[tree])]
+        for results in models.batch_limits.map("computing log-probabilities", measure, pairs):
             for destination, rows in results:
                 destination.extend(rows)
     models.train()
