@@ -366,7 +366,11 @@ def measure_tokens(
 
     def measure(pairs: Sequence[tuple[int, int]]) -> list[tuple[PerToken, PerToken]]:
         """Return pairs of a destination and its new rows. This may be retried, so it must not append anything."""
-        parts = [trees[tree].select([index for _, index in own]) for tree, own in groupby(pairs, itemgetter(0))]
+        parts: list[Tree] = []
+        for position, own in groupby(pairs, itemgetter(0)):
+            tree = trees[position]
+            indices = [index for _, index in own]
+            parts.append(tree if len(indices) == len(tree.responses) else tree.select(indices))
         batch = token_batch(parts, packed=models.forest, pad_id=0)
         responses = [distinct[offsets[tree] + index] for tree, index in pairs]
         batch = replace(batch, support=support_of(responses))
