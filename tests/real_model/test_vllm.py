@@ -155,6 +155,7 @@ def test_a_real_server_and_the_trainer_agree_after_every_update(overrides, serve
         assert float((tensors["token/sampled_logprobs"] - tensors["token/behaviour_logprobs"]).abs().max()) < TOLERANCE
 
 
+@pytest.mark.filterwarnings("ignore::FutureWarning", "ignore::DeprecationWarning")  # vLLM runs in this process.
 def test_a_restarted_engine_frees_the_previous_one(chat_model, workdir):
     policy = load_policy(str(chat_model), device=torch.device("cpu"), max_length=64)
     sampler = vllm.VllmSampler(policy.models, policy.renderer, rows=2)
