@@ -22,7 +22,7 @@ LAYERS = [
     {"errors", "messages", "system", "verdicts", "words"},
     {"devices"},
     {"types", "extras", "files", "imports", "spawn", "web"},
-    {"ops"},
+    {"ops", "images"},
     {"config"},
     {"tracking"},
     {"diagnostics"},

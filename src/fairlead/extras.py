@@ -16,6 +16,7 @@ EXTRAS = {
     "studio": ("starlette", "uvicorn"),
     "sweep": ("optuna",),
     "track": ("tensorboard", "trackio", "wandb"),
+    "vision": ("PIL",),
     "vllm": ("vllm",),
 }
 """The modules that each extra of pyproject.toml installs."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Generator, Iterator, Mapping
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field
 from typing import Any, Self
 
@@ -13,6 +13,7 @@ import torch
 from fairlead.diagnostics.responses import format_episode
 from fairlead.errors import ModelError
 from fairlead.evaluation.opening import load_policy, open_model
+from fairlead.images.markers import has_image_ids
 from fairlead.models.architecture import get_max_positions
 from fairlead.models.saving.save import SAMPLING
 from fairlead.rollout.engines.logits import add_model_end_tokens
@@ -70,6 +71,7 @@ class ChatSession:
         self.renderer = add_model_end_tokens(self._models, run.renderer())
         self._sampler = NativeSampler(self._models, self.renderer, rows=1)
         self._network: Any = None
+        self._decoding = ExitStack()
         self._toolbox = toolbox
         self.tools = toolbox.schemas[None] if toolbox else ()
         self._format = TurnFormat(self.renderer, self.tools) if toolbox else None
@@ -77,7 +79,8 @@ class ChatSession:
     @contextmanager
     def ready(self) -> Iterator[Self]:
         """Keep the weights in the layout for fast decoding while the context is active."""
-        with decoding(self._models, "policy") as self._network:
+        with self._decoding:
+            self._network = self._decoding.enter_context(decoding(self._models, "policy"))
             yield self
 
     def sampling(self, given: Mapping[str, Any], longest: int) -> Sampling:
@@ -124,6 +127,10 @@ class ChatSession:
 
     def _stream_turn(self, given: Mapping[str, Any], longest: int, seed: int) -> Generator[ChatResponse]:
         prompt, ids = self._fit_prompt(longest)
+        if has_image_ids(ids) and self._models.images is None:  # The model may need another layout for images.
+            self._decoding.close()
+            self._models.prepare_images([ids])
+            self._network = self._decoding.enter_context(decoding(self._models, "policy"))
         longest = min(longest, self._context_length - len(ids))
         response = ChatResponse(prompt, ids)
         stream = self._sampler.stream(

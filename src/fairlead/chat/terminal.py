@@ -14,6 +14,9 @@ from fairlead.chat.session import ChatResponse, ChatSession, load_scorer
 from fairlead.devices import pick_device
 from fairlead.errors import ConfigError, FairleadError
 from fairlead.extras import require_extra
+from fairlead.images.markers import list_digests
+from fairlead.images.rows import read_image
+from fairlead.images.store import export_images
 from fairlead.models.loading.inference import read_run_settings
 from fairlead.rollout.episodes.toolbox import Toolbox
 from fairlead.rollout.settings import TOOL_TIMEOUT
@@ -30,6 +33,7 @@ SETTINGS: dict[str, Callable[[Any], Any]] = {
 HELP = """\
 /system TEXT    start a new conversation with this system prompt, or without one
 /clear          start a new conversation
+/image FILE     attach an image to the next message
 /again          generate another response to the last message
 /undo           remove the last message and its response
 /set KEY=VALUE  set temperature, top_p, top_k, max_new_tokens or seed
@@ -120,6 +124,7 @@ class _Conversation:
 
     def _restart(self, system: str | None) -> None:
         self._system = system
+        self._attached = ""
         for speaker in self._speakers:
             speaker.turns[:] = [Message(role="system", content=system)] if system else []
 
@@ -154,6 +159,9 @@ class _Conversation:
                     self._respond(question)
                 else:
                     _print_status("there is no response to regenerate")
+            case "/image":
+                self._attached += read_image(argument.strip(" '\""), command)
+                _print_status("the image is attached to the next message")
             case "/set":
                 self._set(argument.strip())
             case "/save" if not argument.strip():
@@ -163,7 +171,9 @@ class _Conversation:
             case _ if command.startswith("/") and "/" not in command[1:]:
                 _print_status(f"unknown command {command}; type /help for a list")
             case _:
-                self._respond(line)
+                question = self._attached + line
+                self._attached = ""
+                self._respond(question)
         return True
 
     def _set(self, assignment: str) -> None:
@@ -233,6 +243,7 @@ class _Conversation:
             if rows:
                 with path.open("a", encoding="utf-8") as file:
                     file.writelines(rows)
+                export_images(list_digests("".join(rows)), path.parent)
             _print_status(f"{len(rows)} {'row' if len(rows) == 1 else 'rows'} added to {path}")
         except OSError as error:
             _print_status(f"error: cannot write {path}: {error.strerror}")

@@ -51,6 +51,10 @@ class AdapterSection(Section):
     """The linear layers to adapt: `all-linear` (all except the output layer), `attention`, `mlp`, a list of module
     names such as `[q_proj, v_proj]`, or `re:` followed by a regular expression that matches full module names.
     """
+    target_parameters: tuple[str, ...] | Literal["experts"] = ()
+    """Weights outside linear layers to adapt too: `experts` for all fused experts of a mixture, or a list of names
+    such as `[experts.down_proj]`. Each expert gets matrices of the full rank, and no dropout.
+    """
     layers: tuple[int, int] | None = None
     """Adapt only this range of layers, given as `[first, last]` and counted from 0."""
     last_n_layers: int | None = Field(default=None, ge=1)
@@ -69,6 +73,12 @@ class AdapterSection(Section):
     def _check_layer_selection(self) -> AdapterSection:
         if self.layers is not None and self.last_n_layers is not None:
             raise ValueError("layers and last_n_layers are mutually exclusive; set only one of them")
+        return self
+
+    @model_validator(mode="after")
+    def _check_target_parameters(self) -> AdapterSection:
+        if self.target_parameters and self.method == "dora":
+            raise ValueError("peft does not support target_parameters with dora; use lora or rslora")
         return self
 
 

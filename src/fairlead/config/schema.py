@@ -143,6 +143,10 @@ class DataSection(Section):
     """The maximum length of a prompt in tokens. Records with a longer prompt are dropped, and their number is
     reported. Defaults to `max_length - 1`.
     """
+    image_size: int | None = Field(default=None, ge=64, le=8192)
+    """Larger images are scaled down to about this many pixels per side, unless the model's resolution is fixed. The
+    default is the size that the model was trained with in Fairlead, or else 768 on a GPU and 512 elsewhere.
+    """
     packing: Literal["none", "best-fit", "wrapped"] = "best-fit"
     """How records are arranged in rows. `best-fit` packs several whole records into each row without padding.
     `wrapped` (plain text only) concatenates the texts and splits them into rows of `max_length` tokens. `none` uses

@@ -10,6 +10,8 @@ from typing import Any
 from fairlead.data.jinja import find_template_arguments, with_defaults, with_system_in_user
 from fairlead.data.reasoning import ReasoningFormat
 from fairlead.errors import DataError
+from fairlead.images.markers import list_digests
+from fairlead.images.processor import apply_chat_template
 from fairlead.types import Message, Tools
 from fairlead.words import find_common_prefix
 
@@ -62,9 +64,8 @@ class ChatTemplate:
         from jinja2 import TemplateError
 
         try:
-            return self._tokenizer.apply_chat_template(
-                [self._convert(turn) for turn in turns], tokenize=False, **self._build_arguments(turns, tools, opens)
-            )
+            messages = list(map(self._convert, turns))
+            return apply_chat_template(self._tokenizer, messages, **self._build_arguments(turns, tools, opens))
         except (TemplateError, TypeError, ValueError) as error:
             if len(turns) > 1 and turns[0]["role"] == "system" and self.try_render(turns[1:], tools, opens=opens):
                 raise DataError(f"the chat template rejects system messages: {error}", hint=NO_SYSTEM_HINT) from error
@@ -85,7 +86,7 @@ class ChatTemplate:
         """Return the character ranges of the template's `{% generation %}` blocks."""
         from transformers.utils import chat_template_utils
 
-        if not _MARKERS.search(self._get_template(tools)):
+        if not _MARKERS.search(self._get_template(tools)) or list_digests(turns):
             return []
         render: Any = chat_template_utils.render_jinja_template
         arguments = self._tokenizer.special_tokens_map | self._build_arguments(turns, tools, True)

@@ -13,7 +13,8 @@ from fairlead.data.formats.turns import read_response_turns
 from fairlead.data.records import load_records
 from fairlead.data.sources import Row, read_rows
 from fairlead.errors import DataError
-from fairlead.types import Preference, Ranking
+from fairlead.images.rows import insert_images, read_columns, require_images
+from fairlead.types import Conversation, Message, Preference, Ranking
 from fairlead.verdicts import parse_label
 
 Answer = Mapping[str, Any]
@@ -33,8 +34,10 @@ def read_items(path: str, models: Sequence[str] = ()) -> Iterator[tuple[Any, Seq
         if rows and all(find_response_columns(tuple(row.data)) for row in rows):
             yield from filter(None, map(_read_unjudged, rows))
         elif rows and all(row.data.keys() >= {"prompt", "response"} and "chosen" not in row.data for row in rows):
-            for data in (row.data for row in rows if row.data["response"] is not None):
-                _, responses = by_prompt.setdefault(str(data["prompt"]), (data["prompt"], []))
+            for row in (row for row in rows if row.data["response"] is not None):
+                data = row.data
+                prompt = _add_images(row, read_conversation(row, "prompt", Notes()))
+                _, responses = by_prompt.setdefault(str(prompt), (prompt, []))
                 responses.append(build_answer(data["response"], data.get("finished"), model=data.get("model") or model))
         else:
             yield from _read_ranked(file)
@@ -64,7 +67,13 @@ def _read_unjudged(row: Row) -> tuple[Any, Sequence[Answer]] | None:
         )
     prompt = read_conversation(row, CHOICE_PROMPTS, Notes())
     responses = [{"text": read_response_turns(row, side, Notes())[-1]["content"]} for side in pair]
-    return prompt if isinstance(prompt, str) else list(prompt), responses
+    return _add_images(row, prompt), responses
+
+
+def _add_images(row: Row, prompt: Conversation) -> str | list[Message]:
+    prompt = insert_images(prompt, read_columns(row.data, row.place), row.place)
+    require_images(prompt, row.place)
+    return prompt if isinstance(prompt, str) else list(prompt)
 
 
 def _read_ranked(path: str) -> Iterator[tuple[Any, Sequence[Answer]]]:

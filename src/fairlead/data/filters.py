@@ -25,6 +25,7 @@ from fairlead.data.records import load_records
 from fairlead.data.row_parser import normalise_row, read_label
 from fairlead.data.sources import Counts, Row, read_source
 from fairlead.errors import ConfigError, DataError
+from fairlead.images.markers import list_digests
 from fairlead.types import (
     PAIR_TEMPLATE,
     Conversation,
@@ -218,10 +219,13 @@ def find_duplicates(records: Sequence[Record], similarity: float | None) -> dict
     origins = [first.setdefault(_hash_record(record), index) for index, record in enumerate(records)]
     reasons = {i: "duplicate" for i, origin in enumerate(origins) if records[i] is not records[origin]}
     if similarity is not None:
-        unique = list(first.values())
-        near = {
-            unique[position] for position in near_duplicates([get_record_texts(records[i]) for i in unique], similarity)
-        }
+        by_images: defaultdict[tuple[str, ...], list[int]] = defaultdict(list)
+        for index in first.values():
+            by_images[tuple(list_digests(get_record_texts(records[index])[0]))].append(index)
+        near: set[int] = set()
+        for group in by_images.values():
+            texts = [get_record_texts(records[index]) for index in group]
+            near.update(group[position] for position in near_duplicates(texts, similarity))
         reasons |= {i: "near duplicate" for i, origin in enumerate(origins) if origin in near and i not in reasons}
     return reasons
 
@@ -256,6 +260,8 @@ class Contamination:
         for record in evaluated:
             prompt_index = self._prompts.setdefault(prompt_key(record), len(self._prompts))
             turns = [record.text] if isinstance(record, Text) else get_turn_texts(record.prompt, ("user",))
+            if any(map(list_digests, turns)):  # The same question about another image is another problem.
+                continue
             for turn in map(split_words, turns):
                 size = min(NGRAM_SIZE, len(turn))
                 for gram in _grams(turn, size) if size >= MIN_NGRAM_SIZE else ():

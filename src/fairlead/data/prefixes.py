@@ -24,9 +24,11 @@ def common_prefix(before: Tree, tree: Tree) -> int:
     """
     previous = _get_masked_prefix(before)
     current = _get_masked_prefix(tree)[:-1]
-    return next(
-        (i for i, (a, b) in enumerate(zip(previous, current, strict=False)) if a != b), min(len(previous), len(current))
-    )
+    differences = (i for i, (a, b) in enumerate(zip(previous, current, strict=False)) if a != b)
+    size = next(differences, min(len(previous), len(current)))
+    while 0 < size < len(current) and max(current[size - 1 : size + 1]) < 0:  # Two images may begin with the same id.
+        size -= 1
+    return size
 
 
 def compute_prompt_positions(trees: Sequence[Tree], *, share: bool = True) -> list[tuple[np.ndarray, int]]:

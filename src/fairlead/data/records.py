@@ -27,6 +27,7 @@ from fairlead.data.record_sources import Rows, open_sources
 from fairlead.data.row_parser import (
     CONVERSION_NOTE,
     FORMAT_NOTE,
+    IMAGE_NOTE,
     LABELS,
     NormalisedRow,
     normalise_row,
@@ -294,6 +295,8 @@ def _parse_rows(
     """Yield the records of one source with their rows. Only the records that are consumed are counted."""
     for item in items:
         detected, outcomes = parse_normalised(item, record, format, counts.notes, audit)
+        if IMAGE_NOTE in counts.notes and not counts.first_image:
+            counts.first_image = item.original.place
         is_unlabelled = False
         score = None
         is_sample = False

@@ -40,6 +40,8 @@ from fairlead.data.trees import (
     Tree,
 )
 from fairlead.errors import DataError
+from fairlead.images.markers import MARKER, keep_last
+from fairlead.images.processor import open_processor
 from fairlead.types import (
     Conversation,
     Message,
@@ -65,6 +67,9 @@ class Renderer:
     ``tools`` entry works with every template, and applies to rows that define no tools themselves. Raises DataError
     for an argument that the template does not read.
     """
+
+    reads_images = True
+    """Without a model to read the ids, the markers of images may remain text."""
 
     def __init__(
         self,
@@ -322,6 +327,8 @@ class Renderer:
         if segments and self.template != "chat" and ids[: len(self._bos)] != list(self._bos):
             ids = [*self._bos, *ids]
             mask = [loss_on_all] * len(self._bos) + mask
+        if loss_on_all:
+            mask = [is_learned and token >= 0 for token, is_learned in zip(ids, mask, strict=True)]
         return tuple(ids), mask
 
     def _apply_limits(
@@ -348,12 +355,20 @@ class Renderer:
 
     def truncate_start(self, ids: tuple[int, ...]) -> tuple[int, ...]:
         """Shorten a prompt and its response to `max_length` for scoring, by removing the oldest tokens."""
-        return ids[-self.max_length :]
+        return keep_last(ids, self.max_length)
 
     def _tokenize_drafts(self, drafts: Sequence[Draft]) -> Iterator[list[int]]:
         """Return the token ids of all pieces of the drafts, in order."""
         end = self._template.end or self.tokenizer.eos_token
-        return iter(self.piece_ids([piece for draft in drafts for piece in draft.pieces(end)]))
+        pieces = [piece for draft in drafts for piece in draft.pieces(end)]
+        for (text, before), ids in zip(pieces, self.piece_ids(pieces), strict=True):
+            yield self._tokenize_with_images(text, before) if self.reads_images and MARKER.search(text) else ids
+
+    def _tokenize_with_images(self, text: str, before: str) -> list[int]:
+        processor = open_processor(self.tokenizer)
+        if self.template != "chat":
+            raise DataError(f"data.template={self.template} has no place for images", hint="set data.template=chat")
+        return processor.encode(text, lambda expanded: self.piece_ids([(expanded, before)])[0])
 
     def _append_end(self, ids: Sequence[int], end: int | None = None) -> tuple[int, ...]:
         """Return the ids with exactly one end token, even if the text already ended with one."""

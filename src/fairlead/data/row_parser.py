@@ -24,16 +24,19 @@ from fairlead.data.formats import (
 )
 from fairlead.data.formats.context import join_context
 from fairlead.data.formats.scores import convert_thumbs, find_score_column
-from fairlead.data.formats.turns import attach_template_arguments
+from fairlead.data.formats.turns import as_turns, attach_template_arguments
 from fairlead.data.label_audit import LabelAudit
 from fairlead.data.sources import Row, clip
 from fairlead.errors import DataError
+from fairlead.images.markers import MARKER
+from fairlead.images.rows import check_markers
 from fairlead.types import Demonstration, Labelled, Preference, Prompt, Ranking, Record, Text
 from fairlead.verdicts import parse_label
 
 LABELS = ("label", "kto_tag")
 FORMAT_NOTE, CONVERSION_NOTE = "read as ", "taken: "
 """The prefixes of the keys in `Counts.notes` that count formats and conversions."""
+IMAGE_NOTE = "the prompt has images"
 UNKNOWN_LABEL = "unknown label"
 _SPECIAL_TOKEN = re.compile(r"</?s>|<unk>|<pad>|<[be]os>|<\|\w+\|>|\[/?INST\]|<(?:start|end)_of_turn>")
 
@@ -133,8 +136,21 @@ def _build_records(row: Row, names: Collection[str], format: Format, record: Rec
             original_spellings = {name: columns[plain] for name in names if (plain := to_snake_case(name)) in columns}
             outcomes[index] = replace(outcome, columns=columns | original_spellings, place=row.place)
         if not isinstance(outcome, str) and any(_SPECIAL_TOKEN.search(text) for text in _iter_texts(outcome)):
-            notes["special token written as text"] += 1
+            _note_special_tokens(outcome, row.place, notes)
     return outcomes
+
+
+def _note_special_tokens(record: Record, place: str, notes: Notes) -> None:
+    """Count a record that has special tokens, or the markers of images, which look like them."""
+    texts = list(_iter_texts(record))
+    turns = () if isinstance(record, Text) else as_turns(record.prompt)
+    responses = [turn["content"] for turn in turns if turn["role"] == "assistant"] + texts[len(turns) :]
+    text = "\n".join(texts)
+    check_markers(text, "\n".join(responses), place)
+    if MARKER.search(text):
+        notes[IMAGE_NOTE] += 1
+    if _SPECIAL_TOKEN.search(MARKER.sub("", text)):
+        notes["special token written as text"] += 1
 
 
 def detect_format(row: Row, record: RecordType, name: str = "auto") -> Format | str:

@@ -25,6 +25,7 @@ from fairlead.data.lazy import transform
 from fairlead.data.mapped import MappedStore
 from fairlead.data.render import LengthCounts, Rendered, Renderer, Tree
 from fairlead.errors import DataError
+from fairlead.images.markers import MARKER
 from fairlead.types import Record, ShowProgress, no_progress
 
 MIN_PARALLEL_RECORDS = 4000
@@ -135,6 +136,8 @@ def _render_chunks(
 
 def _init_worker(renderer: Renderer, records: Sequence[Record]) -> None:
     global _worker_inputs
+    if torch := sys.modules.get("torch"):  # Image processors use it, and its threads do not survive a fork.
+        torch.set_num_threads(1)
     _worker_inputs = renderer, records
 
 
@@ -169,13 +172,17 @@ def _get_cache_path(renderer: Renderer, records: Sequence[Record], cache: str | 
     """Return the cache file for these records, or None if they should not be cached.
 
     Small data sets are not stored in the default folder, and a tokenizer that cannot be serialised is never cached.
+    Neither are images, whose tokens depend on the model's processor.
     """
     if getattr(renderer.tokenizer, "backend_tokenizer", None) is None:
         return None
     digest = hashlib.sha256()
     size = 0
     for record in records:
-        text = repr(record).encode("utf-8", "surrogatepass")
+        description = repr(record)
+        if MARKER.search(description):
+            return None
+        text = description.encode("utf-8", "surrogatepass")
         size += len(text)
         digest.update(len(text).to_bytes(8) + text)
     if cache is None and size < MIN_CACHED_CHARACTERS:

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from statistics import fmean
-from typing import Literal, TypedDict
+from typing import Literal, NotRequired, TypedDict
 
 import numpy as np
 
@@ -58,6 +58,8 @@ class CheckRecord(TypedDict):
     preferred: list[Measurement]
     teacher: Sets
     """In distillation, the teacher's responses. They replace ``preferred``."""
+    same_with_other_image: NotRequired[list[bool]]
+    """For prompts with images: whether the model's greedy response stays the same if it is shown other images."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,7 +7,15 @@ from pathlib import Path
 
 from fairlead.diagnostics.causes import diagnose, explain_overoptimisation, suggest_evaluation
 from fairlead.diagnostics.changes import build_example, find_changes
-from fairlead.diagnostics.damage import GREEDY, SAMPLED, SET_NAMES, Finding, ResponseAssessment, list_ungraded
+from fairlead.diagnostics.damage import (
+    GREEDY,
+    SAMPLED,
+    SET_NAMES,
+    TOLERANCE,
+    Finding,
+    ResponseAssessment,
+    list_ungraded,
+)
 from fairlead.diagnostics.doubts import Doubt, compare_with_length
 from fairlead.diagnostics.drift import list_warnings
 from fairlead.diagnostics.heldout import (
@@ -28,7 +36,7 @@ from fairlead.diagnostics.overoptimisation import Assessment, assess_run
 from fairlead.diagnostics.remedies import RunSettings, suggest_retry
 from fairlead.diagnostics.runs import Row, Run, as_list, read_run
 from fairlead.diagnostics.selection import Check
-from fairlead.diagnostics.statistics import ALPHA
+from fairlead.diagnostics.statistics import ALPHA, MIN_PROMPTS
 from fairlead.tracking import RunDirectory
 
 
@@ -102,6 +110,14 @@ def _add_responses(run: Run, verdict: Verdict, check: Check) -> None:
     elif losses := assessment.select("loss"):
         verdict.add_cause("The data teach a narrow task, and the model became worse at others.")
         verdict.add_cause(_describe_largest(losses), "Use it only for that task.")
+    same = check.record.get("same_with_other_image", [])
+    if len(same) >= MIN_PROMPTS and sum(same) >= (1 - TOLERANCE) * len(same):
+        verdict.add_cause(
+            f"The model seems to ignore its images: {sum(same)} of {len(same)} greedy responses stay the same when "
+            "it is shown another image."
+        )
+        if verdict.result in (IMPROVED, SPECIALISED):
+            verdict.result = UNCONFIRMED
     if verdict.result == UNCONFIRMED:
         verdict.next = suggest_evaluation(run)
     if tolerated := assessment.select("outranked", "offset"):

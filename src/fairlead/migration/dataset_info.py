@@ -14,7 +14,7 @@ from fairlead.migration.sources import Source
 FILE = "dataset_info.json"
 COLUMNS = {
     **{"prompt": "instruction", "query": "input", "response": "output", "kto_tag": "label", "messages": "messages"},
-    **{name: name for name in ("history", "system", "tools", "chosen", "rejected")},
+    **{name: name for name in ("history", "system", "tools", "chosen", "rejected", "images")},
 }
 """Maps LLaMA-Factory's column roles to Fairlead's fields."""
 SPEAKERS = ignore_keys(
@@ -62,7 +62,7 @@ def find_source(draft: Draft, name: str, info: Mapping[str, Any], path: Path, *,
         draft.leave(f"dataset: {name}", "it is not a file or a Hugging Face Hub ID; download it and set data.path")
         return None
     tags = [str(tag) for tag in (entry.get("tags") or {}).values() if tag not in SPEAKERS]
-    unsupported = [key for key in ("folder", "num_samples", "images", "videos", "audios") if entry.get(key)]
+    unsupported = [key for key in ("folder", "num_samples", "videos", "audios") if entry.get(key)]
     if tags:
         draft.leave(f"dataset: {name}: tags", f"the tags {', '.join(tags)} are not recognised; rename them in the data")
     if unsupported:

@@ -157,7 +157,7 @@ def _convert_model(draft: Draft, algorithm: str) -> None:
         for key, bits in (("load_in_4bit", 4), ("load_in_8bit", 8)):
             if draft.take(key):
                 quantise(draft, bits, key, kind=kind, is_double=is_double)
-        draft.apply({"lora_target_parameters": Rule(note="only linear layers are adapted; expert weights stay frozen")})
+        draft.apply({"lora_target_parameters": Rule("model.adapter.target_parameters")})
     else:
         draft.mention(LORA_DEFAULTS, "TRL uses them only with use_peft=true, so all weights are trained")
     _convert_checkpointing(draft)

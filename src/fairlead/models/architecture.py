@@ -80,6 +80,7 @@ def get_classifier_class(config: Any) -> Any:
 @functools.cache
 def _define_classifier(language_model: Any) -> Any:
     """Define the class in the way transformers defines its own: the base model and a linear layer named `score`."""
+    from transformers import conversion_mapping
     from transformers.modeling_layers import GenericForSequenceClassification
 
     parent = next(base for base in language_model.__mro__ if base.__name__.endswith("PreTrainedModel"))
@@ -102,6 +103,8 @@ def _define_classifier(language_model: Any) -> Any:
         "from_config": classmethod(from_config),
     }
     name = parent.__name__.replace("PreTrainedModel", "ForSequenceClassification")
+    if renamings := conversion_mapping.get_checkpoint_conversion_mapping(language_model.__name__):
+        conversion_mapping.register_checkpoint_conversion_mapping(name, renamings, overwrite=True)
     return type(name, (GenericForSequenceClassification, parent), members)
 
 
@@ -134,10 +137,14 @@ def freeze_other_modalities(model: Any) -> None:
             parameter.requires_grad_(False)
 
 
+def list_fused_experts(model: Any) -> dict[str, nn.Parameter]:
+    """Return the expert weights that are stored as one tensor for all experts, instead of as linear layers."""
+    experts = ((name, module) for name, module in model.named_modules() if "Experts" in type(module).__name__)
+    return dict(entry for name, module in experts for entry in module.named_parameters(name, recurse=False))
+
+
 def count_fused_expert_parameters(model: Any) -> int:
-    """Count the expert weights that are stored as one tensor for all experts, instead of as linear layers."""
-    experts = (module for module in model.modules() if "Experts" in type(module).__name__)
-    return sum(parameter.numel() for module in experts for parameter in module.parameters(recurse=False))
+    return sum(parameter.numel() for parameter in list_fused_experts(model).values())
 
 
 def get_router_loss_coef(config: Any) -> float:

@@ -16,6 +16,7 @@ from fairlead.algorithms.shared.probe import compute_response_logprobs
 from fairlead.data.render import Tree
 from fairlead.data.splits import keyed_hash
 from fairlead.diagnostics.defects import ParsedResponse
+from fairlead.images.markers import keep_last
 from fairlead.ops.convert import to_list
 
 Tokens = tuple[int, ...]
@@ -61,7 +62,7 @@ class DependenceMeter:
         trees: list[Tree] = []
         for prompt, reply in texts:
             room = max(1, self._stage.renderer.max_length - len(reply))
-            trees.append(Tree((prompt + self.empty_reasoning)[-room:], [reply]))
+            trees.append(Tree(keep_last(prompt + self.empty_reasoning, room), [reply]))
         order = sorted(range(len(trees)), key=lambda index: trees[index].prompt)  # Equal prompts are computed once.
         logprobs = compute_response_logprobs(self._stage, [trees[index] for index in order], self._role)
         by_index = dict(zip(order, logprobs, strict=True))

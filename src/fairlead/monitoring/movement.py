@@ -10,6 +10,7 @@ from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.probe import compute_logprobs, measure_noise, sum_kl
 from fairlead.data.render import Tree
 from fairlead.diagnostics.rules.catalog import check_movement
+from fairlead.images.markers import keep_last
 from fairlead.types import Progress, Prompt
 
 NUM_TEXTS = 8
@@ -54,8 +55,13 @@ class MovementCheck:
             texts = renderer.prompt_ids(records)
         else:
             texts = [tree.prompt + tree.responses[0] for tree in renderer.limited(records)[0]]
-        ends = [ids[-min(NUM_TOKENS, renderer.max_length) :] for ids in texts if len(ids) > 1]
-        return compute_logprobs(self._stage, [Tree(ids[:1], [ids[1:]]) for ids in ends]) if ends else []
+        trees: list[Tree] = []
+        for text in texts:
+            ids = keep_last(text, min(NUM_TOKENS, renderer.max_length))
+            start = max((index + 1 for index, token in enumerate(ids) if token < 0), default=1)  # After the images.
+            if start < len(ids):
+                trees.append(Tree(ids[:start], [ids[start:]]))
+        return compute_logprobs(self._stage, trees) if trees else []
 
     def close(self) -> None: ...
 

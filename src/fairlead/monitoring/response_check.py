@@ -20,6 +20,7 @@ from fairlead.diagnostics.damage import EVERYDAY, GREEDY, QUESTIONS, SAMPLED, Ch
 from fairlead.diagnostics.defects import Norms, ParsedResponse, build_measurement, fit_norms
 from fairlead.diagnostics.selection import START, Candidate, Purpose
 from fairlead.diagnostics.statistics import MIN_PROMPTS
+from fairlead.images.markers import swap_images
 from fairlead.models.roles import Models
 from fairlead.monitoring.baseline import as_prompt, open_baseline
 from fairlead.monitoring.dependence import MAX_TOKENS
@@ -50,6 +51,7 @@ class ResponseCheck:
         self._use_weights = use_weights
         self._baseline = open_baseline(stage)
         self._samplings: dict[_Batch, Sampling] = {}
+        self._same_with_other_image: dict[Candidate, list[bool]] = {}
         self._taught: _Responses = {}
         """The responses of a distillation's teacher."""
         self.responses: dict[Candidate, _Responses] = {START: {}}
@@ -72,7 +74,7 @@ class ResponseCheck:
         with self._use_weights(START):
             for batch in missing:
                 responses[batch] = self._measure(batch, sampled[batch])
-            return {
+            record: CheckRecord = {
                 "step": candidate.step,
                 "scale": candidate.scale,
                 "start": self._serialize(self.responses[START], batches),
@@ -80,6 +82,20 @@ class ResponseCheck:
                 "preferred": [build_measurement(each, self._norms) for each in self._baseline.preferred],
                 "teacher": self._serialize(self._taught, batches),
             }
+        first = _Batch("verdict", GREEDY, 0)
+        if self._stage.models.images is not None and first in batches:
+            if first in missing:
+                self._same_with_other_image[candidate] = self._try_other_images(candidate, first)
+            record["same_with_other_image"] = self._same_with_other_image[candidate]
+        return record
+
+    def _try_other_images(self, candidate: Candidate, batch: _Batch) -> list[bool]:
+        prompts = self._get_prompts(batch)
+        swapped = swap_images(prompts)
+        with self._use_weights(candidate):
+            after = self._baseline.parse(sample_share(self._stage, swapped, self._samplings[batch]))
+        before = self.responses[candidate][batch]
+        return [before[i].text == after[i].text for i in range(len(prompts)) if swapped[i] != prompts[i]]
 
     @cached_property
     def _prompts(self) -> dict[Purpose, dict[str, list[Prompt]]]:

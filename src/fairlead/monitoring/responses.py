@@ -14,6 +14,7 @@ from fairlead.data.filters import get_turn_texts
 from fairlead.data.parts import find_reply_start, split_response
 from fairlead.data.render import Renderer
 from fairlead.diagnostics.defects import MAX_LABEL_TOKENS, ParsedResponse
+from fairlead.images.markers import hide_markers
 from fairlead.models.roles import Models
 from fairlead.rollout.engines.native import NativeSampler
 from fairlead.rollout.episodes.batches import sample_and_score
@@ -69,7 +70,7 @@ def parse_response(rollout: Rollout, renderer: Renderer) -> ParsedResponse:
         finished=rollout.finished,
         prompt_tokens=ids[: len(ids) - len(turn)],
         symbols=[token for token in sorted(set(turn[start:])) if not _is_word(token, renderer)],
-        prompt=get_turn_texts(rollout.prompt.prompt)[-1],
+        prompt=hide_markers(get_turn_texts(rollout.prompt.prompt)[-1]),
         text=rollout.text,
         answer=parts.answer,
         reasoning_length=start if parts.reasoning else 0,

@@ -13,6 +13,7 @@ from fairlead.diagnostics.numbers import duration, number
 from fairlead.diagnostics.outcome import Verdict
 from fairlead.diagnostics.runs import Row, Run, as_mapping, as_text, finite, read_run
 from fairlead.diagnostics.wording import format_verdict
+from fairlead.images.markers import hide_markers
 from fairlead.report.samples import extract_prompts
 from fairlead.sanitize import escape_control_characters
 from fairlead.tracking.phases import PREFIX
@@ -55,7 +56,7 @@ def format_evaluation_summary(folders: Sequence[Path], width: int | None = None)
     for other in runs[1:]:
         same = [row for row in other.responses if as_text(row.get("prompt")) == prompt]
         rows += [(other.name, _format_response(row)) for row in same[:1]]
-    rows = [("prompt", prompt), *rows]
+    rows = [("prompt", hide_markers(prompt)), *rows]
     command = f"fairlead report {' '.join(system.quote(str(run.path)) for run in runs)}"
     return "\n".join([*_align_rows(rows, _resolve_width(width)), "", f"all responses: {command}"])
 
@@ -121,7 +122,7 @@ def _format_samples(run: Run, width: int) -> Iterator[str]:
     both = [prompt for prompt in last if prompt in first] if len(steps) > 1 else []
     changed = [prompt for prompt in both if first[prompt].get("response") != last[prompt].get("response")]
     for prompt in (changed or both or [*last])[:1]:
-        rows = [("prompt", prompts[prompt])]
+        rows = [("prompt", hide_markers(prompts[prompt]))]
         rows += [(_label_step(steps[0]), _format_response(first[prompt]))] if prompt in both else []
         rows += [(_label_step(steps[-1]), _format_response(last[prompt]))]
         yield from _align_rows(rows, width)

@@ -14,6 +14,8 @@ from markupsafe import Markup
 from fairlead.diagnostics.numbers import duration, interval, number, signed
 from fairlead.diagnostics.runs import as_text
 from fairlead.files import atomic_write
+from fairlead.images.markers import hide_markers
+from fairlead.images.store import list_thumbnails
 from fairlead.sanitize import escape_control_characters
 
 
@@ -32,6 +34,8 @@ def render(package: str, template: str, values: Mapping[str, Any]) -> str:
         "duration": duration,
         "setting": format_setting,
         "plain": as_text,
+        "thumbnails": list_thumbnails,
+        "hide_markers": hide_markers,
     }
     style = Markup(_read_resource("fairlead.report", "style.css"))
     return environment.from_string(_read_resource(package, template)).render(style=style, **values)

@@ -15,7 +15,9 @@ _TOKEN_HEADER = re.compile(
     r"|\[(/?INST)\]"  # Llama 2, Mistral
 )
 _TEXT_HEADER = re.compile(r"(?:\A|\n\n|### )(?:### )?(System|Human|Question|Instruction|Assistant|Answer|Response):")
-_MARKUP = re.compile(r"<[|\uff5c][^<>\s]+[|\uff5c]>|</?s>|<end_of_turn>|<<SYS>>.*?<</SYS>>|<think>\s*(</think>)?", re.S)
+_MARKUP = re.compile(
+    r"<[|\uff5c](?!image_)[^<>\s]+[|\uff5c]>|</?s>|<end_of_turn>|<<SYS>>.*?<</SYS>>|<think>\s*(</think>)?", re.S
+)
 _ROLES: dict[str, str] = {
     **dict.fromkeys(("human", "question", "instruction", "inst"), "user"),
     **dict.fromkeys(("model", "answer", "response", "/inst"), "assistant"),

@@ -359,6 +359,7 @@ def measure_tokens(
         tokens.reference_logprobs = outputs_by_role.setdefault("reference", {})["logprobs"] = []
     if whole_kl:
         tokens.full_kl = []
+    models.prepare_images(tree.prompt for tree in trees)
     trees, distinct, copies = _remove_copies(trees)
     trees = split_large_trees(trees, budget, packed=models.forest)
     offsets = list(accumulate((len(tree.responses) for tree in trees), initial=0))

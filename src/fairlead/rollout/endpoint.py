@@ -21,6 +21,8 @@ from urllib.parse import parse_qsl, urlsplit
 from fairlead import messages
 from fairlead.errors import ConfigError, TrainingError, describe_error
 from fairlead.files import get_cache_folder
+from fairlead.images.markers import MARKER, split_parts
+from fairlead.images.store import SENT_SIZE, to_data_url
 from fairlead.types import ShowProgress, no_progress
 
 if TYPE_CHECKING:
@@ -186,7 +188,7 @@ class Endpoint:
         """
         import openai
 
-        turns = [{"role": "user", "content": question.encode("utf-8", "replace").decode()}]
+        turns = [{"role": "user", "content": _build_content(question.encode("utf-8", "replace").decode())}]
         create: Callable[..., Any] = client.chat.completions.with_raw_response.create
         while True:
             options = {self._limit_name: limit} | ({"temperature": 0} if self._sets_temperature else {})
@@ -322,6 +324,18 @@ class _Throttle:
                 self._limit, self._paused_until = max(1.0, self._limit / 2), time.monotonic() + seconds
                 messages.log(f"the judge is rate-limited; retrying in {seconds:g} s with fewer concurrent requests")
         self.cancelled.wait(seconds)
+
+
+def _build_content(question: str) -> str | list[dict[str, Any]]:
+    """Return the content of a request, in which the markers of a prompt have become its images."""
+    if not MARKER.search(question):
+        return question
+    return [
+        {"type": "image_url", "image_url": {"url": to_data_url(part["digest"], SENT_SIZE)}}
+        if "digest" in part
+        else part
+        for part in split_parts(question)
+    ]
 
 
 def _read_completion(body: dict[str, Any]) -> _Completion:

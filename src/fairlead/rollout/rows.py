@@ -23,6 +23,7 @@ from fairlead.data.render import Renderer
 from fairlead.data.sources import clip, read_rows
 from fairlead.data.templates import is_prefilled
 from fairlead.errors import DataError, TrainingError
+from fairlead.images.rows import require_images
 from fairlead.ops.sampling import stream_key
 from fairlead.types import Episode, Prompt, Reward, Rollout, Scores
 
@@ -132,6 +133,7 @@ def read_samples(path: str | Path) -> list[Row]:
                 raise DataError(f"{row.place}: {name} must be {kind.__name__}, got {clip(data[name])}")
         if not isinstance(data["prompt"], str | list):
             raise DataError(f"{row.place}: prompt must be a string or a list of messages, got {clip(data['prompt'])}")
+        require_images(data["prompt"], row.place)
         samples.append(dict(data))
     return samples
 

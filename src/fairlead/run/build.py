@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import islice
+from itertools import chain, islice
 from pathlib import Path
 from typing import Any, Literal, TypedDict
 
@@ -47,6 +47,7 @@ from fairlead.models.roles.role_layout import RewardWeights, ValueTrunk
 from fairlead.monitoring.safeguards import Safeguards, has_safeguards
 from fairlead.rollout.rewards import ModelSource, shared_reward, sources
 from fairlead.rollout.rewards.settings import has_learned_reward
+from fairlead.run import images
 from fairlead.run.automatic import count_rows, describe_choices
 from fairlead.run.data import PythonInputs, load_splits
 from fairlead.run.defaults import BASE_WIDTH, balance_labels, choose_settings
@@ -94,6 +95,8 @@ def assemble(
     say: Callable[[str], None] = lambda _: None,
     ranks: Ranks | None = None,
     progress: ShowProgress = no_progress,
+    *,
+    is_length_automatic: bool = False,
 ) -> tuple[RunContext, tuple[str, ...]]:
     """Load the records and the models of a stage. Return its context and the notes that the user should read.
 
@@ -116,6 +119,13 @@ def assemble(
             recipe, record, replace(given, audits_labels=not setup.predates_checks), progress
         )
         tokenizer, trained = _load_tokenizer(recipe, given, iter_tokenizer_texts(records), role)
+    first_image = next((count.first_image for count in counts.values() if count.first_image), "")
+    digests = images.list_images(chain(records, heldout)) if first_image or given.splits else []
+    if digests:
+        images.refuse_unsupported(recipe, has_tools=toolbox is not None)
+        say(images.fix_resolution(recipe, tokenizer, manifest, digests, first_image))
+        if is_length_automatic and "data.max_length" not in recipe.auto:
+            recipe = images.make_room(recipe, tokenizer, _read_config(recipe, given), chain(records, heldout))
     template = manifest.get("template") or choose_template(recipe, tokenizer, trained, () if manifest else records)
     for line in describe_template(recipe, tokenizer, trained, template):
         say(line)
@@ -146,6 +156,8 @@ def assemble(
     plan = _plan_memory(recipe, setup, paths, renderer, records)
     recipe = _choose_generation_batch(recipe, setup, plan)
     models, renderer, model_notes = _load_models(recipe, setup, paths, device, renderer, template)
+    if digests:
+        images.enable_images(models, renderer, digests[0])
     budget = _apply_plan(recipe, setup, models, plan)
     _distribute(recipe, models, ranks)
     rows = {split: _serialize_counts(count) for split, count in counts.items()}
@@ -273,8 +285,11 @@ def _apply_plan(recipe: Recipe, setup: _Setup, models: Models, plan: Plan | None
 def _read_width(recipe: Recipe, inputs: PythonInputs) -> int:
     if inputs.model is None and recipe.model.scratch is not None:
         return recipe.model.scratch.hidden_size
-    config = model_config(recipe.model.path or "") if inputs.model is None else inputs.model.config
-    return getattr(config.get_text_config(), "hidden_size", BASE_WIDTH)
+    return getattr(_read_config(recipe, inputs).get_text_config(), "hidden_size", BASE_WIDTH)
+
+
+def _read_config(recipe: Recipe, inputs: PythonInputs) -> Any:
+    return model_config(recipe.model.path or "") if inputs.model is None else inputs.model.config
 
 
 def _distribute(recipe: Recipe, models: Models, ranks: Ranks) -> None:

@@ -25,6 +25,7 @@ from fairlead.files import move
 from fairlead.models.lora.adapters import remove_adapters
 from fairlead.models.roles import Models
 from fairlead.run.data import IN_MEMORY, PythonInputs
+from fairlead.run.images import fingerprint_images, list_images
 
 INITIAL_WEIGHTS = ".initial.safetensors"
 """The weights before full fine-tuning, from which a resumed run rebuilds its reference. Removed when the run ends."""
@@ -99,8 +100,10 @@ def mark_finished(model: Any, path: Path) -> None:
 
 
 def fingerprint_rows(stage: RunContext, inputs: PythonInputs) -> dict[str, dict[str, str]]:
-    """Return the manifest's entries for the data that were passed as objects."""
+    """Return the manifest's entries for the data that were passed as objects, and for images."""
     entries: dict[str, dict[str, str]] = {}
+    if stage.models.images is not None:
+        entries |= fingerprint_images(list_images(chain(stage.records, stage.eval_records)))
     for name, split in inputs.splits.items():
         entries["data" if name == "train" else "eval_data"] = _fingerprint(chain(split.records, split.trees))
     if inputs.data is not None:

@@ -21,6 +21,7 @@ from fairlead.algorithms.shared.context import RunContext
 from fairlead.config import Recipe
 from fairlead.data.sources import get_revision, has_revisions
 from fairlead.errors import RunError
+from fairlead.images.processor import SIZE_KEY
 from fairlead.models.fast.fast_paths import FastPaths
 from fairlead.models.loading.load import resolve_folder
 from fairlead.ops.onednn import cpu_name
@@ -122,6 +123,7 @@ def write_manifest(
     require_same_inputs(directory, inputs)
     require_objects(directory, inputs)
     previous = directory.read_json("manifest.json") if directory.manifest.is_file() else {}
+    image_size = stage.renderer.tokenizer.init_kwargs.get(SIZE_KEY)
     directory.write_json(
         "manifest.json",
         {
@@ -143,6 +145,7 @@ def write_manifest(
             "inputs": inputs,
             "data": stage.counts,
             "template": stage.renderer.template,
+            **({"image_size": image_size} if image_size else {}),
             "parameters": stage.models.parameter_counts(),
             "micro_batch_tokens": stage.budget.tokens,
             "loader_version": previous.get("loader_version", 1) if previous else LOADER_VERSION,

@@ -13,6 +13,7 @@ from fairlead.data.render import SYSTEM_PROMPT_KEY, Renderer
 from fairlead.data.sources import clip
 from fairlead.data.text_pair import create_renderer
 from fairlead.errors import ConfigError, DataError
+from fairlead.images.processor import SIZE_KEY
 from fairlead.types import PAIR_TEMPLATE, Record, Text
 
 
@@ -65,6 +66,8 @@ def build_renderer(recipe: Recipe, tokenizer: Any, trained: str | None, records:
                 f"data.max_length={recipe.data.max_length} leaves no room for a prompt and {new_tokens} new tokens",
                 hint="raise data.max_length or lower max_new_tokens",
             )
+    if recipe.data.image_size is not None:
+        tokenizer.init_kwargs[SIZE_KEY] = recipe.data.image_size
     if recipe.data.system_prompt is not None:
         tokenizer.init_kwargs[SYSTEM_PROMPT_KEY] = recipe.data.system_prompt
         if isinstance(tokenizer.chat_template, str):

@@ -42,7 +42,16 @@ def list_example_task(resolved: ResolvedRecipe) -> dict[str, None]:
     return {key: None for key, value in values.items() if value is not None and not resolved.is_chosen(key)}
 
 
-ADAPTER_SHAPE_SETTINGS = ("method", "rank", "alpha", "target_modules", "layers", "last_n_layers", "modules_to_save")
+ADAPTER_SHAPE_SETTINGS = (
+    "method",
+    "rank",
+    "alpha",
+    "target_modules",
+    "target_parameters",
+    "layers",
+    "last_n_layers",
+    "modules_to_save",
+)
 """The adapter settings that its weights depend on."""
 
 

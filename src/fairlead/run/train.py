@@ -173,8 +173,11 @@ def _build_and_train(
             hashes = fingerprint_inputs(recipe, inputs, manifest.get("inputs", {}))
         require_same_inputs(directory, hashes)
     inputs = replace(inputs, revisions=ranks.broadcast(lambda: get_revisions(hashes)))
+    is_length_automatic = bool(recipe.auto) and not resolved.is_chosen("data.max_length")
     with gc_disabled():
-        stage, notes = assemble(recipe, algorithm, inputs, directory.path, report, ranks, progress)
+        stage, notes = assemble(
+            recipe, algorithm, inputs, directory.path, report, ranks, progress, is_length_automatic=is_length_automatic
+        )
     if inputs.model is not None and ranks.size == 1:
         remember_start(inputs.model, stage.models, directory.path, hashes["model"]["sha256"])
     precision = ranks.broadcast(lambda: _choose_precision(stage, manifest))

@@ -24,6 +24,7 @@ from fairlead.devices import pick_device
 from fairlead.errors import ConfigError
 from fairlead.evaluation.opening import open_finished_run
 from fairlead.models.architecture import get_max_positions
+from fairlead.models.loading.folders import read_base_config
 from fairlead.models.loading.inference import read_run_settings
 from fairlead.models.loading.load import load_recipe_tokenizer, resolve_folder
 from fairlead.models.loading.weights_hash import weights_sha256
@@ -39,6 +40,7 @@ from fairlead.rollout.select import mask_top_k
 from fairlead.rollout.settings import EpisodeSettings, GenerationSettings
 from fairlead.rollout.store import RolloutStore, choose_chunk_size
 from fairlead.run.build import build_renderer
+from fairlead.run.images import list_images, make_room, refuse_unsupported
 from fairlead.run.preflight import require_packages
 from fairlead.run.resolve import resolve
 from fairlead.samples.settings import Settings, parse_command_settings, require_jsonl
@@ -48,7 +50,7 @@ OTHERS = (
     "seed",
     "threads",
     *(f"data.{name}" for name in ("format", "columns", "limit", "template", "max_length", "max_prompt_length")),
-    *("data.chat_template_kwargs", "data.labels", "data.ignore_columns", "data.system_prompt"),
+    *("data.chat_template_kwargs", "data.labels", "data.ignore_columns", "data.system_prompt", "data.image_size"),
     *(f"model.{name}" for name in ("device", "dtype", "tokenizer", "quantize", "adapter", "attention", "kernels")),
 )
 """The recipe settings that apply to this command."""
@@ -122,7 +124,10 @@ def generate(
         torch.set_num_threads(recipe.threads)
     records, counts = load_records(str(prompts), Prompt, limit=recipe.data.limit, **recipe.data.reading_options)
     num_samples = options.best_of or options.num_samples
-    rollouts, renderer, dropped = _sample(recipe, records, num_samples, out, say, create_toolbox(recipe, objects))
+    toolbox = create_toolbox(recipe, objects)
+    if counts.first_image:
+        refuse_unsupported(recipe, has_tools=toolbox is not None)
+    rollouts, renderer, dropped = _sample(recipe, records, num_samples, out, say, toolbox)
     gc.collect()  # Modules form reference cycles, so the policy would otherwise stay loaded with the reward.
     rows = build_sample_rows(rollouts, num_samples, renderer)
     scores = {}
@@ -190,6 +195,8 @@ def _sample(
     path = str(recipe.model.path)
     require_policy(path)
     tokenizer, template = load_recipe_tokenizer(recipe.model, (), "policy")
+    if "max_length" not in recipe.data.model_fields_set and list_images(records):
+        recipe = make_room(recipe, tokenizer, read_base_config(path), records)
     renderer = build_renderer(recipe, tokenizer, template)
     fitting, lengths = renderer.prompts(records)
     prompts = [prompt for prompt, _ in fitting]

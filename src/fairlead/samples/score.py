@@ -19,6 +19,7 @@ from fairlead.data.sources import Counts, Row, write_jsonl
 from fairlead.devices import pick_device
 from fairlead.errors import ConfigError, DataError
 from fairlead.evaluation.opening import open_finished_run
+from fairlead.images.rows import make_portable
 from fairlead.rollout.rewards import ModelReward, open_model
 from fairlead.samples.score_samples import are_samples, score_samples
 from fairlead.samples.settings import parse_command_settings, require_jsonl
@@ -189,7 +190,7 @@ def _score_rows(
 def _add_scores(row: Row, answers: RowResponses, scores: list[float | None], counts: Counts) -> dict[str, Any]:
     new = {"scores": scores} if answers.columns == ("scores",) else dict(zip(answers.columns, scores, strict=True))
     data: dict[str, Any] = {}
-    for name, value in row.data.items():
+    for name, value in make_portable(row.data, row.place).items():
         if name not in new or value is None:
             data[name] = value
         elif f"{EXISTING_COLUMN_PREFIX}{name}" in row.data:

@@ -111,7 +111,9 @@ def score_samples(
 def _build_renderer(reward: RewardLike, tokenizer: str | None, template: str) -> Renderer:
     origin = tokenizer or next(iter(model_paths(reward)), None)
     if origin is None:  # The reward reads only text, so any tokenizer will do.
-        return create_renderer(train_tokenizer((), 260, NO_LENGTH_LIMIT), template="plain", max_length=NO_LENGTH_LIMIT)
+        renderer = Renderer(train_tokenizer((), 260, NO_LENGTH_LIMIT), template="plain", max_length=NO_LENGTH_LIMIT)
+        renderer.reads_images = False
+        return renderer
     folder = Path(origin) / "model"
     saved_template = read_meta(folder if folder.is_dir() else Path(origin)).get("template", "auto")
     return create_renderer(

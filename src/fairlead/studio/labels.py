@@ -22,6 +22,8 @@ from typing import Any
 
 from fairlead.data.sources.labels import OTHER_CHOICES, SKIP, read_votes
 from fairlead.errors import ConfigError
+from fairlead.images.markers import list_digests
+from fairlead.images.store import EXPORT_FOLDER, export_images, import_images
 
 UNDO = "undo"
 """The stored choice of a vote that withdraws an earlier vote."""
@@ -77,6 +79,8 @@ class Labels:
 
     def __init__(self, path: Path) -> None:
         path.parent.mkdir(parents=True, exist_ok=True)
+        self._folder = path.parent
+        import_images((file.name for file in path.parent.glob(f"{EXPORT_FOLDER}/[!.]*")), path.parent)
         self._lock = threading.RLock()
         self._connection = sqlite3.connect(path, timeout=30, isolation_level=None, check_same_thread=False)
         # Without a write-ahead log, a copy of the one file contains every label.
@@ -167,6 +171,7 @@ class Labels:
                 if len({response["text"] for response in responses}) < 2:
                     num_ignored += 1
                     continue
+                export_images(list_digests(_to_json(prompt)), self._folder)
                 added = self._connection.execute(
                     "insert or ignore into items (task, prompt, answers, digest) values (?, ?, ?, ?)",
                     (task, _to_json(prompt), _to_json(responses), _hash_item(prompt, responses)),

@@ -9,6 +9,8 @@ from typing import Any
 from fairlead.diagnostics.responses import format_episode
 from fairlead.diagnostics.runs import Row, as_list, as_mapping, as_text, finite
 from fairlead.errors import ConfigError
+from fairlead.images.markers import hide_markers
+from fairlead.images.store import list_thumbnails
 from fairlead.report.samples import extract_prompts
 from fairlead.sanitize import escape_control_characters
 from fairlead.studio.run_files import iter_rows
@@ -37,6 +39,7 @@ def read_responses(run: Path, source: str | None = None, step: int | None = None
     if step not in steps[source]:
         raise ConfigError(f"{run.name} has no {source} at step {step}", hint=f"the last step is {steps[source][-1]}")
 
+    rows: list[dict[str, Any]]
     if source == ROLLOUTS:
         rollouts = islice(iter_rows(rounds[step]), MAX_ROWS)
         rows = [{"prompt": escape_control_characters(as_text(row.get("prompt"))), **_describe(row)} for row in rollouts]
@@ -53,6 +56,9 @@ def read_responses(run: Path, source: str | None = None, step: int | None = None
             }
             for row in by_step[step][:MAX_ROWS]
         ]
+    for row in rows:
+        if images := list_thumbnails(row["prompt"]):
+            row |= {"images": images, "prompt": hide_markers(row["prompt"])}
     return {"steps": steps, "source": source, "step": step, "rows": rows}
 
 

@@ -21,6 +21,8 @@ from fairlead.data.filters import detect_record_type
 from fairlead.data.sources.labels import FILE, iter_pairs, iter_written_responses
 from fairlead.diagnostics.outcome import read_verdict
 from fairlead.errors import ConfigError, DataError
+from fairlead.images.markers import hide_markers
+from fairlead.images.store import SENT_SIZE, list_thumbnails
 from fairlead.studio import outcome, rounds, sampling
 from fairlead.studio.accounts import validate_name
 from fairlead.studio.markup import render_markdown
@@ -237,7 +239,10 @@ def _present_item(item: dict[str, Any]) -> dict[str, Any]:
     turns = [prompt] if isinstance(prompt, str) else [turn.get("content") or "" for turn in prompt]
     responses = [build_answer(response["text"], response.get("finished")) for response in item["answers"]]
     html = {
-        "prompt": [render_markdown(turn) for turn in turns],
+        "prompt": [render_markdown(hide_markers(turn)) for turn in turns],
         "answers": [render_markdown(response["text"]) for response in responses],
     }
+    images = [list_thumbnails(turn, SENT_SIZE) for turn in turns]
+    if any(images):
+        item = item | {"images": images}
     return item | {"answers": responses, "html": html}

@@ -14,11 +14,12 @@ from fairlead.data.heldout import prompt_key
 from fairlead.data.pack import best_fit
 from fairlead.data.trees import GivenSplit, count_tokens
 from fairlead.errors import ConfigError, DataError
+from fairlead.images.processor import SIZE_KEY
 from fairlead.models.architecture import get_max_positions
 from fairlead.run.arguments import as_rows, read_arguments
 from fairlead.run.data import PythonInputs
 from fairlead.trl.configs import OnlineConfig
-from fairlead.trl.rows import Row, RowReader, is_conversational, read_prompts
+from fairlead.trl.rows import Row, RowReader, encode_turns, inline_images, is_conversational, read_prompts
 from fairlead.trl.settings import convert_fields, count_interval, list_changed_fields
 
 
@@ -33,6 +34,8 @@ def build_job(trainer: Any, datasets: Mapping[str, Any], folder: Path) -> tuple[
     if not hasattr(trainer.model, "unload"):
         settings["model.adapter"] = None
     sources = {"model": trainer.model, "tokenizer": trainer.processing_class}
+    if size := (args.fairlead_settings or {}).get("data.image_size"):
+        trainer.processing_class.init_kwargs[SIZE_KEY] = size
     splits: dict[str, GivenSplit] = {}
     recipe: Any = trainer.algorithm if args.fairlead_auto else {"algorithm": trainer.algorithm}
     if args.fairlead_auto or trainer.episodes.get("environment_factory"):
@@ -76,10 +79,10 @@ def _list_rows(trainer: Any, dataset: Any, split: str) -> list[Row]:
     rows = list(islice(as_rows(dataset, f"{split}_dataset"), limit))
     if not rows:
         raise DataError(f"{split}_dataset is empty", hint="check the filters that were applied to it")
-    if images := {"image", "images"} & rows[0].keys():
-        raise DataError(f"{split}_dataset has the column {min(images)}", hint="images are not supported; remove it")
     if trainer.formatting_func is None:
-        return rows
+        return rows if args.fairlead_auto else [inline_images(row, f"row {index}") for index, row in enumerate(rows)]
+    if images := {"image", "images"} & rows[0].keys():
+        raise DataError(f"formatting_func would drop the column {min(images)}", hint="remove one or the other")
     texts = list(map(trainer.formatting_func, rows))
     if not all(isinstance(text, str) for text in texts):
         raise DataError("formatting_func did not return a string", hint="it receives one row, and returns its text")
@@ -106,11 +109,14 @@ def _choose_max_length(trainer: Any, splits: Mapping[str, GivenSplit]) -> int:
             **template_options,
         }
         prompts = (record.prompt for split in splits.values() for record in split.records)
-        texts = [
-            each if isinstance(each, str) else tokenizer.apply_chat_template(list(each), tokenize=False, **options)
+        longest_prompt = max(
+            len(
+                tokenizer.encode(each, verbose=False)
+                if isinstance(each, str)
+                else encode_turns(tokenizer, each, **options)
+            )
             for each in prompts
-        ]
-        longest_prompt = max(map(len, tokenizer(texts, verbose=False).input_ids))
+        )
         needed = longest_prompt + args.max_completion_length
         wanted = needed + longest_prompt // 8  # Fairlead tokenises turns separately, which can take a few more tokens.
     else:

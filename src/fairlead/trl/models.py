@@ -7,9 +7,10 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from transformers import AutoModelForCausalLM, AutoModelForSequenceClassification, AutoTokenizer
+from transformers import AutoConfig, AutoTokenizer
 
 from fairlead.errors import ConfigError
+from fairlead.models.architecture import get_classifier_class, get_language_model_class
 from fairlead.rollout.rewards.loaded import LoadedReward
 from fairlead.types import Rollout
 
@@ -36,7 +37,9 @@ def load_model(model: Any, args: Any, *, is_reward: bool, quantization_config: A
     if (Path(model) / "adapter_config.json").is_file():
         peft_class = AutoPeftModelForSequenceClassification if is_reward else AutoPeftModelForCausalLM
         return peft_class.from_pretrained(os.fspath(model), is_trainable=True, trust_remote_code=False, **options)
-    model_class = AutoModelForSequenceClassification if is_reward else AutoModelForCausalLM
+    location = {name: options[name] for name in ("revision", "token", "subfolder", "cache_dir") if name in options}
+    config = AutoConfig.from_pretrained(os.fspath(model), trust_remote_code=False, **location)
+    model_class = get_classifier_class(config) if is_reward else get_language_model_class(config)
     return model_class.from_pretrained(os.fspath(model), trust_remote_code=False, **options)
 
 
@@ -44,7 +47,9 @@ def load_tokenizer(tokenizer: Any, origin: Any, args: Any) -> Any:
     """Return the tokenizer with the configuration's tokens and template. ``origin`` is the model or its path."""
     if tokenizer is None:
         tokenizer = AutoTokenizer.from_pretrained(getattr(origin, "name_or_path", origin), trust_remote_code=False)
+    template = tokenizer.chat_template
     tokenizer = getattr(tokenizer, "tokenizer", tokenizer)  # A processor contains one.
+    tokenizer.chat_template = template or tokenizer.chat_template
     if path := getattr(args, "chat_template_path", None):
         if not os.path.isfile(path):
             raise ConfigError(

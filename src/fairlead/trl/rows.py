@@ -15,16 +15,55 @@ import torch
 
 from fairlead.data.trees import GivenSplit, LengthCounts, Tree
 from fairlead.errors import DataError, describe_error
+from fairlead.images import rows as images
+from fairlead.images.markers import has_image_ids, list_digests
+from fairlead.images.processor import apply_chat_template, open_processor
 from fairlead.types import Demonstration, Labelled, Preference, Prompt, Record, Text
 
 Row = Mapping[str, Any]
 Example = tuple[Record, Tree]
+CONVERSATION_COLUMNS = ("messages", "prompt", "completion", "chosen", "rejected")
 SHAREGPT_ROLES = {"human": "user", "gpt": "assistant"}
 
 
 def is_conversational(row: Row) -> bool:
     names = ("messages", "conversations", "prompt", "chosen")
     return any(isinstance(row.get(name), list) for name in names)
+
+
+def inline_images(row: Row, place: str) -> Row:
+    """Return a row whose turns have plain texts, in which its images are markers."""
+    converted = {name: value for name, value in row.items() if name not in images.COLUMNS}
+    names = [name for name in CONVERSATION_COLUMNS if isinstance(row.get(name), list)]
+    for name in names:
+        converted[name] = [_join_parts(turn, place) for turn in row[name]]
+    markers = images.read_columns(row, place)
+    if markers and not names:
+        raise DataError(f"{place} has an image, but no messages", hint="use TRL's conversational format")
+    for name in ["prompt"] if "prompt" in names else names:
+        converted[name] = list(images.insert_images(converted[name], markers, place))
+        images.check_markers("".join(turn.get("content") or "" for turn in converted[name]), "", place)
+    return converted
+
+
+def _join_parts(turn: Row, place: str) -> Row:
+    if not isinstance(turn.get("content"), list):
+        return turn
+    texts: list[str] = []
+    for part in turn["content"]:
+        if part["type"] not in ("text", *images.PART_TYPES):
+            raise DataError(f"{place} has a part of type {part['type']!r}", hint="use only text and images")
+        texts.append(part["text"] if part["type"] == "text" else images.read_part(part, place))
+    return {**turn, "content": "".join(texts)}
+
+
+def encode_turns(tokenizer: Any, turns: Sequence[Row], **options: Any) -> list[int]:
+    """Tokenise a conversation. As in TRL, a model that has a processor gets typed content."""
+    if tokenizer.init_kwargs.get("processor_class"):
+        turns = [{**turn, "content": [{"type": "text", "text": turn.get("content") or ""}]} for turn in turns]
+    text = apply_chat_template(tokenizer, turns, **options)
+    tokenize = partial(tokenizer.encode, add_special_tokens=False, verbose=False)
+    return open_processor(tokenizer).encode(text, tokenize) if list_digests(text) else tokenize(text)
 
 
 def read_prompts(rows: Sequence[Row]) -> GivenSplit:
@@ -94,6 +133,8 @@ class RowReader:
     def _truncate(self, tree: Tree) -> Tree | None:
         """Return None for a row that TRL drops: one without a trained token, or any long pair of a reward model."""
         room = self._max_length - len(tree.prompt)
+        if has_image_ids(tree.prompt[self._max_length :]):  # Truncation never cuts an image.
+            return None
         if room < 1 and any(tree.prompt_mask[1 : self._max_length]):
             return _build_masked_tree(tree.prompt, tree.prompt_mask[: self._max_length])
         is_long = max(map(len, tree.responses)) > room
@@ -108,7 +149,7 @@ class RowReader:
             ids = tokenizer(content.removesuffix(end) + end, verbose=False).input_ids
         else:
             options = {"tools": list(_read_tools(row)) or None, **(row.get("chat_template_kwargs") or {})}
-            ids = tokenizer.apply_chat_template(content, add_generation_prompt=is_prompt, return_dict=False, **options)
+            ids = encode_turns(tokenizer, content, add_generation_prompt=is_prompt, **options)
         if self._algorithm == "orpo":  # This trainer adds both tokens to whatever the template wrote.
             if tokenizer.bos_token_id not in (None, *ids[:1]):
                 ids.insert(0, tokenizer.bos_token_id)
@@ -171,7 +212,7 @@ class RowReader:
         """Use the template's generation markers. Without them, a turn is what it adds to its generation prompt."""
         if isinstance(turns, str):
             raise ValueError("assistant_only_loss needs conversations")
-        if "endgeneration" in self._tokenizer.get_chat_template():
+        if "endgeneration" in self._tokenizer.get_chat_template() and not has_image_ids(ids):
             options = {"tools": list(_read_tools(row)) or None, **(row.get("chat_template_kwargs") or {})}
             marked = self._tokenizer.apply_chat_template(turns, return_assistant_tokens_mask=True, **options)
             return list(map(bool, marked["assistant_masks"]))
@@ -202,6 +243,7 @@ class RowReader:
 
 def _build_masked_tree(ids: Sequence[int], mask: Sequence[bool]) -> Tree:
     """The last stretch of trained tokens becomes the response. Nothing predicts the first token of a text."""
+    mask = [is_trained and token >= 0 for token, is_trained in zip(ids, mask, strict=False)]
     end = max((index + 1 for index, is_trained in enumerate(mask) if is_trained), default=1)
     start = max((index + 1 for index, is_trained in enumerate(mask[:end]) if not is_trained), default=1)
     return Tree(ids[:start], [ids[start:end]], mask[:start] if any(mask[1:start]) else ())
@@ -238,8 +280,6 @@ def _as_conversation(prompt: Any) -> Any:
     """Arrow gives each turn the keys of all others, with the value None."""
     if isinstance(prompt, str):
         return prompt
-    if any(isinstance(turn.get("content"), list) for turn in prompt):
-        raise DataError("the content of a turn is a list of parts", hint="join its text; images are not supported")
     return tuple({"content": ""} | {key: value for key, value in turn.items() if value is not None} for turn in prompt)
 
 

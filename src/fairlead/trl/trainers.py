@@ -24,8 +24,10 @@ from fairlead.config.resolve import ResolvedRecipe
 from fairlead.diagnostics.wording import format_verdict
 from fairlead.errors import ConfigError, RunError
 from fairlead.files import atomic_write
+from fairlead.models.architecture import get_text_prefix, is_multimodal
 from fairlead.models.lora.adapters import PEFT_DEPRECATION
 from fairlead.models.saving.push import push
+from fairlead.models.saving.save import copy_processor_files
 from fairlead.run.fork import rewind
 from fairlead.run.manifest import hash_weights
 from fairlead.run.resolve import match_stored_recipe
@@ -119,6 +121,9 @@ class Trainer:
             )
         if self.algorithm == "reward":
             config = replace(config, task_type="SEQ_CLS")
+        if is_multimodal(self.model.config) and config.exclude_modules is None:
+            messages.log("the adapter is added only to the text model, because the vision tower stays frozen")
+            config = replace(config, exclude_modules=f"(?!{re.escape(get_text_prefix(self.model))}|lm_head).*")
         with warnings.catch_warnings():
             warnings.filterwarnings("ignore", PEFT_DEPRECATION, FutureWarning)
             self.model = get_peft_model(self.model, config)
@@ -242,6 +247,7 @@ class Trainer:
         self.processing_class.save_pretrained(folder)
         if saved is not None:
             shutil.copy(saved / "README.md", folder)
+            copy_processor_files(str(saved), folder)
 
     def push_to_hub(self, commit_message: str = "End of training", token: str | None = None, **card: Any) -> str | None:
         """Upload the model, but not the run's checkpoints or responses, and return the repository's URL."""

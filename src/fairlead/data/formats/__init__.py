@@ -309,7 +309,7 @@ _RENAMED_FIELDS = KNOWN_FIELDS | {*SCORE_FIELDS, *THUMB_FIELDS}
 
 UNSUPPORTED_LMFLOW_TYPES = {
     "float_only": "its rows are numbers, so there is no text to train on",
-    "image_text": "its rows contain images, and Fairlead reads text only",
+    "image_text": "convert its rows to a prompt, a response and a column `images`",
 }
 """The LMFlow types that are not supported, with the reason."""
 

@@ -14,6 +14,7 @@ from typing import Any
 
 from fairlead.data.sources import Row, clip
 from fairlead.errors import DataError
+from fairlead.images import rows as images
 from fairlead.types import Demonstration, Labelled, Preference, Prompt, Ranking, Record, Text
 from fairlead.verdicts import parse_label
 
@@ -34,7 +35,8 @@ _METADATA = re.compile(
 ALPACA_EXTRAS = ("input", "context", "history")
 PROMPT_EXTRAS = ("system", "system_prompt", "tools")
 """Columns that become part of the prompt in every format."""
-MEDIA = ("image", "images", "audio", "audios", "video", "videos")
+UNSUPPORTED_MEDIA = ("audio", "audios", "video", "videos")
+MEDIA = (*images.COLUMNS, *UNSUPPORTED_MEDIA)
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +64,7 @@ class Format:
     def columns(self, data: Data) -> dict[str, Any]:
         """Return the fields that are not part of the prompt. They are passed to reward functions."""
         used = {find_field(data, names) for names in self.prompt or self.fields[:1]}
-        used |= {*PROMPT_EXTRAS} | {*(ALPACA_EXTRAS if "instruction" in used else ())}
+        used |= {*PROMPT_EXTRAS, *images.COLUMNS} | {*(ALPACA_EXTRAS if "instruction" in used else ())}
         return {name: value for name, value in data.items() if name not in used}
 
     def parse(self, row: Row, notes: Notes | None = None) -> Parsed:
@@ -72,10 +74,10 @@ class Format:
         wrong type.
         """
         row_notes = Notes()
-        for name in MEDIA:
+        for name in UNSUPPORTED_MEDIA:
             if row.data.get(name):
                 raise DataError(
-                    f"{row.place}: the row has {name}, but Fairlead reads text only: {clip(row.data[name])}",
+                    f"{row.place}: the row has {name}, but Fairlead reads only text and images: {clip(row.data[name])}",
                     f"remove these rows, or set data.ignore_columns=[{name}] if the prompt does not depend on it",
                 )
         if any(value is None for value in row.data.values()):
@@ -83,7 +85,23 @@ class Format:
         parsed = self.parser(row, row_notes)
         if notes is not None:
             notes.update(row_notes.keys())
-        return parsed
+        if isinstance(parsed, str) or row.data.keys().isdisjoint(images.COLUMNS):
+            return parsed
+        markers = images.read_columns(row.data, row.place)
+        if isinstance(parsed, list):
+            return [_add_images(record, markers, row.place) for record in parsed]
+        return _add_images(parsed, markers, row.place)
+
+
+def _add_images(record: Record, markers: list[str], place: str) -> Record:
+    if not markers:
+        return record
+    if isinstance(record, Text):
+        raise DataError(
+            f"{place}: the row has an image and plain text, but images must be part of a prompt",
+            "give the row a prompt and a response, or set data.ignore_columns=[image,images]",
+        )
+    return replace(record, prompt=images.insert_images(record.prompt, markers, place))
 
 
 def find_field(data: Data, names: str) -> str:

@@ -19,6 +19,7 @@ from fairlead.data.formats.base import (
 from fairlead.data.formats.scores import find_score_column
 from fairlead.data.formats.turns import read_messages
 from fairlead.data.sources import Row
+from fairlead.images import rows as images
 
 _MESSAGE_FIELDS = frozenset(("message_id", "parent_id", "role", "text"))
 _ROLES = {"prompter": "user"}
@@ -118,7 +119,10 @@ def get_group_key(row: Row, *, uses_scores: bool = False) -> str | None:
     row = _split_conversation(row) if uses_scores else row
     fields = _get_prompt_fields(row)
     has_prompt = not fields.keys().isdisjoint((*_PROMPT_FIELDS, "input") if uses_scores else _PROMPT_FIELDS)
-    return repr(fields) if has_prompt and not row.data.keys().isdisjoint(_RESPONSE_FIELDS) else None
+    if not has_prompt or row.data.keys().isdisjoint(_RESPONSE_FIELDS):
+        return None
+    texts = {name: value for name, value in fields.items() if name not in images.COLUMNS}
+    return repr(texts) + "".join(images.read_columns(fields, row.place))
 
 
 def join_group(rows: Sequence[Row]) -> Row:
@@ -140,7 +144,7 @@ def _split_conversation(row: Row) -> Row:
 
 
 def _get_prompt_fields(row: Row) -> dict[str, Any]:
-    names = (*_PROMPT_FIELDS, *PROMPT_EXTRAS, *ALPACA_EXTRAS, "chat_template_kwargs")
+    names = (*_PROMPT_FIELDS, *PROMPT_EXTRAS, *ALPACA_EXTRAS, *images.COLUMNS, "chat_template_kwargs")
     return {name: row.data[name] for name in names if row.data.get(name) not in (None, "")}
 
 

@@ -31,6 +31,7 @@ LIST_FIELDS = (
     "history",
     "attributes",
     "instances",
+    "images",
 )
 _STRUCTURES = frozenset((*CONVERSATION_FIELDS, *TEXT_OR_TURN_FIELDS, *LIST_FIELDS))
 _WORD_BOUNDARY = re.compile(r"(?<=[a-z0-9])(?=[A-Z])|[^A-Za-z0-9]+")

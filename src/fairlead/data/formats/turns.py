@@ -11,6 +11,7 @@ from typing import Any, cast
 from fairlead.data.formats.base import Data, Notes, Parsed, build_type_error, find_field, parse_boolean_label
 from fairlead.data.sources import Row, clip
 from fairlead.errors import DataError
+from fairlead.images.rows import PART_TYPES, read_part
 from fairlead.types import Conversation, Demonstration, Labelled, Message, Prompt, Record, Text, Tools
 
 ROLES = {
@@ -192,16 +193,18 @@ def _read_parts(place: str, parts: list[Any], message: Message) -> list[dict[str
         value = next((part[key] for key in ("value", "text", str(kind)) if key in part), None) if kind else None
         if kind == "tool_call":
             calls += [_parse_tool_call(place, call) for call in as_list(_parse_json(place, value))]
+        elif kind in PART_TYPES:
+            message["content"] += read_part(part, place)
         elif kind in ("text", "reasoning", "thinking") and isinstance(value, str):
             key = "content" if kind == "text" else "reasoning_content"
             message[key] = message.get(key, "") + value
         else:
-            media = isinstance(kind, str) and kind.removeprefix("input_").split("_")[0] in ("image", "audio", "video")
+            media = isinstance(kind, str) and kind.removeprefix("input_").split("_")[0] in ("audio", "video")
             raise DataError(
                 f"{place} contains a part of type {kind!r}, which is not supported: {clip(part)}",
-                "Fairlead reads text only; remove these rows"
+                "Fairlead reads only text and images; remove these rows"
                 if media
-                else 'a part is {"type": "text", "text": "..."}, or has the type reasoning or tool_call',
+                else 'a part is {"type": "text", "text": "..."}, or has the type image, reasoning or tool_call',
             )
     return calls
 

@@ -34,6 +34,8 @@ class Counts:
     meanings: list[str] = field(default_factory=list[str], compare=False)
     """How the values of each label or verdict column were read."""
     warnings: list[str] = field(default_factory=list[str], compare=False)
+    first_image: str = field(default="", compare=False)
+    """The place of the first row that has an image."""
 
     def as_dict(self) -> dict[str, Any]:
         return {

@@ -12,6 +12,8 @@ from typing import IO, TYPE_CHECKING, Any
 
 from fairlead import files
 from fairlead.errors import DataError
+from fairlead.images.markers import list_digests
+from fairlead.images.store import export_images
 
 if TYPE_CHECKING:
     import pyarrow
@@ -44,9 +46,11 @@ def write_jsonl(path: str | Path, rows: Iterable[Mapping[str, Any]]) -> int:
     with atomic_write(path) as file:
         for number, row in enumerate(rows, start=1):
             try:
-                file.write(json.dumps(row, ensure_ascii=False, allow_nan=False).encode() + b"\n")
+                line = json.dumps(row, ensure_ascii=False, allow_nan=False)
+                file.write(line.encode() + b"\n")
             except (TypeError, ValueError) as error:
                 raise DataError(f"{path}: row {number} cannot be written as JSON: {error}") from error
+            export_images(list_digests(line), path.parent)
     return number
 
 

@@ -179,6 +179,9 @@ def _decode_tokens(
     context = before
     pending = list[int]()
     for position, (token_id, is_learned) in enumerate(zip(ids, mask, strict=True)):
+        if token_id < 0:
+            yield "<image>" if position == 0 or ids[position - 1] >= 0 else "", is_learned, True
+            continue
         if token_id in special:
             yield str(tokenizer.convert_ids_to_tokens(token_id)), is_learned, True
             context = [token_id]

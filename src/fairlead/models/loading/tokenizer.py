@@ -16,7 +16,7 @@ from fairlead.models.saving.reward_tokenizer import restore_training_tokenizer
 
 def load_tokenizer(origin: str) -> Any:
     """Load the tokenizer of a run, a folder or a Hub ID, and fill in missing EOS and padding tokens."""
-    from transformers import AutoTokenizer
+    from transformers import AutoTokenizer, ProcessorMixin
 
     has_tokenizer = (Path(origin) / "tokenizer_config.json").is_file()  # A folder with only a tokenizer is sufficient.
     folder = resolve_folder(origin) if Path(origin).exists() and not has_tokenizer else None
@@ -36,6 +36,9 @@ def load_tokenizer(origin: str) -> Any:
     for key in ("is_local", "local_files_only"):  # These loading options would otherwise be saved with it.
         tokenizer.init_kwargs.pop(key, None)
     restore_training_tokenizer(tokenizer)
+    if not tokenizer.chat_template and tokenizer.init_kwargs.get("processor_class"):
+        with contextlib.suppress(OSError):  # Some vision-language models have a template only in their processor.
+            tokenizer.chat_template = ProcessorMixin.get_processor_dict(tokenizer.name_or_path)[0].get("chat_template")
     if tokenizer.eos_token_id is None:
         tokenizer.eos_token = _find_eos_token(origin if folder is None else str(folder), tokenizer)
     if tokenizer.pad_token_id is None:

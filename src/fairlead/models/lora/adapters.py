@@ -26,6 +26,7 @@ from fairlead.models.lora.plain_peft import hide_bitsandbytes
 from fairlead.models.lora.targets import (
     find_modules_to_save,
     find_target_modules,
+    find_target_parameters,
     get_embeddings,
     is_tied,
 )
@@ -36,7 +37,6 @@ UNSUPPORTED_OPTIONS = (
     "rank_pattern",
     "alpha_pattern",
     "layer_replication",
-    "target_parameters",
     "trainable_token_indices",
     "lora_bias",
     "use_qalora",
@@ -90,6 +90,11 @@ def add_adapters(model: Any, wanted: Mapping[str, Adapter], dtype: torch.dtype) 
     from peft import get_peft_model
 
     configs = {name: _build_lora_config(model, adapter.settings) for name, adapter in wanted.items()}
+    if len({frozenset(config.target_parameters) for config in configs.values() if config.target_parameters}) > 1:
+        raise ModelError(
+            f"the adapters {' and '.join(configs)} have different target_parameters, so they cannot share a model",
+            hint="use the same for both, or set model.roles=separate",
+        )
     has_tied_head = is_tied(model)
     first, *others = wanted
     with warnings.catch_warnings():
@@ -107,6 +112,10 @@ def add_adapters(model: Any, wanted: Mapping[str, Adapter], dtype: torch.dtype) 
         for parameter in get_adapter_parameters(wrapped, name).values():
             parameter.data = parameter.data.to(dtype)
             parameter.requires_grad_(adapter.trained)
+        if adapter.settings.target_parameters and adapter.settings.dropout:  # peft allows it only on linear layers.
+            for module in wrapped.modules():
+                if name in getattr(module, "lora_dropout", ()) and not hasattr(module, "parameter_name"):
+                    module.lora_dropout[name] = nn.Dropout(adapter.settings.dropout)
         if adapter.start is not None:
             _load_weights(wrapped, name, adapter.start)
     _cast_around_saved_modules(wrapped, model.dtype)
@@ -159,10 +168,11 @@ def _build_lora_config(model: Any, section: AdapterSection) -> Any:
     return LoraConfig(
         r=section.rank,
         lora_alpha=section.alpha,  # pyright: ignore[reportArgumentType]  # It is only a scale, so a float works.
-        lora_dropout=section.dropout,
+        lora_dropout=0.0 if section.target_parameters else section.dropout,
         use_rslora=section.method == "rslora",
         use_dora=section.method == "dora",
         target_modules=target_names,
+        target_parameters=find_target_parameters(model, section) or None,
         modules_to_save=modules_to_save or None,
         fan_in_fan_out=any(type(model.get_submodule(name)).__name__ == "Conv1D" for name in target_names),
         bias="none",
@@ -270,6 +280,8 @@ def read_adapter_settings(folder: Path) -> AdapterSection:
         for key in read_adapter_weights(folder)
         if ".lora_" in key
     }
+    parameters = tuple(sorted(config.get("target_parameters") or ()))
+    names = {name for name in names if not any(_owns(name, parameter) for parameter in parameters)}
     heads = {"score", "classifier"} if config.get("task_type") == "SEQ_CLS" else set[str]()
     return AdapterSection(
         method="dora" if config.get("use_dora") else "rslora" if config.get("use_rslora") else "lora",
@@ -277,8 +289,15 @@ def read_adapter_settings(folder: Path) -> AdapterSection:
         alpha=config["lora_alpha"],
         dropout=config.get("lora_dropout", 0.0),
         target_modules=tuple(sorted(names)),
+        target_parameters=parameters,
         modules_to_save=tuple(name for name in config.get("modules_to_save") or () if name not in heads),
     )
+
+
+def _owns(module: str, parameter: str) -> bool:
+    """Return whether a module in an adapter file wraps one of the `target_parameters`. peft nests such wrappers."""
+    owner = parameter.rpartition(".")[0] or "experts"
+    return f".{module}".replace(".base_layer", "").endswith(f".{owner}")
 
 
 @hide_bitsandbytes()

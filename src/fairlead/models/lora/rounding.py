@@ -28,6 +28,8 @@ def merge_and_unload(model: Any) -> Any:
     """Merge the adapters like peft's method of the same name, but round 16-bit weights stochastically."""
     for name, module in model.named_modules():
         weight = getattr(getattr(module, "base_layer", None), "weight", None)
+        if hasattr(module, "get_param"):  # It adapts one of the `target_parameters`.
+            weight = module.get_param()
         if hasattr(module, "lora_A") and weight is not None and weight.dtype in DROPPED_BITS:
             dtype = weight.dtype
             weight.data = weight.data.float()

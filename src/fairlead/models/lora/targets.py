@@ -10,7 +10,12 @@ from torch import nn
 
 from fairlead.config import AdapterSection
 from fairlead.errors import ModelError
-from fairlead.models.architecture import count_fused_expert_parameters, get_text_prefix, list_classifier_modules
+from fairlead.models.architecture import (
+    count_fused_expert_parameters,
+    get_text_prefix,
+    list_classifier_modules,
+    list_fused_experts,
+)
 
 ATTENTION = re.compile("att(e)?n", re.IGNORECASE)
 """Matches the class or the name of a module that contains attention projections."""
@@ -68,10 +73,36 @@ def find_target_modules(model: Any, section: AdapterSection) -> list[str]:
         selected = [name for name in selected if first <= _get_layer_index(name, list_name) <= last]
     fully_trained = find_modules_to_save(model, section)
     selected = _keep_loadable(model, [name for name in selected if name not in fully_trained])
-    if not selected:
+    if not selected and not section.target_parameters:
         scope = f" of layers {first} to {last}" if needs_layers else ""
         raise _make_target_error(f"{spec!r} matches no linear layer{scope}", linears)
     return selected
+
+
+def find_target_parameters(model: Any, section: AdapterSection) -> list[str]:
+    """Return the full names of the `target_parameters`. Raises ModelError if a target matches no weight."""
+    spec = section.target_parameters
+    if not spec:
+        return []
+    experts = [name for name, parameter in list_fused_experts(model).items() if parameter.ndim == 3]
+    if spec == "experts":
+        selected = experts
+        missing = [] if experts else ["fused experts"]
+    else:
+        weights = [name for name, parameter in model.named_parameters() if parameter.ndim in (2, 3)]
+        selected = [full_name for full_name in weights if any(_matches(full_name, name) for name in spec)]
+        missing = [name for name in spec if not any(_matches(full_name, name) for full_name in selected)]
+    if missing:
+        names = sorted({".".join(name.split(".")[-2:]) for name in experts})
+        raise ModelError(
+            f"model.adapter.target_parameters: the model has no {' and no '.join(missing)}",
+            hint=f"its fused experts are {', '.join(names)}" if names else "use target_modules for linear layers",
+        )
+    if not (section.layers or section.last_n_layers):
+        return selected
+    list_name, num_layers = find_decoder_layers(model)
+    first, last = _resolve_layer_range(section, num_layers)
+    return [name for name in selected if first <= _get_layer_index(name, list_name) <= last]
 
 
 def _takes_lora(model: Any, name: str) -> bool:

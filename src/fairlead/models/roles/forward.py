@@ -7,7 +7,7 @@ chunks.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Protocol
 
 import torch
@@ -15,10 +15,12 @@ from torch import Tensor
 
 from fairlead import devices
 from fairlead._compat import formerly
+from fairlead.images.markers import has_image_ids
 from fairlead.models.fast import attention
 from fairlead.models.fast.attention import build_attention_arguments
 from fairlead.models.fast.last_layer import find_needed_positions, restrict_last_mlp
 from fairlead.models.generic import classify, run_model
+from fairlead.models.image_inputs import ImageInputs
 from fairlead.models.lm_head import build_readout, unpack_support
 from fairlead.models.offload import offload_except_shapes
 from fairlead.models.roles.networks import RoleNetworks
@@ -41,6 +43,23 @@ class Models(RoleNetworks):
     """Computes the outputs of the active role. `RoleNetworks` describes the arguments."""
 
     frozen_layers: LayerCache | None = None
+    images: ImageInputs | None = None
+
+    def prepare_images(self, prompts: Iterable[Sequence[int]]) -> None:
+        """Get ready to read images if a prompt has one. Call this before building batches, since it may end packing."""
+        ids = None if self.images else next(filter(has_image_ids, prompts), None)
+        if ids is None:
+            return
+        self.images = ImageInputs(self.causal, self.tokenizer, self.fast_paths, ids)
+        if self.forest and not self.images.are_embeddings:
+            self.fast_paths.disable("packing", "the model has its own attention for images")
+            self.forest = False
+            for network, _ in self._by_role.values():
+                attention.install(network, "auto", self.device, packed=False)
+
+    def build_token_inputs(self, network: Any, ids: Tensor, mask: Tensor | None = None) -> dict[str, Any]:
+        """Return the arguments that give a network ``ids`` [B, T], with their images."""
+        return {"input_ids": ids} if self.images is None else self.images.build(network, ids, mask)
 
     def forward(
         self, batch: TokenBatch, needs: frozenset[str], temperature: float = 1.0, *, uniform: bool = False
@@ -161,12 +180,14 @@ class Models(RoleNetworks):
         if self.training and self.embedding_noise:
             inputs["inputs_embeds"] = self._add_noise(network.get_input_embeddings()(batch.input_ids), batch)
         else:
-            inputs["input_ids"] = batch.input_ids
+            inputs |= self.build_token_inputs(network, batch.input_ids, inputs["attention_mask"])
         return inputs
 
     def run_backbone(self, network: Any, batch: TokenBatch, read: Tensor | None = None) -> Tensor:
         """Return the last hidden states [B, T, H]. With ``read``, only those flat [B, T] indices are valid."""
-        inputs = self._build_inputs(network, batch)
+        inputs = {"position_ids": batch.position_ids, **self._build_inputs(network, batch)}
+        is_text_model = self.images is None or self.images.are_embeddings
+        backbone = network.get_decoder() if is_text_model else network.base_model
         last_layer = contextlib.nullcontext()
         # Gradient checkpointing recomputes the layer later, outside this context.
         if read is not None and not self._uses_checkpointing and self.fast_paths.allows("last_layer"):
@@ -175,7 +196,7 @@ class Models(RoleNetworks):
         if self.frozen_layers is not None and self._role != "reward":
             frozen_layers = self.frozen_layers.skipping(network, batch)
         with last_layer, frozen_layers:
-            return network.get_decoder()(position_ids=batch.position_ids, use_cache=False, **inputs).last_hidden_state
+            return backbone(use_cache=False, **inputs).last_hidden_state
 
     def _add_noise(self, embedded: Tensor, batch: TokenBatch) -> Tensor:
         """Add NEFTune's uniform noise, bounded by alpha / sqrt(sequence length * H), to the embeddings [B, T, H]."""

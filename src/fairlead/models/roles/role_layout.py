@@ -33,7 +33,7 @@ from fairlead.models.lora.adapters import (
     is_tied,
     read_adapter_score,
 )
-from fairlead.models.lora.targets import find_decoder_layers
+from fairlead.models.lora.targets import find_decoder_layers, find_target_parameters
 from fairlead.types import ReferenceUse
 
 ValueTrunk = Literal["shared", "detached", "adapter", "layers", "model"]
@@ -213,11 +213,14 @@ def _describe_architecture(base: Base, forms: RoleLayout) -> Iterator[str]:
         yield f"{config.model_type} is multimodal: only its text model is trained, and the other parts stay unchanged"
     if not (num_expert_parameters := count_fused_expert_parameters(base.model)):
         return
-    if forms.adapter is not None:
+    if forms.adapter is not None and forms.adapter.target_parameters:
+        yield "the experts have adapters, which peft adds to a copy of their weights in every pass"
+    elif forms.adapter is not None:
         adapted = _ModuleNames(name for name, module in base.model.named_modules() if hasattr(module, "lora_A"))
         yield (
             f"the experts ({num_expert_parameters:,} parameters) are stored as fused tensors, so they get no adapters"
-            f"{' and are not quantised' * bool(base.quantize)}; adapted: {adapted}"
+            f"{' and are not quantised' * bool(base.quantize)}; adapted: {adapted} "
+            "(model.adapter.target_parameters=experts adapts the experts too)"
         )
     if coef := get_router_loss_coef(config):
         yield f"the router's load-balancing loss is added with the weight {coef:g}, as config.json specifies"
@@ -261,6 +264,7 @@ def _resolve_settings(model: Any, section: AdapterSection) -> Mapping[str, Any]:
     settings = {"method": section.method, "rank": section.rank, "alpha": section.alpha}
     for key, names in (
         ("target_modules", find_target_modules(model, section)),
+        ("target_parameters", find_target_parameters(model, section)),
         ("modules_to_save", find_modules_to_save(model, section)),
     ):
         settings[key] = _ModuleNames(names)

@@ -17,6 +17,7 @@ from rich.filesize import decimal
 from torch import Tensor
 
 from fairlead.errors import ModelError, describe_error
+from fairlead.images.processor import open_processor
 from fairlead.models.architecture import (
     get_classifier_class,
     get_language_model_class,
@@ -76,6 +77,8 @@ def save_model(
             causal.save_pretrained(folder)
     if is_multimodal(causal.config):
         copy_processor_files(causal.name_or_path, folder)
+    if models.images is not None:
+        open_processor(models.tokenizer).save(folder)
     if "value" in models.heads:
         _save_value(models, folder)
     ends = ends if eos is None else (eos, *ends)

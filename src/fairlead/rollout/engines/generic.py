@@ -52,6 +52,8 @@ class BatchReader:
         self._ids, self._mask = torch.tensor(padded, device=owner.device)[owner].unbind(1)
         self._is_padded = any(len(ids) < width for ids in prompts)
         self._cache: dict[str, Any] = {}
+        self._offsets = owner.new_zeros(len(owner), 1)
+        """How far each row's positions differ from its indices. In Qwen, an image has fewer positions than tokens."""
 
     def prompts(self) -> Tensor:
         return self._read(self._ids.contiguous())
@@ -62,21 +64,35 @@ class BatchReader:
 
     def keep(self, order: Tensor) -> None:
         self._mask = self._mask[order]
+        self._offsets = self._offsets[order]
         for cache in self._cache.values():
             cache.reorder_cache(order)
 
     def _read(self, ids: Tensor) -> Tensor:
-        inputs: dict[str, Any] = {"input_ids": ids, "use_cache": True, **self._cache}
+        inputs: dict[str, Any] = {"use_cache": True, **self._cache}
         if "cache_params" not in self._cache:  # Mamba takes a mask only with the prompt.
             inputs["attention_mask"] = self._mask
         if self._is_padded and accepts_argument(type(self._network), "position_ids"):
             inputs["position_ids"] = (self._mask.cumsum(1) - 1).clamp(min=0)[:, -ids.shape[1] :]
+        inputs |= self._build_token_inputs(ids)
         with self._models.autocast():
             output = run_model(self._network, last_logits_only=True, **inputs)
         self._cache = next(({name: output[name]} for name in CACHE_NAMES if name in output), {})
         if not self._cache:
             raise ValueError("the model returns no cache")
         return widen(output.logits[:, -1])
+
+    def _build_token_inputs(self, ids: Tensor) -> dict[str, Any]:
+        images = self._models.images
+        if images is None:
+            return {"input_ids": ids}
+        last_indices = self._mask.sum(1, keepdim=True) - 1
+        if self._cache:
+            return {"input_ids": images.mask_placeholders(ids), "position_ids": last_indices + self._offsets}
+        inputs = images.build(self._network, ids, self._mask)
+        if "position_ids" in inputs:
+            self._offsets = inputs["position_ids"].reshape(-1, *ids.shape)[0, :, -1:] - last_indices
+        return inputs
 
 
 class RowReader:
@@ -109,7 +125,12 @@ class UncachedReader:
 
     def prompts(self) -> Tensor:
         with self._models.autocast():
-            return torch.stack([compute_logits(self._network, row[None])[0, -1].clone() for row in self._rows])
+            return torch.stack([self._read(row[None]) for row in self._rows])
+
+    def _read(self, ids: Tensor) -> Tensor:
+        mask = torch.ones_like(ids)
+        inputs = self._models.build_token_inputs(self._network, ids, mask)
+        return widen(run_model(self._network, attention_mask=mask, **inputs).logits[0, -1]).clone()
 
     def next(self, tokens: Tensor) -> Tensor:
         self._rows = [torch.cat(pair) for pair in zip(self._rows, tokens.split(1), strict=True)]
@@ -124,6 +145,8 @@ def choose_reader(models: Models, network: Any) -> ReaderFactory:
     if not models.fast_paths.allows("chunked_head"):
         models.fast_paths.disable("native_sampler", "it needs chunked_head")
     for name, reader in (("native_sampler", Reader), ("batched_cache", BatchReader), ("cache", RowReader)):
+        if reader is Reader and models.images is not None:
+            continue
         if models.fast_paths.check(name, partial(_check_reader, reader, models, network)):
             return reader
     return UncachedReader

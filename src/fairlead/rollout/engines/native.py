@@ -80,7 +80,9 @@ class NativeSampler:
         first_item: int = 0,
         num_samples: int = 1,
     ) -> list[Rollout]:
-        ids, first = self.renderer.prompt_ids(prompts), first_item * num_samples
+        ids = self.renderer.prompt_ids(prompts)
+        self._models.prepare_images(ids)
+        first = first_item * num_samples
         requests = [Request(first + index, ids[index // num_samples]) for index in range(len(prompts) * num_samples)]
         # Prompts of similar length are computed together, which needs little padding.
         by_length = sorted(requests, key=lambda request: len(request.prompt))

@@ -258,9 +258,10 @@ class SlotDecoder:
     def _run_decoder(
         self, ids: Tensor, positions: Tensor, attention_mask: Tensor, cache_attention: Any, **kwargs: Any
     ) -> Tensor:
+        is_prompt = isinstance(cache_attention, PromptWriter)
+        kwargs |= self._models.build_token_inputs(self._network, ids) if is_prompt else {"input_ids": ids}
         with self._models.autocast():
             return self._network.get_decoder()(
-                input_ids=ids,
                 position_ids=positions,
                 attention_mask=attention_mask,
                 use_cache=False,

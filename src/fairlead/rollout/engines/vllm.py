@@ -85,6 +85,8 @@ class VllmSampler:
             raise ConfigError("engine=vllm: vLLM is not installed", hint="pip install vllm, or set engine=native")
         if models.quantize is not None:
             raise ConfigError("engine=vllm does not support a quantised base model", hint="set engine=native")
+        if models.is_peft and any(config.target_parameters for config in models.network.peft_config.values()):
+            raise ConfigError("engine=vllm does not support model.adapter.target_parameters", hint="set engine=native")
         self._models = models
         self._renderer = add_model_end_tokens(models, renderer)
         self._rows = rows

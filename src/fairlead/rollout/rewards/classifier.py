@@ -15,6 +15,7 @@ from fairlead.config.files import suggest
 from fairlead.data.parts import remove_reasoning
 from fairlead.data.render import Renderer
 from fairlead.errors import ConfigError, ModelError
+from fairlead.images.markers import list_digests
 from fairlead.models.architecture import count_usable_positions
 from fairlead.models.loading.load import load_tokenizer
 from fairlead.models.recovery import BatchLimits
@@ -62,6 +63,8 @@ class LabelReward:
         )
 
     def _build_inputs(self, rollouts: Sequence[Rollout]) -> Sequence[str] | Sequence[tuple[str, str]]:
+        if self._inputs != "response" and any(list_digests(rollout.prompt.prompt) for rollout in rollouts):
+            raise ConfigError(f"the reward {self.name} cannot read images", hint="set its inputs=response")
         if self._inputs == "text":
             return RewardInputs.of(rollouts, self._renderer).samples
         if self._inputs == "response":

@@ -9,6 +9,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass, field
+from functools import cache
 from typing import Any, Protocol
 
 from fairlead import messages
@@ -16,6 +17,8 @@ from fairlead.config.files import suggest
 from fairlead.data.parts import split_response
 from fairlead.data.render import Renderer
 from fairlead.errors import ConfigError, DataError, FairleadError, TrainingError
+from fairlead.images.markers import list_digests
+from fairlead.images.store import open_image
 from fairlead.rollout.rewards.answers import UnreadableAnswer
 from fairlead.rollout.rewards.calls import RewardFunction, TimedOut, Workers, call_all
 from fairlead.rollout.rewards.rules import RULES, bind_rule_arguments, choose_part, get_rule_columns
@@ -49,6 +52,8 @@ _SUPPLIED_ARGUMENTS = (
     "trainer_state",
     "episodes",
     "environments",
+    "images",
+    "image",
 )
 """The arguments that Fairlead supplies to a function. Any other required argument is a column of the prompts."""
 
@@ -203,6 +208,7 @@ class FunctionScorer:
         self._source = source = source or ObjectSource(function=function)
         parameters = get_parameters(function)
         self._convention = find_convention(function)
+        self._reads_images = bool({"image", "images"} & {*(parameters or ())})
         if parameters is not None and not has_var_keyword(parameters):
             for key in (key for key in (*source.arguments, *source.columns) if key not in parameters):
                 raise ConfigError(f"the reward {name} takes no argument {key!r}", hint=suggest(key, parameters))
@@ -263,6 +269,10 @@ class FunctionScorer:
     def _build_arguments(self, batch: RewardInputs) -> dict[str, Any]:
         kwargs = batch.texts()
         signature = self._signature or {}
+        if self._reads_images or (has_var_keyword(signature) and any(map(list_digests, batch.conversations))):
+            open_once = cache(open_image)
+            kwargs["images"] = [list(map(open_once, list_digests(prompt))) for prompt in batch.conversations]
+            kwargs["image"] = [next(iter(images), None) for images in kwargs["images"]]
         kwargs |= {
             name: kwargs.get(column) or batch.read_column(column)
             for name, column in self._source.columns.items()

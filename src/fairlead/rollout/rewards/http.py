@@ -9,6 +9,7 @@ from string import Template
 from typing import Any
 
 from fairlead.errors import ConfigError, TrainingError
+from fairlead.images.store import SENT_SIZE, list_thumbnails
 from fairlead.rollout.rewards.functions import RewardInputs
 from fairlead.rollout.rewards.settings import UrlSource
 from fairlead.web import WebError, send_request
@@ -56,6 +57,9 @@ class HttpScorer:
         labels = next((batch.columns[name] for name in ("label", "answer") if name in batch.columns), batch.outputs)
         is_openrlhf = self._source.protocol == "openrlhf"
         request = {"query": batch.samples, "prompts": batch.prompts, "labels": labels} if is_openrlhf else batch.texts()
+        images = [list_thumbnails(prompt, SENT_SIZE) for prompt in batch.prompts]
+        if any(images):
+            request = request | {"images": images}
         return json.dumps(request, default=str).encode()
 
     def _score(self, batch: RewardInputs) -> list[Any]:

@@ -9,7 +9,8 @@ import torch
 
 from fairlead.data.parts import remove_reasoning
 from fairlead.data.render import Renderer
-from fairlead.errors import ModelError
+from fairlead.errors import ConfigError, ModelError
+from fairlead.images.markers import list_digests
 from fairlead.models.architecture import count_usable_positions, is_encoder
 from fairlead.models.recovery import BatchLimits
 from fairlead.rollout.rewards.reward_model import render_conversation
@@ -57,6 +58,8 @@ class LoadedReward:
 
     @torch.no_grad()
     def _score(self, rollouts: Sequence[Rollout]) -> list[float]:
+        if any(list_digests(rollout.prompt.prompt) for rollout in rollouts):
+            raise ConfigError("a loaded reward model cannot read images", hint="pass the path of a reward run")
         rows = [self._encode(rollout) for rollout in rollouts]
         inputs = self._tokenizer.pad(rows, padding=len(rows) > 1, padding_side="right", return_tensors="pt")
         scores = self._model(**inputs.to(self._model.device)).logits[:, 0].tolist()

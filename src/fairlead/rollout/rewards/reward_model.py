@@ -22,6 +22,7 @@ from fairlead.data.render import Tree
 from fairlead.data.templates import is_prefilled
 from fairlead.data.text_pair import create_renderer
 from fairlead.errors import ConfigError, DataError, ModelError, TrainingError
+from fairlead.images.markers import has_image_ids, list_digests
 from fairlead.models.architecture import get_max_positions, is_encoder
 from fairlead.models.fast import attention
 from fairlead.models.fast.checks import install_fast_paths
@@ -29,6 +30,7 @@ from fairlead.models.fast.fast_paths import FastPaths
 from fairlead.models.fast.last_layer import restrict_last_mlp
 from fairlead.models.generic import classify
 from fairlead.models.heads import RewardHeads
+from fairlead.models.image_inputs import ImageInputs
 from fairlead.models.loading.folders import read_base_config
 from fairlead.models.loading.inference import read_run_settings
 from fairlead.models.loading.load import load_base, load_tokenizer, read_meta, resolve_folder
@@ -197,6 +199,8 @@ class ModelReward(ABC):
         Raises TrainingError, quoting from ``texts``, for a non-finite score.
         """
         rows = [self._renderer.truncate_start(row) for row in rows]
+        if with_image := next(filter(has_image_ids, rows), None):
+            self._prepare_images(with_image)
         first = list(range(len(rows)))
         if self._packed:  # Identical texts are scored once, so that they tie exactly.
             seen: dict[tuple[int, ...], int] = {}
@@ -214,6 +218,10 @@ class ModelReward(ABC):
             label = quote_sample(texts[index]) if texts else f"number {index}"
             raise TrainingError(f"the reward {self.name} returned {values} for the sample {label}")
         return matrix
+
+    def _prepare_images(self, ids: Sequence[int]) -> None:
+        """Get ready to read images such as those in ``ids``."""
+        raise DataError(f"the reward {self.name} cannot read images", hint="train one from a vision-language model")
 
     def _build_batch(self, rows: Sequence[tuple[int, ...]]) -> TokenBatch:
         """Build a batch in which rows can share every token except their last."""
@@ -257,6 +265,7 @@ class ClassifierReward(ModelReward):
         self._is_fairlead_model = "role" in meta
         heads = Heads.of(saved, options, origin)
         self._paths = FastPaths()
+        self._images: ImageInputs | None = None
         self._attention = read_run_settings(origin, device).attention
         packed = attention.can_pack(model.config)
         if packed:
@@ -278,6 +287,11 @@ class ClassifierReward(ModelReward):
             max((position for position, token in enumerate(row, 1) if token != pad), default=len(row)) for row in rows
         ]
         return [tuple(row[:end]) for row, end in zip(rows, ends, strict=True)]
+
+    def _prepare_images(self, ids: Sequence[int]) -> None:
+        if self._images is None:
+            self._packed = attention.install(self._model, "auto", self._device, packed=False)
+            self._images = ImageInputs(self._model, self._renderer.tokenizer, self._paths, ids)
 
     def _forward(self, rows: Sequence[tuple[int, ...]]) -> Tensor:
         with autocast_for(self._model):
@@ -302,7 +316,8 @@ class ClassifierReward(ModelReward):
         ids = torch.tensor([[*row, *[pad] * (width - len(row))] for row in rows], device=self._device)
         lengths = torch.tensor([len(row) for row in rows], device=self._device)
         mask = torch.arange(width, device=self._device)[None] < lengths[:, None]
-        hidden = self._model.base_model(input_ids=ids, attention_mask=mask.long(), use_cache=False).last_hidden_state
+        inputs = {"input_ids": ids} if self._images is None else self._images.build(self._model, ids, mask.long())
+        hidden = self._model.base_model(**inputs, attention_mask=mask.long(), use_cache=False).last_hidden_state
         return hidden[torch.arange(len(rows), device=self._device), lengths - 1]
 
 
@@ -334,6 +349,8 @@ def render_conversation(tokenizer: Any, prompt: Conversation | Prompt, response:
 
     conversation, tools = (prompt.prompt, prompt.tools) if isinstance(prompt, Prompt) else (prompt, ())
     turns: list[Any] = [{"role": "user", "content": conversation}] if isinstance(conversation, str) else [*conversation]
+    if list_digests(turns):
+        raise DataError("this reward model cannot read images", hint="train one with `fairlead train reward`")
     if is_prefilled(turns) and isinstance(response, str):
         response = turns.pop()["content"] + response
     turns.append({"role": "assistant", "content": response} if isinstance(response, str) else response)
@@ -358,6 +375,10 @@ class RoleReward(ModelReward):
         config = models.causal.config
         super().__init__(place, config, packed=models.forest, heads=heads, options=options, budget=budget)
         self._limits = models.batch_limits
+
+    def _prepare_images(self, ids: Sequence[int]) -> None:
+        self._models.prepare_images([ids])
+        self._packed = self._models.forest
 
     def _forward(self, rows: Sequence[tuple[int, ...]]) -> Tensor:
         batch = self._build_batch(rows).to(self._models.device)

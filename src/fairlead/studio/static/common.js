@@ -153,3 +153,5 @@ export const plural = (count, noun) => `${count.toLocaleString("en")} ${noun}${c
 // The result of /api/me. `name` is that of a signed-in labeller, or null for the studio's owner.
 export const user = { name: null, uploads: null };
 export const labeller = () => user.name ?? (localStorage.getItem("person") || "me");
+
+export const promptImages = (urls = []) => urls.map((src) => element("img", { src, class: "prompt-image", alt: "An image of the prompt" }));

@@ -1,5 +1,5 @@
 // The form for labelling one comparison, which the Label and Review pages share.
-import { button, element, fill, markdown, note, plainText, row, truncatedBadge } from "./common.js";
+import { button, element, fill, markdown, note, plainText, promptImages, row, truncatedBadge } from "./common.js";
 
 export const OTHER_CHOICES = { tie: "Equally good", bad: "Both bad", skip: "Skip" };
 export const SHORTCUTS = { t: "tie", b: "bad", s: "skip" };
@@ -31,6 +31,7 @@ export function comparisonForm(item, onVote, { hasShortcuts = false, extraButton
   const turns = turnsOf(item.prompt);
   const prompt = turns.map((turn, index) => [
     element("p", { class: "who" }, turns.length > 1 ? turn.role : "Prompt"),
+    ...promptImages(item.images?.[index]),
     richText(String(turn.content ?? ""), item.html.prompt[index]),
   ]);
   const responses = item.answers.map((response, index) =>

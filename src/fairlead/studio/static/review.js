@@ -33,7 +33,7 @@ export async function showReview(view, name) {
       ? [badge("Chosen", "good"), " ", item.answers[item.choice].text]
       : item.choice === "skip" ? badge("Skipped", "warning") : badge(OTHER_CHOICES[item.choice]);
     const summary = element("summary", {},
-      element("span", { class: "excerpt" }, String(turnsOf(item.prompt).at(-1).content ?? "")),
+      element("span", { class: "excerpt" }, String(turnsOf(item.prompt).at(-1).content ?? "").replace(/<\|image_\w+\|>/g, "[image] ")),
       element("span", { class: "excerpt muted" }, outcome),
       element("span", { class: "small date" }, formatDate(item.created)),
     );

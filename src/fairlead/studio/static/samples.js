@@ -1,5 +1,5 @@
 // The Samples section of a run page, which shows the responses of one step at a time.
-import { badge, element, fill, formatNumber, guarded, note, plainText, query, request, row, section } from "./common.js";
+import { badge, element, fill, formatNumber, guarded, note, plainText, promptImages, query, request, row, section } from "./common.js";
 
 const SOURCES = { previews: "Previews", watched: "Watched prompts", rollouts: "Training rollouts" };
 
@@ -32,7 +32,7 @@ export function sampleBrowser(name) {
     const label = (number) => (number ? `Step ${number}` : "Before training");
     fill(list, result.rows.map((sample) =>
       element("div", { class: "sample" },
-        element("div", {}, element("p", { class: "who" }, "Prompt"), plainText(sample.prompt)),
+        element("div", {}, element("p", { class: "who" }, "Prompt"), promptImages(sample.images), plainText(sample.prompt)),
         sample.first && responseCell(label(steps[0]), sample.first),
         responseCell(source === "rollouts" ? "Response" : label(result.step), sample),
       ),

@@ -1,0 +1,163 @@
+"""Reads the images of a row, from its `image` or `images` column and from content parts, into its prompt."""
+
+from __future__ import annotations
+
+import base64
+import os
+import re
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+from urllib.parse import unquote
+
+from fairlead.errors import DataError
+from fairlead.images.markers import MARKER, list_digests, substitute, to_marker
+from fairlead.images.store import EXPORT_FOLDER, get_image_path, import_images, store_image
+from fairlead.types import Conversation
+from fairlead.web import WebError, send_request
+
+COLUMNS = ("images", "image")
+PART_TYPES = ("image", "image_url", "input_image")
+EMPTY_PART = "<|image_|>"
+"""Stands for a content part without an image of its own, until one from the column fills it."""
+FETCH_VARIABLE = "FAIRLEAD_FETCH_IMAGES"
+_PLACEHOLDER = re.compile(f"{re.escape(EMPTY_PART)}|<image>")
+
+
+def read_image(value: Any, place: str) -> str:
+    """Store a path, a URL, bytes, a PIL image or a mapping with one of them. Return the marker."""
+    while isinstance(value, Mapping):
+        value = _find_source(value)
+    if isinstance(value, str) and MARKER.fullmatch(value):
+        require_images(value, place)
+        return value
+    try:
+        return to_marker(store_image(_read_source(value, place)))
+    except (DataError, OSError, ValueError) as error:
+        name = f"the image {str(value)[:200]!r}" if isinstance(value, str | os.PathLike) else "an image"
+        cause = error if isinstance(error, DataError) else DataError(str(error), "replace it, or remove the row")
+        raise DataError(f"{place}: {name} cannot be read: {cause.message}", cause.hint) from error
+
+
+def _find_source(fields: Mapping[str, Any]) -> Any:
+    if fields.get("base64"):
+        return f"data:;base64,{fields['base64']}"
+    sources = (fields.get(name) for name in ("bytes", "image", "image_url", "path", "url"))
+    return next((source for source in sources if source is not None), None)
+
+
+def _read_source(value: Any, place: str) -> Any:
+    if isinstance(value, bytes) or hasattr(value, "getbands"):
+        return value
+    if not isinstance(value, str | os.PathLike):
+        raise DataError(f"it is {value!r:.60}", hint="give a path, the bytes of a file, or a PIL image")
+    text = str(value).strip()
+    if text.startswith("data:"):
+        return base64.b64decode(text.rpartition(",")[2])
+    if text.lower().startswith(("http://", "https://")):
+        return _fetch(text)
+    if text.startswith("file://"):
+        text = unquote(text.removeprefix("file://"))
+    paths = [_find_folder(place) / os.path.expanduser(name) for name in (text, text.replace("\\", "/"))]
+    for path in filter(Path.is_file, paths):
+        return path.read_bytes()
+    raise DataError(f"there is no file {paths[0]}", hint="a relative path starts at the folder of the data file")
+
+
+def _fetch(url: str) -> bytes:
+    if os.environ.get(FETCH_VARIABLE) != "1":
+        raise DataError("URLs are not fetched by default", hint=f"download it, or set the variable {FETCH_VARIABLE}=1")
+    try:
+        return send_request(url, timeout=30, retries=2)
+    except WebError as error:
+        raise DataError(f"its server {error.what}", hint="correct the URL, or remove the row") from error
+
+
+def _find_folder(place: str) -> Path:
+    """Return the folder of the file that a row's place begins with. For other rows, it is the working directory."""
+    while place and not os.path.isfile(place):
+        place = place.rpartition(":")[0]
+    return Path(place).parent
+
+
+def read_part(part: Mapping[str, Any], place: str) -> str:
+    return EMPTY_PART if _find_source(part) is None else read_image(part, place)
+
+
+def read_columns(data: Mapping[str, Any], place: str) -> list[str]:
+    """Return the markers of a row's image column."""
+    for name in COLUMNS:
+        value = data.get(name)
+        items = value if isinstance(value, list | tuple) else [value]
+        present = [item for item in items if item is not None and not (isinstance(item, str) and not item.strip())]
+        if present:
+            return [read_image(item, place) for item in present]
+    return []
+
+
+def insert_images(prompt: Conversation, markers: Sequence[str], place: str) -> Any:
+    """Fill a prompt's placeholders in order. Without any, the images precede the text of the first user turn."""
+    if not markers:
+        return prompt
+    texts = [prompt] if isinstance(prompt, str) else [turn["content"] for turn in prompt]
+    count = sum(len(_PLACEHOLDER.findall(text)) for text in texts)
+    if count == len(markers):
+        return substitute(_PLACEHOLDER, markers, prompt)
+    if count:
+        raise _build_count_error(count, len(markers), place)
+    if list(map(to_marker, list_digests(prompt))) == list(
+        markers
+    ):  # The column repeats the images of the content parts.
+        return prompt
+    if isinstance(prompt, str):
+        return "".join(markers) + prompt
+    for index, turn in enumerate(prompt):
+        if turn["role"] == "user":
+            return (*prompt[:index], {**turn, "content": "".join(markers) + turn["content"]}, *prompt[index + 1 :])
+    raise DataError(f"{place}: the row has an image, but no user turn", hint="add one, which may be empty")
+
+
+def _build_count_error(num_placeholders: int, num_images: int, place: str) -> DataError:
+    return DataError(
+        f"{place}: the number of image placeholders is {num_placeholders}, but the number of images is {num_images}",
+        hint='write one {"type": "image"} part or <image> for each entry of the column `images`, or none at all',
+    )
+
+
+def check_markers(text: str, assistant_text: str, place: str) -> None:
+    """Raise DataError unless all images in a record's ``text`` are available, and none is the assistant's."""
+    if EMPTY_PART in assistant_text or MARKER.search(assistant_text):
+        raise DataError(f"{place}: a response contains an image", hint="images belong in the user's turns")
+    if EMPTY_PART in text:
+        raise _build_count_error(text.count(EMPTY_PART), 0, place)
+    require_images(text, place)
+
+
+def require_images(prompt: Conversation, place: str) -> None:
+    """Raise DataError unless the images of a prompt's markers are in the cache, or can be added to it."""
+    for digest in list_digests(str(prompt)):
+        import_images([digest], _find_folder(place))
+        if not get_image_path(digest).is_file():
+            hint = f"keep the folder {EXPORT_FOLDER} beside the file"
+            raise DataError(f"{place}: the image {digest} is missing", hint)
+
+
+def _store_parts(value: Any, place: str) -> Any:
+    if isinstance(value, list | tuple):
+        return [_store_parts(item, place) for item in value]
+    if not isinstance(value, Mapping):
+        return value
+    if value.get("type") in PART_TYPES and _find_source(value) is not None:
+        return {"type": "image", "image": read_image(value, place)}
+    return {name: _store_parts(item, place) for name, item in value.items()}
+
+
+def make_portable(row: Mapping[str, Any], place: str) -> dict[str, Any]:
+    """Return a row whose images are markers, so that it can be written as JSON to any folder."""
+    portable = {name: _store_parts(value, place) for name, value in row.items()}
+    for name in filter(row.__contains__, COLUMNS):
+        with suppress(DataError):  # The column may be ignored. If it is not, the reader reports the error.
+            markers = read_columns({name: row[name]}, place)
+            portable[name] = markers if isinstance(row[name], list | tuple) else next(iter(markers), None)
+    return portable

@@ -1,0 +1,180 @@
+"""Turns token ids that contain images into the inputs of a model, and caches the features of its frozen tower.
+
+There are three ways, from the fastest to the most general:
+
+- `image_embeddings`: the features replace embeddings of the text model, so packing and the native sampler still apply.
+- `image_features`: the whole model reads padded rows, with the cached features, token types and its own positions.
+- Otherwise, it reads the pixels in every pass.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Iterator, Sequence
+from contextlib import nullcontext
+from copy import copy
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.utils._pytree import tree_leaves, tree_map_only
+
+from fairlead.errors import ModelError
+from fairlead.images.markers import HEADER_LENGTH, ImageKey
+from fairlead.images.processor import open_processor
+from fairlead.models.fast import attention
+from fairlead.models.fast.fast_paths import FastPaths, computes_in_half, find_failure, probe_mode, require_close
+
+CACHE_BYTES = 2 * 2**30
+EMBEDDING_FAMILIES = frozenset({"idefics3", "smolvlm", "llava"})
+"""The model types that treat features like any embedding. In 16 bits, the check alone could miss a difference."""
+TOKEN_TYPES = ("token_type_ids", "mm_token_type_ids")
+TEXT_INPUTS = ("input_ids", "attention_mask", *TOKEN_TYPES)
+GRID = "image_grid_thw"
+
+
+class ImageInputs:
+    """Serves all roles of one loaded ``model``. It is checked against transformers on the first image in ``ids``."""
+
+    def __init__(self, model: Any, tokenizer: Any, paths: FastPaths, ids: Sequence[int]) -> None:
+        self._model = model
+        self._tokenizer = tokenizer
+        self._paths = paths
+        self._cache: OrderedDict[ImageKey, dict[str, Any]] = OrderedDict()
+        self._cached_bytes = 0
+        if not hasattr(model.base_model, "get_image_features"):
+            raise ModelError(
+                f"a prompt has an image, but the model is a {type(model).__name__}, which has no vision tower",
+                hint="load it with AutoModelForImageTextToText, or pass its path",
+            )
+        placeholders = (getattr(model.config, f"{kind}_token_id", None) for kind in ("image", "video", "audio"))
+        self._placeholders = torch.tensor([token for token in placeholders if token is not None], device=model.device)
+        key = ImageKey.from_ids([token for token in ids if token < 0])
+        example = open_processor(tokenizer, key.size).process([[key.digest]], "What is this?")
+        self._token_types = [name for name in TOKEN_TYPES if name in example and example[name].any()]
+        plain = nullcontext()
+        if attention.can_pack(model.config):
+            plain = attention.use_implementation(model, attention.get_plain_name(model.config))
+        with probe_mode(model), plain:
+            self._check(key, self._to_device(example))
+
+    @property
+    def are_embeddings(self) -> bool:
+        return self._paths.allows("image_embeddings")
+
+    def _check(self, key: ImageKey, example: dict[str, Any]) -> None:
+        model = self._model
+        expected = model.base_model(**example, use_cache=False)[0]
+        ids = example["input_ids"].clone()
+        is_image = ids == model.config.image_token_id
+        ids[is_image] = ids.new_tensor(key.to_ids(int(is_image.sum())))
+
+        def compare(module: Any) -> None:
+            actual = module(**self.build(model, ids, torch.ones_like(ids)), use_cache=False)[0]
+            require_close(actual, expected, is_half=computes_in_half(model))
+
+        if model.config.model_type not in EMBEDDING_FAMILIES:
+            self._paths.disable("image_embeddings", f"it is not verified for {model.config.model_type}", quiet=True)
+        if self._paths.check("image_embeddings", partial(compare, model.get_decoder())):
+            return
+        if self._paths.check("image_features", partial(compare, model.base_model)):
+            return
+        if reason := find_failure(partial(compare, model.base_model)):
+            raise ModelError(
+                f"images are not supported for {model.config.model_type}: {reason}",
+                hint="use one of the families in docs/guides/images.md",
+            )
+
+    def build(self, network: Any, ids: Tensor, mask: Tensor | None = None) -> dict[str, Any]:
+        """Return the inputs for ``ids`` [B, T]. Unless `are_embeddings`, they need the ``mask`` of padded rows."""
+        is_image = ids < 0
+        rows = [list(self._find_images(row)) for row in ids.tolist()]
+        keys = [key for row in rows for key in row]
+        if self.are_embeddings:
+            embeddings = network.get_input_embeddings()(ids.clamp(min=0))
+            if keys:
+                features = torch.cat([part for key in keys for part in self._get_features(key)["output"].pooler_output])
+                embeddings = embeddings.masked_scatter(is_image[..., None], features.to(embeddings))
+            return {"inputs_embeds": embeddings}
+        assert mask is not None
+        ids = self.mask_placeholders(ids).masked_fill(is_image, self._model.config.image_token_id)
+        inputs: dict[str, Any] = {"input_ids": ids, "position_ids": (mask.cumsum(1) - 1).clamp(min=0)}
+        if not keys:
+            return inputs
+        inputs |= dict.fromkeys(self._token_types, is_image.long())
+        inputs |= self._join_features(keys) if self._paths.allows("image_features") else self._read_pixels(rows)
+        if GRID in inputs:
+            inputs["position_ids"], _ = self._model.base_model.get_rope_index(
+                ids, mm_token_type_ids=is_image.long(), image_grid_thw=inputs[GRID], attention_mask=mask
+            )
+        return inputs
+
+    def mask_placeholders(self, ids: Tensor) -> Tensor:
+        """Read a placeholder that the policy sampled as padding. The model would otherwise look for its image."""
+        if self.are_embeddings:
+            return ids
+        return ids.masked_fill(torch.isin(ids, self._placeholders), self._tokenizer.pad_token_id)
+
+    def _find_images(self, row: Sequence[int]) -> Iterator[ImageKey]:
+        ids = [token for token in row if token < 0]
+        start = 0
+        while start < len(ids):
+            key = ImageKey.from_ids(ids[start : start + HEADER_LENGTH])
+            start += open_processor(self._tokenizer, key.size).count_placeholders(key.digest)
+            yield key
+
+    def _to_device(self, tensors: Any) -> Any:
+        model = self._model
+        return tree_map_only(
+            Tensor, lambda each: each.to(model.device, model.dtype if each.is_floating_point() else None), tensors
+        )
+
+    def _read_pixels(self, rows: Sequence[Sequence[ImageKey]]) -> dict[str, Any]:
+        rows = [row for row in rows if row]
+        inputs = open_processor(self._tokenizer, rows[0][0].size).process([[key.digest for key in row] for row in rows])
+        return self._to_device({name: value for name, value in inputs.items() if name not in TEXT_INPUTS})
+
+    def _get_features(self, key: ImageKey) -> dict[str, Any]:
+        if key not in self._cache:
+            self._cache[key] = self._compute_features(key)
+            self._cached_bytes += _count_bytes(self._cache[key])
+        self._cache.move_to_end(key)
+        features = self._cache[key]
+        while self._cached_bytes > CACHE_BYTES:
+            self._cached_bytes -= _count_bytes(self._cache.popitem(last=False)[1])
+        return features
+
+    def _compute_features(self, key: ImageKey) -> dict[str, Any]:
+        """Each image is computed alone, so its features do not depend on the batch or on what is in the cache."""
+        model = self._model
+        pixels = self._read_pixels([[key]])
+        with probe_mode(model), torch.autocast(model.device.type, enabled=False):
+            output = model.base_model.get_image_features(**pixels, return_dict=True)
+        kept = {name: output[name] for name in ("pooler_output", "deepstack_features") if name in output}
+        features = {"output": type(output)(**tree_map_only(Tensor, Tensor.cpu, kept))}
+        if GRID in pixels:
+            features[GRID] = pixels[GRID].cpu()
+        return features
+
+    def _join_features(self, keys: Sequence[ImageKey]) -> dict[str, Any]:
+        features = list(map(self._get_features, keys))
+        outputs = [each["output"] for each in features]
+        joined = copy(outputs[0])
+        joined.pooler_output = self._to_device(_concatenate([each.pooler_output for each in outputs]))
+        if "deepstack_features" in joined:
+            layers = zip(*(each.deepstack_features for each in outputs), strict=True)
+            joined.deepstack_features = self._to_device(list(map(_concatenate, layers)))
+        inputs: dict[str, Any] = {"mm_encoder_outputs": {"image": joined}}
+        if GRID in features[0]:
+            inputs[GRID] = self._to_device(torch.cat([each[GRID] for each in features]))
+        return inputs
+
+
+def _concatenate(parts: Sequence[Any]) -> Any:
+    """Join the features of several images. Some families have one tensor for all, and others a tensor for each."""
+    return torch.cat(list(parts)) if isinstance(parts[0], Tensor) else [tensor for part in parts for tensor in part]
+
+
+def _count_bytes(features: dict[str, Any]) -> int:
+    return sum(tensor.nbytes for tensor in tree_leaves(dict(features["output"])))

@@ -1,0 +1,78 @@
+"""Prepares a run whose prompts have images, and refuses the settings that do not support them."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+from fairlead.config import Recipe
+from fairlead.config.automatic import replace_chosen
+from fairlead.data.render import Renderer
+from fairlead.errors import ConfigError, DataError
+from fairlead.images.markers import list_digests, to_marker
+from fairlead.images.processor import CPU_SIZE, SIZE_KEY, choose_image_size, open_processor
+from fairlead.models.architecture import get_max_positions, get_text_prefix
+from fairlead.models.roles import Models
+from fairlead.types import Record, Text
+
+
+def list_images(records: Iterable[Record]) -> list[str]:
+    return [digest for record in records if not isinstance(record, Text) for digest in list_digests(record.prompt)]
+
+
+def fingerprint_images(digests: Sequence[str]) -> dict[str, dict[str, str]]:
+    """Return the manifest's entry, because an image can change while the data file that names it does not."""
+    sha256 = hashlib.sha256("".join(digests).encode()).hexdigest()
+    return {"images": {"path": "the images of the data", "sha256": sha256}} if digests else {}
+
+
+def refuse_unsupported(recipe: Recipe, *, has_tools: bool) -> None:
+    engine = getattr(recipe.settings, "engine", "native")
+    unsupported = {
+        f"{recipe.algorithm}.engine={engine}": engine != "native",
+        "train.shard=full": recipe.train.shard == "full",
+        "tools or environments": has_tools,
+        f"{recipe.algorithm}.teacher": getattr(recipe.settings, "teacher", None),
+        f"{recipe.algorithm}.neftune_alpha": getattr(recipe.settings, "neftune_alpha", None),
+    }
+    if names := [name for name, is_used in unsupported.items() if is_used]:
+        raise ConfigError(f"images cannot be combined with {' or '.join(names)}", hint="remove one or the other")
+
+
+def fix_resolution(
+    recipe: Recipe, tokenizer: Any, manifest: Mapping[str, Any], digests: Sequence[str], first_place: str
+) -> str:
+    """Store the run's `data.image_size` in its tokenizer, and return a line that describes it."""
+    if recipe.model.device == "cpu":
+        tokenizer.init_kwargs.setdefault(SIZE_KEY, CPU_SIZE)
+    size = recipe.data.image_size or manifest.get("image_size") or choose_image_size(tokenizer)
+    try:
+        num_tokens = open_processor(tokenizer, size).count_placeholders(digests[0])
+    except DataError as error:
+        raise DataError(f"{first_place or 'the data'}: {error.message}", error.hint) from error
+    tokenizer.init_kwargs[SIZE_KEY] = size
+    return (
+        f"images: {len(set(digests)):,} different ones; with data.image_size={size}, the first has {num_tokens} tokens"
+    )
+
+
+def make_room(recipe: Recipe, tokenizer: Any, config: Any, records: Iterable[Record]) -> Recipe:
+    """Raise `data.max_length` so that the text keeps its room next to the images of any row."""
+    processor = open_processor(tokenizer, recipe.data.image_size)
+    num_tokens = max(sum(map(processor.count_placeholders, list_images([record]))) for record in records)
+    wanted = recipe.data.max_length + num_tokens
+    return replace_chosen(recipe, {"data.max_length": min(wanted, get_max_positions(config) or wanted)})
+
+
+def enable_images(models: Models, renderer: Renderer, digest: str) -> None:
+    """Check the model on one image. Raises ConfigError if an adapter reaches into the vision tower."""
+    causal = models.causal
+    text_model = get_text_prefix(causal)
+    for name, parameter in causal.named_parameters():
+        if parameter.requires_grad and not name.startswith((text_model, "lm_head.", "score.")):
+            raise ConfigError(
+                f"{name} would be trained, but the vision tower and its projector must stay frozen",
+                hint=f"adapt only modules in {text_model[:-1]}",
+            )
+    models.prepare_images(renderer.prompt_ids([to_marker(digest)]))

@@ -1,0 +1,16 @@
+import functools
+
+import pytest
+
+from tests.images.tiny import save_model
+
+
+@pytest.fixture(scope="session")
+def get_model(tmp_path_factory):
+    return functools.cache(lambda family: save_model(family, tmp_path_factory.mktemp(family)))
+
+
+@pytest.fixture(autouse=True)
+def _isolate(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    monkeypatch.chdir(tmp_path)
