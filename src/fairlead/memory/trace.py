@@ -14,6 +14,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import astuple, dataclass, replace
 from typing import Any
+from unittest.mock import patch
 
 import numpy as np
 import torch
@@ -84,7 +85,7 @@ def _trace_pass(models: Models, forward_pass: Pass, batch: TokenBatch) -> Peaks:
     try:
         with (
             models.use(forward_pass.role),
-            torch.device("meta"),
+            _use_meta_device(),
             _FusedAttentionMode() as fused,
             _MemoryTracker(models) as tracker,
         ):
@@ -99,6 +100,18 @@ def _trace_pass(models: Models, forward_pass: Pass, batch: TokenBatch) -> Peaks:
         for hook in hooks:
             hook.remove()
     return Peaks(kept, head - kept, tracker.peak - head)
+
+
+@contextmanager
+def _use_meta_device() -> Iterator[None]:
+    """peft switches off autocast on the device of adapted experts, which torch refuses for this one."""
+
+    class Autocast(torch.autocast):
+        def __init__(self, device_type: str, *args: Any, **kwargs: Any) -> None:
+            super().__init__("cpu" if device_type == "meta" else device_type, *args, **kwargs)
+
+    with torch.device("meta"), patch.object(torch, "autocast", Autocast):
+        yield
 
 
 def _group_identical_layers(network: Any) -> list[list[nn.Module]]:
@@ -141,7 +154,7 @@ def decoding_peak(models: Models, rows: int, length: int) -> int:
     with (
         torch.no_grad(),
         models.use("policy"),
-        torch.device("meta"),
+        _use_meta_device(),
         _FusedAttentionMode(),
         _MemoryTracker(models) as tracker,
     ):
@@ -225,7 +238,11 @@ class _MemoryTracker(TorchDispatchMode):
         self._tracked.update((id(storage), storage) for storage in self._model_storages)
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        result = func(*args, **(kwargs or {}))
+        if func is torch.ops.aten._grouped_mm.default:  # Its meta kernel, which experts use, accepts only bfloat16.
+            left, right, *others = args
+            result = func(left.bfloat16(), right.bfloat16(), *others, **(kwargs or {})).to(left.dtype)
+        else:
+            result = func(*args, **(kwargs or {}))
         tree_map_only(Tensor, self._track, result)
         return result
 

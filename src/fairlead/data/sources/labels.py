@@ -16,6 +16,8 @@ from typing import Any, NamedTuple
 
 from fairlead.data.sources.rows import Row
 from fairlead.errors import DataError
+from fairlead.images.markers import list_digests
+from fairlead.images.store import import_images
 
 PREFIX = "studio:"
 FILE = Path("labels/labels.sqlite")
@@ -77,6 +79,7 @@ def label_rows(source: str, prefer: Collection[str] = ()) -> Iterator[Row]:
     if not rows:
         missing = "written responses" if is_written else "comparisons"
         raise DataError(f"{task.name} has no {missing} yet", f"add labels with `fairlead studio {task.folder}`")
+    import_images(list_digests(json.dumps(rows)), task.folder / FILE.parent)
     return (Row(row, f"{source} row {number}") for number, row in enumerate(rows, 1))
 
 
