@@ -12,6 +12,8 @@ from itertools import cycle, islice
 from typing import Any
 
 import numpy as np
+import torch
+from torch import Tensor
 
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.preferred import MAX_RECORDS, NUM_SCORED, render_examples
@@ -109,7 +111,10 @@ class Baseline:
 
     @cached_property
     def sampled(self) -> list[ParsedResponse]:
-        return self.score(self.parse(self.rollouts))
+        is_unrestricted = self.sampling == Sampling(self.sampling.max_new_tokens)
+        is_sampler_exact = is_unrestricted and self._stage.toolbox is None and self._stage.models.full_precision
+        logprobs = [torch.tensor(each.behaviour_logprobs) for each in self.rollouts] if is_sampler_exact else None
+        return self.score(self.parse(self.rollouts), logprobs)
 
     @cached_property
     def preferred_rollouts(self) -> list[Rollout]:
@@ -147,12 +152,14 @@ class Baseline:
         """Parse this rank's rollouts, and return the responses of all ranks."""
         return gather_responses(self._stage, [parse_response(each, self._stage.renderer) for each in rollouts])
 
-    def score(self, responses: Sequence[ParsedResponse]) -> list[ParsedResponse]:
-        """Add the starting model's measurements to any model's responses."""
+    def score(
+        self, responses: Sequence[ParsedResponse], logprobs: Sequence[Tensor] | None = None
+    ) -> list[ParsedResponse]:
+        """Add the starting model's measurements to any model's responses. It may know this rank's ``logprobs``."""
         stage = self._stage
         share = stage.ranks.split_range(len(responses))
         with stage.models.gathered_weights(), stage.ranks.shared_errors():
-            local = self._meter.measure(responses[share.start : share.stop])
+            local = self._meter.measure(responses[share.start : share.stop], logprobs)
         return gather_responses(stage, local)
 
     @cached_property

@@ -166,12 +166,24 @@ class ResponseCheck:
             return [replace(each, is_correct=questions.grade_response(each)) for each in responses]
         if batch.name == EVERYDAY:
             return list(responses)
-        measured = self._baseline.score(responses)
+        measured = self._score(responses, self.responses[START].get(batch, ()))
         if (batch.purpose, batch.name) == ("verdict", GREEDY):
             heldout = self._get_prompts(batch)[: max(0, self._num_heldout - batch.first)]
             for index, prompt in enumerate(heldout):
                 measured[index] = replace(measured[index], is_correct=grade_row(measured[index], prompt))
         return measured
+
+    def _score(self, responses: Sequence[ParsedResponse], start: Sequence[ParsedResponse]) -> list[ParsedResponse]:
+        """Score only the responses that differ from the ``start``, which has its scores already."""
+        scored = {
+            index: before
+            for index, (before, after) in enumerate(zip(start, responses, strict=False))
+            if replace(after, logprobs=before.logprobs, dependence=before.dependence, is_correct=before.is_correct)
+            == before
+        }
+        changed = [index for index in range(len(responses)) if index not in scored]
+        scored.update(zip(changed, self._baseline.score([responses[index] for index in changed]), strict=True))
+        return [scored[index] for index in range(len(responses))]
 
     @cached_property
     def _norms(self) -> Norms:

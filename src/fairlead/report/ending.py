@@ -75,7 +75,8 @@ def _align_rows(rows: Sequence[tuple[str, str]], width: int) -> Iterator[str]:
 
 def _format_model(run: Run) -> Iterator[str]:
     end = run.end
-    yield f"{run.path}: {number(end['steps'])} steps in {duration(end['seconds'])}"
+    total = as_mapping(as_mapping(run.summary.get("metrics")).get("performance/total_seconds"))
+    yield f"{run.path}: {number(end['steps'])} steps in {duration(finite(total.get('mean')) or end['seconds'])}"
     yield from _format_phases(run)
     yield f"model: {run.path / 'model'}"
     if (best := _find_best_run(run)) != run.path:
@@ -92,9 +93,8 @@ def _format_phases(run: Run) -> Iterator[str]:
         if name.startswith(PREFIX)
     }
     if phases := [phase for phase in sorted(shares, key=lambda each: -shares[each]) if shares[phase] >= 0.01]:
-        total = finite(as_mapping(run.summary["metrics"].get("performance/total_seconds")).get("mean"))
         listed = ", ".join(f"{phase} {shares[phase]:.0%}" for phase in phases)
-        yield f"time: {listed}" if total is None else f"time: {listed} of {duration(total)} in all"
+        yield f"time: {listed}"
 
 
 def _find_best_run(run: Run) -> Path:

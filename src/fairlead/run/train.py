@@ -52,6 +52,7 @@ from fairlead.run.steering import add_steering
 from fairlead.run.trainer import Trainer, ignore_message
 from fairlead.system import gc_disabled
 from fairlead.tracking import ProgressLines, RunDirectory
+from fairlead.tracking.phases import PhaseTimer
 from fairlead.training.distributed import start
 from fairlead.types import Algorithm, Ranks
 
@@ -156,6 +157,7 @@ def _build_and_train(
     directory: RunDirectory, resolved: ResolvedRecipe, inputs: PythonInputs, algorithm: Algorithm[Any], ranks: Ranks
 ) -> RunResult:
     recipe = resolved.recipe
+    phases = PhaseTimer()
     report = messages.log if ranks.is_main_process else ignore_message
     torch.set_num_threads(ranks.broadcast(torch.get_num_threads))
     for key, value in (("model.path", recipe.model.path), ("data.path", recipe.data.path)):
@@ -178,6 +180,8 @@ def _build_and_train(
         stage, notes = assemble(
             recipe, algorithm, inputs, directory.path, report, ranks, progress, is_length_automatic=is_length_automatic
         )
+    phases.add({"loading": phases.seconds})
+    stage.phases = phases
     if inputs.model is not None and ranks.size == 1:
         remember_start(inputs.model, stage.models, directory.path, hashes["model"]["sha256"])
     precision = ranks.broadcast(lambda: _choose_precision(stage, manifest))

@@ -126,6 +126,7 @@ class Trainer:
         except BaseException:
             self._candidates.close()
             raise
+        earlier_seconds = self._clock.seconds
         status = "failed"
         stop_reason = ""
         verdict = None
@@ -141,7 +142,8 @@ class Trainer:
         finally:
             for observer in observers:
                 observer.close()
-            shares = self._stage.phases.compute_shares() | {"performance/total_seconds": self._stage.phases.seconds}
+            total_seconds = earlier_seconds + self._stage.phases.seconds
+            shares = self._stage.phases.compute_shares() | {"performance/total_seconds": total_seconds}
             summary = build_summary(self._directory, self._algorithm.name, self._clock, status, stop_reason, shares)
             summary |= {"verdict": verdict} if verdict else {}
             if self._stage.ranks.is_main_process:

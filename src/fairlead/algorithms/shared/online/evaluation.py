@@ -192,17 +192,21 @@ def _compare_with_start(
         temperature=temperature,
         budget=stage.budget.tokens,
         support_of=partial(select_support, support_of(rollouts), [len(each.response_ids) for each in rollouts]),
-        others=("reference",),
+        others=(),
         progress=stage.progress,
     )
-    tokens = measure()
-    policy = tokens.behaviour_logprobs
-    reference = tokens.reference_logprobs
-    if start is not None and start.is_current():
+    is_sampler_exact = stage.settings.engine == "native" and stage.toolbox is None and stage.models.full_precision
+    if is_sampler_exact:
+        policy = [torch.tensor(rollout.behaviour_logprobs) for rollout in rollouts]
+    else:
+        policy = measure().behaviour_logprobs
+    if stage.step() == 0 or (start is not None and start.is_current()):
         reference = policy
     elif start is not None:
         with start.applied():
             reference = measure().behaviour_logprobs
+    else:
+        reference = measure(policy=False, others=("reference",)).reference_logprobs
     assert policy is not None and reference is not None
     kl = [float(k1(new, old).sum()) for new, old in zip(policy, reference, strict=True)]
     return kl, [float(logprobs.sum()) for logprobs in reference]

@@ -17,6 +17,7 @@ from fairlead.data.filters import get_turn_texts
 from fairlead.diagnostics.doubts import doubt_subject, list_doubts
 from fairlead.diagnostics.probes import QUICK_EDITS, ProbeResult, RewardProbe, pair_responses
 from fairlead.errors import Interrupted, describe_error
+from fairlead.images.markers import hide_markers
 from fairlead.rollout.filters import CLEAN, DISCARD, FilterSettings, ResponseFilter, open_filter
 from fairlead.rollout.rewards import EnsembleReward, LabelReward, ModelReward, WeightedReward, sources
 from fairlead.rollout.rewards.loaded import LoadedReward
@@ -40,7 +41,7 @@ def report_doubts(stage: RunContext, prompts: Sequence[Prompt]) -> None:
     """Add the doubts about the run's reward models to its notes, and keep them for the verdict."""
 
     def tokenize(examples: Sequence[Prompt | Demonstration]) -> list[list[int]]:
-        texts = [" ".join(get_turn_texts(example.prompt, ["user"])) for example in examples]
+        texts = [hide_markers(" ".join(get_turn_texts(example.prompt, ["user"]))) for example in examples]
         return stage.renderer.tokenizer(texts, add_special_tokens=False, verbose=False).input_ids if texts else []
 
     sample = select_round_prompts(prompts, min(len(prompts), NUM_RESPONSES), 0, seed=0)
