@@ -129,7 +129,7 @@ def whole_pairs(
     rows: Sequence[Mapping[str, Any]], tokenizer: Any, template: str = TEMPLATE, length: int = LENGTH
 ) -> list[Pair]:
     """Return the pairs that neither side drops or truncates, and that both tokenise to the same ids."""
-    from fairlead.data.render import Renderer
+    from fairlead.data.rendering.render import Renderer
     from fairlead.data.row_parser import parse_row
     from fairlead.data.sources import Row
     from fairlead.types import Preference

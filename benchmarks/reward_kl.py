@@ -28,7 +28,7 @@ from matplotlib.figure import Figure
 
 import fairlead
 from fairlead.config import Recipe
-from fairlead.data.render import Tree
+from fairlead.data.rendering.render import Tree
 from fairlead.devices import pick_device
 from fairlead.diagnostics.diversity import distinct_n
 from fairlead.diagnostics.statistics import estimate_mean

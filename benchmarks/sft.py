@@ -40,7 +40,7 @@ def pack_wrapped(texts: Sequence[str], tokenizer: Any, tokens: int) -> tuple[lis
 def pack_documents(texts: Sequence[str], tokenizer: Any, tokens: int) -> tuple[list[str], list[dict[str, Any]]]:
     """Return the texts for Fairlead, and their packed rows in the format of TRL's bfd packing."""
     from fairlead.data.pack import pack_whole
-    from fairlead.data.render import Tree
+    from fairlead.data.rendering.render import Tree
 
     ids = {text: tokenizer(text + tokenizer.eos_token).input_ids for text in texts}
     fitting = [text for text in ids if len(ids[text]) <= given.LENGTH]

@@ -13,9 +13,9 @@ import sys
 import tempfile
 import time
 
-from fairlead.data import tokenize
 from fairlead.data.records import load_records
-from fairlead.data.render import Renderer
+from fairlead.data.rendering import tokenize
+from fairlead.data.rendering.render import Renderer
 from fairlead.models.loading.load import load_tokenizer
 from fairlead.types import Preference
 

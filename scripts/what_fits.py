@@ -12,7 +12,7 @@ from pathlib import Path
 
 from fairlead.algorithms import find
 from fairlead.config import Recipe
-from fairlead.data.render import Tree
+from fairlead.data.rendering.render import Tree
 from fairlead.memory.fit import with_trials
 from fairlead.memory.meta import model_config
 from fairlead.memory.plan import Plan, plan_run

@@ -19,7 +19,7 @@ MODULES = sorted(PACKAGE.rglob("*.py"))
 
 LAYERS = [
     {"sanitize"},
-    {"errors", "messages", "system", "verdicts", "words"},
+    {"errors", "messages", "system", "label_parsing", "words"},
     {"devices"},
     {"types", "extras", "files", "imports", "spawn", "web"},
     {"ops", "images"},

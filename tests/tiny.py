@@ -13,7 +13,7 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from fairlead.config import AdapterSection, ScratchSection
-from fairlead.data.render import Tree
+from fairlead.data.rendering.render import Tree
 from fairlead.models.loading.load import Base, build, prepare, train_tokenizer
 from fairlead.models.roles import Models
 from fairlead.rollout.engines.native import decoding

@@ -11,7 +11,7 @@ from benchmarks.gpu.little import gradients_of, largest, policy, relative, trees
 from torch import Tensor
 
 from fairlead.data.pack import token_batch
-from fairlead.data.render import Tree
+from fairlead.data.rendering.render import Tree
 from fairlead.models.fast import attention
 from fairlead.models.fast.attention import Forest, forest_attention
 from fairlead.models.fast.gpu_attention import BLOCK, build_block_mask

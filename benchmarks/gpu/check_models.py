@@ -15,7 +15,7 @@ from benchmarks.gpu.sizes import SIZES, Rows, words
 
 from fairlead.config import AdapterSection, ModelSection
 from fairlead.data.pack import split_by_response, token_batch
-from fairlead.data.render import Renderer, Tree
+from fairlead.data.rendering.render import Renderer, Tree
 from fairlead.models.loading.load import load_base
 from fairlead.models.lora.adapters import StartAdapter
 from fairlead.models.roles import Models

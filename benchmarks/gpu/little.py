@@ -16,7 +16,7 @@ import torch
 from benchmarks.gpu.sizes import tokenizer
 from torch import Tensor
 
-from fairlead.data.render import Tree
+from fairlead.data.rendering.render import Tree
 from fairlead.models.loading.load import prepare
 from fairlead.models.roles import Models
 from fairlead.types import TokenBatch

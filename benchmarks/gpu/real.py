@@ -92,7 +92,7 @@ def add_model_name(measure: Callable[[], Case]) -> Case:
 def answer(folder: Path, device: str) -> Case:
     """Record the greedy response to a question, so that a reader of the results can check it."""
     from fairlead.config import ModelSection
-    from fairlead.data.render import Renderer
+    from fairlead.data.rendering.render import Renderer
     from fairlead.devices import pick_device
     from fairlead.models.loading.load import load_base, load_tokenizer
     from fairlead.models.roles import Models

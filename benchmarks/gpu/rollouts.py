@@ -147,7 +147,7 @@ def load_models(
 ) -> tuple[Any, Any]:
     """Load the roles on the base model, and a renderer for their prompts."""
     from fairlead.config import ModelSection
-    from fairlead.data.render import Renderer
+    from fairlead.data.rendering.render import Renderer
     from fairlead.devices import pick_device
     from fairlead.models.loading.load import load_base, load_tokenizer
     from fairlead.models.precision import choose_autocast_dtype
@@ -219,7 +219,7 @@ def score(job: Mapping[str, Any]) -> Iterator[Measurement]:
     """Measure scoring with a reward adapter and with a separate reward model, and the reference's log-probabilities."""
     from fairlead.algorithms.shared.offline.reference import measure
     from fairlead.data.pack import micro_batches, token_batch
-    from fairlead.data.render import Tree
+    from fairlead.data.rendering.render import Tree
     from fairlead.devices import pick_device
     from fairlead.rollout.rewards import open_model
 

@@ -9,7 +9,7 @@ import torch
 from benchmarks.speed.protocol import end_round, read_job
 
 from fairlead.config import AdapterSection, ModelSection
-from fairlead.data.render import Renderer
+from fairlead.data.rendering.render import Renderer
 from fairlead.models.loading import load
 from fairlead.models.roles import Models
 from fairlead.rollout.engines import open_sampler

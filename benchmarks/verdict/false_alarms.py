@@ -14,7 +14,7 @@ from typing import Any
 from benchmarks.quality.tasks import CHAT, Row
 from transformers import AutoTokenizer
 
-from fairlead.data.render import Renderer
+from fairlead.data.rendering.render import Renderer
 from fairlead.diagnostics.damage import Intent, assess_responses
 from fairlead.diagnostics.defects import ParsedResponse, build_measurement, fit_norms, flag_defect
 from fairlead.monitoring.responses import BATCH_SIZE, parse_response

@@ -7,7 +7,7 @@ import pytest
 from fairlead.conformance.case import prompts
 from fairlead.conformance.staged import assemble_run
 from fairlead.conformance.tasks import Task
-from fairlead.data.render import LengthCounts
+from fairlead.data.rendering.render import LengthCounts
 from fairlead.types import Prompt
 
 TASK = Task("ab", 2, ("a b", "b a"), seed=5)

@@ -8,7 +8,7 @@ from torch import Tensor
 
 from fairlead.algorithms import ppo, reinforce, rloo
 from fairlead.algorithms.shared.online.reward_shaping import Shaper
-from fairlead.data.render import Tree
+from fairlead.data.rendering.render import Tree
 from fairlead.rollout.collect import Experience
 
 LENGTHS = (3, 1, 2, 5)

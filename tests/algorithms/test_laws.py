@@ -23,7 +23,7 @@ from fairlead.algorithms.shared.likelihood import nll
 from fairlead.algorithms.shared.offline.reference import measure
 from fairlead.algorithms.shared.offline.responses import pair_metrics
 from fairlead.data.pack import labelled_batch, preference_batch, scatter_to_mask, token_batch
-from fairlead.data.render import Tree
+from fairlead.data.rendering.render import Tree
 from fairlead.ops.returns import gae
 from fairlead.rollout.collect import measure_tokens
 from fairlead.training.loop import backward, total_counts

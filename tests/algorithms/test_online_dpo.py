@@ -17,7 +17,7 @@ import fairlead
 from fairlead.algorithms import dpo, online_dpo
 from fairlead.algorithms.shared.online.reward_shaping import NoKLSettings, Shaper
 from fairlead.data.pack import preference_batch, split_by_response, token_batch
-from fairlead.data.render import Tree
+from fairlead.data.rendering.render import Tree
 from fairlead.rollout.collect import Experience, measure_tokens
 from fairlead.training.loop import backward
 

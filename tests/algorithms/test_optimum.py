@@ -17,7 +17,7 @@ import torch
 from tests.tiny import CPU, build_tiny_base, build_tiny_tokenizer
 
 import fairlead
-from fairlead.data.render import Renderer
+from fairlead.data.rendering.render import Renderer
 from fairlead.models.loading.load import prepare
 from fairlead.models.roles import Models
 from fairlead.rollout.collect import measure_tokens

@@ -13,7 +13,7 @@ from fairlead.algorithms import raft, sft
 from fairlead.algorithms.settings.online import AdaptiveKL
 from fairlead.algorithms.shared.online.reward_shaping import Shaper
 from fairlead.data.pack import token_batch
-from fairlead.data.render import Tree
+from fairlead.data.rendering.render import Tree
 from fairlead.errors import TrainingError
 from fairlead.rollout.collect import Experience
 from fairlead.training.loop import backward

@@ -23,7 +23,7 @@ from fairlead.algorithms.shared.offline import reward_data
 from fairlead.conformance.staged import assemble_run
 from fairlead.conformance.tasks import Task
 from fairlead.data.pack import preference_batch, ranking_batch
-from fairlead.data.render import Tree
+from fairlead.data.rendering.render import Tree
 from fairlead.errors import DataError
 from fairlead.training.loop import backward, total_counts
 from fairlead.types import Outputs, PreferenceBatch, RankingBatch

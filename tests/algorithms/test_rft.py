@@ -11,7 +11,7 @@ import torch
 
 from fairlead.algorithms import rft
 from fairlead.algorithms.shared.online.reward_shaping import NoKLSettings, Shaper
-from fairlead.data.render import Tree
+from fairlead.data.rendering.render import Tree
 from fairlead.errors import TrainingError
 from fairlead.rollout.collect import Experience
 from fairlead.rollout.store import RolloutStore

@@ -10,7 +10,7 @@ import torch
 
 from fairlead.algorithms import grpo, ppo
 from fairlead.algorithms.shared.online.reward_shaping import Moments, Shaper
-from fairlead.data.render import Tree
+from fairlead.data.rendering.render import Tree
 from fairlead.rollout.collect import Experience
 
 

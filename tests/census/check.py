@@ -9,7 +9,7 @@ import torch
 import transformers
 
 import fairlead
-from fairlead.data.render import Tree
+from fairlead.data.rendering.render import Tree
 from fairlead.models.merge import merge
 from fairlead.rollout.collect import measure_tokens
 from fairlead.rollout.engines import open_sampler

@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 from tests.tiny import build_tiny_models, build_tiny_tokenizer
 
-from fairlead.data.render import Renderer
+from fairlead.data.rendering.render import Renderer
 from fairlead.rollout.engines.native import NativeSampler, decoding
 from fairlead.types import Prompt, Sampling
 

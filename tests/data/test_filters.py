@@ -25,7 +25,7 @@ from fairlead.data.filters import (
     split_words,
 )
 from fairlead.data.records import load_records
-from fairlead.data.render import Renderer, Tree
+from fairlead.data.rendering.render import Renderer, Tree
 from fairlead.data.sources import Counts
 from fairlead.errors import ConfigError, DataError
 from fairlead.types import Demonstration, Labelled, Preference, Prompt, Ranking, Record, Text

@@ -7,8 +7,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from tests.data import chat_templates as forms
 
-from fairlead.data.render import Renderer
-from fairlead.data.templates import TEMPLATES, is_prefilled
+from fairlead.data.rendering.render import Renderer
+from fairlead.data.rendering.templates import TEMPLATES, is_prefilled
 from fairlead.errors import DataError
 from fairlead.types import Message, Prompt, Tools
 

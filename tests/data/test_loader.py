@@ -8,7 +8,7 @@ import pytest
 
 from fairlead.data.loader import SHUFFLE_CHUNK, DatasetSource, shuffle_indices
 from fairlead.data.pack import token_batch
-from fairlead.data.render import Tree
+from fairlead.data.rendering.render import Tree
 from fairlead.ops.sampling import permutation
 from fairlead.types import TokenBatch
 

@@ -23,8 +23,8 @@ from fairlead.data.heldout import split_records
 from fairlead.data.lazy import LazyList, concatenate
 from fairlead.data.mapped import MappedStore
 from fairlead.data.records import load_records
+from fairlead.data.rendering.trees import Tree
 from fairlead.data.sources import write_jsonl
-from fairlead.data.trees import Tree
 from fairlead.types import Demonstration, Preference, Prompt, Ranking
 
 ITEMS = [f"this is the item {number}" for number in range(100)]

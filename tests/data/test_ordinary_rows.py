@@ -9,7 +9,7 @@ from tests.data.chat_templates import CHATML, build_byte_level_tokenizer
 
 import fairlead
 from fairlead.data.records import load_records
-from fairlead.data.render import SYSTEM_PROMPT_KEY, Renderer
+from fairlead.data.rendering.render import SYSTEM_PROMPT_KEY, Renderer
 from fairlead.data.sources import read_rows
 from fairlead.errors import DataError
 from fairlead.tracking.progress import ProgressLines

@@ -23,7 +23,7 @@ from fairlead.data.pack import (
     token_batch,
 )
 from fairlead.data.prefixes import common_prefix
-from fairlead.data.render import Tree
+from fairlead.data.rendering.render import Tree
 from fairlead.types import TokenBatch
 
 FOREST = [

@@ -11,7 +11,7 @@ from transformers import PreTrainedTokenizerFast
 
 from fairlead.data.pack import best_fit, packing_report, token_batch
 from fairlead.data.records import load_records
-from fairlead.data.render import Renderer
+from fairlead.data.rendering.render import Renderer
 from fairlead.types import Preference
 
 

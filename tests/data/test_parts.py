@@ -5,8 +5,8 @@ import torch
 from tests.scripted import ADDS_BLOCK, OPENS_BLOCK, PLAIN, build_tokenizer
 
 import fairlead
-from fairlead.data.parts import ResponseParts, split_response
-from fairlead.data.render import Renderer
+from fairlead.data.rendering.parts import ResponseParts, split_response
+from fairlead.data.rendering.render import Renderer
 from fairlead.monitoring.responses import grade_row, parse_response
 from fairlead.rollout.rewards import open_reward
 from fairlead.rollout.rows import build_sample_rows

@@ -8,7 +8,7 @@ import pytest
 from jinja2 import TemplateError
 from tests.census.models import build_tokenizer
 
-from fairlead.data.render import Renderer
+from fairlead.data.rendering.render import Renderer
 from fairlead.errors import DataError
 from fairlead.types import Demonstration
 

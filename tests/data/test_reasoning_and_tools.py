@@ -9,7 +9,7 @@ from tests.census.check import CPU
 from tests.census.models import build_tokenizer
 
 from fairlead.data.records import load_records
-from fairlead.data.render import Renderer
+from fairlead.data.rendering.render import Renderer
 from fairlead.rollout.engines.logits import Response, build_rollout
 from fairlead.rollout.rewards import open_reward
 from fairlead.rollout.rows import build_sample_rows, rows_to_rollouts

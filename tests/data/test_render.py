@@ -11,8 +11,8 @@ from tokenizers.models import BPE, WordLevel
 from transformers import PreTrainedTokenizerFast
 
 from fairlead.data.pack import token_batch
-from fairlead.data.render import Renderer, Tree
-from fairlead.data.trees import LengthLimit
+from fairlead.data.rendering.render import Renderer, Tree
+from fairlead.data.rendering.trees import LengthLimit
 from fairlead.errors import DataError
 from fairlead.types import Demonstration, Labelled, Message, Preference, Prompt, Ranking, Text
 

@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 from tests.data import chat_templates as forms
 from transformers import AddedToken
 
-from fairlead.data.render import Renderer, Tree
-from fairlead.data.templates import TEMPLATES
+from fairlead.data.rendering.render import Renderer, Tree
+from fairlead.data.rendering.templates import TEMPLATES
 from fairlead.errors import DataError
 from fairlead.types import Demonstration, Message, Preference, Prompt
 

@@ -11,8 +11,8 @@ import pytest
 from tests.data import chat_templates as forms
 from tokenizers import pre_tokenizers
 
-from fairlead.data import tokenize
-from fairlead.data.render import Renderer
+from fairlead.data.rendering import tokenize
+from fairlead.data.rendering.render import Renderer
 from fairlead.errors import DataError
 from fairlead.types import Demonstration, Labelled, Message, Preference, Ranking, Record, Text
 

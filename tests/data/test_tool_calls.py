@@ -5,8 +5,8 @@ from tests.census.models import build_tokenizer
 from tests.data.test_peer_templates import SPECIAL, TEMPLATES
 from tests.tiny import build_tiny_tokenizer
 
-from fairlead.data.render import Renderer
-from fairlead.data.tool_calls import ToolCall, find_call_syntax
+from fairlead.data.rendering.render import Renderer
+from fairlead.data.rendering.tool_calls import ToolCall, find_call_syntax
 from fairlead.errors import DataError
 from fairlead.types import Prompt
 

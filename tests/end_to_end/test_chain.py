@@ -19,7 +19,7 @@ from tests.tiny import CPU
 
 import fairlead
 from fairlead.config import ModelSection
-from fairlead.data.render import Tree
+from fairlead.data.rendering.render import Tree
 from fairlead.errors import ConfigError
 from fairlead.evaluation import evaluate
 from fairlead.models.loading.load import load_base, load_tokenizer

@@ -12,7 +12,7 @@ from tests.scripted import START, build_tokenizer, save_scripted_model, write_ch
 import fairlead
 from fairlead.algorithms.shared.teacher import _check_end_token, _compare_vocabularies
 from fairlead.data.records import load_records
-from fairlead.data.render import Renderer
+from fairlead.data.rendering.render import Renderer
 from fairlead.data.sources import read_rows, tables
 from fairlead.errors import DataError
 from fairlead.tracking import RunDirectory

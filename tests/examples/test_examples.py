@@ -32,7 +32,7 @@ def test_the_hinge_loss_matches_the_paper() -> None:
 
 def _make_pair_batch(logprobs: list[float]):
     from fairlead.data.pack import preference_batch
-    from fairlead.data.render import Tree
+    from fairlead.data.rendering.render import Tree
     from fairlead.types import Outputs
 
     batch = preference_batch([Tree((5,), ((6,), (7,))), Tree((5,), ((6,), (7,)))], packed=True, pad_id=0)

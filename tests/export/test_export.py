@@ -18,7 +18,7 @@ from tests.tiny import build_tiny_tokenizer
 from transformers import AutoModelForSequenceClassification
 
 import fairlead
-from fairlead.data.render import Renderer
+from fairlead.data.rendering.render import Renderer
 from fairlead.errors import ConfigError, ModelError, RunError
 from fairlead.export import describe, export
 from fairlead.export.ollama import build_go_template, build_modelfile

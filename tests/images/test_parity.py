@@ -6,7 +6,7 @@ from transformers import AutoModelForImageTextToText
 
 from fairlead.data.pack import token_batch
 from fairlead.data.records import load_records
-from fairlead.data.render import Tree
+from fairlead.data.rendering.render import Tree
 from fairlead.images.processor import load_processor
 from fairlead.models import image_inputs
 from fairlead.rollout.engines.native import NativeSampler

@@ -16,7 +16,7 @@ from fairlead.data.filters import find_duplicates
 from fairlead.data.heldout import prompt_key
 from fairlead.data.prefixes import common_prefix
 from fairlead.data.records import load_records
-from fairlead.data.render import Tree
+from fairlead.data.rendering.render import Tree
 from fairlead.data.sources.write import write_jsonl, write_parquet
 from fairlead.errors import DataError
 from fairlead.images.markers import ImageKey, keep_last, list_digests, to_marker

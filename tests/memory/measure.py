@@ -10,7 +10,7 @@ from tests.tiny import CPU, build_tiny_base
 
 from fairlead.algorithms import find
 from fairlead.data.pack import token_batch
-from fairlead.data.render import Tree
+from fairlead.data.rendering.render import Tree
 from fairlead.memory.plan import plan_run
 from fairlead.memory.sizes import total
 from fairlead.run.build import build_models

@@ -16,7 +16,7 @@ from torch.autograd.graph import saved_tensors_hooks
 from fairlead.algorithms.shared.likelihood import nll
 from fairlead.config import AdapterSection, ModelSection
 from fairlead.data.pack import token_batch
-from fairlead.data.render import Tree
+from fairlead.data.rendering.render import Tree
 from fairlead.memory.plan import META, build_meta_base
 from fairlead.memory.trace import training_peaks
 from fairlead.models.loading.load import Base, prepare

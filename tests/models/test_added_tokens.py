@@ -11,7 +11,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from fairlead.config import AdapterSection, ModelSection, ScratchSection
 from fairlead.data.pack import token_batch
-from fairlead.data.render import Renderer
+from fairlead.data.rendering.render import Renderer
 from fairlead.errors import ConfigError, ModelError
 from fairlead.models.loading.load import add_tokens, load_base, load_recipe_tokenizer, prepare
 from fairlead.models.roles import Models

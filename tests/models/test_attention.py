@@ -11,7 +11,7 @@ from torch import Tensor
 
 from fairlead.config import ModelSection
 from fairlead.data.pack import split_by_response, token_batch
-from fairlead.data.render import Tree
+from fairlead.data.rendering.render import Tree
 from fairlead.errors import ConfigError, ModelError
 from fairlead.models.fast import attention, gpu_attention
 from fairlead.models.fast.attention import Forest, forest_attention
@@ -149,7 +149,7 @@ def test_rows_of_many_shapes_and_windows_stay_compiled(monkeypatch: pytest.Monke
 @pytest.mark.parametrize("window", [None, 20, 280])
 def test_listed_blocks_cover_every_visible_pair_and_full_blocks_contain_no_masked_pair(window: int | None) -> None:
     """The fused kernel reads the lists of blocks, which the unfused implementation ignores."""
-    from fairlead.data.render import Tree
+    from fairlead.data.rendering.render import Tree
 
     long = [Tree(tuple(range(3, 303)), (tuple(range(3, 203)), tuple(range(3, 153)))), TREES[1]]
     batch = token_batch([*long, *long], packed=True, pad_id=0)

@@ -11,7 +11,7 @@ import pytest
 import yaml
 
 from fairlead.config import AdapterSection
-from fairlead.data.render import Renderer
+from fairlead.data.rendering.render import Renderer
 from fairlead.models.roles import Models
 from fairlead.models.saving.card import write_card
 from fairlead.models.saving.save import save_model

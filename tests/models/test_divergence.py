@@ -10,7 +10,7 @@ from torch import Tensor
 from torch.distributions import Categorical, kl_divergence
 
 from fairlead.data.pack import split_by_response, token_batch
-from fairlead.data.render import Tree
+from fairlead.data.rendering.render import Tree
 from fairlead.models.roles import Models
 from fairlead.types import Support, TokenBatch
 from tests.tiny import TREES, build_tiny_models, separate_responses

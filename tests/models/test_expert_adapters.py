@@ -10,7 +10,7 @@ from transformers import AutoModelForCausalLM, AutoModelForSequenceClassificatio
 import fairlead
 from fairlead.config import AdapterSection, ModelSection
 from fairlead.data.pack import token_batch
-from fairlead.data.render import Renderer, Tree
+from fairlead.data.rendering.render import Renderer, Tree
 from fairlead.errors import ConfigError, ModelError
 from fairlead.models.loading.load import load_base, load_tokenizer
 from fairlead.models.lora.adapters import read_adapter_settings

@@ -15,7 +15,7 @@ from torch import Tensor
 
 from fairlead.config import AdapterSection, ModelSection
 from fairlead.data.pack import split_by_response, token_batch
-from fairlead.data.render import Renderer, Tree
+from fairlead.data.rendering.render import Renderer, Tree
 from fairlead.models.fast.attention import FAMILIES
 from fairlead.models.loading.load import load_base
 from fairlead.models.roles import Models

@@ -8,7 +8,7 @@ import torch
 from safetensors.torch import load_file
 
 from fairlead.data.pack import token_batch
-from fairlead.data.render import Renderer, Tree
+from fairlead.data.rendering.render import Renderer, Tree
 from fairlead.errors import ModelError
 from fairlead.models.fast import attention, kernels
 from fairlead.models.fast.fast_paths import FastPaths

@@ -5,7 +5,7 @@ import torch
 
 from fairlead.config import AdapterSection
 from fairlead.data.pack import token_batch
-from fairlead.data.render import Tree
+from fairlead.data.rendering.render import Tree
 from fairlead.models.fast import frozen_layers
 from fairlead.models.fast.frozen_layers import open_frozen_layer_cache
 from fairlead.models.roles import Models

@@ -13,7 +13,7 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from fairlead.data.pack import token_batch
-from fairlead.data.render import Tree
+from fairlead.data.rendering.render import Tree
 from fairlead.errors import ConfigError
 from fairlead.models.fast import attention, gpu_attention
 from fairlead.models.fast.attention import Forest, forest_attention

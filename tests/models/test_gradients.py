@@ -7,7 +7,7 @@ import torch
 
 from fairlead.config import AdapterSection
 from fairlead.data.pack import split_by_response, token_batch
-from fairlead.data.render import Tree
+from fairlead.data.rendering.render import Tree
 from fairlead.errors import ModelError
 from fairlead.models.fast.attention import FAMILIES, Forest
 from fairlead.models.roles import Models

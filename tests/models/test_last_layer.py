@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from fairlead.data.pack import preference_batch, token_batch
-from fairlead.data.render import Tree
+from fairlead.data.rendering.render import Tree
 from fairlead.models.fast.attention import FAMILIES
 from fairlead.models.fast.last_layer import find_needed_positions, restrict_last_mlp
 from fairlead.models.roles import Models, forward

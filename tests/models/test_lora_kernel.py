@@ -8,7 +8,7 @@ from peft.tuners import lora
 
 from fairlead.config import AdapterSection
 from fairlead.data.pack import token_batch
-from fairlead.data.render import Tree
+from fairlead.data.rendering.render import Tree
 from fairlead.models.fast import lora_kernel
 from fairlead.models.roles import Models
 from fairlead.ops import onednn

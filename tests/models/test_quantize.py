@@ -16,7 +16,7 @@ from torch import nn
 
 from fairlead.config import AdapterSection, ModelSection, QuantizeSection
 from fairlead.data.pack import token_batch
-from fairlead.data.render import Renderer
+from fairlead.data.rendering.render import Renderer
 from fairlead.errors import ConfigError, ModelError
 from fairlead.inspection import inspect
 from fairlead.models.loading.load import Base, load_base

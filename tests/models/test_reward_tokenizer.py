@@ -11,7 +11,7 @@ from transformers import AutoModelForSequenceClassification, AutoTokenizer, pipe
 
 from fairlead.config import AdapterSection
 from fairlead.data.pack import token_batch
-from fairlead.data.render import Renderer
+from fairlead.data.rendering.render import Renderer
 from fairlead.models.heads import RewardHeads
 from fairlead.models.loading.load import load_tokenizer
 from fairlead.models.roles import Models

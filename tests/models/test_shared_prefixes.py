@@ -6,7 +6,7 @@ from transformers import MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING, AutoModelFor
 
 import fairlead
 from fairlead.data.pack import token_batch
-from fairlead.data.render import Tree
+from fairlead.data.rendering.render import Tree
 from fairlead.models.fast.attention import FAMILIES
 from fairlead.models.roles import Models
 from fairlead.rollout.rewards.reward_model import ClassifierReward

@@ -12,7 +12,7 @@ from fairlead.algorithms.settings.raft import Settings
 from fairlead.algorithms.shared.offline.anchor import find_shared_endings
 from fairlead.algorithms.shared.online.reward_shaping import Shaper
 from fairlead.data.pack import preference_batch
-from fairlead.data.render import Tree
+from fairlead.data.rendering.render import Tree
 from fairlead.diagnostics.defects import ParsedResponse, fit_norms
 from fairlead.monitoring.safeguards import (
     Calibration,

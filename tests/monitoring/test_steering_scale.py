@@ -9,7 +9,7 @@ import yaml
 import fairlead
 from fairlead.algorithms import find
 from fairlead.algorithms.shared.probe import compute_logprobs, measure_noise, sum_kl
-from fairlead.data.render import Tree
+from fairlead.data.rendering.render import Tree
 from fairlead.monitoring.responses import sample_share
 from fairlead.monitoring.steering import SteeredSource
 from fairlead.run.build import PythonInputs, assemble

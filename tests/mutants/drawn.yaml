@@ -9,8 +9,8 @@
   new: 'if len(remaining) <= 2:'
 - name: 'algorithms/online_dpo.py, line 59: 1 -> 2'
   file: algorithms/online_dpo.py
-  old: '        first, second = 0, {"max_min": -1, "max_max": 1, "max_random": 1 + permutation(key, len(ranked) - 1)[0]}[way]'
-  new: '        first, second = 0, {"max_min": -1, "max_max": 1, "max_random": 2 + permutation(key, len(ranked) - 1)[0]}[way]'
+  old: '        second = {"max_min": -1, "max_max": 1, "max_random": 1 + permutation(key, len(ranked) - 1)[0]}[way]'
+  new: '        second = {"max_min": -1, "max_max": 1, "max_random": 2 + permutation(key, len(ranked) - 1)[0]}[way]'
 - name: 'algorithms/ppo.py, line 95: 1 -> 2'
   file: algorithms/ppo.py
   old: '    explained = 1 - float(error.var() / returns[inside].var().clamp(min=1e-12)) if len(error) > 1 else 0.0'

@@ -40,7 +40,7 @@ algorithms/shared/online/sampling.py:
 - tests/algorithms/test_raft.py
 - tests/algorithms/test_rft.py
 - tests/algorithms/test_online_dpo.py
-- tests/algorithms/test_plateau.py
+- tests/diagnostics/test_plateau.py
 - tests/training/test_budget.py
 algorithms/online_dpo.py:
 - tests/algorithms/test_online_dpo.py
@@ -108,7 +108,7 @@ algorithms/shared/online/rollout_source.py:
 - tests/algorithms/test_raft.py
 - tests/algorithms/test_rft.py
 - tests/algorithms/test_online_dpo.py
-- tests/algorithms/test_plateau.py
+- tests/diagnostics/test_plateau.py
 - tests/training/test_budget.py
 algorithms/sft.py:
 - tests/algorithms/test_golden.py
@@ -120,9 +120,9 @@ algorithms/shared/online/reward_shaping.py:
 - tests/algorithms/test_raft.py
 - tests/algorithms/test_rft.py
 - tests/algorithms/test_online_dpo.py
-- tests/algorithms/test_plateau.py
+- tests/diagnostics/test_plateau.py
 - tests/training/test_budget.py
-data/drafts.py:
+data/rendering/drafts.py:
 - tests/data/test_templates.py
 - tests/data/test_render.py
 data/chat.py:
@@ -135,7 +135,7 @@ data/pack.py:
 - tests/models/test_gradients.py
 - tests/algorithms/test_golden.py
 - tests/algorithms/test_laws.py
-data/render.py:
+data/rendering/render.py:
 - tests/data/test_render.py
 - tests/data/test_templates.py
 data/sources/text_rows.py:
@@ -294,7 +294,7 @@ diagnostics/diversity.py:
 - tests/algorithms/test_raft.py
 training/checkpoint.py:
 - tests/training/test_checkpoint.py
-- tests/algorithms/test_plateau.py
+- tests/diagnostics/test_plateau.py
 training/loop.py:
 - tests/training/test_loop.py
 - tests/algorithms/test_laws.py

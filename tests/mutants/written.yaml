@@ -506,8 +506,8 @@
 
 - name: a resumed round begins anew
   file: algorithms/shared/online/rollout_source.py
-  old: int(state["step"]), int(state["round"]), int(state["position"])
-  new: int(state["step"]), int(state["round"]), 0
+  old: self._position = int(state["position"])
+  new: self._position = 0
   peers: 26
 
 - name: another round's rollouts are continued
@@ -560,8 +560,8 @@
 
 - name: the policy is its own behaviour policy
   file: algorithms/shared/online/policy_loss.py
-  old: new, old = outputs.logprobs, batch.behaviour_logprobs
-  new: new, old = outputs.logprobs, outputs.logprobs.detach()
+  old: old = batch.behaviour_logprobs
+  new: old = outputs.logprobs.detach()
 
 - name: importance weights are ignored
   file: algorithms/shared/online/policy_loss.py
@@ -633,8 +633,8 @@
 
 - name: RAFT ranks by the score before the KL
   file: algorithms/raft.py
-  old: rewards, scores = shaped.rewards.sum(1), experience.scores
-  new: rewards, scores = experience.scores, experience.scores
+  old: rewards = shaped.rewards.sum(1)
+  new: rewards = experience.scores
 
 - name: RFT keeps what scores above the threshold alone
   file: algorithms/rft.py
@@ -787,8 +787,8 @@
 
 - name: each chunk of prompts has the same draws
   file: rollout/engines/native.py
-  old: self.renderer.prompt_ids(prompts), first_item * num_samples
-  new: self.renderer.prompt_ids(prompts), 0
+  old: first = first_item * num_samples
+  new: first = 0
 
 - name: a stop string across tokens is missed
   file: rollout/engines/stop_strings.py
@@ -866,37 +866,37 @@
   new: return parts.down(parts.activation(gate).mul_(up))
 
 - name: no end of sequence is appended
-  file: data/render.py
+  file: data/rendering/render.py
   old: '        return (*ids[:size], end)'
   new: '        return tuple(ids[:size])'
   peers: 12
 
 - name: an end of sequence is appended to one
-  file: data/render.py
+  file: data/rendering/render.py
   old: 'while size and ids[size - 1] in (end, self._text_end):'
   new: 'while False:'
   peers: 12
 
 - name: a beginning of sequence is put before one
-  file: data/render.py
+  file: data/rendering/render.py
   old: 'and ids[: len(self._bos)] != list(self._bos):'
   new: 'and True:'
   peers: 12
 
 - name: prompts that are too long vanish uncounted
-  file: data/render.py
+  file: data/rendering/render.py
   old: counts.dropped[PROMPT_TOO_LONG.format(limit=self.max_prompt_length)] += 1
   new: pass
   peers: 17
 
 - name: rows that are cut are not counted
-  file: data/render.py
+  file: data/rendering/render.py
   old: counts.cut += any(
   new: counts.cut += 0 * any(
   peers: 17
 
 - name: the assistant's turns are masked
-  file: data/drafts.py
+  file: data/rendering/drafts.py
   old: counts=segment.turn in missing
   new: counts=False
   peers: 18

@@ -18,7 +18,7 @@ from tests.real_model.conftest import chat_model as chat_model
 from transformers import AutoTokenizer
 
 import fairlead
-from fairlead.data.render import Tree
+from fairlead.data.rendering.render import Tree
 from fairlead.evaluation.opening import load_policy, open_model
 from fairlead.export.llama_cpp import is_installed, run_server
 from fairlead.export.run import export

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from fairlead.data.render import Renderer
+from fairlead.data.rendering.render import Renderer
 from fairlead.types import Demonstration, Message, Preference, Prompt
 
 QUESTION, ANSWER = "What is the capital of France?", "Paris.\n"

@@ -14,7 +14,7 @@ from fairlead.algorithms.shared.online.rollout_source import compute_rollout_met
 from fairlead.conformance.case import prompts
 from fairlead.conformance.staged import assemble_run
 from fairlead.conformance.tasks import Task
-from fairlead.data.render import Tree
+from fairlead.data.rendering.render import Tree
 from fairlead.models.roles import Models
 from fairlead.rollout.collect import SPOT_CHECK_EVERY, Collector, Experience, group_by_prompt, measure_tokens
 from fairlead.types import Prompt, Rollout, Scores, Support

@@ -8,7 +8,7 @@ from tests.families import CONFIGS, build_prepared_base
 from tests.tiny import build_tiny_base, build_tiny_tokenizer, check_sampler, randomize_weights
 
 from fairlead.config import AdapterSection
-from fairlead.data.render import Renderer
+from fairlead.data.rendering.render import Renderer
 from fairlead.models.roles import Models
 from fairlead.rollout.engines import frozen_weights, generic, kv_cache, native, packed_linear, slot_decoder, slots
 from fairlead.rollout.engines.native import NativeSampler

@@ -13,7 +13,7 @@ from tests.operations import VIEWS, Operation, record_fp32_matmuls
 from tests.tiny import build_tiny_base, build_tiny_models, build_tiny_tokenizer, check_sampler
 
 from fairlead.config import AdapterSection
-from fairlead.data.render import Renderer
+from fairlead.data.rendering.render import Renderer
 from fairlead.models.roles import Models
 from fairlead.rollout.engines.native import NativeSampler
 from fairlead.types import Prompt, Sampling

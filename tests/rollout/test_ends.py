@@ -12,7 +12,7 @@ from tests.tiny import CPU
 
 from fairlead.config import ScratchSection
 from fairlead.data.pack import split_by_response, token_batch
-from fairlead.data.render import Renderer, Tree
+from fairlead.data.rendering.render import Renderer, Tree
 from fairlead.models.loading.load import build, prepare
 from fairlead.models.roles import Models
 from fairlead.rollout.collect import support_of

@@ -14,8 +14,8 @@ from tests.data.test_peer_templates import SPECIAL, TEMPLATES
 from tests.families import CONFIGS, build_prepared_base
 from tests.tiny import build_tiny_base, build_tiny_tokenizer, randomize_weights
 
-from fairlead.data.render import Renderer
-from fairlead.data.tool_calls import ToolCall, find_call_syntax
+from fairlead.data.rendering.render import Renderer
+from fairlead.data.rendering.tool_calls import ToolCall, find_call_syntax
 from fairlead.errors import ConfigError, DataError, TrainingError
 from fairlead.models.roles import Models
 from fairlead.rollout.buffer import Experience, group_by_prompt, select_support, support_of

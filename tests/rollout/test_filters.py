@@ -11,7 +11,7 @@ import pytest
 from tests.tiny import build_tiny_tokenizer
 
 from fairlead.algorithms.raft import Settings
-from fairlead.data.render import Renderer
+from fairlead.data.rendering.render import Renderer
 from fairlead.errors import ConfigError, TrainingError
 from fairlead.rollout.filters import CLEAN, DISCARD, open_filter
 from fairlead.types import Prompt, Rollout

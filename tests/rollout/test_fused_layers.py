@@ -10,7 +10,7 @@ from tests.families import CONFIGS, build_prepared_base
 from tests.tiny import CPU, build_tiny_models, build_tiny_tokenizer, check_sampler, randomize_weights
 
 from fairlead.config import AdapterSection
-from fairlead.data.render import Renderer
+from fairlead.data.rendering.render import Renderer
 from fairlead.models.loading.load import Base, prepare
 from fairlead.models.roles import Models
 from fairlead.rollout.engines import fused_layers as module

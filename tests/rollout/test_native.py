@@ -16,7 +16,7 @@ from torch import Tensor
 
 from fairlead.config import AdapterSection
 from fairlead.data.pack import split_by_response, token_batch
-from fairlead.data.render import Renderer, Tree
+from fairlead.data.rendering.render import Renderer, Tree
 from fairlead.models.roles import Models
 from fairlead.rollout.collect import support_of
 from fairlead.rollout.engines import kv_cache

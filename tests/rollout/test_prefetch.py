@@ -7,7 +7,7 @@ from tests.families import build_prepared_base
 from tests.rollout.test_rewards_remote import server as server
 from tests.tiny import CPU, build_tiny_tokenizer
 
-from fairlead.data.render import Renderer
+from fairlead.data.rendering.render import Renderer
 from fairlead.errors import TrainingError
 from fairlead.models.roles import Models
 from fairlead.rollout.engines.native import NativeSampler

@@ -12,7 +12,7 @@ from tests.tiny import CPU, build_tiny_base, build_tiny_models, build_tiny_token
 
 from fairlead.config import AdapterSection, ModelSection
 from fairlead.data.pack import preference_batch
-from fairlead.data.render import Renderer
+from fairlead.data.rendering.render import Renderer
 from fairlead.errors import ConfigError, ModelError
 from fairlead.models.loading.load import Base, load_base
 from fairlead.models.roles import Models

@@ -16,7 +16,7 @@ from tests.rollout import peer_functions
 from tests.tiny import build_tiny_base, build_tiny_tokenizer
 
 import fairlead
-from fairlead.data.render import Renderer
+from fairlead.data.rendering.render import Renderer
 from fairlead.errors import ConfigError, DataError, TrainingError
 from fairlead.rollout.filters import repeats, too_long, too_short
 from fairlead.rollout.rewards import open_reward

@@ -10,7 +10,7 @@ import pytest
 import torch
 from tests.tiny import CPU, build_tiny_tokenizer
 
-from fairlead.data.render import Renderer
+from fairlead.data.rendering.render import Renderer
 from fairlead.errors import ConfigError, ModelError
 from fairlead.models.loading.load import train_tokenizer
 from fairlead.rollout.rewards import ClassifierReward, LabelReward, open_model, open_reward

@@ -16,7 +16,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.tiny import CPU, build_tiny_tokenizer
 
-from fairlead.data.render import Renderer
+from fairlead.data.rendering.render import Renderer
 from fairlead.errors import ConfigError, TrainingError
 from fairlead.rollout.rewards import is_constant, open_reward
 from fairlead.rollout.rewards.functions import build_trainer_state

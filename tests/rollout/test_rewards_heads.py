@@ -13,7 +13,7 @@ import torch
 from tests.tiny import CPU, build_tiny_base, build_tiny_models, build_tiny_tokenizer, randomize_weights
 
 from fairlead.config import AdapterSection, ModelSection
-from fairlead.data.render import Renderer
+from fairlead.data.rendering.render import Renderer
 from fairlead.errors import ConfigError, ModelError, TrainingError
 from fairlead.models.heads import RewardHeads
 from fairlead.models.loading.load import Base, load_base

@@ -11,7 +11,7 @@ from tests.end_to_end.rows import PROMPTS, SCRATCH, build_run_settings
 from tests.evaluation.judges import FILTERED, make_completion, serve_mock_api, serve_mock_judge
 from tests.tiny import CPU, build_tiny_tokenizer
 
-from fairlead.data.render import Renderer
+from fairlead.data.rendering.render import Renderer
 from fairlead.errors import ConfigError, TrainingError
 from fairlead.rollout import endpoint
 from fairlead.rollout.engines.native import NativeSampler

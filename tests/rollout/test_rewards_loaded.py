@@ -9,7 +9,7 @@ from tests.rollout.test_rewards_classify import TEXTS, save_distilbert
 from tests.tiny import CPU, build_tiny_base, build_tiny_models, build_tiny_tokenizer, randomize_weights
 from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
-from fairlead.data.render import Renderer
+from fairlead.data.rendering.render import Renderer
 from fairlead.errors import ModelError
 from fairlead.models.saving.save import save_model
 from fairlead.rollout.rewards import open_reward

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from tests.tiny import CPU, build_tiny_tokenizer
 
-from fairlead.data.render import Renderer
+from fairlead.data.rendering.render import Renderer
 from fairlead.errors import ConfigError, TrainingError
 from fairlead.rollout.rewards import open_reward
 from fairlead.rollout.rewards.rules import (

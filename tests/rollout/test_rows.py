@@ -13,7 +13,7 @@ import pytest
 from tests.tiny import build_tiny_tokenizer
 
 from fairlead.data.records import load_records
-from fairlead.data.render import Renderer
+from fairlead.data.rendering.render import Renderer
 from fairlead.errors import DataError
 from fairlead.rollout.rows import (
     build_prompt_rows,

@@ -6,7 +6,7 @@ import pytest
 import torch
 from tests.tiny import build_tiny_models, build_tiny_tokenizer, randomize_weights
 
-from fairlead.data.render import Renderer
+from fairlead.data.rendering.render import Renderer
 from fairlead.errors import ConfigError
 from fairlead.rollout.engines.native import NativeSampler
 from fairlead.rollout.engines.stop_strings import Stops, decode_until_stop, find_stop_length

@@ -11,7 +11,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from fairlead.data.render import Tree
+from fairlead.data.rendering.render import Tree
 from fairlead.errors import CheckpointError
 from fairlead.rollout.collect import Experience
 from fairlead.rollout.store import RolloutStore

@@ -12,7 +12,7 @@ import torch
 from tests.tiny import CPU, build_tiny_base, build_tiny_tokenizer
 
 from fairlead.config import ScratchSection
-from fairlead.data.render import Renderer
+from fairlead.data.rendering.render import Renderer
 from fairlead.errors import ModelError
 from fairlead.models import precision
 from fairlead.models.loading.load import build, prepare, train_tokenizer

@@ -20,7 +20,7 @@ from tests.tiny import build_tiny_models, build_tiny_tokenizer, randomize_weight
 
 from fairlead.algorithms.shared.online.sampling import SamplingSettings
 from fairlead.config import AdapterSection
-from fairlead.data.render import Renderer
+from fairlead.data.rendering.render import Renderer
 from fairlead.errors import ConfigError
 from fairlead.models.roles import Models
 from fairlead.rollout.engines import open_sampler, vllm

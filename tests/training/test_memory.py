@@ -11,7 +11,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from fairlead.algorithms import dpo, ppo, sft
 from fairlead.data.pack import preference_batch, token_batch
-from fairlead.data.render import Tree
+from fairlead.data.rendering.render import Tree
 from fairlead.ops import logprobs
 from fairlead.training.loop import backward
 

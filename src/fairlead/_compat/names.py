@@ -42,10 +42,10 @@ MOVED: dict[str, str] = {
     "algorithms.shared.reward_shaping": "algorithms.shared.online.reward_shaping",
     "algorithms.shared.rollout_source": "algorithms.shared.online.rollout_source",
     "algorithms.shared.sampling": "algorithms.shared.online.sampling",
+    "algorithms.shared.steering": "monitoring.steering",
     "algorithms.shared.unpaired": "algorithms.shared.offline.unpaired",
     "algorithms.stage": "algorithms.shared.context",
     "algorithms.terms": "algorithms.shared.likelihood",
-    "algorithms.shared.steering": "monitoring.steering",
     "assemble": "run.build",
     "chat.speaker": "chat.session",
     "cli_print": "cli.output",
@@ -56,10 +56,23 @@ MOVED: dict[str, str] = {
     "config_resolve": "config.resolve",
     "conformance.prove": "conformance.selftest",
     "continuation": "run.fork",
+    "data.chat": "data.rendering.chat",
+    "data.chat_template": "data.rendering.chat_template",
     "data.clean": "data.prepare.stack_exchange.html",
+    "data.drafts": "data.rendering.drafts",
     "data.inspect": "data.stats",
+    "data.jinja": "data.rendering.jinja",
     "data.near": "data.near_duplicates",
+    "data.parts": "data.rendering.parts",
+    "data.pieces": "data.rendering.pieces",
+    "data.reasoning": "data.rendering.reasoning",
+    "data.render": "data.rendering.render",
     "data.stack_exchange": "data.prepare.stack_exchange",
+    "data.templates": "data.rendering.templates",
+    "data.text_pair": "data.rendering.text_pair",
+    "data.tokenize": "data.rendering.tokenize",
+    "data.tool_calls": "data.rendering.tool_calls",
+    "data.trees": "data.rendering.trees",
     "evaluation.answers": "evaluation.responses",
     "evaluation.asked": "samples.settings",
     "evaluation.endpoint": "rollout.endpoint",
@@ -161,6 +174,7 @@ MOVED: dict[str, str] = {
     "training.rules": "training.optimizers",
     "training.sharding": "training.fsdp",
     "training.stored": "training.sharded_tensors",
+    "verdicts": "label_parsing",
 }
 """The former name of each moved module, and its current name."""
 
@@ -184,7 +198,7 @@ RELOCATED: dict[str, dict[str, str]] = {
         "_compat.retired": "as_released resolve_for_all_releases",
     },
     "config.schema": {"config.model_section": "AdapterSection QuantizeSection ScratchSection"},
-    "data.chat": {"data.chat_template": "SYSTEM_IN_USER"},
+    "data.rendering.chat": {"data.rendering.chat_template": "SYSTEM_IN_USER"},
     "data.records": {
         "data.heldout": "find_heldout_fraction prompt_key split_records",
         "data.record_sources": "has_heldout is_prepared",
@@ -212,7 +226,7 @@ RELOCATED: dict[str, dict[str, str]] = {
     "evaluation": {"samples.score": "score_file"},
     "evaluation.crossval": {"diagnostics.baselines": "describe_verdict"},
     "evaluation.evaluate": {"evaluation.opening": "open_finished_run"},
-    "data.tokenize": {"data.cache": "UNUSED_DAYS"},
+    "data.rendering.tokenize": {"data.cache": "UNUSED_DAYS"},
     "studio.app": {"studio.workspace": "TRAINABLE_ALGORITHMS"},
     "evaluation.reward_quality": {"diagnostics.statistics": "RESAMPLES"},
     "evaluation.tasks": {"_compat.retired": "Z"},
@@ -366,15 +380,17 @@ ALIASES: dict[str, str] = {
         "conversation=read_messages plain_answer=get_response_text"
     ),
     "data.hh": "transcript=format_transcript",
-    "data.jinja": "arguments_of=find_template_arguments named_template=build_jinja_template",
+    "data.prepare.kind": "Source=PublishedSource",
+    "data.rendering.jinja": "arguments_of=find_template_arguments named_template=build_jinja_template",
     "data.near_duplicates": "BUCKETS=BUCKET_BITS SHINGLE=SHINGLE_SIZE words=split_words",
     "data.pack": (
         "PADDED_TOGETHER=PADDING_BATCH_SIZE by_response=split_by_response one_response_each=split_responses "
         "spread=scatter_to_mask step_groups=group_step_items text_pieces=split_texts"
     ),
-    "data.pieces": "AT_ONCE=TOKENIZER_BATCH_SIZE",
+    "data.rendering.pieces": "AT_ONCE=TOKENIZER_BATCH_SIZE",
     "data.prefixes": "LEAST_SAVED=MIN_SHARED_FRACTION prompt_places=compute_prompt_positions",
     "data.prepare": (
+        "Source=PublishedSource "
         "building=build_folder digests=compute_digests finished=read_finished_manifest once=run_once "
         "outputs=count_output_rows refuse_strangers=check_output_folder sweep=remove_leftovers "
         "text_files=find_text_files"
@@ -426,9 +442,9 @@ ALIASES: dict[str, str] = {
     "data.stats.measure": "kind_of=get_kind_name lengths_of=summarise_lengths",
     "data.stats.rows": "Drawing=ExampleRecord draw=build_examples pieces=decode_pieces visible=escape_invisible",
     "data.stats.show": "page=render_page sections=build_sections",
-    "data.templates": "Named=NamedTemplate said=render_turn",
+    "data.rendering.templates": "Named=NamedTemplate said=render_turn",
     "data.text": "text_files=find_text_files",
-    "data.tokenize": (
+    "data.rendering.tokenize": (
         "CACHED_FROM=MIN_CACHED_CHARACTERS PARALLEL_FROM=MIN_PARALLEL_RECORDS cores=count_cores trees=tokenize_records"
     ),
     "demo.chat": "MEASURED=METRIC_LABELS SHOWN=NUM_EXAMPLES TRAINED=FINAL_RUN",
@@ -514,6 +530,7 @@ ALIASES: dict[str, str] = {
     ),
     "migration.llama_factory_keys": "LEFT=SKIP_REASONS OTHERS=UNSUPPORTED QUIET=IGNORED",
     "migration.recognise": "GIVE=WRONG_FILE_HINT MARKS=TYPICAL_SETTINGS",
+    "migration.sources": "Source=DataSource",
     "migration.trl_keys": "LEFT=SKIP_REASONS MOVING=REFERENCE_SYNC_KEYS",
     "migration.trl_online": "PROMPT=DEFAULT_PROMPT_LENGTH",
     "migration.trlx_keys": "INSTEAD=UNSUPPORTED_METHODS LEFT=SKIP_REASONS",
@@ -557,6 +574,8 @@ ALIASES: dict[str, str] = {
         "decoder_layers=find_decoder_layers targets=find_target_modules train_also=find_modules_to_save"
     ),
     "models.merge.layout": "skeleton=build_meta_model",
+    "models.merge.run": "Source=MergeSource",
+    "models.merge.source": "Source=MergeSource",
     "models.merge.verify": (
         "LARGEST=MAX_TO_MEAN_RATIO LENGTH=MAX_TEXT_LENGTH adapted=load_with_adapters answers=compute_outputs "
         "difference=measure_difference share_kept=measure_effect_kept texts=read_test_texts"

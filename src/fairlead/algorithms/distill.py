@@ -112,7 +112,8 @@ class DistillationSource:
         self._student = _Student(stage)
         train = stage.recipe.train
         self._stage = stage
-        self._seed, self._batch_size = stage.recipe.seed, min(train.batch_size, len(self._prompts))
+        self._seed = stage.recipe.seed
+        self._batch_size = min(train.batch_size, len(self._prompts))
         stage.steps_per_epoch = steps = math.ceil(len(self._prompts) / self._batch_size)
         self.num_steps: int = train.steps or math.ceil(train.passes(steps) * steps)
         stage.num_responses = self.num_steps * self._batch_size * stage.settings.num_samples

@@ -29,7 +29,7 @@ from fairlead.algorithms.shared.offline.responses import (
 )
 from fairlead.data.loader import DatasetSource
 from fairlead.data.pack import preference_batch
-from fairlead.data.trees import count_tokens
+from fairlead.data.rendering.trees import count_tokens
 from fairlead.errors import ConfigError
 from fairlead.ops.preference import divergence_score
 from fairlead.types import Algorithm, Call, Metrics, Outputs, Pass, Preference, PreferenceBatch, Ranks, Term

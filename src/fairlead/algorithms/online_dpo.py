@@ -23,7 +23,7 @@ from fairlead.algorithms.shared.online.reward_shaping import NoKLSettings, Shape
 from fairlead.algorithms.shared.online.rollout_source import Estimate, RolloutSource
 from fairlead.algorithms.shared.online.sampling import build_collector
 from fairlead.data.pack import preference_batch
-from fairlead.data.render import Tree
+from fairlead.data.rendering.render import Tree
 from fairlead.ops.sampling import permutation, stream_key
 from fairlead.rollout.collect import Experience
 from fairlead.rollout.filters import check_empty_prompts
@@ -43,7 +43,8 @@ def select_pair(keys: Tensor, way: PairStrategy, key: int) -> tuple[int, int] | 
     if way == "random":
         first, second = sorted(permutation(key, len(ranked))[:2])
     else:
-        first, second = 0, {"max_min": -1, "max_max": 1, "max_random": 1 + permutation(key, len(ranked) - 1)[0]}[way]
+        first = 0
+        second = {"max_min": -1, "max_max": 1, "max_random": 1 + permutation(key, len(ranked) - 1)[0]}[way]
     chosen = ranked[first]
     rejected = ranked[second]
     return (chosen, rejected) if keys[chosen] > keys[rejected] else None

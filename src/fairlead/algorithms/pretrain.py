@@ -11,7 +11,7 @@ from fairlead.algorithms.shared.likelihood import nll, with_perplexity
 from fairlead.data.lazy import transform
 from fairlead.data.loader import DatasetSource
 from fairlead.data.pack import pack_text, pack_whole, split_texts, token_batch
-from fairlead.data.trees import count_tokens
+from fairlead.data.rendering.trees import count_tokens
 from fairlead.errors import DataError
 from fairlead.types import Algorithm, Pass, Term, Text, TokenBatch
 

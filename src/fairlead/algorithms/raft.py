@@ -16,7 +16,7 @@ from fairlead.algorithms.shared.online.reward_shaping import ShapedRewards, Shap
 from fairlead.algorithms.shared.online.rollout_source import Estimate, RolloutSource
 from fairlead.algorithms.shared.online.sampling import build_collector
 from fairlead.data.pack import token_batch
-from fairlead.data.render import Tree
+from fairlead.data.rendering.render import Tree
 from fairlead.errors import ConfigError
 from fairlead.rollout.collect import Experience
 from fairlead.rollout.engines.teacher import open_teacher
@@ -26,7 +26,8 @@ from fairlead.types import Algorithm, Pass, Prompt, Support, Term, TokenBatch
 
 def estimate(experience: Experience, shaped: ShapedRewards, *, settings: Settings) -> Estimate:
     """Select the responses to train on. They are ranked by their total shaped reward, score - kl_coef * KL."""
-    rewards, scores = shaped.rewards.sum(1), experience.scores
+    rewards = shaped.rewards.sum(1)
+    scores = experience.scores
     group_sizes = [experience.num_samples] * len(experience.trees)
     keep, empty_fraction = select(rewards, group_sizes, settings, experience.discarded)
     first_scores = scores.view(-1, experience.num_samples)[:, 0]

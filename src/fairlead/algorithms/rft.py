@@ -20,7 +20,7 @@ from fairlead.algorithms.shared.online.evaluation import evaluation
 from fairlead.algorithms.shared.online.reward_shaping import NoKLSettings, ShapedRewards, Shaper
 from fairlead.algorithms.shared.online.rollout_source import Estimate, RolloutSource
 from fairlead.algorithms.shared.online.sampling import build_collector
-from fairlead.data.render import Tree
+from fairlead.data.rendering.render import Tree
 from fairlead.rollout.collect import Experience
 from fairlead.rollout.filters import check_empty_prompts
 from fairlead.rollout.store import RolloutStore

@@ -14,7 +14,7 @@ from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.likelihood import nll, with_perplexity
 from fairlead.data.loader import DatasetSource
 from fairlead.data.pack import token_batch
-from fairlead.data.trees import count_tokens
+from fairlead.data.rendering.trees import count_tokens
 from fairlead.types import Algorithm, Demonstration, Metrics, Outputs, Pass, Term, TokenBatch
 
 

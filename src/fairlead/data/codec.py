@@ -13,7 +13,7 @@ from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from typing import Any, get_args
 
-from fairlead.data.trees import Tree
+from fairlead.data.rendering.trees import Tree
 from fairlead.types import Record
 
 Converters = tuple[Callable[[Any], Any], Callable[[Any], Any]]

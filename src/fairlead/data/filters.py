@@ -40,7 +40,7 @@ from fairlead.types import (
 )
 
 if TYPE_CHECKING:
-    from fairlead.data.render import Renderer, Tree
+    from fairlead.data.rendering.render import Renderer, Tree
 
 NGRAM_SIZE, MIN_NGRAM_SIZE = 13, 8
 """The length of a word n-gram that shows contamination (Brown et al. 2020, "Language Models are Few-Shot Learners",

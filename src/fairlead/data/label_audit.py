@@ -22,8 +22,8 @@ from fairlead.data.formats.choices import (
 from fairlead.data.formats.scores import SCORE_FIELDS
 from fairlead.data.sources import Row, clip
 from fairlead.errors import DataError
+from fairlead.label_parsing import LABELS, normalise, parse_verdict
 from fairlead.types import Preference, Ranking
-from fairlead.verdicts import LABELS, normalise, parse_verdict
 
 MAX_VALUES, MAX_LENGTH = 12, 30
 """An unused column with more distinct values, or longer ones, is treated as free text."""

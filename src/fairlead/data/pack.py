@@ -15,8 +15,8 @@ from torch import Tensor
 from fairlead.data.lazy import derive
 from fairlead.data.mapped import MappedStore
 from fairlead.data.prefixes import compute_prompt_positions
-from fairlead.data.render import Tree
-from fairlead.data.trees import count_tokens
+from fairlead.data.rendering.render import Tree
+from fairlead.data.rendering.trees import count_tokens
 from fairlead.ops.scores import attribute_pairs
 from fairlead.types import LabelledBatch, PreferenceBatch, RankingBatch, RolloutBatch, Support, TokenBatch, interleave
 

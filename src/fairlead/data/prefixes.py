@@ -10,7 +10,7 @@ from itertools import pairwise
 
 import numpy as np
 
-from fairlead.data.render import Tree
+from fairlead.data.rendering.render import Tree
 
 MIN_SHARED_FRACTION = 0.1
 """The minimum fraction of a row's tokens that sharing must save, since attention over a shared prefix is slower."""

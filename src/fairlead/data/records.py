@@ -83,7 +83,8 @@ class _Selection:
             np.maximum.at(best, groups, scores)
             is_beaten = (scores < best[groups]) & ~np.array(self.is_sample, bool)[scored]
             counts.dropped += Counter({"another response to its prompt has a higher score": int(is_beaten.sum())})
-            keep[scored[is_beaten]], scores = False, scores[~is_beaten]
+            keep[scored[is_beaten]] = False
+            scores = scores[~is_beaten]
         if len(scores) and scores.min() < scores.max():
             counts.warnings.append(
                 f"warning: the demonstrations have scores from {scores.min():.3g} to {scores.max():.3g}, and all of "

@@ -30,8 +30,8 @@ from fairlead.data.sources import Row, clip
 from fairlead.errors import DataError
 from fairlead.images.markers import MARKER
 from fairlead.images.rows import check_markers
+from fairlead.label_parsing import parse_label
 from fairlead.types import Demonstration, Labelled, Preference, Prompt, Ranking, Record, Text
-from fairlead.verdicts import parse_label
 
 LABELS = ("label", "kto_tag")
 FORMAT_NOTE, CONVERSION_NOTE = "read as ", "taken: "

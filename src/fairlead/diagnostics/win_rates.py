@@ -132,7 +132,8 @@ def _fit_intercepts(features: Floats, totals: Floats, won: Floats) -> tuple[Floa
         step = (covariance @ gradient[..., None])[..., 0]
         size = np.abs(step).max(1, keepdims=True)
         parameters += step / np.maximum(size / 4, 1)  # A full step can overshoot where the loss is almost flat.
-        intercepts[is_mixed], variances[is_mixed] = parameters[:, 0], covariance[:, 0, 0]
+        intercepts[is_mixed] = parameters[:, 0]
+        variances[is_mixed] = covariance[:, 0, 0]
         if not (size > 1e-7).any():
             break
     return intercepts, variances

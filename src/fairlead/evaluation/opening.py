@@ -10,7 +10,7 @@ from typing import Any, Literal
 import torch
 
 from fairlead.config import DataSection, ModelSection, Recipe
-from fairlead.data.templates import TEMPLATES
+from fairlead.data.rendering.templates import TEMPLATES
 from fairlead.errors import ConfigError, RunError
 from fairlead.evaluation.responses import Run
 from fairlead.models.architecture import get_max_positions, is_classifier

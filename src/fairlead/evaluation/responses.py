@@ -15,8 +15,8 @@ from typing import Any, Literal
 import torch
 
 from fairlead.config import Recipe
-from fairlead.data.render import Renderer
-from fairlead.data.text_pair import create_renderer
+from fairlead.data.rendering.render import Renderer
+from fairlead.data.rendering.text_pair import create_renderer
 from fairlead.diagnostics.diversity import distinct_n
 from fairlead.diagnostics.statistics import (
     Estimate,

@@ -44,7 +44,8 @@ def evaluate_reward_model(run: Run, plan: Plan, say: Callable[[str], None]) -> t
     except Exception as error:  # The accuracy must not be lost because the model fails on an edited text.
         if not plan.pairs:
             raise
-        probes, reason = {}, describe_error(error)
+        probes = {}
+        reason = describe_error(error)
     if not probes:
         say(messages.WarningText(f"warning: {run.name} was not probed for weaknesses: {reason}"))
     return metrics | probes, {"reference": None, "pairs": len(plan.pairs), "seed": plan.seed, "data": counts}

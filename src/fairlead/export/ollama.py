@@ -58,7 +58,8 @@ def build_go_template(tokenizer: Any) -> str:
             render(("system", SYSTEM), ("user", QUESTION)), SYSTEM, QUESTION
         )
     except (TemplateError, ModelError):  # The template rejects or drops system messages.
-        before_system, after_system = opening, "\n\n"  # Gemma's authors advise putting it before the first question.
+        before_system = opening  # Gemma's authors advise putting it before the first question.
+        after_system = "\n\n"
     return (
         "{{ range $i, $_ := .Messages }}"
         f'{{{{ if eq .Role "system" }}}}{before_system}{{{{ .Content }}}}'

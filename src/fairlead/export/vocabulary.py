@@ -84,7 +84,8 @@ def _list_tokens(tokenizer: Any, content: dict[str, Any], rows: int) -> tuple[li
     for token, token_id in content["model"]["vocab"].items():
         is_byte = content["model"].get("byte_fallback") and len(token) == 6 and token.startswith("<0x")
         if token_id < rows:
-            tokens[token_id], token_types[token_id] = token, int(TokenType.BYTE if is_byte else TokenType.NORMAL)
+            tokens[token_id] = token
+            token_types[token_id] = int(TokenType.BYTE if is_byte else TokenType.NORMAL)
     for added in content["added_tokens"]:
         token_id = added["id"]
         is_control = added["special"]

@@ -25,7 +25,7 @@ from fairlead.run.data import PythonInputs, load_data, prepare_data
 from fairlead.tracking.progress import ProgressLines
 
 if TYPE_CHECKING:
-    from fairlead.data.render import Renderer
+    from fairlead.data.rendering.render import Renderer
 
 SCORES = ("chosen_score", "rejected_score")
 """Columns of a prepared data set that are shown as histograms."""

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from fairlead.config import Recipe
-from fairlead.data.render import Renderer
+from fairlead.data.rendering.render import Renderer
 from fairlead.models.loading.load import load_recipe_tokenizer, load_tokenizer
 from fairlead.run.build import build_renderer, iter_tokenizer_texts
 

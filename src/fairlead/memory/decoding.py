@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 import torch
 
 from fairlead.config import Recipe
-from fairlead.data.render import Tree
+from fairlead.data.rendering.render import Tree
 from fairlead.memory import sizes as memory
 from fairlead.memory import trace
 from fairlead.models.architecture import get_max_positions

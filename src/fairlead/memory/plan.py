@@ -19,7 +19,7 @@ from fairlead.config import Recipe
 from fairlead.config.automatic import is_pending
 from fairlead.config.schema import DEFAULT_TOKENS
 from fairlead.data.pack import group_responses, token_batch
-from fairlead.data.render import Tree
+from fairlead.data.rendering.render import Tree
 from fairlead.devices import pick_device
 from fairlead.errors import FairleadError
 from fairlead.memory import sizes as memory

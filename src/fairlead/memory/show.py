@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from fairlead.config import Recipe
-from fairlead.data.render import Renderer
+from fairlead.data.rendering.render import Renderer
 from fairlead.data.stats.show import Section
 from fairlead.memory.other_models import VLLM
 from fairlead.memory.plan import MAX_MEMORY_FRACTION, BuildModels, Plan, plan_run

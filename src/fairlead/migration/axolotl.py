@@ -23,7 +23,7 @@ from fairlead.migration.axolotl_keys import (
 )
 from fairlead.migration.draft import Draft, Imported, Rule, format_header, split_list
 from fairlead.migration.preference import put_dpo_losses
-from fairlead.migration.sources import Source, put_sources
+from fairlead.migration.sources import DataSource, put_sources
 from fairlead.migration.trl_online import take_rounds, take_template
 
 AXOLOTL = Dialect("Axolotl", ("micro_batch_size", 1), ("num_epochs", 1), "optimizer", ("lr_scheduler", "cosine"), 0.03)
@@ -136,7 +136,7 @@ def _convert_data(draft: Draft, algorithm: str, key: str, entries: list[dict[str
         note_packing(draft, "sample_packing")
 
 
-def _convert_source(draft: Draft, settings: dict[str, Any]) -> Source:
+def _convert_source(draft: Draft, settings: dict[str, Any]) -> DataSource:
     """Convert one entry of `datasets`, and add notes for its unsupported options."""
     kind = settings.get("type")
     path = str(settings.get("path"))
@@ -167,7 +167,7 @@ def _convert_source(draft: Draft, settings: dict[str, Any]) -> Source:
         draft.leave(
             f"datasets: {path}: {', '.join(unsupported)}", "rows are read unchanged; see docs/reference/data-formats.md"
         )
-    return Source(location, columns)
+    return DataSource(location, columns)
 
 
 def _convert_evaluation(draft: Draft) -> None:

@@ -9,7 +9,7 @@ from typing import Any
 
 from fairlead.errors import ConfigError
 from fairlead.migration.draft import Draft, ignore_keys
-from fairlead.migration.sources import Source
+from fairlead.migration.sources import DataSource
 
 FILE = "dataset_info.json"
 COLUMNS = {
@@ -45,7 +45,7 @@ def read_info(path: Path) -> dict[str, Any]:
     return info
 
 
-def find_source(draft: Draft, name: str, info: Mapping[str, Any], path: Path, *, is_text: bool) -> Source | None:
+def find_source(draft: Draft, name: str, info: Mapping[str, Any], path: Path, *, is_text: bool) -> DataSource | None:
     """Return the location and columns of a data set, or add a note and return None if it cannot be located.
 
     With ``is_text``, the prompt column is used as plain text for pretraining.
@@ -71,7 +71,7 @@ def find_source(draft: Draft, name: str, info: Mapping[str, Any], path: Path, *,
     if is_text:
         columns = {"text": columns.get("instruction", "instruction")}
     default_columns = {"messages": ("messages", "conversations")}
-    return Source(
+    return DataSource(
         location,
         {
             field: column_name

@@ -25,7 +25,7 @@ from fairlead.migration.llama_factory_keys import (
     UNSUPPORTED,
 )
 from fairlead.migration.preference import put_dpo_losses
-from fairlead.migration.sources import Source, put_sources
+from fairlead.migration.sources import DataSource, put_sources
 
 FACTORY = Dialect("LLaMA-Factory")
 LORA = Lora("LLaMA-Factory", ("lora_rank", 8), None, 0, "lora_target", "additional_target", learns_all=True)
@@ -156,10 +156,10 @@ def _convert_data(draft: Draft, algorithm: str, folder: Path) -> None:
         note_packing(draft, "packing" if is_packed else "neat_packing")
 
 
-def _find_sources(draft: Draft, key: str, directory: str, folder: Path, algorithm: str) -> list[Source]:
+def _find_sources(draft: Draft, key: str, directory: str, folder: Path, algorithm: str) -> list[DataSource]:
     names = split_list(draft.take(key) or [])
     if directory == "ONLINE":
-        return [Source(name) for name in names]
+        return [DataSource(name) for name in names]
     path = find_info(folder, directory) if names else None
     if names and path is None:
         text = f"{FILE} was not found; set the file, folder or Hub ID of {', '.join(names)}"

@@ -8,13 +8,13 @@ from fairlead.migration.draft import Draft
 
 
 @dataclass(frozen=True, slots=True)
-class Source:
+class DataSource:
     path: str
     columns: dict[str, str] = field(default_factory=dict[str, str])
     """Maps fields to columns, where their names differ."""
 
 
-def put_sources(draft: Draft, sources: list[Source], key: str) -> None:
+def put_sources(draft: Draft, sources: list[DataSource], key: str) -> None:
     """Write the paths and columns of ``sources`` to the recipe. ``key`` is the source toolkit's setting for them."""
     paths = [source.path for source in sources]
     draft.put("data.path", paths[0] if len(paths) == 1 else paths, key)

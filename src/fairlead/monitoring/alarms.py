@@ -57,7 +57,8 @@ class Alarms:
             return
         metrics = {name: value for name, value in progress.metrics.items() if math.isfinite(value)}
         history = self._history
-        history.step, history.is_last_step = progress.step, progress.step == progress.num_steps
+        history.step = progress.step
+        history.is_last_step = progress.step == progress.num_steps
         history.add(metrics)
         for rule in tuple(self._rules):
             if rule.name == "variety" and self._is_verified_score_rising():

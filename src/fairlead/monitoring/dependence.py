@@ -13,7 +13,7 @@ from torch import Tensor
 
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.probe import compute_response_logprobs
-from fairlead.data.render import Tree
+from fairlead.data.rendering.render import Tree
 from fairlead.data.splits import keyed_hash
 from fairlead.diagnostics.defects import ParsedResponse
 from fairlead.images.markers import keep_last

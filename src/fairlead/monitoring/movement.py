@@ -8,7 +8,7 @@ from typing import Any
 
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.probe import compute_logprobs, measure_noise, sum_kl
-from fairlead.data.render import Tree
+from fairlead.data.rendering.render import Tree
 from fairlead.diagnostics.rules.catalog import check_movement
 from fairlead.images.markers import keep_last
 from fairlead.types import Progress, Prompt

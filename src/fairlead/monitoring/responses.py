@@ -11,8 +11,8 @@ from dataclasses import asdict
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.episodes import add_episodes
 from fairlead.data.filters import get_turn_texts
-from fairlead.data.parts import find_reply_start, split_response
-from fairlead.data.render import Renderer
+from fairlead.data.rendering.parts import find_reply_start, split_response
+from fairlead.data.rendering.render import Renderer
 from fairlead.diagnostics.defects import MAX_LABEL_TOKENS, ParsedResponse
 from fairlead.images.markers import hide_markers
 from fairlead.models.roles import Models

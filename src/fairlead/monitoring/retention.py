@@ -19,7 +19,7 @@ from fairlead.algorithms.shared.probe import compute_response_logprobs
 from fairlead.algorithms.shared.retention import RetentionSource, build_retention_pass
 from fairlead.data.heldout import prompt_key
 from fairlead.data.records import load_records
-from fairlead.data.render import Tree
+from fairlead.data.rendering.render import Tree
 from fairlead.data.sources import clip
 from fairlead.diagnostics.damage import EVERYDAY, CheckRecord, Finding, Intent, assess_responses
 from fairlead.diagnostics.defects import DESCRIPTIONS, Measurement, Norms, ParsedResponse, build_measurement

@@ -18,7 +18,7 @@ from typing import Any, cast
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.online.rollout_source import RolloutSource
 from fairlead.algorithms.shared.probe import compute_logprobs, measure_noise, sum_kl
-from fairlead.data.render import Tree
+from fairlead.data.rendering.render import Tree
 from fairlead.diagnostics.heldout import MAX_VERIFIABLE_SCORES, find_obstacle, has_verifier
 from fairlead.diagnostics.plateau import choose_window, has_levelled_off, may_be_rising
 from fairlead.diagnostics.statistics import MIN_PROMPTS
@@ -133,7 +133,9 @@ class SteeredSource:
         return self._probe
 
     def _yield_steps(self) -> Iterator[list[TokenBatch]]:
-        for micro_batches in () if self._ending else self._source:
+        if self._ending:
+            return
+        for micro_batches in self._source:
             yield micro_batches
             if self._ending:
                 return
@@ -280,7 +282,9 @@ class SteeredSource:
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         self._source.load_state_dict(state)
         if steering := state.get("steering"):  # It is missing in a fork of a run with a fixed learning rate.
-            self._controller, self._scores = KLController(**steering["controller"]), steering["scores"]
-            self._losses, self._round_means = list(steering["losses"]), list(steering.get("round_means", ()))
+            self._controller = KLController(**steering["controller"])
+            self._scores = steering["scores"]
+            self._losses = list(steering["losses"])
+            self._round_means = list(steering.get("round_means", ()))
             self._ending = tuple(steering["ending"]) if self._may_end_early and steering.get("ending") else None
             self._probe = Probe(**steering["probe"]) if steering["probe"] else None

@@ -12,7 +12,7 @@ from contextlib import closing, suppress
 from graphlib import TopologicalSorter
 
 from fairlead import errors, system
-from fairlead.data.tokenize import count_cores
+from fairlead.data.rendering.tokenize import count_cores
 from fairlead.errors import FairleadError, Interrupted, Terminated
 from fairlead.pipeline.spec import PipelineStage
 from fairlead.run.signals import STOP_RETURN_CODES, collect_stop_signals

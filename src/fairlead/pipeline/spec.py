@@ -102,7 +102,9 @@ def read_pipeline(
         default_name = "pipeline"
     else:
         path = find_file(str(source), "pipeline")
-        (raw, lines), source_name, default_name = read_mapping(path), str(path), path.stem
+        raw, lines = read_mapping(path)
+        source_name = str(path)
+        default_name = path.stem
     specs = raw.get("stages")
     if not isinstance(specs, dict) or not specs:
         raise ConfigError(

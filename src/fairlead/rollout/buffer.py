@@ -10,7 +10,7 @@ from itertools import chain
 import torch
 from torch import Tensor
 
-from fairlead.data.render import Tree
+from fairlead.data.rendering.render import Tree
 from fairlead.rollout.token_data import TokenData
 from fairlead.types import Inserts, Rollout, Support
 

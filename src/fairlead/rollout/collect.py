@@ -19,7 +19,7 @@ import torch
 from torch import Tensor
 
 from fairlead.data.pack import micro_batches, split_by_response, split_large_trees, token_batch
-from fairlead.data.render import Renderer, Tree
+from fairlead.data.rendering.render import Renderer, Tree
 from fairlead.diagnostics.diversity import measure_diversity
 from fairlead.models.roles import Models
 from fairlead.rollout.buffer import Experience, concatenate, group_by_prompt, support_of

@@ -321,7 +321,8 @@ class _Throttle:
     def back_off(self, seconds: float) -> None:
         with self._condition:
             if time.monotonic() >= self._paused_until:  # Requests that are refused together count once.
-                self._limit, self._paused_until = max(1.0, self._limit / 2), time.monotonic() + seconds
+                self._limit = max(1.0, self._limit / 2)
+                self._paused_until = time.monotonic() + seconds
                 messages.log(f"the judge is rate-limited; retrying in {seconds:g} s with fewer concurrent requests")
         self.cancelled.wait(seconds)
 

@@ -22,7 +22,7 @@ from fairlead.words import list_word_ngrams, split_text
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from fairlead.data.render import Renderer
+    from fairlead.data.rendering.render import Renderer
 
 _TURN = re.compile(r"\n\n(?:Human|Assistant|Question|Answer|User|###\s*\w+):|###\s?(?:Human|Assistant)|<\|im_start\|>")
 _EMOJI = re.compile("[\U0001f300-\U0001faff\u2600-\u27bf]")

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 import torch
 
 from fairlead.config import ModelSection
-from fairlead.data.render import Renderer
+from fairlead.data.rendering.render import Renderer
 from fairlead.errors import ModelError
 from fairlead.models.architecture import get_max_positions
 from fairlead.models.loading.folders import is_adapter, resolve_folder

@@ -18,10 +18,10 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from fairlead.data.loader import shuffle_indices
-from fairlead.data.parts import split_response
-from fairlead.data.render import Renderer
+from fairlead.data.rendering.parts import split_response
+from fairlead.data.rendering.render import Renderer
+from fairlead.data.rendering.templates import is_prefilled
 from fairlead.data.sources import clip, read_rows
-from fairlead.data.templates import is_prefilled
 from fairlead.errors import DataError, TrainingError
 from fairlead.images.rows import require_images
 from fairlead.ops.sampling import stream_key

@@ -55,7 +55,8 @@ def read_arguments(
         if isinstance(value, str) or (name == "data" and _is_path_list(value)):
             overrides[KEYS[name]] = value
         elif value is not None:
-            objects[name], overrides[KEYS[name]] = as_rows(value, name) if "data" in name else value, None
+            objects[name] = as_rows(value, name) if "data" in name else value
+            overrides[KEYS[name]] = None
     if inputs["model"] is not None:
         overrides["model.scratch"] = None
     if "model" in objects:

@@ -22,7 +22,7 @@ from fairlead.run.defaults import choose_settings
 from fairlead.types import Prompt, Text
 
 if TYPE_CHECKING:
-    from fairlead.data.render import Renderer
+    from fairlead.data.rendering.render import Renderer
 
 SAMPLE_SIZE = 1000
 PREVIEW_BYTES = 20_000_000

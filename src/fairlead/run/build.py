@@ -22,7 +22,7 @@ from fairlead.config import Recipe
 from fairlead.config.automatic import fill_pending, is_pending
 from fairlead.data.filters import check_trainable, get_responses, get_turn_texts
 from fairlead.data.records import summarise_counts
-from fairlead.data.render import Renderer
+from fairlead.data.rendering.render import Renderer
 from fairlead.data.sources import Counts, clip
 from fairlead.errors import ConfigError, ModelError
 from fairlead.memory.fit import require_room

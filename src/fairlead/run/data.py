@@ -15,8 +15,8 @@ from fairlead.data.filters import apply_filters
 from fairlead.data.heldout import find_heldout_fraction, prompt_key, split_records
 from fairlead.data.record_sources import has_heldout
 from fairlead.data.records import RecordType, load_records
+from fairlead.data.rendering.trees import GivenSplit
 from fairlead.data.sources import Counts, has_revisions, pin_revision
-from fairlead.data.trees import GivenSplit
 from fairlead.errors import ConfigError, DataError
 from fairlead.run.defaults import choose_heldout_size
 from fairlead.run.environment_rows import ENVIRONMENT_ROWS, mark_empty_prompt, remove_mark, split_problems

@@ -11,8 +11,8 @@ from typing import Any
 
 from fairlead.config import Recipe
 from fairlead.config.automatic import fill_pending
-from fairlead.data.drafts import to_turns
 from fairlead.data.formats import match_format
+from fairlead.data.rendering.drafts import to_turns
 from fairlead.data.sources import Row
 from fairlead.data.splits import keyed_hash
 from fairlead.run.defaults import choose_heldout_size

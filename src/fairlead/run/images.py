@@ -8,7 +8,7 @@ from typing import Any
 
 from fairlead.config import Recipe
 from fairlead.config.automatic import replace_chosen
-from fairlead.data.render import Renderer
+from fairlead.data.rendering.render import Renderer
 from fairlead.errors import ConfigError, DataError
 from fairlead.images.markers import list_digests, to_marker
 from fairlead.images.processor import CPU_SIZE, SIZE_KEY, choose_image_size, open_processor

@@ -56,7 +56,8 @@ def _find_difference(base: Base) -> str | None:
         folder = find_weights_folder(source) if source else None
         if folder is None:
             return "it was not loaded from a folder or from the Hub"
-        stored, loaded = read_base_config(str(folder)).get_text_config(), model.config.get_text_config()
+        stored = read_base_config(str(folder)).get_text_config()
+        loaded = model.config.get_text_config()
         changed = [name for name in _SETTINGS if getattr(stored, name, None) != getattr(loaded, name, None)]
         name = next(iter(changed), None) or _find_changed_weight(model, Tensors(folder))
     except Exception as error:  # Each family and file format fails in its own way, and a copy is always correct.

@@ -8,10 +8,10 @@ from typing import Any
 
 from fairlead import messages
 from fairlead.config import Recipe
-from fairlead.data.jinja import find_template_arguments, with_system_prompt
-from fairlead.data.render import SYSTEM_PROMPT_KEY, Renderer
+from fairlead.data.rendering.jinja import find_template_arguments, with_system_prompt
+from fairlead.data.rendering.render import SYSTEM_PROMPT_KEY, Renderer
+from fairlead.data.rendering.text_pair import create_renderer
 from fairlead.data.sources import clip
-from fairlead.data.text_pair import create_renderer
 from fairlead.errors import ConfigError, DataError
 from fairlead.images.processor import SIZE_KEY
 from fairlead.types import PAIR_TEMPLATE, Record, Text

@@ -13,7 +13,7 @@ from fairlead import devices
 from fairlead.algorithms.settings.reward import Settings as RewardSettings
 from fairlead.config import ModelSection, QuantizeSection, Recipe
 from fairlead.data.pack import token_batch
-from fairlead.data.render import END_TOKEN_KEY, Renderer, Tree
+from fairlead.data.rendering.render import END_TOKEN_KEY, Renderer, Tree
 from fairlead.devices import pick_device
 from fairlead.errors import ModelError
 from fairlead.models.architecture import is_encoder

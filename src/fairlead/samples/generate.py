@@ -18,7 +18,7 @@ from fairlead import messages
 from fairlead.algorithms.shared.episodes import create_toolbox
 from fairlead.config import Recipe
 from fairlead.data.records import load_records
-from fairlead.data.render import Renderer
+from fairlead.data.rendering.render import Renderer
 from fairlead.data.sources import write_jsonl
 from fairlead.devices import pick_device
 from fairlead.errors import ConfigError

@@ -50,7 +50,8 @@ class _Tally:
     def add(self, score: float) -> None:
         self.answers += 1
         self.total += score
-        self.lowest, self.highest = min(self.lowest, score), max(self.highest, score)
+        self.lowest = min(self.lowest, score)
+        self.highest = max(self.highest, score)
 
 
 def score_file(

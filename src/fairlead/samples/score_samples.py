@@ -13,9 +13,9 @@ from typing import Any
 
 import torch
 
-from fairlead.data.render import Renderer
+from fairlead.data.rendering.render import Renderer
+from fairlead.data.rendering.text_pair import create_renderer
 from fairlead.data.sources import read_rows, write_jsonl
-from fairlead.data.text_pair import create_renderer
 from fairlead.devices import pick_device
 from fairlead.errors import DataError
 from fairlead.models.loading.load import load_tokenizer, read_meta, train_tokenizer

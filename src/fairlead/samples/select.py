@@ -15,7 +15,7 @@ from torch import Tensor
 
 from fairlead.algorithms.online_dpo import PairStrategy, select_pair
 from fairlead.config import Recipe
-from fairlead.data.render import Tree
+from fairlead.data.rendering.render import Tree
 from fairlead.data.sources import write_jsonl
 from fairlead.devices import pick_device
 from fairlead.errors import ConfigError, DataError

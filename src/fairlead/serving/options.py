@@ -103,7 +103,8 @@ class CompletionOptions:
     async def __call__(self, scope: dict[str, Any], receive: Any, send: Any) -> None:
         if scope.get("method") != "POST" or not scope["path"].endswith(("/completions", "/responses")):
             return await self._app(scope, receive, send)
-        parts, is_completion = [await receive()], scope["path"].endswith("/completions")
+        parts = [await receive()]
+        is_completion = scope["path"].endswith("/completions")
         while parts[-1].get("more_body"):
             parts.append(await receive())
         try:
@@ -208,7 +209,8 @@ def _finish_tool_reply(send: Any, is_streamed: bool, allows_parallel: bool) -> A
 
     async def send_reply(message: dict[str, Any]) -> None:
         nonlocal status, body
-        status, body = message.get("status", status), body + message.get("body", b"")
+        status = message.get("status", status)
+        body = body + message.get("body", b"")
         if status != 200:
             return await send(message)
         if message["type"] != "http.response.body" or message.get("more_body"):

@@ -11,9 +11,9 @@ from typing import Any
 
 from fairlead.data.formats.base import Notes
 from fairlead.data.formats.turns import read_messages, read_tools
-from fairlead.data.render import Renderer
+from fairlead.data.rendering.render import Renderer
+from fairlead.data.rendering.tool_calls import CallSyntax, find_call_syntax
 from fairlead.data.sources import Row
-from fairlead.data.tool_calls import CallSyntax, find_call_syntax
 from fairlead.errors import DataError
 from fairlead.models.architecture import get_max_positions, is_multimodal
 from fairlead.models.loading.load import load_tokenizer

@@ -110,7 +110,8 @@ def find_process(run: Path) -> int | None:
         owner = re.match(r"(\d+) on (.*)", read_lock_owner(lock))
         if owner is None or owner[2] != platform.node():
             return None
-        process, lock_path = psutil.Process(int(owner[1])), os.path.realpath(lock)
+        process = psutil.Process(int(owner[1]))
+        lock_path = os.path.realpath(lock)
         return process.pid if any(file.path == lock_path for file in process.open_files()) else None
     except (OSError, ValueError, psutil.Error):
         return None

@@ -38,7 +38,8 @@ def sample(
     ``models`` maps the name that is recorded in the labels to the model's path. ``settings`` are passed to `fairlead
     generate`, and the ``first`` steps run before it. The job is stored, so that a restarted studio continues it.
     """
-    now, suffix = int(time.time()), secrets.token_hex(3)  # A step whose file already exists would be skipped.
+    now = int(time.time())  # A step whose file already exists would be skipped.
+    suffix = secrets.token_hex(3)
     files = [folder / f"{task}-{now}-{suffix}-{index}.jsonl" for index, _ in enumerate(models, 1)]
     options = ["--num-samples", str(2 // len(models)), f"seed={now}", *settings]
     steps = [

@@ -22,7 +22,8 @@ TRAINABLE_ALGORITHMS = ("dpo", "reward", "simpo", "sft")
 class Workspace:
     def __init__(self, folder: Path) -> None:
         self.folder = Path(os.path.abspath(folder))
-        self.labels, self.commands = Labels(self.folder / FILE), Commands(self.folder / ".studio")
+        self.labels = Labels(self.folder / FILE)
+        self.commands = Commands(self.folder / ".studio")
         self.labels_folder = (self.folder / FILE).parent
         self.samples_folder = self.labels_folder / "samples"
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from fairlead import messages
 from fairlead._compat.settings import to_former_names
-from fairlead.data.tokenize import count_cores
+from fairlead.data.rendering.tokenize import count_cores
 from fairlead.diagnostics.numbers import duration
 from fairlead.diagnostics.outcome import read_verdict
 from fairlead.errors import Interrupted, Terminated, TrainingError

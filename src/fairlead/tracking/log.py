@@ -81,7 +81,8 @@ class MetricsLog:
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         self._sums = {name: (total, count) for name, (total, count) in state["sums"].items()}
-        self._tokens, self._seconds = state["tokens"], state["seconds"]
+        self._tokens = state["tokens"]
+        self._seconds = state["seconds"]
         self._unwritten = [*state["unwritten"]]
 
     def _take_means(self) -> dict[str, float]:

@@ -29,4 +29,5 @@ class TokenBudget:
         return {"tokens": self.tokens, "halved": self.halved}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        self.tokens, self.halved = int(state["tokens"]), [int(step) for step in state["halved"]]
+        self.tokens = int(state["tokens"])
+        self.halved = [int(step) for step in state["halved"]]

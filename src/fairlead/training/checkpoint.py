@@ -329,7 +329,8 @@ class Checkpointer:
         return {"best_step": self.best_step, "best_value": self.best_value}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        self.best_step, self.best_value = state["best_step"], state["best_value"]
+        self.best_step = state["best_step"]
+        self.best_value = state["best_value"]
 
     def _update_best(self, progress: Progress) -> bool:
         metric = self._best_metric or ""

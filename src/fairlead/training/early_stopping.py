@@ -46,4 +46,5 @@ class EarlyStopping:
         return {"best": self._best, "since": self._since_best}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        self._best, self._since_best = state["best"], int(state["since"])
+        self._best = state["best"]
+        self._since_best = int(state["since"])

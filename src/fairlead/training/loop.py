@@ -18,7 +18,7 @@ import torch
 
 from fairlead import devices
 from fairlead.data.pack import token_batch
-from fairlead.data.render import Tree
+from fairlead.data.rendering.render import Tree
 from fairlead.devices import is_out_of_memory
 from fairlead.errors import TrainingError
 from fairlead.models.roles import Models
@@ -45,7 +45,9 @@ class Clock:
         return {"step": self.step, "tokens": self.tokens, "seconds": self.seconds}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        self.step, self.tokens, self.seconds = int(state["step"]), int(state["tokens"]), float(state["seconds"])
+        self.step = int(state["step"])
+        self.tokens = int(state["tokens"])
+        self.seconds = float(state["seconds"])
 
 
 class Regulariser(Protocol):
@@ -96,7 +98,9 @@ def run(
 
     if clock.step == 0 and (initial_metrics := measure(0)):
         notify(initial_metrics)
-    for micro_batches in () if stop() else source:
+    if stop():
+        return
+    for micro_batches in source:
         clock.step += 1
         ranks.begin_step(clock.step)
         factor = 1.0 if scale is None else scale.value
@@ -125,7 +129,8 @@ def run(
         torch.manual_seed(stream_key(seed, "optimizer", clock.step))  # All ranks must round in the same way.
         metrics["learning_rate"] = optimizer.step(clock.step, pace.rate) if finite else optimizer.skip()
         clock.tokens += int(ranks.sums({"tokens": sum(batch.num_tokens for batch in micro_batches)})["tokens"])
-        metrics |= {"grad_norm": norm} if finite else {}
+        if finite:
+            metrics["grad_norm"] = norm
         metrics |= source.after_step(metrics)
         notify(metrics | measure(clock.step))
         if stop():
@@ -151,7 +156,8 @@ def _accumulate_within_memory(
         except Exception as error:
             if budget is None or not is_out_of_memory(error):
                 raise
-            message, largest = str(error).splitlines()[0], max((batch.num_tokens for batch in micro_batches), default=0)
+            message = str(error).splitlines()[0]
+            largest = max((batch.num_tokens for batch in micro_batches), default=0)
         if ranks.is_sharded:  # The other ranks wait inside a forward pass, and cannot be told to repeat the step.
             raise TrainingError(
                 f"step {step}: rank {ranks.rank} ran out of memory in a pass of {largest:,} tokens: {message}",
@@ -212,13 +218,13 @@ def backward(
     with ranks.shared_errors():  # Reading the metrics waits for the device, so all ranks must have finished first.
         host_metrics = dict(zip(pass_metrics, _to_floats(pass_metrics.values()), strict=True))
         for index, metrics in host_metrics.items():
-            if not math.isfinite(loss := float(metrics["loss"].sum)):
+            loss = float(metrics["loss"].sum)
+            if not math.isfinite(loss):
                 values = {name: mean.value for name, mean in metrics.items()}
-                raise TrainingError(
-                    f"step {step}: forward pass {index} has loss {loss}: {values}",
-                    hint="lower optim.learning_rate, or check the data in this step"
-                    + "; if float16 overflowed, set model.dtype=float32" * (models.multiplies_in == torch.float16),
-                )
+                hint = "lower optim.learning_rate, or check the data in this step"
+                if models.multiplies_in == torch.float16:
+                    hint += "; if float16 overflowed, set model.dtype=float32"
+                raise TrainingError(f"step {step}: forward pass {index} has loss {loss}: {values}", hint)
     ranks.sum_gradients(models.trainable.values())
     return _reduce_metrics(host_metrics.values(), ranks)
 

@@ -23,7 +23,8 @@ class LossScale:
         """Update the factor after a step, depending on whether its gradients were ``finite``."""
         self._good_steps = self._good_steps + 1 if finite else 0
         if not finite:
-            self.value, self.skipped = self.value / 2, self.skipped + 1
+            self.value = self.value / 2
+            self.skipped = self.skipped + 1
         elif self._good_steps == self.interval:
             self.value = self.value * 2
             self._good_steps = 0
@@ -32,4 +33,6 @@ class LossScale:
         return {"value": self.value, "since": self._good_steps, "skipped": self.skipped}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        self.value, self._good_steps, self.skipped = float(state["value"]), int(state["since"]), int(state["skipped"])
+        self.value = float(state["value"])
+        self._good_steps = int(state["since"])
+        self.skipped = int(state["skipped"])

@@ -96,7 +96,8 @@ class Muon(torch.optim.AdamW):
             for p in group["params"]:
                 if p.grad is None or p in self._ends or not uses_muon(p.shape):
                     continue
-                gradient, p.grad = p.grad, None  # AdamW skips parameters without a gradient.
+                gradient = p.grad  # AdamW skips parameters without a gradient.
+                p.grad = None
                 state = self.state[p]
                 if not state:
                     state["exp_avg"] = torch.zeros_like(p)

@@ -47,10 +47,8 @@ def write(folder: Path, stem: str, tensors: Mapping[str, Tensor], ranks: Ranks) 
         if _is_sharded(tensor):
             first, last = get_local_rows(tensor, ranks)
             if first < last:
-                contents[name], rows[name] = (
-                    get_local_shard(tensor).detach().contiguous(),
-                    (first, last, tensor.shape[0]),
-                )
+                contents[name] = get_local_shard(tensor).detach().contiguous()
+                rows[name] = (first, last, tensor.shape[0])
         elif ranks.is_main_process:
             contents[name] = tensor.detach().contiguous()
     if not contents and ranks.size > 1:

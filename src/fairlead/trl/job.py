@@ -12,7 +12,7 @@ from typing import Any
 from fairlead.config.resolve import ResolvedRecipe
 from fairlead.data.heldout import prompt_key
 from fairlead.data.pack import best_fit
-from fairlead.data.trees import GivenSplit, count_tokens
+from fairlead.data.rendering.trees import GivenSplit, count_tokens
 from fairlead.errors import ConfigError, DataError
 from fairlead.images.processor import SIZE_KEY
 from fairlead.models.architecture import get_max_positions

@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from fairlead.data.trees import GivenSplit, LengthCounts, Tree
+from fairlead.data.rendering.trees import GivenSplit, LengthCounts, Tree
 from fairlead.errors import DataError, describe_error
 from fairlead.images import rows as images
 from fairlead.images.markers import has_image_ids, list_digests

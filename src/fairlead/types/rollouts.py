@@ -21,7 +21,8 @@ def interleave(sampled: Sequence[int], inserts: Inserts) -> tuple[list[int], lis
     ids = list(sampled)
     mask = [True] * len(sampled)
     for position, inserted in reversed(inserts):
-        ids[position:position], mask[position:position] = inserted, [False] * len(inserted)
+        ids[position:position] = inserted
+        mask[position:position] = [False] * len(inserted)
     return ids, mask
 
 

@@ -22,7 +22,7 @@ from tests.data.prepare.raw import (
     write_hh_file,
 )
 
-from fairlead.data.prepare import KINDS, MANIFEST, Kind, Source, prepare
+from fairlead.data.prepare import KINDS, MANIFEST, Kind, PublishedSource, prepare
 from fairlead.data.sources import atomic_write, write_jsonl
 from fairlead.errors import ConfigError, DataError
 
@@ -143,7 +143,7 @@ class NoOptions:
 @pytest.fixture
 def pieces_kind(monkeypatch: pytest.MonkeyPatch) -> None:
     """Register the dataset kind ``pieces``."""
-    kind = Kind("pieces", "", Source(""), "", NoOptions, lambda path: [path], write_pieces)
+    kind = Kind("pieces", "", PublishedSource(""), "", NoOptions, lambda path: [path], write_pieces)
     monkeypatch.setitem(KINDS, kind.name, kind)
 
 
@@ -272,7 +272,7 @@ def test_extra_text_is_appended_to_a_parquet_output_and_other_columns_are_kept(
         parquet.write_table(table, folder / "pretrain.parquet")
         return {"read": 2, "kept": 2, "dropped": {}}
 
-    kind = Kind("table", "", Source(""), "", NoOptions, lambda path: [path], write)
+    kind = Kind("table", "", PublishedSource(""), "", NoOptions, lambda path: [path], write)
     monkeypatch.setitem(KINDS, kind.name, kind)
     (tmp_path / "in.txt").write_text("c")
     manifest = prepare("table", tmp_path / "in.txt", tmp_path / "out", text=tmp_path / "in.txt")

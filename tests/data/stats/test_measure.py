@@ -16,7 +16,7 @@ from tests.tiny import build_tiny_tokenizer
 
 from fairlead._compat.retired import rate
 from fairlead.data.records import load_records
-from fairlead.data.render import Renderer
+from fairlead.data.rendering.render import Renderer
 from fairlead.data.stats.measure import Bar, Lengths, Measures, clustered_rate, histogram, measure, summarise_lengths
 from fairlead.types import Demonstration, Labelled, Preference, Prompt, Ranking, Text
 

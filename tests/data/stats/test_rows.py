@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.tiny import build_tiny_tokenizer
 
-from fairlead.data.render import Renderer
+from fairlead.data.rendering.render import Renderer
 from fairlead.data.stats.measure import measure
 from fairlead.data.stats.rows import HEAD, TAIL, Piece, build_examples, decode_pieces, escape_invisible
 from fairlead.types import Demonstration, Message, Preference, Ranking, Text

@@ -12,7 +12,7 @@ import pytest
 from rich.console import Console
 from tests.tiny import build_tiny_tokenizer
 
-from fairlead.data.render import Renderer
+from fairlead.data.rendering.render import Renderer
 from fairlead.data.sources import Counts
 from fairlead.data.stats.measure import measure
 from fairlead.data.stats.rows import build_examples

@@ -19,7 +19,7 @@ import json, sys, threading, time
 import peft, psutil, torch, transformers
 from pathlib import Path
 from fairlead.models.merge.run import write_model
-from fairlead.models.merge.source import Source
+from fairlead.models.merge.source import MergeSource
 from fairlead.models.merge.tensors import Tensors
 
 torch.ones(256, 256) @ torch.ones(256, 256)
@@ -30,7 +30,7 @@ def watch():
         highest = max(highest, process.memory_info().rss)
         time.sleep(0.002)
 
-source = Source.find(sys.argv[1])
+source = MergeSource.find(sys.argv[1])
 out = Path(sys.argv[2])
 out.mkdir()
 start = process.memory_info().rss

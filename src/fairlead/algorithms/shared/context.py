@@ -16,14 +16,14 @@ from typing_extensions import TypeVar
 from fairlead import messages
 from fairlead.algorithms.shared.heldout import HeldoutCollector
 from fairlead.config import Recipe
-from fairlead.data import tokenize
 from fairlead.data.cache import find_data_cache
 from fairlead.data.heldout import prompt_key
 from fairlead.data.lazy import select, transform
 from fairlead.data.loader import Collate, DatasetSource
-from fairlead.data.render import LengthCounts, Renderer, Tree
+from fairlead.data.rendering import tokenize
+from fairlead.data.rendering.render import LengthCounts, Renderer, Tree
+from fairlead.data.rendering.trees import GivenSplit, LengthLimit
 from fairlead.data.splits import keyed_hash
-from fairlead.data.trees import GivenSplit, LengthLimit
 from fairlead.devices import is_out_of_memory, release_memory
 from fairlead.diagnostics.causes import FEW_STEPS
 from fairlead.diagnostics.doubts import Doubt

@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 from fairlead.algorithms.shared.context import RunContext
-from fairlead.data.drafts import to_message
-from fairlead.data.render import Tree
+from fairlead.data.rendering.drafts import to_message
+from fairlead.data.rendering.render import Tree
 from fairlead.errors import DataError, RunError
 from fairlead.models.loading.folders import resolve_folder
 from fairlead.rollout.rewards.settings import model_paths

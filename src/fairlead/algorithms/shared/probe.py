@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from fairlead.algorithms.shared.context import RunContext
-from fairlead.data.render import Tree
+from fairlead.data.rendering.render import Tree
 from fairlead.ops.convert import to_list
 from fairlead.ops.kl import k3
 from fairlead.rollout.collect import measure_tokens

@@ -16,7 +16,7 @@ from torch import Tensor
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.online.pretrain_mix import TextSource
 from fairlead.data.pack import micro_batches, token_batch, token_fields
-from fairlead.data.render import Tree
+from fairlead.data.rendering.render import Tree
 from fairlead.ops.convert import to_list
 from fairlead.ops.divergence import coarsen_logprobs, compute_divergence, map_logits
 from fairlead.types import DistillationBatch, Metrics, Outputs, Pass, Term, TokenBatch

@@ -13,7 +13,7 @@ from torch.nn import functional as F
 from fairlead.algorithms.settings.distill import BASE, Settings
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.config import AdapterSection
-from fairlead.data.render import Renderer
+from fairlead.data.rendering.render import Renderer
 from fairlead.errors import ConfigError
 from fairlead.extras import require_extra
 from fairlead.models.architecture import get_max_positions

@@ -15,8 +15,8 @@ from typing import Any
 from fairlead.data.sources import Row, clip
 from fairlead.errors import DataError
 from fairlead.images import rows as images
+from fairlead.label_parsing import parse_label
 from fairlead.types import Demonstration, Labelled, Preference, Prompt, Ranking, Record, Text
-from fairlead.verdicts import parse_label
 
 RecordType = type[Text] | type[Demonstration] | type[Preference] | type[Ranking] | type[Labelled] | type[Prompt]
 Notes = Counter[str]

@@ -26,8 +26,8 @@ from fairlead.data.formats.turns import (
     read_response_turns,
     read_tools,
 )
+from fairlead.data.rendering.templates import is_prefilled
 from fairlead.data.sources import Row
-from fairlead.data.templates import is_prefilled
 from fairlead.errors import DataError
 from fairlead.types import Conversation, Demonstration, Labelled, Message, Prompt, Record
 

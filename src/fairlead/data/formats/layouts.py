@@ -12,7 +12,7 @@ from typing import Any, cast
 from fairlead.data.formats.base import Data, parse_literal
 from fairlead.data.sources import Row
 from fairlead.errors import DataError, describe_error
-from fairlead.verdicts import parse_label
+from fairlead.label_parsing import parse_label
 
 SEVERAL_TURNS = "the verdict compares conversations that differ in several turns"
 _SURROGATE = re.compile("[\ud800-\udfff]")

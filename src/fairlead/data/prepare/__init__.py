@@ -42,8 +42,8 @@ from fairlead.data.prepare.folder import (
 from fairlead.data.prepare.hub import fetch, find_cached_sha256
 from fairlead.data.prepare.kind import OUTPUTS as OUTPUTS
 from fairlead.data.prepare.kind import Kind as Kind
+from fairlead.data.prepare.kind import PublishedSource as PublishedSource
 from fairlead.data.prepare.kind import Say, serialize_options
-from fairlead.data.prepare.kind import Source as Source
 from fairlead.data.prepare.kinds import KINDS as KINDS
 from fairlead.data.prepare.rows import join_text
 from fairlead.data.text import find_text_files
@@ -78,7 +78,7 @@ def prepare(
     files, inputs = _find_inputs(dataset, path, say)
     texts = [] if text is None else find_text_files(text)
     if text is not None:
-        inputs += [{**entry, "is_text": True} for entry in _describe_files(texts, Path(text), Source(""), say)]
+        inputs += [{**entry, "is_text": True} for entry in _describe_files(texts, Path(text), PublishedSource(""), say)]
     request: dict[str, Any] = {
         "format_version": FORMAT_VERSION,
         "kind": kind,
@@ -202,7 +202,7 @@ def _describe_options(options: type) -> list[dict[str, Any]]:
     return [{"name": name, "default": defaults[name], "help": help_texts.get(name, "")} for name in defaults]
 
 
-def _describe_files(files: Sequence[Path], root: Path, source: Source, say: Say) -> list[dict[str, Any]]:
+def _describe_files(files: Sequence[Path], root: Path, source: PublishedSource, say: Say) -> list[dict[str, Any]]:
     """Return the manifest entries of the input files.
 
     Paths are relative to ``root``, so the manifest does not depend on the machine. If the checksum of the published

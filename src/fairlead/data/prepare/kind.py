@@ -21,7 +21,7 @@ OUTPUTS = (
 
 
 @dataclass(frozen=True, slots=True)
-class Source:
+class PublishedSource:
     """The location of a published data set. ``files`` are the patterns to download from the Hub repository ``hub``."""
 
     url: str
@@ -44,7 +44,7 @@ class Kind:
 
     name: str
     about: str
-    source: Source
+    source: PublishedSource
     licence: str
     options: type
     """A frozen dataclass with a default for every field. The docstrings of the fields are the help texts."""

@@ -16,7 +16,7 @@ from pydantic import Field
 from fairlead.data import hh
 from fairlead.data.prepare import parsers, stack_exchange
 from fairlead.data.prepare.arithmetic import ArithmeticOptions, write_problems
-from fairlead.data.prepare.kind import Kind, Say, Source
+from fairlead.data.prepare.kind import Kind, PublishedSource, Say
 from fairlead.data.prepare.parsers import MathOptions, PairOptions, ReviewOptions
 from fairlead.data.prepare.rows import open_outputs
 from fairlead.data.prepare.sets import SetOptions, write_set
@@ -107,8 +107,8 @@ def _get_splits_by_folder(file: Path) -> tuple[str, ...]:
     return ("heldout",) if file.parent.name == "evaluation" else ("train",)
 
 
-def _make_hub_source(name: str, *files: str, checksums: dict[str, str] | None = None) -> Source:
-    return Source(f"https://huggingface.co/datasets/{name}", name, files, checksums or {})
+def _make_hub_source(name: str, *files: str, checksums: dict[str, str] | None = None) -> PublishedSource:
+    return PublishedSource(f"https://huggingface.co/datasets/{name}", name, files, checksums or {})
 
 
 KINDS = {
@@ -126,7 +126,7 @@ KINDS = {
         Kind(
             "stack-exchange",
             "data dumps: questions with two or more answers, scored by votes (Askell et al. 2021)",
-            Source("https://archive.org/details/stackexchange"),
+            PublishedSource("https://archive.org/details/stackexchange"),
             "CC BY-SA 4.0, 3.0 or 2.5 by date of post: name the author and link the post",
             stack_exchange.StackExchangeOptions,
             stack_exchange.posts_files,
@@ -153,7 +153,7 @@ KINDS = {
         Kind(
             "alpaca-eval",
             "pairs of responses to 805 instructions, judged by GPT-4 (Li et al. 2023)",
-            Source("https://github.com/tatsu-lab/alpaca_eval/tree/main/results"),
+            PublishedSource("https://github.com/tatsu-lab/alpaca_eval/tree/main/results"),
             "CC BY-NC 4.0",
             SetOptions,
             _make_file_finder("*annotations.json"),
@@ -206,7 +206,7 @@ KINDS = {
         Kind(
             "text",
             "your own plain text for pretraining: .txt files in any encoding, or the text field of .jsonl files",
-            Source(""),
+            PublishedSource(""),
             "yours to know",
             TextOptions,
             find_text_files,
@@ -215,7 +215,7 @@ KINDS = {
         Kind(
             "random-walks",
             "generated walks on a small graph that should reach a goal node; trlX's toy task for testing algorithms",
-            Source("https://github.com/CarperAI/trlx/tree/main/examples/randomwalks"),
+            PublishedSource("https://github.com/CarperAI/trlx/tree/main/examples/randomwalks"),
             "none needed: numbers drawn by a program",
             WalkOptions,
             None,
@@ -224,7 +224,7 @@ KINDS = {
         Kind(
             "arithmetic",
             "generated sums whose responses end in a number, as in GSM8K; some are solved step by step",
-            Source(""),
+            PublishedSource(""),
             "none needed: numbers drawn by a program",
             ArithmeticOptions,
             None,

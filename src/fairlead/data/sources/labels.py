@@ -72,7 +72,8 @@ def label_rows(source: str, prefer: Collection[str] = ()) -> Iterator[Row]:
 
     Raises DataError if there are none.
     """
-    (connection, task), is_written = _open_database(Task.parse(source)), WRITTEN in prefer
+    connection, task = _open_database(Task.parse(source))
+    is_written = WRITTEN in prefer
     with closing(connection):
         votes = read_votes(connection, task.name, task.last)
         rows = list((iter_written_responses if is_written else iter_pairs)(votes))

@@ -23,7 +23,7 @@ from fairlead.data.filters import (
     split_words,
 )
 from fairlead.data.heldout import prompt_key
-from fairlead.data.render import LengthCounts, Renderer, Tree
+from fairlead.data.rendering.render import LengthCounts, Renderer, Tree
 from fairlead.diagnostics.statistics import estimate_proportion
 from fairlead.types import Demonstration, Labelled, Preference, Prompt, Ranking, Record, Text
 

@@ -13,7 +13,7 @@ from itertools import groupby
 from typing import Any
 
 from fairlead.data.filters import get_record_texts, get_responses
-from fairlead.data.render import Renderer, Tree
+from fairlead.data.rendering.render import Renderer, Tree
 from fairlead.data.stats.measure import Measures, response_names
 from fairlead.types import PAIR_TEMPLATE, Labelled, Ranking, Record, Text
 
@@ -134,7 +134,8 @@ def _build_run(name: str, ids: Sequence[int], mask: Sequence[bool], before: Sequ
     if before and ids[-1] not in renderer.ends and renderer.template != PAIR_TEMPLATE:
         status += ", truncated"
     size = f"{len(ids):,} tokens, {status}"
-    tokenizer, ends = renderer.tokenizer, {renderer.eos}  # The tokenizer may not mark the end token as special.
+    tokenizer = renderer.tokenizer  # The tokenizer may not mark the end token as special.
+    ends = {renderer.eos}
     if len(ids) <= HEAD + TAIL:
         shown = decode_pieces(tokenizer, ids, mask, before, ends)
     else:

@@ -158,7 +158,8 @@ def forest_attention(
     marks the visible keys, and a sliding window counts back from the last key. With ``softcap``, the scores become
     softcap * tanh(score / softcap).
     """
-    query, key = query.to(value.dtype), key.to(value.dtype)  # Under autocast, RoPE may have upcast them.
+    query = query.to(value.dtype)  # Under autocast, RoPE may have upcast them.
+    key = key.to(value.dtype)
     if cache_attention is not None:  # The sampler stores the keys, and computes the result if it decodes a token.
         output = cache_attention(module.layer_idx, query, key, value, scaling, sliding_window, softcap)
         if output is not None:

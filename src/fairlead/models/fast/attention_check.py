@@ -99,7 +99,8 @@ def build_forest(window: int | None, device: torch.device) -> Forest:
     It has full, partial and empty blocks. Positions are spread out so that even a long window hides some tokens.
     """
     previous = torch.arange(-1, 299)
-    previous[260], previous[280] = 139, -1
+    previous[260] = 139
+    previous[280] = -1
     ends = torch.tensor([280] * 140 + [260] * 120 + [280] * 20 + [300] * 20)
     positions = torch.cat([torch.arange(260), torch.arange(140, 160), torch.arange(20)]) * max(1, (window or 0) // 64)
     return Forest(previous[None].to(device), ends[None].to(device), positions[None].to(device))

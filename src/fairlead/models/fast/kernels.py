@@ -235,7 +235,8 @@ def _get_mlp_code() -> tuple[bytes, tuple[str, ...]]:
 
 
 def _mlp_forward(kernels: Kernels, module: Any, states: Tensor) -> Tensor:
-    gate, up = module.gate_proj(states), module.up_proj(states)  # Calling the modules applies their adapters.
+    gate = module.gate_proj(states)  # Calling the modules applies their adapters.
+    up = module.up_proj(states)
     if not kernels.takes_half and gate.dtype.itemsize < 4:
         return module.down_proj(module.act_fn(gate) * up)
     return module.down_proj(kernels.gated(gate, up, ACTIVATIONS[type(module.act_fn).__name__]))

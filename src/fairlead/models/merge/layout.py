@@ -19,7 +19,7 @@ from fairlead.models.loading.load import read_meta
 from fairlead.models.loading.reward_start import count_labels
 from fairlead.models.lora.rounding import round_weights
 from fairlead.models.merge.deltas import Delta
-from fairlead.models.merge.source import Source
+from fairlead.models.merge.source import MergeSource
 from fairlead.models.merge.tensors import Tensors
 from fairlead.models.merge.weights import StoredWeights, Weights
 
@@ -44,7 +44,7 @@ class Layout:
     deltas: tuple[Delta, ...]
 
     @classmethod
-    def of(cls, source: Source, config: Any, files: Tensors) -> Layout:
+    def of(cls, source: MergeSource, config: Any, files: Tensors) -> Layout:
         """Plan a merge. ``config`` is the base model's, and is updated in place to describe the result.
 
         Raises ModelError if an adapter is unsupported or belongs to a different base model.
@@ -120,10 +120,11 @@ class Layout:
         return tensor
 
 
-def set_labels(config: Any, source: Source) -> None:
+def set_labels(config: Any, source: MergeSource) -> None:
     """Give the configuration the labels of the reward adapter that is merged, if there is one."""
     if source.scores and source.deltas and (num_labels := count_labels(str(source.folder))):
-        config.num_labels, meta = num_labels, read_meta(source.folder)
+        config.num_labels = num_labels
+        meta = read_meta(source.folder)
         if num_labels == 1 or "heads" in meta:
             config.update(build_label_config(RewardHeads.read(meta, num_labels, source.folder)))
 

@@ -30,7 +30,7 @@ from fairlead.models.loading.load import load_tokenizer, read_meta
 from fairlead.models.loading.location import META
 from fairlead.models.loading.weights_hash import weights_sha256
 from fairlead.models.merge.layout import Layout
-from fairlead.models.merge.source import Source
+from fairlead.models.merge.source import MergeSource
 from fairlead.models.merge.tensors import Tensors, write
 from fairlead.models.merge.verify import (
     Bounds,
@@ -90,7 +90,7 @@ def merge(
         raise ConfigError(f"unknown --dtype {dtype}", hint=f"use one of {', '.join(DTYPES)}")
     if into not in ("quantised", "original"):
         raise ConfigError(f"unknown --into {into}", hint="use quantised or original")
-    source = Source.find(os.fspath(run))
+    source = MergeSource.find(os.fspath(run))
     if source.quantised is not None:
         if into == "original" and source.quantised.section is None:
             raise ConfigError(
@@ -141,7 +141,7 @@ def describe(manifest: Mapping[str, Any]) -> str:
 
 
 def _write_verified(
-    source: Source,
+    source: MergeSource,
     tensors: Tensors,
     folder: Path,
     paths: FastPaths,
@@ -157,7 +157,8 @@ def _write_verified(
     except (RunError, OSError, SafetensorError):
         raise
     except Exception as error:
-        reason, hint = describe_error(error), getattr(error, "hint", None)
+        reason = describe_error(error)
+        hint = getattr(error, "hint", None)
     else:
         paths.enable("streaming_merge")
         return verification
@@ -179,7 +180,7 @@ def _write_verified(
 
 
 def write_model(
-    source: Source,
+    source: MergeSource,
     tensors: Tensors,
     folder: Path,
     *,
@@ -207,7 +208,7 @@ def write_model(
     return layout
 
 
-def _write_other_files(source: Source, config: Any, folder: Path, dtype: torch.dtype) -> None:
+def _write_other_files(source: MergeSource, config: Any, folder: Path, dtype: torch.dtype) -> None:
     has_tokenizer = (source.folder / "tokenizer_config.json").is_file()
     tokenizer = load_tokenizer(str(source.folder if has_tokenizer else source.base))
     config.dtype = dtype
@@ -253,7 +254,7 @@ def _require_disk_space(folder: Path, needed: int) -> None:
 
 
 def _verify(
-    source: Source, config: Any, folder: Path, *, dtype: torch.dtype, device: str, into: Into
+    source: MergeSource, config: Any, folder: Path, *, dtype: torch.dtype, device: str, into: Into
 ) -> dict[str, Any]:
     """Measure the differences between the adapters and the merged model. Raises ModelError above the bounds."""
     tokenizer = load_tokenizer(str(folder))
@@ -305,7 +306,7 @@ def _verify(
 # --- the output folder ---
 
 
-def _describe_request(source: Source, dtype: torch.dtype, into: Into) -> dict[str, Any]:
+def _describe_request(source: MergeSource, dtype: torch.dtype, into: Into) -> dict[str, Any]:
     """Return the inputs that determine the result of a merge."""
     quantised = source.quantised
     return {

@@ -25,7 +25,7 @@ FILES = ["*.json", "*.safetensors", "*.txt", "*.model", "*.jinja"]
 
 
 @dataclass(frozen=True, slots=True)
-class Source:
+class MergeSource:
     """A base model and its adapters, in the order in which they apply. A model with full weights has no adapters."""
 
     folder: Path
@@ -42,7 +42,7 @@ class Source:
     """Whether the model is a sequence classifier instead of a causal language model."""
 
     @classmethod
-    def find(cls, run: str) -> Source:
+    def find(cls, run: str) -> MergeSource:
         """Follow ``run`` to its base model. Raises ModelError if a base is missing or has changed since training."""
         folder = current = _locate(run, None)
         name = run

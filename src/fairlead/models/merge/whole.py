@@ -10,12 +10,12 @@ from fairlead.errors import ModelError, RunError
 from fairlead.files import acquire, get_cache_folder
 from fairlead.models.loading.weights_hash import weights_sha256
 from fairlead.models.merge.run import merge
-from fairlead.models.merge.source import Source
+from fairlead.models.merge.source import MergeSource
 
 
-def find_policy(run: str) -> Source:
+def find_policy(run: str) -> MergeSource:
     """Return the base and the adapters of a policy without loading them. Raises ModelError for a reward model."""
-    source = Source.find(run)
+    source = MergeSource.find(run)
     if source.scores:
         raise ModelError(f"{run} is a reward model, so it cannot generate text", hint="use a policy, such as a DPO run")
     return source

@@ -12,14 +12,20 @@ from fairlead.errors import ModelError
 from fairlead.models.loading.pretrained import read_config
 from fairlead.models.lora.rounding import round_weights
 from fairlead.models.merge.layout import set_labels
-from fairlead.models.merge.source import Source
+from fairlead.models.merge.source import MergeSource
 from fairlead.models.merge.verify import Quantisation, load_with_adapters
 from fairlead.models.saving.save import without_generation_config
 
 
 @torch.no_grad()
 def write_with_peft(
-    source: Source, folder: Path, *, dtype: torch.dtype, device: str, quantised: Quantisation | None, shard_size: int
+    source: MergeSource,
+    folder: Path,
+    *,
+    dtype: torch.dtype,
+    device: str,
+    quantised: Quantisation | None,
+    shard_size: int,
 ) -> Any:
     """Write the merged weights and return their configuration. This loads the whole model in float32."""
     config = read_config(str(source.base))
@@ -40,7 +46,7 @@ def write_with_peft(
     return model.config
 
 
-def _require_loaded(model: Any, source: Source) -> None:
+def _require_loaded(model: Any, source: MergeSource) -> None:
     """Check that every tensor was loaded. peft ignores those that fit no module, even for the wrong base model."""
     result = model.load_adapter(source.folder, model.active_adapter)
     if mismatched := [*result.unexpected_keys, *result.missing_keys]:

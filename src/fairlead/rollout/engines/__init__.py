@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Literal
 
-from fairlead.data.render import Renderer
+from fairlead.data.rendering.render import Renderer
 from fairlead.models.roles import Models
 from fairlead.types import Sampler, ShowProgress, no_progress
 

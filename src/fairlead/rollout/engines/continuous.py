@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from fairlead import devices
-from fairlead.data.render import Renderer
+from fairlead.data.rendering.render import Renderer
 from fairlead.ops.sampling import kept_tokens, sample_tokens, token_uniforms
 from fairlead.rollout.engines.logits import Response, is_truncated, process_logits, sample_length_limits, split_kept
 from fairlead.rollout.engines.slot_decoder import Request, SlotDecoder

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from fairlead.data.pack import token_batch
 from fairlead.data.prefixes import compute_prompt_positions
-from fairlead.data.render import Tree
+from fairlead.data.rendering.render import Tree
 from fairlead.models.fast.attention import build_attention_arguments, get_cache_argument
 from fairlead.models.lm_head import LogitTransform, last_logits
 from fairlead.models.roles import Models
@@ -31,7 +31,8 @@ class Reader:
         self._device = owner.device
         lengths = torch.tensor([len(ids) for ids in prompts], device=self._device)
         self._width = max(map(len, prompts))
-        self._capacity, self._step = self._width + length, STEPS.get(self._device.type, 1) if models.forest else 1
+        self._capacity = self._width + length
+        self._step = STEPS.get(self._device.type, 1) if models.forest else 1
         index = torch.arange(1 - self._step, self._capacity, device=self._device)
         self._padding = self._width - lengths
         self._mask = (index >= self._padding[:, None])[owner]
@@ -59,7 +60,8 @@ class Reader:
     def keep(self, order: Tensor) -> None:
         """Make row ``order[i]`` the new row i, and drop the other rows."""
         self._cache.batch_select_indices(order)
-        self._mask, self._positions = self._mask[order], self._positions[order]
+        self._mask = self._mask[order]
+        self._positions = self._positions[order]
 
     def _packed_prompts(self) -> Tensor:
         """Return the last hidden state of each prompt [prompts, H].

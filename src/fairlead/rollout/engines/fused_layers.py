@@ -111,7 +111,9 @@ class FusedDecoderLayer:
         step = kwargs.get("cache_attention")
         if kwargs.get("forest") is not None or isinstance(step, PromptWriter) or hidden_states.shape[1] > 1:
             return self._original_forward(hidden_states, **kwargs)
-        states, (cos, sin), index = hidden_states[:, 0], kwargs["position_embeddings"], self._attention.layer_idx
+        states = hidden_states[:, 0]
+        cos, sin = kwargs["position_embeddings"]
+        index = self._attention.layer_idx
         parts, traceable_parts = self.get_parts(len(states))
         if step is not None and (inputs := step.get_compiled_inputs(index, self._window)):
             return get_compiled_layer()(traceable_parts, states.detach(), cos, sin, *inputs)[:, None]

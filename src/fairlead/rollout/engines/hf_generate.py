@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from fairlead import devices
-from fairlead.data.render import Renderer
+from fairlead.data.rendering.render import Renderer
 from fairlead.models.generic import compute_logits
 from fairlead.models.roles import Models
 from fairlead.ops.sampling import kept_tokens, stream_key

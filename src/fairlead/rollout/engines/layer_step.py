@@ -62,7 +62,8 @@ def compute_cached_layer(
     """
 
     def attend(query: Tensor, key: Tensor, value: Tensor) -> Tensor:
-        (rows, length), size = mask.shape, cache.shape[-1]
+        rows, length = mask.shape
+        size = cache.shape[-1]
         cache.view(2, -1, size).index_copy_(1, places, torch.stack([key, value]).view(2, -1, size))
         keys, values = cache[:, :rows, :, None, :length].unbind()
         queries = query.reshape(rows, parts.num_key_heads, -1, 1, size)

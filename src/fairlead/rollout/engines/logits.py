@@ -9,8 +9,8 @@ from itertools import pairwise
 import torch
 from torch import Tensor
 
-from fairlead.data.render import Renderer
-from fairlead.data.templates import is_prefilled
+from fairlead.data.rendering.render import Renderer
+from fairlead.data.rendering.templates import is_prefilled
 from fairlead.models.roles import Models
 from fairlead.ops.sampling import keep_top, keyed_uniform
 from fairlead.rollout.engines.stop_strings import decode_until_stop, find_stop_length

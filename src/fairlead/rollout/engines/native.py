@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 from fairlead import devices
-from fairlead.data.render import Renderer
+from fairlead.data.rendering.render import Renderer
 from fairlead.models.lm_head import use_sampling_head
 from fairlead.models.roles import Models
 from fairlead.ops.sampling import kept_tokens, sample_tokens, stream_key, token_uniforms
@@ -104,8 +104,8 @@ class NativeSampler:
                 for responses in batch.run(remaining, advance):
                     finish(responses)
 
-        def sample_batch(batch: Sequence[Request]) -> None:
-            finish(self._sample_batch(network, batch, stream, sampling, advance))
+        def sample_batch(batch: Sequence[Request]) -> dict[int, Response]:
+            return self._sample_batch(network, batch, stream, sampling, advance)
 
         stream = stream_key(*key)
         limits = self._models.batch_limits
@@ -118,7 +118,8 @@ class NativeSampler:
                 # If memory runs out, the unfinished responses are sampled again with half as many slots.
                 next(limits.map("sampling", sample_continuously, range(min(self.rows, len(requests)))))
             else:
-                list(limits.map("sampling", sample_batch, by_length, self.rows))
+                for responses in limits.map("sampling", sample_batch, by_length, self.rows):
+                    finish(responses)
         return [rollouts[request.item] for request in requests]
 
     def sample_turns(self, turns: Turns, *, sampling: Sampling, key: tuple[int | str, ...]) -> None:
@@ -139,15 +140,12 @@ class NativeSampler:
                 with use_compiled_layers(self._models, network, sampling.max_new_tokens) as is_compiled:
                     decoder = self._open_decoder(network, len(slots), turns.capacity, is_compiled=is_compiled)
                     keeps_cache = allows_kept_cache(self._models, network)
-                    list(
-                        ContinuousBatch(decoder, self.renderer, sampling, stream, None, turns, keeps_cache).run(
-                            requests, report
-                        )
-                    )
+                    batch = ContinuousBatch(decoder, self.renderer, sampling, stream, None, turns, keeps_cache)
+                    for _ in batch.run(requests, report):
+                        pass  # The batch submits each response to `turns` itself.
 
-        def sample_batch(batch: Sequence[Request]) -> None:
-            for item, response in self._sample_batch(network, batch, stream, sampling, report).items():
-                turns.submit(item, response)
+        def sample_batch(batch: Sequence[Request]) -> dict[int, Response]:
+            return self._sample_batch(network, batch, stream, sampling, report)
 
         stream = stream_key(*key)
         limits = self._models.batch_limits
@@ -160,7 +158,9 @@ class NativeSampler:
             if allows_continuous_batching(self._models, network):
                 next(limits.map("sampling", sample_continuously, range(min(self.rows, turns.size))))
             while requests := list_requests():
-                list(limits.map("sampling", sample_batch, requests, self.rows))
+                for responses in limits.map("sampling", sample_batch, requests, self.rows):
+                    for item, response in responses.items():
+                        turns.submit(item, response)
             report()
 
     def _get_value_head(self) -> Callable[[Tensor], Tensor] | None:

@@ -33,7 +33,8 @@ def build_tiled_matmul(layer: Any) -> Callable[[Tensor], Tensor]:
     from bitsandbytes.functional import QuantState, dequantize_4bit, dequantize_blockwise
 
     state = layer.weight.quant_state
-    (height, width) = (layer.out_features, layer.in_features)
+    height = layer.out_features
+    width = layer.in_features
     scales = dequantize_blockwise(state.absmax, state.state2) + state.offset if state.nested else state.absmax
     rows = max(1, TILE_ELEMENTS // width)
     form = {name: getattr(state, name) for name in ("blocksize", "quant_type", "dtype")}

@@ -13,7 +13,7 @@ from string import Template
 from typing import Any, TypeVar
 
 from fairlead import messages
-from fairlead.data.render import Renderer
+from fairlead.data.rendering.render import Renderer
 from fairlead.errors import ConfigError, TrainingError
 from fairlead.models.roles import Models
 from fairlead.rollout.engines.logits import add_model_end_tokens, build_rollout, is_truncated, truncate_at_stop
@@ -137,7 +137,8 @@ class ServerSampler:
                 except Unavailable as error:
                     if server.url not in failures:
                         messages.warn(f"warning: the vLLM server {server.url} {error}; its samples are drawn again")
-                    failures[server.url], now = str(error), time.monotonic()
+                    failures[server.url] = str(error)
+                    now = time.monotonic()
                     self._resting_until[server] = now + REST_FACTOR * max(now - started, RETRY_PAUSE)
             if answers:
                 return answers

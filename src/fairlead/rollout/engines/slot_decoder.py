@@ -16,7 +16,7 @@ from torch.nn import functional as F
 
 from fairlead.data.pack import token_batch
 from fairlead.data.prefixes import compute_prompt_positions
-from fairlead.data.render import Tree
+from fairlead.data.rendering.render import Tree
 from fairlead.errors import describe_error
 from fairlead.models.fast.attention import build_attention_arguments
 from fairlead.models.lm_head import LogitTransform, last_logits
@@ -79,7 +79,8 @@ class SlotDecoder:
         self._models = models
         self._network = network
         self.device = models.device
-        self._form, self._multiple = LogitTransform.of(network.config), STEPS.get(self.device.type, 1)
+        self._form = LogitTransform.of(network.config)
+        self._multiple = STEPS.get(self.device.type, 1)
         self._num_layers = network.config.get_text_config().num_hidden_layers
         spare = int(is_compiled)  # The compiled code assumes that a step reads only a part of the cache.
         self._num_slots = num_slots
@@ -216,11 +217,13 @@ class SlotDecoder:
     def _set_rows(self, rows: list[_Row]) -> None:
         for slot, row in enumerate(rows):
             row.slot = slot
-        self._rows, self._positions = rows, torch.tensor([row.length for row in rows], device=self.device)
+        self._rows = rows
+        self._positions = torch.tensor([row.length for row in rows], device=self.device)
 
     def _read_ahead(self, upcoming: Iterable[tuple[int, ...]]) -> None:
         """Compute the next few distinct prompts in one pass, in place of those computed before."""
-        self._ahead, count = {}, max(1, self._num_slots // LOOKAHEAD)
+        self._ahead = {}
+        count = max(1, self._num_slots // LOOKAHEAD)
         prompts: list[tuple[int, ...]] = []
         for prompt in upcoming:
             if prompt not in prompts:

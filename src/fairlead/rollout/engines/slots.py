@@ -105,7 +105,8 @@ class Extension:
         parts = zip(*(states.split(sizes, 2) for states in (query, key, value)), strict=True)
         for (slot, start, end), (new_queries, new_keys, new_values) in zip(self.spans, parts, strict=True):
             keys, values = self.cache.states[layer, :, slot : slot + 1, :, :end]
-            keys[:, :, start:], values[:, :, start:] = new_keys, new_values
+            keys[:, :, start:] = new_keys
+            values[:, :, start:] = new_values
             positions = torch.arange(end, device=query.device)
             mask = (positions[start:, None] >= positions)[None, None]
             outputs.append(decode(new_queries, keys, values, mask, scaling, window, softcap))

@@ -15,7 +15,7 @@ from typing import Any
 import torch
 
 from fairlead.data.pack import split_by_response, token_batch
-from fairlead.data.render import Tree
+from fairlead.data.rendering.render import Tree
 from fairlead.errors import CheckpointError
 from fairlead.files import acquire, move
 from fairlead.models.roles import Models

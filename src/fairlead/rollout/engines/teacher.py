@@ -10,7 +10,7 @@ from dataclasses import replace
 
 import torch
 
-from fairlead.data.render import Renderer
+from fairlead.data.rendering.render import Renderer
 from fairlead.models.roles import Models
 from fairlead.rollout.engines import Engine, open_sampler
 from fairlead.rollout.filters import replace_response

@@ -26,7 +26,7 @@ import torch
 from torch import Tensor
 
 from fairlead import devices
-from fairlead.data.render import Renderer
+from fairlead.data.rendering.render import Renderer
 from fairlead.errors import ConfigError
 from fairlead.models.architecture import get_max_positions
 from fairlead.models.lora.rounding import round_weights

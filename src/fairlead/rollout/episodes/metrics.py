@@ -19,6 +19,7 @@ def measure_episodes(rows: Sequence[Mapping[str, Any]]) -> dict[str, float]:
     metrics["episodes/turns"] = fmean(turns)
     if with_tools := [episode for episode in episodes if "calls" in episode]:
         calls = [episode["calls"] for episode in with_tools]
-        metrics["tools/call_frequency"], metrics["tools/usage"] = fmean(calls), fmean(map(bool, calls))
+        metrics["tools/call_frequency"] = fmean(calls)
+        metrics["tools/usage"] = fmean(map(bool, calls))
         metrics["tools/failure_frequency"] = sum(episode["failures"] for episode in with_tools) / max(1, sum(calls))
     return metrics

@@ -13,9 +13,9 @@ from typing import Any
 
 import torch
 
-from fairlead.data.drafts import to_turns
-from fairlead.data.render import Renderer
-from fairlead.data.tool_calls import ToolCall
+from fairlead.data.rendering.drafts import to_turns
+from fairlead.data.rendering.render import Renderer
+from fairlead.data.rendering.tool_calls import ToolCall
 from fairlead.errors import ConfigError, DataError
 from fairlead.ops.sampling import stream_key
 from fairlead.rollout.engines.logits import Response, build_rollout, sample_length_limits

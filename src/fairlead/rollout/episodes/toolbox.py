@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from fairlead import messages
-from fairlead.data.tool_calls import ToolCall
+from fairlead.data.rendering.tool_calls import ToolCall
 from fairlead.errors import ConfigError, DataError, TrainingError, describe_error
 from fairlead.imports import import_object
 from fairlead.rollout.rewards.calls import schedule_awaitable
@@ -199,7 +199,8 @@ class Toolbox:
 
     def _start(self, worker: Worker, calls: Sequence[tuple[str, Function]], to_text: Function) -> Future[list[Result]]:
         def attempt(function: Function) -> Future[Any]:
-            worker.deadline, future = self._compute_deadline(), Future[Any]()
+            worker.deadline = self._compute_deadline()
+            future = Future[Any]()
             try:
                 if inspect.isawaitable(value := function()):
                     return schedule_awaitable(value)

@@ -11,9 +11,9 @@ from collections.abc import Sequence
 from itertools import pairwise
 from typing import Any
 
-from fairlead.data.drafts import to_turns
-from fairlead.data.render import Renderer
-from fairlead.data.tool_calls import ToolCall, find_call_syntax
+from fairlead.data.rendering.drafts import to_turns
+from fairlead.data.rendering.render import Renderer
+from fairlead.data.rendering.tool_calls import ToolCall, find_call_syntax
 from fairlead.errors import ConfigError, DataError
 from fairlead.types import Message, Prompt, Tools
 
@@ -91,10 +91,12 @@ class TurnFormat:
         for number, (call, reply) in enumerate(zip(calls, escaped, strict=False), 1):
             name = self.escape(call.name)
             identifier = f"call{number:05d}"
-            reply["name"], reply["tool_call_id"] = name, identifier
+            reply["name"] = name
+            reply["tool_call_id"] = identifier
             stand_ins.append(ToolCall(name, {"key": _MARKER * (number == len(calls))}).as_message_field(identifier))
         if calls:
-            turn["content"], turn["tool_calls"] = "", stand_ins
+            turn["content"] = ""
+            turn["tool_calls"] = stand_ins
         conversation = Prompt((question, turn, *escaped), tools=prompt.tools if calls else ())
         text = self._renderer.prompt_text(conversation, with_end_tokens=True).partition(_MARKER)[2]
         # Some templates end only the last turn with the token at which sampling stops.

@@ -12,8 +12,8 @@ import torch
 from torch import Tensor, nn
 
 from fairlead.config.files import suggest
-from fairlead.data.parts import remove_reasoning
-from fairlead.data.render import Renderer
+from fairlead.data.rendering.parts import remove_reasoning
+from fairlead.data.rendering.render import Renderer
 from fairlead.errors import ConfigError, ModelError
 from fairlead.images.markers import list_digests
 from fairlead.models.architecture import count_usable_positions

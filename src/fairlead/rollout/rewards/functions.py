@@ -14,8 +14,8 @@ from typing import Any, Protocol
 
 from fairlead import messages
 from fairlead.config.files import suggest
-from fairlead.data.parts import split_response
-from fairlead.data.render import Renderer
+from fairlead.data.rendering.parts import split_response
+from fairlead.data.rendering.render import Renderer
 from fairlead.errors import ConfigError, DataError, FairleadError, TrainingError
 from fairlead.images.markers import list_digests
 from fairlead.images.store import open_image

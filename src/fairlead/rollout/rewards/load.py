@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
 from fairlead.config import ModelSection
-from fairlead.data.render import Renderer
+from fairlead.data.rendering.render import Renderer
 from fairlead.errors import ConfigError
 from fairlead.models.loading.folders import find_base_origin
 from fairlead.models.loading.load import find_base, resolve_folder
@@ -200,39 +200,44 @@ def _get_token_rewards(scores: Scores, rollouts: Sequence[Rollout]) -> Sequence[
 # --- sharing the policy's base model ---------------------------------------------------------------------------------
 
 
-def shared_reward(source: Any, section: ModelSection) -> tuple[StartAdapter | None, str]:
-    """Return the adapter of the first reward run that can share the policy's base model, and an empty string.
+class Sharing(NamedTuple):
+    """A reward's adapter on the policy's base model, or else the reason why there is none."""
 
-    If there is none, return None and the reason why the first reward model must be loaded separately. Raises
-    ConfigError in that case if `model.roles` is `shared`.
+    adapter: StartAdapter | None = None
+    obstacle: str = ""
+
+
+def shared_reward(source: Any, section: ModelSection) -> Sharing:
+    """Return the adapter of the first reward run that can share the policy's base model.
+
+    Raises ConfigError if there is none although `model.roles` is `shared`.
     """
     reasons: list[str] = []
-    for path in (paths := model_paths(source)):
+    paths = model_paths(source)
+    for path in paths:
         outcome = _find_shared_adapter(path, section)
-        if isinstance(outcome, StartAdapter):
-            return outcome, ""
-        reasons.append(outcome)
+        if outcome.adapter is not None:
+            return outcome
+        reasons.append(outcome.obstacle)
     if reasons and section.roles == "shared":
         raise ConfigError(
             f"model.roles=shared, but the reward {paths[0]} cannot share the policy's base model: {reasons[0]}",
             hint="set model.roles=auto to load it separately",
         )
-    return None, reasons[0] if reasons else ""
+    return Sharing(obstacle=reasons[0] if reasons else "")
 
 
-def _find_shared_adapter(path: str, section: ModelSection) -> StartAdapter | str:
-    """Return the reward's adapter, or the reason why it cannot share the policy's base model."""
+def _find_shared_adapter(path: str, section: ModelSection) -> Sharing:
     folder = resolve_folder(path)
     if folder is None or not (folder / "adapter_config.json").is_file():
-        return "it is a full model, not an adapter"
+        return Sharing(obstacle="it is a full model, not an adapter")
     if section.roles == "separate":
-        return "model.roles=separate"
+        return Sharing(obstacle="model.roles=separate")
     if section.adapter is None or section.path is None:
-        return "the policy is not an adapter on a saved base model"
+        return Sharing(obstacle="the policy is not an adapter on a saved base model")
     policy_base = find_base_origin(section.path)
     reward_base = find_base(folder)
-    if Path(policy_base).resolve() == Path(reward_base).resolve() or (
-        weights_sha256(policy_base) or policy_base
-    ) == weights_sha256(reward_base):
-        return StartAdapter.read(folder)
-    return f"its base model is {reward_base}, but the policy's is {policy_base}"
+    is_same_path = Path(policy_base).resolve() == Path(reward_base).resolve()
+    if is_same_path or (weights_sha256(policy_base) or policy_base) == weights_sha256(reward_base):
+        return Sharing(StartAdapter.read(folder))
+    return Sharing(obstacle=f"its base model is {reward_base}, but the policy's is {policy_base}")

@@ -17,10 +17,10 @@ from torch.nn.functional import linear
 
 from fairlead.config.files import suggest
 from fairlead.data.pack import micro_batches, token_batch
-from fairlead.data.parts import remove_reasoning
-from fairlead.data.render import Tree
-from fairlead.data.templates import is_prefilled
-from fairlead.data.text_pair import create_renderer
+from fairlead.data.rendering.parts import remove_reasoning
+from fairlead.data.rendering.render import Tree
+from fairlead.data.rendering.templates import is_prefilled
+from fairlead.data.rendering.text_pair import create_renderer
 from fairlead.errors import ConfigError, DataError, ModelError, TrainingError
 from fairlead.images.markers import has_image_ids, list_digests
 from fairlead.models.architecture import get_max_positions, is_encoder

@@ -16,7 +16,7 @@ from pydantic import Field, ValidationError, create_model
 
 from fairlead.config import Section
 from fairlead.config.files import suggest
-from fairlead.data.reasoning import CLOSE, OPEN
+from fairlead.data.rendering.reasoning import CLOSE, OPEN
 from fairlead.errors import ConfigError
 from fairlead.rollout.rewards.answers import choice_answer, math_answer, numeric_answer, text_answer
 from fairlead.rollout.rewards.answers import extract_final_number as extract_final_number

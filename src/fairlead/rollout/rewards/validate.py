@@ -11,7 +11,7 @@ from dataclasses import replace
 from itertools import pairwise
 from typing import Any, NamedTuple, cast
 
-from fairlead.data.render import Renderer
+from fairlead.data.rendering.render import Renderer
 from fairlead.data.splits import keyed_hash
 from fairlead.errors import TrainingError
 from fairlead.types import Ranks, Reward, Rollout, Scores

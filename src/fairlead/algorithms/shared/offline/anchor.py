@@ -85,7 +85,8 @@ def _find_start_loss(stage: RunContext) -> float:
 
 def build_training_passes(algorithm: Algorithm[Any], stage: RunContext) -> tuple[Pass, ...]:
     """Return the algorithm's passes with its safeguards. The held-out loss is computed without them."""
-    (first, *others), anchor = algorithm.passes(stage.settings), find_anchor(algorithm, stage)
+    first, *others = algorithm.passes(stage.settings)
+    anchor = find_anchor(algorithm, stage)
     if anchor is None:
         return (first, *others, *stage.added_passes)
     terms = [replace(term, fn=partial(_call_with_protected_endings, term.fn)) for term in first.terms]
@@ -118,7 +119,9 @@ def find_shared_endings(batch: PreferenceBatch) -> Tensor:
 
 
 def describe_anchor(anchor: Term) -> str:
-    endings = ", and does not penalise an ending that both responses share" * (anchor.unit == "chosen_token")
+    endings = ""
+    if anchor.unit == "chosen_token":
+        endings = ", and does not penalise an ending that both responses share"
     return (
         f"safeguards: the loss includes {anchor.weight:.3g} times the negative log-likelihood per token of the "
         f"preferred responses{endings} (metric loss/{anchor.name}; train.safeguards=false gives the textbook loss)"

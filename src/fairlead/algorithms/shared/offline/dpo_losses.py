@@ -75,10 +75,12 @@ def _aot_unpaired(
 
 
 def _aot_opposites(chosen: Tensor, rejected: Tensor, _: Tensor, __: Tensor) -> dict[str, Tensor]:
-    (sorted_chosen, chosen_order), (sorted_rejected, rejected_order) = chosen.sort(), rejected.sort()
+    sorted_chosen, chosen_order = chosen.sort()
+    sorted_rejected, rejected_order = rejected.sort()
     opposite_rejected = torch.empty_like(chosen)
     opposite_chosen = torch.empty_like(chosen)
-    opposite_rejected[chosen_order], opposite_chosen[rejected_order] = sorted_rejected, sorted_chosen
+    opposite_rejected[chosen_order] = sorted_rejected
+    opposite_chosen[rejected_order] = sorted_chosen
     return {"opposite_rejected": opposite_rejected, "opposite_chosen": opposite_chosen}
 
 

@@ -12,7 +12,7 @@ from pydantic import BaseModel
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.data.loader import DatasetSource
 from fairlead.data.pack import preference_batch
-from fairlead.data.trees import count_tokens
+from fairlead.data.rendering.trees import count_tokens
 from fairlead.types import Algorithm, Pass, Preference
 
 C = TypeVar("C", bound=BaseModel)

@@ -26,9 +26,9 @@ from fairlead.data.lazy import derive, select
 from fairlead.data.loader import DatasetSource
 from fairlead.data.mapped import MappedStore
 from fairlead.data.pack import split_by_response, token_batch
-from fairlead.data.render import Tree
+from fairlead.data.rendering.render import Tree
+from fairlead.data.rendering.trees import count_tokens
 from fairlead.data.sources import atomic_write
-from fairlead.data.trees import count_tokens
 from fairlead.errors import DataError
 from fairlead.models.roles import Models
 from fairlead.ops import onednn

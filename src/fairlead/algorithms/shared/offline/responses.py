@@ -20,7 +20,8 @@ def response_sums(values: Tensor, batch: TokenBatch, form: LengthSettings = SUM_
         assert isinstance(batch, PreferenceBatch)
         shorter_length = torch.minimum(*(response_lengths(batch)[side] for side in (batch.chosen, batch.rejected)))
         limit = shorter_length.new_zeros(batch.num_sequences)
-        limit[batch.chosen], limit[batch.rejected] = shorter_length, shorter_length
+        limit[batch.chosen] = shorter_length
+        limit[batch.rejected] = shorter_length
         is_excess = torch.zeros_like(mask)
         is_excess[mask] = _compute_response_positions(batch) >= limit[sequence_ids[mask]]
         values = torch.where(is_excess, form.ld_alpha * values, values)

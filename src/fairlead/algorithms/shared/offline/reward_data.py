@@ -18,7 +18,7 @@ from fairlead.algorithms.shared.offline.unpaired import label_source
 from fairlead.data.lazy import select
 from fairlead.data.loader import DatasetSource
 from fairlead.data.pack import preference_batch, ranking_batch
-from fairlead.data.trees import count_tokens
+from fairlead.data.rendering.trees import count_tokens
 from fairlead.errors import DataError
 from fairlead.ops.sampling import keyed_uniform, stream_key
 from fairlead.types import Preference, PreferenceBatch, Ranking, RankingBatch

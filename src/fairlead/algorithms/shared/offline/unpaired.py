@@ -15,8 +15,8 @@ from fairlead.algorithms.shared.offline.responses import response_logprobs
 from fairlead.data.lazy import concatenate, derive, transform
 from fairlead.data.loader import DatasetSource, shuffle_indices
 from fairlead.data.pack import labelled_batch
-from fairlead.data.render import Tree
-from fairlead.data.trees import count_tokens
+from fairlead.data.rendering.render import Tree
+from fairlead.data.rendering.trees import count_tokens
 from fairlead.errors import DataError
 from fairlead.ops.sampling import stream_key
 from fairlead.types import Labelled, LabelledBatch, Mean, Metrics, Outputs

@@ -18,7 +18,7 @@ from fairlead.algorithms.shared.online.components import (
     open_policy_sampler,
     open_response_filter,
 )
-from fairlead.data.render import Tree
+from fairlead.data.rendering.render import Tree
 from fairlead.diagnostics.diversity import measure_diversity
 from fairlead.diagnostics.plateau import mean_with_margin
 from fairlead.models.snapshot import WeightSnapshot

@@ -53,7 +53,8 @@ def surrogate_term(
     """Return the clipped surrogate loss, multiplied by the importance weights if the batch has any."""
     mask = batch.loss_mask
     (low, high) = settings.clip
-    new, old = outputs.logprobs, batch.behaviour_logprobs
+    new = outputs.logprobs
+    old = batch.behaviour_logprobs
     token_ratios = token_ratio(new, old)
     ratio = (
         token_ratios

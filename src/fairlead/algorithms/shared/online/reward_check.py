@@ -48,8 +48,10 @@ def report_doubts(stage: RunContext, prompts: Sequence[Prompt]) -> None:
     for run in find_reward_runs(stage):
         stage.doubts += [*list_doubts(run), *doubt_subject(run, tokenize(read_preferred(run)), tokenize(sample))]
     for doubt in stage.doubts:
-        consequence = " A higher reward will not show that the responses are better." * doubt.is_decisive
-        stage.notes.append(messages.WarningText(f"warning: {doubt.text}{consequence}"))
+        warning = f"warning: {doubt.text}"
+        if doubt.is_decisive:
+            warning += " A higher reward will not show that the responses are better."
+        stage.notes.append(messages.WarningText(warning))
 
 
 def add_reward_check(reward: Reward, source: RewardLike, stage: RunContext) -> Reward:

@@ -24,7 +24,7 @@ from fairlead.algorithms.shared.online.pretrain_mix import TextSource
 from fairlead.algorithms.shared.online.redundancy import remove_redundant
 from fairlead.algorithms.shared.online.reward_shaping import ShapedRewards, Shaper
 from fairlead.data.pack import group_responses, group_step_items, rollout_batch
-from fairlead.data.render import Tree
+from fairlead.data.rendering.render import Tree
 from fairlead.diagnostics.plateau import Plateau, mean_with_margin
 from fairlead.errors import CheckpointError, TrainingError
 from fairlead.ops.convert import to_list
@@ -298,11 +298,15 @@ class RolloutSource:
         }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        self._step, self._round_number, self._position = int(state["step"]), int(state["round"]), int(state["position"])
-        self._ended_early, self._digest = bool(state["is_over"]), str(state["rollout"])
+        self._step = int(state["step"])
+        self._round_number = int(state["round"])
+        self._position = int(state["position"])
+        self._ended_early = bool(state["is_over"])
+        self._digest = str(state["rollout"])
         self._shaper.load_state_dict(state["shaping"])
         self._plateau.load_state_dict(state["plateau"])
-        self.num_steps, self.ended = state["num_steps"] or self.num_steps, str(state["ended"])
+        self.num_steps = state["num_steps"] or self.num_steps
+        self.ended = str(state["ended"])
 
 
 def _group_kept_responses(experience: Experience, keep: Tensor | None, epochs: int) -> list[dict[int, list[int]]]:

@@ -36,7 +36,8 @@ def resolve(target: Path, questions: Sequence[Path], links: Sequence[Path]) -> d
         edges.append(numpy.stack([first, later], axis=1))
     dropped = numpy.concatenate(repeated)
     resolved = numpy.empty(len(dropped), RESOLVED)
-    resolved["place"], resolved["split"] = dropped, REPEATED
+    resolved["place"] = dropped
+    resolved["split"] = REPEATED
     moved = _find_moved_questions(numpy.concatenate([numpy.empty((0, 2), numpy.int64), *edges]), keys, dropped)
     resolved = numpy.concatenate([resolved, moved])
     with atomic_write(target.with_suffix(".npy")) as sink:
@@ -75,7 +76,8 @@ def _find_moved_questions(edges: NDArray[numpy.int64], keys: Sequence[Path], dro
     _, first, group_index = numpy.unique(group, return_index=True, return_inverse=True)
     split = kept["split"][first][group_index]
     moved = numpy.empty(len(kept), RESOLVED)
-    moved["place"], moved["split"] = kept["place"], split
+    moved["place"] = kept["place"]
+    moved["split"] = split
     return moved[split != kept["split"]]
 
 

@@ -14,7 +14,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
-from fairlead.data.render import Renderer
+from fairlead.data.rendering.render import Renderer
 from fairlead.errors import DataError
 from fairlead.types import Message, Prompt, Tools
 from fairlead.words import find_common_prefix
@@ -111,7 +111,8 @@ class CallSyntax:
                 raw = text[key.end() : end.start()].removeprefix(after_key[len(after_key.rstrip()) :])
                 raw = raw.removesuffix(after_value[: len(after_value) - len(after_value.lstrip())])
                 with suppress(ValueError):  # The separator may also occur inside the value.
-                    arguments[key[1]], position = self._read_value(raw, types.get(key[1], {})), end.start()
+                    arguments[key[1]] = self._read_value(raw, types.get(key[1], {}))
+                    position = end.start()
                     break
             else:
                 raise ValueError("the value is not closed")
@@ -165,7 +166,8 @@ def find_call_syntax(renderer: Renderer) -> CallSyntax | None:
         return text.rpartition(renderer.reasoning_format.tags[1])[2]
 
     with suppress(DataError, ValueError):
-        syntax, call = _infer_syntax(render), ToolCall("get_weather", example)
+        syntax = _infer_syntax(render)
+        call = ToolCall("get_weather", example)
         syntax = replace(
             syntax, is_shared=syntax.has_marker(renderer.response_text(Prompt("Which?", tools=tools), "A"))
         )

@@ -8,9 +8,9 @@ from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Any
 
-from fairlead.data.reasoning import CLOSE
-from fairlead.data.render import Renderer
-from fairlead.data.tool_calls import find_call_syntax
+from fairlead.data.rendering.reasoning import CLOSE
+from fairlead.data.rendering.render import Renderer
+from fairlead.data.rendering.tool_calls import find_call_syntax
 from fairlead.types import Rollout
 
 _find_call_syntax = lru_cache(maxsize=2)(find_call_syntax)

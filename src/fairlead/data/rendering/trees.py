@@ -113,7 +113,9 @@ class LengthCounts:
     dropped: Counter[str] = field(default_factory=Counter[str])
 
     def add(self, other: LengthCounts) -> None:
-        self.kept, self.cut, self.dropped = self.kept + other.kept, self.cut + other.cut, self.dropped + other.dropped
+        self.kept = self.kept + other.kept
+        self.cut = self.cut + other.cut
+        self.dropped = self.dropped + other.dropped
 
 
 Rendered = tuple[list[Tree], list[int], LengthCounts]

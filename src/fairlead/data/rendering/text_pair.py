@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from fairlead.data.render import Renderer
-from fairlead.data.templates import NamedTemplate, Segment, render_turn
+from fairlead.data.rendering.render import Renderer
+from fairlead.data.rendering.templates import NamedTemplate, Segment, render_turn
 from fairlead.errors import DataError
 from fairlead.types import PAIR_TEMPLATE, Message, Tools
 
@@ -37,7 +37,9 @@ class PairRenderer(Renderer):
         self._separator = ids[first[-1] + 1 : second[0]]
         self._closing = ids[second[-1] + 1 :]
         super().__init__(tokenizer, template="plain", max_length=min(max_length, tokenizer.model_max_length), **options)
-        self.template, self._template, self._bos = PAIR_TEMPLATE, _JoinedTurns(), self._opening
+        self.template = PAIR_TEMPLATE
+        self._template = _JoinedTurns()
+        self._bos = self._opening
         self.max_prompt_length = min(self.max_prompt_length, self.max_length - len(self._closing) - 1)
         self.piece_ids = self._tokenize_separately
 

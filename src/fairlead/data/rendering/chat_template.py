@@ -7,8 +7,8 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from fairlead.data.jinja import find_template_arguments, with_defaults, with_system_in_user
-from fairlead.data.reasoning import ReasoningFormat
+from fairlead.data.rendering.jinja import find_template_arguments, with_defaults, with_system_in_user
+from fairlead.data.rendering.reasoning import ReasoningFormat
 from fairlead.errors import DataError
 from fairlead.images.markers import list_digests
 from fairlead.images.processor import apply_chat_template

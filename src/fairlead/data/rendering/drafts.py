@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 
-from fairlead.data.chat import Chat
-from fairlead.data.reasoning import ReasoningFormat
-from fairlead.data.templates import Segment, Template, is_prefilled
+from fairlead.data.rendering.chat import Chat
+from fairlead.data.rendering.reasoning import ReasoningFormat
+from fairlead.data.rendering.templates import Segment, Template, is_prefilled
 from fairlead.types import Conversation, Demonstration, Labelled, Message, Preference, Ranking, Record, Text, Tools
 
 

@@ -11,9 +11,9 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from fairlead.data.chat_template import NO_SYSTEM_HINT, ChatTemplate, remove_common_prefix
-from fairlead.data.reasoning import Parts
-from fairlead.data.templates import Segment, is_prefilled
+from fairlead.data.rendering.chat_template import NO_SYSTEM_HINT, ChatTemplate, remove_common_prefix
+from fairlead.data.rendering.reasoning import Parts
+from fairlead.data.rendering.templates import Segment, is_prefilled
 from fairlead.errors import DataError
 from fairlead.types import Message, Tools
 
@@ -39,7 +39,9 @@ class Chat:
     def __init__(self, tokenizer: Any, *, loss_on: str, arguments: Mapping[str, Any]) -> None:
         self._loss_on = loss_on
         self._jinja = ChatTemplate(tokenizer, arguments)
-        self.end, self.marks, self.reasoning = self._jinja.end, self._jinja.marks, self._jinja.reasoning
+        self.end = self._jinja.end
+        self.marks = self._jinja.marks
+        self.reasoning = self._jinja.reasoning
         self.other_ends = [
             token for token in (self._jinja.call_end, self._jinja.next_role) if token not in ("", self.end)
         ]
@@ -122,7 +124,8 @@ class Chat:
 
         A template may pass such reasoning through, move it, drop it, or add a second reasoning block before it.
         """
-        (opening, closing), is_opened = self.reasoning.tags, self.reasoning.is_opened_by(before)
+        opening, closing = self.reasoning.tags
+        is_opened = self.reasoning.is_opened_by(before)
         text = self._render_without_end([*turns, turn], tools)
         body = text[len(before) :]
         has_one_block = (body.count(opening) + is_opened, body.count(closing)) == (1, parts.is_closed)

@@ -14,8 +14,8 @@ from copy import copy
 from dataclasses import replace
 from typing import Any, Literal, get_args
 
-from fairlead.data.chat import Chat
-from fairlead.data.drafts import (
+from fairlead.data.rendering.chat import Chat
+from fairlead.data.rendering.drafts import (
     Draft,
     ends_in_reasoning,
     exclude_empty_reasoning,
@@ -24,11 +24,11 @@ from fairlead.data.drafts import (
     to_turns,
     write_drafts,
 )
-from fairlead.data.jinja import with_defaults, with_system_prompt
-from fairlead.data.pieces import PieceTokenizer
-from fairlead.data.reasoning import ReasoningFormat
-from fairlead.data.templates import TEMPLATES, Segment, Template
-from fairlead.data.trees import (
+from fairlead.data.rendering.jinja import with_defaults, with_system_prompt
+from fairlead.data.rendering.pieces import PieceTokenizer
+from fairlead.data.rendering.reasoning import ReasoningFormat
+from fairlead.data.rendering.templates import TEMPLATES, Segment, Template
+from fairlead.data.rendering.trees import (
     EMPTY_PROMPT,
     IDENTICAL_PAIR,
     IDENTICAL_RESPONSES,

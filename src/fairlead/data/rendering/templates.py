@@ -12,8 +12,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
-from fairlead.data.jinja import build_jinja_template
-from fairlead.data.reasoning import ReasoningFormat
+from fairlead.data.rendering.jinja import build_jinja_template
+from fairlead.data.rendering.reasoning import ReasoningFormat
 from fairlead.errors import DataError
 from fairlead.types import Conversation, Message, Tools
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from fairlead.verdicts import parse_judge_score, parse_judge_verdict, parse_label, parse_verdict
+from fairlead.label_parsing import parse_judge_score, parse_judge_verdict, parse_label, parse_verdict
 
 
 @pytest.mark.parametrize(
