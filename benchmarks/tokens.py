@@ -45,6 +45,8 @@ def name_purpose() -> tuple[str, str]:
     modules = {module for module, _ in frames}
     if frames.isdisjoint(("baseline", name) for name in ("_sample", "sampled", "preferred")):
         modules.discard("baseline")  # It also measures other models' responses.
+    if ("reward_check", "_check") not in frames:
+        modules.discard("reward_check")  # Every score passes through it.
     purpose = next((name for module, name in PURPOSES.items() if module in modules), "steps and held-out loss")
     if ("slot_decoder", "_decode") in frames:
         return purpose, "decoded"

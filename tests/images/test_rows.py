@@ -151,3 +151,13 @@ def test_an_image_is_never_cut_or_shared_in_part():
     assert keep_last(first, 9) == first[1:]
     assert keep_last(first, 4) == first[2:]
     assert common_prefix(Tree(first, [[1]]), Tree(second, [[1]])) == 2
+
+
+def test_an_image_may_be_the_whole_prompt():
+    (record,), _ = load_records([{"prompt": "", "response": "Noise.", "image": draw(0)}], Demonstration)
+    assert record.prompt == to_marker(store_image(draw(0)))
+
+
+def test_images_in_another_column_get_a_warning():
+    _, counts = load_records([{"prompt": "What?", "response": "Noise.", "photo": "a.JPG"}], Demonstration)
+    assert "data.columns='{image: photo}'" in counts.warnings[0]

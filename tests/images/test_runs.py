@@ -1,11 +1,14 @@
 """Trains on images, and uses the result in the other commands."""
 
 import io
+import json
 import os
 import shutil
 import signal
 from pathlib import Path
 
+import numpy as np
+import pandas
 import pytest
 import torch
 from peft import LoraConfig
@@ -107,6 +110,31 @@ def test_the_merged_model_has_its_processor_and_resolution(get_model, adapter):
     ids = AutoModelForImageTextToText.from_pretrained(folder).generate(**inputs, do_sample=False, max_new_tokens=6)
     (row,) = fairlead.generate("runs/sft", ROWS[:1], temperature=0, max_new_tokens=6)
     assert row["response"] == processor.decode(ids[0, inputs.input_ids.shape[1] :]).removesuffix("<|end|>").strip()
+
+
+@pytest.mark.sample("None-qwen3_vl")
+@pytest.mark.parametrize("family", ["idefics3", "qwen3_vl", "gemma3", "gemma4"])
+@pytest.mark.parametrize("quantize", [None, "4bit"])
+def test_half_precision_keeps_the_cached_features(get_model, family, quantize):
+    result = train("grpo", get_model(family), {"model.dtype": "bfloat16", "model.quantize": quantize})
+    paths = json.loads((result.path / "manifest.json").read_text("utf-8"))["fast_paths"]
+    assert paths["image_embeddings" if family == "idefics3" else "image_features"]["used"]
+
+
+@pytest.mark.slow
+def test_loaded_objects_train_like_their_paths(get_model):
+    path = get_model("idefics3")
+    rows = [json.loads(line) for line in Path("data/pairs.jsonl").read_text("utf-8").splitlines()]
+    frame = pandas.DataFrame(
+        [row | {"images": np.array([f"data/{name}" for name in row["images"]], object)} for row in rows]
+    )
+    objects = {
+        "model": AutoModelForImageTextToText.from_pretrained(path),
+        "tokenizer": AutoProcessor.from_pretrained(path),
+    }
+    fairlead.train("dpo", SHORT | {"run.name": "objects"}, data=frame, **objects)
+    train("dpo", path)
+    torch.testing.assert_close(read_adapter("objects"), read_adapter("dpo"))
 
 
 def kill_at_step_three(event):

@@ -57,6 +57,7 @@ def find_unused_columns(
 
 def warn_of_unused_content(rows: Iterable[Row], record: RecordType, **options: Any) -> list[str]:
     """Return a warning if a column that the model never sees may hold content, such as the options of a question."""
+    rows = list(rows)
     ignored = set(map(to_snake_case, options.get("ignore_columns", ())))
 
     def may_hold_content(name: str, value: Any) -> bool:
@@ -64,7 +65,7 @@ def warn_of_unused_content(rows: Iterable[Row], record: RecordType, **options: A
         if plain in ignored or plain in KNOWN_FIELDS or name in (options.get("columns") or {}).values():
             return False
         is_free_text = record is not Prompt and not is_metadata(name) and _is_long(value)
-        return is_free_text or bool(_PROMPT_CONTENT.fullmatch(plain))
+        return is_free_text or _is_image(value) or bool(_PROMPT_CONTENT.fullmatch(plain))
 
     if record is Prompt:  # Every column reaches the reward, so only its name can tell that the model needs it.
         names = list({name: 0 for row in rows for name, value in row.data.items() if may_hold_content(name, value)})
@@ -72,11 +73,22 @@ def warn_of_unused_content(rows: Iterable[Row], record: RecordType, **options: A
         names = find_unused_columns(rows, record, may_hold_content, **options)
     if not names:
         return []
+    if pictures := [name for name in names if any(_is_image(row.data.get(name)) for row in rows)]:
+        return [
+            f"warning: the model does not see {', '.join(names)}. If it needs the images, set "
+            f"data.columns='{{image: {pictures[0]}}}'"
+        ]
     remedy = "" if record is Prompt else f"; otherwise set data.ignore_columns=[{','.join(names)}]"
     return [
         f"warning: the model does not see the column{'s' * (len(names) > 1)} {', '.join(names)}. If it needs that "
         f"text, add it to the prompt, or append a column with data.columns='{{context: {names[0]}}}'{remedy}"
     ]
+
+
+def _is_image(value: Any) -> bool:
+    if isinstance(value, str):
+        return value.lower().endswith((".png", ".jpg", ".jpeg", ".webp"))
+    return hasattr(value, "getbands") or (isinstance(value, dict) and isinstance(value.get("bytes"), bytes))
 
 
 def _is_long(value: Any) -> bool:

@@ -27,6 +27,14 @@ SOFT_TOKEN_BUDGETS = (70, 140, 280, 560, 1120)
 _PROCESSORS: WeakKeyDictionary[Any, dict[int, ImageProcessor]] = WeakKeyDictionary()
 
 
+def unwrap_processor(given: Any) -> Any:
+    """Return the tokenizer of a processor, with the processor's chat template. A tokenizer is returned as it is."""
+    if not hasattr(given, "get_processor_dict"):
+        return given
+    given.tokenizer.chat_template = given.chat_template or given.tokenizer.chat_template
+    return given.tokenizer
+
+
 def choose_image_size(tokenizer: Any) -> int:
     """Return the size that a model was trained with, or else one that suits this machine."""
     import torch

@@ -37,8 +37,12 @@ GRID = "image_grid_thw"
 class ImageInputs:
     """Serves all roles of one loaded ``model``. It is checked against transformers on the first image in ``ids``."""
 
-    def __init__(self, model: Any, tokenizer: Any, paths: FastPaths, ids: Sequence[int]) -> None:
+    def __init__(
+        self, model: Any, tokenizer: Any, paths: FastPaths, ids: Sequence[int], autocast: torch.dtype | None = None
+    ) -> None:
         self._model = model
+        self._autocast = partial(torch.autocast, model.device.type, autocast, enabled=autocast is not None)
+        self._is_half = autocast is not None or computes_in_half(model)
         self._tokenizer = tokenizer
         self._paths = paths
         self._cache: OrderedDict[ImageKey, dict[str, Any]] = OrderedDict()
@@ -56,7 +60,7 @@ class ImageInputs:
         plain = nullcontext()
         if attention.can_pack(model.config):
             plain = attention.use_implementation(model, attention.get_plain_name(model.config))
-        with probe_mode(model), plain:
+        with probe_mode(model), plain, self._autocast():
             self._check(key, self._to_device(example))
 
     @property
@@ -72,7 +76,7 @@ class ImageInputs:
 
         def compare(module: Any) -> None:
             actual = module(**self.build(model, ids, torch.ones_like(ids)), use_cache=False)[0]
-            require_close(actual, expected, is_half=computes_in_half(model))
+            require_close(actual, expected, is_half=self._is_half)
 
         if model.config.model_type not in EMBEDDING_FAMILIES:
             self._paths.disable("image_embeddings", f"it is not verified for {model.config.model_type}", quiet=True)
@@ -149,7 +153,7 @@ class ImageInputs:
         """Each image is computed alone, so its features do not depend on the batch or on what is in the cache."""
         model = self._model
         pixels = self._read_pixels([[key]])
-        with probe_mode(model), torch.autocast(model.device.type, enabled=False):
+        with probe_mode(model), self._autocast():
             output = model.base_model.get_image_features(**pixels, return_dict=True)
         kept = {name: output[name] for name in ("pooler_output", "deepstack_features") if name in output}
         features = {"output": type(output)(**tree_map_only(Tensor, Tensor.cpu, kept))}

@@ -93,6 +93,7 @@ def _remove_unusable(stage: RunContext, prompts: Sequence[Prompt], *, is_reporte
     in_data = by_key.keys() & data_keys
     room = stage.renderer.max_length - stage.recipe.train.retention_tokens
     rendered = stage.renderer.prompt_ids(list(by_key.values()))
+    stage.models.prepare_images(rendered)
     too_long = {key for key, ids in zip(by_key, rendered, strict=True) if len(ids) > room}
     for keys, reason in ((in_data, "are also in the run's data"), (too_long, "are too long for data.max_length")):
         if keys and is_reported:

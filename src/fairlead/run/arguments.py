@@ -12,10 +12,13 @@ from pathlib import Path
 from tempfile import mkdtemp
 from typing import Any
 
+import numpy as np
+
 from fairlead.config import AdapterSection
 from fairlead.config.files import parse_override, read_mapping
 from fairlead.config.resolve import ResolvedRecipe
 from fairlead.errors import ConfigError, DataError, ModelError
+from fairlead.images.processor import unwrap_processor
 from fairlead.models.lora.adapters import StartAdapter, move_adapter, remove_untrained_adapter
 from fairlead.rollout.rewards.loaded import LoadedReward
 from fairlead.run.callbacks import create_callbacks
@@ -57,6 +60,8 @@ def read_arguments(
         elif value is not None:
             objects[name] = as_rows(value, name) if "data" in name else value
             overrides[KEYS[name]] = None
+    if "tokenizer" in objects:
+        objects["tokenizer"] = unwrap_processor(objects["tokenizer"])
     if inputs["model"] is not None:
         overrides["model.scratch"] = None
     if "model" in objects:
@@ -118,7 +123,7 @@ def convert_paths(value: Any) -> Any:
 def as_rows(data: Any, name: str) -> Iterable[Any]:
     """Return in-memory data as an iterable of rows. Iterating a DataFrame or a DatasetDict would give only its keys."""
     if hasattr(data, "itertuples"):
-        return data.astype(object).where(data.notna(), None).to_dict("records")
+        return _convert_arrays(data.astype(object).where(data.notna(), None).to_dict("records"))
     if isinstance(data, Mapping):
         raise DataError(
             f"{name} must be a list of rows, but it is a {type(data).__name__} with the keys {list(data)[:5]}",
@@ -127,6 +132,14 @@ def as_rows(data: Any, name: str) -> Iterable[Any]:
     if not hasattr(data, "__iter__") and not hasattr(data, "__getitem__"):
         raise DataError(f"{name} cannot be of type {type(data).__name__}", hint="pass a path or a list of rows")
     return data
+
+
+def _convert_arrays(value: Any) -> Any:
+    """pandas reads the lists of a Parquet file, such as messages and images, as arrays of objects."""
+    if isinstance(value, dict):
+        return {name: _convert_arrays(item) for name, item in value.items()}
+    is_list = isinstance(value, list) or (isinstance(value, np.ndarray) and value.dtype == object)
+    return list(map(_convert_arrays, value)) if is_list else value
 
 
 def _is_path_list(value: Any) -> bool:

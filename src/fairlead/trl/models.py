@@ -10,6 +10,7 @@ import torch
 from transformers import AutoConfig, AutoTokenizer
 
 from fairlead.errors import ConfigError
+from fairlead.images.processor import unwrap_processor
 from fairlead.models.architecture import get_classifier_class, get_language_model_class
 from fairlead.rollout.rewards.loaded import LoadedReward
 from fairlead.types import Rollout
@@ -47,9 +48,7 @@ def load_tokenizer(tokenizer: Any, origin: Any, args: Any) -> Any:
     """Return the tokenizer with the configuration's tokens and template. ``origin`` is the model or its path."""
     if tokenizer is None:
         tokenizer = AutoTokenizer.from_pretrained(getattr(origin, "name_or_path", origin), trust_remote_code=False)
-    template = tokenizer.chat_template
-    tokenizer = getattr(tokenizer, "tokenizer", tokenizer)  # A processor contains one.
-    tokenizer.chat_template = template or tokenizer.chat_template
+    tokenizer = unwrap_processor(tokenizer)
     if path := getattr(args, "chat_template_path", None):
         if not os.path.isfile(path):
             raise ConfigError(

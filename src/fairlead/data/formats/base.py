@@ -82,20 +82,20 @@ class Format:
                 )
         if any(value is None for value in row.data.values()):
             row = replace(row, data={name: value for name, value in row.data.items() if value is not None})
+        markers = [] if row.data.keys().isdisjoint(images.COLUMNS) else images.read_columns(row.data, row.place)
+        if markers and row.data.get("prompt") == "":  # The images are the whole prompt.
+            row = replace(row, data={**row.data, "prompt": "".join(markers)})
         parsed = self.parser(row, row_notes)
         if notes is not None:
             notes.update(row_notes.keys())
-        if isinstance(parsed, str) or row.data.keys().isdisjoint(images.COLUMNS):
+        if isinstance(parsed, str) or not markers:
             return parsed
-        markers = images.read_columns(row.data, row.place)
         if isinstance(parsed, list):
             return [_add_images(record, markers, row.place) for record in parsed]
         return _add_images(parsed, markers, row.place)
 
 
 def _add_images(record: Record, markers: list[str], place: str) -> Record:
-    if not markers:
-        return record
     if isinstance(record, Text):
         raise DataError(
             f"{place}: the row has an image and plain text, but images must be part of a prompt",

@@ -50,7 +50,7 @@ class Models(RoleNetworks):
         ids = None if self.images else next(filter(has_image_ids, prompts), None)
         if ids is None:
             return
-        self.images = ImageInputs(self.causal, self.tokenizer, self.fast_paths, ids)
+        self.images = ImageInputs(self.causal, self.tokenizer, self.fast_paths, ids, self._autocast)
         if self.forest and not self.images.are_embeddings:
             self.fast_paths.disable("packing", "the model has its own attention for images")
             self.forest = False
