@@ -1,6 +1,7 @@
 """Teaches SmolVLM a rule that only the pictures show, with default settings.
 
     python -m benchmarks.images [--runs sft dpo grpo]
+    python -m benchmarks.images --peer PYTHON_WITH_TRL    # Instead, time a short script with TRL and `fairlead.trl`.
 
 All prompts have the same text. Plain transformers and peft answer for new pictures. The same command resumes.
 """
@@ -10,6 +11,9 @@ from __future__ import annotations
 import argparse
 import random
 import re
+import subprocess
+import sys
+import tempfile
 import time
 from contextlib import chdir
 from pathlib import Path
@@ -93,12 +97,30 @@ def run_stage(name: str) -> dict[str, Any]:
     return read_jsonl(path)[0]
 
 
+def time_script(peer: str, algorithm: str) -> dict[str, Any]:
+    case: dict[str, Any] = {"algorithm": algorithm}
+    with tempfile.TemporaryDirectory() as folder, chdir(folder):
+        write_pairs()
+        for python, module in ((sys.executable, "fairlead.trl"), (peer, "trl")):
+            started = time.monotonic()
+            subprocess.run([python, results_file.HERE / "peers" / "image_script.py", module, algorithm], check=True)
+            case[f"{module} seconds"] = round(time.monotonic() - started, 1)
+    print(case, flush=True)
+    return case
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--runs", nargs="+", choices=["sft", "dpo", "grpo"], default=["sft", "dpo", "grpo"])
     parser.add_argument("--work", type=Path, default=Path("runs/bench-images"))
     parser.add_argument("--out", type=Path, default=results_file.HERE / "results" / "images.json")
+    parser.add_argument("--peer", help="the absolute path of a Python with TRL")
     arguments = parser.parse_args()
+    if arguments.peer:
+        times = [time_script(arguments.peer, algorithm) for algorithm in ("dpo", "grpo")]
+        path = arguments.out.with_stem("images-speed")
+        results_file.write(path, "make bench NAME=images", times, ("torch", "transformers", "peft"))
+        return
     arguments.work.mkdir(parents=True, exist_ok=True)
     with chdir(arguments.work):
         write_pairs()
