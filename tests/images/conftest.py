@@ -2,6 +2,7 @@ import functools
 
 import pytest
 
+from fairlead.models import image_inputs
 from tests.images.tiny import save_model
 
 
@@ -13,4 +14,5 @@ def get_model(tmp_path_factory):
 @pytest.fixture(autouse=True)
 def _isolate(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    monkeypatch.setattr(image_inputs, "_FEATURES", image_inputs.FeatureCache())
     monkeypatch.chdir(tmp_path)

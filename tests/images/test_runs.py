@@ -22,6 +22,7 @@ from fairlead.data.sources.write import write_jsonl
 from fairlead.errors import ConfigError, DataError, RunError
 from fairlead.images.markers import to_marker
 from fairlead.images.store import store_image
+from fairlead.models import image_inputs
 from fairlead.rollout.endpoint import _build_content
 from tests.census.models import save_checkpoint
 from tests.images.test_parity import ROWS, compute_plain_logprobs, process
@@ -137,6 +138,20 @@ def test_loaded_objects_train_like_their_paths(get_model):
     torch.testing.assert_close(read_adapter("objects"), read_adapter("dpo"))
 
 
+def test_a_separate_reward_model_shares_the_features_of_its_tower(get_model, monkeypatch):
+    computed = []
+    compute = image_inputs.ImageInputs._compute_features
+
+    def record(inputs, key):
+        computed.append(key)
+        return compute(inputs, key)
+
+    monkeypatch.setattr(image_inputs.ImageInputs, "_compute_features", record)
+    train("reward", get_model("idefics3"))
+    train("grpo", get_model("idefics3"), {"model.roles": "separate"}, reward="runs/reward")
+    assert len(computed) == len(set(computed)) == 16
+
+
 def kill_at_step_three(event):
     if event.step == 3:
         os.kill(os.getpid(), signal.SIGKILL)
@@ -145,13 +160,14 @@ def kill_at_step_three(event):
 @pytest.mark.sample("dpo-idefics3")
 @pytest.mark.parametrize("family", ["idefics3", "qwen3_vl"])
 @pytest.mark.parametrize("algorithm", ["dpo", "grpo"])
-def test_a_killed_run_resumes_exactly_unless_an_image_has_changed(get_model, tmp_path, algorithm, family):
+def test_a_killed_run_resumes_exactly_unless_an_image_has_changed(get_model, tmp_path, monkeypatch, algorithm, family):
     model = get_model(family)
     settings = {"train.steps": 4, "train.save_every": 1}
     train(algorithm, model, settings | {"run.name": "whole"})
     (pid,) = run_in_forks([lambda: train(algorithm, model, settings, callbacks=kill_at_step_three)], tmp_path, False)
     assert os.waitpid(pid, 0)[1] == signal.SIGKILL
     shutil.rmtree("cache")
+    monkeypatch.setattr(image_inputs, "_FEATURES", image_inputs.FeatureCache())
     os.rename("data/3.png", "kept.png")
     draw(99).save("data/3.png")
     with pytest.raises(RunError, match="different content of images"):

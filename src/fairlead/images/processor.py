@@ -114,6 +114,7 @@ class ImageProcessor:
         self._expand = functools.lru_cache(2**16)(self._expand_image)
         try:
             self.processor = load_processor(tokenizer, size)
+            self.settings: str = self.processor.image_processor.to_json_string()
             self.token = str(self.processor.image_token)
             """The text that the chat template writes for an image."""
             self.placeholder_id: int = getattr(tokenizer, "image_token_id", None) or self.processor.image_token_id

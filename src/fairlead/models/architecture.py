@@ -128,13 +128,16 @@ def _has_weights(module: Any) -> bool:
     return next(module.parameters(), None) is not None
 
 
-def freeze_other_modalities(model: Any) -> None:
-    """Freeze the vision and audio parts of a multimodal model. Text gives them no gradient."""
+def list_other_modalities(model: Any) -> dict[str, nn.Parameter]:
+    """Return the parameters of a multimodal model's vision and audio parts."""
     prefix = get_text_prefix(model)
     head = set((model.get_output_embeddings() or model.score).parameters())
-    for name, parameter in model.named_parameters():
-        if not name.startswith(prefix) and parameter not in head:
-            parameter.requires_grad_(False)
+    return {name: each for name, each in model.named_parameters() if not name.startswith(prefix) and each not in head}
+
+
+def freeze_other_modalities(model: Any) -> None:
+    for parameter in list_other_modalities(model).values():
+        parameter.requires_grad_(False)
 
 
 def list_fused_experts(model: Any) -> dict[str, nn.Parameter]:

@@ -9,8 +9,9 @@ There are three ways, from the fastest to the most general:
 
 from __future__ import annotations
 
+import hashlib
 from collections import OrderedDict
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import nullcontext
 from copy import copy
 from functools import partial
@@ -23,6 +24,7 @@ from torch.utils._pytree import tree_leaves, tree_map_only
 from fairlead.errors import ModelError
 from fairlead.images.markers import HEADER_LENGTH, ImageKey
 from fairlead.images.processor import open_processor
+from fairlead.models.architecture import list_other_modalities
 from fairlead.models.fast import attention
 from fairlead.models.fast.fast_paths import FastPaths, computes_in_half, find_failure, probe_mode, require_close
 
@@ -32,6 +34,28 @@ EMBEDDING_FAMILIES = frozenset({"idefics3", "smolvlm", "llava"})
 TOKEN_TYPES = ("token_type_ids", "mm_token_type_ids")
 TEXT_INPUTS = ("input_ids", "attention_mask", *TOKEN_TYPES)
 GRID = "image_grid_thw"
+
+
+class FeatureCache:
+    """Keeps the most recently used features in main memory, up to `CACHE_BYTES`."""
+
+    def __init__(self) -> None:
+        self._entries: OrderedDict[Hashable, dict[str, Any]] = OrderedDict()
+        self._num_bytes = 0
+
+    def get(self, key: Hashable, compute: Callable[[], dict[str, Any]]) -> dict[str, Any]:
+        if key not in self._entries:
+            self._entries[key] = compute()
+            self._num_bytes += _count_bytes(self._entries[key])
+        self._entries.move_to_end(key)
+        features = self._entries[key]
+        while self._num_bytes > CACHE_BYTES:
+            self._num_bytes -= _count_bytes(self._entries.popitem(last=False)[1])
+        return features
+
+
+_FEATURES = FeatureCache()
+"""Models with the same tower share their features, such as a policy and a reward model that is loaded separately."""
 
 
 class ImageInputs:
@@ -45,13 +69,12 @@ class ImageInputs:
         self._is_half = autocast is not None or computes_in_half(model)
         self._tokenizer = tokenizer
         self._paths = paths
-        self._cache: OrderedDict[ImageKey, dict[str, Any]] = OrderedDict()
-        self._cached_bytes = 0
         if not hasattr(model.base_model, "get_image_features"):
             raise ModelError(
                 f"a prompt has an image, but the model is a {type(model).__name__}, which has no vision tower",
                 hint="load it with AutoModelForImageTextToText, or pass its path",
             )
+        self._tower = (_hash_tower(model), model.device, autocast, torch.get_num_threads())
         placeholders = (getattr(model.config, f"{kind}_token_id", None) for kind in ("image", "video", "audio"))
         self._placeholders = torch.tensor([token for token in placeholders if token is not None], device=model.device)
         key = ImageKey.from_ids([token for token in ids if token < 0])
@@ -140,14 +163,8 @@ class ImageInputs:
         return self._to_device({name: value for name, value in inputs.items() if name not in TEXT_INPUTS})
 
     def _get_features(self, key: ImageKey) -> dict[str, Any]:
-        if key not in self._cache:
-            self._cache[key] = self._compute_features(key)
-            self._cached_bytes += _count_bytes(self._cache[key])
-        self._cache.move_to_end(key)
-        features = self._cache[key]
-        while self._cached_bytes > CACHE_BYTES:
-            self._cached_bytes -= _count_bytes(self._cache.popitem(last=False)[1])
-        return features
+        settings = open_processor(self._tokenizer, key.size).settings
+        return _FEATURES.get((self._tower, settings, key), partial(self._compute_features, key))
 
     def _compute_features(self, key: ImageKey) -> dict[str, Any]:
         """Each image is computed alone, so its features do not depend on the batch or on what is in the cache."""
@@ -173,6 +190,14 @@ class ImageInputs:
         if GRID in features[0]:
             inputs[GRID] = self._to_device(torch.cat([each[GRID] for each in features]))
         return inputs
+
+
+def _hash_tower(model: Any) -> str:
+    digest = hashlib.sha256(model.config.model_type.encode())
+    digest.update(repr({name: value for name, value in vars(model.config).items() if "feature" in name}).encode())
+    for parameter in list_other_modalities(model).values():
+        digest.update(parameter.detach().cpu().flatten().view(torch.uint8).numpy().tobytes())
+    return digest.hexdigest()
 
 
 def _concatenate(parts: Sequence[Any]) -> Any:

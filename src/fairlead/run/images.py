@@ -12,7 +12,7 @@ from fairlead.data.rendering.render import Renderer
 from fairlead.errors import ConfigError, DataError
 from fairlead.images.markers import list_digests, to_marker
 from fairlead.images.processor import CPU_SIZE, SIZE_KEY, choose_image_size, open_processor
-from fairlead.models.architecture import get_max_positions, get_text_prefix
+from fairlead.models.architecture import get_max_positions, get_text_prefix, list_other_modalities
 from fairlead.models.roles import Models
 from fairlead.types import Record, Text
 
@@ -67,12 +67,10 @@ def make_room(recipe: Recipe, tokenizer: Any, config: Any, records: Iterable[Rec
 
 def enable_images(models: Models, renderer: Renderer, digest: str) -> None:
     """Check the model on one image. Raises ConfigError if an adapter reaches into the vision tower."""
-    causal = models.causal
-    text_model = get_text_prefix(causal)
-    for name, parameter in causal.named_parameters():
-        if parameter.requires_grad and not name.startswith((text_model, "lm_head.", "score.")):
+    for name, parameter in list_other_modalities(models.causal).items():
+        if parameter.requires_grad:
             raise ConfigError(
                 f"{name} would be trained, but the vision tower and its projector must stay frozen",
-                hint=f"adapt only modules in {text_model[:-1]}",
+                hint=f"adapt only modules in {get_text_prefix(models.causal)[:-1]}",
             )
     models.prepare_images(renderer.prompt_ids([to_marker(digest)]))
