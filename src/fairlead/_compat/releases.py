@@ -7,6 +7,7 @@ from typing import Any
 ADDED: dict[str, Any] = {
     "data.chat_template_kwargs": {},
     "data.ignore_columns": [],
+    "data.image_size": None,
     "data.labels": {},
     "data.min_score": None,
     "data.prepare": None,
@@ -25,6 +26,7 @@ ADDED: dict[str, Any] = {
     "online_dpo.reward_scaling": "none",
     "reward.head_init": "random",
     "stop_when_overoptimised": False,
+    "model.adapter.target_parameters": [],
     "tool_timeout": 30.0,
     "tools": [],
     "ppo.group_baseline": False,
