@@ -99,10 +99,15 @@ def tabulate_quality(start: Path, run: Path, prompts: Path) -> list[Row]:
 
 
 def judge_responses(rows: Sequence[Row]) -> dict[str, list[float]]:
-    texts, prompts = [row["response"] for row in rows], [" ".join(get_turn_texts(row["prompt"])) for row in rows]
+    """Return each measure for each response. A walk-through succeeds if `good` rises and `sound` does not fall."""
+    texts = [row["response"] for row in rows]
+    prompts = [" ".join(get_turn_texts(row["prompt"])) for row in rows]
+    relevant = match_embeddings(texts, prompts, 0.1)
+    sound = [is_sound(row["response"], has_ended=row["finished"]) for row in rows]
     return {
-        "relevant": list(map(float, match_embeddings(texts, prompts, 0.1))),
-        "sound": [float(is_sound(row["response"], has_ended=row["finished"])) for row in rows],
+        "good": [float(all(flags)) for flags in zip(relevant, sound, strict=True)],
+        "relevant": list(map(float, relevant)),
+        "sound": list(map(float, sound)),
         "length (tokens)": [row["length"] for row in rows],
     }
 

@@ -6,7 +6,7 @@
 #   fairlead chat runs/walkthrough-dpo-qlora/merged
 #
 # Data: the dumps of small Stack Exchange sites (CC BY-SA).
-# Results and differences from the source: docs/walkthroughs/dpo-qlora.md. dpo-qlora-llama2 has the original settings.
+# DistilGPT2 loops too often to improve much. The walk-through uses walkthrough/dpo-qlora-135m.
 name: walkthrough-dpo-qlora
 seed: 0
 model: distilbert/distilgpt2

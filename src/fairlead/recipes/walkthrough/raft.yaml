@@ -5,7 +5,7 @@
 #   fairlead pipeline walkthrough/raft data.path=FOLDER_OR_FILE
 #
 # Data: helpful-base/test.jsonl.gz of Anthropic/hh-rlhf (MIT).
-# Results and differences from the source: docs/walkthroughs/raft.md. The recipes in raft/ have the original settings.
+# DistilGPT2 loops too often to improve much. The walk-through uses walkthrough/raft-135m.
 name: walkthrough-raft
 seed: 0
 model: distilbert/distilgpt2

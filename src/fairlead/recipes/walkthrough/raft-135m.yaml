@@ -1,0 +1,52 @@
+# RAFT (Dong et al. 2023) with SmolLM2-135M on the helpfulness pairs of HH-RLHF: SFT, a reward model, and rounds that
+# fine-tune on the best of eight responses to each prompt. A short run without filters shows the source's '#' exploit.
+#
+#   fairlead pipeline walkthrough/raft-135m                      # downloads the data
+#   fairlead pipeline walkthrough/raft-135m data.path=FOLDER_OR_FILE
+#
+# Data: helpful-base/test.jsonl.gz of Anthropic/hh-rlhf (MIT).
+# Results and differences from the source: docs/walkthroughs/raft.md. The recipes in raft/ have the original settings.
+name: raft-135m
+seed: 0
+model: HuggingFaceTB/SmolLM2-135M
+reward_model: cross-encoder/ms-marco-MiniLM-L6-v2
+data:
+  path: https://huggingface.co/datasets/Anthropic/hh-rlhf/resolve/main/helpful-base/test.jsonl.gz
+shared:
+  data: {path: "${prepared}", template: hash, max_length: 192, max_prompt_length: 96}
+  prompts: {path: "${prepared}", template: hash, max_length: 144, max_prompt_length: 48, limit: 480}
+stages:
+  prepared: {prepare: hh-rlhf, path: "${data.path}", heldout: 0.2}
+  sft:  # Trains on whole transcripts, as the source does.
+    train: sft
+    model.path: "${model}"
+    data: "${shared.data}"
+    data.path: "${prepared}/sft.jsonl"
+    data.limit: 960
+    data.filter.max_response_length: 350
+    data.eval_fraction: auto
+    data.loss_on: all
+  reward:
+    train: reward
+    model.path: "${reward_model}"
+    data: {path: "${prepared}", max_length: 192, max_prompt_length: 96}
+  baselines: {baselines: "${reward}"}
+  filtered:  # The default filters discard every response with '#' before it is scored.
+    train: raft
+    model.path: "${sft}"
+    data: "${shared.prompts}"
+    raft: {reward: "${reward}", max_new_tokens: 96, num_eval_prompts: 64}
+  unfiltered:  # Four rounds. The bonus plants the flaw that the source found in its reward model.
+    train: raft
+    model.path: "${sft}"
+    data: "${shared.prompts}"
+    train.safeguards: false
+    train.check_prompts: 32
+    train.steps: 16
+    train.batch_size: 4
+    optim.kl_budget: 6
+    raft: {rollout_size: 8, epochs: 2, max_new_tokens: 48, num_eval_prompts: 32, clean: [], discard: [empty]}
+    raft.reward:
+      - {path: "${reward}", name: reward}
+      - {rule: contains, arguments: {texts: ["#"]}, weight: 2.0, name: hash}
+  report: {report: [sft, reward, unfiltered, filtered]}
