@@ -1,4 +1,4 @@
-"""Continuous batching: when a response ends, the next one takes its slot in the same step.
+"""The decoding loop. With a `SlotDecoder`, the next response takes a slot in the step in which another one leaves it.
 
 The schedule depends only on the prompts, the sampled tokens and the number of slots, so a repeated call gives the
 same bits. Keyed random numbers make the texts independent of the schedule, up to rounding.
@@ -6,10 +6,9 @@ same bits. Keyed random numbers make the texts independent of the schedule, up t
 
 from __future__ import annotations
 
-from collections import defaultdict, deque
+from collections import deque
 from collections.abc import Callable, Generator, Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import count
 from typing import Protocol
 
 import torch
@@ -18,6 +17,7 @@ from torch import Tensor
 from fairlead import devices
 from fairlead.data.rendering.render import Renderer
 from fairlead.ops.sampling import kept_tokens, sample_tokens, token_uniforms
+from fairlead.rollout.engines.fixed_decoder import FixedDecoder
 from fairlead.rollout.engines.logits import Response, is_truncated, process_logits, sample_length_limits, split_kept
 from fairlead.rollout.engines.slot_decoder import Request, SlotDecoder
 from fairlead.rollout.engines.stop_strings import Stops
@@ -66,12 +66,12 @@ class ContinuousBatch:
     """Samples a response for each request. A request's ``item`` selects its random numbers under ``key``.
 
     With a ``value_head``, each response also gets the value estimate before each of its tokens. With ``turns``, the
-    responses go to that object, which may add requests.
+    responses go to that object, which may add requests. Both need a `SlotDecoder`.
     """
 
     def __init__(
         self,
-        decoder: SlotDecoder,
+        decoder: SlotDecoder | FixedDecoder,
         renderer: Renderer,
         sampling: Sampling,
         key: int,
@@ -92,6 +92,11 @@ class ContinuousBatch:
         self._ended: dict[int, Response] = {}
         self._unflushed: list[tuple[list[Response], Tensor, tuple[Tensor, Tensor] | None]] = []
 
+    @property
+    def _slots(self) -> SlotDecoder:
+        assert isinstance(self._decoder, SlotDecoder)
+        return self._decoder
+
     def run(self, requests: Sequence[Request], advance: Advance) -> Iterator[dict[int, Response]]:
         """Yield the responses that have ended since the previous yield, by item."""
         interval = READ_EVERY if devices.is_accelerator(self._decoder.device) else 1
@@ -110,7 +115,7 @@ class ContinuousBatch:
         size = self._turns.size if self._turns else len(requests)
         longest = self._sampling.max_new_tokens
         stops = Stops(self._renderer, self._sampling.stop, size)
-        numbers = defaultdict[int, int](count().__next__)
+        numbers: dict[int, int] = {}  # The row of each item in `stops`.
         self._requests = {request.item: request for request in requests}
         waiting = deque(requests)
         draw = None
@@ -118,7 +123,10 @@ class ContinuousBatch:
         logits = self._decoder.start(waiting)
         while True:
             items = self._decoder.items
-            draw = draw or self._prepare_draws(items)
+            if draw is None:
+                draw = self._prepare_draws(items)
+                for item in items:
+                    numbers.setdefault(item, len(numbers))
             steps = [draw(logits)]
             room = longest - max(self._requests[item].used + len(self._rows[item].response.ids) for item in items)
             for _ in range(min(interval, room) - 1):
@@ -137,7 +145,7 @@ class ContinuousBatch:
             if self._turns is not None:
                 self._submit_turns(self._turns)
                 is_idle = not self._rows and not waiting
-                steps_to_collect = steps_to_collect - len(tokens)
+                steps_to_collect -= len(tokens)
                 if is_idle or steps_to_collect <= 0:
                     waiting.extendleft(reversed(self._collect_turns(self._turns, block=is_idle)))
                     steps_to_collect = COLLECT_EVERY
@@ -145,18 +153,21 @@ class ContinuousBatch:
             if not self._rows and not waiting:
                 return
             logits = self._decoder.step(steps[-1], finished, waiting)
-            draw = None if finished or len(logits) != len(items) else draw
+            if finished or len(logits) != len(items):
+                draw = None
 
     def _submit_turns(self, turns: Turns) -> None:
-        for item, response in self._take_ended().items() if self._ended else ():
+        if not self._ended:
+            return
+        for item, response in self._take_ended().items():
             if turns.submit(item, response) and self._keeps_cache:  # The last token has not been read yet.
-                self._decoder.park(item, len(self._requests[item].prompt) + len(response.ids) - 1)
+                self._slots.park(item, len(self._requests[item].prompt) + len(response.ids) - 1)
 
     def _collect_turns(self, turns: Turns, *, block: bool) -> list[Request]:
         outcomes = turns.collect(block=block)
         for item, request in outcomes.items():
             if request is None:
-                self._decoder.parked.pop(item, None)
+                self._slots.parked.pop(item, None)
             else:
                 self._requests[item] = request
         return [request for request in outcomes.values() if request is not None]
@@ -206,7 +217,7 @@ class ContinuousBatch:
             tokens, logprobs = sample_tokens(logits, table[offsets + lengths].t())
             self._unflushed.append((responses, logprobs, kept_tokens(logits) if is_truncated(sampling) else None))
             if self._value_head is not None:
-                self._values.append(self._value_head(self._decoder.hidden))
+                self._values.append(self._value_head(self._slots.hidden))
             lengths.add_(1)
             return tokens
 

@@ -20,32 +20,26 @@ from fairlead import devices
 from fairlead.data.rendering.render import Renderer
 from fairlead.models.lm_head import use_sampling_head
 from fairlead.models.roles import Models
-from fairlead.ops.sampling import kept_tokens, sample_tokens, stream_key, token_uniforms
+from fairlead.ops.sampling import stream_key
 from fairlead.rollout.engines.compilation import use_compiled_layers
 from fairlead.rollout.engines.continuous import ContinuousBatch, Turns
 from fairlead.rollout.engines.decoder import Reader
+from fairlead.rollout.engines.fixed_decoder import FixedDecoder
 from fairlead.rollout.engines.frozen_weights import FrozenWeights
 from fairlead.rollout.engines.fused_layers import fuse_for_decoding
 from fairlead.rollout.engines.generic import (
-    LogitsReader,
     allows_continuous_batching,
     allows_cuda_graphs,
     allows_kept_cache,
     choose_reader,
 )
-from fairlead.rollout.engines.kv_cache import order_remaining_rows
 from fairlead.rollout.engines.logits import (
     Response,
     add_model_end_tokens,
     build_rollout,
-    is_truncated,
-    process_logits,
-    sample_length_limits,
-    split_kept,
 )
 from fairlead.rollout.engines.packed_linear import is_too_large, prepack_linears
 from fairlead.rollout.engines.slot_decoder import Request, SlotDecoder
-from fairlead.rollout.engines.stop_strings import Stops
 from fairlead.types import Advance, Prompt, Rollout, Sampling, ShowProgress, no_progress
 
 _FROZEN_WEIGHTS: WeakKeyDictionary[Models, FrozenWeights] = WeakKeyDictionary()
@@ -176,78 +170,21 @@ class NativeSampler:
     def _sample_batch(
         self, network: Any, batch: Sequence[Request], key: int, sampling: Sampling, advance: Advance
     ) -> dict[int, Response]:
-        items = [request.item for request in batch]
-        device = self._models.device
-        prompts = {prompt: number for number, prompt in enumerate(dict.fromkeys(each.prompt for each in batch))}
-        owner = torch.tensor([prompts[request.prompt] for request in batch], device=device)
-        reader = choose_reader(self._models, network)(
-            self._models, network, list(prompts), owner, sampling.max_new_tokens
-        )
-        stops = Stops(self.renderer, sampling.stop, len(items))
-        record = _Record()
-        for step in self._steps(reader, key, batch, sampling, stops, advance):
-            record.add(*step)
-        return dict(zip(items, record.responses(len(items), stops.stopped), strict=True))
+        decoder = FixedDecoder(self._models, network, sampling.max_new_tokens)
+        responses: dict[int, Response] = {}
+        for ended in ContinuousBatch(decoder, self.renderer, sampling, key).run(batch, advance):
+            responses |= ended
+        return {request.item: responses[request.item] for request in batch}
 
     @torch.no_grad()
     def stream(self, network: Any, prompt: Prompt, *, sampling: Sampling, key: tuple[int | str, ...]) -> Generator[int]:
         """Yield the tokens of one response as they are sampled. ``network`` comes from `decoding`."""
-        ids = self.renderer.prompt_ids([prompt])
-        device = self._models.device
+        (ids,) = self.renderer.prompt_ids([prompt])
         if allows_continuous_batching(self._models, network):
-            decoder = self._open_decoder(network, 1, len(ids[0]) + sampling.max_new_tokens)
-            yield from ContinuousBatch(decoder, self.renderer, sampling, stream_key(*key)).stream(Request(0, ids[0]))
-            return
-        owner = torch.zeros(1, dtype=torch.long, device=device)
-        stops = Stops(self.renderer, sampling.stop, 1)
-        reader = choose_reader(self._models, network)(self._models, network, ids, owner, sampling.max_new_tokens)
-        for _, tokens, *_ in self._steps(
-            reader, stream_key(*key), [Request(0, ids[0])], sampling, stops, lambda _: None
-        ):
-            yield int(tokens)
-
-    def _steps(
-        self,
-        reader: LogitsReader,
-        key: int,
-        batch: Sequence[Request],
-        sampling: Sampling,
-        stops: Stops,
-        advance: Advance,
-    ) -> Iterator[tuple[Tensor, Tensor, Tensor, Tensor | None]]:
-        """Yield the unfinished rows at each step, their new tokens and log-probabilities, and their logits if top-k
-        or top-p applies.
-        """
-        items, used = torch.tensor([(each.item, each.used) for each in batch], device=self._models.device).unbind(1)
-        longest = sampling.max_new_tokens
-        ends = torch.tensor(self.renderer.ends, device=items.device)
-        keyed = items.to(devices.get_float64_device(items.device))
-        index = torch.arange(longest, device=keyed.device) + used.to(keyed.device)[:, None]
-        uniforms = token_uniforms(key, keyed[:, None].expand_as(index), index).transpose(1, 2)
-        limit = sample_length_limits(key, keyed, sampling).to(items.device) - used
-        rows = torch.arange(len(items), device=items.device)
-        logits = reader.prompts()
-        for t in range(longest):
-            logits = process_logits(
-                logits, sampling, self.renderer.ends, len(rows) if t < sampling.min_new_tokens else 0
-            )
-            tokens, logprobs = sample_tokens(logits, uniforms[:, t])
-            yield rows, tokens, logprobs, logits if is_truncated(sampling) else None
-            done = torch.isin(tokens, ends) | (limit == t + 1)
-            if sampling.stop:
-                done |= torch.tensor(stops.add(rows.tolist(), tokens.tolist()), device=done.device)
-            if bool(done.any()):
-                order = order_remaining_rows(done)
-                advance((len(rows) - len(order)) * (1 - t / longest))
-                if not len(order):
-                    break
-                reader.keep(order)
-                rows = rows[order]
-                tokens = tokens[order]
-                limit = limit[order]
-                uniforms = uniforms[:, :, order.to(keyed.device)]
-            advance(len(rows) / longest)
-            logits = reader.next(tokens)
+            decoder = self._open_decoder(network, 1, len(ids) + sampling.max_new_tokens)
+        else:
+            decoder = FixedDecoder(self._models, network, sampling.max_new_tokens)
+        yield from ContinuousBatch(decoder, self.renderer, sampling, stream_key(*key)).stream(Request(0, ids))
 
 
 @contextmanager
@@ -278,28 +215,3 @@ def decoding(models: Models, role: str) -> Iterator[Any]:
                 yield network
         finally:
             network.train(was_training)
-
-
-class _Record:
-    """Keeps the sampled tokens of a fixed batch on the device until its last row ends."""
-
-    def __init__(self) -> None:
-        self._steps: list[tuple[Tensor, Tensor, Tensor]] = []
-        self._kept: list[tuple[Tensor, Tensor]] = []
-
-    def add(self, rows: Tensor, tokens: Tensor, logprobs: Tensor, truncated_logits: Tensor | None) -> None:
-        self._steps.append((rows, tokens, logprobs))
-        if truncated_logits is not None:
-            self._kept.append(kept_tokens(truncated_logits))
-
-    def responses(self, num_rows: int, stopped: set[int]) -> list[Response]:
-        responses = [Response(stopped=row in stopped) for row in range(num_rows)]
-        rows, ids, logprobs = (torch.cat(parts).tolist() for parts in zip(*self._steps, strict=True))
-        for row, token, logprob in zip(rows, ids, logprobs, strict=True):
-            responses[row].ids.append(token)
-            responses[row].logprobs.append(logprob)
-        if self._kept:
-            kept, counts = (torch.cat(parts) for parts in zip(*self._kept, strict=True))
-            for row, part in zip(rows, split_kept(kept, counts), strict=True):
-                responses[row].kept.append(part)
-        return responses

@@ -195,12 +195,14 @@ class SlotDecoder:
         positions = list[int]()
         for slot, item, prompt in rows:
             states = self.parked.pop(item)
-            self._cache.states[:, :, slot, :, : (length := states.shape[3])] = states
+            length = states.shape[3]
+            self._cache.states[:, :, slot, :, :length] = states
             spans.append((slot, length, len(prompt)))
             ids += prompt[length:]
             positions += range(length, len(prompt))
-        inputs = (torch.tensor([values], device=self.device) for values in (ids, positions))
-        self._run_decoder(next(inputs), next(inputs), self._unused_mask, Extension(self._cache, spans))
+        input_ids = torch.tensor([ids], device=self.device)
+        position_ids = torch.tensor([positions], device=self.device)
+        self._run_decoder(input_ids, position_ids, self._unused_mask, Extension(self._cache, spans))
 
     def _move_rows(self, rows: Sequence[_Row]) -> None:
         """Move each row to the slot of its index, after the row that was there has left.
