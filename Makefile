@@ -50,7 +50,7 @@ selftest: environment ## check that the trainers converge to known optima
 lint: environment ## check style, formatting and types
 	@bash scripts/check ruff format types
 
-bench: environment ## run a benchmark, such as NAME=dpo; without NAME, list them
+bench: environment ## run a benchmark, such as NAME=speed; without NAME, list them
 	@bash scripts/bench "$(NAME)" $(ARGS)
 
 clean: ## remove the environments, caches and build results, but not runs/
@@ -72,7 +72,7 @@ test-envs: environment
 
 # The tests run offline, so the chat model that some of them train must be in the cache.
 test-model: environment
-	@.venv/bin/python -c 'from benchmarks.given import real_model; real_model()'
+	@.venv/bin/python -c 'from benchmarks.common.inputs import real_model; real_model()'
 
 test-newest:
 	@bash scripts/test-versions newest $(ARGS)

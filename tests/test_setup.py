@@ -175,8 +175,8 @@ def test_the_index_of_benchmarks_lists_existing_programs():
     listing = subprocess.run(["bash", "scripts/bench", "dp0"], cwd=ROOT, capture_output=True, text=True)
     assert listing.returncode == 2 and "no benchmark called 'dp0'" in listing.stderr
     names = {name.replace("-", "_") for name in re.findall(r"NAME=(\S+)", listing.stdout)}
-    modules = {path.stem for path in (ROOT / "benchmarks").iterdir()}
-    assert len(names) > 25 and names - modules == {"real_quality"}
+    modules = {name for path in (ROOT / "benchmarks").glob("*/*.py") for name in (path.stem, path.parent.name)}
+    assert len(names) > 25 and names <= modules
 
 
 def test_constraints_pin_exact_versions_and_name_no_host_or_path() -> None:

@@ -20,12 +20,12 @@ from benchmarks.alarms.cases import FAULTS, HEALTHY, PRETRAINED, Case
 from benchmarks.alarms.record import record
 from benchmarks.alarms.replay import replay
 from benchmarks.alarms.tables import format_faults, format_pretrained, format_summary
+from benchmarks.common import results_file
 
-from benchmarks import results_file
 from fairlead.config.files import parse_override
 from fairlead.tracking.run_directory import RunDirectory
 
-RESULTS = results_file.HERE / "results" / "alarms.json"
+RESULTS = results_file.BENCHMARKS / "results" / "alarms.json"
 
 
 def score_case(case: Case, seed: int, work: Path, *, checks_fix: bool = False) -> dict[str, Any]:

@@ -20,15 +20,15 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+from benchmarks.common import results_file
 from benchmarks.defaults.tasks import CASES, UNTUNED_TASK, Case, build_data, read_jsonl
 
-from benchmarks import results_file
 from fairlead.config.automatic import chosen_values
 from fairlead.data.sources.write import write_jsonl
 from fairlead.run.automatic import preview_settings
 from fairlead.run.resolve import resolve
 
-PEERS = results_file.HERE / "peers"
+PEERS = results_file.BENCHMARKS / "peers"
 MAX_KL, MIN_DIVERSITY = 12.0, 0.85
 """A policy has collapsed above this KL, or below this share of the initial distinct-2."""
 
@@ -148,5 +148,5 @@ def main() -> None:
             future.result()
     if all(set(list_missing(name)) <= {"trl"} for name in CASES):
         cases = [summarise_case(case, work / name) for name, case in CASES.items()]
-        out = results_file.HERE / "results" / "defaults.json"
+        out = results_file.BENCHMARKS / "results" / "defaults.json"
         results_file.write(out, "make bench NAME=defaults", cases, ("torch", "transformers", "peft"))

@@ -14,13 +14,12 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
+from benchmarks.common import inputs
 from benchmarks.gpu import device as machine
 from benchmarks.gpu import rollouts, training
 from benchmarks.gpu.formulas import FULL, LORA
 from benchmarks.gpu.results import Case
 from benchmarks.gpu.sizes import SIZES, tokenizer
-
-from benchmarks import given
 
 NAME = "SmolLM2-135M"
 CARRIED = Path(__file__).with_name("carried")
@@ -56,7 +55,7 @@ def real(job: Mapping[str, Any]) -> Iterator[Callable[[], Case]]:
     """Run the stages on the pretrained weights, with the same row lengths as for the random models."""
     work = Path(job["work"]) / "real"
     work.mkdir(exist_ok=True)
-    folder = unpack_model(work / "model") if CARRIED.is_dir() else given.real_model()
+    folder = unpack_model(work / "model") if CARRIED.is_dir() else inputs.real_model()
     size = "SmolLM2, few rows" if job["size"] == "tiny" else "SmolLM2"
     real_job = {**job, "work": str(work), "size": size}
     write_base(work / "base", folder, size)
@@ -117,5 +116,5 @@ if __name__ == "__main__":
     with TemporaryDirectory() as directory:
         archive_path = Path(directory, "model.tar")
         with tarfile.open(archive_path, "w", dereference=True) as archive:
-            archive.add(given.real_model(), ".")
+            archive.add(inputs.real_model(), ".")
         print(*split(archive_path, CARRIED), sep="\n")

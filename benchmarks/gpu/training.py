@@ -198,7 +198,7 @@ def planned_peak(settings: Mapping[str, Any]) -> int:
 
 def write_in_order(path: Path, rows: Sequence[Mapping[str, Sequence[int]]]) -> str:
     """Write a file that a stage with seed 0 reads, after shuffling, in the order of ``rows``."""
-    from benchmarks.given import so_that_read
+    from benchmarks.common.inputs import so_that_read
 
     return write_rows(path, so_that_read(rows))
 

@@ -15,6 +15,7 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
+from benchmarks.common import results_file
 from benchmarks.defaults.tasks import read_jsonl
 from benchmarks.jobs.judge import judge_model
 from benchmarks.jobs.tasks import JOBS
@@ -22,7 +23,6 @@ from benchmarks.quality.run import read_summary, train
 from benchmarks.quality.tasks import CHAT
 from benchmarks.verdict.judge import label_checkpoint
 
-from benchmarks import results_file
 from fairlead.data.sources.write import write_jsonl
 
 ARMS = {
@@ -64,7 +64,7 @@ def main() -> None:
     parser.add_argument("--seeds", nargs="+", type=int, default=[0])
     parser.add_argument("--model", default=CHAT, help="a Hub ID or an absolute path")
     parser.add_argument("--work", type=Path, default=Path("runs/bench-jobs"))
-    parser.add_argument("--out", type=Path, default=results_file.HERE / "results" / "jobs.json")
+    parser.add_argument("--out", type=Path, default=results_file.BENCHMARKS / "results" / "jobs.json")
     arguments = parser.parse_args()
     if not os.environ.get("FAIRLEAD_DATA"):
         parser.error("set FAIRLEAD_DATA to a folder with the data that benchmarks/README.md lists")

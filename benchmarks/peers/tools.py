@@ -5,7 +5,7 @@ import sys
 import time
 
 import trl
-from benchmarks.warehouse import Warehouse, is_correct
+from benchmarks.features.warehouse import Warehouse, is_correct
 from datasets import Dataset
 from transformers import AutoModelForCausalLM, AutoTokenizer, TrainerCallback
 from trl.chat_template_utils import qwen3_template

@@ -1,6 +1,6 @@
-"""Trains each task with the defaults, with the release 5a49e98 and with TRL's DPO, and judges the responses.
+"""Trains each task with the defaults, without safeguards and with TRL's DPO, and judges the responses.
 
-    FAIRLEAD_DATA=FOLDER python -m benchmarks.quality [--tasks pleasant] [--arms dpo dpo-release]
+    FAIRLEAD_DATA=FOLDER python -m benchmarks.quality [--tasks pleasant] [--arms dpo dpo-plain]
 
 Each run uses one thread, and all of them take about 10 CPU hours. The same command resumes, also within a run. The
 figures so far are printed at the end, and are written to the results file.
@@ -9,26 +9,24 @@ figures so far are printed at the end, and are written to the results file.
 from __future__ import annotations
 
 import argparse
-import io
 import json
 import os
 import subprocess
 import sys
-import tarfile
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import chdir
 from multiprocessing import get_context
 from pathlib import Path
 from typing import Any
 
+from benchmarks.common import results_file
 from benchmarks.defaults.tasks import read_jsonl
 from benchmarks.quality.scoring import summarise
 from benchmarks.quality.tasks import TASKS, Task, split_task
 
-from benchmarks import results_file
 from fairlead.data.sources.write import write_jsonl
 
-ROOT, RELEASE = results_file.HERE.parent, "5a49e98"
+ROOT = results_file.BENCHMARKS.parent
 TRL_RATES = ("3e-5", "1e-4", "3e-4")
 """TRL's rate is tuned on the cheapest task, because one of its runs takes up to 30 minutes."""
 
@@ -39,7 +37,7 @@ def list_arms(task: Task, seed: int) -> list[str]:
     Further seeds repeat only the task's first algorithm.
     """
     algorithms = task.algorithms[:1] if seed else task.algorithms
-    arms = [name for algorithm in algorithms for name in (algorithm, f"{algorithm}-release")]
+    arms = [name for algorithm in algorithms for name in (algorithm, f"{algorithm}-plain")]
     return [*arms, *(f"trl-{rate}" for rate in TRL_RATES if seed == 0)] if task.seeds > 1 else [*arms, "trl"]
 
 
@@ -54,8 +52,8 @@ def find_trl_rate(arm: str) -> float | None:
     return float(max(results, key=lambda rate: read_jsonl(results[rate])[0]["good"]))
 
 
-def call_fairlead(*arguments: str, source: Path = ROOT / "src") -> None:
-    environment = os.environ | {"PYTHONPATH": str(source)}
+def call_fairlead(*arguments: str) -> None:
+    environment = os.environ | {"PYTHONPATH": str(ROOT / "src")}
     subprocess.run([sys.executable, "-m", "fairlead", *arguments], check=True, env=environment, stdout=sys.stderr)
 
 
@@ -64,9 +62,9 @@ def read_summary(run: str) -> dict[str, Any]:
     return json.loads(path.read_text("utf-8")) if path.is_file() else {}
 
 
-def train(name: str, algorithm: str, *settings: str, source: Path = ROOT / "src") -> None:
+def train(name: str, algorithm: str, *settings: str) -> None:
     if read_summary(name).get("status") != "finished":
-        call_fairlead("train", algorithm, f"run.name={name}", *settings, source=source)
+        call_fairlead("train", algorithm, f"run.name={name}", *settings)
 
 
 def train_trl(name: str, task: Task) -> None:
@@ -93,7 +91,7 @@ def train_trl(name: str, task: Task) -> None:
         "adapter": {"rank": adapter["r"], "alpha": adapter["lora_alpha"], "dropout": 0.0},
         "learning_rate": find_trl_rate(name),
     }
-    python = results_file.HERE / "peers" / ".venv" / "bin" / "python"
+    python = results_file.BENCHMARKS / "peers" / ".venv" / "bin" / "python"
     subprocess.run([python, "-m", "benchmarks.peers.defaults", json.dumps(job)], check=True, cwd=ROOT)
 
 
@@ -113,8 +111,9 @@ def describe_run(task: str, run: str) -> dict[str, Any]:
     return {"verdict": verdict, **summarise(judge_run(task, "sft"), judge_run(task, run))}
 
 
-def run_arm(name: str, arm: str, seed: int, release: Path) -> dict[str, Any]:
-    task, algorithm = TASKS[name], arm.removesuffix("-release")
+def run_arm(name: str, arm: str, seed: int) -> dict[str, Any]:
+    task = TASKS[name]
+    algorithm = arm.removesuffix("-plain")
     if arm.startswith("trl"):
         train_trl(arm, task)
         return describe_run(name, arm)
@@ -123,7 +122,9 @@ def run_arm(name: str, arm: str, seed: int, release: Path) -> dict[str, Any]:
     if algorithm != "dpo":
         train("reward", "reward", *common, *settings)
         settings = ["data.path=prompts.jsonl", f"{algorithm}.reward=runs/reward"]
-    train(arm, algorithm, *common, *settings, source=ROOT / "src" if arm == algorithm else release)
+    if arm != algorithm:
+        settings.append("train.safeguards=false")
+    train(arm, algorithm, *common, *settings)
     kept = {"kept": describe_run(name, f"{arm}/best")} if Path("runs", arm, "best").is_dir() else {}
     return describe_run(name, arm) | kept
 
@@ -142,7 +143,7 @@ def run_task(name: str, seed: int, arms: list[str], work: Path, data: Path) -> N
             if arm == "trl" and find_trl_rate(arm) is None:
                 print(f"{name}: TRL's rate is not tuned yet; run the command again afterwards", file=sys.stderr)
                 continue
-            write_jsonl(Path(f"{arm}.result"), [run_arm(name, arm, seed, work / RELEASE / "src")])
+            write_jsonl(Path(f"{arm}.result"), [run_arm(name, arm, seed)])
 
 
 def collect_results(work: Path) -> tuple[list[dict[str, Any]], bool]:
@@ -164,7 +165,7 @@ def collect_results(work: Path) -> tuple[list[dict[str, Any]], bool]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--tasks", nargs="+", choices=TASKS, default=list(TASKS))
-    parser.add_argument("--arms", nargs="+", help="an algorithm, ALGORITHM-release, or trl-RATE")
+    parser.add_argument("--arms", nargs="+", help="an algorithm, ALGORITHM-plain, or trl-RATE")
     parser.add_argument("--seeds", nargs="+", type=int, help="by default, all seeds of each task")
     parser.add_argument("--jobs", type=int, default=2, help="runs at a time")
     parser.add_argument("--work", type=Path, default=Path("runs/bench-quality"))
@@ -173,9 +174,7 @@ def main() -> None:
         parser.error("set FAIRLEAD_DATA to a folder with the data that benchmarks/README.md lists")
     os.environ["OMP_NUM_THREADS"] = "1"
     work, data = arguments.work.resolve(), Path(os.environ["FAIRLEAD_DATA"]).resolve()
-    archive = subprocess.run(["git", "archive", RELEASE, "src"], cwd=ROOT, check=True, stdout=subprocess.PIPE)
-    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
-        files.extractall(work / RELEASE, filter="data")
+    work.mkdir(parents=True, exist_ok=True)
     with ProcessPoolExecutor(arguments.jobs, get_context("spawn")) as pool:
         futures = []
         for name in arguments.tasks:
@@ -188,5 +187,5 @@ def main() -> None:
     for case in cases:
         figures = ", ".join(f"{name} {case[name]:.2f}" for name in ("good", "relevant", "sound", "most_common"))
         print(f"{case['task']} {case['seed']} {case['arm']}: {figures}; {case['truth']}; verdict: {case['verdict']}")
-    out, packages = results_file.HERE / "results" / "quality.json", ("torch", "transformers", "peft")
+    out, packages = results_file.BENCHMARKS / "results" / "quality.json", ("torch", "transformers", "peft")
     results_file.write(out, "make bench NAME=quality", cases, packages, is_complete=is_complete)

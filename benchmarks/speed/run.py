@@ -22,12 +22,12 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from benchmarks.given import as_read
+from benchmarks.common import results_file
+from benchmarks.common.inputs import as_read
 from benchmarks.quality.tasks import Row, read_politeness
 from benchmarks.speed.protocol import ROOT, Round, Worker
 from transformers import AutoTokenizer
 
-from benchmarks import results_file
 from fairlead.ops import onednn
 from fairlead.rollout.rows import select_round_prompts
 from fairlead.run.defaults import RESPONSES
@@ -157,7 +157,7 @@ def measure_gflops() -> float:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES))
-    parser.add_argument("--out", type=Path, default=results_file.HERE / "results" / "speed.json")
+    parser.add_argument("--out", type=Path, default=results_file.BENCHMARKS / "results" / "speed.json")
     options = parser.parse_args()
     if not os.environ.get("FAIRLEAD_DATA"):
         parser.error("set FAIRLEAD_DATA to a folder that contains instruction_preference/")

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from statistics import fmean
 from typing import Any
 
-from benchmarks.tables import format_table, read
+from benchmarks.common.tables import format_table, read
 
 Case = Mapping[str, Any]
 

@@ -14,13 +14,12 @@ import os
 from contextlib import chdir
 from pathlib import Path
 
+from benchmarks.common import results_file
 from benchmarks.verdict.false_alarms import count_false_alarms
 from benchmarks.verdict.record import record_run
 from benchmarks.verdict.replay import CORPUS, count_errors, replay_run
 from benchmarks.verdict.tasks import TASKS
 from benchmarks.verdict.train import train_task
-
-from benchmarks import results_file
 
 
 def main() -> None:
@@ -35,7 +34,7 @@ def main() -> None:
     for task in arguments.record:
         (arguments.work / task).mkdir(parents=True, exist_ok=True)
         with chdir(arguments.work / task):
-            train_task(TASKS[task], data, results_file.HERE.parent / "src")
+            train_task(TASKS[task], data, results_file.BENCHMARKS.parent / "src")
             for name in TASKS[task].runs:
                 record_run(task, name, data)
     runs = [replay_run(path) for path in sorted(CORPUS.glob("*.json.gz"))]
@@ -46,7 +45,7 @@ def main() -> None:
     totals = {"tuning": count_errors(tuning), "set_aside": count_errors([run for run in runs if run["is_set_aside"]])}
     if has_data:
         totals["false_alarms"] = count_false_alarms(data)
-        out = results_file.HERE / "results" / "verdict.json"
+        out = results_file.BENCHMARKS / "results" / "verdict.json"
         results_file.write(out, "make bench NAME=verdict", runs, ("torch", "transformers"), **totals)
     print(json.dumps(totals, indent=1))
 

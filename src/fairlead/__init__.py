@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from fairlead.samples.label import label as label
     from fairlead.types import Algorithm as Algorithm
 
-__version__ = "0.2.0"
+__version__ = "0.3.0"
 
 _HOMES = {
     "Algorithm": "fairlead.types",

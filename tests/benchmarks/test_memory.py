@@ -1,4 +1,4 @@
-"""Test that benchmarks/memory.py runs end to end at a small size and reports every case."""
+"""Test that benchmarks/memory/shared_roles.py runs end to end at a small size and reports every case."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-SCRIPT = Path(__file__).parents[2] / "benchmarks" / "memory.py"
+ROOT = Path(__file__).parents[2]
 SMALL = ["--width", "64", "--layers", "1", "--tokens", "64", "--length", "32", "--new-tokens", "8"]
 SMALL += ["--seeds", "1", "--steps", "2"]
 SHARED, NF4 = "PPO, four roles on one base", "PPO, four roles on one base in nf4"
@@ -20,7 +20,8 @@ SHARED, NF4 = "PPO, four roles on one base", "PPO, four roles on one base in nf4
 def test_the_memory_benchmark_writes_every_case(tmp_path: Path) -> None:
     pytest.importorskip("bitsandbytes")
     out = tmp_path / "memory.json"
-    subprocess.run([sys.executable, str(SCRIPT), *SMALL, "--out", str(out)], check=True, capture_output=True)
+    command = [sys.executable, "-m", "benchmarks.memory.shared_roles", *SMALL, "--out", str(out)]
+    subprocess.run(command, cwd=ROOT, check=True, capture_output=True)
     cases = {(item["case"], item["metric"], item["peer_name"]): item for item in json.loads(out.read_text())["cases"]}
     assert set(cases) == {
         ("PPO of a tiny model, 2 steps", "score, mean of the last quarter of the rounds", "PPO, four copies"),

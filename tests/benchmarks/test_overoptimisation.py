@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from benchmarks.overoptimisation import format_table, read_test_runs
+from benchmarks.quality.overoptimisation import format_table, read_test_runs
 
 
 def test_the_manual_shows_the_shipped_rule_on_the_test_runs():

@@ -1,8 +1,8 @@
 """Tests of the benchmark of reward against KL."""
 
-import benchmarks.reward_kl as reward_kl
+import benchmarks.quality.reward_kl as reward_kl
 import pytest
-from benchmarks.pipelines import RESULTS, read_json, read_rows
+from benchmarks.common.pipelines import RESULTS, read_json, read_rows
 from tests.end_to_end.sentiment import save_tiny_task, write_reviews
 
 

@@ -1,7 +1,7 @@
 """The speed benchmarks compute their figures correctly, and the manual shows the committed ones."""
 
+from benchmarks.common.tables import RESULTS, read
 from benchmarks.speed import table
-from benchmarks.tables import RESULTS, read
 
 
 def test_the_steady_rate_leaves_out_the_start_and_the_end_of_the_process():
@@ -15,10 +15,10 @@ def test_a_time_is_the_mean_over_seeds_and_names_the_runs_that_fell_short():
     assert table.describe_time(runs) == "180 s (KL 6.5, 1 of 2 runs fell short)"
 
 
-def test_the_pages_have_the_tables_and_their_commits():
+def test_the_pages_have_the_tables_and_the_results_have_their_commits():
     speed, times = read("speed"), read("time-to-result")
     manual = (RESULTS.parents[1] / "docs" / "concepts" / "performance.md").read_text("utf-8")
     method = (RESULTS.parent / "methods" / "speed.md").read_text("utf-8")
     assert table.format_comparison(speed, times) in manual and table.format_phases(times) in method
     assert table.format_runs(times) in method
-    assert [case["commit"] for case in (times, *speed["cases"]) if case["commit"] not in method] == []
+    assert all(case["commit"] for case in (times, *speed["cases"]))

@@ -3,8 +3,15 @@
 import json
 from xml.etree import ElementTree
 
-from benchmarks.pipelines import RESULTS, read_json
-from benchmarks.walkthrough import PAGES, draw_curves, format_heldout, format_responses, format_text, summarise_run
+from benchmarks.common.pipelines import RESULTS, read_json
+from benchmarks.walkthroughs.walkthrough import (
+    PAGES,
+    draw_curves,
+    format_heldout,
+    format_responses,
+    format_text,
+    summarise_run,
+)
 
 
 def write_rows(path, rows):

@@ -1,9 +1,14 @@
 """Tests of the walk-throughs' pipeline tables, and that the pages show the stored results."""
 
 import pytest
-from benchmarks.pipelines import RESULTS, read_json
-from benchmarks.walkthrough import PAGES, format_heldout, format_responses
-from benchmarks.walkthrough_tables import format_case, tabulate_implicit_rewards, tabulate_memory, tabulate_rounds
+from benchmarks.common.pipelines import RESULTS, read_json
+from benchmarks.walkthroughs.walkthrough import PAGES, format_heldout, format_responses
+from benchmarks.walkthroughs.walkthrough_tables import (
+    format_case,
+    tabulate_implicit_rewards,
+    tabulate_memory,
+    tabulate_rounds,
+)
 from tests.benchmarks.test_walkthrough import write_rows
 
 

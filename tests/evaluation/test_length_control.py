@@ -6,11 +6,11 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from benchmarks.verification import length_control as benchmark
 from sklearn.linear_model import LogisticRegression
 from tests.evaluation.conftest import PROMPTS
 from tests.evaluation.judges import prefer_shorter, serve_mock_judge
 
-from benchmarks import length_control as benchmark
 from fairlead.diagnostics.win_rates import Outcome, compare_by_score, estimate_controlled_win_rate
 from fairlead.evaluation import Estimate, evaluate
 from fairlead.evaluation.compare import compare

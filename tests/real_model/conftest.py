@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from benchmarks.given import real_model
+from benchmarks.common.inputs import real_model
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 

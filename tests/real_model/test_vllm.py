@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 import torch
-from benchmarks.servers import serve
+from benchmarks.speed.servers import serve
 from safetensors.torch import load_file
 
 from fairlead.rollout.engines import vllm

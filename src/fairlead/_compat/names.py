@@ -745,6 +745,7 @@ MOVED_PAGES = {
     "concepts/architecture": "internals/architecture",
     "concepts/roles": "guides/memory",
     "concepts/verification": "concepts/results",
+    "design": "internals/design",
     "guides/merge": "guides/after-training",
 }
 """Former pages of `fairlead docs`, each with the page that now covers its subject."""

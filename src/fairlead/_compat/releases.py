@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from fairlead.config.automatic import FIXED_AUTO_VALUES
+
 ADDED: dict[str, Any] = {
     "data.chat_template_kwargs": {},
     "data.ignore_columns": [],
@@ -48,19 +50,7 @@ ADDED_PREPARE_OPTIONS: dict[str, Any] = {"prompt": "question"}
 FORMER_DEFAULTS: dict[str, Any] = {"data.loss_on": "response"}
 """The schema's defaults at 22ddf60 and 64bf5cb, for the settings whose default has changed since."""
 
-FORMERLY_AUTOMATIC: dict[str, Any] = {
-    "epochs": 1,
-    "early_stopping_rounds": None,
-    "num_eval_prompts": 128,
-    "num_samples": 4,
-    "temperature": 1.0,
-    "value_coef": 0.01,
-    "head_init": "zero",
-    "reward_scaling": "running",
-    "reward_center": True,
-}
-"""Settings of an algorithm that recipes written for 5a49e98 may give as `auto`, with the value that this means."""
-STEERING_FIELDS = (*FORMERLY_AUTOMATIC, "eval_samples")
+STEERING_FIELDS = (*FIXED_AUTO_VALUES, "eval_samples")
 """At 5a49e98, a fixed learning rate reset these settings from `auto` to the schema's default."""
 SCALING_FIELDS = ("reward_scaling", "reward_center")
 """At 5a49e98, these were also reset by any of the `IN_REWARD_UNITS` on the command line."""

@@ -10,13 +10,24 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Any, cast
 
-from fairlead._compat.releases import FORMERLY_AUTOMATIC
 from fairlead.config.schema import Recipe, Section
 from fairlead.errors import ConfigError
 
 AUTO = "auto"
 COMMON_KEYS = ("data.eval_fraction", "optim.learning_rate", "optim.kl_budget", "train.batch_size", "train.steps")
-ALGORITHM_FIELDS = ("rollout_size", "generation_batch_size", "eval_samples", *FORMERLY_AUTOMATIC)
+FIXED_AUTO_VALUES: dict[str, Any] = {
+    "epochs": 1,
+    "early_stopping_rounds": None,
+    "num_eval_prompts": 128,
+    "num_samples": 4,
+    "temperature": 1.0,
+    "value_coef": 0.01,
+    "head_init": "zero",
+    "reward_scaling": "running",
+    "reward_center": True,
+}
+"""What `auto` means for these settings of an algorithm, unless a rule has chosen another value."""
+ALGORITHM_FIELDS = ("rollout_size", "generation_batch_size", "eval_samples", *FIXED_AUTO_VALUES)
 ALGORITHM_FIELDS += ("desirable_weight", "undesirable_weight")
 LIMIT_FIELDS = ("max_length", "max_new_tokens")
 """These are never `auto` in a recipe, but a run may raise them if the user did not set them."""

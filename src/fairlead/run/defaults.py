@@ -10,10 +10,9 @@ import math
 from collections.abc import Sequence
 from typing import Any
 
-from fairlead._compat.releases import FORMERLY_AUTOMATIC
 from fairlead.algorithms.settings.tuning import Rates, get_tuning
 from fairlead.config import Recipe
-from fairlead.config.automatic import fill_pending, is_pending
+from fairlead.config.automatic import FIXED_AUTO_VALUES, fill_pending, is_pending
 
 BASE_WIDTH = 768
 WIDTH_EXPONENT = 0.8
@@ -45,7 +44,7 @@ def choose_settings(
     ``section`` is the name of the algorithm's section. Without a ``width``, the learning rate remains pending.
     """
     recipe = _choose_group_size(recipe, section, is_reward_learned=is_reward_learned)
-    recipe = fill_pending(recipe, {f"{section}.{name}": value for name, value in FORMERLY_AUTOMATIC.items()})
+    recipe = fill_pending(recipe, {f"{section}.{name}": value for name, value in FIXED_AUTO_VALUES.items()})
     rates = get_tuning(recipe.settings).rates
     if recipe.common.rollout_size is not None:
         recipe, steps = _choose_online_sizes(recipe, section, num_rows, num_heldout)

@@ -1,0 +1,1 @@
+"""The inputs, result files and tables that the benchmarks share."""

@@ -1,0 +1,40 @@
+"""Writes a results file with the figures and the command, commit and machine that produced them."""
+
+from __future__ import annotations
+
+import json
+import os
+import platform
+import subprocess
+from collections.abc import Iterable, Mapping, Sequence
+from datetime import date
+from importlib.metadata import version
+from pathlib import Path
+from typing import Any
+
+BENCHMARKS = Path(__file__).resolve().parents[1]
+
+
+def read_commit() -> str:
+    command = ["git", "rev-parse", "--short", "HEAD"]
+    return subprocess.run(command, capture_output=True, text=True, cwd=BENCHMARKS).stdout.strip()
+
+
+def write(
+    out: Path,
+    command: str,
+    cases: Sequence[Mapping[str, Any]],
+    packages: Iterable[str] | Mapping[str, str],
+    **more: Any,
+) -> None:
+    """Write the results. ``packages`` lists package names, or maps them to the versions in another environment."""
+    result = {
+        "command": command,
+        "commit": read_commit(),
+        "date": date.today().isoformat(),
+        "hardware": f"{len(os.sched_getaffinity(0))} cores, {platform.processor() or platform.machine()}",
+        "versions": dict(packages) if isinstance(packages, Mapping) else {name: version(name) for name in packages},
+        **more,
+        "cases": list(cases),
+    }
+    out.write_text(json.dumps(result, indent=2) + "\n", "utf-8")

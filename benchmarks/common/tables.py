@@ -1,0 +1,211 @@
+"""Formats the committed results as the tables of the manual.
+
+python -m benchmarks.common.tables defaults
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+RESULTS = Path(__file__).parents[1] / "results"
+Result = Mapping[str, Any]
+
+
+def convergence(result: Result) -> str:
+    """How far from its optimum each case ends, ours and TRL's."""
+    theirs = {row["case"]: row for row in result["peer"]}
+    titles = ("case", "task", "optimum", "measure", "bound", "Fairlead", "TRL")
+    lines = [f"| {' | '.join(titles)} |", "|---" * len(titles) + "|"]
+    for row in result["convergence"]:
+        own, other = (_distance(each) for each in (row, theirs.get(row["case"])))
+        told = (row["case"], row["task"], row["reaches"], row["measure"], f"{row['bound']:.0e}")
+        lines.append(f"| {' | '.join(told)} | {own} | {other} |")
+    return "\n".join(lines)
+
+
+def _distance(row: Result | None) -> str:
+    return "" if row is None else f"{row['distance']:.1e}" + ("" if row["pass"] else ", **fails**")
+
+
+def bias(result: Result) -> str:
+    lines = ["| case | estimator | known to be | relative bias [99.9 %] |", "|---" * 4 + "|"]
+    for row in result["bias"]:
+        ends = f"{row['bias']:+.3f} [{row['low']:+.3f}, {row['high']:+.3f}]"
+        lines.append(f"| {row['case']} | {row['estimator']} | {row['known']} | {ends} |")
+    return "\n".join(lines)
+
+
+def invariance(result: Result) -> str:
+    lines = ["| step of | layouts | float64 | float32 |", "|---" * 4 + "|"]
+    lines += [
+        f"| {r['case']} | {r['layouts']} | {r['float64']:.1e} | {r['float32']:.1e} |" for r in result["invariance"]
+    ]
+    return "\n".join(lines)
+
+
+def mutants(result: Result) -> str:
+    """Seeded defects by the part of the package they were put into."""
+    rows = [(case["file"].split("/")[0], case) for case in result["cases"]]
+    lines = ["| package | written | random | equivalent | caught |", "|---" * 5 + "|"]
+    for part in [*dict.fromkeys(part for part, _ in rows), "all"]:
+        own = [case for at, case in rows if part in (at, "all")]
+        drawn, same = (sum(bool(case[name]) for case in own) for name in ("drawn", "equivalent"))
+        caught = sum(case["caught"] for case in own)
+        name = part if part == "all" else f"`{part}`"
+        lines.append(f"| {name} | {len(own) - drawn} | {drawn} | {same} | {caught} of {len(own) - same} |")
+    return "\n".join(lines)
+
+
+def chaos(result: Result) -> str:
+    """Runs that were killed, by algorithm."""
+    groups = {
+        "in a rollout": ("sampling", "scoring", "measuring", "round write"),
+        "in a checkpoint": ("checkpoint write",),
+    }
+    titles = ["algorithm", "kills", "twice in a row", *groups, "elsewhere", "runs", "files that differ"]
+    lines = [f"| {' | '.join(titles)} |", "|---" * len(titles) + "|"]
+    for case in result["cases"]:
+        inside = [sum(case["phases"].get(phase, 0) for phase in phases) for phases in groups.values()]
+        told = (case["kills"], case["in_a_row"], *inside, case["kills"] - sum(inside), case["runs"])
+        lines.append(f"| {case['case']} | {' | '.join(map(str, told))} | {len(case['mismatches'])} |")
+    return "\n".join(lines)
+
+
+def parity(result: Result) -> str:
+    """Of each algorithm the worst figure over the numbers of ranks."""
+    metrics = list(dict.fromkeys(case["metric"] for case in result["cases"]))
+    lines = [f"| | {' | '.join(metrics)} |", "|---" * (len(metrics) + 1) + "|"]
+    bounds = [next(c["peer"] for c in result["cases"] if c["metric"] == metric) for metric in metrics]
+    for name in dict.fromkeys(case["case"] for case in result["cases"]):
+        found = [[c["ours"] for c in result["cases"] if (c["case"], c["metric"]) == (name, m)] for m in metrics]
+        lines.append(f"| {name} | {' | '.join(f'{max(each):.1e}' if each else '' for each in found)} |")
+    return "\n".join([*lines, f"| bound | {' | '.join(f'{bound:.0e}' for bound in bounds)} |"])
+
+
+def defaults(result: Result) -> str:
+    def format_arm(arm: Result | None) -> str:
+        if arm is None:
+            return "not run"
+        kl = f", KL {max(0, arm['kl']):.1f}" if "kl" in arm else ""
+        return f"{arm['score']:.2f} ± {arm['margin']:.2f}{kl}{' (collapsed)' * arm['collapsed']}"
+
+    rows = (
+        [
+            f"`{case['algorithm']}`",
+            f"{case['task']}{' (not tuned on)' * case['is_untuned']}, {case['num_rows']:,} rows",
+            f"{case['model'].partition('/')[2]}, {'LoRA' if case['uses_lora'] else 'full'}",
+            *(format_arm(case["arms"][arm]) for arm in ("start", "default")),
+            f"{case['best_rate']}: {format_arm(case['arms'][case['best_rate']])}",
+            f"{100 * case['share_of_best_gain']:.0f} %",
+            format_arm(case["arms"].get("trl")),
+        ]
+        for case in result["cases"]
+    )
+    titles = ("algorithm", "task", "model", "start", "defaults", "best fixed rate", "share of its gain", "TRL")
+    return format_table(titles, rows)
+
+
+def format_table(titles: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
+    lines = [f"| {' | '.join(map(str, row))} |" for row in (titles, *rows)]
+    return "\n".join([lines[0], "|---" * len(titles) + "|", *lines[1:]])
+
+
+def quality(result: Result) -> str:
+    """The share of good responses, in a row per task, seed and algorithm. A mark shows that the judge found damage."""
+
+    def describe(run: Result | None) -> str:
+        return "not run" if run is None else f"{run['good']:.2f}{', damaged' * (run['truth'] == 'damaged')}"
+
+    rows = []
+    for task, seed in dict.fromkeys((case["task"], case["seed"]) for case in result["cases"]):
+        runs = {case["arm"]: case for case in result["cases"] if (case["task"], case["seed"]) == (task, seed)}
+        peers = [arm for arm in runs if arm.startswith("trl")]
+        peer = max((runs[arm] for arm in peers), key=lambda run: run["good"], default=None)
+        title = task + " (not tuned on)" * (not runs["sft"]["is_tuned"]) + f", seed {seed}" * (seed > 0)
+        for arm in (arm for arm in runs if arm not in ("sft", *peers)):
+            algorithm = arm.upper().replace("-PLAIN", " without safeguards")
+            trl = describe(peer) if arm == "dpo" and not seed else ""
+            rows.append((title, algorithm, describe(runs["sft"]), describe(runs[arm]), trl))
+    return format_table(("task", "algorithm", "start", "Fairlead", "TRL, tuned"), rows)
+
+
+def verdict(result: Result) -> str:
+    rows = [(name, str(count), str(result["set_aside"][name])) for name, count in result["tuning"].items()]
+    return format_table(("number of", "tuned on", "set aside"), rows)
+
+
+def false_alarms(result: Result) -> str:
+    return format_table(("number of", "count"), [(name, str(count)) for name, count in result["false_alarms"].items()])
+
+
+def large_data(result: Result) -> str:
+    titles = ("rows", "private MB", "cache MB", "seconds")
+    rows = [[f"{case[name]:,}" for name in titles] for case in result["cases"]]
+    return format_table(("rows", "peak private memory, MB", "files in the cache, MB", "CPU seconds"), rows)
+
+
+def tools(result: Result) -> str:
+    (run,), speed = result["cases"], result["speed"]
+    ours, theirs = (speed["episodes"] / speed[side]["seconds"] for side in ("fairlead", "trl"))
+    rows = [
+        (
+            f"success on {run['problems']} held-out problems",
+            f"{run['before']:.2f} after SFT, {run['after']:.2f} after {run['steps']} rounds",
+        ),
+        (
+            "episodes per second",
+            f"{ours:.2f}, against {theirs:.2f} for TRL {speed['trl']['version']}: {ours / theirs:.1f} times as many",
+        ),
+    ]
+    return format_table(("measure", "result"), rows)
+
+
+def distillation(result: Result) -> str:
+    names = {"teacher": "the teacher", "narrow": "after the narrow SFT run", "distill": "then distilled"}
+    names["imitate"] = "then SFT on the teacher's samples instead"
+    rows = [(names[case["model"]], f"{case['answers']:.2f}", f"{case['labels']:.2f}") for case in result["cases"]]
+    return format_table(("model", "right answers to 64 new questions", "right labels for 100 new reviews"), rows)
+
+
+def servers(result: Result) -> str:
+    names = {"built-in": "built-in", "server": "a vLLM server", "ahead": "a vLLM server, with `sample_ahead`"}
+    rows = [
+        (
+            names[case["sampler"]],
+            f"{case['before']:.2f} → {case['after']:.2f}",
+            f"{case['kl']:.1f}",
+            f"{case['seconds']:.0f}",
+            f"{100 * case['waiting']:.0f} %",
+        )
+        for case in result["cases"]
+    ]
+    return format_table(("sampler", "held-out reward", "KL", "seconds", "waiting for responses"), rows)
+
+
+TABLES: dict[str, tuple[Callable[[Result], str], ...]] = {
+    "defaults": (defaults,),
+    "quality": (quality,),
+    "verdict": (verdict, false_alarms),
+    "large-data": (large_data,),
+    "tools": (tools,),
+    "distillation": (distillation,),
+    "servers": (servers,),
+    "conformance": (convergence, bias, invariance),
+    "mutants": (mutants,),
+    "chaos": (chaos,),
+    "parity": (parity,),
+}
+"""By the name of the result: the tables that its page shows."""
+
+
+def read(name: str) -> Result:
+    return json.loads((RESULTS / f"{name}.json").read_text("utf-8"))
+
+
+if __name__ == "__main__":
+    for name in sys.argv[1:] or TABLES:
+        print("\n\n".join(table(read(name)) for table in TABLES[name]))

@@ -1,0 +1,1 @@
+"""Shows that single features learn their task: images, tools, distillation and judges."""

@@ -1,0 +1,1 @@
+"""Compares Fairlead's numbers with exact or published values."""

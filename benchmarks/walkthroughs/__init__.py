@@ -1,0 +1,1 @@
+"""Builds the curves and tables of the walk-throughs from finished runs."""
