@@ -16,9 +16,9 @@ from fairlead.data.rendering.render import Tree
 from fairlead.memory.fit import with_trials
 from fairlead.memory.meta import model_config
 from fairlead.memory.plan import Plan, plan_run
-from fairlead.run.build import build_models
 from fairlead.run.defaults import choose_settings
 from fairlead.run.resolve import resolve
+from fairlead.run.roles import build_models
 
 GUIDE = Path(__file__).parents[1] / "benchmarks" / "methods" / "memory.md"
 NUM_ROWS, NUM_HELDOUT = 10_000, 200

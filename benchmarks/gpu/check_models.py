@@ -19,8 +19,8 @@ from fairlead.data.rendering.render import Renderer, Tree
 from fairlead.models.loading.load import load_base
 from fairlead.models.lora.adapters import StartAdapter
 from fairlead.models.roles import Models
-from fairlead.rollout.collect import measure_tokens
 from fairlead.rollout.engines.native import NativeSampler
+from fairlead.rollout.measure import measure_tokens
 from fairlead.rollout.rewards import RoleReward, open_model
 from fairlead.types import Prompt, Rollout, Sampling
 

@@ -189,8 +189,8 @@ def planned_peak(settings: Mapping[str, Any]) -> int:
     """Return the peak bytes according to the memory forecast that is shown before a run."""
     from fairlead.algorithms import find
     from fairlead.memory.plan import plan_run
-    from fairlead.run.build import build_models
     from fairlead.run.resolve import resolve
+    from fairlead.run.roles import build_models
 
     run_recipe = resolve(settings).recipe
     return plan_run(run_recipe, find(run_recipe.algorithm), build_models).worst

@@ -34,8 +34,8 @@ from fairlead.algorithms import find
 from fairlead.config import ScratchSection
 from fairlead.memory.plan import plan_run
 from fairlead.models.loading.load import build, train_tokenizer
-from fairlead.run.build import build_models
 from fairlead.run.resolve import resolve
+from fairlead.run.roles import build_models
 
 BENCHMARKS = Path(__file__).resolve().parents[1]
 WORDS = ["".join(letters) for letters in itertools.product("bdfgk", "aeiou", "lmnrst")]

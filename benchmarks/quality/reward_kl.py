@@ -35,8 +35,8 @@ from fairlead.diagnostics.statistics import estimate_mean
 from fairlead.evaluation.responses import compute_best_of_kl
 from fairlead.models.loading.load import load_base, load_recipe_tokenizer
 from fairlead.models.roles import Models
-from fairlead.rollout.collect import measure_tokens
 from fairlead.rollout.engines.native import NativeSampler
+from fairlead.rollout.measure import measure_tokens
 from fairlead.rollout.rewards import open_reward
 from fairlead.rollout.rows import select_round_prompts
 from fairlead.run.build import build_renderer

@@ -91,7 +91,7 @@ def _try_model(model: str | None, settings: Sequence[str], folder: Path, report:
     from fairlead.run.build import PythonInputs, assemble
     from fairlead.run.inherit import fetch_config
     from fairlead.run.resolve import resolve
-    from fairlead.training.loop import backward
+    from fairlead.training.gradient import backward
     from fairlead.training.optim import Optimizer
     from fairlead.types import Prompt, Sampling
 

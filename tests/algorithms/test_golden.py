@@ -18,7 +18,7 @@ from torch import Tensor
 from fairlead.algorithms import cpo, dpo, kto, orpo, reward, sft, simpo
 from fairlead.data.pack import labelled_batch, preference_batch, scatter_to_mask, split_by_response, token_batch
 from fairlead.data.rendering.render import Tree
-from fairlead.training.loop import backward
+from fairlead.training.gradient import backward
 from fairlead.types import Outputs, Pass, TokenBatch
 
 GOLDEN = json.loads((Path(__file__).parents[1] / "golden" / "preference.json").read_text("utf-8"))

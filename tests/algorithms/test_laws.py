@@ -25,8 +25,8 @@ from fairlead.algorithms.shared.offline.responses import pair_metrics
 from fairlead.data.pack import labelled_batch, preference_batch, scatter_to_mask, token_batch
 from fairlead.data.rendering.render import Tree
 from fairlead.ops.returns import gae
-from fairlead.rollout.collect import measure_tokens
-from fairlead.training.loop import backward, total_counts
+from fairlead.rollout.measure import measure_tokens
+from fairlead.training.gradient import backward, total_counts
 from fairlead.types import Mean, Outputs, Pass, Ranks, Term
 
 PAIRS = [

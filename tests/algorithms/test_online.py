@@ -15,8 +15,9 @@ from fairlead.algorithms.shared.online.pretrain_mix import MixedSettings
 from fairlead.algorithms.shared.online.reward_shaping import Shaper
 from fairlead.data.pack import rollout_batch, split_by_response, token_batch, token_fields
 from fairlead.data.rendering.render import Tree
-from fairlead.rollout.collect import Experience, measure_tokens
-from fairlead.training.loop import backward
+from fairlead.rollout.collect import Experience
+from fairlead.rollout.measure import measure_tokens
+from fairlead.training.gradient import backward
 from fairlead.types import MixedBatch
 
 TREES = [

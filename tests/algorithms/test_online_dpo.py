@@ -18,8 +18,9 @@ from fairlead.algorithms import dpo, online_dpo
 from fairlead.algorithms.shared.online.reward_shaping import NoKLSettings, Shaper
 from fairlead.data.pack import preference_batch, split_by_response, token_batch
 from fairlead.data.rendering.render import Tree
-from fairlead.rollout.collect import Experience, measure_tokens
-from fairlead.training.loop import backward
+from fairlead.rollout.collect import Experience
+from fairlead.rollout.measure import measure_tokens
+from fairlead.training.gradient import backward
 
 NAN = float("nan")
 KEYS = torch.tensor([0.2, 0.9, -1.0, 0.5])

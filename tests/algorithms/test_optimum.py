@@ -20,7 +20,7 @@ import fairlead
 from fairlead.data.rendering.render import Renderer
 from fairlead.models.loading.load import prepare
 from fairlead.models.roles import Models
-from fairlead.rollout.collect import measure_tokens
+from fairlead.rollout.measure import measure_tokens
 from fairlead.types import Preference
 
 PROMPTS = ("one two three", "four five six")

@@ -22,7 +22,7 @@ from fairlead.data.pack import labelled_batch, preference_batch, ranking_batch, 
 from fairlead.data.rendering.render import Tree
 from fairlead.errors import ConfigError, DataError
 from fairlead.models.roles import Models
-from fairlead.training.loop import backward
+from fairlead.training.gradient import backward
 
 TREES = [
     Tree((5, 6, 7), ((8, 9, 1), (8, 4, 5, 6, 1))),

@@ -16,7 +16,7 @@ from fairlead.data.pack import token_batch
 from fairlead.data.rendering.render import Tree
 from fairlead.errors import TrainingError
 from fairlead.rollout.collect import Experience
-from fairlead.training.loop import backward
+from fairlead.training.gradient import backward
 
 NAN = float("nan")
 

@@ -9,7 +9,7 @@ from fairlead.algorithms.shared.online.redundancy import remove_redundant
 from fairlead.conformance.case import prompts
 from fairlead.conformance.staged import assemble_run
 from fairlead.conformance.tasks import Task
-from fairlead.training.loop import total_counts
+from fairlead.training.gradient import total_counts
 
 TASK = Task("abc", 2, ("a b", "b c", "c a", "a a"), seed=5)
 

@@ -25,7 +25,7 @@ from fairlead.conformance.tasks import Task
 from fairlead.data.pack import preference_batch, ranking_batch
 from fairlead.data.rendering.render import Tree
 from fairlead.errors import DataError
-from fairlead.training.loop import backward, total_counts
+from fairlead.training.gradient import backward, total_counts
 from fairlead.types import Outputs, PreferenceBatch, RankingBatch
 
 NAN = math.nan

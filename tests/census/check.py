@@ -11,8 +11,8 @@ import transformers
 import fairlead
 from fairlead.data.rendering.render import Tree
 from fairlead.models.merge import merge
-from fairlead.rollout.collect import measure_tokens
 from fairlead.rollout.engines import open_sampler
+from fairlead.rollout.measure import measure_tokens
 from fairlead.rollout.policy import load_policy
 from fairlead.types import Prompt, Sampling
 from tests.census.models import get_auto_class, save_checkpoint

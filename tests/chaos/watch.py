@@ -28,7 +28,7 @@ PHASE_BY_FUNCTION = {
     ("rollout/store.py", "_write"): "round write",
     ("rollout/store.py", "RolloutStore.save"): "round write",
     ("training/loop.py", "run"): "training",
-    ("training/loop.py", "evaluate"): "evaluating",
+    ("training/gradient.py", "evaluate"): "evaluating",
     ("algorithms/shared/online/evaluation.py", "evaluation.<locals>.measure"): "evaluating",
     ("monitoring/previews.py", "SampledResponses.after_step"): "evaluating",
     ("tracking/log.py", "MetricsLog.after_step"): "logging",

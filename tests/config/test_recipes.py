@@ -16,8 +16,8 @@ from fairlead.config import Recipe
 from fairlead.config.files import list_builtin_files
 from fairlead.inspection import inspect
 from fairlead.memory.plan import META, build_meta_base, plan_run
-from fairlead.run.build import build_models
 from fairlead.run.resolve import resolve
+from fairlead.run.roles import build_models
 
 WIDTH, LAYERS = 4096, 32
 """The dimensions of LLaMA-7B and of Llama-2-7B, whose shape ships with Fairlead."""

@@ -131,8 +131,8 @@ def test_history_context_and_input_columns_become_part_of_the_prompt(row: dict[s
     assert turns == prompt
 
 
-def test_a_row_with_an_image_column_is_rejected() -> None:
-    with pytest.raises(DataError, match="the row has image, but Fairlead reads text only"):
+def test_a_row_with_a_missing_image_is_rejected() -> None:
+    with pytest.raises(DataError, match=r"row 0: the image 'a\.png' cannot be read"):
         load_records([{"prompt": "What is this?", "response": "A cat", "image": "a.png"}], Demonstration)
 
 

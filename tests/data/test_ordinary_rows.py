@@ -58,11 +58,9 @@ def test_each_of_trls_formats_is_read(row, kind):
     assert type(record) is kind and not counts.warnings
 
 
-def test_trls_stepwise_and_vision_formats_are_refused_by_name():
+def test_trls_stepwise_format_is_refused_by_name():
     with pytest.raises(DataError, match="no process reward models"):
         load_records([STEPS], Labelled)
-    with pytest.raises(DataError, match="text only"):
-        load_records([{"messages": [ASK, BLUE], "images": ["sky.png"]}], Demonstration)
 
 
 @pytest.mark.parametrize(

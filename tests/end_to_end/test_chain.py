@@ -24,7 +24,7 @@ from fairlead.errors import ConfigError
 from fairlead.evaluation import evaluate
 from fairlead.models.loading.load import load_base, load_tokenizer
 from fairlead.models.roles import Models
-from fairlead.rollout.collect import measure_tokens
+from fairlead.rollout.measure import measure_tokens
 
 ADAPTER = {"rank": 2}
 VALUE = {"backbone": "adapter", "init_from": "reward"}

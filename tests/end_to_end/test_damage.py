@@ -100,7 +100,8 @@ def test_a_run_whose_reward_rose_is_not_improved_if_its_responses_are_damaged(da
 def test_the_summary_reports_the_share_of_each_phase(damaged):
     metrics = damaged.summary["metrics"]
     shares = {name.partition("share_")[2]: metrics[name]["mean"] for name in metrics if "performance/share_" in name}
-    assert set(shares) == {"sampling", "scoring", "measuring", "steering", "evaluation", "checking", "training"}
+    phases = {"loading", "sampling", "scoring", "measuring", "steering", "evaluation", "checking", "training"}
+    assert set(shares) == phases
     assert min(shares.values()) > 0 and sum(shares.values()) == pytest.approx(1, abs=0.001)
     assert f"time: {max(shares, key=shares.get)} {max(shares.values()):.0%}, " in format_run_summary(damaged.path)
 

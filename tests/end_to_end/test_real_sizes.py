@@ -15,9 +15,9 @@ from fairlead.algorithms.shared.offline import reference
 from fairlead.errors import Terminated, TrainingError
 from fairlead.memory.plan import plan_run
 from fairlead.run import disk
-from fairlead.run.build import build_models
 from fairlead.run.resolve import resolve
-from fairlead.training import loop
+from fairlead.run.roles import build_models
+from fairlead.training import gradient
 
 SETTINGS = {"train.steps": 2, "optim.learning_rate": 0.01, "data.eval_fraction": 0, "train.num_samples": 0}
 SETTINGS |= {"tracking.console": False, "train.retention": False, "model.adapter": None}
@@ -41,9 +41,9 @@ def plan(algorithm, *settings):
 @pytest.mark.parametrize(("algorithm", "packing"), [("grpo", "best-fit"), ("ppo", "none")])
 def test_a_group_is_split_across_passes_without_changing_the_update(base, monkeypatch, algorithm, packing):
     sizes = []
-    compute = loop._compute_loss
+    compute = gradient._compute_loss
     monkeypatch.setattr(
-        loop, "_compute_loss", lambda *given: sizes.append(given[2].input_ids.numel()) or compute(*given)
+        gradient, "_compute_loss", lambda *given: sizes.append(given[2].input_ids.numel()) or compute(*given)
     )
     settings = SETTINGS | {f"{algorithm}.max_new_tokens": 16, f"{algorithm}.num_samples": 6, "data.packing": packing}
     settings |= {"optim.name": "sgd", "train.steps": 1}

@@ -13,9 +13,9 @@ from fairlead.data.pack import token_batch
 from fairlead.data.rendering.render import Tree
 from fairlead.memory.plan import plan_run
 from fairlead.memory.sizes import total
-from fairlead.run.build import build_models
 from fairlead.run.resolve import resolve
-from fairlead.training.loop import backward
+from fairlead.run.roles import build_models
+from fairlead.training.gradient import backward
 
 MODES = {
     "full": ("model.gradient_checkpointing=false",),

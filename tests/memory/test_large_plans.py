@@ -8,8 +8,8 @@ from fairlead.inspection.plans import inspect_recipe
 from fairlead.memory.other_models import VLLM
 from fairlead.memory.plan import plan_run
 from fairlead.memory.show import largest_part
-from fairlead.run.build import build_models
 from fairlead.run.resolve import resolve
+from fairlead.run.roles import build_models
 
 GB = 10**9
 SEVEN = ["model.path=llama-2-7b", "grpo.rollout_size=64", "data.max_length=640"]

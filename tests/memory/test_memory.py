@@ -25,9 +25,9 @@ from fairlead.models.loading.load import load_base
 from fairlead.models.roles import Models
 from fairlead.models.saving.save import save_model
 from fairlead.rollout.engines.kv_cache import PreallocatedLayer, create_decoding_cache
-from fairlead.run.build import build_models
 from fairlead.run.resolve import resolve
-from fairlead.training.loop import backward
+from fairlead.run.roles import build_models
+from fairlead.training.gradient import backward
 from fairlead.training.optim import Optimizer
 
 pytestmark = pytest.mark.whole_runs

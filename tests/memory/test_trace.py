@@ -21,7 +21,7 @@ from fairlead.memory.plan import META, build_meta_base
 from fairlead.memory.trace import training_peaks
 from fairlead.models.loading.load import Base, prepare
 from fairlead.models.roles import Models
-from fairlead.training.loop import backward
+from fairlead.training.gradient import backward
 from fairlead.types import Pass, Term, TokenBatch
 
 SFT = Pass("policy", (), frozenset({"logprobs"}))

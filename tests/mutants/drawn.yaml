@@ -80,13 +80,13 @@
   old: '        self._used += 1'
   new: '        self._used += 2'
 - name: 'rollout/collect.py, line 214: 0 -> 1'
-  file: rollout/buffer.py
-  old: '((0, each.prompt_ids[size:]),)'
-  new: '((1, each.prompt_ids[size:]),)'
+  file: rollout/engines/continuous.py
+  old: 'process_logits(logits, sampling, (), 0)'
+  new: 'process_logits(logits, sampling, self._renderer.ends, 1)'
 - name: 'rollout/engines/native.py, line 68: 0 -> 1'
-  file: rollout/engines/native.py
-  old: 'len(rows) if t < sampling.min_new_tokens else 0'
-  new: 'len(rows) if t < sampling.min_new_tokens else 1'
+  file: rollout/engines/continuous.py
+  old: 'process_logits(logits, sampling, (), 0)'
+  new: 'process_logits(logits, sampling, self._renderer.ends, 1)'
 - name: 'rollout/engines/packed_linear.py, line 108: False -> True'
   file: ops/onednn.py
   old: "    except (AttributeError, RuntimeError):\n        return False"
@@ -149,7 +149,7 @@
   old: "    while True:\n        try:\n            return"
   new: "    while False:\n        try:\n            return"
 - name: 'training/loop.py, line 203: + -> -'
-  file: training/loop.py
+  file: training/gradient.py
   old: '            counts[unit] = counts.get(unit, 0.0) + number'
   new: '            counts[unit] = counts.get(unit, 0.0) - number'
 - name: 'training/optimizers.py, line 34: - -> +'

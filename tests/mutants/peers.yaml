@@ -13,7 +13,7 @@
 12: the end of sequence not appended, masked, or twice; the beginning twice
 13: "the prompt removed from a text after a decode (none seeded: responses are token ids throughout)"
 14: prompt and answer of a pair parted within a word, or prompts that differ
-15: "prompt and answer tokenised apart in the hope of a prefix (none seeded: it is one by construction, tests/data/test_render.py)"
+15: "prompt and answer tokenised apart in the hope of a prefix (none seeded: it is one by construction, tests/data/rendering/test_render.py)"
 16: "lengths in characters compared with limits in tokens (none seeded: limits see ids alone)"
 17: rows cut or dropped without a count
 18: a template without markers that masks every answer

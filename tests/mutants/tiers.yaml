@@ -123,11 +123,11 @@ algorithms/shared/online/reward_shaping.py:
 - tests/diagnostics/test_plateau.py
 - tests/training/test_budget.py
 data/rendering/drafts.py:
-- tests/data/test_templates.py
-- tests/data/test_render.py
+- tests/data/rendering/test_templates.py
+- tests/data/rendering/test_render.py
 data/chat.py:
-- tests/data/test_render.py
-- tests/data/test_templates.py
+- tests/data/rendering/test_render.py
+- tests/data/rendering/test_templates.py
 data/hh.py:
 - tests/data/test_hh.py
 data/pack.py:
@@ -136,14 +136,14 @@ data/pack.py:
 - tests/algorithms/test_golden.py
 - tests/algorithms/test_laws.py
 data/rendering/render.py:
-- tests/data/test_render.py
-- tests/data/test_templates.py
+- tests/data/rendering/test_render.py
+- tests/data/rendering/test_templates.py
 data/sources/text_rows.py:
 - tests/data/test_sources.py
 - tests/data/test_sources_bytes.py
 - tests/data/test_text.py
 diagnostics/rules/catalog.py:
-- tests/alarms/test_alarms.py
+- tests/monitoring/test_alarms.py
 models/saving/save.py:
 - tests/rollout/test_rewards.py
 - tests/models/test_save.py
@@ -218,6 +218,11 @@ rollout/collect.py:
 - tests/algorithms/test_online.py
 - tests/rollout/test_native.py
 - tests/algorithms/test_raft.py
+rollout/measure.py:
+- tests/rollout/test_collect.py
+- tests/algorithms/test_online.py
+- tests/rollout/test_native.py
+- tests/algorithms/test_raft.py
 rollout/engines/fused_layers.py:
 - tests/rollout/test_native.py
 - tests/rollout/test_fused_layers.py
@@ -229,6 +234,13 @@ rollout/engines/layer_step.py:
 - tests/rollout/test_fused_layers.py
 - tests/rollout/test_static_steps.py
 rollout/engines/native.py:
+- tests/rollout/test_continuous.py
+- tests/rollout/test_native.py
+- tests/rollout/test_fused_layers.py
+- tests/rollout/test_packed_linear.py
+- tests/rollout/test_stop_strings.py
+- tests/rollout/test_hf_generate.py
+rollout/engines/continuous.py:
 - tests/rollout/test_continuous.py
 - tests/rollout/test_native.py
 - tests/rollout/test_fused_layers.py
@@ -304,6 +316,15 @@ training/loop.py:
 - tests/training/test_memory.py
 - tests/training/test_budget.py
 - tests/models/test_roles.py
+training/gradient.py:
+- tests/training/test_loop.py
+- tests/algorithms/test_laws.py
+- tests/algorithms/test_golden.py
+- tests/algorithms/test_online.py
+- tests/training/test_loss_scale.py
+- tests/training/test_memory.py
+- tests/training/test_budget.py
+- tests/models/test_roles.py
 training/optim.py:
 - tests/training/test_optim.py
 - tests/training/test_loss_scale.py
@@ -333,7 +354,7 @@ diagnostics/selection.py:
 diagnostics/outcome.py:
 - tests/diagnostics/test_agreement.py
 diagnostics/overoptimisation.py:
-- tests/report/test_overoptimisation.py
+- tests/diagnostics/test_overoptimisation.py
 monitoring/safeguards.py:
 - tests/monitoring/test_safeguards.py
 monitoring/steering.py:

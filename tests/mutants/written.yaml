@@ -315,36 +315,36 @@
   new: scores.std(-1)
 
 - name: the mean of micro-batch means
-  file: training/loop.py
+  file: training/gradient.py
   old: losses.append(term.weight * loss_sum / counts[term.unit])
   new: losses.append(term.weight * loss_sum / batch.counts[term.unit])
   peers: 1
 
 - name: every loss is divided by the tokens
-  file: training/loop.py
+  file: training/gradient.py
   old: losses.append(term.weight * loss_sum / counts[term.unit])
   new: losses.append(term.weight * loss_sum / counts["token"])
   peers: 1
 
 - name: the weights of a mix are dropped
-  file: training/loop.py
+  file: training/gradient.py
   old: losses.append(term.weight * loss_sum / counts[term.unit])
   new: losses.append(loss_sum / counts[term.unit])
   peers: 9
 
 - name: the last micro-batch alone has a gradient
-  file: training/loop.py
+  file: training/gradient.py
   old: '            (loss * loss_scale).backward()'
   new: "            models.zero_grad()\n            (loss * loss_scale).backward()"
 
 - name: backward runs outside the role
-  file: training/loop.py
+  file: training/gradient.py
   old: (loss * loss_scale).backward()
   new: "with models.use(models.roles[0]):\n                (loss * loss_scale).backward()"
   peers: 11
 
 - name: a batch of masked tokens is learned
-  file: training/loop.py
+  file: training/gradient.py
   old: 'if not counts.get(unit):'
   new: 'if False:'
   peers: 10
@@ -372,7 +372,7 @@
   new: stream_key(seed, "dropout", 0,
 
 - name: held-out losses are measured with dropout
-  file: training/loop.py
+  file: training/gradient.py
   old: "models.eval()\n    try:\n        with models.gathered_weights():\n            for turn, batch in enumerate(_prepare_batches("
   new: "try:\n        with models.gathered_weights():\n            for turn, batch in enumerate(_prepare_batches("
   peers: 8
@@ -780,9 +780,9 @@
   peers: 7
 
 - name: text goes on after the end of sequence
-  file: rollout/engines/native.py
-  old: done = torch.isin(tokens, ends) | (limit == t + 1)
-  new: done = limit == t + 1
+  file: rollout/engines/continuous.py
+  old: if token in self._renderer.ends or is_stopped
+  new: if is_stopped
   peers: 23
 
 - name: each chunk of prompts has the same draws
@@ -803,13 +803,13 @@
   peers: 7
 
 - name: responses are measured over the whole vocabulary
-  file: rollout/collect.py
+  file: rollout/measure.py
   old: batch = replace(batch, support=support_of(responses))
   new: batch = replace(batch, support=None)
   peers: 7
 
 - name: the reference is the policy
-  file: rollout/collect.py
+  file: rollout/measure.py
   old: 'with models.use(role):'
   new: 'with models.use("policy" if role == "reference" else role):'
   peers: 9

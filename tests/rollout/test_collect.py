@@ -16,7 +16,8 @@ from fairlead.conformance.staged import assemble_run
 from fairlead.conformance.tasks import Task
 from fairlead.data.rendering.render import Tree
 from fairlead.models.roles import Models
-from fairlead.rollout.collect import SPOT_CHECK_EVERY, Collector, Experience, group_by_prompt, measure_tokens
+from fairlead.rollout.collect import SPOT_CHECK_EVERY, Collector, Experience, group_by_prompt
+from fairlead.rollout.measure import measure_tokens
 from fairlead.types import Prompt, Rollout, Scores, Support
 
 TASK = Task("abc", 2, ("a b", "b c", "c a", "a a"), seed=5)

@@ -10,7 +10,7 @@ import time
 import pytest
 import torch
 from tests.census.models import build_tokenizer
-from tests.data.test_peer_templates import SPECIAL, TEMPLATES
+from tests.data.rendering.test_peer_templates import SPECIAL, TEMPLATES
 from tests.families import CONFIGS, build_prepared_base
 from tests.tiny import build_tiny_base, build_tiny_tokenizer, randomize_weights
 
@@ -19,13 +19,13 @@ from fairlead.data.rendering.tool_calls import ToolCall, find_call_syntax
 from fairlead.errors import ConfigError, DataError, TrainingError
 from fairlead.models.roles import Models
 from fairlead.rollout.buffer import Experience, group_by_prompt, select_support, support_of
-from fairlead.rollout.collect import measure_tokens
 from fairlead.rollout.engines import slot_decoder, slots
 from fairlead.rollout.engines.logits import Response
 from fairlead.rollout.engines.native import NativeSampler
 from fairlead.rollout.episodes.metrics import measure_episodes
 from fairlead.rollout.episodes.sampler import EpisodeSampler
 from fairlead.rollout.episodes.toolbox import Toolbox
+from fairlead.rollout.measure import measure_tokens
 from fairlead.rollout.rewards import open_reward
 from fairlead.rollout.rows import build_sample_rows
 from fairlead.types import Demonstration, Prompt, Sampling, interleave

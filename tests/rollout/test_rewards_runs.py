@@ -16,9 +16,10 @@ from fairlead.evaluation import evaluate
 from fairlead.memory.plan import plan_run
 from fairlead.models.saving.save import save_model
 from fairlead.pipeline.spec import require_inputs
-from fairlead.run.build import PythonInputs, build_models
+from fairlead.run.build import PythonInputs
 from fairlead.run.manifest import fingerprint_inputs
 from fairlead.run.resolve import resolve
+from fairlead.run.roles import build_models
 from fairlead.run.train import train
 from fairlead.tracking import tree_sha256
 

@@ -14,7 +14,7 @@ from torch import Tensor
 from fairlead.algorithms import find
 from fairlead.run.build import PythonInputs, assemble
 from fairlead.run.resolve import resolve
-from fairlead.training.loop import backward
+from fairlead.training.gradient import backward
 from fairlead.training.sharded_tensors import get_local_rows, get_local_shard
 from fairlead.types import Ranks
 

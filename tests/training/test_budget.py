@@ -17,8 +17,8 @@ from fairlead.devices import is_out_of_memory
 from fairlead.errors import TrainingError
 from fairlead.memory.plan import plan_run, with_budget
 from fairlead.models.roles import Models
-from fairlead.run.build import build_models
 from fairlead.run.resolve import resolve
+from fairlead.run.roles import build_models
 from fairlead.training.budget import TokenBudget
 from fairlead.training.early_stopping import EarlyStopping
 from fairlead.training.loop import _accumulate_within_memory

@@ -27,7 +27,7 @@ from fairlead.models.roles import Models
 from fairlead.run.build import PythonInputs, assemble
 from fairlead.run.resolve import resolve
 from fairlead.training.fsdp import shard
-from fairlead.training.loop import backward
+from fairlead.training.gradient import backward
 from fairlead.training.sharded_tensors import StoredTensors, get_local_rows, get_local_shard, write
 from fairlead.types import Ranks
 

@@ -16,7 +16,8 @@ from fairlead.config import AdapterSection, OptimSection
 from fairlead.data.pack import token_batch
 from fairlead.errors import TrainingError
 from fairlead.models.roles import Models
-from fairlead.training.loop import Clock, backward, evaluate, run
+from fairlead.training.gradient import backward, evaluate
+from fairlead.training.loop import Clock, run
 from fairlead.training.optim import Optimizer
 from fairlead.types import Mean, Metrics, Outputs, Pace, Pass, Progress, Term, TokenBatch
 

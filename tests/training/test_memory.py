@@ -13,7 +13,7 @@ from fairlead.algorithms import dpo, ppo, sft
 from fairlead.data.pack import preference_batch, token_batch
 from fairlead.data.rendering.render import Tree
 from fairlead.ops import logprobs
-from fairlead.training.loop import backward
+from fairlead.training.gradient import backward
 
 
 class LargestTensor(TorchDispatchMode):
@@ -57,7 +57,7 @@ def test_a_step_never_materialises_the_logits_of_its_rows(algorithm: str, monkey
 def test_measuring_a_rollout_never_materialises_its_full_logits(monkeypatch: pytest.MonkeyPatch) -> None:
     from tests.tiny import build_tiny_models
 
-    from fairlead.rollout.collect import measure_tokens
+    from fairlead.rollout.measure import measure_tokens
 
     monkeypatch.setattr(logprobs, "CHUNK_ELEMENTS", 3200)
     monkeypatch.setattr(logprobs, "MIN_CHUNK_ROWS", 1)

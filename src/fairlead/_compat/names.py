@@ -246,8 +246,10 @@ RELOCATED: dict[str, dict[str, str]] = {
     "report.views": {"report.overoptimisation_view": "check_overoptimisation"},
     "rollout.collect": {"rollout.buffer": "select_support"},
     "rollout.engines.vllm": {"rollout.settings": "GPU_SHARE"},
+    "training.loop": {"training.gradient": "DUMMY_BATCH evaluate select_passes total_counts"},
     "run.build": {
         "run.data": "load_data",
+        "run.tokenizer": "TOKENIZER_TEXTS",
         "run.steering": "add_steering",
         "monitoring.previews": "choose_preview_prompts",
     },

@@ -49,14 +49,16 @@ def pair_loss(
     ratios = transformed_log_ratios(outputs, batch, settings)
     chosen = ratios[batch.chosen]
     rejected = ratios[batch.rejected]
-    if (offset := _compute_offset(batch, settings)) is not None:
+    offset = _compute_offset(batch, settings)
+    if offset is not None:
         chosen = chosen + offset / settings.beta
     kwargs = {key: getattr(settings, key) for key in get_loss_settings(loss)}
     kwargs |= {key: batch.statistics[f"{name}/{key}"] for key in loss.statistics}
     losses = loss.function(chosen, rejected, **kwargs)
     if settings.weighting == "wpo":
         losses = losses * _compute_wpo_weights(outputs, batch)
-    return losses.sum(), pair_metrics(outputs, batch, settings.beta * ratios.detach()) if measures else {}
+    metrics = pair_metrics(outputs, batch, settings.beta * ratios.detach()) if measures else {}
+    return losses.sum(), metrics
 
 
 def _compute_offset(batch: PreferenceBatch, settings: LossSettings) -> Tensor | None:
@@ -146,8 +148,13 @@ def loss_pass(settings: LossSettings, *, moves: bool = False, temperature: float
             measures = not any(term.unit == "pair" for term in terms)
             fn = partial(pair_loss, name=name, settings=settings, measures=measures)
             terms.append(Term(name, "pair", fn, weight))
-    needs = {"logprobs", *({"collision"} if settings.weighting == "wpo" else ())}
-    needs |= {{"entropy": "entropy", "logits": "mean_logit"}[name] for name in settings.measure}
+    needs = {"logprobs"}
+    if settings.weighting == "wpo":
+        needs.add("collision")
+    if "entropy" in settings.measure:
+        needs.add("entropy")
+    if "logits" in settings.measure:
+        needs.add("mean_logit")
     needs_prepare = moves or _couples_pairs(settings)
     return Pass(
         "policy",
@@ -184,16 +191,18 @@ def evaluation(stage: RunContext[Settings]) -> Callable[[], dict[str, float]]:
 def _build_source(stage: RunContext[Settings], records: Sequence[Preference], split: str) -> DatasetSource:
     trees, kept = stage.trees(records, split)
     reference: Sequence[list[Tensor]] | None = None
-    dataset = stage.dataset_source(
-        count_tokens(trees),
-        lambda indices: preference_batch(
+
+    def collate(indices: Sequence[int]) -> PreferenceBatch:
+        return preference_batch(
             [trees[i] for i in indices],
             packed=stage.packed,
             pad_id=stage.pad_id,
             margins=[records[kept[i]].margin for i in indices] if stage.settings.margin_coef else None,
             reference_logprobs=None if reference is None else [row for i in indices for row in reference[i]],
-        ),
-    )
+        )
+
+    # The data set comes first, because the reference is computed only for the rows that it will read.
+    dataset = stage.dataset_source(count_tokens(trees), collate)
     if not stage.settings.ref_model_sync_steps:
         reference = reference_logprobs(stage, trees, dataset.read() if split == "train" else None)
     return dataset

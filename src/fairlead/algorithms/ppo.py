@@ -47,7 +47,9 @@ def passes(settings: Settings) -> tuple[Pass, ...]:
             Pass("policy", terms, needs, settings.temperature, batch=RolloutBatch),
             Pass("value", (value,), frozenset(value_needs), batch=RolloutBatch),
         ]
-    return (*model_passes, *([mixed_pass(settings.ptx)] if settings.ptx is not None else []))
+    if settings.ptx is not None:
+        model_passes.append(mixed_pass(settings.ptx))
+    return tuple(model_passes)
 
 
 def estimate(experience: Experience, shaped: ShapedRewards, *, settings: Settings) -> Estimate:

@@ -15,7 +15,7 @@ from fairlead.algorithms.shared.context import RunContext
 from fairlead.conformance.tasks import Task
 from fairlead.run.build import PythonInputs, assemble
 from fairlead.run.resolve import resolve
-from fairlead.training.loop import backward
+from fairlead.training.gradient import backward
 from fairlead.types import Pass
 
 PERTURBATION_STD = 0.1

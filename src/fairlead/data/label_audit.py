@@ -292,7 +292,7 @@ def _describe_column(name: str, column: _UsedColumn) -> str:
     for value, meaning in sorted(column.meanings.items()):
         groups[responses.get(meaning or "", meaning or "unknown")].append(value)
     parts = (
-        f"{'|'.join(values[:3])}{'|...' * (len(values) > 3)} -> {meaning} "
+        f"{'|'.join(values[:3])}{'|...' if len(values) > 3 else ''} -> {meaning} "
         f"({sum(column.counts[value] for value in values):,})"
         for meaning, values in groups.items()
     )

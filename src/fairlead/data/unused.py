@@ -80,7 +80,8 @@ def warn_of_unused_content(rows: Iterable[Row], record: RecordType, **options: A
         ]
     remedy = "" if record is Prompt else f"; otherwise set data.ignore_columns=[{','.join(names)}]"
     return [
-        f"warning: the model does not see the column{'s' * (len(names) > 1)} {', '.join(names)}. If it needs that "
+        f"warning: the model does not see the column{'s' if len(names) > 1 else ''} {', '.join(names)}. "
+        "If it needs that "
         f"text, add it to the prompt, or append a column with data.columns='{{context: {names[0]}}}'{remedy}"
     ]
 

@@ -49,8 +49,8 @@ from fairlead.evaluation.responses import (
 from fairlead.evaluation.reward_models import evaluate_reward_model, select_label
 from fairlead.evaluation.tasks import find_harness, run_tasks
 from fairlead.models.merge.whole import get_merged_folder
-from fairlead.rollout.collect import measure_tokens
 from fairlead.rollout.episodes.toolbox import Toolbox
+from fairlead.rollout.measure import measure_tokens
 from fairlead.rollout.rewards.environment import find_environment_rewards
 from fairlead.rollout.settings import TOOL_TIMEOUT
 from fairlead.run.arguments import EnvironmentFactory, Location

@@ -10,7 +10,7 @@ from fairlead.diagnostics.statistics import (
     estimate_proportion,
 )
 from fairlead.evaluation.responses import Plan, SampledRun, as_text
-from fairlead.rollout.collect import measure_tokens
+from fairlead.rollout.measure import measure_tokens
 from fairlead.types import Preference
 
 ACCURACY = "rewards/accuracies"

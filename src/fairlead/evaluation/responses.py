@@ -29,11 +29,11 @@ from fairlead.evaluation.judge import Judge
 from fairlead.models.roles import Models
 from fairlead.ops.kl import k1
 from fairlead.rollout.buffer import group_by_prompt
-from fairlead.rollout.collect import measure_tokens
 from fairlead.rollout.engines.native import NativeSampler
 from fairlead.rollout.episodes.batches import sample_and_score
 from fairlead.rollout.episodes.sampler import EpisodeSampler
 from fairlead.rollout.episodes.toolbox import Toolbox
+from fairlead.rollout.measure import measure_tokens
 from fairlead.rollout.rewards import EnsembleReward, ModelReward, open_reward
 from fairlead.rollout.rewards.settings import RewardLike
 from fairlead.rollout.rewards.validate import fill_missing

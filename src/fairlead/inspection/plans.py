@@ -17,8 +17,8 @@ from fairlead.memory.fit import with_trials
 from fairlead.memory.meta import find_bundled_config
 from fairlead.memory.plan import Plan, plan_run
 from fairlead.rollout.rewards import model_paths
-from fairlead.run.build import build_models
 from fairlead.run.resolve import resolve
+from fairlead.run.roles import build_models
 
 
 def inspect_recipe(

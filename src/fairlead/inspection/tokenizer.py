@@ -8,7 +8,8 @@ from typing import Any
 from fairlead.config import Recipe
 from fairlead.data.rendering.render import Renderer
 from fairlead.models.loading.load import load_recipe_tokenizer, load_tokenizer
-from fairlead.run.build import build_renderer, iter_tokenizer_texts
+from fairlead.run.build import build_renderer
+from fairlead.run.tokenizer import iter_tokenizer_texts
 
 
 def load_renderer(recipe: Recipe, records: Sequence[Any]) -> Renderer:

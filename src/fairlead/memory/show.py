@@ -34,7 +34,7 @@ def summary(plan: Plan) -> list[str]:
     peak = f"{'at most' if _is_upper_bound(plan) else 'about'} {format_bytes(plan.worst)}"
     messages = [
         f"model: {plan.architecture}, {plan.layers} layers, {base.parameters:,} parameters "
-        f"({format_bytes(base.weights)}{' on each rank' * bool(plan.gathered)})",
+        f"({format_bytes(base.weights)}{' on each rank' if plan.gathered else ''})",
         f"trainable: {plan.trainable:,} of {plan.parameters:,} parameters ({plan.share:.4%}; {trained_roles})",
         f"memory: {peak} at the peak, {format_bytes(plan.free)} free on {device}",
     ]
@@ -225,7 +225,7 @@ def _describe_working_memory(plan: Plan) -> Section:
         if _is_upper_bound(plan):
             totals.append("upper bound: assumes that records of data.max_length fill train.micro_batch_tokens")
         totals.append(
-            f"training on {step.tokens:,} tokens in {step.rows:,} row{'s' * (step.rows > 1)}: "
+            f"training on {step.tokens:,} tokens in {step.rows:,} row{'s' if step.rows > 1 else ''}: "
             f"{format_bytes(plan.held)} static + {format_bytes(gradients)} gradients + "
             f"{format_bytes(step.bytes)} working = "
             f"{format_bytes(plan.held + gradients + step.bytes)}"

@@ -22,7 +22,7 @@ def list_facts(runs: list[Run]) -> list[str]:
         ", ".join(dict.fromkeys(run.algorithm for run in runs)),
         " to ".join(dict.fromkeys((days[0], days[-1]))) if days else "",
         ", ".join(sorted(devices - {""})),
-        f"seed{'s' * (len(seeds) > 1)} {', '.join(sorted(seeds))}" if seeds else "",
+        f"seed{'s' if len(seeds) > 1 else ''} {', '.join(sorted(seeds))}" if seeds else "",
     ]
     return [fact for fact in facts if fact]
 
@@ -116,7 +116,7 @@ def key_figures(
         if comparison and comparison.mean:
             label = f"change in {comparison.metric} compared with {comparison.reference}"
             mean, bounds = _format_parts(comparison.mean)
-            figures.append((f"{'+' * (comparison.mean.mean > 0)}{mean}", bounds, label))
+            figures.append((f"{'+' if comparison.mean.mean > 0 else ''}{mean}", bounds, label))
             num_better = number(comparison.count(lambda change: change > 0))
             figures.append((num_better, f"of {number(len(comparison.changes))}", "prompts improved"))
         if kl := _get_estimate(run, "kl"):
@@ -141,7 +141,7 @@ def collect_warnings(runs: list[Run], gauges: list[Row], setups: list[Row]) -> l
     if alarmed := [run for run in runs if run.alarms]:
         total = sum(len(run.alarms) for run in alarmed)
         names = ", ".join(run.name for run in alarmed)
-        warnings.append((f"{names} raised {number(total)} alarm{'s' * (total > 1)}.", "alarms"))
+        warnings.append((f"{names} raised {number(total)} alarm{'s' if total > 1 else ''}.", "alarms"))
     warnings += [(f"{gauge['run']}: {gauge['sentence']}", "overoptimisation") for gauge in gauges if gauge["over"]]
     if len(setups) > 1:
         warnings.append(("The runs were evaluated in different ways; compare with care.", "comparison"))

@@ -194,7 +194,10 @@ def _build_tree(group: Sequence[Rollout]) -> Tree:
     first = min(prompts)
     last = max(prompts)
     size = next((index for index, (a, b) in enumerate(zip(first, last, strict=False)) if a != b), len(first))
-    inserts = [((0, each.prompt_ids[size:]),) * (len(each.prompt_ids) > size) + each.inserts for each in group]
+    inserts = [each.inserts for each in group]
+    for index, rollout in enumerate(group):
+        if len(rollout.prompt_ids) > size:
+            inserts[index] = ((0, rollout.prompt_ids[size:]), *rollout.inserts)
     return Tree(first[:size], [rollout.response_ids for rollout in group], inserts=inserts)
 
 

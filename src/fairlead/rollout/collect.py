@@ -11,14 +11,12 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
-from itertools import accumulate, groupby
-from operator import itemgetter
 from typing import TypedDict
 
 import torch
 from torch import Tensor
 
-from fairlead.data.pack import micro_batches, split_by_response, split_large_trees, token_batch
+from fairlead.data.pack import micro_batches, token_batch
 from fairlead.data.rendering.render import Renderer, Tree
 from fairlead.diagnostics.diversity import measure_diversity
 from fairlead.models.roles import Models
@@ -26,6 +24,7 @@ from fairlead.rollout.buffer import Experience, concatenate, group_by_prompt, su
 from fairlead.rollout.engines.remote import ServerSampler
 from fairlead.rollout.episodes.metrics import measure_episodes
 from fairlead.rollout.filters import ResponseFilter
+from fairlead.rollout.measure import measure_tokens
 from fairlead.rollout.prefetch import prefetch_scores
 from fairlead.rollout.rewards.load import WeightedReward
 from fairlead.rollout.rewards.validate import fill_missing, score_share
@@ -49,9 +48,7 @@ from fairlead.types import (
     Sampling,
     Scores,
     ShowProgress,
-    Support,
     no_progress,
-    track_progress,
 )
 
 SPOT_CHECK_EVERY = 8
@@ -126,8 +123,8 @@ class Collector:
                 parts = self.ranks.gather_tensors({} if share is None else share.tensors())
                 shares += [Experience.from_tensors(part) for part in parts if part]
                 all_texts += self.ranks.gather(texts)
-                all_prompts = [*all_prompts, *prompts]
-                num_parts = num_parts + 1
+                all_prompts.extend(prompts)
+                num_parts += 1
                 prompts = refill(concatenate(shares), num_parts)
             if self.ranks.is_main_process:
                 self._save(round_number, all_prompts, concatenate(shares), all_texts)
@@ -167,8 +164,10 @@ class Collector:
         The experience is None if the share is empty.
         """
         # A filter may change or discard a response, so its text is final only without one.
-        prefetch = prefetch_scores(self.sampler, self.reward, self.num_samples)
-        with self._time("sampling"), prefetch if self.screen is None else nullcontext():
+        prefetch = nullcontext()
+        if self.screen is None:
+            prefetch = prefetch_scores(self.sampler, self.reward, self.num_samples)
+        with self._time("sampling"), prefetch:
             rollouts = self.store.sample(
                 self.sampler,
                 round_number,
@@ -316,99 +315,3 @@ class Collector:
             return filled
 
         return fill_with_nan(tokens.behaviour_logprobs), fill_with_nan(tokens.entropy)
-
-
-@torch.no_grad()
-def measure_tokens(
-    models: Models,
-    trees: Sequence[Tree],
-    *,
-    temperature: float,
-    budget: int,
-    support_of: Callable[[Sequence[int]], Support | None] = lambda _: None,
-    policy: bool = True,
-    others: Sequence[str] = ("value", "reference"),
-    entropy: bool = False,
-    whole_kl: bool = False,
-    progress: ShowProgress = no_progress,
-) -> TokenData:
-    """Run the models over the responses in ``trees`` and return their per-token outputs.
-
-    Identical responses to a prompt, which are common once a policy has learned its task, are computed once.
-
-    Args:
-        budget: The number of tokens per forward pass.
-        support_of: Maps response indices to the tokens that could be sampled at their positions.
-        policy: Whether to compute ``behaviour_logprobs``.
-        others: The other roles to run, if the models have them: "value" computes ``value_estimates``, and "reference"
-            computes ``reference_logprobs``.
-        entropy: Whether to compute ``entropy``.
-        whole_kl: Whether to compute ``full_kl``.
-    """
-    tokens = TokenData()
-    # For each role, the fields of `Outputs` to compute and the list that collects each of them.
-    outputs_by_role: dict[str, dict[str, PerToken]] = {"policy": {}}
-    if policy:
-        tokens.behaviour_logprobs = outputs_by_role["policy"]["logprobs"] = []
-    if entropy:
-        tokens.entropy = outputs_by_role["policy"]["entropy"] = []
-    if "value" in models.roles and "value" in others:
-        role = "policy" if models.value_shares_trunk else "value"
-        tokens.value_estimates = outputs_by_role.setdefault(role, {})["values"] = []
-    if "reference" in models.roles and "reference" in others:
-        tokens.reference_logprobs = outputs_by_role.setdefault("reference", {})["logprobs"] = []
-    if whole_kl:
-        tokens.full_kl = []
-    models.prepare_images(tree.prompt for tree in trees)
-    trees, distinct, copies = _remove_copies(trees)
-    trees = split_large_trees(trees, budget, packed=models.forest)
-    offsets = list(accumulate((len(tree.responses) for tree in trees), initial=0))
-    models.eval()
-
-    def measure(pairs: Sequence[tuple[int, int]]) -> list[tuple[PerToken, PerToken]]:
-        """Return pairs of a destination and its new rows. This may be retried, so it must not append anything."""
-        parts: list[Tree] = []
-        for position, own in groupby(pairs, itemgetter(0)):
-            tree = trees[position]
-            indices = [index for _, index in own]
-            parts.append(tree if len(indices) == len(tree.responses) else tree.select(indices))
-        batch = token_batch(parts, packed=models.forest, pad_id=0)
-        responses = [distinct[offsets[tree] + index] for tree, index in pairs]
-        batch = replace(batch, support=support_of(responses))
-        device_batch = batch.to(models.device)
-        results: list[tuple[PerToken, Tensor]] = []
-        for role, destinations in outputs_by_role.items():
-            if destinations:
-                with models.use(role):
-                    outputs = models(device_batch, frozenset(destinations), temperature)
-                results += [(rows, getattr(outputs, name)) for name, rows in destinations.items()]
-        if tokens.full_kl is not None:
-            results.append((tokens.full_kl, models.divergence(device_batch, temperature)))
-        return [(destination, split_by_response(values.float().cpu(), batch)) for destination, values in results]
-
-    groups = micro_batches([tree.num_tokens for tree in trees], budget, packed=models.forest)
-    for group in track_progress(groups, progress("log-probabilities of responses", len(trees), "prompts")):
-        # Each item is one response of a tree, so that even a single prompt can be split if memory runs out.
-        pairs = [(tree, index) for tree in group for index in range(offsets[tree + 1] - offsets[tree])]
-        for results in models.batch_limits.map("computing log-probabilities", measure, pairs):
-            for destination, rows in results:
-                destination.extend(rows)
-    models.train()
-    for rows in (tokens.full_kl, *(rows for outputs in outputs_by_role.values() for rows in outputs.values())):
-        if rows is not None:
-            rows[:] = [rows[position] for position in copies]
-    return tokens
-
-
-def _remove_copies(trees: Sequence[Tree]) -> tuple[list[Tree], list[int], list[int]]:
-    """Return the trees with distinct responses, the former indices of those, and each response's new index."""
-    reduced = list[Tree]()
-    distinct = list[int]()
-    copies = list[int]()
-    for tree in trees:
-        keys = list(zip(tree.responses, tree.inserts, strict=True))
-        firsts = sorted({keys.index(key) for key in keys})
-        distinct += [len(copies) + index for index in firsts]
-        copies += [len(distinct) - len(firsts) + firsts.index(keys.index(key)) for key in keys]
-        reduced.append(tree if len(firsts) == len(keys) else tree.select(firsts))
-    return reduced, distinct, copies

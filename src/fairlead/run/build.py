@@ -3,49 +3,35 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import chain, islice
+from itertools import chain
 from pathlib import Path
-from typing import Any, Literal, TypedDict
+from typing import Any
 
 import torch
 
 from fairlead import messages
-from fairlead.algorithms.settings.ppo import ValueSettings
-from fairlead.algorithms.settings.reward import Settings as RewardSettings
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.episodes import create_toolbox
 from fairlead.config import Recipe
 from fairlead.config.automatic import fill_pending, is_pending
-from fairlead.data.filters import check_trainable, get_responses, get_turn_texts
+from fairlead.data.filters import check_trainable
 from fairlead.data.records import summarise_counts
 from fairlead.data.rendering.render import Renderer
 from fairlead.data.sources import Counts, clip
-from fairlead.errors import ConfigError, ModelError
+from fairlead.errors import ConfigError
 from fairlead.memory.fit import require_room
 from fairlead.memory.meta import model_config
 from fairlead.memory.plan import Plan, plan_run
 from fairlead.memory.show import forecast
 from fairlead.memory.texts import tokenize_sample
-from fairlead.models.architecture import get_max_positions, is_encoder, require_supported
+from fairlead.models.architecture import get_max_positions
 from fairlead.models.fast.fast_paths import FastPaths
-from fairlead.models.loading.load import (
-    Base,
-    add_tokens,
-    load_recipe_tokenizer,
-    load_tokenizer,
-    resolve_folder,
-)
-from fairlead.models.loading.reward_start import limit_encoder_length
-from fairlead.models.lora.adapters import StartAdapter
-from fairlead.models.precision import choose_autocast_dtype, describe_precision_risks
+from fairlead.models.precision import describe_precision_risks
 from fairlead.models.roles import Models
-from fairlead.models.roles.role_layout import RewardWeights, ValueTrunk
 from fairlead.monitoring.safeguards import Safeguards, has_safeguards
-from fairlead.rollout.rewards import ModelSource, shared_reward, sources
 from fairlead.rollout.rewards.settings import has_learned_reward
 from fairlead.run import images
 from fairlead.run.automatic import count_rows, describe_choices
@@ -60,13 +46,12 @@ from fairlead.run.rendering import (
     warn_of_unread_arguments,
 )
 from fairlead.run.resolve import resolve
+from fairlead.run.roles import build_models
 from fairlead.run.starting_model import LOADER_VERSION, check_attention, choose_device, handle_untrained_end, load_start
+from fairlead.run.tokenizer import iter_tokenizer_texts, load_run_tokenizer
 from fairlead.tracking.progress import redirect_transformers_bars
 from fairlead.training.budget import TokenBudget
-from fairlead.types import PAIR_TEMPLATE, Algorithm, Prompt, Ranks, Record, ShowProgress, Text, no_progress
-
-TOKENIZER_TEXTS = 200_000
-"""The maximum number of records on which a new tokenizer is trained."""
+from fairlead.types import Algorithm, Prompt, Ranks, Record, ShowProgress, Text, no_progress
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,7 +103,7 @@ def assemble(
         recipe, records, heldout, counts = load_splits(
             recipe, record, replace(given, audits_labels=not setup.predates_checks), progress
         )
-        tokenizer, trained = _load_tokenizer(recipe, given, iter_tokenizer_texts(records), role)
+        tokenizer, trained = load_run_tokenizer(recipe, given, iter_tokenizer_texts(records), role)
     first_image = next((count.first_image for count in counts.values() if count.first_image), "")
     digests = images.list_images(chain(records, heldout)) if first_image or given.splits else []
     if digests:
@@ -242,7 +227,8 @@ def _load_models(
     end_notes = ()
     if setup.role == "policy" and setup.algorithm.record(recipe.settings) is not Text and not is_legacy:
         trained_recipe, end_notes = handle_untrained_end(recipe, base, renderer)
-        renderer = build_renderer(recipe, renderer.tokenizer, template) if end_notes else renderer
+        if end_notes:
+            renderer = build_renderer(recipe, renderer.tokenizer, template)
     limit = get_max_positions(base.model.config)
     if limit is not None and renderer.max_length > limit:
         raise ConfigError(
@@ -268,7 +254,9 @@ def _choose_generation_batch(recipe: Recipe, setup: _Setup, plan: Plan | None) -
     key = f"{setup.algorithm.name}.generation_batch_size"
     if not is_pending(recipe, key):
         return recipe
-    rows = (plan and plan.generation_batch_size) or recipe.settings.generation_batch_size
+    rows = recipe.settings.generation_batch_size
+    if plan is not None and plan.generation_batch_size:
+        rows = plan.generation_batch_size
     return fill_pending(recipe, {key: min(setup.ranks.gather(rows))})
 
 
@@ -314,138 +302,5 @@ def _read_manifest(folder: Path) -> dict[str, Any]:
     return json.loads(path.read_text("utf-8")) if path.is_file() else {}
 
 
-def build_models(
-    recipe: Recipe,
-    algorithm: Algorithm[Any],
-    base: Base,
-    device: torch.device,
-    objects: Mapping[str, Any] | None = None,
-) -> Models:
-    """Build the roles of a run on its base model. With a base on the meta device, this plans a run on ``device``."""
-    settings = recipe.settings
-    section = recipe.model
-    roles = tuple(algorithm.roles(settings))
-    if "reference" not in roles and has_safeguards(recipe, objects or {}):
-        roles = (*roles, "reference")
-    reference = algorithm.reference(settings)
-    copied = "reference" in roles and reference != "first"
-    if section.roles == "shared" and copied and not (section.adapter or section.num_layers_unfrozen):
-        raise ConfigError(
-            "model.roles=shared does not work with full fine-tuning: there is no frozen base model to share",
-            hint="set model.adapter=lora, or model.num_layers_unfrozen, or model.roles=auto",
-        )
-    if section.offload_activations and device.type == "cpu":
-        raise ConfigError(
-            "model.offload_activations moves activations from a GPU to the CPU, and this run is on the CPU",
-            hint="set model.gradient_checkpointing=true, which reduces activation memory on any device",
-        )
-    reward, unshared_reason = shared_reward(next(iter(algorithm.inputs(settings).rewards.values()), None), section)
-    models = Models(
-        base,
-        roles,
-        adapter=section.adapter,
-        num_layers_unfrozen=section.num_layers_unfrozen,
-        reward=reward,
-        separate=section.roles == "separate",
-        reference=reference,
-        reward_heads=settings.reward_heads if isinstance(settings, RewardSettings) else None,
-        zero_score_head=isinstance(settings, RewardSettings) and settings.has_zero_head,
-        compared=algorithm.disable_dropout,
-        gradient_checkpointing=section.gradient_checkpointing,
-        offload_activations=section.offload_activations,
-        seed=recipe.seed,
-        autocast=choose_autocast_dtype(section, device),
-        **_read_value_options(recipe, reward, unshared_reason),
-    )
-    if unshared_reason:
-        models.notes = (*models.notes, f"reward: loaded as a separate model, because {unshared_reason}")
-    return models
-
-
-class _ValueOptions(TypedDict, total=False):
-    value_trunk: ValueTrunk
-    num_value_layers: int
-    value_start: Literal["policy", "reward"]
-    value_weights: RewardWeights | None
-
-
-def _read_value_options(recipe: Recipe, reward: StartAdapter | None, unshared_reason: str) -> _ValueOptions:
-    """Translate the algorithm's `value` section into arguments of `Models`."""
-    value = next((section for _, section in recipe.settings if isinstance(section, ValueSettings)), None)
-    if value is None:
-        return {}
-    weights = None
-    if value.init_from == "reward" and reward is None:
-        weights = _find_reward_weights(recipe.common.reward) if value.backbone == "model" else None
-        if weights is None:
-            raise ConfigError(
-                "value.init_from=reward needs a reward model that shares the policy's base model"
-                + (f": {unshared_reason}" if unshared_reason else ""),
-                hint="use a reward model that is an adapter on the same base, or a fully fine-tuned one with "
-                "value.backbone=model, or set value.init_from=policy",
-            )
-    trunk = value.backbone if value.backbone != "policy" else "detached" if value.detach else "shared"
-    return {
-        "value_trunk": trunk,
-        "num_value_layers": value.num_layers or 1,
-        "value_start": value.init_from,
-        "value_weights": weights,
-    }
-
-
-def _find_reward_weights(reward: Any) -> RewardWeights | None:
-    """Return the weights of the first reward that is a full model and not an adapter."""
-    for source in sources(reward):
-        if not isinstance(source, ModelSource):
-            continue
-        for path in source.paths:
-            folder = resolve_folder(path)
-            if folder is not None and not (folder / "adapter_config.json").is_file():
-                return RewardWeights(folder, 0.25 if source.use == "probability" else 1.0)
-    return None
-
-
 def _serialize_counts(counts: Counts) -> dict[str, Any]:
     return {"read": counts.read, "kept": counts.kept, "cut": 0, "dropped": dict(counts.dropped)}
-
-
-def _load_tokenizer(recipe: Recipe, inputs: PythonInputs, texts: Iterator[str], role: str) -> tuple[Any, str | None]:
-    """Return the tokenizer, and the template that the model was trained with if that is known."""
-    tokenizer = inputs.tokenizer
-    template = None
-    if inputs.model is None:
-        if tokenizer is None:
-            return load_recipe_tokenizer(recipe.model, texts, role)
-        if recipe.model.scratch is None:
-            saved, template = load_recipe_tokenizer(recipe.model, (), role)
-            if template == PAIR_TEMPLATE:
-                tokenizer.model_max_length = saved.model_max_length
-    else:
-        if tokenizer is None:
-            tokenizer = _load_saved_tokenizer(recipe.model.tokenizer, inputs.model)
-        require_supported(inputs.model.config, "the given model", role)
-        if is_encoder(inputs.model.config):
-            limit_encoder_length(tokenizer, inputs.model.config)
-            template = PAIR_TEMPLATE
-    if tokenizer.pad_token_id is None:
-        tokenizer.pad_token = tokenizer.eos_token
-    add_tokens(tokenizer, recipe.model)
-    return tokenizer, template
-
-
-def _load_saved_tokenizer(path: str | None, model: Any) -> Any:
-    """Load the tokenizer at ``path``, or else the one in the folder or Hub repository that the model came from."""
-    if path:
-        return load_tokenizer(path)
-    with suppress(ModelError):
-        if model.name_or_path:
-            return load_tokenizer(model.name_or_path)
-    raise ConfigError("a loaded model was given without its tokenizer", hint="pass tokenizer=...")
-
-
-def iter_tokenizer_texts(records: Sequence[Record]) -> Iterator[str]:
-    """Yield the texts on which a new tokenizer is trained."""
-    for record in islice(records, TOKENIZER_TEXTS):
-        if not isinstance(record, Text):
-            yield "\n\n".join(get_turn_texts(record.prompt))
-        yield from get_responses(record)

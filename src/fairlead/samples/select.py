@@ -21,9 +21,9 @@ from fairlead.devices import pick_device
 from fairlead.errors import ConfigError, DataError
 from fairlead.models.loading.load import read_meta, resolve_folder
 from fairlead.ops.sampling import stream_key
-from fairlead.rollout.collect import measure_tokens
 from fairlead.rollout.engines.teacher import open_policy
 from fairlead.rollout.filters import open_discard_rules
+from fairlead.rollout.measure import measure_tokens
 from fairlead.rollout.rewards.validate import MIN_CONSTANT_SAMPLES
 from fairlead.rollout.rows import Row, compute_discard_rates, count_samples_per_prompt, read_samples, rows_to_rollouts
 from fairlead.rollout.select import SelectSettings, select

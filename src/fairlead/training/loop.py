@@ -1,36 +1,25 @@
-"""The training loop: run the passes over the micro-batches, take one optimizer step, and notify the observers.
-
-Each loss term is summed and then divided by the global count of its own unit. The gradient therefore does not depend
-on how a batch is split into micro-batches or across ranks, or on packing and padding, even if terms have different
-units.
-"""
+"""The training loop: run the passes over the micro-batches, take one optimizer step, and notify the observers."""
 
 from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import chain, islice
 from typing import Any, Protocol
 
 import torch
 
 from fairlead import devices
-from fairlead.data.pack import token_batch
-from fairlead.data.rendering.render import Tree
 from fairlead.devices import is_out_of_memory
 from fairlead.errors import TrainingError
 from fairlead.models.roles import Models
 from fairlead.ops.sampling import stream_key
 from fairlead.training.budget import TokenBudget
+from fairlead.training.gradient import SINGLE_PROCESS, backward
 from fairlead.training.loss_scale import LossScale
 from fairlead.training.optim import Optimizer
-from fairlead.types import Mean, Metrics, Observer, Outputs, Pace, Pass, Progress, Ranks, Rounds, Source, TokenBatch
-
-SINGLE_PROCESS = Ranks()
-DUMMY_BATCH = token_batch([Tree((0,), ((0,),))], packed=True, pad_id=0)
-"""With sharded weights, a rank that has run out of micro-batches runs this one to stay in step with the others."""
+from fairlead.types import Observer, Pace, Pass, Progress, Ranks, Rounds, Source, TokenBatch
 
 
 @dataclass(slots=True)
@@ -127,10 +116,12 @@ def run(
         if pace.fresh:
             optimizer.reset_state()
         torch.manual_seed(stream_key(seed, "optimizer", clock.step))  # All ranks must round in the same way.
-        metrics["learning_rate"] = optimizer.step(clock.step, pace.rate) if finite else optimizer.skip()
-        clock.tokens += int(ranks.sums({"tokens": sum(batch.num_tokens for batch in micro_batches)})["tokens"])
         if finite:
+            metrics["learning_rate"] = optimizer.step(clock.step, pace.rate)
             metrics["grad_norm"] = norm
+        else:
+            metrics["learning_rate"] = optimizer.skip()
+        clock.tokens += int(ranks.sums({"tokens": sum(batch.num_tokens for batch in micro_batches)})["tokens"])
         metrics |= source.after_step(metrics)
         notify(metrics | measure(clock.step))
         if stop():
@@ -179,207 +170,4 @@ def _accumulate_within_memory(
 
 
 def _count_micro_batches(micro_batches: Sequence[TokenBatch], ranks: Ranks) -> float:
-    return ranks.sums({"": len(micro_batches)})[""]
-
-
-def backward(
-    models: Models,
-    passes: Sequence[Pass],
-    micro_batches: Sequence[TokenBatch],
-    ranks: Ranks = SINGLE_PROCESS,
-    *,
-    step: int = 0,
-    loss_scale: float = 1.0,
-    added: tuple[Pass, Sequence[TokenBatch]] | None = None,
-) -> dict[str, float]:
-    """Accumulate one step's gradient over all ``ranks``, multiplied by ``loss_scale``. Return the step's metrics.
-
-    ``added`` is a regulariser's pass with its micro-batches, which the other passes do not see.
-    """
-    added_passes = [added[0]] if added else []
-    added_batches = added[1] if added else []
-    counts = ranks.sums(total_counts([*micro_batches, *added_batches]))
-    _check_counts(passes, counts, step)
-    pass_metrics: dict[int, Metrics] = {}
-    with ranks.shared_errors():
-        prepared = _prepare_batches(models, passes, micro_batches, ranks)
-        while True:
-            try:
-                schedule = chain(
-                    _schedule_passes(passes, prepared, ranks), _schedule_passes(added_passes, added_batches, ranks)
-                )
-                pass_metrics = _accumulate(models, schedule, counts, loss_scale)
-                break
-            except Exception as error:  # Ranks exchange nothing here unless they are sharded, so one can start again.
-                if ranks.is_sharded or not models.fall_back(error):
-                    raise
-            models.zero_grad()
-            torch.manual_seed(torch.initial_seed())  # The same dropout as in the failed attempt.
-    with ranks.shared_errors():  # Reading the metrics waits for the device, so all ranks must have finished first.
-        host_metrics = dict(zip(pass_metrics, _to_floats(pass_metrics.values()), strict=True))
-        for index, metrics in host_metrics.items():
-            loss = float(metrics["loss"].sum)
-            if not math.isfinite(loss):
-                values = {name: mean.value for name, mean in metrics.items()}
-                hint = "lower optim.learning_rate, or check the data in this step"
-                if models.multiplies_in == torch.float16:
-                    hint += "; if float16 overflowed, set model.dtype=float32"
-                raise TrainingError(f"step {step}: forward pass {index} has loss {loss}: {values}", hint)
-    ranks.sum_gradients(models.trainable.values())
-    return _reduce_metrics(host_metrics.values(), ranks)
-
-
-def _accumulate(
-    models: Models, schedule: Iterable[tuple[Pass, TokenBatch | None]], counts: Mapping[str, float], loss_scale: float
-) -> dict[int, Metrics]:
-    metrics: dict[int, Metrics] = {}
-    for index, (model_pass, batch) in enumerate(schedule):
-        with models.use(model_pass.role):
-            if batch is None:
-                models(DUMMY_BATCH.to(models.device), model_pass.needs).zero_loss.backward()
-                continue
-            loss, metrics[index] = _compute_loss(models, model_pass, batch.to(models.device), counts)[:2]
-            (loss * loss_scale).backward()
-    return metrics
-
-
-def _schedule_passes(
-    passes: Sequence[Pass], micro_batches: Sequence[TokenBatch], ranks: Ranks
-) -> Iterator[tuple[Pass, TokenBatch | None]]:
-    """Yield each pass with its micro-batch, in the order in which they run.
-
-    With sharded weights, all ranks must run each pass equally often, so a rank with fewer micro-batches yields None.
-    """
-    if not ranks.is_sharded:
-        yield from ((model_pass, batch) for batch in micro_batches for model_pass in select_passes(passes, batch))
-        return
-    for model_pass in passes:
-        batches = [batch for batch in micro_batches if isinstance(batch, model_pass.batch)]
-        longest = max(ranks.gather(len(batches)))
-        yield from ((model_pass, batch) for batch in [*batches, *[None] * (longest - len(batches))])
-
-
-@torch.no_grad()
-def evaluate(
-    models: Models,
-    passes: Sequence[Pass],
-    micro_batches: Iterable[TokenBatch],
-    ranks: Ranks = SINGLE_PROCESS,
-    observe: Callable[[int, Outputs, TokenBatch], None] = lambda *_: None,
-) -> dict[str, float]:
-    """Compute the training losses and metrics over all ``micro_batches``, without gradients.
-
-    The micro-batches are dealt out to the ranks in turn. ``observe`` receives the index of each micro-batch, its
-    outputs and the batch itself.
-    """
-    batches = list(islice(micro_batches, ranks.rank, None, ranks.size))
-    counts = ranks.sums(total_counts(batches))
-    pass_metrics: list[Metrics] = []
-    models.eval()
-    try:
-        with models.gathered_weights():
-            for turn, batch in enumerate(_prepare_batches(models, passes, batches, ranks)):
-                batch = batch.to(models.device)
-                for model_pass in select_passes(passes, batch):
-                    with models.use(model_pass.role):
-                        _, metrics, outputs = _compute_loss(models, model_pass, batch, counts)
-                    pass_metrics.append(metrics)
-                    observe(turn * ranks.size + ranks.rank, outputs, batch)
-    finally:
-        models.train()
-    return _reduce_metrics(_to_floats(pass_metrics), ranks)
-
-
-def _to_floats(pass_metrics: Collection[Metrics]) -> list[Metrics]:
-    """Convert the metrics from tensors to floats, synchronising with the device only once."""
-    means = [mean for metrics in pass_metrics for mean in metrics.values()]
-    tensors = [x for mean in means for x in (mean.sum, mean.count) if isinstance(x, torch.Tensor)]
-    device = max((x.device for x in tensors), key=lambda device: device.type != "cpu", default=None)
-    numbers = iter(torch.stack([x.to(device).reshape(()) for x in tensors]).tolist() if tensors else ())
-
-    def read(mean: Mean) -> Mean:
-        return Mean(*(next(numbers) if isinstance(x, torch.Tensor) else float(x) for x in (mean.sum, mean.count)))
-
-    return [{name: read(mean) for name, mean in metrics.items()} for metrics in pass_metrics]
-
-
-def _reduce_metrics(pass_metrics: Iterable[Metrics], ranks: Ranks) -> dict[str, float]:
-    """Average the metrics over all passes and ranks."""
-    local = Metrics()
-    totals = Metrics()
-    for metrics in pass_metrics:
-        _add_metrics(local, metrics)
-    for rank_metrics in ranks.gather({name: (mean.sum, mean.count) for name, mean in local.items()}):
-        _add_metrics(totals, {name: Mean(*mean) for name, mean in rank_metrics.items()})
-    return {name: mean.value for name, mean in totals.items()}
-
-
-@torch.no_grad()
-def _prepare_batches(
-    models: Models, passes: Sequence[Pass], micro_batches: Sequence[TokenBatch], ranks: Ranks
-) -> Sequence[TokenBatch]:
-    """Run each pass's ``prepare`` function, which adds statistics of the whole step to the micro-batches."""
-    for model_pass in passes:
-        if model_pass.prepare is not None:
-
-            def call(
-                batch: TokenBatch, needs: frozenset[str], /, *, role: str | None = None, current: Pass = model_pass
-            ) -> Outputs:
-                with models.use(role or current.role):
-                    return models(batch.to(models.device), needs, current.temperature)
-
-            with models.gathered_weights():
-                micro_batches = model_pass.prepare(call, micro_batches, ranks)
-    return micro_batches
-
-
-def select_passes(passes: Sequence[Pass], batch: TokenBatch) -> Iterator[Pass]:
-    return (model_pass for model_pass in passes if isinstance(batch, model_pass.batch))
-
-
-def total_counts(batches: Sequence[TokenBatch]) -> dict[str, float]:
-    counts: dict[str, float] = {}
-    for batch in batches:
-        for unit, number in batch.counts.items():
-            counts[unit] = counts.get(unit, 0.0) + number
-    return counts
-
-
-def _compute_loss(
-    models: Models, model_pass: Pass, batch: TokenBatch, counts: Mapping[str, float]
-) -> tuple[torch.Tensor, Metrics, Outputs]:
-    """Return one pass's contribution to the step's loss, with its metrics and outputs. This does not synchronise."""
-    outputs = models(batch, model_pass.needs, model_pass.temperature, uniform=model_pass.same_weight_per_token)
-    metrics: Metrics = {}
-    losses: list[torch.Tensor] = []
-    for term in model_pass.terms:
-        loss_sum, term_metrics = term.fn(outputs, batch)
-        losses.append(term.weight * loss_sum / counts[term.unit])
-        for name, mean in term_metrics.items():  # Detached, so that the metrics do not keep the graph alive.
-            detached = (x.detach() if isinstance(x, torch.Tensor) else x for x in (mean.sum, mean.count))
-            metrics[name] = Mean(*detached)
-        metrics["loss"] = Mean(torch.stack(losses).sum().detach(), 0.0)
-        metrics[f"loss/{term.name}"] = Mean(loss_sum.detach(), batch.counts[term.unit])
-    if outputs.has("router_loss"):
-        unit = model_pass.terms[0].unit
-        losses.append(models.router_loss_coef * outputs.router_loss * batch.counts[unit] / counts[unit])
-        metrics["loss"] = Mean(torch.stack(losses).sum().detach(), 0.0)
-        metrics["loss/router"] = Mean(outputs.router_loss.detach() * batch.counts[unit], batch.counts[unit])
-    return torch.stack(losses).sum(), metrics, outputs
-
-
-def _add_metrics(metrics: Metrics, more: Metrics) -> None:
-    """Add ``more`` to ``metrics`` in place. The parts of ``loss`` are already normalised, so its count stays 1."""
-    for name, mean in more.items():
-        metrics[name] = metrics[name] + mean if name in metrics else mean
-        if name == "loss":
-            metrics[name] = Mean(metrics[name].sum, 1.0)
-
-
-def _check_counts(passes: Sequence[Pass], counts: Mapping[str, float], step: int) -> None:
-    for unit in {term.unit for model_pass in passes for term in model_pass.terms}:
-        if not counts.get(unit):
-            raise TrainingError(
-                f"step {step}: no {unit} in the batch contributes to the loss",
-                hint="all of them are masked: check data.max_length and the responses",
-            )
+    return ranks.sums({"batches": len(micro_batches)})["batches"]

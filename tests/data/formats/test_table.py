@@ -31,7 +31,7 @@ def test_every_format_is_documented_with_its_fields() -> None:
 @pytest.mark.parametrize("kind", list(UNSUPPORTED_LMFLOW_TYPES))
 def test_lmflow_types_without_text_are_rejected_with_a_reason(kind: str) -> None:
     row = Row({"value": 1.5, "text": "a"}, "a.json:1 instance 1", kind)
-    with pytest.raises(DataError, match=rf"a\.json:1 instance 1: LMFlow's type {kind} is not supported: its rows"):
+    with pytest.raises(DataError, match=rf"a\.json:1 instance 1: LMFlow's type {kind} is not supported: .*its rows"):
         recognise(row)
 
 

@@ -191,14 +191,14 @@ def test_a_separate_reasoning_field_is_kept(key: str) -> None:
     assert record.response == make_turn("assistant", "a", reasoning_content="hm")
 
 
-@pytest.mark.parametrize("kind", ["image", "image_url", "audio", "input_audio", "video"])
-def test_non_text_parts_are_rejected_with_a_reason(kind: str) -> None:
-    with pytest.raises(DataError, match=rf"part of type '{kind}', which is not supported.*\nhint: Fairlead reads text"):
+@pytest.mark.parametrize("kind", ["audio", "input_audio", "video"])
+def test_audio_and_video_parts_are_rejected_with_a_reason(kind: str) -> None:
+    with pytest.raises(DataError, match=rf"part of type '{kind}', which is not supported.*\nhint: Fairlead reads only"):
         parse(make_row(make_turn("user", [{"type": kind, "value": "x"}]), make_turn("assistant", "a")))
 
 
-def test_a_row_with_images_is_rejected() -> None:
-    with pytest.raises(DataError, match="the row has images, but Fairlead reads text only"):
+def test_a_missing_image_is_named_and_an_empty_list_of_images_is_text() -> None:
+    with pytest.raises(DataError, match=r"a\.jsonl:7: the image 'a\.png' cannot be read"):
         parse(make_row(make_turn("user", "<image>"), make_turn("assistant", "a"), images=["a.png"]))
     assert parse(make_row(make_turn("user", "q"), make_turn("assistant", "a"), images=[])) == Demonstration(
         (make_turn("user", "q"),), "a"

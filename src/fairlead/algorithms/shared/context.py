@@ -34,7 +34,7 @@ from fairlead.rollout.episodes.toolbox import Toolbox
 from fairlead.rollout.rewards.functions import build_trainer_state
 from fairlead.tracking.phases import PhaseTimer
 from fairlead.training.budget import TokenBudget
-from fairlead.training.loop import evaluate
+from fairlead.training.gradient import evaluate
 from fairlead.types import Pass, Prompt, Ranks, ShowProgress, TokenBatch, no_progress
 
 T = TypeVar("T")
@@ -231,7 +231,8 @@ class RunContext(Generic[S]):
             self.notes.append(f"optim.learning_rate={rate:g} is low for LoRA, which usually needs 1e-5 to 2e-4")
         if train.steps is None and number < FEW_STEPS:
             self.notes.append(
-                f"{self.counts['train']['kept']:,} records give only {number} optimizer step{'s' * (number > 1)} "
+                f"{self.counts['train']['kept']:,} records give only {number} "
+                f"optimizer step{'s' if number > 1 else ''} "
                 f"(train.batch_size={train.batch_size}, train.epochs={train.epochs}); for more steps, lower "
                 "train.batch_size or raise train.epochs"
             )

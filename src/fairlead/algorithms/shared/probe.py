@@ -11,7 +11,7 @@ from fairlead.algorithms.shared.context import RunContext
 from fairlead.data.rendering.render import Tree
 from fairlead.ops.convert import to_list
 from fairlead.ops.kl import k3
-from fairlead.rollout.collect import measure_tokens
+from fairlead.rollout.measure import measure_tokens
 
 MAX_LOG_RATIO = 3.0
 """k3 is exponential in the log-ratio. Without a cap, one token that became likely could dominate the estimate."""

@@ -219,7 +219,7 @@ def _describe_architecture(base: Base, forms: RoleLayout) -> Iterator[str]:
         adapted = _ModuleNames(name for name, module in base.model.named_modules() if hasattr(module, "lora_A"))
         yield (
             f"the experts ({num_expert_parameters:,} parameters) are stored as fused tensors, so they get no adapters"
-            f"{' and are not quantised' * bool(base.quantize)}; adapted: {adapted} "
+            f"{' and are not quantised' if base.quantize else ''}; adapted: {adapted} "
             "(model.adapter.target_parameters=experts adapts the experts too)"
         )
     if coef := get_router_loss_coef(config):

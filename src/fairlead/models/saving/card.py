@@ -252,7 +252,8 @@ def _describe_merge(merged: Mapping[str, Any] | None) -> list[str]:
         return []
     check = merged["verification"]
     lines = [
-        f"{len(merged['adapters'])} adapter{'s' * (len(merged['adapters']) > 1)} merged, written in {merged['dtype']}",
+        f"{len(merged['adapters'])} adapter{'s' if len(merged['adapters']) > 1 else ''} merged, "
+        f"written in {merged['dtype']}",
         f"the merged model was compared with its adapters on {check['number']:,} {check['quantity']}: largest "
         f"difference {check['largest']:.2g}, mean {check['mean']:.2g}, bound {check['bound']:g}",
     ]

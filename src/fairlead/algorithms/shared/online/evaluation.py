@@ -25,9 +25,9 @@ from fairlead.models.snapshot import WeightSnapshot
 from fairlead.ops.convert import to_list
 from fairlead.ops.kl import k1
 from fairlead.rollout.buffer import group_by_prompt, select_support, support_of
-from fairlead.rollout.collect import measure_tokens
 from fairlead.rollout.episodes.batches import sample_and_score
 from fairlead.rollout.episodes.metrics import measure_episodes
+from fairlead.rollout.measure import measure_tokens
 from fairlead.rollout.rewards.rules import RULES, get_rule_columns
 from fairlead.rollout.rewards.settings import RuleSource, has_learned_reward, sources
 from fairlead.rollout.rewards.validate import fill_missing
@@ -200,7 +200,7 @@ def _compare_with_start(
         policy = [torch.tensor(rollout.behaviour_logprobs) for rollout in rollouts]
     else:
         policy = measure().behaviour_logprobs
-    if stage.step() == 0 or (start is not None and start.is_current()):
+    if start is not None and start.is_current():
         reference = policy
     elif start is not None:
         with start.applied():

@@ -52,21 +52,19 @@ def surrogate_term(
 ) -> tuple[Tensor, Metrics]:
     """Return the clipped surrogate loss, multiplied by the importance weights if the batch has any."""
     mask = batch.loss_mask
-    (low, high) = settings.clip
+    low, high = settings.clip
     new = outputs.logprobs
     old = batch.behaviour_logprobs
     token_ratios = token_ratio(new, old)
-    ratio = (
-        token_ratios
-        if settings.importance_sampling_level == "token"
-        else sequence_ratio(new, old, mask, batch.sequence_ids, batch.num_sequences)
-    )
+    ratio = token_ratios
+    if settings.importance_sampling_level == "sequence":
+        ratio = sequence_ratio(new, old, mask, batch.sequence_ids, batch.num_sequences)
     loss = clipped_surrogate(ratio, batch.advantages, low, high, dual_clip=settings.dual_clip)
     if batch.weights is not None:
         loss = loss * batch.weights
-    exceeds_threshold = (
-        torch.zeros_like(mask) if settings.ratio_threshold is None else ~(ratio.detach() <= settings.ratio_threshold)
-    )
+    exceeds_threshold = torch.zeros_like(mask)
+    if settings.ratio_threshold is not None:
+        exceeds_threshold = ~(ratio.detach() <= settings.ratio_threshold)  # This is also true for NaN.
     loss = torch.where(exceeds_threshold, 0.0, loss)
     clipped = is_clipped(ratio, batch.advantages, low, high, dual_clip=settings.dual_clip)
     count = mask.sum().float()  # `batch.counts` may include responses that were removed as redundant.

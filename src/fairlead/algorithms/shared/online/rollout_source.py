@@ -104,7 +104,8 @@ class RolloutSource:
         self._ratio_threshold = stage.recipe.common.ratio_threshold
         self._target_kl = stage.recipe.common.target_kl
         self.sampling = collector.sampling
-        self.steps_per_round = steps = self._epochs * math.ceil(self._round_size / self._batch_size)
+        steps = self._epochs * math.ceil(self._round_size / self._batch_size)
+        self.steps_per_round = steps
         rounds_per_pass = len(prompts) / self._round_size
         stage.steps_per_epoch = steps * rounds_per_pass
         self._rounds = max(1, round(train.passes(math.ceil(steps * rounds_per_pass)) * rounds_per_pass))
@@ -115,7 +116,9 @@ class RolloutSource:
         self.ended = ""
         self.distinct_scores = set[float]()
         """The distinct scores in the current round."""
-        self._step = self._round_number = self._position = 0
+        self._step = 0
+        self._round_number = 0
+        self._position = 0
         self._digest = ""
         self._metrics = dict[str, float]()
         self._ended_early = False
@@ -133,13 +136,13 @@ class RolloutSource:
                 raise self._build_empty_error(current.experience)
             while self._position < steps and not self._ended_early and self._step < self.num_steps:
                 position = self._position
-                self._step = self._step + 1
+                self._step += 1
                 self._position = position + 1
                 self._remake = partial(self._build_minibatch, current, position)
                 yield self._remake()
             if self._position >= steps or self._ended_early:
                 self._shaper.finish_round()
-                self._round_number = self._round_number + 1
+                self._round_number += 1
                 self._position = 0
                 self._ended_early = False
 
@@ -272,7 +275,9 @@ class RolloutSource:
             if 0 in group:  # Exactly one micro-batch of one rank accounts for the removed responses.
                 for unit, count in removed_counts.items():
                     batches[-1].counts[unit] += count
-        return batches + (self.mixed.batches(self._step - 1) if self.mixed is not None else [])
+        if self.mixed is not None:
+            batches += self.mixed.batches(self._step - 1)
+        return batches
 
     def after_step(self, metrics: Mapping[str, float]) -> dict[str, float]:
         exceeds_kl = self._target_kl is not None and metrics["policy/approx_kl"] > self._target_kl
@@ -282,7 +287,9 @@ class RolloutSource:
             self.num_steps = self._step
         round_metrics = self._metrics
         self._metrics = {}
-        return round_metrics | ({"policy/round_ended_early": 1.0} if self._ended_early else {})
+        if self._ended_early:
+            round_metrics["policy/round_ended_early"] = 1.0
+        return round_metrics
 
     def state_dict(self) -> dict[str, Any]:
         return {

@@ -12,7 +12,7 @@ from fairlead.data.rendering.render import Renderer
 from fairlead.errors import DataError
 from fairlead.types import Demonstration
 
-PEER = Path(__file__).parents[2] / "benchmarks" / "peers" / ".venv"
+PEER = Path(__file__).parents[3] / "benchmarks" / "peers" / ".venv"
 TEMPLATES = sorted(PEER.glob("lib/*/site-packages/trl/chat_templates/*.jinja"))
 SPECIAL = re.compile(
     r"<\|[\w\"]+\|?>|<\w+\|>|<\uff5c[\w\u2581]+\uff5c>|\[/?[A-Z_]{4,}\]|<(?:start|end)_of_\w+>|</assistant>|</s>"

@@ -3,7 +3,7 @@
 from random import Random
 
 import pytest
-from tests.alarms.runs import create_run, run_rounds, run_steps, write_round
+from tests.diagnostics.rules.runs import create_run, run_rounds, run_steps, write_round
 
 STEADY = [2.0, 2.1, 1.9, 2.05, 1.95] * 3
 

@@ -1,7 +1,16 @@
 """The `phrase` alarm names the text that is spreading, and ignores changes that a sound reward causes."""
 
 import pytest
-from tests.alarms.runs import GRPO, RAFT, create_run, run_rounds, run_steps, store_round, write_prose, write_round
+from tests.diagnostics.rules.runs import (
+    GRPO,
+    RAFT,
+    create_run,
+    run_rounds,
+    run_steps,
+    store_round,
+    write_prose,
+    write_round,
+)
 
 from fairlead.config.files import parse_override
 from fairlead.diagnostics.rules.phrases import build_phrase_rule

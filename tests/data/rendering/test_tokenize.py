@@ -110,7 +110,7 @@ def test_changing_any_input_creates_a_new_cache_entry(
 
 def test_changing_the_code_creates_a_new_cache_entry(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     tokenize.tokenize_records(build_renderer(), RECORDS, cache=str(tmp_path))
-    monkeypatch.setattr(tokenize, "_CODE", ("render.py", "pack.py"))
+    monkeypatch.setattr(tokenize, "_CODE", ("render.py", "trees.py"))
     tokenize.tokenize_records(build_renderer(), RECORDS, cache=str(tmp_path))
     assert len(list_cache_files(tmp_path)) == 2
 

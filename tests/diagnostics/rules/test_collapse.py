@@ -4,7 +4,7 @@ import math
 from random import Random
 
 import pytest
-from tests.alarms.runs import GRPO, create_run, run_rounds, write_prose, write_round
+from tests.diagnostics.rules.runs import GRPO, create_run, run_rounds, write_prose, write_round
 
 from fairlead.diagnostics.responses import Response
 from fairlead.diagnostics.rules.collapse import measure_overlap, measure_vocabulary

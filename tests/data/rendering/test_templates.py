@@ -452,7 +452,7 @@ def test_a_chat_template_that_omits_tools_calls_or_reasoning_raises(chat: str, r
 
 # --- documentation -------------------------------------------------------------------------------------------------
 
-PAGE = Path(__file__).parents[2] / "docs" / "concepts" / "rendering.md"
+PAGE = Path(__file__).parents[3] / "docs" / "concepts" / "rendering.md"
 DOCS_CONVERSATION = make_turns([("Is tea hot?", "Yes."), ("Always?", "No.")])
 
 
