@@ -83,10 +83,6 @@
   file: rollout/engines/continuous.py
   old: 'process_logits(logits, sampling, (), 0)'
   new: 'process_logits(logits, sampling, self._renderer.ends, 1)'
-- name: 'rollout/engines/native.py, line 68: 0 -> 1'
-  file: rollout/engines/continuous.py
-  old: 'process_logits(logits, sampling, (), 0)'
-  new: 'process_logits(logits, sampling, self._renderer.ends, 1)'
 - name: 'rollout/engines/packed_linear.py, line 108: False -> True'
   file: ops/onednn.py
   old: "    except (AttributeError, RuntimeError):\n        return False"

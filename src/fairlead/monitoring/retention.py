@@ -35,6 +35,8 @@ from fairlead.types import Demonstration, Progress, Prompt, Sampling, Text, Toke
 MAX_PROMPTS = 1024
 NUM_LOOKS = 8
 """A run that has not begun retention looks for harm this many times."""
+MIN_STEPS_PER_LOOK = 4
+"""A short run looks less often, because a look can cost as much as a small step."""
 OPENING_NORMS = Norms(RepetitionLimit(size=2, share=0.2))
 """In a few tokens, a phrase that occurs twice is ordinary. With this limit, a loop repeats half of an opening."""
 COMPLETE_REPLIES = (
@@ -146,7 +148,8 @@ class Retention:
 
     def after_step(self, progress: Progress) -> None:
         stage = self._stage
-        steps = {look * stage.num_steps // NUM_LOOKS for look in range(NUM_LOOKS)}
+        num_looks = min(NUM_LOOKS, stage.num_steps // MIN_STEPS_PER_LOOK)
+        steps = {look * stage.num_steps // num_looks for look in range(num_looks)}
         if progress.step not in steps or not 0 < progress.step < progress.num_steps:
             return
         if self.is_active and stage.recipe.common.pace != "heldout":
