@@ -78,6 +78,11 @@ class Alarms:
     def _has_verifier(self) -> bool:
         return has_verifier(self._directory.read_jsonl("heldout.jsonl")[:1])
 
+    @cached_property
+    def _checks_answers(self) -> bool:
+        """Unlike `_has_verifier`, this is false for a function that merely has few distinct scores."""
+        return any(row.get("is_verifier") for row in self._directory.read_jsonl("heldout.jsonl")[:1])
+
     def _apply(self, rule: Rule, metrics: Values) -> None:
         history = self._history
         try:
@@ -88,6 +93,8 @@ class Alarms:
             self._rules.remove(rule)
             self._print(f"warning: the alarm {rule.name} failed and is switched off: {describe_error(error)}")
             return
+        if finding is not None and finding.cause == "stock_phrase" and self._checks_answers:
+            finding = None  # A phrase earns such a reward only if it leads to correct answers.
         previous = history.active.pop(rule.name, {})
         causes = {cause: checks - 1 for cause, checks in previous.items() if checks > 1}
         if finding is not None and not any(name in history.active for name in rule.explained_by):

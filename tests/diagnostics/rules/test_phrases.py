@@ -101,6 +101,14 @@ def test_a_phrase_that_a_rule_asks_for_may_spread(tmp_path):
     assert run_rounds(create_run(tmp_path, section=section), make_rounds_with_suffix(f" {phrase}.")) == []
 
 
+@pytest.mark.parametrize(("is_verifier", "causes"), [(True, []), (None, ["stock_phrase"]), (False, ["stock_phrase"])])
+def test_a_phrase_may_spread_if_the_reward_checks_answers(tmp_path, is_verifier, causes):
+    directory = create_run(tmp_path)
+    directory.append("heldout.jsonl", [{"step": 0, "kind": "score", "is_verifier": is_verifier, "values": [0, 1]}])
+    alarms = run_rounds(directory, make_rounds_with_suffix(" We find the total number of them."))
+    assert [alarm["cause"] for alarm in alarms] == causes
+
+
 def test_a_symbol_that_was_always_common_or_belongs_to_few_prompts_is_not_reported(tmp_path):
     common = [write_round(number, lambda text: text + " #", count) for number, count in enumerate((24, 30))]
     assert run_rounds(create_run(tmp_path / "common"), common) == []
