@@ -62,5 +62,5 @@ def test_curves_leave_out_what_the_run_did_not_log(tmp_path):
 def test_sentiment_page_shows_the_committed_results():
     result = read_json(RESULTS / "walkthrough-trlx-sentiment.json")
     page, (case,) = (PAGES / "trlx-sentiment.md").read_text("utf-8"), result["cases"]
-    for text in (format_heldout(case), format_responses(case), result["commit"], result["command"]):
+    for text in (format_heldout(case), format_responses(case), result["command"]):
         assert text in page

@@ -86,6 +86,6 @@ def test_doctor_reports_a_failure_without_secrets(monkeypatch):
 
     lines = []
     monkeypatch.setenv("HF_TOKEN", "hunter456")
-    monkeypatch.setattr("fairlead.training.loop.backward", fail)
+    monkeypatch.setattr("fairlead.training.gradient.backward", fail)
     assert not run_doctor(write=lines.append)
     assert "FAILED: OSError: https://***@example.org/a?*** refused ***" in lines and "hunter" not in "".join(lines)
