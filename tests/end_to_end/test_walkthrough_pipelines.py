@@ -41,7 +41,7 @@ def save_policy(folder):
 
 def save_classifier(folder):
     """Save a random DistilBERT with one token per word."""
-    tokens = ["[PAD]", "[UNK]", "[CLS]", *WORDS]
+    tokens = ["[PAD]", "[UNK]", "[CLS]", *WORDS, "Brew"]
     tokenizer = Tokenizer(models.WordLevel({token: index for index, token in enumerate(tokens)}, "[UNK]"))
     tokenizer.pre_tokenizer = pre_tokenizers.Whitespace()
     tokenizer.post_processor = processors.TemplateProcessing("[CLS] $A", special_tokens=[("[CLS]", 2)])
@@ -185,6 +185,27 @@ def test_the_stack_exchange_walkthroughs_train_quantised_models_with_safeguards(
     final = tmp_path / stages[-1]
     assert read_json(final / "model" / "fairlead.json")["base"]["quantize"]["bits"] == bits
     assert any("safeguard" in metric for row in read_rows(final / "metrics.jsonl") for metric in row)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "downloads", "stages"),
+    [
+        ("dpo-qlora", DUMPS, ["dpo"]),
+        ("stackllama", DUMPS, ["reward", "ppo"]),
+        ("raft", ["test.jsonl.gz"], ["reward", "unfiltered", "filtered"]),
+    ],
+)
+def test_the_135m_walkthroughs_use_safeguards_and_an_encoder_as_reward(run, files, tmp_path, name, downloads, stages):
+    settings = {}
+    if downloads == DUMPS:
+        settings |= {f"stages.prepared.{split}": 0.25 for split in ("finetune", "reward", "rl", "evaluation")}
+    if "reward" in stages:
+        settings["reward_model"] = str(files / "classifier")
+    run(f"walkthrough/{name}-135m", downloads, ["sft", *stages], settings)
+    assert (tmp_path / stages[-1] / "safeguards.json").is_file()
+    if "reward" in stages:
+        assert read_json(tmp_path / "baselines" / "baselines.json")["baselines"].keys() == {"length_only", "tf_idf"}
 
 
 @pytest.mark.slow

@@ -65,10 +65,19 @@ def test_a_broken_path_changes_neither_weights_nor_samples(name, base, expected_
 def test_failing_previews_and_forecasts_do_not_end_a_run(base, tmp_path, monkeypatch, caplog):
     monkeypatch.setattr(NativeSampler, "generate", fail)
     monkeypatch.setattr("fairlead.memory.show.plan_run", fail)
+    monkeypatch.setattr("fairlead.run.disk.estimate_peak_bytes", fail)
     result = train("sft", base, tmp_path / "sft", SGD | {"train.steps": 12})  # Retention looks for harm twice.
     assert result.summary["status"] == "finished" and read_fallbacks(result.path) == {"memory_trace": "injected"}
     assert caplog.text.count("sample previews are skipped") == 1
     assert caplog.text.count("retention cannot look for harm") == 1
+    assert caplog.text.count("disk space could not be estimated") == 1
+
+
+@pytest.mark.parametrize("quantize", ["8bit", "4bit"])
+def test_the_forecasts_work_for_an_adapter_on_a_quantised_model(base, tmp_path, caplog, quantize):
+    result = train("sft", base, tmp_path / "sft", SGD | {"model.quantize": quantize})
+    assert result.summary["status"] == "finished"
+    assert "could not be estimated" not in caplog.text
 
 
 def test_a_full_disk_is_detected_before_the_first_step(base, tmp_path, monkeypatch):

@@ -24,9 +24,11 @@ from fairlead.training.optimizers import uses_muon
 HEADS = "heads."
 _MARK = "quantised_bytes"
 """The attribute that stores the quantised size of a layer on the meta device."""
-BLOCK, OUTER_BLOCK = 64, 256
+BLOCK = 64
+OUTER_BLOCK = 256
 """In 4-bit quantisation, the weights per scale, and the scales per second-level scale with double quantisation."""
-BLOCK_8BIT, SMALLEST_8BIT = 256, 4096
+BLOCK_8BIT = 256
+SMALLEST_8BIT = 4096
 """In 8-bit optimizers, the state values per scale, and the smallest tensor whose state is stored in 8 bits."""
 
 GLIBC_FRAGMENTATION = 1.75
@@ -116,6 +118,8 @@ def parameter_sizes(models: nn.Module) -> dict[int, tuple[int, int]]:
         for parameter in module.parameters(recurse=False):
             sizes.setdefault(id(parameter), (parameter.numel(), parameter.nbytes))
         layer: Any = module
+        if hasattr(module, "base_layer"):  # peft's wrappers have the same class names as the layers that they wrap.
+            continue
         if hasattr(module, _MARK):
             sizes[id(layer.weight)] = layer.weight.numel(), getattr(module, _MARK)
         elif type(module).__name__ in ("Linear4bit", "Linear8bitLt") and not layer.weight.is_floating_point():

@@ -9,6 +9,7 @@ from rich.filesize import decimal
 
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.config.schema import parse_interval
+from fairlead.errors import describe_error
 from fairlead.memory import sizes
 from fairlead.messages import WarningText
 from fairlead.monitoring.candidates import count_parts
@@ -36,7 +37,10 @@ def estimate_peak_bytes(stage: RunContext) -> int:
 
 def describe_disk(stage: RunContext) -> list[str]:
     """Return a line with the peak if it is large, which is a warning if the disk does not have room for it."""
-    peak = estimate_peak_bytes(stage)
+    try:
+        peak = estimate_peak_bytes(stage)
+    except Exception as error:  # A forecast must not end the run.
+        return [f"disk space could not be estimated: {describe_error(error)}"]
     written = sum(path.stat().st_size for path in stage.folder.glob("c*/step-*/*"))  # A resumed run has some already.
     free = shutil.disk_usage(stage.folder).free + written
     if peak > free:
