@@ -100,6 +100,15 @@ def test_a_run_resumes_without_its_cache_and_does_not_repeat_the_reference(base,
     assert result.summary["steps"] == 2 and not (result.path / reference.FOLDER_NAME).exists()
 
 
+def test_a_run_on_a_cpu_keeps_a_smaller_reference_pass_but_not_in_the_users_cache(base, monkeypatch):
+    monkeypatch.setattr(reference, "cache_folder", lambda: pytest.fail("the user's cache was opened"))
+    monkeypatch.setattr(reference, "CPU_SLOWDOWN", reference.MIN_CACHED_FLOPS)
+    with stop_after_step(1), pytest.raises(Terminated):
+        fairlead.train("dpo", SETTINGS, model=base, data=CHATS)
+    monkeypatch.setattr(reference, "measure", lambda *_: pytest.fail("the reference was computed again"))
+    assert fairlead.train("dpo", SETTINGS, model=base, data=CHATS).summary["steps"] == 2
+
+
 def test_sharded_ranks_share_an_error_while_their_weights_are_gathered(tmp_path):
     from fairlead.training.fsdp import shard
 

@@ -39,6 +39,8 @@ SHARD_SIZE = 4096
 """Examples per cache file. An interrupted run recomputes at most this many."""
 MIN_CACHED_FLOPS = 1e14
 """The run's folder and the user's cache are used only above this many FLOPs, counted as 2 per parameter and token."""
+CPU_SLOWDOWN = 100
+"""A CPU takes about this much longer than a GPU, so a run on a CPU keeps smaller computations for resuming."""
 OP_VERSION = 1
 """The version of the computation. Incrementing it invalidates all cached files."""
 
@@ -93,8 +95,9 @@ def _open_folders(stage: RunContext, trees: Sequence[Tree]) -> list[Path]:
     """Return the folders that keep the values: in the run, which may resume elsewhere, and in the cache."""
     cache = stage.recipe.data.cache
     flops = 2.0 * stage.models.parameter_counts()["total"] * sum(tree.num_tokens for tree in trees)
-    parents = [stage.folder] if flops >= MIN_CACHED_FLOPS else []
-    if cache is None and parents:
+    slowdown = CPU_SLOWDOWN if stage.models.device.type == "cpu" else 1
+    parents = [stage.folder] if flops * slowdown >= MIN_CACHED_FLOPS else []
+    if cache is None and flops >= MIN_CACHED_FLOPS:
         parents.append(cache_folder())
     elif cache is not None and cache != "none":
         parents.append(Path(cache).expanduser())
