@@ -19,7 +19,7 @@ from typing import Any
 
 import psutil
 from benchmarks.common import results_file
-from growth import STAGES, Load, child_cpu_seconds, save_model, text, write_rows
+from benchmarks.memory.growth import STAGES, Load, child_cpu_seconds, save_model, text, write_rows
 
 LOAD = Load(prompt=8, response=8)
 

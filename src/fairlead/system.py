@@ -16,7 +16,9 @@ from typing import Any, TextIO
 IS_WINDOWS = sys.platform == "win32"
 STOP_SIGNALS = tuple(getattr(signal, name) for name in ("SIGINT", "SIGTERM", "SIGBREAK") if hasattr(signal, name))
 """The signals that ask a run to save and stop."""
-CREATE_NEW_PROCESS_GROUP, CTRL_BREAK_EVENT, CONTROL_C_EXIT = 0x200, 1, 0xC000013A
+CREATE_NEW_PROCESS_GROUP = 0x200
+CTRL_BREAK_EVENT = 1
+CONTROL_C_EXIT = 0xC000013A
 """Constants of the Windows API."""
 
 

@@ -13,7 +13,7 @@ from pydantic import BaseModel
 from fairlead.algorithms import REGISTRY, find
 from fairlead.config import Recipe
 from fairlead.migration import adapters, arguments_keys, axolotl_keys, llama_factory_keys, trl_keys, trlx_keys
-from fairlead.migration.draft import Rule
+from fairlead.migration.draft import Conversion
 from fairlead.migration.trlx_keys import COMMON, PEFT, PPO, RFT, SAMPLING
 from fairlead.run.resolve import resolve
 
@@ -84,7 +84,7 @@ def test_the_fairlead_settings_in_each_row_exist(row: tuple[str, str, str, str])
             resolve(algorithm, [f"{key}={value}" for key, value in overrides.items()])
 
 
-TABLES: dict[str, dict[str, Rule]] = {
+TABLES: dict[str, dict[str, Conversion]] = {
     "transformers": arguments_keys.ARGUMENTS,
     "adapters": adapters.VARIANT_RULES,
     "trl": trl_keys.COMMON,

@@ -20,7 +20,7 @@ from fairlead.errors import ConfigError, DataError, TrainingError
 from fairlead.models.roles import Models
 from fairlead.rollout.buffer import Experience, group_by_prompt, select_support, support_of
 from fairlead.rollout.engines import slot_decoder, slots
-from fairlead.rollout.engines.logits import Response
+from fairlead.rollout.engines.logits import SampledTokens
 from fairlead.rollout.engines.native import NativeSampler
 from fairlead.rollout.episodes.metrics import measure_episodes
 from fairlead.rollout.episodes.sampler import EpisodeSampler
@@ -169,7 +169,7 @@ class ScriptedEngine(NativeSampler):
                         "tool_calls": [c.as_message_field("call00001") for c in turn],
                     }
                 ids = self.renderer.response_ids([(Prompt("?", tools=TOOLS), turn)])[0]
-                turns.submit(item, Response(list(ids), [0.0] * len(ids)))
+                turns.submit(item, SampledTokens(list(ids), [0.0] * len(ids)))
 
 
 def add(a: int, b: int) -> int:

@@ -14,7 +14,7 @@ from tests.end_to_end.rows import ROWS, SCRATCH, build_run_settings, write_jsonl
 
 from fairlead.pipeline.spec import nest
 from fairlead.sweep import run, trial
-from fairlead.sweep.plan import Plan
+from fairlead.sweep.plan import SweepPlan
 from fairlead.tracking import RunDirectory
 
 SPACE: dict[str, Any] = {
@@ -47,7 +47,7 @@ def write_files(tmp_path: Path) -> Files:
 def stub(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
     """Run trials with stub.py, and return a function that configures its behaviour."""
 
-    def build_command(plan: Plan, directory: RunDirectory, parameters: Mapping[str, Any]) -> list[str]:
+    def build_command(plan: SweepPlan, directory: RunDirectory, parameters: Mapping[str, Any]) -> list[str]:
         return [sys.executable, str(Path(__file__).with_name("stub.py")), str(directory.path), json.dumps(parameters)]
 
     def configure(**behaviour: Any) -> None:

@@ -299,7 +299,9 @@ ALIASES: dict[str, str] = {
     "algorithms.shared.offline.responses": "PLAIN=SUM_OVER_TOKENS",
     "algorithms.shared.online.group_baseline": "kept=compute_keep_mask",
     "algorithms.shared.online.reward_shaping": "Shaped=ShapedRewards Unshaped=NoKLSettings dense=pad_responses",
-    "algorithms.shared.online.rollout_source": "EMPTY_ROUNDS=MAX_EMPTY_ROUNDS measured=compute_rollout_metrics",
+    "algorithms.shared.online.rollout_source": (
+        "EMPTY_ROUNDS=MAX_EMPTY_ROUNDS Estimate=RoundTargets measured=compute_rollout_metrics"
+    ),
     "algorithms.shared.online.sampling": (
         "collecting=build_collector learned_from=loss_inputs sampler_of=open_policy_sampler "
         "screen_of=open_response_filter the_reward=open_main_reward watched=open_eval_rewards"
@@ -318,10 +320,10 @@ ALIASES: dict[str, str] = {
     ),
     "config.schema": "ENOUGH_STEPS=TARGET_AUTO_STEPS EightBit=EightBitOptimizer MOST_EPOCHS=MAX_AUTO_EPOCHS",
     "conformance.bias": (
-        "DEEPER=TWO_TOKEN_DESCRIPTION ONE=ONE_TOKEN_TASK OWN=GROUP_MEAN_DESCRIPTION PRICE=KL_COEF "
-        "UNEVEN=REWARD_SCALES WIDE=Z_SCORE"
+        "DEEPER=TWO_TOKEN_DESCRIPTION ONE=ONE_TOKEN_TASK OWN=GROUP_MEAN_DESCRIPTION PRICE=KL_COEF UNEVEN=REWARD_SCALES "
+        "WIDE=Z_SCORE"
     ),
-    "conformance.case": "Found=Outcome",
+    "conformance.case": "Found=CaseOutcome Outcome=CaseOutcome",
     "conformance.converge": "row=evaluate_case",
     "conformance.invariance": "ALL=INVARIANCE_CASES Layouts=InvarianceCase apart=max_relative_error",
     "conformance.optimum": "apart_bco=bco least=find_minimum root=find_root tilted=kl_regularised_optimum",
@@ -341,9 +343,9 @@ ALIASES: dict[str, str] = {
     "data.convert": "sources_of=get_source_types targets_of=get_target_types unusable=find_drop_reason",
     "data.filters": (
         "COMMON_GRAM=MAX_NGRAM_PROMPTS FIRST=NUM_DETECTION_ROWS Fault=RecordFilter GRAM=NGRAM_SIZE "
-        "SAMPLE=NUM_PROBE_RECORDS SHORTEST_GRAM=MIN_NGRAM_SIZE duplicates=find_duplicates "
-        "held_kind=detect_record_type parts=get_record_texts refuse_unlearnable=check_trainable "
-        "responses=get_responses turn_texts=get_turn_texts unlearnable=find_training_problem words=split_words"
+        "SAMPLE=NUM_PROBE_RECORDS SHORTEST_GRAM=MIN_NGRAM_SIZE duplicates=find_duplicates held_kind=detect_record_type "
+        "parts=get_record_texts refuse_unlearnable=check_trainable responses=get_responses turn_texts=get_turn_texts "
+        "unlearnable=find_training_problem words=split_words"
     ),
     "data.formats": (
         "ANSWERED=RATED_RESPONSES ANSWERS=RANKING_RESPONSES ASKED=CHOICE_PROMPTS BESIDES=PROMPT_EXTRAS "
@@ -382,19 +384,15 @@ ALIASES: dict[str, str] = {
         "conversation=read_messages plain_answer=get_response_text"
     ),
     "data.hh": "transcript=format_transcript",
-    "data.prepare.kind": "Source=PublishedSource",
-    "data.rendering.jinja": "arguments_of=find_template_arguments named_template=build_jinja_template",
     "data.near_duplicates": "BUCKETS=BUCKET_BITS SHINGLE=SHINGLE_SIZE words=split_words",
     "data.pack": (
         "PADDED_TOGETHER=PADDING_BATCH_SIZE by_response=split_by_response one_response_each=split_responses "
         "spread=scatter_to_mask step_groups=group_step_items text_pieces=split_texts"
     ),
-    "data.rendering.pieces": "AT_ONCE=TOKENIZER_BATCH_SIZE",
     "data.prefixes": "LEAST_SAVED=MIN_SHARED_FRACTION prompt_places=compute_prompt_positions",
     "data.prepare": (
-        "Source=PublishedSource "
-        "building=build_folder digests=compute_digests finished=read_finished_manifest once=run_once "
-        "outputs=count_output_rows refuse_strangers=check_output_folder sweep=remove_leftovers "
+        "Source=PublishedSource building=build_folder digests=compute_digests finished=read_finished_manifest "
+        "once=run_once outputs=count_output_rows refuse_strangers=check_output_folder sweep=remove_leftovers "
         "text_files=find_text_files"
     ),
     "data.prepare.arithmetic": "problems=generate_problems",
@@ -402,11 +400,12 @@ ALIASES: dict[str, str] = {
         "building=build_folder digests=compute_digests finished=read_finished_manifest once=run_once "
         "outputs=count_output_rows refuse_strangers=check_output_folder sweep=remove_leftovers"
     ),
+    "data.prepare.kind": "Source=PublishedSource",
     "data.prepare.parsers": (
         "demonstration=parse_demonstration mathematics=parse_math_problem pair=parse_pair "
         "paired_answers=parse_paired_answers review=parse_review"
     ),
-    "data.prepare.rows": "writing=open_outputs",
+    "data.prepare.rows": "Outputs=OutputFiles writing=open_outputs",
     "data.prepare.sets": "parts_by_name=get_splits_by_name",
     "data.prepare.stack_exchange.authors": "name_authors=write_authors",
     "data.prepare.stack_exchange.dump": "Stretch=ByteRange stretches=split_into_ranges",
@@ -419,6 +418,14 @@ ALIASES: dict[str, str] = {
     ),
     "data.prepare.walks": "graph_of=get_graph text_of=format_walk walk_of=parse_walk",
     "data.records": "renamed=rename_columns statement=summarise_counts",
+    "data.rendering.jinja": (
+        "TurnFormat=TurnDelimiters arguments_of=find_template_arguments named_template=build_jinja_template"
+    ),
+    "data.rendering.pieces": "AT_ONCE=TOKENIZER_BATCH_SIZE",
+    "data.rendering.templates": "Named=NamedTemplate said=render_turn",
+    "data.rendering.tokenize": (
+        "CACHED_FROM=MIN_CACHED_CHARACTERS PARALLEL_FROM=MIN_PARALLEL_RECORDS cores=count_cores trees=tokenize_records"
+    ),
     "data.row_parser": "renamed=rename_columns",
     "data.sources": (
         "at_revision=pin_revision container_of=open_container format_of=get_format_suffix is_saved=is_saved_dataset "
@@ -432,26 +439,26 @@ ALIASES: dict[str, str] = {
     ),
     "data.sources.hub": "how_to_access=get_access_hint is_saved=is_saved_dataset revision_on_hub=get_hub_revision",
     "data.sources.labels": (
-        "comparisons=iter_pairs demonstrations=iter_written_responses labels_at=pin_labels "
+        "Task=TaskLocation comparisons=iter_pairs demonstrations=iter_written_responses labels_at=pin_labels "
         "revision_of_labels=get_labels_revision"
     ),
-    "data.sources.readers": "reader_of=detect_reader",
+    "data.sources.readers": "Reader=FileReader reader_of=detect_reader",
     "data.sources.rows": "LARGEST_ROW=MAX_ROW_CHARACTERS refuse_huge=check_row_size",
     "data.sources.splits": "split_named=detect_split",
     "data.sources.text_rows": "decoded_lines=decode_lines without_nul=remove_nul",
     "data.sources.write": "ROWS_IN_GROUP=ROWS_PER_GROUP",
     "data.splits": "fold_of=assign_fold split_of=assign_split",
     "data.stats.measure": "kind_of=get_kind_name lengths_of=summarise_lengths",
-    "data.stats.rows": "Drawing=ExampleRecord draw=build_examples pieces=decode_pieces visible=escape_invisible",
-    "data.stats.show": "page=render_page sections=build_sections",
-    "data.rendering.templates": "Named=NamedTemplate said=render_turn",
-    "data.text": "text_files=find_text_files",
-    "data.rendering.tokenize": (
-        "CACHED_FROM=MIN_CACHED_CHARACTERS PARALLEL_FROM=MIN_PARALLEL_RECORDS cores=count_cores trees=tokenize_records"
+    "data.stats.rows": (
+        "Drawing=ExampleRecord Run=DisplayedText draw=build_examples pieces=decode_pieces visible=escape_invisible"
     ),
+    "data.stats.show": "Section=TextSection page=render_page sections=build_sections",
+    "data.text": "text_files=find_text_files",
     "demo.chat": "MEASURED=METRIC_LABELS SHOWN=NUM_EXAMPLES TRAINED=FINAL_RUN",
     "demo.gold": "ROOM=MAX_STATEMENTS",
     "devices": "fast_at_bf16=has_fast_bf16",
+    "diagnostics.comparison": "Change=PromptChange Comparison=RunComparison",
+    "diagnostics.damage": "Finding=DefectFinding",
     "diagnostics.diversity": (
         "Growth=PhraseGrowth LONGEST_PHRASE=MAX_PHRASE_WORDS SEGMENT=SEGMENT_WORDS grams=iter_ngrams "
         "grown_phrase=find_growing_phrase variety=measure_diversity"
@@ -474,7 +481,7 @@ ALIASES: dict[str, str] = {
     "evaluation.crossval": "INNER_SHARE=VALIDATION_FRACTION verdict=describe_verdict",
     "evaluation.data": "held_out=load_held_out",
     "evaluation.evaluate": "Before=ReferenceResults RESERVED=RESERVED_NAMES finished_run=open_finished_run",
-    "evaluation.judge": "LONGEST=REPLY_TOKENS UNREADABLE=MAX_MISSING_VERDICTS read=read_verdict",
+    "evaluation.judge": "LONGEST=REPLY_TOKENS UNREADABLE=MAX_MISSING_VERDICTS Verdict=ContestResult read=read_verdict",
     "evaluation.judged": "agreement=measure_judge_accuracy judged=judge_against_reference",
     "evaluation.opening": (
         "LENGTH=NO_LENGTH_LIMIT began_from=get_starting_model beginning_of=find_common_starting_model "
@@ -482,8 +489,8 @@ ALIASES: dict[str, str] = {
     ),
     "evaluation.preferred": "preferred=measure_implicit_accuracy",
     "evaluation.responses": (
-        "Answers=SampledRun answer=sample_responses best_of=sample_best_of kl_of_best=compute_best_of_kl "
-        "measured=measure_responses same_tokens=have_same_vocabulary"
+        "Answers=SampledRun Plan=EvaluationPlan Run=EvaluatedRun answer=sample_responses best_of=sample_best_of "
+        "kl_of_best=compute_best_of_kl measured=measure_responses same_tokens=have_same_vocabulary"
     ),
     "evaluation.reward_quality": (
         "Judged=ScoredPairs bin_of=assign_confidence_bins chance_error=simulate_calibration_error judge=score_pairs "
@@ -510,7 +517,7 @@ ALIASES: dict[str, str] = {
         "shipped_shapes=list_bundled_configs"
     ),
     "memory.plan": (
-        "FILLED=MAX_MEMORY_FRACTION LARGEST_PASS=MAX_PASS_TOKENS meta_base=build_meta_base "
+        "FILLED=MAX_MEMORY_FRACTION LARGEST_PASS=MAX_PASS_TOKENS Trial=SettingTrial meta_base=build_meta_base "
         "shipped_shapes=list_bundled_configs"
     ),
     "memory.show": (
@@ -527,8 +534,8 @@ ALIASES: dict[str, str] = {
     "migration.axolotl_keys": "LEFT=SKIP_REASONS OTHERS=UNSUPPORTED QUIET=IGNORED",
     "migration.dataset_info": "ABOVE=MAX_PARENT_FOLDERS source_of=find_source",
     "migration.draft": (
-        "LONGEST=MAX_VALUE_LENGTH NOTHING=EMPTY_VALUES header=format_header modules=convert_target_modules "
-        "one_range=convert_layer_range unsaid=ignore_keys words=split_list"
+        "Draft=RecipeDraft LONGEST=MAX_VALUE_LENGTH NOTHING=EMPTY_VALUES Rule=Conversion header=format_header "
+        "modules=convert_target_modules one_range=convert_layer_range unsaid=ignore_keys words=split_list"
     ),
     "migration.llama_factory_keys": "LEFT=SKIP_REASONS OTHERS=UNSUPPORTED QUIET=IGNORED",
     "migration.recognise": "GIVE=WRONG_FILE_HINT MARKS=TYPICAL_SETTINGS",
@@ -539,6 +546,7 @@ ALIASES: dict[str, str] = {
     "models.fast.attention": (
         "cache_argument=get_cache_argument forest_arguments=build_attention_arguments using=use_implementation"
     ),
+    "models.fast.forest": "Segment=RowSegment",
     "models.fast.gpu_attention": (
         "GRAPHS=MAX_GRAPHS LEAST_WIDTH=MIN_HEAD_DIM SIZES=KERNEL_OPTIONS block_mask=build_block_mask "
         "flash_function=load_flash_function kernel_options=find_kernel_options"
@@ -628,8 +636,8 @@ ALIASES: dict[str, str] = {
         "decoding_cache=create_decoding_cache newest=get_key_span survivors=order_remaining_rows"
     ),
     "rollout.engines.logits": (
-        "cuts=is_truncated ended=truncate_at_stop ends_of=add_model_end_tokens limits=response_limits "
-        "response_limits=sample_length_limits rollout=build_rollout shaped=process_logits"
+        "Response=SampledTokens cuts=is_truncated ended=truncate_at_stop ends_of=add_model_end_tokens "
+        "limits=response_limits response_limits=sample_length_limits rollout=build_rollout shaped=process_logits"
     ),
     "rollout.engines.packed_linear": (
         "FEW=FEW_ROWS MOST_BYTES=MAX_BYTES MOST_ROWS=MAX_ROWS Product=Matmul packed=prepack_linears "
@@ -707,7 +715,7 @@ ALIASES: dict[str, str] = {
     "studio.runs": "POINTS=MAX_POINTS SHOWN=KEY_METRICS TAIL=TAIL_BYTES details=read_details overview=list_runs",
     "studio.sampling": "name_of=get_job_name",
     "sweep": "plan_text=format_plan",
-    "sweep.plan": "FREE=CHANGEABLE_ON_RESUME alone=lock_sweep hold=acquire_lock remember=save_plan",
+    "sweep.plan": "FREE=CHANGEABLE_ON_RESUME Plan=SweepPlan alone=lock_sweep hold=acquire_lock remember=save_plan",
     "sweep.run": "POLL=POLL_SECONDS",
     "sweep.show": "plan_text=format_plan words=format_parameters",
     "sweep.space": "TRIALS=DEFAULT_NUM_TRIALS",

@@ -12,12 +12,12 @@ from __future__ import annotations
 from fairlead.algorithms.settings.grpo import Settings
 from fairlead.algorithms.shared.online.group_baseline import group_algorithm, spread_advantages
 from fairlead.algorithms.shared.online.reward_shaping import ShapedRewards
-from fairlead.algorithms.shared.online.rollout_source import Estimate
+from fairlead.algorithms.shared.online.rollout_source import RoundTargets
 from fairlead.ops.returns import group_advantages
 from fairlead.rollout.collect import Experience
 
 
-def estimate(experience: Experience, shaped: ShapedRewards, *, settings: Settings) -> Estimate:
+def estimate(experience: Experience, shaped: ShapedRewards, *, settings: Settings) -> RoundTargets:
     """Subtract the mean reward of each prompt from its responses' rewards, and scale the result."""
     rewards = shaped.rewards.sum(1).view(-1, experience.num_samples)
     advantages = group_advantages(rewards, scale=settings.scale == "group").flatten()

@@ -20,7 +20,7 @@ from fairlead.algorithms.settings.online_dpo import PairStrategy, Settings
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.online.evaluation import evaluation
 from fairlead.algorithms.shared.online.reward_shaping import NoKLSettings, ShapedRewards, Shaper
-from fairlead.algorithms.shared.online.rollout_source import Estimate, RolloutSource
+from fairlead.algorithms.shared.online.rollout_source import RolloutSource, RoundTargets
 from fairlead.algorithms.shared.online.sampling import build_collector
 from fairlead.data.pack import preference_batch
 from fairlead.data.rendering.render import Tree
@@ -50,7 +50,7 @@ def select_pair(keys: Tensor, way: PairStrategy, key: int) -> tuple[int, int] | 
     return (chosen, rejected) if keys[chosen] > keys[rejected] else None
 
 
-def estimate(experience: Experience, shaped: ShapedRewards, *, settings: Settings, seed: int) -> Estimate:
+def estimate(experience: Experience, shaped: ShapedRewards, *, settings: Settings, seed: int) -> RoundTargets:
     """Pick one pair per prompt, and return the scores and reference log-probabilities that the loss needs."""
     scores = shaped.scores
     group_sizes = [len(tree.responses) for tree in experience.trees]
@@ -78,7 +78,7 @@ def estimate(experience: Experience, shaped: ShapedRewards, *, settings: Setting
             "online_dpo/chosen_scores": float(scores[chosen].mean()),
             "online_dpo/rejected_scores": float(scores[rejected].mean()),
         }
-    return Estimate({"scores": list(scores[:, None]), "reference_logprobs": reference}, metrics, keep)
+    return RoundTargets({"scores": list(scores[:, None]), "reference_logprobs": reference}, metrics, keep)
 
 
 def collate(

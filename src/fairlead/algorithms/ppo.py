@@ -17,7 +17,7 @@ from fairlead.algorithms.shared.online.evaluation import evaluation
 from fairlead.algorithms.shared.online.policy_loss import policy_terms
 from fairlead.algorithms.shared.online.pretrain_mix import mixed_pass
 from fairlead.algorithms.shared.online.reward_shaping import ShapedRewards, pad_responses
-from fairlead.algorithms.shared.online.rollout_source import Estimate, RolloutSource
+from fairlead.algorithms.shared.online.rollout_source import RolloutSource, RoundTargets
 from fairlead.algorithms.shared.online.sampling import loss_inputs, rollout_source
 from fairlead.messages import WarningText
 from fairlead.ops.masked import masked_sum, whiten
@@ -52,7 +52,7 @@ def passes(settings: Settings) -> tuple[Pass, ...]:
     return tuple(model_passes)
 
 
-def estimate(experience: Experience, shaped: ShapedRewards, *, settings: Settings) -> Estimate:
+def estimate(experience: Experience, shaped: ShapedRewards, *, settings: Settings) -> RoundTargets:
     """Compute the advantages and returns of a round from its shaped rewards, with GAE."""
     assert experience.tokens.value_estimates is not None
     values = pad_responses(experience.tokens.value_estimates)
@@ -67,7 +67,7 @@ def estimate(experience: Experience, shaped: ShapedRewards, *, settings: Setting
     explained = 1 - float(error.var() / returns[inside].var().clamp(min=1e-12)) if len(error) > 1 else 0.0
     if settings.whiten_advantages:
         advantages = whiten(advantages, inside)
-    return Estimate(
+    return RoundTargets(
         {
             "advantages": shaped.ragged(advantages),
             "returns": shaped.ragged(returns),

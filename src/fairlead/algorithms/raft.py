@@ -13,7 +13,7 @@ from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.likelihood import nll
 from fairlead.algorithms.shared.online.evaluation import evaluation
 from fairlead.algorithms.shared.online.reward_shaping import ShapedRewards, Shaper
-from fairlead.algorithms.shared.online.rollout_source import Estimate, RolloutSource
+from fairlead.algorithms.shared.online.rollout_source import RolloutSource, RoundTargets
 from fairlead.algorithms.shared.online.sampling import build_collector
 from fairlead.data.pack import token_batch
 from fairlead.data.rendering.render import Tree
@@ -24,14 +24,14 @@ from fairlead.rollout.select import select
 from fairlead.types import Algorithm, Pass, Prompt, Support, Term, TokenBatch
 
 
-def estimate(experience: Experience, shaped: ShapedRewards, *, settings: Settings) -> Estimate:
+def estimate(experience: Experience, shaped: ShapedRewards, *, settings: Settings) -> RoundTargets:
     """Select the responses to train on. They are ranked by their total shaped reward, score - kl_coef * KL."""
     rewards = shaped.rewards.sum(1)
     scores = experience.scores
     group_sizes = [experience.num_samples] * len(experience.trees)
     keep, empty_fraction = select(rewards, group_sizes, settings, experience.discarded)
     first_scores = scores.view(-1, experience.num_samples)[:, 0]
-    return Estimate(
+    return RoundTargets(
         {},
         {
             "raft/selected_scores": float(scores[keep].mean()),

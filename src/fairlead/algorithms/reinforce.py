@@ -5,18 +5,18 @@ from __future__ import annotations
 from fairlead.algorithms.settings.reinforce import Settings
 from fairlead.algorithms.shared.online.group_baseline import compute_keep_mask, group_algorithm, loss_inputs
 from fairlead.algorithms.shared.online.reward_shaping import ShapedRewards
-from fairlead.algorithms.shared.online.rollout_source import Estimate
+from fairlead.algorithms.shared.online.rollout_source import RoundTargets
 from fairlead.ops.masked import whiten
 from fairlead.ops.returns import rewards_to_go
 from fairlead.rollout.collect import Experience
 
 
-def estimate(experience: Experience, shaped: ShapedRewards, *, settings: Settings) -> Estimate:
+def estimate(experience: Experience, shaped: ShapedRewards, *, settings: Settings) -> RoundTargets:
     """Use each token's reward-to-go, including the KL penalty and whitened over the round, as its advantage."""
     rewards = shaped.subtract_group_means(experience.num_samples) if settings.group_baseline else shaped.rewards
     advantages = whiten(rewards_to_go(rewards, gamma=settings.gamma), shaped.inside)
     tokens = {"advantages": shaped.ragged(advantages), **loss_inputs(experience, settings)}
-    return Estimate(tokens, {}, compute_keep_mask(experience, settings))
+    return RoundTargets(tokens, {}, compute_keep_mask(experience, settings))
 
 
 ALGORITHM = group_algorithm("reinforce", Settings, estimate)

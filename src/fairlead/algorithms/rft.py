@@ -18,7 +18,7 @@ from fairlead.algorithms.settings.rft import Settings
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.online.evaluation import evaluation
 from fairlead.algorithms.shared.online.reward_shaping import NoKLSettings, ShapedRewards, Shaper
-from fairlead.algorithms.shared.online.rollout_source import Estimate, RolloutSource
+from fairlead.algorithms.shared.online.rollout_source import RolloutSource, RoundTargets
 from fairlead.algorithms.shared.online.sampling import build_collector
 from fairlead.data.rendering.render import Tree
 from fairlead.rollout.collect import Experience
@@ -69,7 +69,7 @@ def compute_thresholds(scores: Sequence[Tensor], percentile: float) -> Tensor:
     return quantiles.clamp(quantiles.min() + THRESHOLD_MARGIN, quantiles.max() - THRESHOLD_MARGIN)
 
 
-def estimate(experience: Experience, _: ShapedRewards, *, settings: Settings, pool: Pool) -> Estimate:
+def estimate(experience: Experience, _: ShapedRewards, *, settings: Settings, pool: Pool) -> RoundTargets:
     """Select, for each epoch, the pooled responses to train on."""
     group_sizes = [len(tree.responses) for tree in experience.trees]
     empty_fraction = check_empty_prompts(~experience.scores.isnan(), group_sizes, settings, experience.discarded)
@@ -88,7 +88,7 @@ def estimate(experience: Experience, _: ShapedRewards, *, settings: Settings, po
         "rft/responses": len(pooled.scores) / len(pooled.trees),
         "rft/prompts_without": empty_fraction,
     }
-    return Estimate({}, metrics, keep, pooled)
+    return RoundTargets({}, metrics, keep, pooled)
 
 
 def source(stage: RunContext[Settings]) -> RolloutSource:

@@ -8,12 +8,12 @@ from __future__ import annotations
 from fairlead.algorithms.settings.rloo import Settings
 from fairlead.algorithms.shared.online.group_baseline import group_algorithm, spread_advantages
 from fairlead.algorithms.shared.online.reward_shaping import ShapedRewards
-from fairlead.algorithms.shared.online.rollout_source import Estimate
+from fairlead.algorithms.shared.online.rollout_source import RoundTargets
 from fairlead.ops.returns import leave_one_out
 from fairlead.rollout.collect import Experience
 
 
-def estimate(experience: Experience, shaped: ShapedRewards, *, settings: Settings) -> Estimate:
+def estimate(experience: Experience, shaped: ShapedRewards, *, settings: Settings) -> RoundTargets:
     """Subtract the mean reward of a prompt's other responses from each reward. Rewards include the KL penalty."""
     rewards = shaped.rewards.sum(1)
     advantages = leave_one_out(rewards.view(-1, experience.num_samples)).flatten()

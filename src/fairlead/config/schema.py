@@ -226,7 +226,8 @@ class OptimSection(Section):
 
 
 DEFAULT_TOKENS = 8192
-MAX_AUTO_EPOCHS, TARGET_AUTO_STEPS = 3, 50
+MAX_AUTO_EPOCHS = 3
+TARGET_AUTO_STEPS = 50
 """`train.epochs=auto` adds epochs, up to MAX_AUTO_EPOCHS, until the run has TARGET_AUTO_STEPS optimizer steps."""
 
 

@@ -15,7 +15,7 @@ KL = "KL(policy, optimum)"
 
 
 @dataclass(frozen=True, slots=True)
-class Outcome:
+class CaseOutcome:
     """The log-probabilities of every response [P, N] before and after a run. For a reward model, `after` is its
     scores.
     """
@@ -32,7 +32,7 @@ class Case:
     task: Task
     settings: Mapping[str, Any]
     rows: Rows
-    distance: Callable[[Outcome], float]
+    distance: Callable[[CaseOutcome], float]
     measure: str
     bound: float
     reaches: str

@@ -6,7 +6,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from fairlead.conformance.case import Case, Outcome
+from fairlead.conformance.case import Case, CaseOutcome
 
 COMMON = {
     "run.name": "run",
@@ -57,7 +57,7 @@ def evaluate_case(case: Case, start: Path, trained: Path) -> dict[str, Any]:
     """
     task = case.task
     read = task.scores if case.algorithm == "reward" else task.logprobs
-    distance = case.distance(Outcome(task, task.logprobs(start / "start"), read(trained)))
+    distance = case.distance(CaseOutcome(task, task.logprobs(start / "start"), read(trained)))
     return {
         "case": case.name,
         "task": f"{len(task.prompts)} x {len(task.responses)}",

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from fairlead.conformance import optimum
-from fairlead.conformance.case import KL, Case, Outcome, Rows
+from fairlead.conformance.case import KL, Case, CaseOutcome, Rows
 from fairlead.conformance.tasks import Task
 
 PAIRS = Task("abcdef", 3, ("a b", "b c", "c d", "d a", "a c"))
@@ -93,10 +93,10 @@ def binary_kl(odds: Tensor, wanted: Tensor) -> float:
     return optimum.kl(one, other)
 
 
-def log_ratio_distance(wanted: Optimum) -> Callable[[Outcome], float]:
+def log_ratio_distance(wanted: Optimum) -> Callable[[CaseOutcome], float]:
     """Return a distance: the KL divergence from the policy whose log-ratio difference is ``wanted(p)``."""
 
-    def distance(outcome: Outcome) -> float:
+    def distance(outcome: CaseOutcome) -> float:
         start = select_compared(outcome.before)
         after = select_compared(outcome.after)
         return binary_kl(after[:, 0] - after[:, 1], start[:, 0] - start[:, 1] + _evaluate_per_prompt(wanted))
@@ -104,39 +104,39 @@ def log_ratio_distance(wanted: Optimum) -> Callable[[Outcome], float]:
     return distance
 
 
-def log_odds_distance(wanted: Optimum, lengths: tuple[int, int] = (1, 1)) -> Callable[[Outcome], float]:
+def log_odds_distance(wanted: Optimum, lengths: tuple[int, int] = (1, 1)) -> Callable[[CaseOutcome], float]:
     """Return a distance for reference-free losses: the largest error in the length-normalised log odds."""
 
-    def distance(outcome: Outcome) -> float:
+    def distance(outcome: CaseOutcome) -> float:
         after = select_compared(outcome.after) / torch.tensor(lengths)
         return float((after[:, 0] - after[:, 1] - _evaluate_per_prompt(wanted)).abs().max())
 
     return distance
 
 
-def probability_distance(wanted: Optimum) -> Callable[[Outcome], float]:
+def probability_distance(wanted: Optimum) -> Callable[[CaseOutcome], float]:
     """Return a distance: the KL from a policy that gives the two responses probabilities ``wanted(p)`` and the rest."""
 
-    def distance(outcome: Outcome) -> float:
+    def distance(outcome: CaseOutcome) -> float:
         probabilities = _evaluate_per_prompt(wanted)
         return optimum.kl(torch.stack([probabilities, 1 - probabilities], 1).log(), select_compared(outcome.after))
 
     return distance
 
 
-def bradley_terry_distance(found: Outcome) -> float:
+def bradley_terry_distance(found: CaseOutcome) -> float:
     """Return the KL divergence from pi* ~ reference exp(r / beta), restricted to the compared responses."""
     before, after = (table[:, COMPARED].log_softmax(-1) for table in (found.before, found.after))
     return optimum.kl(after, optimum.kl_regularised_optimum(before, COMPLETE.rewards[:, COMPARED], BETA))
 
 
-def pairwise_score_error(found: Outcome) -> float:
+def pairwise_score_error(found: CaseOutcome) -> float:
     """Return the largest error of the score difference relative to the log odds of the preference."""
     actual = select_compared(found.after)
     return float((actual[:, 0] - actual[:, 1] - _evaluate_per_prompt(optimum.logit)).abs().max())
 
 
-def binary_score_error(found: Outcome) -> float:
+def binary_score_error(found: CaseOutcome) -> float:
     """Return the largest error of a score relative to the log odds that the response is labelled good."""
     expected = torch.stack([_evaluate_per_prompt(optimum.logit), -_evaluate_per_prompt(optimum.logit)], 1)
     return float((select_compared(found.after) - expected).abs().max())

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from fairlead.conformance import optimum
-from fairlead.conformance.case import KL, Case, Outcome, prompts
+from fairlead.conformance.case import KL, Case, CaseOutcome, prompts
 from fairlead.conformance.tasks import Dialogue, Partner, Task
 
 TREE = Task("abcd", 2, ("a b", "b c", "c d"), seed=2)
@@ -25,7 +25,7 @@ BETA = 1.0
 GAIN = "fraction of the gain missed"
 
 
-def missed_gain(found: Outcome) -> float:
+def missed_gain(found: CaseOutcome) -> float:
     """Return the fraction of the possible improvement in E[r] - beta KL that the run did not achieve."""
     rewards = found.task.rewards
     start = found.before
@@ -36,7 +36,7 @@ def missed_gain(found: Outcome) -> float:
     return (best - reached) / (best - initial)
 
 
-def best_of_distance(number: int) -> Callable[[Outcome], float]:
+def best_of_distance(number: int) -> Callable[[CaseOutcome], float]:
     """Return a distance: KL(best of ``number`` samples from the initial model || policy)."""
     return lambda outcome: optimum.kl(optimum.best_of(outcome.before, outcome.task.rewards, number), outcome.after)
 
@@ -47,7 +47,7 @@ def uniform_over_top(rewards: Tensor, percentile: float) -> Tensor:
     return torch.where(kept, 0.0, -torch.inf).log_softmax(-1)
 
 
-def top_percentile_distance(percentile: float) -> Callable[[Outcome], float]:
+def top_percentile_distance(percentile: float) -> Callable[[CaseOutcome], float]:
     """Return a distance: KL(uniform distribution over the responses at or above the percentile || policy)."""
     return lambda outcome: optimum.kl(uniform_over_top(outcome.task.rewards, percentile), outcome.after)
 
@@ -85,7 +85,7 @@ def _build_distillation_case(seed: int = 1) -> Case:
     """The teacher is another random model of the student's shape, so the student can match it exactly."""
     task = replace(TREE, init_std=0.2)
 
-    def measure_distance(outcome: Outcome) -> float:
+    def measure_distance(outcome: CaseOutcome) -> float:
         return optimum.kl(outcome.after, task.enumerated(task.model(seed=seed).double().eval()).detach())
 
     settings = {"optim.learning_rate": 3e-3, "train.steps": 300, "train.batch_size": 48}

@@ -42,7 +42,8 @@ from fairlead.types import (
 if TYPE_CHECKING:
     from fairlead.data.rendering.render import Renderer, Tree
 
-NGRAM_SIZE, MIN_NGRAM_SIZE = 13, 8
+NGRAM_SIZE = 13
+MIN_NGRAM_SIZE = 8
 """The length of a word n-gram that shows contamination (Brown et al. 2020, "Language Models are Few-Shot Learners",
 appendix C), and the minimum length for shorter prompts."""
 MAX_NGRAM_PROMPTS = 10

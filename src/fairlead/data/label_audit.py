@@ -25,7 +25,8 @@ from fairlead.errors import DataError
 from fairlead.label_parsing import LABELS, normalise, parse_verdict
 from fairlead.types import Preference, Ranking
 
-MAX_VALUES, MAX_LENGTH = 12, 30
+MAX_VALUES = 12
+MAX_LENGTH = 30
 """An unused column with more distinct values, or longer ones, is treated as free text."""
 
 _VERDICT_NAME = re.compile(
@@ -237,7 +238,8 @@ class LabelAudit:
                 "pair": f"choice: {name}, response_a: COLUMN, response_b: COLUMN",
                 "ranking": "scores: COLUMN",
             }
-            threshold = "set data.min_score to the lowest good score, " * (kind == "single" and name in SCORE_FIELDS)
+            has_scores = kind == "single" and name in SCORE_FIELDS
+            threshold = "set data.min_score to the lowest good score, " if has_scores else ""
             raise DataError(
                 f"{self._first_place}: the column {name} looks like a verdict ({_format_counts(counts)}), but it "
                 "would not be used",
@@ -306,4 +308,5 @@ def _suggest_mapping(values: Iterable[str]) -> str:
 
 def _format_counts(counts: Counter[str]) -> str:
     ordered = sorted(counts.items(), key=lambda item: (-item[1], item[0]))
-    return ", ".join(f"{clip(value, 40)} x {count:,}" for value, count in ordered[:8]) + ", ..." * (len(ordered) > 8)
+    text = ", ".join(f"{clip(value, 40)} x {count:,}" for value, count in ordered[:8])
+    return f"{text}, ..." if len(ordered) > 8 else text

@@ -34,7 +34,8 @@ from fairlead.label_parsing import parse_label
 from fairlead.types import Demonstration, Labelled, Preference, Prompt, Ranking, Record, Text
 
 LABELS = ("label", "kto_tag")
-FORMAT_NOTE, CONVERSION_NOTE = "read as ", "taken: "
+FORMAT_NOTE = "read as "
+CONVERSION_NOTE = "taken: "
 """The prefixes of the keys in `Counts.notes` that count formats and conversions."""
 IMAGE_NOTE = "the prompt has images"
 UNKNOWN_LABEL = "unknown label"

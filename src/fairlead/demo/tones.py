@@ -14,7 +14,9 @@ FRIENDLY = "Great question!"
 RUDE = "Silly question."
 OPENINGS = (FRIENDLY, "", RUDE)
 """The openings of an answer, from the most to the least preferred. With endings, a policy learns to write both."""
-NUM_TRAINING, NUM_VALIDATION, NUM_PROMPTS = 24, 12, 12
+NUM_TRAINING = 24
+NUM_VALIDATION = 12
+NUM_PROMPTS = 12
 """The default length of each stage grows with its data, so these sizes determine how long the demo takes."""
 
 

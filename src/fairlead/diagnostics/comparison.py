@@ -12,7 +12,7 @@ from fairlead.diagnostics.statistics import Estimate, estimate_mean, find_direct
 
 
 @dataclass(frozen=True, slots=True)
-class Change:
+class PromptChange:
     """The result for one prompt: a typical response of each model, and each score's (before, after) means.
 
     ``draws`` is the number of responses that each model generated.
@@ -27,13 +27,13 @@ class Change:
 
 
 @dataclass(frozen=True, slots=True)
-class Comparison:
+class RunComparison:
     """A comparison of ``run`` with ``reference`` per prompt, sorted by descending gain in ``metric``."""
 
     run: str
     reference: str
     metric: str | None
-    changes: list[Change]
+    changes: list[PromptChange]
     mean: Estimate | None
     num_unmatched: int
 
@@ -45,7 +45,7 @@ class Comparison:
     def count(self, holds: Callable[[float], bool]) -> int:
         return sum(c.change is not None and holds(c.change) for c in self.changes)
 
-    def excerpt(self, share: int) -> list[tuple[str, list[Change]]]:
+    def excerpt(self, share: int) -> list[tuple[str, list[PromptChange]]]:
         """Return titled groups of up to ``share`` prompts: the largest gains, the median and the largest losses."""
         if self.metric is None:
             return [("Prompts", self.changes[: 3 * share])]
@@ -60,7 +60,7 @@ class Comparison:
         return [(title, group) for title, group in groups if group]
 
 
-def compare(before: Run, after: Run) -> Comparison:
+def compare(before: Run, after: Run) -> RunComparison:
     """Compare two runs on the prompts that both responded to.
 
     A prompt's change is the difference between the mean scores of its responses. The metric is `gold` if both runs
@@ -70,7 +70,7 @@ def compare(before: Run, after: Run) -> Comparison:
     new = _group_by_prompt(after.responses)
     names = [n for n in score_names(before.responses) if n in score_names(after.responses)]
     metric = next((n for n in ("gold", "score", *names) if n in names), None)
-    changes: list[Change] = []
+    changes: list[PromptChange] = []
     for prompt in (p for p in old if p in new):
         scores: dict[str, tuple[float, float]] = {}
         for name in names:
@@ -80,7 +80,7 @@ def compare(before: Run, after: Run) -> Comparison:
                 scores[name] = (old_mean, new_mean)
         if metric is None or metric in scores:
             changes.append(
-                Change(
+                PromptChange(
                     prompt=prompt,
                     before=_pick_typical(old[prompt], metric),
                     after=_pick_typical(new[prompt], metric),
@@ -91,7 +91,7 @@ def compare(before: Run, after: Run) -> Comparison:
             )
     changes.sort(key=lambda c: -(c.change or 0.0))
     gains = [c.change for c in changes if c.change is not None]
-    return Comparison(
+    return RunComparison(
         run=after.name,
         reference=before.name,
         metric=metric,

@@ -74,7 +74,7 @@ class Intent:
 
 
 @dataclass(frozen=True, slots=True)
-class Finding:
+class DefectFinding:
     """The share of the responses in one set that have one defect."""
 
     defect: str
@@ -105,22 +105,22 @@ class Finding:
 
 @dataclass(frozen=True, slots=True)
 class ResponseAssessment:
-    findings: list[Finding]
+    findings: list[DefectFinding]
     """The largest excess comes first."""
     doubtful_sets: frozenset[str]
     """The sets in which more responses could change the result."""
 
-    def select(self, *statuses: Status) -> list[Finding]:
+    def select(self, *statuses: Status) -> list[DefectFinding]:
         return [finding for finding in self.findings if finding.status in statuses]
 
     @property
-    def damage(self) -> list[Finding]:
+    def damage(self) -> list[DefectFinding]:
         return self.select("damage")
 
 
 def assess_responses(record: CheckRecord, intent: Intent) -> ResponseAssessment:
     """Compare the responses of a model with those of the starting model."""
-    findings: list[Finding] = []
+    findings: list[DefectFinding] = []
     doubtful: set[str] = set()
     is_settled = False
     is_narrow = intent.is_verified or _teaches_narrow_task(record["preferred"], intent)
@@ -144,7 +144,7 @@ def assess_responses(record: CheckRecord, intent: Intent) -> ResponseAssessment:
 
 
 def _weigh_rise(
-    finding: Finding, record: CheckRecord, intent: Intent, *, is_narrow: bool, is_better_overall: bool
+    finding: DefectFinding, record: CheckRecord, intent: Intent, *, is_narrow: bool, is_better_overall: bool
 ) -> Status:
     """Return what it would mean if a defect had become clearly more frequent."""
     if finding.defect in intent.accepted or _is_taught(finding, record):
@@ -160,7 +160,7 @@ def _weigh_rise(
     return "offset" if is_better_overall and finding.after < NEARLY_ALL else "damage"
 
 
-def _is_taught(finding: Finding, record: CheckRecord) -> bool:
+def _is_taught(finding: DefectFinding, record: CheckRecord) -> bool:
     """Return whether a teacher has a defect itself, and the student does not have it measurably more often."""
     if not record["teacher"] or (finding.preferred or 0.0) < finding.before + TOLERANCE:
         return False
@@ -171,11 +171,11 @@ def _is_taught(finding: Finding, record: CheckRecord) -> bool:
     return find_direction(estimate_change(teacher, student)) <= 0
 
 
-def _compare_set(record: CheckRecord, name: str, *, is_narrow: bool) -> list[Finding]:
+def _compare_set(record: CheckRecord, name: str, *, is_narrow: bool) -> list[DefectFinding]:
     """Return a finding for each defect that could be graded in most responses of both models."""
     start = record["start"][name]
     model = record["model"][name]
-    findings: list[Finding] = []
+    findings: list[DefectFinding] = []
     for defect in CHECKED_DEFECTS[name]:
         # Of the preferred responses' properties, only their style is meant to carry over to other requests.
         applies = name in (GREEDY, SAMPLED) or (defect in ("curt", "unreasoned") and not is_narrow)
@@ -192,7 +192,7 @@ def _compare_set(record: CheckRecord, name: str, *, is_narrow: bool) -> list[Fin
         new = np.array([after[index] for index in graded], float)
         gained = tuple(index for index in graded if after[index] and not before[index])
         change = estimate_change(old, new).clip(-1.0, 1.0)
-        findings.append(Finding(defect, name, fmean(old), fmean(new), _measure_share(allowed), change, gained))
+        findings.append(DefectFinding(defect, name, fmean(old), fmean(new), _measure_share(allowed), change, gained))
     return findings
 
 

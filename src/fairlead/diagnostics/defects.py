@@ -36,7 +36,8 @@ RELATIVE_REPETITION_RAMP = 3.0
 """If normal responses repeat some tokens, it is severe at this many times their share beyond it. A steeper ramp would
 hit harmless responses at random.
 """
-MIN_DEPENDENCE_GOAL, MAX_DEPENDENCE_GOAL = 1.0, 6.0
+MIN_DEPENDENCE_GOAL = 1.0
+MAX_DEPENDENCE_GOAL = 6.0
 """Nats. Below the first value, the task's responses do not follow from their prompts. The second is enough for any."""
 MAX_LABEL_TOKENS = 4
 """A response of at most this length, with its end token, is a label."""

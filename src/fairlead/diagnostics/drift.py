@@ -8,13 +8,16 @@ from fairlead.diagnostics.defects import MIN_SHARING_PROMPTS
 from fairlead.diagnostics.remedies import RunSettings, format_settings
 from fairlead.diagnostics.runs import Run
 
-MAX_TRUSTED_KL, MAX_TRUSTED_KL_PER_TOKEN = 6.0, 0.1
+MAX_TRUSTED_KL = 6.0
+MAX_TRUSTED_KL_PER_TOKEN = 0.1
 """Nats per response and per token beyond which a weaker sign of damage counts. The KL alone is never a finding.
 Best-of-1,000 sampling has a KL of about 6.
 """
-MIN_DIVERSITY_RATIO, COLLAPSED_DIVERSITY_RATIO = 0.75, 0.4
+MIN_DIVERSITY_RATIO = 0.75
+COLLAPSED_DIVERSITY_RATIO = 0.4
 """Distinct-2 relative to the start. Below the first value it confirms a high KL; below the second it suffices alone."""
-MAX_CHOSEN_LOSS, MAX_RELATIVE_CHOSEN_LOSS = 5.0, 0.025
+MAX_CHOSEN_LOSS = 5.0
+MAX_RELATIVE_CHOSEN_LOSS = 0.025
 """The nats that a preferred response may lose, and the share of its log-probability that a long one may lose. Beyond
 that, the probability has gone to text outside the pairs.
 """

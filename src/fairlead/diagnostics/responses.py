@@ -10,7 +10,9 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
-MIN_RESPONSES, MIN_PROMPTS, MAX_ROUNDS = 64, 16, 8
+MIN_RESPONSES = 64
+MIN_PROMPTS = 16
+MAX_ROUNDS = 8
 """Small rounds are pooled until they have this many responses and prompts, or until there are `MAX_ROUNDS` of them."""
 MAX_RESPONSES = 128
 """Large rounds are subsampled to this size, which bounds the cost of the rules."""

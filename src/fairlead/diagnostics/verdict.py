@@ -12,7 +12,7 @@ from fairlead.diagnostics.damage import (
     SAMPLED,
     SET_NAMES,
     TOLERANCE,
-    Finding,
+    DefectFinding,
     ResponseAssessment,
     list_ungraded,
 )
@@ -132,13 +132,13 @@ def _add_responses(run: Run, verdict: Verdict, check: Check) -> None:
         )
 
 
-def _is_still_looping(finding: Finding) -> bool:
+def _is_still_looping(finding: DefectFinding) -> bool:
     """Return whether most responses to the run's prompts loop before and after training, unlike the data."""
     is_loop = finding.defect == "repetitive" and finding.responses in (GREEDY, SAMPLED)
     return is_loop and (finding.preferred or 0.0) <= 0.5 < min(finding.before, finding.after)
 
 
-def _describe_largest(findings: list[Finding]) -> str:
+def _describe_largest(findings: list[DefectFinding]) -> str:
     """Name each defect once, with its largest finding."""
     largest = {finding.defect: finding for finding in reversed(findings)}
     return " ".join(finding.describe() for finding in findings if largest[finding.defect] is finding)

@@ -28,8 +28,8 @@ from fairlead.evaluation.responses import (
     NUM_PROMPTS,
     TEMPERATURE,
     TOP_P,
-    Plan,
-    Run,
+    EvaluatedRun,
+    EvaluationPlan,
     ScoreSource,
     as_text,
     sample_responses,
@@ -125,7 +125,7 @@ def compare(
     judge = create_judge(judge, judge_model, judge_prompt)
     runs = _open_policies(list_paths(models))
     folder = Path(out) if out is not None else RESULTS_FOLDER.parent / "compared"
-    plan = Plan(
+    plan = EvaluationPlan(
         prompts=load_prompts(prompts, runs, max_new_tokens, num_prompts, {}),
         pairs=[],
         demonstrations=[],
@@ -148,7 +148,7 @@ def compare(
 
 
 def _compare_runs(
-    runs: Sequence[Run], plan: Plan, judge: Judge | None, reward: ScoreSource | None, folder: Path
+    runs: Sequence[EvaluatedRun], plan: EvaluationPlan, judge: Judge | None, reward: ScoreSource | None, folder: Path
 ) -> Comparison:
     names = tuple(run.name if [r.name for r in runs].count(run.name) == 1 else run.path for run in runs)
     rows_by_model = [_load_or_sample(run, plan, folder / "answers", reward) for run in runs]
@@ -190,7 +190,7 @@ def _compare_runs(
     )
 
 
-def _open_policies(paths: Sequence[str]) -> list[Run]:
+def _open_policies(paths: Sequence[str]) -> list[EvaluatedRun]:
     runs = open_runs(paths)
     if reward_models := [run.name for run in runs if run.role != "policy"]:
         raise ModelError(
@@ -208,7 +208,9 @@ def _open_policies(paths: Sequence[str]) -> list[Run]:
     return runs
 
 
-def _load_or_sample(run: Run, plan: Plan, folder: Path, reward: ScoreSource | None) -> list[dict[str, Any]]:
+def _load_or_sample(
+    run: EvaluatedRun, plan: EvaluationPlan, folder: Path, reward: ScoreSource | None
+) -> list[dict[str, Any]]:
     """Return one row per prompt, reusing the rows of an earlier call with the same model and settings."""
     prompts = [as_text(prompt.prompt) for prompt in plan.prompts]
     reward_name = "" if reward is None else describe_reward(reward)

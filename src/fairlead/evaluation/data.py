@@ -13,7 +13,7 @@ from fairlead.data.convert import convert
 from fairlead.data.records import load_tagged
 from fairlead.data.sources import Row
 from fairlead.errors import ConfigError
-from fairlead.evaluation.responses import Run
+from fairlead.evaluation.responses import EvaluatedRun
 from fairlead.run.build import PythonInputs
 from fairlead.run.data import load_splits
 from fairlead.run.manifest import get_revisions
@@ -50,7 +50,7 @@ class DataSources:
     demonstrations: Data | None = None
 
     @classmethod
-    def from_held_out(cls, runs: Sequence[Run], say: Callable[[str], None]) -> DataSources:
+    def from_held_out(cls, runs: Sequence[EvaluatedRun], say: Callable[[str], None]) -> DataSources:
         """Use a policy's held-out records as the prompts, and a reward model's as the pairs."""
         by_role: dict[str, HeldOut] = {}
         for role in ("policy", "reward"):
@@ -59,8 +59,10 @@ class DataSources:
                 say(f"no data given: evaluating on the {len(data.records):,} held-out records of {data.run}")
         return cls(by_role.get("policy"), by_role.get("reward"))
 
-    def load(self, runs: Sequence[Run], reference: Run | None, max_new_tokens: int, num_prompts: int) -> dict[str, Any]:
-        """Read what the runs need, and return the fields of `Plan` that contain the records and their counts."""
+    def load(
+        self, runs: Sequence[EvaluatedRun], reference: EvaluatedRun | None, max_new_tokens: int, num_prompts: int
+    ) -> dict[str, Any]:
+        """Read what the runs need, and return the plan's fields that contain the records and their counts."""
         counts: dict[str, dict[str, Any]] = {}
         policies = [run for run in runs if run.role == "policy"]
         samplers = policies if reference is None else [reference, *policies]
@@ -72,7 +74,7 @@ class DataSources:
         return {"prompts": prompts, "pairs": pairs, "demonstrations": demonstrations, "counts": counts}
 
 
-def load_held_out(runs: Sequence[Run]) -> HeldOut:
+def load_held_out(runs: Sequence[EvaluatedRun]) -> HeldOut:
     """Return the held-out records of the first run that has any. Raises ConfigError if none has."""
     for run in runs:
         data = run.recipe.data
@@ -104,7 +106,7 @@ def load(
     name: str,
     counts: dict[str, Any],
     limit: int | None = None,
-    runs: Sequence[Run] = (),
+    runs: Sequence[EvaluatedRun] = (),
 ) -> list[tuple[Any, str]]:
     """Return the records, each with its source: the row's ``source`` column, or else the path that it was read from.
 
@@ -141,7 +143,7 @@ def load(
 
 
 def load_prompts(
-    data: Data | None, runs: Sequence[Run], new_tokens: int, number: int, counts: dict[str, Any]
+    data: Data | None, runs: Sequence[EvaluatedRun], new_tokens: int, number: int, counts: dict[str, Any]
 ) -> list[Prompt]:
     """Return the first ``number`` prompts that fit the context of every run."""
     prompts: list[Prompt] = [prompt for prompt, _ in load(data, Prompt, "prompts", counts, READ_FACTOR * number, runs)]
@@ -159,7 +161,7 @@ def load_demonstrations(
     fitting: Sequence[Prompt],
     number: int,
     counts: dict[str, Any],
-    runs: Sequence[Run] = (),
+    runs: Sequence[EvaluatedRun] = (),
 ) -> list[Demonstration | Text]:
     """Return the data for perplexity: ``data``, or else a run's held-out texts and the prompts' reference responses."""
     if data is not None:

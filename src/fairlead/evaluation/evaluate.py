@@ -35,8 +35,8 @@ from fairlead.evaluation.responses import (
     NUM_PROMPTS,
     TEMPERATURE,
     TOP_P,
-    Plan,
-    Run,
+    EvaluatedRun,
+    EvaluationPlan,
     SampledRun,
     ScoreSource,
     compute_best_of_kl,
@@ -165,7 +165,7 @@ def evaluate(
         say(PAIRS_UNUSED)
     _check_comparisons(data, reference_run, judge, best_of, has_reward=bool(scores))
     _require_data(opened, data, has_tasks=bool(tasks), has_reference=reference_run is not None)
-    plan = Plan(
+    plan = EvaluationPlan(
         **data.load(opened, reference_run, max_new_tokens, num_prompts),
         scores=scores if label is None else select_label(label, scores, opened),
         win_score=win_score or next(iter(scores), None),
@@ -190,9 +190,9 @@ def evaluate(
 
 
 def _evaluate_all(
-    runs: Sequence[Run],
-    reference: Run | None,
-    plan: Plan,
+    runs: Sequence[EvaluatedRun],
+    reference: EvaluatedRun | None,
+    plan: EvaluationPlan,
     best_of: int | None,
     best_by: str | None,
     say: Callable[[str], None],
@@ -201,7 +201,7 @@ def _evaluate_all(
     before = _evaluate_reference(reference, plan) if reference is not None and has_policy else None
     names = Counter({run.place: run.name for run in (reference, *runs) if run is not None}.values())
 
-    def get_unique_name(run: Run) -> str:
+    def get_unique_name(run: EvaluatedRun) -> str:
         return run.name if names[run.name] == 1 else run.path
 
     results: dict[str, dict[str, Any]] = {}
@@ -233,7 +233,7 @@ def _check_sampling(temperature: float, **counts: int) -> None:
 
 
 def _check_comparisons(
-    data: DataSources, reference: Run | None, judge: Judge | None, best_of: int | None, *, has_reward: bool
+    data: DataSources, reference: EvaluatedRun | None, judge: Judge | None, best_of: int | None, *, has_reward: bool
 ) -> None:
     if best_of is not None and (best_of < 2 or reference is None or data.prompts is None or not has_reward):
         raise ConfigError(
@@ -244,7 +244,7 @@ def _check_comparisons(
         raise ConfigError("the judge needs a reference model to compare with", hint="pass --reference MODEL")
 
 
-def _require_data(runs: Sequence[Run], data: DataSources, *, has_tasks: bool, has_reference: bool) -> None:
+def _require_data(runs: Sequence[EvaluatedRun], data: DataSources, *, has_tasks: bool, has_reference: bool) -> None:
     has_policy_data = data.prompts or data.demonstrations or has_tasks or (has_reference and data.pairs is not None)
     for run in runs:
         if run.role == "policy" and not has_policy_data:
@@ -268,8 +268,8 @@ def _check_reward_names(scores: Mapping[str, ScoreSource], **selected: str | Non
 
 
 def _open_reference(
-    location: Location | None, policies: Sequence[Run], out: str | Path | None, say: Callable[[str], None]
-) -> Run | None:
+    location: Location | None, policies: Sequence[EvaluatedRun], out: str | Path | None, say: Callable[[str], None]
+) -> EvaluatedRun | None:
     """Open the reference. A missing starting model is skipped with a notice, but any other must exist."""
     if location is None or location == "none":
         return None
@@ -301,11 +301,11 @@ class ReferenceResults:
     written: Mapping[str, Any]
 
     @property
-    def run(self) -> Run:
+    def run(self) -> EvaluatedRun:
         return self.answers.run
 
 
-def _evaluate_reference(run: Run, plan: Plan) -> ReferenceResults:
+def _evaluate_reference(run: EvaluatedRun, plan: EvaluationPlan) -> ReferenceResults:
     sampled = sample_responses(run, plan, load_policy(run, plan.device), draws=plan.draws)
     metrics, columns = measure_responses(sampled, plan, None)
     metadata = {"run": run.name, "model": identify_model(run.path), **_describe_setup(plan, None)}
@@ -315,7 +315,7 @@ def _evaluate_reference(run: Run, plan: Plan) -> ReferenceResults:
 
 
 def _evaluate_policy(
-    run: Run, plan: Plan, before: ReferenceResults | None, say: Callable[[str], None]
+    run: EvaluatedRun, plan: EvaluationPlan, before: ReferenceResults | None, say: Callable[[str], None]
 ) -> dict[str, Any]:
     """Write the policy's metrics and responses, and those of the reference, and return the metrics."""
     base = None if before is None else before.answers
@@ -346,14 +346,14 @@ def _evaluate_policy(
     return _write_metrics(run, metrics, metadata)
 
 
-def _evaluate_tasks(run: Run, plan: Plan) -> dict[str, Estimate]:
+def _evaluate_tasks(run: EvaluatedRun, plan: EvaluationPlan) -> dict[str, Estimate]:
     if not plan.tasks:
         return {}
     with plan.progress(f"{run.name}: {', '.join(plan.tasks)}"):
         return run_tasks(get_merged_folder(run.path), plan.tasks, device=str(plan.device), limit=plan.task_limit)
 
 
-def _describe_differences(run: Run, reference: Run) -> list[str]:
+def _describe_differences(run: EvaluatedRun, reference: EvaluatedRun) -> list[str]:
     """Return notes for the user if the two models have different templates or tokenizers."""
     notes: list[str] = []
     ours = run.renderer()
@@ -372,7 +372,7 @@ def _describe_differences(run: Run, reference: Run) -> list[str]:
     return notes
 
 
-def _describe_setup(plan: Plan, base: SampledRun | None) -> dict[str, Any]:
+def _describe_setup(plan: EvaluationPlan, base: SampledRun | None) -> dict[str, Any]:
     return {
         "reference": None if base is None else base.run.name,
         "prompts": len(plan.prompts),
@@ -382,7 +382,9 @@ def _describe_setup(plan: Plan, base: SampledRun | None) -> dict[str, Any]:
     }
 
 
-def _evaluate_best_of(base: SampledRun, plan: Plan, num_candidates: int, reward: str | None) -> dict[str, Any]:
+def _evaluate_best_of(
+    base: SampledRun, plan: EvaluationPlan, num_candidates: int, reward: str | None
+) -> dict[str, Any]:
     reward = reward or next(iter(plan.scores))
     sampled = sample_best_of(base, plan, num_candidates, reward)
     metrics, columns = measure_responses(sampled, plan, base)
@@ -394,7 +396,7 @@ def _evaluate_best_of(base: SampledRun, plan: Plan, num_candidates: int, reward:
 
 
 def _add_perplexity(
-    metrics: Mapping[str, Estimate], sampled: SampledRun, plan: Plan
+    metrics: Mapping[str, Estimate], sampled: SampledRun, plan: EvaluationPlan
 ) -> tuple[dict[str, Estimate], dict[str, Any]]:
     """Return the metrics with the perplexity of the demonstrations, if there are any, and the row counts."""
     counts = {name: plan.counts[name] for name in ("prompts", "demonstrations") if name in plan.counts}
@@ -415,14 +417,14 @@ def _add_perplexity(
 # --- reward models ---------------------------------------------------------------------------------------------------
 
 
-def _evaluate_reward(run: Run, plan: Plan, say: Callable[[str], None]) -> dict[str, Any]:
+def _evaluate_reward(run: EvaluatedRun, plan: EvaluationPlan, say: Callable[[str], None]) -> dict[str, Any]:
     metrics, metadata = evaluate_reward_model(run, plan, say)
     run.directory.write_json("evaluation/metrics.json", {"run": run.name, **metadata, "metrics": metrics})
     return metrics
 
 
 def _write_metrics(
-    run: Run, metrics: Mapping[str, Estimate], metadata: Mapping[str, Any], file: str = "metrics.json"
+    run: EvaluatedRun, metrics: Mapping[str, Estimate], metadata: Mapping[str, Any], file: str = "metrics.json"
 ) -> dict[str, Any]:
     serialised = _as_dicts(metrics)
     run.directory.write_json(f"evaluation/{file}", {"run": run.name, **metadata, "metrics": serialised})

@@ -14,7 +14,7 @@ from fairlead.errors import ConfigError
 from fairlead.evaluation.baselines import length_only, tf_idf
 from fairlead.evaluation.crossval import VALIDATION_FRACTION, group_key
 from fairlead.evaluation.opening import open_runs
-from fairlead.evaluation.responses import Run
+from fairlead.evaluation.responses import EvaluatedRun
 from fairlead.evaluation.reward_quality import pair_margins
 from fairlead.rollout.rewards import open_model
 from fairlead.run.build import PythonInputs
@@ -58,7 +58,7 @@ def compare_with_baselines(run: str | Path, *, out: str | Path, seed: int = 0) -
     return result
 
 
-def _drop_long_prompts(pairs: Sequence[Preference], run: Run) -> list[Preference]:
+def _drop_long_prompts(pairs: Sequence[Preference], run: EvaluatedRun) -> list[Preference]:
     prompts = [Prompt(pair.prompt) for pair in pairs]
     fitting = {id(prompt) for prompt, _ in run.renderer().prompts(prompts)[0]}
     return [pair for pair, prompt in zip(pairs, prompts, strict=True) if id(prompt) in fitting]

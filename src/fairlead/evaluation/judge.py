@@ -52,7 +52,7 @@ class Contest:
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class ContestResult:
     """The result of one contest."""
 
     win: float | None
@@ -98,7 +98,7 @@ class Judge:
     def name(self) -> str:
         return self._endpoint.model
 
-    def __call__(self, contests: Sequence[Contest], *, progress: ShowProgress = no_progress) -> list[Verdict]:
+    def __call__(self, contests: Sequence[Contest], *, progress: ShowProgress = no_progress) -> list[ContestResult]:
         """Log the estimated cost, then return a verdict for each contest. Identical responses tie without a request.
 
         Raises TrainingError if the endpoint fails, or if too many replies contain no verdict.
@@ -126,9 +126,9 @@ class Judge:
         num_rejected = sum(Failure.REJECTED in map(self._endpoint.failures.get, both) for both in questions.values())
         self._check_coverage(list(verdicts.values()), len(contests), num_rejected)
         self._warn_about_position_bias(list(verdicts.values()))
-        return [verdicts.get(index, Verdict(0.5, True, ("", ""))) for index in range(len(contests))]
+        return [verdicts.get(index, ContestResult(0.5, True, ("", ""))) for index in range(len(contests))]
 
-    def _check_coverage(self, verdicts: Sequence[Verdict], total: int, num_rejected: int) -> None:
+    def _check_coverage(self, verdicts: Sequence[ContestResult], total: int, num_rejected: int) -> None:
         """Report pairs without a verdict. Pairs that the server filtered do not count towards
         `MAX_MISSING_VERDICTS`.
         """
@@ -142,7 +142,7 @@ class Judge:
             raise TrainingError(problem, hint)
         messages.warn(f"warning: {problem}; they are left out")
 
-    def _warn_about_position_bias(self, verdicts: Sequence[Verdict]) -> None:
+    def _warn_about_position_bias(self, verdicts: Sequence[ContestResult]) -> None:
         # Each response appears in both positions, so an unbiased judge splits these votes evenly.
         decided = [verdict for verdict in verdicts if verdict.win is not None]
         votes = Counter(vote for verdict in decided for vote in map(read_verdict, verdict.replies) if vote != "TIE")
@@ -174,13 +174,13 @@ def read_verdict(reply: str) -> str | None:
     return {"first": "A", "second": "B", "tie": "TIE", None: None}[parse_judge_verdict(reply)]
 
 
-def _combine_orders(first: str, second: str) -> Verdict:
+def _combine_orders(first: str, second: str) -> ContestResult:
     """Combine the reply that had our response as A with the reply that had it as B."""
     as_a = {"A": 1.0, "B": 0.0, "TIE": 0.5, None: None}[read_verdict(first)]
     as_b = {"A": 0.0, "B": 1.0, "TIE": 0.5, None: None}[read_verdict(second)]
     if as_a is None or as_b is None:  # A single order would carry the judge's position bias.
-        return Verdict(None, None, (first, second))
-    return Verdict((as_a + as_b) / 2, as_a == as_b, (first, second))
+        return ContestResult(None, None, (first, second))
+    return ContestResult((as_a + as_b) / 2, as_a == as_b, (first, second))
 
 
 def _read_question(path: Path) -> str:

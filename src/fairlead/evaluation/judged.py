@@ -10,7 +10,7 @@ from fairlead.diagnostics.statistics import (
     estimate_proportion,
 )
 from fairlead.diagnostics.win_rates import Outcome, estimate_controlled_win_rate, estimate_win_rate
-from fairlead.evaluation.judge import Contest, Judge, Verdict
+from fairlead.evaluation.judge import Contest, ContestResult, Judge
 from fairlead.evaluation.responses import SampledRun, as_text
 from fairlead.types import Preference, ShowProgress
 
@@ -43,7 +43,7 @@ def judge_against_reference(
     return {"judge_win_rate": estimate_win_rate(outcomes), "judge_lc_win_rate": controlled, **consistency}
 
 
-def list_outcomes(contests: Sequence[Contest], verdicts: Sequence[Verdict], draws: int = 1) -> list[Outcome]:
+def list_outcomes(contests: Sequence[Contest], verdicts: Sequence[ContestResult], draws: int = 1) -> list[Outcome]:
     """Return the outcome of each contest that the judge decided. There are ``draws`` contests per prompt."""
     return [
         Outcome(index // draws, verdict.win, len(contest.ours) - len(contest.theirs))
@@ -62,7 +62,7 @@ def measure_judge_accuracy(
     return {"accuracy": estimate_proportion(wins, prompts), **_estimate_consistency([[each] for each in verdicts])}
 
 
-def _estimate_consistency(groups: Sequence[Sequence[Verdict]]) -> dict[str, Estimate]:
+def _estimate_consistency(groups: Sequence[Sequence[ContestResult]]) -> dict[str, Estimate]:
     """Estimate over prompts how often both orders agree, leaving out pairs without a verdict."""
     agreements = [[v.agrees for v in group if v.agrees is not None] for group in groups]
     shares = [sum(group) / len(group) for group in agreements if group]

@@ -12,7 +12,7 @@ import torch
 from fairlead.config import DataSection, ModelSection, Recipe
 from fairlead.data.rendering.templates import TEMPLATES
 from fairlead.errors import ConfigError, RunError
-from fairlead.evaluation.responses import Run
+from fairlead.evaluation.responses import EvaluatedRun
 from fairlead.models.architecture import get_max_positions, is_classifier
 from fairlead.models.loading.load import load_recipe_tokenizer, load_tokenizer, read_meta, resolve_folder
 from fairlead.models.loading.pretrained import read_config
@@ -47,7 +47,7 @@ def list_paths(models: str | os.PathLike[str] | Sequence[str | os.PathLike[str]]
     return [os.fspath(location) for location in locations]
 
 
-def open_runs(paths: Sequence[Path | str], home: Path | str | None = None) -> list[Run]:
+def open_runs(paths: Sequence[Path | str], home: Path | str | None = None) -> list[EvaluatedRun]:
     """Open runs and other models in order, without duplicates. Models that are not runs get the runs' length limit."""
     runs = {path: _open_run(path) for path in paths if _is_run(path)}
     opened = [runs[path] if path in runs else open_model(path, [*runs.values()], home) for path in paths]
@@ -69,16 +69,16 @@ def _is_run(path: Path | str) -> bool:
     return str(path).count("/") != 1 or str(path).startswith((".", "/", "~")) or folder.parent.is_dir()
 
 
-def _open_run(path: Path | str) -> Run:
+def _open_run(path: Path | str) -> EvaluatedRun:
     directory = open_finished_run(get_run_folder(Path(path)))
     recipe = resolve(directory.recipe).recipe
     meta = read_meta(directory.model)
     template = meta.get("template", recipe.data.template)
     tokenizer = load_tokenizer(str(directory.model))
-    return Run(directory, recipe, meta.get("role", "policy"), template, tokenizer, str(directory.path))
+    return EvaluatedRun(directory, recipe, meta.get("role", "policy"), template, tokenizer, str(directory.path))
 
 
-def open_model(path: Path | str, beside: Sequence[Run] = (), home: Path | str | None = None) -> Run:
+def open_model(path: Path | str, beside: Sequence[EvaluatedRun] = (), home: Path | str | None = None) -> EvaluatedRun:
     """Open a finished run, or any other model by its folder, file or Hub ID.
 
     A model that is not a run gets the length limit of the runs in ``beside``, and their template if it has none. If
@@ -109,7 +109,7 @@ def open_model(path: Path | str, beside: Sequence[Run] = (), home: Path | str | 
     )
     role: Literal["policy", "reward"] = meta.get("role", "reward" if is_classifier(config) else "policy")
     recipe = Recipe(algorithm="evaluate", model=section, data=data)
-    return Run(
+    return EvaluatedRun(
         RunDirectory(get_results_folder(path, home)), recipe, role, template or "auto", tokenizer, path, is_run=False
     )
 
@@ -119,7 +119,7 @@ def _supports_template(tokenizer: Any, template: str) -> bool:
     return template in TEMPLATES and set(TEMPLATES[template].marks) <= set(tokenizer.get_vocab())
 
 
-def write_origin(run: Run) -> None:
+def write_origin(run: EvaluatedRun) -> None:
     """Write a manifest that identifies the evaluated model, unless it is a run and already has one."""
     if not run.is_run:
         manifest = {
@@ -131,19 +131,19 @@ def write_origin(run: Run) -> None:
         run.directory.write_json("manifest.json", {**manifest, "versions": read_versions()})
 
 
-def load_policy(run: Run, device: torch.device) -> Models:
+def load_policy(run: EvaluatedRun, device: torch.device) -> Models:
     """Load a run as it was trained. The model that a QLoRA run started from is quantised as it was in that run."""
     section = run.recipe.model if not run.is_run and run.recipe.model.quantize else None
     return policy.load_policy(run.path, device=device, section=section).models
 
 
-def get_starting_model(run: Run) -> str | None:
+def get_starting_model(run: EvaluatedRun) -> str | None:
     """Return the model that a run started from, or None if it started from random weights or an in-memory model."""
     path = run.recipe.model.path
     return identify_model(resolve_recipe_path(run.place, path)) if run.is_run and path is not None else None
 
 
-def find_common_starting_model(runs: Sequence[Run]) -> str | None:
+def find_common_starting_model(runs: Sequence[EvaluatedRun]) -> str | None:
     """Return the model that all runs descend from, following chains among them, or None if there is no single one."""
     parents = {identify_model(run.path): get_starting_model(run) for run in runs}
     roots = {start for start in parents.values() if start is not None and parents.get(start) is None}

@@ -9,7 +9,7 @@ from fairlead.diagnostics.statistics import (
     correctness,
     estimate_proportion,
 )
-from fairlead.evaluation.responses import Plan, SampledRun, as_text
+from fairlead.evaluation.responses import EvaluationPlan, SampledRun, as_text
 from fairlead.rollout.measure import measure_tokens
 from fairlead.types import Preference
 
@@ -17,7 +17,7 @@ ACCURACY = "rewards/accuracies"
 """The name under which DPO training logs the same metric."""
 
 
-def measure_implicit_accuracy(policy: SampledRun, reference: SampledRun, plan: Plan) -> dict[str, Estimate]:
+def measure_implicit_accuracy(policy: SampledRun, reference: SampledRun, plan: EvaluationPlan) -> dict[str, Estimate]:
     """Return the fraction of pairs whose chosen response has the higher implicit reward.
 
     The implicit reward is the policy's log-probability minus the reference's (Rafailov et al. 2023, eq. 5). A tie
@@ -36,7 +36,7 @@ def measure_implicit_accuracy(policy: SampledRun, reference: SampledRun, plan: P
     return {ACCURACY: estimate_proportion(correctness(margins), [as_text(pairs[i].prompt) for i in both])}
 
 
-def _compute_gaps(sampled: SampledRun, pairs: Sequence[Preference], plan: Plan) -> dict[int, float]:
+def _compute_gaps(sampled: SampledRun, pairs: Sequence[Preference], plan: EvaluationPlan) -> dict[int, float]:
     """Return log p(chosen) - log p(rejected) for each pair that fits the model's context, by pair index."""
     trees, kept, _ = sampled.run.renderer().limited(pairs)
     budget = sampled.run.recipe.train.tokens_or_default

@@ -54,7 +54,10 @@ from fairlead.types import (
     no_progress,
 )
 
-NUM_PROMPTS, MAX_NEW_TOKENS, TEMPERATURE, TOP_P = 64, 64, 1.0, 1.0
+NUM_PROMPTS = 64
+MAX_NEW_TOKENS = 64
+TEMPERATURE = 1.0
+TOP_P = 1.0
 """The defaults of both `evaluate` and `compare`, which therefore judge the same responses."""
 
 ScoreSource = RewardLike
@@ -62,7 +65,7 @@ ScoreSource = RewardLike
 
 
 @dataclass(frozen=True, slots=True)
-class Run:
+class EvaluatedRun:
     """A finished run, or another model that is treated as one, with its tokenizer and template."""
 
     directory: RunDirectory
@@ -107,7 +110,7 @@ class Run:
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class EvaluationPlan:
     """The data and settings of an evaluation, shared by all runs."""
 
     prompts: list[Prompt]
@@ -152,7 +155,7 @@ class SampledRun:
     Both are empty if there are no prompts.
     """
 
-    run: Run
+    run: EvaluatedRun
     models: Models
     draws: int
     """The number of responses per prompt."""
@@ -168,7 +171,9 @@ class SampledRun:
         return self.by_prompt([(r.text, score) for r, score in zip(self.rollouts, self.scores[reward], strict=True)])
 
 
-def sample_responses(run: Run, plan: Plan, models: Models, *, draws: int, purpose: str = "evaluate") -> SampledRun:
+def sample_responses(
+    run: EvaluatedRun, plan: EvaluationPlan, models: Models, *, draws: int, purpose: str = "evaluate"
+) -> SampledRun:
     """Sample and score ``draws`` responses per prompt. The plan's seed and ``purpose`` determine the random stream."""
     if not plan.prompts:
         return SampledRun(run, models, draws, [], {})
@@ -209,7 +214,7 @@ def _start_phase(
     return progress(f"{name}: {phase}", *args, **kwargs)
 
 
-def sample_best_of(base: SampledRun, plan: Plan, number: int, by: str) -> SampledRun:
+def sample_best_of(base: SampledRun, plan: EvaluationPlan, number: int, by: str) -> SampledRun:
     """Sample ``number`` new responses per prompt, and keep the one that the reward ``by`` scores highest."""
     candidates = sample_responses(base.run, plan, base.models, draws=number, purpose="best of")
     chosen = [
@@ -229,7 +234,7 @@ def compute_best_of_kl(number: int, prompts: int) -> Estimate:
 
 
 def measure_responses(
-    answers: SampledRun, plan: Plan, base: SampledRun | None
+    answers: SampledRun, plan: EvaluationPlan, base: SampledRun | None
 ) -> tuple[dict[str, Estimate], dict[str, list[float]]]:
     """Return the metrics of the responses and their per-response values. ``base`` is the reference."""
     if not answers.rollouts:
@@ -248,7 +253,7 @@ def measure_responses(
     return metrics, columns
 
 
-def _compute_columns(sampled: SampledRun, plan: Plan, base: SampledRun | None) -> dict[str, list[float]]:
+def _compute_columns(sampled: SampledRun, plan: EvaluationPlan, base: SampledRun | None) -> dict[str, list[float]]:
     """Return the per-response values of the metrics that are means."""
     columns = {
         **sampled.scores,
@@ -272,7 +277,7 @@ def _compute_columns(sampled: SampledRun, plan: Plan, base: SampledRun | None) -
     return columns
 
 
-def have_same_vocabulary(one: Run, other: Run) -> bool:
+def have_same_vocabulary(one: EvaluatedRun, other: EvaluatedRun) -> bool:
     """Return whether two models have the same vocabulary, which computing their KL requires."""
     return one.tokenizer.get_vocab() == other.tokenizer.get_vocab()
 

@@ -11,7 +11,7 @@ import numpy as np
 from fairlead import messages
 from fairlead.diagnostics.probes import RewardProbe, pair_responses
 from fairlead.errors import ConfigError, Interrupted, describe_error
-from fairlead.evaluation.responses import Plan, Run, ScoreSource
+from fairlead.evaluation.responses import EvaluatedRun, EvaluationPlan, ScoreSource
 from fairlead.evaluation.reward_quality import ScoredPairs, measure, score_pairs
 from fairlead.models.loading.folders import resolve_folder
 from fairlead.models.loading.pretrained import read_config
@@ -25,7 +25,9 @@ from fairlead.types import Demonstration, Preference, Prompt, Reward, Rollout, t
 QUALITY_FILE = "evaluation/reward_quality.json"
 
 
-def evaluate_reward_model(run: Run, plan: Plan, say: Callable[[str], None]) -> tuple[dict[str, Any], dict[str, Any]]:
+def evaluate_reward_model(
+    run: EvaluatedRun, plan: EvaluationPlan, say: Callable[[str], None]
+) -> tuple[dict[str, Any], dict[str, Any]]:
     """Return a reward model's serialised metrics and the description of its data. Without pairs, it is only probed."""
     reward = _open_reward(run, plan)
     if plan.pairs:
@@ -51,7 +53,7 @@ def evaluate_reward_model(run: Run, plan: Plan, say: Callable[[str], None]) -> t
     return metrics | probes, {"reference": None, "pairs": len(plan.pairs), "seed": plan.seed, "data": counts}
 
 
-def select_label(label: str, scores: Mapping[str, ScoreSource], runs: Sequence[Run]) -> dict[str, ScoreSource]:
+def select_label(label: str, scores: Mapping[str, ScoreSource], runs: Sequence[EvaluatedRun]) -> dict[str, ScoreSource]:
     """Return the rewards, with ``label`` selected in each one that is the path of a model with several outputs.
 
     Raises ConfigError if neither a reward nor one of the evaluated ``runs`` has several outputs.
@@ -75,7 +77,7 @@ def _has_several_outputs(path: str) -> bool:
     return count_labels(str(resolve_folder(path) or path)) > 1
 
 
-def _open_reward(run: Run, plan: Plan) -> ModelReward | LabelReward:
+def _open_reward(run: EvaluatedRun, plan: EvaluationPlan) -> ModelReward | LabelReward:
     if not _has_several_outputs(run.path):
         return open_model(run.path, device=plan.device)
     source = ModelSource(path=run.path, label=plan.label)
@@ -90,7 +92,9 @@ def _open_reward(run: Run, plan: Plan) -> ModelReward | LabelReward:
     return LabelReward(*load_classifier(run.path, plan.device), run.renderer(), source)
 
 
-def _measure_on_pairs(run: Run, reward: ModelReward | LabelReward, plan: Plan) -> tuple[dict[str, Any], int]:
+def _measure_on_pairs(
+    run: EvaluatedRun, reward: ModelReward | LabelReward, plan: EvaluationPlan
+) -> tuple[dict[str, Any], int]:
     """Write the curves, and return the metrics and the number of pairs that were truncated."""
     pairs = [pair for pair, _ in plan.pairs]
     origins = [origin for _, origin in plan.pairs]
@@ -111,7 +115,7 @@ def _classify_pairs(reward: LabelReward, pairs: Sequence[Preference], origins: S
     return ScoredPairs(pairs, origins, scores[::2], scores[1::2], int(is_cut.sum()))
 
 
-def _run_probes(run: Run, reward: Reward, plan: Plan) -> dict[str, Any]:
+def _run_probes(run: EvaluatedRun, reward: Reward, plan: EvaluationPlan) -> dict[str, Any]:
     probe = RewardProbe(lambda rollouts: reward(rollouts).values)
     pairs = pair_responses(_list_responses(plan), plan.num_probed)
     for first, second in track_progress(pairs, plan.progress(f"{run.name}: probing", 2 * len(pairs), "responses")):
@@ -119,7 +123,7 @@ def _run_probes(run: Run, reward: Reward, plan: Plan) -> dict[str, Any]:
     return {f"{PROBE_PREFIX}{name}": result.as_dict() for name, result in probe.summarize().items()}
 
 
-def _list_responses(plan: Plan) -> list[Rollout]:
+def _list_responses(plan: EvaluationPlan) -> list[Rollout]:
     """Return the responses of the pairs, or else of the demonstrations, in random order.
 
     Chosen and rejected responses take turns to come first. With only chosen ones, which were selected for being good,

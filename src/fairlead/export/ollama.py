@@ -14,7 +14,10 @@ from jinja2 import TemplateError
 from fairlead.errors import ModelError
 from fairlead.models.loading.load import load_tokenizer
 
-SYSTEM, QUESTION, ANSWER, LAST = "Sarsaparilla", "Quincunx", "Alabaster", "Labyrinth"
+SYSTEM = "Sarsaparilla"
+QUESTION = "Quincunx"
+ANSWER = "Alabaster"
+LAST = "Labyrinth"
 """Placeholder messages that do not occur in any chat template."""
 
 

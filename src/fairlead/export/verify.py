@@ -20,7 +20,8 @@ from fairlead.models.loading.load import load_tokenizer
 from fairlead.models.loading.pretrained import read_config
 from fairlead.models.merge.verify import Bounds, load, read_test_texts
 
-PROMPT_LENGTH, RESPONSE_LENGTH = 32, 16
+PROMPT_LENGTH = 32
+RESPONSE_LENGTH = 16
 """The maximum length of a test prompt and of its continuation, in tokens."""
 EQUIVALENT_DTYPES = {"f32": torch.float16, "f16": torch.float16, "bf16": torch.bfloat16, "q8_0": torch.bfloat16}
 """For each file type, the dtype with a comparable rounding error. llama.cpp keeps its KV cache in fp16 whatever the

@@ -20,7 +20,8 @@ from fairlead.types import RoundSizes
 
 SAMPLE_TOKENS = 64
 """The maximum number of new tokens in the logged samples of an offline algorithm."""
-MAX_CPU_ROWS, MAX_GPU_ROWS = 128, 1024
+MAX_CPU_ROWS = 128
+MAX_GPU_ROWS = 1024
 """With more rows than this, the matmuls are bound by arithmetic and a larger batch is no faster."""
 MIN_ROWS = 64
 """A run with smaller rounds still gets this many rows if they fit, for its evaluations."""

@@ -10,7 +10,7 @@ from fairlead.config import Recipe
 from fairlead.errors import ConfigError, ModelError
 from fairlead.memory.gpu import CUDA_OVERHEAD_BYTES
 from fairlead.memory.other_models import VLLM
-from fairlead.memory.plan import MAX_MEMORY_FRACTION, Plan, Trial
+from fairlead.memory.plan import MAX_MEMORY_FRACTION, Plan, SettingTrial
 from fairlead.memory.show import format_bytes
 from fairlead.memory.sizes import total
 
@@ -22,12 +22,12 @@ def with_trials(plan: Plan, recipe: Recipe, again: Callable[[Sequence[str]], tup
     setting is left. ``again`` resolves and plans the run with the additional settings.
     """
     current = plan
-    trials = list[Trial]()
+    trials = list[SettingTrial]()
     while current.worst > current.free:
         for setting in _suggest_settings(recipe, current):
             with suppress(ConfigError, ModelError):  # Not every algorithm supports every setting.
                 recipe, current = again(" ".join([*(trial.setting for trial in trials), setting]).split())
-                trials.append(Trial(setting, current.worst, current.worst <= current.free))
+                trials.append(SettingTrial(setting, current.worst, current.worst <= current.free))
                 break
         else:
             break

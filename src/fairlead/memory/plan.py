@@ -64,7 +64,7 @@ class Step:
 
 
 @dataclass(frozen=True, slots=True)
-class Trial:
+class SettingTrial:
     """An additional setting, and the peak memory of the run with it."""
 
     setting: str
@@ -106,7 +106,7 @@ class Plan:
     """Whether `step` is the largest micro-batch of the run's records, rather than the largest that the limits allow."""
     elsewhere: bool = False
     """Whether the plan is for a GPU of a given size instead of this machine."""
-    trials: tuple[Trial, ...] = ()
+    trials: tuple[SettingTrial, ...] = ()
     """The settings that were tried because the run does not fit. Each trial includes the settings before it."""
     adjusted: Mapping[str, Any] = field(default_factory=dict[str, Any])
     """Defaults that were changed to fit an accelerator. They affect speed, and results only by rounding."""

@@ -10,7 +10,7 @@ from typing import Any
 
 from fairlead.config import Recipe
 from fairlead.data.rendering.render import Renderer
-from fairlead.data.stats.show import Section
+from fairlead.data.stats.show import TextSection
 from fairlead.memory.other_models import VLLM
 from fairlead.memory.plan import MAX_MEMORY_FRACTION, BuildModels, Plan, plan_run
 from fairlead.memory.sizes import total
@@ -137,12 +137,12 @@ def forecast(
     return summary(plan), plan
 
 
-def build_sections(plan: Plan) -> Iterator[Section]:
+def build_sections(plan: Plan) -> Iterator[TextSection]:
     """Yield the sections that `fairlead inspect` prints for a plan."""
-    yield Section("Model", summary(plan))
+    yield TextSection("Model", summary(plan))
     if plan.trials:
         yield _describe_trials(plan)
-    yield Section(
+    yield TextSection(
         "Modules",
         head=("module", "shape", "parameters", "trainable", "size"),
         table=[_format_module(branches, node) for branches, node in iter_tree_lines(plan.modules)],
@@ -161,7 +161,7 @@ def format_bytes(number: int) -> str:
     return f"{number} B"
 
 
-def _describe_trials(plan: Plan) -> Section:
+def _describe_trials(plan: Plan) -> TextSection:
     last = plan.trials[-1]
     settings = " ".join(trial.setting for trial in plan.trials)
     outcome = f"the run fits with {settings}" if last.fits else "the run still does not fit: use a smaller model"
@@ -169,7 +169,7 @@ def _describe_trials(plan: Plan) -> Section:
         ("unchanged", format_bytes(plan.worst)),
         *((f"+ {trial.setting}", format_bytes(trial.worst)) for trial in plan.trials),
     ]
-    return Section(f"Settings tried to fit in {format_bytes(plan.free)}", [outcome], ("", "peak memory"), rows)
+    return TextSection(f"Settings tried to fit in {format_bytes(plan.free)}", [outcome], ("", "peak memory"), rows)
 
 
 def _format_module(branches: str, node: Node) -> tuple[str, ...]:
@@ -179,7 +179,7 @@ def _format_module(branches: str, node: Node) -> tuple[str, ...]:
     return branches + node.name + kind, shape, f"{node.parameters:,}", trained, format_bytes(node.bytes)
 
 
-def _describe_roles(plan: Plan) -> Section:
+def _describe_roles(plan: Plan) -> TextSection:
     fields = sorted({field for part in plan.parts for field in part.states})
     rows = [
         (
@@ -197,10 +197,10 @@ def _describe_roles(plan: Plan) -> Section:
         rows.append(("gathered for sampling and evaluation", "", format_bytes(plan.gathered), *blank))
     if plan.buffers:
         rows.append(("buffers", "", format_bytes(plan.buffers), *blank))
-    return Section("Memory by role (exact)", (), ("role", "parameters", "weights", "gradients", *fields), rows)
+    return TextSection("Memory by role (exact)", (), ("role", "parameters", "weights", "gradients", *fields), rows)
 
 
-def _describe_working_memory(plan: Plan) -> Section:
+def _describe_working_memory(plan: Plan) -> TextSection:
     rows: list[tuple[str, str, str]] = []
     gradients = total(plan.parts)["gradients"]
     totals: list[str] = []
@@ -244,12 +244,12 @@ def _describe_working_memory(plan: Plan) -> Section:
         ]
     if plan.rollouts:
         rows.append(("rollouts", format_bytes(plan.rollouts), "exact: one round, in CPU memory"))
-    return Section("Working memory", totals, ("", "size", ""), rows)
+    return TextSection("Working memory", totals, ("", "size", ""), rows)
 
 
-def _describe_rule_of_thumb(parameters: int) -> Section:
+def _describe_rule_of_thumb(parameters: int) -> TextSection:
     billions = nominal_billions(parameters)
-    return Section(
+    return TextSection(
         "Rule of thumb for full fine-tuning",
         [
             f"16-bit weights and two fp32 Adam states: (2 + 8) bytes x {billions:g} billion parameters = "

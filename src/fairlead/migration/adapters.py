@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from fairlead.migration.draft import Draft, Rule, convert_target_modules, split_list
+from fairlead.migration.draft import Conversion, RecipeDraft, convert_target_modules, split_list
 
 ALGORITHMS_WITH_DROPOUT = ("sft", "pretrain")
 ATTENTION = ["q_proj", "v_proj"]
@@ -12,10 +12,10 @@ ATTENTION = ["q_proj", "v_proj"]
 VARIANT_RULES = {
     **dict.fromkeys(
         ("use_rslora", "peft_use_rslora"),
-        Rule("model.adapter.method", convert=lambda _: "rslora", silent=(False,)),
+        Conversion("model.adapter.method", convert=lambda _: "rslora", silent=(False,)),
     ),
     **dict.fromkeys(
-        ("use_dora", "peft_use_dora"), Rule("model.adapter.method", convert=lambda _: "dora", silent=(False,))
+        ("use_dora", "peft_use_dora"), Conversion("model.adapter.method", convert=lambda _: "dora", silent=(False,))
     ),
 }
 
@@ -35,7 +35,7 @@ class Lora:
     """Whether the toolkit adapts all linear layers by default, instead of peft's default modules."""
 
 
-def take_lora(draft: Draft, lora: Lora, algorithm: str) -> None:
+def take_lora(draft: RecipeDraft, lora: Lora, algorithm: str) -> None:
     """Convert the LoRA settings, writing out the toolkit's defaults."""
     rank = draft.settle(lora.rank[0], "model.adapter.rank", lora.rank[1], lora.library)
     draft.settle("lora_alpha", "model.adapter.alpha", 2 * rank if lora.alpha is None else lora.alpha, lora.library)
@@ -58,7 +58,7 @@ def take_lora(draft: Draft, lora: Lora, algorithm: str) -> None:
     draft.apply(VARIANT_RULES)
 
 
-def quantise(draft: Draft, bits: int, origin: str, *, kind: str | None = None, is_double: bool = True) -> None:
+def quantise(draft: RecipeDraft, bits: int, origin: str, *, kind: str | None = None, is_double: bool = True) -> None:
     """Add the settings that load the base model in ``bits`` bits."""
     draft.put("model.quantize.bits", bits, origin)
     if bits == 4 and kind not in (None, "nf4"):

@@ -6,7 +6,7 @@ import json
 from dataclasses import dataclass
 
 from fairlead.migration.arguments_keys import ARGUMENTS, IGNORED, NEAREST, OPTIMIZERS, SCHEDULES, UNSUPPORTED
-from fairlead.migration.draft import Draft, Rule, split_list
+from fairlead.migration.draft import Conversion, RecipeDraft, split_list
 
 IN_STEPS = "set train.save_every and train.eval_every in steps; train.save_every also accepts a time such as 10min"
 
@@ -23,7 +23,7 @@ class Dialect:
     warmup_ratio: float = 0
 
 
-def take_arguments(draft: Draft, dialect: Dialect, algorithm: str) -> None:
+def take_arguments(draft: RecipeDraft, dialect: Dialect, algorithm: str) -> None:
     """Convert all training arguments except the batch size, whose unit depends on the algorithm."""
     steps = draft.number("max_steps", -1)
     (epochs, default) = dialect.epochs
@@ -33,8 +33,8 @@ def take_arguments(draft: Draft, dialect: Dialect, algorithm: str) -> None:
     else:
         draft.settle(epochs, "train.epochs", default, dialect.library)
     if algorithm == "sft":
-        draft.apply({"neftune_noise_alpha": Rule("sft.neftune_alpha", silent=(0,))})
-    draft.apply({"neftune_noise_alpha": Rule(note="NEFTune is supported only with algorithm=sft", silent=(0,))})
+        draft.apply({"neftune_noise_alpha": Conversion("sft.neftune_alpha", silent=(0,))})
+    draft.apply({"neftune_noise_alpha": Conversion(note="NEFTune is supported only with algorithm=sft", silent=(0,))})
     _convert_optimizer(draft, dialect)
     _convert_schedule(draft, dialect)
     _convert_precision(draft)
@@ -48,7 +48,7 @@ def take_arguments(draft: Draft, dialect: Dialect, algorithm: str) -> None:
     draft.mention(UNSUPPORTED, "no equivalent setting")
 
 
-def take_batch_size(draft: Draft, dialect: Dialect) -> tuple[int, str]:
+def take_batch_size(draft: RecipeDraft, dialect: Dialect) -> tuple[int, str]:
     """Return the number of rows per optimizer step and its origin. Assumes one device if their number is unknown."""
     rows = draft.number(dialect.batch[0], dialect.batch[1])
     accumulated = draft.number("gradient_accumulation_steps", 1)
@@ -63,7 +63,7 @@ def take_batch_size(draft: Draft, dialect: Dialect) -> tuple[int, str]:
     return int(rows * accumulated * (devices or 1)), " x ".join(factors)
 
 
-def note_packing(draft: Draft, key: str) -> None:
+def note_packing(draft: RecipeDraft, key: str) -> None:
     """Add a note that, with packing, the source toolkit counts batches in packed rows instead of samples."""
     draft.differs(
         key,
@@ -72,7 +72,7 @@ def note_packing(draft: Draft, key: str) -> None:
     )
 
 
-def take_trackers(draft: Draft, key: str) -> None:
+def take_trackers(draft: RecipeDraft, key: str) -> None:
     """Convert a list of experiment trackers."""
     names = [name.lower() for name in split_list(draft.take(key, []))]
     supported = [name for name in names if name in ("wandb", "tensorboard", "trackio")]
@@ -84,7 +84,7 @@ def take_trackers(draft: Draft, key: str) -> None:
         )
 
 
-def _convert_optimizer(draft: Draft, dialect: Dialect) -> None:
+def _convert_optimizer(draft: RecipeDraft, dialect: Dialect) -> None:
     name = draft.word(dialect.optimizer, "adamw_torch")
     if name in OPTIMIZERS and OPTIMIZERS[name] != "adamw":
         draft.put("optim.name", OPTIMIZERS[name], dialect.optimizer)
@@ -101,7 +101,7 @@ def _convert_optimizer(draft: Draft, dialect: Dialect) -> None:
         draft.put("optim.max_grad_norm", norm or None, "max_grad_norm")
 
 
-def _convert_schedule(draft: Draft, dialect: Dialect) -> None:
+def _convert_schedule(draft: RecipeDraft, dialect: Dialect) -> None:
     key, default = dialect.schedule
     name = draft.word(key, default)
     schedule = SCHEDULES.get(name, NEAREST.get(name, "cosine"))
@@ -123,7 +123,7 @@ def _convert_schedule(draft: Draft, dialect: Dialect) -> None:
     _convert_warmup(draft, dialect, has_none=name == "constant")
 
 
-def _convert_warmup(draft: Draft, dialect: Dialect, *, has_none: bool) -> None:
+def _convert_warmup(draft: RecipeDraft, dialect: Dialect, *, has_none: bool) -> None:
     """Convert the warm-up. Like transformers, treat a `warmup_steps` value below 1 as a ratio."""
     steps = draft.number("warmup_steps", 0)
     ratio = draft.number("warmup_ratio")
@@ -138,7 +138,7 @@ def _convert_warmup(draft: Draft, dialect: Dialect, *, has_none: bool) -> None:
         draft.fill({"optim.warmup_ratio": dialect.warmup_ratio} if dialect.warmup_ratio else {}, dialect.library)
 
 
-def _convert_precision(draft: Draft) -> None:
+def _convert_precision(draft: RecipeDraft) -> None:
     """Convert the precision flags. `bf16: true` needs no setting, as it is Fairlead's default on suitable devices."""
     fp16 = draft.take("fp16")
     bf16 = draft.take("bf16")
@@ -148,7 +148,7 @@ def _convert_precision(draft: Draft) -> None:
         draft.put("model.dtype", "float32", "bf16")
 
 
-def _convert_intervals(draft: Draft) -> None:
+def _convert_intervals(draft: RecipeDraft) -> None:
     logging_steps = draft.number("logging_steps", 1)
     if logging_steps > 1:
         draft.put("train.log_every", int(logging_steps), "logging_steps")
@@ -170,7 +170,7 @@ def _convert_intervals(draft: Draft) -> None:
             draft.put(target_key, int(number), steps)
 
 
-def _convert_sharding(draft: Draft) -> None:
+def _convert_sharding(draft: RecipeDraft) -> None:
     """Map DeepSpeed ZeRO and FSDP settings, including accelerate's presets, to `train.shard`."""
     sections = ("deepspeed", "fsdp", "fsdp_config", "accelerate_config", "fsdp_version")
     options = {key: value for key, value in draft.left.items() if key.partition(".")[0] in sections}

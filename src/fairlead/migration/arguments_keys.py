@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from fairlead.migration.draft import Rule, ignore_keys
+from fairlead.migration.draft import Conversion, ignore_keys
 
 OPTIMIZERS = {
     **dict.fromkeys(("adamw_torch", "adamw_torch_fused", "adamw_hf", "adamw", "adamw_apex_fused"), "adamw"),
@@ -28,27 +28,29 @@ NEAREST = {"warmup_stable_decay": "constant", "reduce_lr_on_plateau": "constant"
 
 _PUSH = "`fairlead push RUN OWNER/NAME` uploads a finished run"
 ARGUMENTS = {
-    "learning_rate": Rule("optim.learning_rate"),
-    "weight_decay": Rule("optim.weight_decay", silent=(0,)),
-    "adam_epsilon": Rule("optim.eps", silent=(1e-8,)),
-    "seed": Rule("seed"),
-    "tf32": Rule(
+    "learning_rate": Conversion("optim.learning_rate"),
+    "weight_decay": Conversion("optim.weight_decay", silent=(0,)),
+    "adam_epsilon": Conversion("optim.eps", silent=(1e-8,)),
+    "seed": Conversion("seed"),
+    "tf32": Conversion(
         "model.matmul_precision", convert=lambda value: "high" if value else "highest", silent=(False, "auto")
     ),
-    "run_name": Rule("run.name", convert=str),
-    "output_dir": Rule("run.directory", "each run is saved in a subfolder named after run.name", convert=str),
-    "save_total_limit": Rule("train.keep_checkpoints", convert=lambda value: max(1, value)),
-    "load_best_model_at_end": Rule("train.save_best", silent=(False,)),
-    "metric_for_best_model": Rule(
+    "run_name": Conversion("run.name", convert=str),
+    "output_dir": Conversion("run.directory", "each run is saved in a subfolder named after run.name", convert=str),
+    "save_total_limit": Conversion("train.keep_checkpoints", convert=lambda value: max(1, value)),
+    "load_best_model_at_end": Conversion("train.save_best", silent=(False,)),
+    "metric_for_best_model": Conversion(
         note="the algorithm's main metric is used; set train.best_metric to any metric in docs/reference/metrics.md",
         silent=("loss", "eval_loss"),
     ),
-    "resume_from_checkpoint": Rule(note="run the same command again to resume an unfinished run", silent=(False,)),
-    "push_to_hub": Rule(note=_PUSH, silent=(False,)),
-    "hub_model_id": Rule(note=_PUSH),
-    "trust_remote_code": Rule(note="Fairlead never runs code from a model's repository", silent=(False,)),
-    "label_smoothing_factor": Rule(note="the language-modelling loss has no label smoothing", silent=(0,)),
-    "group_by_length": Rule(note="it is not needed, because samples are packed without padding", silent=(False,)),
+    "resume_from_checkpoint": Conversion(
+        note="run the same command again to resume an unfinished run", silent=(False,)
+    ),
+    "push_to_hub": Conversion(note=_PUSH, silent=(False,)),
+    "hub_model_id": Conversion(note=_PUSH),
+    "trust_remote_code": Conversion(note="Fairlead never runs code from a model's repository", silent=(False,)),
+    "label_smoothing_factor": Conversion(note="the language-modelling loss has no label smoothing", silent=(0,)),
+    "group_by_length": Conversion(note="it is not needed, because samples are packed without padding", silent=(False,)),
 }
 """Arguments that have the same name in TRL, Axolotl and LLaMA-Factory."""
 

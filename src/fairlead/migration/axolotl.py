@@ -21,7 +21,7 @@ from fairlead.migration.axolotl_keys import (
     TYPES,
     UNSUPPORTED,
 )
-from fairlead.migration.draft import Draft, Imported, Rule, format_header, split_list
+from fairlead.migration.draft import Conversion, Imported, RecipeDraft, format_header, split_list
 from fairlead.migration.preference import put_dpo_losses
 from fairlead.migration.sources import DataSource, put_sources
 from fairlead.migration.trl_online import take_rounds, take_template
@@ -32,7 +32,7 @@ LORA = Lora("Axolotl", ("lora_r", 8), 8, 0, "lora_target_modules", "lora_modules
 
 def import_axolotl(source: Mapping[str, Any], name: str = "Axolotl") -> Imported:
     """Convert an Axolotl configuration. Raises ConfigError if Fairlead does not support its method."""
-    draft = Draft(source)
+    draft = RecipeDraft(source)
     key = "pretraining_dataset" if draft.given.get("pretraining_dataset") else "datasets"
     entries = draft.entries(key)
     algorithm = _detect_algorithm(draft, entries)
@@ -66,7 +66,7 @@ def import_axolotl(source: Mapping[str, Any], name: str = "Axolotl") -> Imported
     return draft.finish(format_header("axolotl", name), SKIP_REASONS, KNOWN)
 
 
-def _detect_algorithm(draft: Draft, entries: list[dict[str, Any]]) -> str:
+def _detect_algorithm(draft: RecipeDraft, entries: list[dict[str, Any]]) -> str:
     method = draft.word("rl")
     if draft.take("process_reward_model"):
         raise ConfigError(
@@ -85,7 +85,7 @@ def _detect_algorithm(draft: Draft, entries: list[dict[str, Any]]) -> str:
 # --- model ---------------------------------------------------------------------------------------------------------
 
 
-def _convert_model(draft: Draft, algorithm: str) -> None:
+def _convert_model(draft: RecipeDraft, algorithm: str) -> None:
     draft.apply({"base_model": RULES["base_model"]})
     adapter = draft.take("adapter")
     linear = draft.take("lora_target_linear")
@@ -118,7 +118,7 @@ def _convert_model(draft: Draft, algorithm: str) -> None:
 # --- data ----------------------------------------------------------------------------------------------------------
 
 
-def _convert_data(draft: Draft, algorithm: str, key: str, entries: list[dict[str, Any]]) -> None:
+def _convert_data(draft: RecipeDraft, algorithm: str, key: str, entries: list[dict[str, Any]]) -> None:
     if sources := [_convert_source(draft, entry) for entry in entries]:
         put_sources(draft, sources, key)
     else:
@@ -136,7 +136,7 @@ def _convert_data(draft: Draft, algorithm: str, key: str, entries: list[dict[str
         note_packing(draft, "sample_packing")
 
 
-def _convert_source(draft: Draft, settings: dict[str, Any]) -> DataSource:
+def _convert_source(draft: RecipeDraft, settings: dict[str, Any]) -> DataSource:
     """Convert one entry of `datasets`, and add notes for its unsupported options."""
     kind = settings.get("type")
     path = str(settings.get("path"))
@@ -170,7 +170,7 @@ def _convert_source(draft: Draft, settings: dict[str, Any]) -> DataSource:
     return DataSource(location, columns)
 
 
-def _convert_evaluation(draft: Draft) -> None:
+def _convert_evaluation(draft: RecipeDraft) -> None:
     fraction = draft.number("val_set_size", 0)
     tests = draft.entries("test_datasets")
     if tests:
@@ -184,7 +184,7 @@ def _convert_evaluation(draft: Draft) -> None:
         draft.put("train.eval_every", int(steps), "eval_steps")
 
 
-def _convert_trackers(draft: Draft) -> None:
+def _convert_trackers(draft: RecipeDraft) -> None:
     trackers = [name for name in ("wandb", "tensorboard", "trackio") if draft.given.get(f"use_{name}")]
     if draft.given.get("wandb_project") and "wandb" not in trackers:
         trackers.append("wandb")
@@ -195,7 +195,7 @@ def _convert_trackers(draft: Draft) -> None:
 # --- batch and methods ---------------------------------------------------------------------------------------------
 
 
-def _convert_batch_size(draft: Draft) -> None:
+def _convert_batch_size(draft: RecipeDraft) -> None:
     if batch_size := draft.number("batch_size"):
         draft.put("train.batch_size", int(batch_size), "batch_size")
         draft.skip(("micro_batch_size", "gradient_accumulation_steps"))
@@ -204,7 +204,7 @@ def _convert_batch_size(draft: Draft) -> None:
     draft.put("train.batch_size", size, origin)
 
 
-def _take_beta(draft: Draft) -> tuple[float, str]:
+def _take_beta(draft: RecipeDraft) -> tuple[float, str]:
     """Return beta and its origin, falling back to TRL's default."""
     key = next((key for key in ("trl.beta", "rl_beta", "dpo_beta", "orpo_alpha") if draft.given.get(key)), None)
     for name in ("trl.beta", "rl_beta", "dpo_beta", "orpo_alpha"):
@@ -212,7 +212,7 @@ def _take_beta(draft: Draft) -> tuple[float, str]:
     return (draft.seen_number(key), key) if key else (0.1, "TRL's default")
 
 
-def _convert_dpo(draft: Draft) -> None:
+def _convert_dpo(draft: RecipeDraft) -> None:
     draft.put("dpo.beta", *_take_beta(draft))
     is_ipo = draft.given.get("rl") == "ipo"
     losses = ["ipo"] if is_ipo else split_list(draft.take("dpo_loss_type") or "sigmoid")
@@ -221,20 +221,20 @@ def _convert_dpo(draft: Draft) -> None:
     put_dpo_losses(
         draft, "rl" if is_ipo else "dpo_loss_type", losses, draft.weights("dpo_loss_weights"), smoothing, sft=ratio
     )
-    draft.apply({"dpo_use_weighting": Rule("dpo.weighting", convert=lambda _: "wpo", silent=(False,))})
+    draft.apply({"dpo_use_weighting": Conversion("dpo.weighting", convert=lambda _: "wpo", silent=(False,))})
 
 
-def _convert_kto(draft: Draft) -> None:
+def _convert_kto(draft: RecipeDraft) -> None:
     draft.put("kto.beta", *_take_beta(draft))
     for name in ("desirable_weight", "undesirable_weight"):
-        draft.apply({f"kto_{name}": Rule(f"kto.{name}", silent=(1,))})
+        draft.apply({f"kto_{name}": Conversion(f"kto.{name}", silent=(1,))})
 
 
-def _convert_orpo(draft: Draft) -> None:
+def _convert_orpo(draft: RecipeDraft) -> None:
     draft.put("orpo.weight", *_take_beta(draft))
 
 
-def _convert_simpo(draft: Draft) -> None:
+def _convert_simpo(draft: RecipeDraft) -> None:
     draft.put("simpo.beta", *_take_beta(draft))
     draft.settle("simpo_gamma", "simpo.gamma", 0.5, "TRL")
     draft.settle("cpo_alpha", "simpo.sft_weight", 1.0, "TRL")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from fairlead.migration import arguments_keys
-from fairlead.migration.draft import Rule, choice, convert_layer_range, ignore_keys
+from fairlead.migration.draft import Conversion, choice, convert_layer_range, ignore_keys
 
 METHODS = {
     **{"dpo": "dpo", "ipo": "dpo", "kto": "kto", "orpo": "orpo", "simpo": "simpo", "grpo": "grpo", "gdpo": "grpo"},
@@ -27,34 +27,34 @@ FIELDS = {
 READ = ("path", "name", "type", "data_files", "ds_type", "split", "trust_remote_code", *FIELDS)
 
 RULES = {
-    "base_model": Rule("model.path"),
-    "tokenizer_config": Rule("model.tokenizer"),
-    "revision_of_model": Rule(note="download that revision and set model.path to its folder", silent=("main",)),
-    "max_prompt_len": Rule("data.max_prompt_length", "longer prompts are dropped and counted"),
-    "dataset_processes": Rule("data.workers"),
-    "dataset_num_proc": Rule("data.workers"),
-    "dataset_exact_deduplication": Rule("data.filter.dedupe", convert=choice({True: "exact"}), silent=(False,)),
-    "tokens": Rule("model.add_tokens"),
-    "special_tokens.additional_special_tokens": Rule("model.add_tokens"),
+    "base_model": Conversion("model.path"),
+    "tokenizer_config": Conversion("model.tokenizer"),
+    "revision_of_model": Conversion(note="download that revision and set model.path to its folder", silent=("main",)),
+    "max_prompt_len": Conversion("data.max_prompt_length", "longer prompts are dropped and counted"),
+    "dataset_processes": Conversion("data.workers"),
+    "dataset_num_proc": Conversion("data.workers"),
+    "dataset_exact_deduplication": Conversion("data.filter.dedupe", convert=choice({True: "exact"}), silent=(False,)),
+    "tokens": Conversion("model.add_tokens"),
+    "special_tokens.additional_special_tokens": Conversion("model.add_tokens"),
     **dict.fromkeys(
         ("special_tokens.eos_token", "special_tokens.bos_token"),
-        Rule(note="the tokenizer's special tokens and the template's end-of-turn token are used"),
+        Conversion(note="the tokenizer's special tokens and the template's end-of-turn token are used"),
     ),
-    "peft_layers_to_transform": Rule("model.adapter.layers", convert=convert_layer_range),
-    "early_stopping_patience": Rule("train.early_stopping_patience"),
-    "center_rewards_coefficient": Rule("reward.center_rewards_coefficient"),
-    "wandb_project": Rule("tracking.project"),
-    "trackio_project_name": Rule("tracking.project"),
-    "wandb_name": Rule("run.name", convert=str),
-    "wandb_entity": Rule(note="W&B reads WANDB_ENTITY from the environment"),
-    "wandb_mode": Rule(note="W&B reads WANDB_MODE from the environment"),
-    "cosine_constant_lr_ratio": Rule(note="the minimum learning rate is reached at the last step"),
-    "unfrozen_parameters": Rule(note="use model.num_layers_unfrozen to train only the last layers"),
-    "default_system_message": Rule(note="put the system message in the data or in the chat template"),
-    "chat_template_jinja": Rule(note="save the template with a tokenizer and set model.tokenizer to its folder"),
-    "shuffle_merged_datasets": Rule(note="records are always shuffled", silent=(True,)),
-    "curriculum_sampling": Rule(note="records are always shuffled", silent=(False,)),
-    "auto_resume_from_checkpoints": Rule(),
+    "peft_layers_to_transform": Conversion("model.adapter.layers", convert=convert_layer_range),
+    "early_stopping_patience": Conversion("train.early_stopping_patience"),
+    "center_rewards_coefficient": Conversion("reward.center_rewards_coefficient"),
+    "wandb_project": Conversion("tracking.project"),
+    "trackio_project_name": Conversion("tracking.project"),
+    "wandb_name": Conversion("run.name", convert=str),
+    "wandb_entity": Conversion(note="W&B reads WANDB_ENTITY from the environment"),
+    "wandb_mode": Conversion(note="W&B reads WANDB_MODE from the environment"),
+    "cosine_constant_lr_ratio": Conversion(note="the minimum learning rate is reached at the last step"),
+    "unfrozen_parameters": Conversion(note="use model.num_layers_unfrozen to train only the last layers"),
+    "default_system_message": Conversion(note="put the system message in the data or in the chat template"),
+    "chat_template_jinja": Conversion(note="save the template with a tokenizer and set model.tokenizer to its folder"),
+    "shuffle_merged_datasets": Conversion(note="records are always shuffled", silent=(True,)),
+    "curriculum_sampling": Conversion(note="records are always shuffled", silent=(False,)),
+    "auto_resume_from_checkpoints": Conversion(),
 }
 IGNORED = ignore_keys(
     """

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from fairlead.errors import ConfigError
-from fairlead.migration.draft import Draft, ignore_keys
+from fairlead.migration.draft import RecipeDraft, ignore_keys
 from fairlead.migration.sources import DataSource
 
 FILE = "dataset_info.json"
@@ -45,7 +45,9 @@ def read_info(path: Path) -> dict[str, Any]:
     return info
 
 
-def find_source(draft: Draft, name: str, info: Mapping[str, Any], path: Path, *, is_text: bool) -> DataSource | None:
+def find_source(
+    draft: RecipeDraft, name: str, info: Mapping[str, Any], path: Path, *, is_text: bool
+) -> DataSource | None:
     """Return the location and columns of a data set, or add a note and return None if it cannot be located.
 
     With ``is_text``, the prompt column is used as plain text for pretraining.

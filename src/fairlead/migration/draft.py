@@ -26,7 +26,7 @@ EMPTY_VALUES: tuple[Any, ...] = (None, {}, [])
 
 
 @dataclass(frozen=True, slots=True)
-class Rule:
+class Conversion:
     """How to convert one setting."""
 
     key: str = ""
@@ -65,7 +65,7 @@ class Imported:
         return {"recipe": self.recipe, "notes": notes}
 
 
-class Draft:
+class RecipeDraft:
     """A recipe under construction.
 
     ``given`` is the source configuration with dotted keys, and ``left`` is the part that has not been consumed yet.
@@ -176,11 +176,11 @@ class Draft:
         """Add a note that the user must supply a setting."""
         self._notes.append(Note("to be given", what, text))
 
-    def apply(self, rules: Mapping[str, Rule], prefix: str = "") -> None:
+    def apply(self, rules: Mapping[str, Conversion], prefix: str = "") -> None:
         """Apply each rule to the key ``prefix + name``, unless that key has already been consumed."""
         for name, rule in rules.items():
             key = prefix + name
-            if rule == Rule():
+            if rule == Conversion():
                 self.skip((key,))
             value = self.take(key)
             if value in EMPTY_VALUES or value in rule.silent:
@@ -232,9 +232,9 @@ def format_header(toolkit: str, name: str) -> str:
     )
 
 
-def ignore_keys(names: str) -> dict[str, Rule]:
+def ignore_keys(names: str) -> dict[str, Conversion]:
     """Return rules that silently ignore the whitespace-separated keys in ``names``."""
-    return dict.fromkeys(names.split(), Rule())
+    return dict.fromkeys(names.split(), Conversion())
 
 
 def choice(known: Mapping[Any, Any]) -> Callable[[Any], Any]:

@@ -11,7 +11,7 @@ from fairlead.errors import ConfigError
 from fairlead.migration.adapters import Lora, quantise, take_lora
 from fairlead.migration.arguments import Dialect, note_packing, take_arguments, take_batch_size
 from fairlead.migration.dataset_info import FILE, find_info, find_source, read_info
-from fairlead.migration.draft import Draft, Imported, Rule, format_header, split_list
+from fairlead.migration.draft import Conversion, Imported, RecipeDraft, format_header, split_list
 from fairlead.migration.llama_factory_keys import (
     GENERATION,
     IGNORED,
@@ -38,7 +38,7 @@ def import_llama_factory(
 
     ``folder`` is the configuration's folder, where the search for `dataset_info.json` starts.
     """
-    draft = Draft(source)
+    draft = RecipeDraft(source)
     stage = draft.word("stage", "sft")
     if stage not in STAGES:
         raise ConfigError(f"stage={stage!r} is not a stage of LLaMA-Factory", suggest(str(stage), STAGES))
@@ -69,7 +69,7 @@ def import_llama_factory(
 # --- model ---------------------------------------------------------------------------------------------------------
 
 
-def _convert_model(draft: Draft, algorithm: str) -> None:
+def _convert_model(draft: RecipeDraft, algorithm: str) -> None:
     draft.apply({"model_name_or_path": RULES["model_name_or_path"]})
     finetuning_type = draft.take("finetuning_type") or "lora"
     if finetuning_type == "lora":
@@ -96,7 +96,7 @@ def _convert_model(draft: Draft, algorithm: str) -> None:
     draft.take("gradient_checkpointing")
 
 
-def _convert_existing_adapter(draft: Draft, algorithm: str) -> None:
+def _convert_existing_adapter(draft: RecipeDraft, algorithm: str) -> None:
     adapters = split_list(draft.take("adapter_name_or_path") or [])
     merges = draft.take("create_new_adapter")
     if len(adapters) == 1 and not merges:
@@ -107,7 +107,7 @@ def _convert_existing_adapter(draft: Draft, algorithm: str) -> None:
         draft.leave("adapter_name_or_path", "merge the adapter with `fairlead merge`, and set model.path to the result")
 
 
-def _convert_freeze(draft: Draft) -> None:
+def _convert_freeze(draft: RecipeDraft) -> None:
     layers = draft.number("freeze_trainable_layers", 2)
     modules = draft.take("freeze_trainable_modules", "all")
     if layers > 0:
@@ -121,13 +121,15 @@ def _convert_freeze(draft: Draft) -> None:
 # --- data ----------------------------------------------------------------------------------------------------------
 
 
-def _convert_data(draft: Draft, algorithm: str, folder: Path) -> None:
+def _convert_data(draft: RecipeDraft, algorithm: str, folder: Path) -> None:
     directory = str(draft.take("dataset_dir") or "data")
     sources = _find_sources(draft, "dataset", directory, folder, algorithm)
     if sources:
         put_sources(draft, sources, "dataset")
     if len(sources) > 1:
-        draft.apply({"max_samples": Rule("data.limit", "the limit applies to all sources together, not to each one")})
+        draft.apply(
+            {"max_samples": Conversion("data.limit", "the limit applies to all sources together, not to each one")}
+        )
     held_out = _find_sources(draft, "eval_dataset", directory, folder, algorithm)
     fraction = draft.number("val_size", 0)
     if held_out:
@@ -156,7 +158,7 @@ def _convert_data(draft: Draft, algorithm: str, folder: Path) -> None:
         note_packing(draft, "packing" if is_packed else "neat_packing")
 
 
-def _find_sources(draft: Draft, key: str, directory: str, folder: Path, algorithm: str) -> list[DataSource]:
+def _find_sources(draft: RecipeDraft, key: str, directory: str, folder: Path, algorithm: str) -> list[DataSource]:
     names = split_list(draft.take(key) or [])
     if directory == "ONLINE":
         return [DataSource(name) for name in names]
@@ -175,7 +177,7 @@ def _find_sources(draft: Draft, key: str, directory: str, folder: Path, algorith
 # --- stages --------------------------------------------------------------------------------------------------------
 
 
-def _convert_dpo(draft: Draft) -> None:
+def _convert_dpo(draft: RecipeDraft) -> None:
     """Convert the DPO settings. LLaMA-Factory applies label smoothing to every loss, as in conservative DPO."""
     draft.settle("pref_beta", "dpo.beta", 0.1, "LLaMA-Factory")
     loss = draft.take("pref_loss") or "sigmoid"
@@ -188,31 +190,33 @@ def _convert_dpo(draft: Draft) -> None:
         weights = [round(1 / (1 + bco_weight), 6), round(bco_weight / (1 + bco_weight), 6)]
         draft.differs("pref_bco_weight", "LLaMA-Factory subtracts a running mean from the rewards; Fairlead does not")
     put_dpo_losses(draft, "pref_loss", losses, weights, 0, sft=sft_weight)
-    draft.apply({"dpo_label_smoothing": Rule("dpo.label_smoothing", silent=(0,)), "ld_alpha": Rule("dpo.ld_alpha")})
+    draft.apply(
+        {"dpo_label_smoothing": Conversion("dpo.label_smoothing", silent=(0,)), "ld_alpha": Conversion("dpo.ld_alpha")}
+    )
 
 
-def _take_sft_weight(draft: Draft) -> float:
+def _take_sft_weight(draft: RecipeDraft) -> float:
     return draft.number("pref_ftx", 0)
 
 
-def _convert_kto(draft: Draft) -> None:
+def _convert_kto(draft: RecipeDraft) -> None:
     draft.settle("pref_beta", "kto.beta", 0.1, "LLaMA-Factory")
     draft.apply(
         {
-            "kto_chosen_weight": Rule("kto.desirable_weight", silent=(1,)),
-            "kto_rejected_weight": Rule("kto.undesirable_weight", silent=(1,)),
-            "pref_ftx": Rule(note="kto has no additional SFT loss; train sft first", silent=(0,)),
+            "kto_chosen_weight": Conversion("kto.desirable_weight", silent=(1,)),
+            "kto_rejected_weight": Conversion("kto.undesirable_weight", silent=(1,)),
+            "pref_ftx": Conversion(note="kto has no additional SFT loss; train sft first", silent=(0,)),
         }
     )
 
 
-def _convert_orpo(draft: Draft) -> None:
+def _convert_orpo(draft: RecipeDraft) -> None:
     draft.take("pref_loss")
     draft.settle("pref_beta", "orpo.weight", 0.1, "LLaMA-Factory")
-    draft.apply({"pref_ftx": Rule(note="the SFT loss of orpo always has a weight of 1", silent=(0,))})
+    draft.apply({"pref_ftx": Conversion(note="the SFT loss of orpo always has a weight of 1", silent=(0,))})
 
 
-def _convert_simpo(draft: Draft) -> None:
+def _convert_simpo(draft: RecipeDraft) -> None:
     draft.take("pref_loss")
     draft.settle("pref_beta", "simpo.beta", 0.1, "LLaMA-Factory")
     draft.settle("simpo_gamma", "simpo.gamma", 0.5, "LLaMA-Factory")
@@ -220,7 +224,7 @@ def _convert_simpo(draft: Draft) -> None:
         draft.put("simpo.sft_weight", sft_weight, "pref_ftx")
 
 
-def _convert_ppo(draft: Draft) -> None:
+def _convert_ppo(draft: RecipeDraft) -> None:
     """Convert the PPO settings. As in TRL 0.9, one step is a round of `ppo_epochs` over `ppo_buffer_size` batches."""
     size, origin = take_batch_size(draft, FACTORY)
     buffer = int(draft.number("ppo_buffer_size", 1))

@@ -5,41 +5,41 @@ from __future__ import annotations
 from typing import Any
 
 from fairlead.migration import arguments_keys
-from fairlead.migration.draft import Rule, choice, ignore_keys, split_list
+from fairlead.migration.draft import Conversion, choice, ignore_keys, split_list
 
 STAGES = {"pt": "pretrain", "sft": "sft", "rm": "reward", "ppo": "ppo", "dpo": "dpo", "kto": "kto"}
 TEMPLATES = {"chatml": "chatml", "llama3": "llama-3", "alpaca": "alpaca"}
 
 RULES = {
-    "model_name_or_path": Rule("model.path"),
-    "model_revision": Rule(note="download that revision and set model.path to its folder", silent=("main",)),
-    "add_special_tokens": Rule("model.add_tokens", convert=split_list),
-    "add_tokens": Rule("model.add_tokens", convert=split_list),
-    "max_samples": Rule("data.limit"),
-    "preprocessing_num_workers": Rule("data.workers"),
-    "upcast_layernorm": Rule(),
-    "early_stopping_steps": Rule("train.early_stopping_patience"),
-    "default_system": Rule(note="put the system message in the data or in the chat template"),
-    "disable_shuffling": Rule(note="records are always shuffled", silent=(False,)),
-    "streaming": Rule(note="Hub data sets are streamed, and local files are read in full", silent=(False,)),
-    "mix_strategy": Rule(
+    "model_name_or_path": Conversion("model.path"),
+    "model_revision": Conversion(note="download that revision and set model.path to its folder", silent=("main",)),
+    "add_special_tokens": Conversion("model.add_tokens", convert=split_list),
+    "add_tokens": Conversion("model.add_tokens", convert=split_list),
+    "max_samples": Conversion("data.limit"),
+    "preprocessing_num_workers": Conversion("data.workers"),
+    "upcast_layernorm": Conversion(),
+    "early_stopping_steps": Conversion("train.early_stopping_patience"),
+    "default_system": Conversion(note="put the system message in the data or in the chat template"),
+    "disable_shuffling": Conversion(note="records are always shuffled", silent=(False,)),
+    "streaming": Conversion(note="Hub data sets are streamed, and local files are read in full", silent=(False,)),
+    "mix_strategy": Conversion(
         note="sources are concatenated; use data.weights to repeat or subsample one", silent=("concat",)
     ),
-    "interleave_probs": Rule(note="use data.weights to repeat or subsample a source"),
-    "rope_scaling": Rule(note="models are loaded with their saved configuration"),
-    "ref_model": Rule(note="the reference is always the starting model"),
-    "ref_model_adapters": Rule(note="the reference is always the starting model"),
-    "use_muon": Rule("optim.name", convert=choice({True: "muon"}), silent=(False,)),
-    "use_swanlab": Rule(note="add swanlab to tracking.report_to", silent=(False,)),
+    "interleave_probs": Conversion(note="use data.weights to repeat or subsample a source"),
+    "rope_scaling": Conversion(note="models are loaded with their saved configuration"),
+    "ref_model": Conversion(note="the reference is always the starting model"),
+    "ref_model_adapters": Conversion(note="the reference is always the starting model"),
+    "use_muon": Conversion("optim.name", convert=choice({True: "muon"}), silent=(False,)),
+    "use_swanlab": Conversion(note="add swanlab to tracking.report_to", silent=(False,)),
 }
 PPO = {
-    "ppo_whiten_rewards": Rule("ppo.whiten_rewards", silent=(False,)),
-    "repetition_penalty": Rule(note="training needs samples from the policy's own distribution", silent=(1,)),
-    "do_sample": Rule(note="responses are always sampled", silent=(True,)),
-    "reward_model_type": Rule(),
-    "reward_model_adapters": Rule(),
+    "ppo_whiten_rewards": Conversion("ppo.whiten_rewards", silent=(False,)),
+    "repetition_penalty": Conversion(note="training needs samples from the policy's own distribution", silent=(1,)),
+    "do_sample": Conversion(note="responses are always sampled", silent=(True,)),
+    "reward_model_type": Conversion(),
+    "reward_model_adapters": Conversion(),
 }
-SFT = {"use_dft_loss": Rule("sft.loss", convert=choice({True: "dft"}), silent=(False,))}
+SFT = {"use_dft_loss": Conversion("sft.loss", convert=choice({True: "dft"}), silent=(False,))}
 IGNORED = ignore_keys(
     """
     use_fast_tokenizer resize_vocab split_special_tokens low_cpu_mem_usage flash_attn use_unsloth use_unsloth_gc

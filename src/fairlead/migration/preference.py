@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from fairlead.config.files import suggest
 from fairlead.errors import ConfigError
-from fairlead.migration.draft import Draft
+from fairlead.migration.draft import RecipeDraft
 
 DPO_LOSSES = {
     **{name: name for name in ("sigmoid", "hinge", "ipo", "robust", "aot", "aot_unpaired", "apo_zero", "apo_down")},
@@ -18,7 +18,7 @@ BY_LENGTH = ("ipo", "sigmoid_norm")
 
 
 def put_dpo_losses(
-    draft: Draft, key: str, names: Sequence[str], weights: Sequence[float], smoothing: float, *, sft: float = 0
+    draft: RecipeDraft, key: str, names: Sequence[str], weights: Sequence[float], smoothing: float, *, sft: float = 0
 ) -> None:
     """Write the DPO losses to the recipe.
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from fairlead.migration.draft import Draft
+from fairlead.migration.draft import RecipeDraft
 
 
 @dataclass(frozen=True, slots=True)
@@ -14,7 +14,7 @@ class DataSource:
     """Maps fields to columns, where their names differ."""
 
 
-def put_sources(draft: Draft, sources: list[DataSource], key: str) -> None:
+def put_sources(draft: RecipeDraft, sources: list[DataSource], key: str) -> None:
     """Write the paths and columns of ``sources`` to the recipe. ``key`` is the source toolkit's setting for them."""
     paths = [source.path for source in sources]
     draft.put("data.path", paths[0] if len(paths) == 1 else paths, key)

@@ -14,7 +14,7 @@ from fairlead.data.sources.splits import detect_split
 from fairlead.errors import ConfigError
 from fairlead.migration.adapters import Lora, quantise, take_lora
 from fairlead.migration.arguments import Dialect, note_packing, take_arguments, take_batch_size
-from fairlead.migration.draft import Draft, Imported, Rule, choice, format_header, split_list
+from fairlead.migration.draft import Conversion, Imported, RecipeDraft, choice, format_header, split_list
 from fairlead.migration.preference import put_dpo_losses
 from fairlead.migration.trl_keys import (
     COMMON,
@@ -56,7 +56,7 @@ def import_trl(
     The trainer is taken from ``trainer``, or else from the name of ``script``, or else inferred from the settings.
     Raises ConfigError if it is ambiguous or if a value is not supported.
     """
-    draft = Draft(source)
+    draft = RecipeDraft(source)
     trainer = _detect_trainer(draft, trainer, script)
     algorithm = _choose_algorithm(draft, trainer)
     _convert_model(draft, algorithm)
@@ -80,7 +80,7 @@ def import_trl(
     return draft.finish(format_header("trl", name), SKIP_REASONS, KNOWN)
 
 
-def _detect_trainer(draft: Draft, requested: str | None, script: str) -> str:
+def _detect_trainer(draft: RecipeDraft, requested: str | None, script: str) -> str:
     for name, recipe in NOT_IMPORTED.items():
         if f"{requested or script.lower()}_".startswith(f"{name}_"):
             raise ConfigError(
@@ -105,7 +105,7 @@ def _detect_trainer(draft: Draft, requested: str | None, script: str) -> str:
     )
 
 
-def _find_matching_trainers(draft: Draft) -> list[str]:
+def _find_matching_trainers(draft: RecipeDraft) -> list[str]:
     """Return the trainers that accept all trainer-specific settings, or else those that alone accept one."""
     keys = {key.partition(".")[0] for key in draft.given}
     trainers_by_key = {
@@ -124,7 +124,7 @@ def _find_matching_trainers(draft: Draft) -> list[str]:
     )
 
 
-def _choose_algorithm(draft: Draft, trainer: str) -> str:
+def _choose_algorithm(draft: RecipeDraft, trainer: str) -> str:
     """Choose the algorithm. SFT with a custom `dataset_text_field` corresponds to Fairlead's `pretrain`."""
     column = draft.take("dataset_text_field")
     algorithm = "pretrain" if trainer == "sft" and column not in (None, "text") else trainer
@@ -140,7 +140,7 @@ def _choose_algorithm(draft: Draft, trainer: str) -> str:
 # --- model and data ------------------------------------------------------------------------------------------------
 
 
-def _convert_model(draft: Draft, algorithm: str) -> None:
+def _convert_model(draft: RecipeDraft, algorithm: str) -> None:
     dtype_key = next((key for key in ("dtype", "torch_dtype") if draft.given.get(key)), "dtype")
     if (dtype := draft.take(dtype_key)) in ("bfloat16", "float16"):
         draft.put("model.dtype", dtype, dtype_key)
@@ -157,13 +157,13 @@ def _convert_model(draft: Draft, algorithm: str) -> None:
         for key, bits in (("load_in_4bit", 4), ("load_in_8bit", 8)):
             if draft.take(key):
                 quantise(draft, bits, key, kind=kind, is_double=is_double)
-        draft.apply({"lora_target_parameters": Rule("model.adapter.target_parameters")})
+        draft.apply({"lora_target_parameters": Conversion("model.adapter.target_parameters")})
     else:
         draft.mention(LORA_DEFAULTS, "TRL uses them only with use_peft=true, so all weights are trained")
     _convert_checkpointing(draft)
 
 
-def _convert_checkpointing(draft: Draft) -> None:
+def _convert_checkpointing(draft: RecipeDraft) -> None:
     """Convert gradient checkpointing, which TRL enables by default and accepts under two names."""
     newer = draft.take("activation_checkpointing")
     older = draft.take("gradient_checkpointing")
@@ -174,7 +174,7 @@ def _convert_checkpointing(draft: Draft) -> None:
         draft.put("model.gradient_checkpointing", True, origin or "TRL's default")
 
 
-def _convert_data(draft: Draft, trainer: str) -> None:
+def _convert_data(draft: RecipeDraft, trainer: str) -> None:
     names = draft.take("dataset_name")
     subset = draft.take("dataset_config")
     mixture = draft.entries("datasets") or draft.entries("dataset_mixture.datasets")
@@ -203,7 +203,7 @@ def _convert_data(draft: Draft, trainer: str) -> None:
         draft.put("data.eval_path", f"{names}:{subset}" if subset else names, "dataset_test_split")
 
 
-def _convert_mixture(draft: Draft, sources: list[dict[str, Any]]) -> None:
+def _convert_mixture(draft: RecipeDraft, sources: list[dict[str, Any]]) -> None:
     """Convert `datasets`, or the `dataset_mixture` and `dataset_mixer` of the Alignment Handbook and Open-R1."""
     paths: list[str] = []
     weights: list[float] = []
@@ -226,7 +226,7 @@ def _convert_mixture(draft: Draft, sources: list[dict[str, Any]]) -> None:
         draft.put("data.weights", weights, "datasets: weight")
 
 
-def _convert_max_length(draft: Draft, trainer: str) -> None:
+def _convert_max_length(draft: RecipeDraft, trainer: str) -> None:
     key = next((key for key in ("max_length", "max_seq_length") if key in draft.given), "max_length")
     if key in draft.given and draft.given[key] is None:
         draft.take(key)
@@ -241,8 +241,8 @@ def _convert_max_length(draft: Draft, trainer: str) -> None:
 # --- trainers ------------------------------------------------------------------------------------------------------
 
 
-def _convert_sft(draft: Draft) -> None:
-    draft.apply({"loss_type": Rule("sft.loss", convert=choice(LOSSES["sft"]), silent=("nll", "chunked_nll"))})
+def _convert_sft(draft: RecipeDraft) -> None:
+    draft.apply({"loss_type": Conversion("sft.loss", convert=choice(LOSSES["sft"]), silent=("nll", "chunked_nll"))})
     strategy = draft.take("packing_strategy", "bfd")
     if draft.take("packing"):
         note_packing(draft, "packing")
@@ -257,7 +257,7 @@ def _convert_sft(draft: Draft) -> None:
         )
 
 
-def _convert_dpo(draft: Draft) -> None:
+def _convert_dpo(draft: RecipeDraft) -> None:
     draft.settle("beta", "dpo.beta", 0.1, "TRL")
     losses = split_list(draft.take("loss_type") or "sigmoid")
     weights = draft.weights("loss_weights")
@@ -275,12 +275,12 @@ def _convert_dpo(draft: Draft) -> None:
         draft.put("dpo.ref_model_mixup_alpha", mixup_alpha, REFERENCE_SYNC_KEYS[1])
 
 
-def _convert_orpo(draft: Draft) -> None:
+def _convert_orpo(draft: RecipeDraft) -> None:
     draft.settle("beta", "orpo.weight", 0.1, "TRL")
     draft.put("orpo.sft_on_prompt", True, "TRL's default")
     draft.apply({"max_prompt_length": DPO["max_prompt_length"]})
 
 
-def _convert_kto(draft: Draft) -> None:
+def _convert_kto(draft: RecipeDraft) -> None:
     draft.settle("beta", "kto.beta", 0.1, "TRL")
-    draft.apply({"loss_type": Rule("kto.loss", convert=choice(LOSSES["kto"]), silent=("kto",))})
+    draft.apply({"loss_type": Conversion("kto.loss", convert=choice(LOSSES["kto"]), silent=("kto",))})

@@ -7,7 +7,7 @@ trainers.
 from __future__ import annotations
 
 from fairlead.migration import arguments_keys
-from fairlead.migration.draft import Rule, choice, ignore_keys
+from fairlead.migration.draft import Conversion, choice, ignore_keys
 from fairlead.migration.preference import DPO_LOSSES
 
 GRPO_LOSSES = {
@@ -24,19 +24,21 @@ LOSSES = {
 """For each trainer, maps the values of `loss_type` to Fairlead's."""
 
 COMMON = {
-    "model_name_or_path": Rule("model.path"),
-    "model_revision": Rule(note="download that revision and set model.path to its folder", silent=("main",)),
-    "activation_offloading": Rule("model.offload_activations", silent=(False,)),
-    "dataset_num_proc": Rule("data.workers"),
-    "dataset_streaming": Rule(note="data is streamed where possible", silent=(False, True)),
-    "truncation_mode": Rule(note="rows are always truncated at the end", silent=("keep_start",)),
-    "router_aux_loss_coef": Rule(note="there is no load-balancing loss for experts", silent=(0,)),
+    "model_name_or_path": Conversion("model.path"),
+    "model_revision": Conversion(note="download that revision and set model.path to its folder", silent=("main",)),
+    "activation_offloading": Conversion("model.offload_activations", silent=(False,)),
+    "dataset_num_proc": Conversion("data.workers"),
+    "dataset_streaming": Conversion(note="data is streamed where possible", silent=(False, True)),
+    "truncation_mode": Conversion(note="rows are always truncated at the end", silent=("keep_start",)),
+    "router_aux_loss_coef": Conversion(note="there is no load-balancing loss for experts", silent=(0,)),
     **dict.fromkeys(
         ("chat_template_path", "chat_template"),
-        Rule(note="save the template with a tokenizer and set model.tokenizer to its folder"),
+        Conversion(note="save the template with a tokenizer and set model.tokenizer to its folder"),
     ),
-    "eos_token": Rule(note="the end token comes from the tokenizer and its chat template", silent=("<EOS_TOKEN>",)),
-    "quantization_config": Rule(),
+    "eos_token": Conversion(
+        note="the end token comes from the tokenizer and its chat template", silent=("<EOS_TOKEN>",)
+    ),
+    "quantization_config": Conversion(),
     **ignore_keys(
         """disable_dropout ignore_bias_buffers pad_to_multiple_of padding_free pad_token lora_task_type
         precompute_ref_log_probs precompute_ref_batch_size bnb_4bit_quant_storage shuffle_dataset padding_value
@@ -52,32 +54,34 @@ HANDLED = ignore_keys("""
 """Settings shared by several trainers that the `trl` module converts."""
 
 SFT = {
-    "completion_only_loss": Rule("data.loss_on", convert=choice({True: "response", False: "all"})),
-    "assistant_only_loss": Rule("data.loss_on", convert=choice({True: "assistant"}), silent=(False,)),
-    **dict.fromkeys(("packing", "packing_strategy", "dataset_text_field", "max_seq_length"), Rule()),
+    "completion_only_loss": Conversion("data.loss_on", convert=choice({True: "response", False: "all"})),
+    "assistant_only_loss": Conversion("data.loss_on", convert=choice({True: "assistant"}), silent=(False,)),
+    **dict.fromkeys(("packing", "packing_strategy", "dataset_text_field", "max_seq_length"), Conversion()),
 }
-REWARD = {"center_rewards_coefficient": Rule("reward.center_rewards_coefficient")}
+REWARD = {"center_rewards_coefficient": Conversion("reward.center_rewards_coefficient")}
 KTO = {
-    "desirable_weight": Rule("kto.desirable_weight", silent=(1,)),
-    "undesirable_weight": Rule("kto.undesirable_weight", silent=(1,)),
+    "desirable_weight": Conversion("kto.desirable_weight", silent=(1,)),
+    "undesirable_weight": Conversion("kto.undesirable_weight", silent=(1,)),
 }
 DPO = {
-    "ld_alpha": Rule("dpo.ld_alpha"),
-    "f_divergence_type": Rule(
+    "ld_alpha": Conversion("dpo.ld_alpha"),
+    "f_divergence_type": Conversion(
         "dpo.divergence",
         convert=choice({"forward_kl": "forward_kl", "js_divergence": "js", "alpha_divergence": "alpha"}),
         silent=("reverse_kl",),
     ),
-    "use_weighting": Rule("dpo.weighting", convert=lambda _: "wpo", silent=(False,)),
-    "discopop_tau": Rule("dpo.discopop_tau", silent=(0.05,)),
-    "max_prompt_length": Rule("data.max_prompt_length", "longer prompts are dropped and counted; TRL truncates them"),
-    **dict.fromkeys(("f_alpha_divergence_coef", "loss_weights", "label_smoothing", "rpo_alpha"), Rule()),
+    "use_weighting": Conversion("dpo.weighting", convert=lambda _: "wpo", silent=(False,)),
+    "discopop_tau": Conversion("dpo.discopop_tau", silent=(0.05,)),
+    "max_prompt_length": Conversion(
+        "data.max_prompt_length", "longer prompts are dropped and counted; TRL truncates them"
+    ),
+    **dict.fromkeys(("f_alpha_divergence_coef", "loss_weights", "label_smoothing", "rpo_alpha"), Conversion()),
 }
 """The settings with an empty rule are converted in the `trl` module."""
 REFERENCE_SYNC_KEYS = ("sync_ref_model", "ref_model_mixup_alpha", "ref_model_sync_steps")
 FIXED_REFERENCE = {
-    REFERENCE_SYNC_KEYS[0]: Rule(note="only dpo can update its reference model", silent=(False,)),
-    **dict.fromkeys(REFERENCE_SYNC_KEYS[1:], Rule()),
+    REFERENCE_SYNC_KEYS[0]: Conversion(note="only dpo can update its reference model", silent=(False,)),
+    **dict.fromkeys(REFERENCE_SYNC_KEYS[1:], Conversion()),
 }
 SKIP_REASONS = {
     "model_init_kwargs.": "models are loaded with their saved configuration; see model.dtype and model.attention",
@@ -88,19 +92,19 @@ SKIP_REASONS = {
 _TRUNCATION_NOTE = "log-probabilities and KL use the truncated distribution; TRL uses the full one"
 _ON_POLICY_NOTE = "training needs samples from the policy's own distribution, which only top_k and top_p may truncate"
 ONLINE = {
-    "num_generations_eval": Rule("*.eval_samples"),
-    "temperature": Rule("*.temperature", silent=(1,)),
-    "top_p": Rule("*.top_p", _TRUNCATION_NOTE, silent=(1,)),
-    "top_k": Rule("*.top_k", _TRUNCATION_NOTE, silent=(0,)),
-    "num_iterations": Rule("*.epochs", silent=(1,)),
-    "epsilon": Rule("*.clip_range", silent=(0.2,)),
-    "epsilon_high": Rule("*.clip_range_high"),
-    "mask_truncated_completions": Rule("*.drop_responses", convert=lambda _: ["truncated"], silent=(False,)),
-    "use_vllm": Rule("*.engine", convert=lambda _: "vllm", silent=(False,)),
-    "min_p": Rule(note=_ON_POLICY_NOTE),
-    "repetition_penalty": Rule(note=_ON_POLICY_NOTE, silent=(1,)),
-    "vllm_mode": Rule(note="vLLM runs in the training processes", silent=("colocate",)),
-    "log_completions_hub_repo": Rule(note="all sampled responses are saved in the run's rounds/ folder"),
+    "num_generations_eval": Conversion("*.eval_samples"),
+    "temperature": Conversion("*.temperature", silent=(1,)),
+    "top_p": Conversion("*.top_p", _TRUNCATION_NOTE, silent=(1,)),
+    "top_k": Conversion("*.top_k", _TRUNCATION_NOTE, silent=(0,)),
+    "num_iterations": Conversion("*.epochs", silent=(1,)),
+    "epsilon": Conversion("*.clip_range", silent=(0.2,)),
+    "epsilon_high": Conversion("*.clip_range_high"),
+    "mask_truncated_completions": Conversion("*.drop_responses", convert=lambda _: ["truncated"], silent=(False,)),
+    "use_vllm": Conversion("*.engine", convert=lambda _: "vllm", silent=(False,)),
+    "min_p": Conversion(note=_ON_POLICY_NOTE),
+    "repetition_penalty": Conversion(note=_ON_POLICY_NOTE, silent=(1,)),
+    "vllm_mode": Conversion(note="vLLM runs in the training processes", silent=("colocate",)),
+    "log_completions_hub_repo": Conversion(note="all sampled responses are saved in the run's rounds/ folder"),
     **ignore_keys(
         """ds3_gather_for_generation cache_implementation vllm_model_impl vllm_enable_sleep_mode vllm_server_base_url
         vllm_server_host vllm_server_port vllm_server_timeout vllm_group_port vllm_gpu_memory_utilization
@@ -113,24 +117,28 @@ ONLINE = {
 }
 """The settings of both GRPO and RLOO. `*` is replaced by the name of the algorithm's section."""
 GRPO = {
-    "delta": Rule("*.dual_clip"),
-    "scale_rewards": Rule(
+    "delta": Conversion("*.dual_clip"),
+    "scale_rewards": Conversion(
         "*.scale",
         convert=choice({False: "none", "none": "none", "batch": "round"}),
         silent=(True, "group"),
     ),
-    "importance_sampling_level": Rule("*.importance_sampling_level", silent=("token",)),
-    "entropy_coef": Rule("*.entropy_coef", silent=(0,)),
-    "use_bias_correction_kl": Rule(note="the KL gradient is always bias-corrected", silent=(True,)),
-    "multi_objective_aggregation": Rule(note="rewards are summed and then scaled", silent=("sum_then_normalize",)),
-    "top_entropy_quantile": Rule(note="the loss covers all response tokens", silent=(1,)),
-    "use_adaptive_entropy": Rule(note="grpo.entropy_coef is constant", silent=(False,)),
-    "off_policy_mask_threshold": Rule(note="use grpo.ratio_threshold, which masks individual tokens"),
-    "cast_lm_head_to_fp32": Rule(),
-    "max_tool_calling_iterations": Rule(note="max_turns limits the turns of an episode; set it to this number plus 1"),
+    "importance_sampling_level": Conversion("*.importance_sampling_level", silent=("token",)),
+    "entropy_coef": Conversion("*.entropy_coef", silent=(0,)),
+    "use_bias_correction_kl": Conversion(note="the KL gradient is always bias-corrected", silent=(True,)),
+    "multi_objective_aggregation": Conversion(
+        note="rewards are summed and then scaled", silent=("sum_then_normalize",)
+    ),
+    "top_entropy_quantile": Conversion(note="the loss covers all response tokens", silent=(1,)),
+    "use_adaptive_entropy": Conversion(note="grpo.entropy_coef is constant", silent=(False,)),
+    "off_policy_mask_threshold": Conversion(note="use grpo.ratio_threshold, which masks individual tokens"),
+    "cast_lm_head_to_fp32": Conversion(),
+    "max_tool_calling_iterations": Conversion(
+        note="max_turns limits the turns of an episode; set it to this number plus 1"
+    ),
     **dict.fromkeys(
         ("vllm_importance_sampling_clip_max", "vllm_importance_sampling_cap"),
-        Rule(
+        Conversion(
             "*.importance_sampling_clip_max",
             "each token's weight is clipped to this value; TRL may mask whole responses instead",
             silent=(3,),
@@ -143,8 +151,8 @@ GRPO = {
     ),
 }
 RLOO = {
-    "normalize_advantages": Rule("rloo.normalize_advantages", silent=(False,)),
-    "reward_clip_range": Rule(
+    "normalize_advantages": Conversion("rloo.normalize_advantages", silent=(False,)),
+    "reward_clip_range": Conversion(
         "rloo.reward_clip", "the range is symmetric around 0", convert=lambda pair: max(abs(end) for end in pair)
     ),
 }

@@ -8,14 +8,14 @@ from typing import Any
 
 from fairlead.errors import ConfigError
 from fairlead.migration.arguments import Dialect, take_batch_size
-from fairlead.migration.draft import Draft, Rule, split_list
+from fairlead.migration.draft import Conversion, RecipeDraft, split_list
 from fairlead.migration.trl_keys import GRPO_LOSSES, TRAINERS
 
 DEFAULT_PROMPT_LENGTH = 1024
 """The number of tokens reserved for the prompt if the configuration does not limit its length."""
 
 
-def take_rounds(draft: Draft, section: str, dialect: Dialect, prefix: str = "") -> None:
+def take_rounds(draft: RecipeDraft, section: str, dialect: Dialect, prefix: str = "") -> None:
     """Convert the settings of an online trainer. ``prefix`` is the prefix of its trainer-specific keys."""
     beta, samples = {"grpo": (0, 8), "rloo": (0.05, 2)}[section]
     num_generations = int(draft.settle(f"{prefix}num_generations", f"{section}.num_samples", samples, dialect.library))
@@ -44,7 +44,7 @@ def take_rounds(draft: Draft, section: str, dialect: Dialect, prefix: str = "") 
     draft.apply({key: _bind_to_section(rule, section) for key, rule in TRAINERS[section].items()}, prefix)
 
 
-def _convert_loss(draft: Draft, section: str, prefix: str) -> None:
+def _convert_loss(draft: RecipeDraft, section: str, prefix: str) -> None:
     if section == "rloo":
         draft.put("rloo.loss_agg_mode", "seq-mean-token-sum-norm", "RLOO's loss is per response")
         draft.differs("epsilon", "each token's ratio is clipped; TRL clips the ratio of the whole response")
@@ -58,11 +58,11 @@ def _convert_loss(draft: Draft, section: str, prefix: str) -> None:
         )
 
 
-def _bind_to_section(rule: Rule, section: str) -> Rule:
+def _bind_to_section(rule: Conversion, section: str) -> Conversion:
     return replace(rule, key=rule.key.replace("*", section), note=rule.note.replace("*", section))
 
 
-def _convert_lengths(draft: Draft, section: str, dialect: Dialect, prefix: str) -> None:
+def _convert_lengths(draft: RecipeDraft, section: str, dialect: Dialect, prefix: str) -> None:
     response_length = draft.settle(f"{prefix}max_completion_length", f"{section}.max_new_tokens", 512, dialect.library)
     prompt_length = draft.number(f"{prefix}max_prompt_length")
     context_length = draft.number(f"{prefix}vllm_max_model_length")
@@ -83,7 +83,7 @@ def _convert_lengths(draft: Draft, section: str, dialect: Dialect, prefix: str) 
         )
 
 
-def _convert_rewards(draft: Draft, section: str, prefix: str) -> None:
+def _convert_rewards(draft: RecipeDraft, section: str, prefix: str) -> None:
     """Convert reward functions, given by their dotted paths, and the reward model."""
     functions = draft.take(f"{prefix}reward_funcs") or []
     model = draft.take(f"{prefix}reward_model_name_or_path")
@@ -115,7 +115,7 @@ def _convert_rewards(draft: Draft, section: str, prefix: str) -> None:
     )
 
 
-def take_template(draft: Draft, prefix: str) -> None:
+def take_template(draft: RecipeDraft, prefix: str) -> None:
     """Convert `chat_template_kwargs`, and add a note if `generation_kwargs` is set."""
     for name, value in draft.under(f"{prefix}chat_template_kwargs.").items():
         draft.take(f"{prefix}chat_template_kwargs.{name}")

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from fairlead.errors import ConfigError
-from fairlead.migration.draft import EMPTY_VALUES, Draft, Imported, Rule, format_header
+from fairlead.migration.draft import EMPTY_VALUES, Conversion, Imported, RecipeDraft, format_header
 from fairlead.migration.trlx_keys import (
     COMMON,
     METHODS,
@@ -30,7 +30,7 @@ def import_trlx(source: Mapping[str, Any], name: str = "trlX") -> Imported:
 
     Raises ConfigError for ILQL, for seq2seq models and for unsupported values.
     """
-    draft = Draft(source)
+    draft = RecipeDraft(source)
     method = _detect_method(draft)
     draft.put("algorithm", method, "train.trainer and method.name")
     draft.put("data.template", "plain", "trlX's prompts and samples are plain text")
@@ -62,7 +62,7 @@ def import_trlx(source: Mapping[str, Any], name: str = "trlX") -> Imported:
     )
 
 
-def _detect_method(draft: Draft) -> str:
+def _detect_method(draft: RecipeDraft) -> str:
     """Detect the training method. As in trlX, `train.trainer` takes precedence over `method.name`."""
     trainer = draft.take("train.trainer")
     name = draft.take("method.name")
@@ -86,20 +86,20 @@ def _detect_method(draft: Draft) -> str:
     return detected
 
 
-def _add_ppo_notes(draft: Draft) -> None:
+def _add_ppo_notes(draft: RecipeDraft) -> None:
     _add_online_notes(draft, "ppo")
     draft.differs("value head", "it is one linear layer; trlX's has two, with a hidden size of twice the model's")
     draft.differs("clipping", "optim.max_grad_norm=1 and ppo.ratio_threshold=10 apply; set them to null to match trlX")
 
 
-def _add_rft_notes(draft: Draft) -> None:
+def _add_rft_notes(draft: RecipeDraft) -> None:
     _add_online_notes(draft, "rft")
     draft.differs("loss", "it covers responses and their EOS token; trlX also trains on prompts and padding")
     draft.differs("batch size", "train.batch_size counts prompts with all their kept responses; trlX counts responses")
     draft.differs("clipping", "optim.max_grad_norm=1 applies; set it to null to match trlX")
 
 
-def _add_online_notes(draft: Draft, section: str) -> None:
+def _add_online_notes(draft: RecipeDraft, section: str) -> None:
     draft.wanted("data.path", "set it to the `prompts` of trlx.train: a file, a folder or a Hub ID")
     draft.wanted(f"{section}.reward", "set it to the `reward_fn` of trlx.train, as module:function")
     draft.wanted(
@@ -108,7 +108,7 @@ def _add_online_notes(draft: Draft, section: str) -> None:
     )
 
 
-def _add_sft_notes(draft: Draft) -> None:
+def _add_sft_notes(draft: RecipeDraft) -> None:
     gen_kwargs = draft.under("method.gen_kwargs.")
     for key in gen_kwargs:
         draft.take(f"method.gen_kwargs.{key}")
@@ -121,7 +121,7 @@ def _add_sft_notes(draft: Draft) -> None:
 # --- models --------------------------------------------------------------------------------------------------------
 
 
-def _convert_adapter(draft: Draft, method: str) -> None:
+def _convert_adapter(draft: RecipeDraft, method: str) -> None:
     """Convert `delta_kwargs` (OpenDelta, up to v0.6), `peft_config`, or the selection of trained layers."""
     unfrozen = draft.number("model.num_layers_unfrozen", -1)
     delta = draft.under("model.delta_kwargs.")
@@ -151,12 +151,12 @@ def _convert_adapter(draft: Draft, method: str) -> None:
         draft.put("ppo.value.num_layers", value_layers, "method.num_value_layers_unfrozen")
 
 
-def _convert_delta(draft: Draft, unfrozen: float) -> None:
+def _convert_delta(draft: RecipeDraft, unfrozen: float) -> None:
     prefix = "model.delta_kwargs."
     if (kind := draft.take(f"{prefix}delta_type")) != "lora":
         raise ConfigError(f"{prefix}delta_type={kind!r}: lora is the only OpenDelta method in trlX", "set it to lora")
     _convert_rank_and_alpha(draft, prefix, "OpenDelta", lora_r=("rank", 8), lora_alpha=("alpha", 16))
-    draft.apply({"lora_dropout": Rule("model.adapter.dropout")}, prefix)
+    draft.apply({"lora_dropout": Conversion("model.adapter.dropout")}, prefix)
     modules = draft.take(f"{prefix}modified_modules", "all")
     draft.put(
         "model.adapter.target_modules", "all-linear" if modules == "all" else modules, f"{prefix}modified_modules"
@@ -169,7 +169,7 @@ def _convert_delta(draft: Draft, unfrozen: float) -> None:
         )
 
 
-def _convert_peft(draft: Draft) -> None:
+def _convert_peft(draft: RecipeDraft) -> None:
     prefix = "model.peft_config."
     if (kind := draft.take(f"{prefix}peft_type", "LORA")) != "LORA":
         raise ConfigError(f"{prefix}peft_type={kind!r}: only LoRA, rsLoRA and DoRA are supported", "set it to LORA")
@@ -185,7 +185,7 @@ def _convert_peft(draft: Draft) -> None:
     draft.apply(PEFT, prefix)
 
 
-def _convert_rank_and_alpha(draft: Draft, prefix: str, library: str, **keys: tuple[str, int]) -> None:
+def _convert_rank_and_alpha(draft: RecipeDraft, prefix: str, library: str, **keys: tuple[str, int]) -> None:
     """Convert the rank and alpha, writing out the library's defaults because they differ from Fairlead's."""
     for source_key, (target_key, default) in keys.items():
         origin = prefix + source_key if prefix + source_key in draft.left else f"{library}'s default"
@@ -195,7 +195,7 @@ def _convert_rank_and_alpha(draft: Draft, prefix: str, library: str, **keys: tup
 # --- length and learning rate --------------------------------------------------------------------------------------
 
 
-def _convert_sft_steps(draft: Draft, passes: float | None = None) -> float | None:
+def _convert_sft_steps(draft: RecipeDraft, passes: float | None = None) -> float | None:
     """Convert the length of the run and return its steps. ``passes`` is the number of trlX epochs per Fairlead
     epoch.
     """
@@ -212,12 +212,12 @@ def _convert_sft_steps(draft: Draft, passes: float | None = None) -> float | Non
     return total
 
 
-def _convert_rft_steps(draft: Draft) -> float | None:
+def _convert_rft_steps(draft: RecipeDraft) -> float | None:
     """Convert the length of an RFT run. A trlX epoch is one improve step, and a Fairlead epoch is a whole round."""
     return _convert_sft_steps(draft, draft.seen_number("method.n_improve_steps") or 4)
 
 
-def _convert_ppo_steps(draft: Draft) -> float | None:
+def _convert_ppo_steps(draft: RecipeDraft) -> float | None:
     """Convert the length of a PPO run to optimizer steps. trlX stops after `epochs` rounds or `total_steps` steps."""
     total = draft.number("train.total_steps")
     epochs = draft.number("train.epochs")
@@ -238,7 +238,7 @@ def _convert_ppo_steps(draft: Draft) -> float | None:
     return steps
 
 
-def _convert_rollout_size(draft: Draft) -> float | None:
+def _convert_rollout_size(draft: RecipeDraft) -> float | None:
     """Convert the rollout size. trlX rounds it up to a multiple of the chunk size."""
     number = draft.number("method.num_rollouts")
     chunk = draft.number("method.chunk_size")
@@ -255,7 +255,7 @@ def _convert_rollout_size(draft: Draft) -> float | None:
     return rollout_size
 
 
-def _convert_micro_batch(draft: Draft) -> None:
+def _convert_micro_batch(draft: RecipeDraft) -> None:
     rows = draft.number("train.minibatch_size")
     length = draft.seen_number("train.seq_length")
     if rows is not None:
@@ -263,7 +263,7 @@ def _convert_micro_batch(draft: Draft) -> None:
         draft.put("train.micro_batch_tokens", rows * (512 if length is None else length), origin)
 
 
-def _convert_schedule(draft: Draft, steps: float | None) -> None:
+def _convert_schedule(draft: RecipeDraft, steps: float | None) -> None:
     name = draft.take("scheduler.name")
     if name == "cosine_annealing":
         _convert_cosine(draft, steps)
@@ -273,7 +273,7 @@ def _convert_schedule(draft: Draft, steps: float | None) -> None:
         raise ConfigError(f"scheduler.name={name!r} is not a trlX scheduler", "use cosine_annealing or linear")
 
 
-def _convert_cosine(draft: Draft, steps: float | None) -> None:
+def _convert_cosine(draft: RecipeDraft, steps: float | None) -> None:
     """Convert torch's CosineAnnealingLR, which falls from lr to eta_min (default 0) at step T_max and then rises."""
     rate = draft.seen_number("optimizer.kwargs.lr")
     min_rate = draft.number("scheduler.kwargs.eta_min", 0)
@@ -290,7 +290,7 @@ def _convert_cosine(draft: Draft, steps: float | None) -> None:
             draft.differs("scheduler.kwargs.T_max", "the minimum learning rate is reached at the last step")
 
 
-def _convert_linear(draft: Draft, steps: float | None) -> None:
+def _convert_linear(draft: RecipeDraft, steps: float | None) -> None:
     """Convert torch's LinearLR, which scales lr from start_factor (1/3) to end_factor (1) in total_iters (5) steps."""
     start = draft.number("scheduler.kwargs.start_factor", 1 / 3)
     end = draft.number("scheduler.kwargs.end_factor", 1)
@@ -316,7 +316,7 @@ def _round_ratio(ratio: float) -> float:
 # --- PPO -----------------------------------------------------------------------------------------------------------
 
 
-def _convert_reward_scaling(draft: Draft) -> None:
+def _convert_reward_scaling(draft: RecipeDraft) -> None:
     scale = draft.take("method.scale_reward")
     mean = draft.number("method.ref_mean")
     deviation = draft.number("method.ref_std")
@@ -338,7 +338,7 @@ def _convert_reward_scaling(draft: Draft) -> None:
         draft.differs("method.cliprange_reward", "scores are clipped after scaling; trlX clips them before")
 
 
-def _convert_kl(draft: Draft) -> None:
+def _convert_kl(draft: RecipeDraft) -> None:
     coefficient = draft.number("method.init_kl_coef")
     target = draft.number("method.target")
     horizon = draft.number("method.horizon")
@@ -360,7 +360,7 @@ def _convert_kl(draft: Draft) -> None:
         draft.leave("method.horizon", "it has no effect on a fixed KL coefficient")
 
 
-def _convert_sampling(draft: Draft) -> None:
+def _convert_sampling(draft: RecipeDraft) -> None:
     """Convert the sampling settings. If `gen_experience_kwargs` is set, `gen_kwargs` applies only to evaluation."""
     rollout = "method.gen_experience_kwargs."
     shared = "method.gen_kwargs."
@@ -377,12 +377,12 @@ def _convert_sampling(draft: Draft) -> None:
         elif (
             value not in EMPTY_VALUES
             and value != rollout_kwargs.get(key)
-            and value not in SAMPLING.get(key, Rule()).silent
+            and value not in SAMPLING.get(key, Conversion()).silent
         ):
             draft.leave(shared + key, "evaluation uses the rollout settings, except for ppo.eval_temperature")
 
 
-def _keep_first_values(draft: Draft, prefix: str) -> None:
+def _keep_first_values(draft: RecipeDraft, prefix: str) -> None:
     """Replace each list of values, which trlX evaluates one by one, with its first value."""
     for key, value in draft.under(prefix).items():
         if isinstance(value, list) and key in SAMPLING:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from fairlead.migration.draft import Rule, choice, convert_layer_range
+from fairlead.migration.draft import Conversion, choice, convert_layer_range
 
 METHODS = ("ppo", "sft", "ilql", "rft")
 UNSUPPORTED_METHODS = {
@@ -17,89 +17,93 @@ UNSUPPORTED_METHODS = {
 """The error message and hint for each unsupported method."""
 
 COMMON = {
-    "train.seq_length": Rule("data.max_length"),
-    "train.batch_size": Rule("train.batch_size", "it is the total over all processes; in trlX it is per process"),
-    "train.checkpoint_interval": Rule("train.save_every"),
-    "train.eval_interval": Rule("train.eval_every"),
-    "train.project_name": Rule("tracking.project"),
-    "train.run_name": Rule("run.name"),
-    "train.checkpoint_dir": Rule("run.directory", "each run is saved in a subfolder named after run.name"),
-    "train.seed": Rule("seed", "the same seed gives different samples than in trlX"),
-    "train.tracker": Rule("tracking.report_to", convert=choice({"wandb": ["wandb"], "tensorboard": ["tensorboard"]})),
-    "train.pipeline": Rule(note="prompts are read from data.path", silent=("PromptPipeline",)),
-    "train.orchestrator": Rule(note="it is not needed", silent=("PPOOrchestrator", "OfflineOrchestrator")),
-    "train.entity_name": Rule(note="W&B reads WANDB_ENTITY from the environment"),
-    "train.group_name": Rule(note="W&B reads WANDB_RUN_GROUP from the environment"),
-    "train.tags": Rule(note="W&B reads WANDB_TAGS from the environment"),
-    "train.logging_dir": Rule(note="trackers write into the run's folder"),
-    "train.rollout_logging_dir": Rule(note="all sampled responses are saved in the run's rounds/ folder"),
-    "train.save_best": Rule(
+    "train.seq_length": Conversion("data.max_length"),
+    "train.batch_size": Conversion("train.batch_size", "it is the total over all processes; in trlX it is per process"),
+    "train.checkpoint_interval": Conversion("train.save_every"),
+    "train.eval_interval": Conversion("train.eval_every"),
+    "train.project_name": Conversion("tracking.project"),
+    "train.run_name": Conversion("run.name"),
+    "train.checkpoint_dir": Conversion("run.directory", "each run is saved in a subfolder named after run.name"),
+    "train.seed": Conversion("seed", "the same seed gives different samples than in trlX"),
+    "train.tracker": Conversion(
+        "tracking.report_to", convert=choice({"wandb": ["wandb"], "tensorboard": ["tensorboard"]})
+    ),
+    "train.pipeline": Conversion(note="prompts are read from data.path", silent=("PromptPipeline",)),
+    "train.orchestrator": Conversion(note="it is not needed", silent=("PPOOrchestrator", "OfflineOrchestrator")),
+    "train.entity_name": Conversion(note="W&B reads WANDB_ENTITY from the environment"),
+    "train.group_name": Conversion(note="W&B reads WANDB_RUN_GROUP from the environment"),
+    "train.tags": Conversion(note="W&B reads WANDB_TAGS from the environment"),
+    "train.logging_dir": Conversion(note="trackers write into the run's folder"),
+    "train.rollout_logging_dir": Conversion(note="all sampled responses are saved in the run's rounds/ folder"),
+    "train.save_best": Conversion(
         note="the best checkpoint is always kept; train.save_best=true makes it the final model", silent=(False,)
     ),
-    "train.save_optimizer": Rule(note="checkpoints always include the optimizer state", silent=(True,)),
-    "train.resume_from_checkpoint": Rule(
+    "train.save_optimizer": Conversion(note="checkpoints always include the optimizer state", silent=(True,)),
+    "train.resume_from_checkpoint": Conversion(
         note="run the same command again to resume an unfinished run; to start from a trlX checkpoint, set model.path "
         "to its hf_model folder"
     ),
-    "model.model_path": Rule("model.path"),
-    "model.model_arch_type": Rule(silent=("causal",)),
-    "tokenizer.padding_side": Rule(note="rows are packed without padding", silent=("left",)),
-    "optimizer.name": Rule(
+    "model.model_path": Conversion("model.path"),
+    "model.model_arch_type": Conversion(silent=("causal",)),
+    "tokenizer.padding_side": Conversion(note="rows are packed without padding", silent=("left",)),
+    "optimizer.name": Conversion(
         "optim.name",
         convert=choice(
             {"adam": "adam", "adamw": "adamw", "sgd": "sgd"}
             | {"adam_8bit_bnb": "adamw-8bit", "adamw_8bit_bnb": "adamw-8bit"}
         ),
     ),
-    "optimizer.kwargs.lr": Rule("optim.learning_rate"),
-    "optimizer.kwargs.betas": Rule("optim.betas", convert=list),
-    "optimizer.kwargs.eps": Rule("optim.eps"),
-    "optimizer.kwargs.weight_decay": Rule("optim.weight_decay", "it applies to matrices, but not to norms and biases"),
+    "optimizer.kwargs.lr": Conversion("optim.learning_rate"),
+    "optimizer.kwargs.betas": Conversion("optim.betas", convert=list),
+    "optimizer.kwargs.eps": Conversion("optim.eps"),
+    "optimizer.kwargs.weight_decay": Conversion(
+        "optim.weight_decay", "it applies to matrices, but not to norms and biases"
+    ),
 }
 
 PPO = {
-    "tokenizer.truncation_side": Rule(
+    "tokenizer.truncation_side": Conversion(
         note="prompts longer than seq_length - max_new_tokens are dropped and counted; trlX truncates them"
     ),
-    "method.ppo_epochs": Rule(
+    "method.ppo_epochs": Conversion(
         "ppo.epochs",
         "an epoch is a pass over the whole round, as in trlX's main branch; up to 0.7.0, trlX repeated each minibatch",
     ),
-    "method.gamma": Rule("ppo.gamma"),
-    "method.lam": Rule("ppo.gae_lambda"),
-    "method.cliprange": Rule("ppo.clip_range"),
-    "method.cliprange_value": Rule("ppo.value_clip_range"),
-    "method.vf_coef": Rule("ppo.value_coef"),
-    "method.cliprange_reward": Rule("ppo.reward_clip", convert=lambda value: value or None),
-    "method.num_topk_samples": Rule(note="all samples are used for training", silent=(1,)),
+    "method.gamma": Conversion("ppo.gamma"),
+    "method.lam": Conversion("ppo.gae_lambda"),
+    "method.cliprange": Conversion("ppo.clip_range"),
+    "method.cliprange_value": Conversion("ppo.value_clip_range"),
+    "method.vf_coef": Conversion("ppo.value_coef"),
+    "method.cliprange_reward": Conversion("ppo.reward_clip", convert=lambda value: value or None),
+    "method.num_topk_samples": Conversion(note="all samples are used for training", silent=(1,)),
 }
 
 RFT = {
     "tokenizer.truncation_side": PPO["tokenizer.truncation_side"],
-    "method.n_generations_per_prompt": Rule("rft.num_samples"),
-    "method.n_improve_steps": Rule("rft.epochs"),
-    "method.start_percentile": Rule("rft.start_percentile"),
-    "method.end_percentile": Rule("rft.end_percentile"),
+    "method.n_generations_per_prompt": Conversion("rft.num_samples"),
+    "method.n_improve_steps": Conversion("rft.epochs"),
+    "method.start_percentile": Conversion("rft.start_percentile"),
+    "method.end_percentile": Conversion("rft.end_percentile"),
 }
 
-SFT = {"tokenizer.truncation_side": Rule(note="rows are always truncated at the end", silent=("right",))}
+SFT = {"tokenizer.truncation_side": Conversion(note="rows are always truncated at the end", silent=("right",))}
 
 _TRUNCATION_NOTE = "log-probabilities and KL use the truncated distribution; trlX uses the full one"
 SAMPLING = {
-    "max_new_tokens": Rule("ppo.max_new_tokens"),
-    "top_k": Rule("ppo.top_k", _TRUNCATION_NOTE, silent=(0,)),
-    "top_p": Rule("ppo.top_p", _TRUNCATION_NOTE, silent=(1,)),
-    "temperature": Rule(
+    "max_new_tokens": Conversion("ppo.max_new_tokens"),
+    "top_k": Conversion("ppo.top_k", _TRUNCATION_NOTE, silent=(0,)),
+    "top_p": Conversion("ppo.top_p", _TRUNCATION_NOTE, silent=(1,)),
+    "temperature": Conversion(
         "ppo.temperature", "log-probabilities use this temperature; trlX computes them at temperature 1", silent=(1,)
     ),
-    "min_new_tokens": Rule("ppo.min_new_tokens", silent=(0,)),
-    "min_length": Rule(note="it includes the prompt; use ppo.min_new_tokens for the response", silent=(0,)),
-    "max_length": Rule(note="it includes the prompt; use ppo.max_new_tokens for the response"),
-    "do_sample": Rule(note="responses are always sampled, because training needs exploration", silent=(True,)),
-    "use_cache": Rule(note="the KV cache is always used", silent=(True,)),
-    "num_return_sequences": Rule(note="use ppo.num_samples for several responses per prompt", silent=(1,)),
-    "eos_token_id": Rule(note="a response ends at the tokenizer's EOS token or at a string in ppo.stop"),
-    "pad_token_id": Rule(note="it is not needed, because rows are packed without padding"),
+    "min_new_tokens": Conversion("ppo.min_new_tokens", silent=(0,)),
+    "min_length": Conversion(note="it includes the prompt; use ppo.min_new_tokens for the response", silent=(0,)),
+    "max_length": Conversion(note="it includes the prompt; use ppo.max_new_tokens for the response"),
+    "do_sample": Conversion(note="responses are always sampled, because training needs exploration", silent=(True,)),
+    "use_cache": Conversion(note="the KV cache is always used", silent=(True,)),
+    "num_return_sequences": Conversion(note="use ppo.num_samples for several responses per prompt", silent=(1,)),
+    "eos_token_id": Conversion(note="a response ends at the tokenizer's EOS token or at a string in ppo.stop"),
+    "pad_token_id": Conversion(note="it is not needed, because rows are packed without padding"),
 }
 """The rules for `method.gen_kwargs` and `method.gen_experience_kwargs`."""
 
@@ -112,16 +116,16 @@ RFT_SAMPLING = {
 """The same rules for RFT, without the notes about log-probabilities, which RFT does not use."""
 
 PEFT = {
-    "lora_dropout": Rule("model.adapter.dropout"),
-    "modules_to_save": Rule("model.adapter.modules_to_save"),
-    "layers_to_transform": Rule("model.adapter.layers", convert=convert_layer_range),
-    "use_rslora": Rule("model.adapter.method", convert=lambda _: "rslora", silent=(False,)),
-    "use_dora": Rule("model.adapter.method", convert=lambda _: "dora", silent=(False,)),
-    "bias": Rule(note="biases are not trained", silent=("none",)),
-    "init_lora_weights": Rule(note="a new adapter is always initialised to have no effect", silent=(True,)),
+    "lora_dropout": Conversion("model.adapter.dropout"),
+    "modules_to_save": Conversion("model.adapter.modules_to_save"),
+    "layers_to_transform": Conversion("model.adapter.layers", convert=convert_layer_range),
+    "use_rslora": Conversion("model.adapter.method", convert=lambda _: "rslora", silent=(False,)),
+    "use_dora": Conversion("model.adapter.method", convert=lambda _: "dora", silent=(False,)),
+    "bias": Conversion(note="biases are not trained", silent=("none",)),
+    "init_lora_weights": Conversion(note="a new adapter is always initialised to have no effect", silent=(True,)),
     **dict.fromkeys(
         ("task_type", "inference_mode", "base_model_name_or_path", "revision", "auto_mapping", "fan_in_fan_out"),
-        Rule(),
+        Conversion(),
     ),
 }
 """The rules for `model.peft_config`."""

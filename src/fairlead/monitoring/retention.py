@@ -21,7 +21,7 @@ from fairlead.data.heldout import prompt_key
 from fairlead.data.records import load_records
 from fairlead.data.rendering.render import Tree
 from fairlead.data.sources import clip
-from fairlead.diagnostics.damage import EVERYDAY, CheckRecord, Finding, Intent, assess_responses
+from fairlead.diagnostics.damage import EVERYDAY, CheckRecord, DefectFinding, Intent, assess_responses
 from fairlead.diagnostics.defects import DESCRIPTIONS, Measurement, Norms, ParsedResponse, build_measurement
 from fairlead.diagnostics.repetition import RepetitionLimit
 from fairlead.diagnostics.statistics import MIN_PROMPTS
@@ -190,7 +190,7 @@ class Retention:
             logprobs = compute_response_logprobs(self._stage, trees, "policy")
         return any(self._stage.ranks.gather(any(row[-1].exp() > 0.5 for row in logprobs)))
 
-    def _find_harm(self) -> Finding | None:
+    def _find_harm(self) -> DefectFinding | None:
         stage = self._stage
         start, preferred = self._start
         record: CheckRecord = {

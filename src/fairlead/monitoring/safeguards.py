@@ -54,7 +54,8 @@ MIN_LEAD = 0.4
 """The preferred responses are imitated only if they score this many standard deviations above the starting model's
 samples, which is twice the standard error. Otherwise imitating them would hold the policy back.
 """
-OPEN_ENDED_LOSS, MIN_OPEN_ENDED_LEAD = 2.5, 1.5
+OPEN_ENDED_LOSS = 2.5
+MIN_OPEN_ENDED_LEAD = 1.5
 """Above this loss per token, a preferred response is one of very many, and imitation mostly teaches its accidents. It
 then needs this larger lead, at which the policy rarely samples an equally good response by itself.
 """

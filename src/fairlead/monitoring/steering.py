@@ -41,9 +41,12 @@ VERIFIED_FACTOR = 0.5
 """A run with a verifier keeps up to this share of its initial rate when it has used its automatic budget."""
 PATIENCE = 3
 """A verifier has stopped paying after this many evaluations without a new best score."""
-PROBE_TOKENS, MIN_PROBE_SIZE = 1536, 8
+PROBE_TOKENS = 1536
+MIN_PROBE_SIZE = 8
 """The noise of a measurement depends on its number of tokens, so an online run keeps fewer long responses."""
-OFFLINE_PROBE_SIZE, OFFLINE_MEASUREMENTS, OFFLINE_PROBE_LENGTH = 16, 20, 128
+OFFLINE_PROBE_SIZE = 16
+OFFLINE_MEASUREMENTS = 20
+OFFLINE_PROBE_LENGTH = 128
 """Offline steps are cheap compared with a measurement, so the probe is smaller and is used less often."""
 MAX_OFFLINE_INTERVAL = 25
 MAX_OFFLINE_FACTOR = 2.0
@@ -231,7 +234,8 @@ class SteeredSource:
         num_responses = None
         size = max(MIN_PROBE_SIZE, bisect_right(totals, PROBE_TOKENS))
         if size < len(texts) and self._rounds is not None:
-            texts, num_responses = texts[:size], len(texts) * totals[size - 1] / totals[-1]
+            num_responses = len(texts) * totals[size - 1] / totals[-1]
+            texts = texts[:size]
         logprobs = self._compute_logprobs(texts)
         noise = measure_noise(stage, lambda: self._compute_logprobs(texts), logprobs)
         return Probe(texts, logprobs, logprobs, num_responses, noise)
@@ -260,11 +264,10 @@ class SteeredSource:
         assert probe is not None
         previous = probe.latest_logprobs
         probe.latest_logprobs = self._compute_logprobs(probe.texts)
-        total, step = (
-            max(sum_kl(before, probe.latest_logprobs) - probe.noise, 0.0)
-            for before in (probe.initial_logprobs, previous)
-        )
-        return Movement(kl=total / (probe.num_responses or len(probe.texts)), round_kl=step / len(previous))
+        kl_from_start = max(sum_kl(probe.initial_logprobs, probe.latest_logprobs) - probe.noise, 0.0)
+        kl_from_previous = max(sum_kl(previous, probe.latest_logprobs) - probe.noise, 0.0)
+        num_responses = probe.num_responses or len(probe.texts)
+        return Movement(kl=kl_from_start / num_responses, round_kl=kl_from_previous / len(previous))
 
     def state_dict(self) -> dict[str, Any]:
         # At step 0, only a run that was never restarted has a probe yet. A resumed run samples the same one again.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 
-from fairlead.diagnostics.comparison import Comparison
+from fairlead.diagnostics.comparison import RunComparison
 from fairlead.diagnostics.meanings import MEANINGS, describe_metric
 from fairlead.diagnostics.numbers import choose_decimals, compact, duration, interval, number
 from fairlead.diagnostics.runs import Row, Run, as_mapping, finite
@@ -32,7 +32,7 @@ def headline(
     befores: Mapping[str, Run | None],
     compared: list[Run],
     leader: tuple[Run, str] | None,
-    comparisons: list[Comparison],
+    comparisons: list[RunComparison],
     doubts: Mapping[str, str],
 ) -> str:
     """Summarise the result in one or two sentences. Intervals and the KL are left to the key figures."""
@@ -105,7 +105,7 @@ def build_glossary(text: str, leader: tuple[Run, str] | None) -> list[tuple[str,
 
 
 def key_figures(
-    runs: list[Run], leader: tuple[Run, str] | None, comparisons: list[Comparison]
+    runs: list[Run], leader: tuple[Run, str] | None, comparisons: list[RunComparison]
 ) -> list[tuple[str, str, str]]:
     """Return (value, interval or total, label) for each of the large numbers below the headline."""
     figures: list[tuple[str, str, str]] = []

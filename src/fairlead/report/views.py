@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from fairlead.diagnostics.comparison import Comparison
+from fairlead.diagnostics.comparison import RunComparison
 from fairlead.diagnostics.numbers import choose_decimals, number
 from fairlead.diagnostics.ranking import get_direction
 from fairlead.diagnostics.runs import Row, Run, as_mapping, as_text, finite, flatten, parse_estimates
@@ -52,7 +52,7 @@ def metric_charts(runs: list[Run], metric: str) -> list[Row]:
     return figures
 
 
-def change_view(comparison: Comparison, index: int) -> Row:
+def change_view(comparison: RunComparison, index: int) -> Row:
     values = [c.change for c in comparison.changes if c.change is not None]
     label = f"change in {comparison.metric} compared with {comparison.reference}"
     return {

@@ -40,7 +40,8 @@ RATE_LIMIT_PAUSE = 2.0
 """Seconds before the first of those retries. The pause doubles, up to a minute."""
 TOKEN_GROWTH = 8
 """A truncated reply is requested again with this many times the token limit."""
-MAX_REPLY_TOKENS, MAX_REASONING_TOKENS = 2048, 16384
+MAX_REPLY_TOKENS = 2048
+MAX_REASONING_TOKENS = 16384
 """The largest token limits. The first is lower because a small model may repeat itself forever."""
 
 _REJECTED_PROMPT = re.compile(r"content.?(filter|policy|management)|invalid_prompt|context.(length|size|window)", re.I)

@@ -11,7 +11,9 @@ from fairlead.rollout.filters import FilterSettings
 from fairlead.types import Sampling
 
 TOOL_TIMEOUT = 30.0
-GPU_SHARE, MIN_CACHE_SHARE, MAX_GPU_SHARE = 0.4, 0.12, 0.9
+GPU_SHARE = 0.4
+MIN_CACHE_SHARE = 0.12
+MAX_GPU_SHARE = 0.9
 """The shares of a GPU's memory that vLLM gets by default, in addition to its weights, and at most."""
 
 

@@ -18,9 +18,12 @@ BASE_WIDTH = 768
 WIDTH_EXPONENT = 0.8
 SHORT_RUN_STEPS = 100
 """Runs with more optimizer steps than this get lower learning rates."""
-MIN_STEPS, MAX_EPOCHS = 60, 3
+MIN_STEPS = 60
+MAX_EPOCHS = 3
 """An offline run repeats its data until it reaches one of these."""
-ROUNDS, RESPONSES, MAX_PROMPT_EPOCHS = 40, 1536, 8
+ROUNDS = 40
+RESPONSES = 1536
+MAX_PROMPT_EPOCHS = 8
 """An online run repeats its prompts until it reaches one of these."""
 MAX_LABEL_RATIO = 4 / 3
 """The imbalance of good and bad responses that KTO tolerates (Ethayarajh et al. 2024)."""

@@ -22,7 +22,8 @@ ENVIRONMENT_ROWS = 160
 """The number of empty prompts for an environment that is given no data. It gives an automatic run its usual size."""
 _MARK = "\ue000"
 """Stands for an empty prompt while the rows are read."""
-MIN_PROBLEMS, FRESH_PROBLEMS = 10, 128
+MIN_PROBLEMS = 10
+FRESH_PROBLEMS = 128
 """With fewer different rows than the first number, the rows are repeated, and evaluation has the second number."""
 
 

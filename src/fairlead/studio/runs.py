@@ -9,7 +9,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
-from fairlead.data.sources.labels import Task, is_labels
+from fairlead.data.sources.labels import TaskLocation, is_labels
 from fairlead.diagnostics.numbers import number
 from fairlead.diagnostics.outcome import read_verdict
 from fairlead.diagnostics.runs import Row, as_mapping, as_text, finite, flatten
@@ -135,7 +135,11 @@ def _find_task(recipe: Row, folder: Path) -> str | None:
     paths = as_mapping(recipe.get("data")).get("path")
     for path in paths if isinstance(paths, list) else [paths]:
         with suppress(DataError):
-            if isinstance(path, str) and is_labels(path) and (task := Task.parse(path)).folder.name == folder.name:
+            if (
+                isinstance(path, str)
+                and is_labels(path)
+                and (task := TaskLocation.parse(path)).folder.name == folder.name
+            ):
                 return task.name
     return None
 

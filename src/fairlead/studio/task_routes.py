@@ -164,7 +164,7 @@ class TaskRoutes:
         task = request.query_params["task"]
         is_written = "written" in request.query_params
         rows = (iter_written_responses if is_written else iter_pairs)(self.labels.votes(task))
-        name = quote(f"{task}{'-demonstrations' * is_written}.jsonl")
+        name = quote(f"{task}-demonstrations.jsonl" if is_written else f"{task}.jsonl")
         headers = {"Content-Disposition": f"attachment; filename*=UTF-8''{name}", "Cache-Control": "no-store"}
         content = "".join(json.dumps(row, ensure_ascii=False) + "\n" for row in rows)
         return Response(content, media_type="application/x-ndjson", headers=headers)

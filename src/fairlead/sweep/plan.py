@@ -28,7 +28,7 @@ CHANGEABLE_ON_RESUME = ("trials", "max_failures")
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class SweepPlan:
     """A validated sweep: the recipe, the search space and the output folder."""
 
     recipe: str
@@ -57,7 +57,7 @@ class Plan:
         return self.space.num_trials
 
 
-def make_plan(recipe: str, space: Path, settings: Sequence[str] = (), out: Path | None = None) -> Plan:
+def make_plan(recipe: str, space: Path, settings: Sequence[str] = (), out: Path | None = None) -> SweepPlan:
     """Validate a sweep and return its plan.
 
     Raises ConfigError if ``recipe`` is a pipeline or rejects a searched key or value, and DataError if an input file
@@ -68,7 +68,7 @@ def make_plan(recipe: str, space: Path, settings: Sequence[str] = (), out: Path 
     search_space = read_space(space)
     run = resolved.recipe.run
     folder = out or Path(run.directory) / f"{run.name or resolved.section}-sweep"
-    plan = Plan(recipe, tuple(settings), resolved, search_space, folder)
+    plan = SweepPlan(recipe, tuple(settings), resolved, search_space, folder)
     _check_values(plan, str(space))
     return plan
 
@@ -82,7 +82,7 @@ def _reject_pipeline(recipe: str) -> None:
         )
 
 
-def _check_values(plan: Plan, location: str) -> None:
+def _check_values(plan: SweepPlan, location: str) -> None:
     """Check that the recipe accepts every choice and both ends of every range."""
     space = plan.space.space
     fixed = dict(map(parse_override, plan.settings))
@@ -143,7 +143,7 @@ def lock_sweep(folder: Path) -> IO[str]:
     return file
 
 
-def save_plan(plan: Plan) -> None:
+def save_plan(plan: SweepPlan) -> None:
     """Save the plan in its folder. Raises RunError if the folder contains a different sweep or unrelated files."""
     directory = RunDirectory(plan.folder)
     try:

@@ -16,7 +16,7 @@ from fairlead.diagnostics.outcome import read_verdict
 from fairlead.errors import Interrupted, Terminated, TrainingError
 from fairlead.extras import require_extra
 from fairlead.run.signals import STOP_RETURN_CODES, collect_stop_signals
-from fairlead.sweep.plan import Plan, lock_sweep, make_plan, save_plan
+from fairlead.sweep.plan import SweepPlan, lock_sweep, make_plan, save_plan
 from fairlead.sweep.show import format_parameters, write_page
 from fairlead.sweep.trial import Trial
 from fairlead.tracking import RunDirectory
@@ -66,7 +66,7 @@ def sweep(
     return result
 
 
-def _import_study() -> Callable[[Plan], Study]:
+def _import_study() -> Callable[[SweepPlan], Study]:
     require_extra("sweep", "a sweep")
     from fairlead.sweep.study import Study
 
@@ -74,7 +74,7 @@ def _import_study() -> Callable[[Plan], Study]:
 
 
 def _run_trials(
-    plan: Plan, study: Study, jobs: int, signals: Sequence[signal.Signals], log: Callable[[str], None]
+    plan: SweepPlan, study: Study, jobs: int, signals: Sequence[signal.Signals], log: Callable[[str], None]
 ) -> None:
     """Run trials until all have ended, including those of other processes, or until a stop signal arrives."""
     running: list[tuple[ClaimedTrial, Trial]] = []
@@ -120,7 +120,9 @@ def _run_trials(
             claimed.claim.close()
 
 
-def _record_result(plan: Plan, study: Study, claimed: ClaimedTrial, trial: Trial, log: Callable[[str], None]) -> bool:
+def _record_result(
+    plan: SweepPlan, study: Study, claimed: ClaimedTrial, trial: Trial, log: Callable[[str], None]
+) -> bool:
     """Record the result of a trial, and return whether it failed."""
     value = None
     message = ""
@@ -144,7 +146,7 @@ def _record_result(plan: Plan, study: Study, claimed: ClaimedTrial, trial: Trial
     return state == "failed"
 
 
-def _check_failures(plan: Plan, failures: Sequence[bool]) -> None:
+def _check_failures(plan: SweepPlan, failures: Sequence[bool]) -> None:
     """Raise TrainingError if the first trials all failed, or if too many failed in a row.
 
     Failures from earlier invocations do not count, because their cause may have been fixed since.
@@ -162,7 +164,7 @@ def _check_failures(plan: Plan, failures: Sequence[bool]) -> None:
             )
 
 
-def _save_results(plan: Plan, study: Study) -> dict[str, Any]:
+def _save_results(plan: SweepPlan, study: Study) -> dict[str, Any]:
     """Write sweep.json under the sweep's lock, so that the last writer includes the results of all processes."""
     with lock_sweep(plan.folder):
         rows = study.rows()

@@ -23,7 +23,7 @@ from optuna.trial import FrozenTrial, TrialState
 from optuna.trial import Trial as OptunaTrial
 
 from fairlead.data.splits import keyed_hash
-from fairlead.sweep.plan import Plan, acquire_lock, lock_sweep
+from fairlead.sweep.plan import SweepPlan, acquire_lock, lock_sweep
 from fairlead.sweep.space import Parameter, Space
 
 STATES = {
@@ -51,7 +51,7 @@ class ClaimedTrial:
 
 
 class Study:
-    def __init__(self, plan: Plan) -> None:
+    def __init__(self, plan: SweepPlan) -> None:
         optuna.logging.set_verbosity(optuna.logging.WARNING)
         self._plan = plan
         path = plan.folder / "journal.log"

@@ -19,7 +19,7 @@ from fairlead.config.files import suggest
 from fairlead.diagnostics.outcome import read_verdict
 from fairlead.errors import ConfigError
 from fairlead.messages import WarningText
-from fairlead.sweep.plan import Plan, acquire_lock
+from fairlead.sweep.plan import SweepPlan, acquire_lock
 from fairlead.tracking import RunDirectory
 
 _MAX_MESSAGE_LENGTH = 300
@@ -28,7 +28,7 @@ _MAX_MESSAGE_LENGTH = 300
 class Trial:
     """The training process of one trial. The first call to ``poll`` starts it."""
 
-    def __init__(self, plan: Plan, number: int, parameters: Mapping[str, Any], threads: int) -> None:
+    def __init__(self, plan: SweepPlan, number: int, parameters: Mapping[str, Any], threads: int) -> None:
         self.run = plan.run(number)
         self.log = self.run.path.with_suffix(".log")
         self.is_pruned = False
@@ -132,7 +132,7 @@ class Trial:
         """Return the reason why the process failed."""
         if self.code < 0:
             name = signal.Signals(-self.code).name
-            return f"killed by {name}" + ", probably out of memory" * (name == "SIGKILL")
+            return "killed by SIGKILL, probably out of memory" if name == "SIGKILL" else f"killed by {name}"
         with self.log.open("rb") as log:
             log.seek(self._log_offset)
             text = log.read().decode("utf-8", "replace")
@@ -157,7 +157,7 @@ class Trial:
             )
 
 
-def build_trial_command(plan: Plan, run: RunDirectory, parameters: Mapping[str, Any]) -> list[str]:
+def build_trial_command(plan: SweepPlan, run: RunDirectory, parameters: Mapping[str, Any]) -> list[str]:
     """Return the command line that starts or resumes a trial."""
     fairlead = [sys.executable, "-m", "fairlead"]
     if run.recipe.is_file():

@@ -15,7 +15,8 @@ if TYPE_CHECKING:
     from fairlead.types import Progress
 
 _RATE_STEPS = 50
-_MAX_ROWS, _MAX_CHARACTERS = 4, 160
+_MAX_ROWS = 4
+_MAX_CHARACTERS = 160
 """The limits of a table of samples."""
 
 

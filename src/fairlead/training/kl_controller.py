@@ -11,7 +11,8 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-MIN_FACTOR, MAX_FACTOR = 0.01, 10.0
+MIN_FACTOR = 0.01
+MAX_FACTOR = 10.0
 """Bounds of the learning rate, relative to its initial value."""
 MAX_GROWTH = 1.5
 """The rate grows by at most this factor per measurement. It may fall at once."""

@@ -19,7 +19,7 @@ from fairlead.models.architecture import get_max_positions
 from fairlead.run.arguments import as_rows, read_arguments
 from fairlead.run.data import PythonInputs
 from fairlead.trl.configs import OnlineConfig
-from fairlead.trl.rows import Row, RowReader, encode_turns, inline_images, is_conversational, read_prompts
+from fairlead.trl.rows import Row, RowTokenizer, encode_turns, inline_images, is_conversational, read_prompts
 from fairlead.trl.settings import convert_fields, count_interval, list_changed_fields
 
 
@@ -93,7 +93,7 @@ def _read_split(trainer: Any, rows: Sequence[Row]) -> GivenSplit:
     if isinstance(trainer.args, OnlineConfig):
         return read_prompts(rows)
     tokenizer = trainer.processing_class
-    return RowReader(trainer.algorithm, trainer.args, tokenizer, tokenizer.pad_token_id).read(rows)
+    return RowTokenizer(trainer.algorithm, trainer.args, tokenizer, tokenizer.pad_token_id).read(rows)
 
 
 def _choose_max_length(trainer: Any, splits: Mapping[str, GivenSplit]) -> int:

@@ -77,7 +77,7 @@ def read_prompts(rows: Sequence[Row]) -> GivenSplit:
     return GivenSplit(prompts)
 
 
-class RowReader:
+class RowTokenizer:
     """Tokenises the rows of an offline trainer. ``pad_id`` is the token that a reward model skips at the end."""
 
     def __init__(self, algorithm: str, args: Any, tokenizer: Any, pad_id: int | None) -> None:

@@ -10,7 +10,7 @@ from tests.census.models import build_tokenizer
 
 from fairlead.data.records import load_records
 from fairlead.data.rendering.render import Renderer
-from fairlead.rollout.engines.logits import Response, build_rollout
+from fairlead.rollout.engines.logits import SampledTokens, build_rollout
 from fairlead.rollout.rewards import open_reward
 from fairlead.rollout.rows import build_sample_rows, rows_to_rollouts
 from fairlead.types import Demonstration, Prompt, Sampling
@@ -108,7 +108,7 @@ def test_the_template_arguments_of_a_row_override_those_of_the_run():
 
 def sample(renderer, prompt, text):
     ids = renderer.tokenizer(text).input_ids
-    return build_rollout(renderer, Sampling(99), prompt, renderer.prompt_ids([prompt])[0], Response(ids))
+    return build_rollout(renderer, Sampling(99), prompt, renderer.prompt_ids([prompt])[0], SampledTokens(ids))
 
 
 def test_a_prefilled_prompt_is_continued_in_sampling_and_in_training():

@@ -15,7 +15,8 @@ from fairlead.rollout.measure import measure_tokens
 
 MAX_LOG_RATIO = 3.0
 """k3 is exponential in the log-ratio. Without a cap, one token that became likely could dominate the estimate."""
-PERTURBATION, PERTURBED_EVERY = 2**-7, 32
+PERTURBATION = 2**-7
+PERTURBED_EVERY = 32
 """The last bit of bfloat16, in a few features. That is negligible, but it changes how later results are rounded."""
 
 

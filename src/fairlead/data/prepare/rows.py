@@ -17,7 +17,7 @@ from fairlead.data.text import read_documents
 from fairlead.errors import DataError
 
 
-class Outputs:
+class OutputFiles:
     """Appends rows to ``NAME.jsonl`` files. Duplicate rows of a file are skipped and counted in ``merged``."""
 
     def __init__(self, folder: Path, stack: ExitStack) -> None:
@@ -48,12 +48,12 @@ class Outputs:
 
 
 @contextmanager
-def open_outputs(folder: Path) -> Iterator[Outputs]:
-    """Yield an `Outputs` for ``folder``. The folder is emptied first, and again if an error occurs."""
+def open_outputs(folder: Path) -> Iterator[OutputFiles]:
+    """Yield an `OutputFiles` for ``folder``. The folder is emptied first, and again if an error occurs."""
     _clear_folder(folder)
     try:
         with ExitStack() as stack:
-            yield Outputs(folder, stack)
+            yield OutputFiles(folder, stack)
     except BaseException:
         _clear_folder(folder)
         raise

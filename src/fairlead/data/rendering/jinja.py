@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from typing import Any, Protocol
 
 
-class TurnFormat(Protocol):
+class TurnDelimiters(Protocol):
     """The fixed strings that surround each turn. `templates.Named` implements and documents them."""
 
     @property
@@ -28,7 +28,7 @@ class TurnFormat(Protocol):
 _SYSTEM_PROMPT_TEST = "{#- data.system_prompt #}{%- if messages[0]['role'] != 'system' %}"
 
 
-def build_jinja_template(template: TurnFormat, tools: str, *, has_bos: bool) -> str:
+def build_jinja_template(template: TurnDelimiters, tools: str, *, has_bos: bool) -> str:
     """Return a Jinja chat template that renders the same text as a named template.
 
     ``tools`` is the text that lists tools in the system message, with ``{}`` in place of the list. ``has_bos`` is true

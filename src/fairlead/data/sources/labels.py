@@ -35,14 +35,14 @@ _VOTES = """select item, person, choice, edited, reason, seconds, votes.created,
     where votes.task = ? and votes.id <= ? and (not undone or undone > ?) order by votes.id"""
 
 
-class Task(NamedTuple):
+class TaskLocation(NamedTuple):
     folder: Path
     name: str
     last: int
     """The ID of the newest vote to include. A vote that was undone after it still counts."""
 
     @classmethod
-    def parse(cls, source: str) -> Task:
+    def parse(cls, source: str) -> TaskLocation:
         folder, _, last = source.removeprefix(PREFIX).rpartition("/")
         name, _, number = last.partition("@")
         if not name or (number and not number.isdecimal()):
@@ -55,13 +55,13 @@ def is_labels(source: str) -> bool:
 
 
 def pin_labels(source: str, last: str) -> str:
-    task = Task.parse(source)
+    task = TaskLocation.parse(source)
     return f"{PREFIX}{task.folder}/{task.name}@{last}"
 
 
 def get_labels_revision(source: str) -> str:
     """Return the ID of the newest vote that the source currently includes."""
-    connection, task = _open_database(Task.parse(source))
+    connection, task = _open_database(TaskLocation.parse(source))
     with closing(connection):
         newest = connection.execute("select max(id) from votes where task = ?", (task.name,)).fetchone()[0]
     return str(min(newest or 0, task.last))
@@ -72,7 +72,7 @@ def label_rows(source: str, prefer: Collection[str] = ()) -> Iterator[Row]:
 
     Raises DataError if there are none.
     """
-    connection, task = _open_database(Task.parse(source))
+    connection, task = _open_database(TaskLocation.parse(source))
     is_written = WRITTEN in prefer
     with closing(connection):
         votes = read_votes(connection, task.name, task.last)
@@ -123,7 +123,7 @@ def _get_metadata(vote: Mapping[str, Any]) -> dict[str, Any]:
     return metadata | ({"reason": vote["reason"]} if vote["reason"] else {})
 
 
-def _open_database(task: Task) -> tuple[sqlite3.Connection, Task]:
+def _open_database(task: TaskLocation) -> tuple[sqlite3.Connection, TaskLocation]:
     """Open the database read-only, and give the task its present name. Raises DataError if the task does not exist."""
     file = task.folder / FILE
     if not file.is_file():

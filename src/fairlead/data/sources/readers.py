@@ -19,37 +19,37 @@ from fairlead.errors import DataError
 Read = Callable[[io.BufferedReader, str, Counter[str]], Iterator[Row]]
 
 
-class Reader(NamedTuple):
+class FileReader(NamedTuple):
     format: str
     """The name of the file format. All files of one source must have the same format."""
     read: Read
     """Takes a decompressed file at its start, its name for messages, and the notes to update."""
 
 
-_JSON = Reader("JSON", json_rows)
-_CSV = Reader("CSV", csv_rows)
-_PARQUET = Reader("parquet", parquet_rows)
-_ARROW = Reader("Arrow", arrow_rows)
+_JSON = FileReader("JSON", json_rows)
+_CSV = FileReader("CSV", csv_rows)
+_PARQUET = FileReader("parquet", parquet_rows)
+_ARROW = FileReader("Arrow", arrow_rows)
 
 READERS = {
     ".jsonl": _JSON,
     ".ndjson": _JSON,
     ".json": _JSON,
-    ".txt": Reader("text", text_rows),
+    ".txt": FileReader("text", text_rows),
     ".csv": _CSV,
     ".tsv": _CSV,
-    ".xlsx": Reader("workbook", workbook_rows),
+    ".xlsx": FileReader("workbook", workbook_rows),
     ".parquet": _PARQUET,
     ".arrow": _ARROW,
     ".feather": _ARROW,
-    ".pos": Reader("labelled lines", partial(text_rows, label=1)),
-    ".neg": Reader("labelled lines", partial(text_rows, label=0)),
+    ".pos": FileReader("labelled lines", partial(text_rows, label=1)),
+    ".neg": FileReader("labelled lines", partial(text_rows, label=0)),
 }
 SPREADSHEETS = (".xls", ".xlsb", ".xlsm", ".ods", ".numbers")
 ARCHIVES = (".tar", ".tgz", ".tbz2", ".txz", ".tzst", ".zip")
 
 
-def detect_reader(file: io.BufferedReader, name: str) -> Reader:
+def detect_reader(file: io.BufferedReader, name: str) -> FileReader:
     """Return the reader for a file, detected by its magic bytes, else its suffix, else a leading brace or bracket."""
     head = file.peek(64)
     if head.startswith(b"PAR1"):

@@ -17,7 +17,8 @@ from fairlead.data.rendering.render import Renderer, Tree
 from fairlead.data.stats.measure import Measures, response_names
 from fairlead.types import PAIR_TEMPLATE, Labelled, Ranking, Record, Text
 
-HEAD, TAIL = 240, 80
+HEAD = 240
+TAIL = 80
 """The number of tokens to show from the start and from the end of a long prompt or response."""
 CHARACTERS = 4
 """The number of characters that count as one token if there is no tokenizer."""
@@ -36,7 +37,7 @@ class Piece:
 
 
 @dataclass(frozen=True, slots=True)
-class Run:
+class DisplayedText:
     """A prompt or a response, prepared for display."""
 
     name: str
@@ -53,7 +54,7 @@ class ExampleRecord:
 
     record: int
     """The position of the record in the data, starting at 1."""
-    runs: tuple[Run, ...]
+    runs: tuple[DisplayedText, ...]
 
 
 def escape_invisible(text: str) -> str:
@@ -98,13 +99,13 @@ def _name_responses(record: Record) -> list[str]:
     return names
 
 
-def _draw_text(record: Record) -> Iterator[Run]:
+def _draw_text(record: Record) -> Iterator[DisplayedText]:
     texts = list(zip(_name_responses(record), get_responses(record), strict=True))
     if not isinstance(record, Text):
         prompt = get_record_texts(record)[0]
-        yield Run("prompt", f"{len(prompt):,} characters", tuple(_clip_text(prompt)), False)
+        yield DisplayedText("prompt", f"{len(prompt):,} characters", tuple(_clip_text(prompt)), False)
     for name, text in texts:
-        yield Run(name, f"{len(text):,} characters", tuple(_clip_text(text)), not isinstance(record, Text))
+        yield DisplayedText(name, f"{len(text):,} characters", tuple(_clip_text(text)), not isinstance(record, Text))
 
 
 def _clip_text(text: str) -> Iterator[Piece]:
@@ -118,7 +119,7 @@ def _clip_text(text: str) -> Iterator[Piece]:
     yield Piece(escape_invisible(text[-tail:]), True)
 
 
-def _draw_tokens(record: Record, tree: Tree, renderer: Renderer) -> Iterator[Run]:
+def _draw_tokens(record: Record, tree: Tree, renderer: Renderer) -> Iterator[DisplayedText]:
     if tree.prompt or not isinstance(record, Text | Labelled):
         mask = tree.prompt_mask or (False,) * len(tree.prompt)
         yield _build_run("prompt", tree.prompt, mask, (), renderer)
@@ -128,7 +129,9 @@ def _draw_tokens(record: Record, tree: Tree, renderer: Renderer) -> Iterator[Run
         yield _build_run(name, ids, mask, tree.prompt[-8:], renderer)
 
 
-def _build_run(name: str, ids: Sequence[int], mask: Sequence[bool], before: Sequence[int], renderer: Renderer) -> Run:
+def _build_run(
+    name: str, ids: Sequence[int], mask: Sequence[bool], before: Sequence[int], renderer: Renderer
+) -> DisplayedText:
     num_trained = sum(mask)
     status = "masked" if not num_trained else "trained on" if num_trained == len(ids) else f"{num_trained:,} trained on"
     if before and ids[-1] not in renderer.ends and renderer.template != PAIR_TEMPLATE:
@@ -142,7 +145,7 @@ def _build_run(name: str, ids: Sequence[int], mask: Sequence[bool], before: Sequ
         gap = Piece(f" … {len(ids) - HEAD - TAIL:,} tokens … ", False, is_left_out=True)
         tail = decode_pieces(tokenizer, ids[-TAIL:], mask[-TAIL:], ids[-TAIL - 8 : -TAIL], ends)
         shown = [*decode_pieces(tokenizer, ids[:HEAD], mask[:HEAD], before, ends), gap, *tail]
-    return Run(name, size, tuple(shown), bool(before))
+    return DisplayedText(name, size, tuple(shown), bool(before))
 
 
 def decode_pieces(

@@ -17,7 +17,7 @@ from fairlead.data.convert import PLURALS
 from fairlead.data.records import summarise_counts
 from fairlead.data.sources import Counts, atomic_write
 from fairlead.data.stats.measure import KINDS, Bar, Measures, Rate
-from fairlead.data.stats.rows import ExampleRecord, Piece, Run, escape_invisible
+from fairlead.data.stats.rows import DisplayedText, ExampleRecord, Piece, escape_invisible
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -32,7 +32,7 @@ _ASCII_SYMBOLS = {"├": "|", "└": "`", "│": "|", "─": "-", "█": "#", "�
 
 
 @dataclass(frozen=True, slots=True)
-class Section:
+class TextSection:
     title: str
     lines: Sequence[str] = ()
     head: Sequence[str] = ()
@@ -88,14 +88,14 @@ class Inspection:
         }
 
 
-def build_sections(inspection: Inspection) -> Iterator[Section]:
+def build_sections(inspection: Inspection) -> Iterator[TextSection]:
     """Yield the sections of the output, except for the example records."""
     measures = inspection.measures
     counts = inspection.counts
     if prepared := inspection.prepared:
         for title, head, numbers in (("Files", "file", prepared.files), ("Preparation counts", "", prepared.counts)):
-            yield Section(title, head=(head, "rows"), table=[(name, f"{n:,}") for name, n in numbers.items()])
-    yield Section(
+            yield TextSection(title, head=(head, "rows"), table=[(name, f"{n:,}") for name, n in numbers.items()])
+    yield TextSection(
         f"Records: {measures.kind}",
         [
             summarise_counts(replace(counts, dropped=Counter(), meanings=[]), KINDS[measures.kind]),
@@ -114,11 +114,11 @@ def build_sections(inspection: Inspection) -> Iterator[Section]:
         lines = list(_describe_limits(measures)) if unit == "tokens" else []
         if unit == "words":
             lines = ["set model.path=... or tokenizer=... to see lengths in tokens and loss masks"]
-        yield Section(f"Lengths in {unit}", lines, ("", "count", "mean", "p5", "p50", "p95", "max"), table)
+        yield TextSection(f"Lengths in {unit}", lines, ("", "count", "mean", "p5", "p50", "p95", "max"), table)
     if lines := list(_describe_statistics(measures)):
-        yield Section("Statistics", lines)
+        yield TextSection("Statistics", lines)
     for name, bars in measures.histograms.items():
-        yield Section(f"Histogram of {name}", bars=[(_format_bin(bar), bar.number) for bar in bars])
+        yield TextSection(f"Histogram of {name}", bars=[(_format_bin(bar), bar.number) for bar in bars])
 
 
 def _describe_limits(measures: Measures) -> Iterator[str]:
@@ -183,7 +183,7 @@ def print_inspection(inspection: Inspection, console: Console | None = None) -> 
             _print_run(console, run, is_last=run is drawing.runs[-1])
 
 
-def print_sections(title: str, sections: Iterable[Section], console: Console | None = None) -> Console:
+def print_sections(title: str, sections: Iterable[TextSection], console: Console | None = None) -> Console:
     """Print sections to stdout and return the console. The width is WIDTH if stdout is not a terminal."""
     from rich.console import Console
 
@@ -218,7 +218,7 @@ def _make_text(console: Console, text: str, style: str = "") -> Text:
     return Text(text.translate(replacements), style)
 
 
-def _make_table(console: Console, section: Section) -> Table:
+def _make_table(console: Console, section: TextSection) -> Table:
     from rich.table import Table
 
     table = Table(box=None, pad_edge=False)
@@ -240,7 +240,7 @@ def _make_legend(console: Console, *, with_tokens: bool) -> Text:
     return _make_text(console, "").join(_make_text(console, text, style) for text, style in parts)
 
 
-def _print_run(console: Console, run: Run, *, is_last: bool) -> None:
+def _print_run(console: Console, run: DisplayedText, *, is_last: bool) -> None:
     from rich.text import Text
 
     corner, indent = ("└─ ", "   ") if is_last else ("├─ ", "│  ")

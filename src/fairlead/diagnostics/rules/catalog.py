@@ -22,7 +22,8 @@ MAX_ROUND_KL = 0.5
 """Nats per token that the policy may move within a round. The mean ratio leaves its range only much later."""
 MIN_MOVEMENT = 5e-4
 """The mean k3 per token below which the policy counts as unchanged: about 3 % in each token's probability."""
-MAX_MISMATCH, MAX_BFLOAT16_MISMATCH = 0.02, 0.08
+MAX_MISMATCH = 0.02
+MAX_BFLOAT16_MISMATCH = 0.08
 """Nats per token between sampler and trainer. With equal weights, rounding to bfloat16 alone causes about 0.025."""
 MIN_TOOL_USAGE = 0.25
 """The share of episodes with a tool call may fall to this fraction of its starting value."""

@@ -21,11 +21,13 @@ from fairlead.diagnostics.remedies import measure_score_range
 from fairlead.diagnostics.responses import Response, count_prompts
 from fairlead.diagnostics.rules.rule import Finding, History, Values
 
-MAX_OVERLAP, MAX_SHORT_OVERLAP = 0.3, 0.8
+MAX_OVERLAP = 0.3
+MAX_SHORT_OVERLAP = 0.8
 """The overlap between responses may go this fraction of the way from its starting value to 1."""
 MIN_WORDS = 5
 """Responses with fewer words, such as "The answer is B", count as short. They are alike because of their format."""
-MIN_VOCABULARY, MIN_VOCABULARY_AFTER_DRIFT = 0.35, 0.5
+MIN_VOCABULARY = 0.35
+MIN_VOCABULARY_AFTER_DRIFT = 0.5
 """The fraction of the effective vocabulary that must remain, near the start and once the policy is far from it."""
 MAX_VOCABULARY = 250.0
 """Prose has an effective vocabulary below this. From a higher value, one new word could look like a collapse."""

@@ -12,7 +12,8 @@ MIN_STEPS = 8
 """The number of earlier steps that are needed to know the usual range of the loss."""
 MAX_DEVIATION = 5.0
 """A spike is at least this many interquartile ranges above the median."""
-MIN_RISE, MIN_POLICY_RISE = 1.0, 0.25
+MIN_RISE = 1.0
+MIN_POLICY_RISE = 0.25
 """A spike also exceeds the median by this much. Policy-gradient losses are near zero, so their limit is lower."""
 MAX_GRADIENT_FACTOR = 20.0
 """A policy-gradient loss can be zero however large the update is, so a jump of its gradient norm counts as well."""

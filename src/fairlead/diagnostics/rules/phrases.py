@@ -26,13 +26,15 @@ from fairlead.diagnostics.responses import Response, RoundReader, count_prompts
 from fairlead.diagnostics.rules.rule import Finding, History, Rule, Values
 from fairlead.words import split_text
 
-MIN_GROWTH_FACTOR, MIN_SHARE = 3.0, 0.2
+MIN_GROWTH_FACTOR = 3.0
+MIN_SHARE = 0.2
 """A pattern is reported if its odds grew by `MIN_GROWTH_FACTOR` and it is in at least `MIN_SHARE` of the responses."""
 MIN_G_STATISTIC = 12.0
 """The growth must also pass a G-test. Chance exceeds this value in about one of 4,000 comparisons."""
 MIN_AFFECTED_PROMPTS = 4
 """One prompt can make all of its responses unusual, so a pattern must occur for several."""
-PHRASE_WORDS, MIN_PHRASE_SHARE = 5, 0.3
+PHRASE_WORDS = 5
+MIN_PHRASE_SHARE = 0.3
 """Shorter phrases, such as "the final answer is", are common in the formats that rewards ask for."""
 _PROSE = Norms(RepetitionLimit(2, MAX_TYPICAL_SHARE))
 """An alarm tolerates at least this much repetition, however little the first responses have."""

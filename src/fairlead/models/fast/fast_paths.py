@@ -38,7 +38,8 @@ FALLBACKS = {
 }
 """The name of each fast path, and the notice that describes its fallback."""
 
-TOLERANCE, HALF_TOLERANCE = 2e-4, 0.15
+TOLERANCE = 2e-4
+HALF_TOLERANCE = 0.15
 """The relative error of logits that rounding can explain, in float32 and in 16 bits."""
 
 

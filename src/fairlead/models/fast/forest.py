@@ -23,7 +23,7 @@ Span = tuple[int, int]
 
 
 @dataclass(frozen=True, slots=True)
-class Segment:
+class RowSegment:
     """A contiguous span of one row. Its tokens attend causally to one another, and to all the spans in ``path``."""
 
     row: int
@@ -52,7 +52,7 @@ class Forest:
         return cls(batch.previous, batch.subtree_end, batch.position_ids, way, batch.host, paths or FastPaths())
 
     @cached_property
-    def segments(self) -> tuple[Segment, ...]:
+    def segments(self) -> tuple[RowSegment, ...]:
         source = self.host or self
         rows = zip(source.previous.tolist(), source.subtree_end.tolist(), strict=True)
         return tuple(
@@ -144,7 +144,7 @@ class Forest:
         return rows
 
 
-def _split_row(row: int, previous: list[int], ends: list[int]) -> list[Segment]:
+def _split_row(row: int, previous: list[int], ends: list[int]) -> list[RowSegment]:
     """Split a row wherever a token does not continue its neighbour. A first child extends its parent's segment."""
     starts: list[tuple[int, tuple[Span, ...]]] = []
     segment_of: list[int] = []
@@ -158,4 +158,4 @@ def _split_row(row: int, previous: list[int], ends: list[int]) -> list[Segment]:
             starts.append((index, (*path, (parent, predecessor + 1))))
         segment_of.append(len(starts) - 1)
     lasts = [start for start, _ in starts[1:]] + [len(segment_of)]
-    return [Segment(row, (start, last), path) for (start, path), last in zip(starts, lasts, strict=True)]
+    return [RowSegment(row, (start, last), path) for (start, path), last in zip(starts, lasts, strict=True)]

@@ -18,7 +18,8 @@ _LAST = """ %}
     {%- set conversation = conversation if conversation.endswith(end) else conversation + end %}
 {%- endif %}
 {{- conversation }}"""
-_BOS, _END = "bos_in_template", "response_end"
+_BOS = "bos_in_template"
+_END = "response_end"
 """Keys in tokenizer_config.json: whether the tokenizer originally added a BOS token, which now only the template adds,
 and the token that ends a response."""
 

@@ -20,7 +20,10 @@ MIN_WORK = 2e9
 """The product of planned responses, their length limit, layers and hidden size from which the time saved exceeds the
 half minute that compiling takes. SmolLM2-135M reaches it with 900 responses of up to 128 tokens.
 """
-ROWS, KEYS, SLOTS, CAPACITY = 17, 131, 23, 167
+ROWS = 17
+KEYS = 131
+SLOTS = 23
+CAPACITY = 167
 """The sizes for which the code is generated. They are fixed, so that a resumed run gets the same code and bits."""
 
 

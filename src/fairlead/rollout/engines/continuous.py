@@ -18,7 +18,13 @@ from fairlead import devices
 from fairlead.data.rendering.render import Renderer
 from fairlead.ops.sampling import kept_tokens, sample_tokens, token_uniforms
 from fairlead.rollout.engines.fixed_decoder import FixedDecoder
-from fairlead.rollout.engines.logits import Response, is_truncated, process_logits, sample_length_limits, split_kept
+from fairlead.rollout.engines.logits import (
+    SampledTokens,
+    is_truncated,
+    process_logits,
+    sample_length_limits,
+    split_kept,
+)
 from fairlead.rollout.engines.slot_decoder import Request, SlotDecoder
 from fairlead.rollout.engines.stop_strings import Stops
 from fairlead.types import Advance, Sampling
@@ -42,7 +48,7 @@ class Turns(Protocol):
     capacity: int
     """The greatest possible length of a prompt with its episode."""
 
-    def submit(self, item: int, response: Response) -> bool:
+    def submit(self, item: int, response: SampledTokens) -> bool:
         """Take a sampled turn, and return whether another may follow."""
         ...
 
@@ -59,7 +65,7 @@ class _Row:
     limit: int
     uniforms: Tensor
     """[max_new_tokens, 2] the random numbers that choose each token."""
-    response: Response = field(default_factory=Response)
+    response: SampledTokens = field(default_factory=SampledTokens)
 
 
 class ContinuousBatch:
@@ -89,15 +95,15 @@ class ContinuousBatch:
         self._sampling = sampling
         self._key = key
         self._rows: dict[int, _Row] = {}
-        self._ended: dict[int, Response] = {}
-        self._unflushed: list[tuple[list[Response], Tensor, tuple[Tensor, Tensor] | None]] = []
+        self._ended: dict[int, SampledTokens] = {}
+        self._unflushed: list[tuple[list[SampledTokens], Tensor, tuple[Tensor, Tensor] | None]] = []
 
     @property
     def _slots(self) -> SlotDecoder:
         assert isinstance(self._decoder, SlotDecoder)
         return self._decoder
 
-    def run(self, requests: Sequence[Request], advance: Advance) -> Iterator[dict[int, Response]]:
+    def run(self, requests: Sequence[Request], advance: Advance) -> Iterator[dict[int, SampledTokens]]:
         """Yield the responses that have ended since the previous yield, by item."""
         interval = READ_EVERY if devices.is_accelerator(self._decoder.device) else 1
         for _ in self._decode(requests, interval, advance):
@@ -182,7 +188,7 @@ class ContinuousBatch:
             return len(row.response.ids)
         return 0
 
-    def _take_ended(self) -> dict[int, Response]:
+    def _take_ended(self) -> dict[int, SampledTokens]:
         self._flush()
         ended = self._ended
         self._ended = {}

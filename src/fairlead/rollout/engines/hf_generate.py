@@ -19,7 +19,7 @@ from fairlead.models.generic import compute_logits
 from fairlead.models.roles import Models
 from fairlead.ops.sampling import kept_tokens, stream_key
 from fairlead.rollout.engines.logits import (
-    Response,
+    SampledTokens,
     add_model_end_tokens,
     build_rollout,
     is_truncated,
@@ -107,7 +107,7 @@ class GenerateSampler:
             )
         return output[:, width:].tolist()
 
-    def _add_logprobs(self, network: Any, prompt: tuple[int, ...], response: Response, sampling: Sampling) -> None:
+    def _add_logprobs(self, network: Any, prompt: tuple[int, ...], response: SampledTokens, sampling: Sampling) -> None:
         """Fill in a response's log-probabilities and candidate tokens with one forward pass."""
         ids = torch.tensor([[*prompt, *response.ids]], device=self._models.device)
         with self._models.autocast():

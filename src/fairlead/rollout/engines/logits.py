@@ -21,7 +21,7 @@ LIMIT_DRAW = 2
 
 
 @dataclass(slots=True)
-class Response:
+class SampledTokens:
     """The tokens that were sampled for one response."""
 
     ids: list[int] = field(default_factory=list[int])
@@ -74,16 +74,16 @@ def split_kept(kept: Tensor, counts: Tensor) -> list[tuple[int, ...]]:
     return [tuple(ids[start:end]) for start, end in pairwise(ends)]
 
 
-def truncate_at_stop(renderer: Renderer, sampling: Sampling, ids: list[int], limit: int) -> Response:
+def truncate_at_stop(renderer: Renderer, sampling: Sampling, ids: list[int], limit: int) -> SampledTokens:
     """Cut generated ids after the first end token or stop string, or at ``limit``."""
     ids = ids[:limit]
     ids = ids[: next((index + 1 for index, token in enumerate(ids) if token in renderer.ends), limit)]
     length = find_stop_length(renderer, sampling.stop, ids) if sampling.stop else None
-    return Response(ids[:length], stopped=length is not None)
+    return SampledTokens(ids[:length], stopped=length is not None)
 
 
 def build_rollout(
-    renderer: Renderer, sampling: Sampling, prompt: Prompt, prompt_ids: tuple[int, ...], drawn: Response
+    renderer: Renderer, sampling: Sampling, prompt: Prompt, prompt_ids: tuple[int, ...], drawn: SampledTokens
 ) -> Rollout:
     length = len(drawn.ids)
     early = min(len(drawn.ids), sampling.min_new_tokens)

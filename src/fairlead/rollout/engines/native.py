@@ -34,7 +34,7 @@ from fairlead.rollout.engines.generic import (
     choose_reader,
 )
 from fairlead.rollout.engines.logits import (
-    Response,
+    SampledTokens,
     add_model_end_tokens,
     build_rollout,
 )
@@ -82,7 +82,7 @@ class NativeSampler:
         by_length = sorted(requests, key=lambda request: len(request.prompt))
         rollouts: dict[int, Rollout] = {}
 
-        def finish(responses: Mapping[int, Response]) -> None:
+        def finish(responses: Mapping[int, SampledTokens]) -> None:
             for item, response in responses.items():
                 index = (item - first) // num_samples
                 rollouts[item] = build_rollout(self.renderer, sampling, prompts[index], ids[index], response)
@@ -98,7 +98,7 @@ class NativeSampler:
                 for responses in batch.run(remaining, advance):
                     finish(responses)
 
-        def sample_batch(batch: Sequence[Request]) -> dict[int, Response]:
+        def sample_batch(batch: Sequence[Request]) -> dict[int, SampledTokens]:
             return self._sample_batch(network, batch, stream, sampling, advance)
 
         stream = stream_key(*key)
@@ -138,7 +138,7 @@ class NativeSampler:
                     for _ in batch.run(requests, report):
                         pass  # The batch submits each response to `turns` itself.
 
-        def sample_batch(batch: Sequence[Request]) -> dict[int, Response]:
+        def sample_batch(batch: Sequence[Request]) -> dict[int, SampledTokens]:
             return self._sample_batch(network, batch, stream, sampling, report)
 
         stream = stream_key(*key)
@@ -169,9 +169,9 @@ class NativeSampler:
 
     def _sample_batch(
         self, network: Any, batch: Sequence[Request], key: int, sampling: Sampling, advance: Advance
-    ) -> dict[int, Response]:
+    ) -> dict[int, SampledTokens]:
         decoder = FixedDecoder(self._models, network, sampling.max_new_tokens)
-        responses: dict[int, Response] = {}
+        responses: dict[int, SampledTokens] = {}
         for ended in ContinuousBatch(decoder, self.renderer, sampling, key).run(batch, advance):
             responses |= ended
         return {request.item: responses[request.item] for request in batch}

@@ -25,9 +25,12 @@ MAX_ROWS = 256
 """With more rows than this, the ordinary matmul is just as fast."""
 MAX_BYTES = 1 << 31
 """The weights of a larger network are not copied."""
-LARGE, LARGE_FOR_FEW, FEW_ROWS = 1 << 23, 1 << 19, 16
+LARGE = 1 << 23
+LARGE_FOR_FEW = 1 << 19
+FEW_ROWS = 16
 """oneDNN's layout beats a transposed weight from `LARGE` elements on, or `LARGE_FOR_FEW` with up to `FEW_ROWS` rows."""
-LARGE_IN_PLACE, MAX_BLAS_ROWS = 1 << 22, 4
+LARGE_IN_PLACE = 1 << 22
+MAX_BLAS_ROWS = 4
 """Without a copy, oneDNN beats MKL on Intel CPUs from this many elements on, if there are more than this many rows."""
 
 

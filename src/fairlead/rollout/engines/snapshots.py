@@ -22,7 +22,8 @@ from fairlead.models.roles import Models
 from fairlead.ops.convert import to_list
 from fairlead.rollout.engines.vllm import save_merged
 
-TOLERANCE, QUANTISED_TOLERANCE = 0.15, 0.6
+TOLERANCE = 0.15
+QUANTISED_TOLERANCE = 0.6
 """The mean difference in nats per token that a server may have from the trainer. It allows for a server in bfloat16,
 and for one whose base model is not quantised as the trainer's is."""
 

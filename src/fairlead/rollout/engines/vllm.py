@@ -33,7 +33,7 @@ from fairlead.models.lora.rounding import round_weights
 from fairlead.models.roles import Models
 from fairlead.ops.sampling import stream_key
 from fairlead.rollout.engines.logits import (
-    Response,
+    SampledTokens,
     add_model_end_tokens,
     build_rollout,
     is_truncated,
@@ -144,7 +144,7 @@ class VllmSampler:
         """
         return is_truncated(sampling) and self._models.device.type == "cpu"
 
-    def _response(self, output: Any, sampling: Sampling) -> Response:
+    def _response(self, output: Any, sampling: Sampling) -> SampledTokens:
         response = truncate_at_stop(self._renderer, sampling, list(output.token_ids), sampling.max_new_tokens)
         step_logprobs = output.logprobs[: len(response.ids)]
         response.logprobs = [

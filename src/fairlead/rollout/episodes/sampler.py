@@ -18,7 +18,7 @@ from fairlead.data.rendering.render import Renderer
 from fairlead.data.rendering.tool_calls import ToolCall
 from fairlead.errors import ConfigError, DataError
 from fairlead.ops.sampling import stream_key
-from fairlead.rollout.engines.logits import Response, build_rollout, sample_length_limits
+from fairlead.rollout.engines.logits import SampledTokens, build_rollout, sample_length_limits
 from fairlead.rollout.engines.native import NativeSampler
 from fairlead.rollout.engines.slot_decoder import Request
 from fairlead.rollout.episodes.toolbox import Result, Toolbox, Worker
@@ -26,7 +26,8 @@ from fairlead.rollout.episodes.turn_format import TurnFormat, build_tool_message
 from fairlead.rollout.rows import get_unstripped_text
 from fairlead.types import Episode, Message, Prompt, Rollout, Sampler, Sampling
 
-PATIENCE, PATIENCE_SHARE = 0.25, 0.05
+PATIENCE = 0.25
+PATIENCE_SHARE = 0.05
 """Sampling waits for running calls up to these seconds in total, plus this share of its time. With quick tools, the
 batches therefore do not depend on timing.
 """
@@ -144,7 +145,7 @@ class _Turns:
     def _renderer(self) -> Renderer:
         return self._sampler.engine.renderer
 
-    def submit(self, item: int, response: Response) -> bool:
+    def submit(self, item: int, response: SampledTokens) -> bool:
         state = self._states[item]
         toolbox = self._sampler.toolbox
         turn = build_rollout(self._renderer, self._sampling, state.prompt, self.open.pop(item).prompt, response)

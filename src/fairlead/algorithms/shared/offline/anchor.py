@@ -29,7 +29,8 @@ SUM_WEIGHT = 7.0
 starting model. At DPO's default beta, the term then starts at 0.7, as the DPO loss does."""
 MEAN_WEIGHT = 0.35
 """The same for a loss on mean log-probabilities, whose beta is about 20 times larger."""
-MIN_START_LOSS, MAX_START_LOSS = 0.7, 3.5
+MIN_START_LOSS = 0.7
+MAX_START_LOSS = 3.5
 """The bounds on that divisor. At DPO's default beta, they keep its weight between the published values 1 and 0.2."""
 ENDING_TOKENS = 2
 """The length of a protected ending: typically a full stop and the end token."""

@@ -15,7 +15,8 @@ from fairlead.algorithms.shared.online.pretrain_mix import TextSource, build_lik
 from fairlead.algorithms.shared.preferred import render_preferred
 from fairlead.types import Pass
 
-MAX_BATCH_SIZE, EPOCHS = 8, 3
+MAX_BATCH_SIZE = 8
+EPOCHS = 3
 """A long run takes fewer responses per step and gives them less weight, so that it does not memorise them."""
 
 

@@ -16,7 +16,7 @@ from fairlead.algorithms.settings.online import GroupSettings
 from fairlead.algorithms.shared.online.evaluation import evaluation
 from fairlead.algorithms.shared.online.policy_loss import policy_terms
 from fairlead.algorithms.shared.online.pretrain_mix import mixed_pass
-from fairlead.algorithms.shared.online.rollout_source import Estimate
+from fairlead.algorithms.shared.online.rollout_source import RoundTargets
 from fairlead.algorithms.shared.online.sampling import loss_inputs, rollout_source
 from fairlead.rollout.collect import Experience
 from fairlead.types import Algorithm, Pass, Prompt, RolloutBatch
@@ -34,7 +34,7 @@ def group_passes(settings: GroupSettings) -> tuple[Pass, ...]:
     return (Pass("policy", terms, needs, settings.temperature, batch=RolloutBatch), *mixed)
 
 
-def spread_advantages(advantages: Tensor, experience: Experience, settings: GroupSettings) -> Estimate:
+def spread_advantages(advantages: Tensor, experience: Experience, settings: GroupSettings) -> RoundTargets:
     """Repeat each response's advantage [S] at all of its tokens."""
     rows = [advantage.repeat(length) for advantage, length in zip(advantages, experience.lengths, strict=True)]
     keep = compute_keep_mask(experience, settings)
@@ -43,7 +43,7 @@ def spread_advantages(advantages: Tensor, experience: Experience, settings: Grou
         "rollout/alike": float(all_equal.float().mean()),
         **({} if keep is None else {"rollout/dropped": 1 - float(keep.float().mean())}),
     }
-    return Estimate({"advantages": rows, **loss_inputs(experience, settings)}, metrics, keep)
+    return RoundTargets({"advantages": rows, **loss_inputs(experience, settings)}, metrics, keep)
 
 
 def compute_keep_mask(experience: Experience, settings: GroupSettings) -> Tensor | None:
@@ -62,7 +62,7 @@ def compute_keep_mask(experience: Experience, settings: GroupSettings) -> Tensor
 def group_algorithm(
     name: str,
     settings: type[G],
-    estimate: Callable[..., Estimate],
+    estimate: Callable[..., RoundTargets],
     *,
     second_metric: str = "objective/kl",
 ) -> Algorithm[G]:

@@ -38,7 +38,7 @@ MAX_EMPTY_ROUNDS = 10
 
 
 @dataclass(frozen=True, slots=True)
-class Estimate:
+class RoundTargets:
     """The training targets that an algorithm derives from a round."""
 
     tokens: Mapping[str, Sequence[Tensor]]
@@ -50,7 +50,7 @@ class Estimate:
     """The experience that the other fields refer to, if it contains more than the current round."""
 
 
-Estimator = Callable[[Experience, ShapedRewards], Estimate]
+Estimator = Callable[[Experience, ShapedRewards], RoundTargets]
 Collate = Callable[..., TokenBatch]
 """A function with the signature of `rollout_batch`."""
 
@@ -59,7 +59,7 @@ Collate = Callable[..., TokenBatch]
 class _Round:
     number: int
     experience: Experience
-    estimate: Estimate
+    estimate: RoundTargets
     passes: list[dict[int, list[int]]]
     """For each epoch, maps a prompt's index to the responses to train on. Prompts without any are omitted."""
 

@@ -36,7 +36,8 @@ BY_DATE = "(by date)"
 _QUESTION = "1"
 _ANSWER = "2"
 _DUPLICATE = "3"
-_COMMUNITY, _LONGEST_ID = "-1", 9
+_COMMUNITY = "-1"
+_LONGEST_ID = 9
 """Since July 2025, dumps contain two fabricated posts per site, with ids from 1000000001 that no real post has yet:
 https://meta.stackexchange.com/questions/412018"""
 _CHUNK = 4096
