@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 from openai import AuthenticationError, BadRequestError, OpenAI
+from tests.census.models import save_checkpoint
 from tests.evaluation.conftest import Runs
 from tests.evaluation.conftest import runs as runs
 from tests.tiny import build_tiny_base
@@ -231,3 +232,13 @@ def test_a_temperature_switches_sampling_on_and_tools_need_a_template_that_has_t
     with pytest.raises(ValueError, match="does not support tools"):
         model.adapt_request({"messages": MESSAGES, "tools": [CLOCK]})
     assert model.list_vllm_options() == []
+
+
+@pytest.mark.parametrize("kind", ["image", "image_url", "input_image"])
+def test_an_image_that_a_request_names_is_not_opened(tmp_path, monkeypatch, kind):
+    model = ServedModel(Path(save_checkpoint("qwen3", tmp_path)))
+    monkeypatch.setattr("fairlead.images.rows.read_image", lambda *_: pytest.fail("the image was opened"))
+    messages = [{"role": "user", "content": [{"type": kind, "image_url": str(tmp_path / "private.png")}]}]
+    with pytest.raises(ValueError, match="reads only text"):
+        model.adapt_request({"messages": messages})
+    assert model.adapt_request({"input": messages})["input"] == messages

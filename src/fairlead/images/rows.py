@@ -106,9 +106,8 @@ def insert_images(prompt: Conversation, markers: Sequence[str], place: str) -> A
         return substitute(_PLACEHOLDER, markers, prompt)
     if count:
         raise _build_count_error(count, len(markers), place)
-    if list(map(to_marker, list_digests(prompt))) == list(
-        markers
-    ):  # The column repeats the images of the content parts.
+    present = list(map(to_marker, list_digests(prompt)))
+    if present == list(markers):  # The column repeats the images of the content parts.
         return prompt
     if isinstance(prompt, str):
         return "".join(markers) + prompt

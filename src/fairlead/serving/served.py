@@ -15,6 +15,7 @@ from fairlead.data.rendering.render import Renderer
 from fairlead.data.rendering.tool_calls import CallSyntax, find_call_syntax
 from fairlead.data.sources import Row
 from fairlead.errors import DataError
+from fairlead.images.rows import PART_TYPES
 from fairlead.models.architecture import get_max_positions, is_multimodal
 from fairlead.models.loading.load import load_tokenizer
 from fairlead.models.loading.pretrained import read_config
@@ -98,6 +99,7 @@ class ServedModel:
         messages = [{"role": "user", "content": messages}] if isinstance(messages, str) else messages
         row = Row({"messages": messages, "tools": request.get("tools")}, "the request")
         try:
+            _refuse_images(messages)
             prompt = Prompt(tuple(read_messages(row, "messages", Notes())), tools=read_tools(row))
         except DataError as error:
             if "messages" in request and not is_multimodal(self._config):
@@ -154,3 +156,15 @@ def _clean_message(message: Mapping[str, Any]) -> dict[str, Any]:
     for call in cleaned.get("tool_calls", ()):
         call["function"]["arguments"] = call["function"].get("arguments") or "{}"
     return cleaned | ({"role": "system"} if cleaned.get("role") == "developer" else {})
+
+
+def _refuse_images(value: Any) -> None:
+    """Raise DataError for an image part. The reader of data files would open a path that the client has chosen."""
+    if isinstance(value, list):
+        for item in value:
+            _refuse_images(item)
+    elif isinstance(value, Mapping):
+        if value.get("type") in PART_TYPES:
+            raise DataError(f"the request has a part of type {value['type']!r}, but this model reads only text")
+        for name in ("messages", "content", "value"):
+            _refuse_images(value.get(name))
