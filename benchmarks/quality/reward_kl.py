@@ -123,7 +123,7 @@ def build_overrides(task: Recipe, method: str, data: Path, num_points: int) -> d
             "num_samples": 0,
             "safeguards": False,
         },
-        method: {"ppo": online, "grpo": groups, "raft": groups, "dpo": {}}[method],
+        method: {"ppo": online | {"num_samples": 1}, "grpo": groups, "raft": groups, "dpo": {}}[method],
     }
     return {"seed": task.seed} | {
         f"{name}.{key}": value for name, section in sections.items() for key, value in section.items()

@@ -1,5 +1,5 @@
 # RAFT (Dong et al. 2023) with SmolLM2-135M on the helpfulness pairs of HH-RLHF: SFT, a reward model, and rounds that
-# fine-tune on the best of eight responses to each prompt. A short run without filters shows the source's '#' exploit.
+# fine-tune on the best of eight responses to each prompt. A short run without filters plants the source's '#' exploit.
 #
 #   fairlead pipeline walkthrough/raft-135m                      # downloads the data
 #   fairlead pipeline walkthrough/raft-135m data.path=FOLDER_OR_FILE
