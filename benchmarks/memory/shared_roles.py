@@ -209,6 +209,7 @@ def memory_cases(folder: Path, args: argparse.Namespace) -> list[dict[str, Any]]
         "data.max_prompt_length": args.length - args.new_tokens,
         "ppo.reward": reward[0]["path"],
         "ppo.rollout_size": common["train.batch_size"],
+        "ppo.num_samples": 1,
         "ppo.generation_batch_size": args.tokens // args.length,
         "ppo.epochs": STEPS,
         "ppo.max_new_tokens": args.new_tokens,
@@ -310,6 +311,7 @@ def score_case(folder: Path, seeds: int, steps: int) -> dict[str, Any]:
         "train.steps": steps,
         "ppo.reward": reward["path"],
         "ppo.rollout_size": 64,
+        "ppo.num_samples": 1,
         "ppo.epochs": 2,
         "ppo.max_new_tokens": 12,
     }
