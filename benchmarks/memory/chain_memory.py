@@ -23,7 +23,10 @@ COMMANDS = {
     "sft": f"train sft model.path=MODEL model.quantize=4bit {SHORT}",
     "reward": f"train reward model.path=runs/sft {SHORT}",
     "dpo": f"train dpo model.path=runs/sft {SHORT}",
-    "ppo": f"train ppo model.path=runs/sft ppo.reward=runs/reward ppo.max_new_tokens=4 ppo.rollout_size=2 {SHORT}",
+    "ppo": (
+        "train ppo model.path=runs/sft ppo.reward=runs/reward ppo.max_new_tokens=4 ppo.rollout_size=2 "
+        f"ppo.num_samples=1 {SHORT}"
+    ),
     "evaluate": "evaluate runs/ppo --reference runs/sft --prompts heldout.jsonl --reward "
     "runs/reward --max-new-tokens 4",
     "chat": "chat runs/dpo max_new_tokens=4",

@@ -8,10 +8,11 @@ from pathlib import Path
 import pytest
 
 import fairlead
-from fairlead._compat.recipes import is_equivalent_recipe
+from fairlead._compat.recipes import is_equivalent_recipe, resolve_as_releases
 from fairlead.data.records import load_records
 from fairlead.diagnostics.verdict import build_verdict
 from fairlead.errors import Terminated
+from fairlead.pipeline.run import plan
 from fairlead.run.fork import resume
 from fairlead.run.resolve import resolve
 from fairlead.sweep import sweep
@@ -71,3 +72,28 @@ def test_the_pipeline_the_sweep_the_labels_and_the_finished_runs_open(project):
     verdict = json.loads(Path("runs/sft/summary.json").read_text("utf-8"))["verdict"]
     assert build_verdict(Path("runs/sft")) == verdict
     assert verdict["result"] in fairlead.build_report(["runs/sft"], "report.html").read_text("utf-8")
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "demo",
+        "hh-tiny",
+        "imdb-sentiment",
+        "parts-and-memory",
+        "stack-exchange-rlhf",
+        "stack-exchange-tiny",
+        "stack-llama-tiny",
+    ],
+)
+def test_the_built_in_pipelines_still_sample_one_response_per_prompt_with_ppo(name):
+    inputs = ["data.path=rows", "data.second=rows"] if name == "imdb-sentiment" else ["data.path=rows"]
+    stages = [settings for _, _, settings in plan(name, inputs) if settings.get("algorithm") == "ppo"]
+    assert {settings["ppo"]["num_samples"] for settings in stages} == {1}
+
+
+@pytest.mark.parametrize(("rollout_size", "is_same"), [(32, True), ("auto", False)])
+def test_one_sample_equals_the_automatic_number_only_if_the_round_was_fixed(rollout_size, is_same):
+    settings = {"ppo.reward": "rule:repetition", "ppo.rollout_size": rollout_size}
+    stored = resolve_as_releases(resolve("ppo", settings))["7b97f86"]
+    assert is_equivalent_recipe(stored, resolve("ppo", settings | {"ppo.num_samples": 1})) == is_same

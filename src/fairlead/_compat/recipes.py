@@ -28,6 +28,9 @@ def resolve_as_releases(resolved: ResolvedRecipe) -> dict[str, dict[str, Any]]:
 
     readings = {"current": resolved.as_dict()}
     readings["7b97f86"] = settings = _update(readings["current"], get_shipped_values(releases.SHIPPED_7B97F86))
+    if resolved.section == "ppo" and settings["ppo"]["num_samples"] == 1 and settings["ppo"]["rollout_size"] != AUTO:
+        # With a fixed size of the round, `auto` meant 1. The built-in pipelines relied on that.
+        readings["7b97f86 with automatic samples"] = _update(settings, {"ppo.num_samples": AUTO})
     readings["0.2.0"] = settings = _update(settings, get_shipped_values(releases.SHIPPED_0_2_0))
     settings = _update(settings, get_shipped_values(releases.SHIPPED_5A49E98))
     readings["5a49e98"] = settings = _update(settings, _list_coupled_defaults(resolved, settings[resolved.section]))

@@ -99,6 +99,7 @@ stages:
       reward: "${reward}"
       eval_rewards: {gold: "${shared.gold}"}
       rollout_size: 128
+      num_samples: 1
       generation_batch_size: 128
       max_new_tokens: 96
       epochs: 2
@@ -158,6 +159,7 @@ stages:
       reward: "${reward}"
       eval_rewards: {gold: "${shared.gold}"}
       rollout_size: 128
+      num_samples: 1
       generation_batch_size: 128
       max_new_tokens: 96
       epochs: 2

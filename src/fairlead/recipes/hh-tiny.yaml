@@ -94,6 +94,7 @@ stages:
     ppo:
       reward: "${reward}"
       rollout_size: 256
+      num_samples: 1
       max_new_tokens: 64
       epochs: 2
       kl_coef: 0.05

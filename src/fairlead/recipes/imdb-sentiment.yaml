@@ -59,6 +59,7 @@ stages:
       reward: {path: "${classifier}", use: probability}
       eval_rewards: {second: {path: "${second}", use: probability}}
       rollout_size: 256
+      num_samples: 1
       generation_batch_size: 256
       epochs: 2
       max_new_tokens: 40

@@ -25,6 +25,7 @@ shared:
   ppo:
     reward: "${reward}"
     rollout_size: 32
+    num_samples: 1
     epochs: 1
     max_new_tokens: 12
     kl_coef: 0.02

@@ -53,5 +53,5 @@ stages:
     train.steps: 40
     train.batch_size: 16
     optim.kl_budget: 8
-    ppo: {reward: "${reward}", rollout_size: 32, max_new_tokens: 24, eval_samples: 2}
+    ppo: {reward: "${reward}", rollout_size: 32, num_samples: 1, max_new_tokens: 24, eval_samples: 2}
   report: {report: [sft, reward, ppo]}

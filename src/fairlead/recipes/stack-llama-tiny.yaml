@@ -64,6 +64,7 @@ stages:
       reward: "${reward}"
       reward_baseline: 0.0
       rollout_size: 64
+      num_samples: 1
       epochs: 4
       min_response_limit: 16
       max_new_tokens: 48
