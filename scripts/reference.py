@@ -240,7 +240,7 @@ EXTENSION_API = {
     "fairlead.algorithms.settings.online": "SamplingSettings OnlineSettings GroupSettings",
     "fairlead.algorithms.shared.online.group_baseline": "group_algorithm spread_advantages",
     "fairlead.algorithms.shared.online.reward_shaping": "ShapedRewards",
-    "fairlead.algorithms.shared.online.rollout_source": "Estimate",
+    "fairlead.algorithms.shared.online.rollout_source": "RoundTargets",
     "fairlead.rollout.collect": "Experience",
     "fairlead.ops.logprobs": "token_logprobs",
     "fairlead.ops.policy": "token_ratio clipped_surrogate",

@@ -1094,8 +1094,8 @@
 
 - name: the KL of a small probe is not per response
   file: monitoring/steering.py
-  old: total / (probe.num_responses or len(probe.texts))
-  new: total / 32
+  old: kl_from_start / num_responses
+  new: kl_from_start / 32
 
 - name: the selected weights are not saved
   file: run/ending.py

@@ -6,7 +6,7 @@
 #   fairlead chat runs/dpo-qlora/merged
 #
 # Data: the dumps of small Stack Exchange sites (CC BY-SA).
-# This variant has no safeguards, and uses few pairs. Prefer walkthrough/dpo-qlora (docs/walkthroughs/dpo-qlora.md).
+# This variant has no safeguards, and uses few pairs. Prefer walkthrough/dpo-qlora-135m (docs/walkthroughs/dpo-qlora.md).
 name: dpo-qlora
 seed: 0
 model: distilbert/distilgpt2

@@ -5,7 +5,7 @@
 #   fairlead pipeline hh-raft data.path=FOLDER_OR_FILE
 #
 # Data: harmless-base/test.jsonl.gz of Anthropic/hh-rlhf (MIT), which contains offensive text.
-# This variant has no safeguards, and learns evasive responses. Prefer walkthrough/raft (docs/walkthroughs/raft.md).
+# This variant has no safeguards, and learns evasive responses. Prefer walkthrough/raft-135m (docs/walkthroughs/raft.md).
 name: hh-raft
 seed: 0
 model: distilbert/distilgpt2
