@@ -34,7 +34,7 @@ PHASE_BY_FUNCTION = {
     ("tracking/log.py", "MetricsLog.after_step"): "logging",
     ("training/checkpoint.py", "RunState.save"): "checkpoint write",
     ("training/checkpoint.py", "Checkpointer._prune"): "pruning",
-    ("run/save.py", "save_final"): "model save",
+    ("run/save.py", "write_model"): "model save",
 }
 """Maps a file and a function to the phase that it starts. When calls are nested, the innermost one applies."""
 IMPORT_PHASE, START_PHASE, FINISH_PHASE = "importing", "starting", "finishing"
