@@ -5,7 +5,7 @@
 #   fairlead pipeline stack-exchange-rlhf data.path=FOLDER_OF_DUMPS
 #
 # Data: the dumps of small Stack Exchange sites (CC BY-SA).
-# This variant has no safeguards, and exploits its reward. Prefer walkthrough/stackllama (docs/walkthroughs/stackllama.md).
+# This variant has no safeguards, and exploits its reward. Prefer walkthrough/stackllama-135m (docs/walkthroughs/stackllama.md).
 name: stack-exchange-rlhf
 seed: 0
 model: distilbert/distilgpt2

@@ -5,8 +5,8 @@
 #   fairlead pipeline walkthrough/stackllama-135m data.path=FOLDER_OF_DUMPS
 #
 # Data: the dumps of small Stack Exchange sites (CC BY-SA).
-# docs/walkthroughs/stackllama.md describes the stages, but its results are those of DistilGPT2. The recipes in
-# stack-llama/ have the original settings.
+# Results and differences from the source: docs/walkthroughs/stackllama.md. The recipes in stack-llama/ have the
+# original settings.
 name: stackllama-135m
 seed: 0
 model: HuggingFaceTB/SmolLM2-135M

@@ -5,7 +5,7 @@
 #   fairlead pipeline walkthrough/stackllama data.path=FOLDER_OF_DUMPS
 #
 # Data: the dumps of small Stack Exchange sites (CC BY-SA).
-# DistilGPT2 loops too often to improve much. Results: docs/walkthroughs/stackllama.md.
+# DistilGPT2 loops too often to improve much. The walk-through uses walkthrough/stackllama-135m.
 name: walkthrough-stackllama
 seed: 0
 model: distilbert/distilgpt2

@@ -38,7 +38,7 @@ FOLDER_NAME = "reference"
 SHARD_SIZE = 4096
 """Examples per cache file. An interrupted run recomputes at most this many."""
 MIN_CACHED_FLOPS = 1e14
-"""The run's folder and the user's cache are used only above this many FLOPs, counted as 2 per parameter and token."""
+"""The user's cache, and the folder of a run on a GPU, are used only above this many FLOPs (2 per weight and token)."""
 CPU_SLOWDOWN = 100
 """A CPU takes about this much longer than a GPU, so a run on a CPU keeps smaller computations for resuming."""
 OP_VERSION = 1
