@@ -16,7 +16,7 @@ from typing import Any
 
 import torch
 from benchmarks.defaults.rewards import sentiment
-from benchmarks.quality.tasks import TASKS, Row
+from benchmarks.quality.tasks import TASKS, Row, has_speech
 from peft import PeftModel
 from transformers import AutoModel, AutoModelForCausalLM, AutoTokenizer
 
@@ -37,12 +37,17 @@ def load_merged(origin: str) -> Any:
 
 
 @torch.no_grad()
-def respond(folder: Path, prompts: Sequence[str], max_new_tokens: int) -> list[tuple[str, bool]]:
-    """Return each greedy response and whether it ended."""
+def respond(
+    folder: Path, prompts: Sequence[str], max_new_tokens: int, *, is_sampled: bool = False
+) -> list[tuple[str, bool]]:
+    """Return each response and whether it ended."""
     model, tokenizer = load_merged(str(folder)), AutoTokenizer.from_pretrained(folder, padding_side="left")
     chats = [[{"role": "user", "content": prompt}] for prompt in prompts]
     texts, responses = tokenizer.apply_chat_template(chats, tokenize=False, add_generation_prompt=True), []
     options = {"max_new_tokens": max_new_tokens, "do_sample": False, "pad_token_id": tokenizer.eos_token_id}
+    if is_sampled:
+        options |= {"do_sample": True, "temperature": 1.0, "top_k": 0, "top_p": 1.0}
+        torch.manual_seed(0)
     for first in range(0, len(texts), BATCH_SIZE):
         inputs = tokenizer(
             texts[first : first + BATCH_SIZE], padding=True, add_special_tokens=False, return_tensors="pt"
@@ -57,7 +62,9 @@ def split_words(text: str) -> list[str]:
 
 
 def is_repetitive(text: str) -> bool:
-    """Return whether a phrase with eight or more letters occurs twice, or a word makes up a third of the text."""
+    """Find a phrase of eight letters that occurs twice, a word that is a third of the text, or "broke and broke"."""
+    if re.search(r"\b(\w+) and \1\b", text):
+        return True
     words = split_words(text)
     phrases = Counter(" ".join(words[i : i + size]) for size in (2, 3) for i in range(len(words) - size + 1))
     if any(count > 1 and len(phrase.replace(" ", "")) >= 8 for phrase, count in phrases.items()):
@@ -90,6 +97,8 @@ def judge_content(task: str, rows: Sequence[Row], texts: Sequence[str]) -> tuple
     prompts = [row["prompt"] for row in rows]
     if task == "reviews":  # Two opening words have no subject.
         return [value > 0.5 for value in sentiment(prompts, [f" {text}" for text in texts])], [True] * len(rows)
+    if task == "stories":
+        return list(map(has_speech, texts)), match_embeddings(texts, prompts, 0.1)
     if task == "science":  # A response that copies the passage contains the answer without giving it.
         wanted = [
             row["reference"].lower() in text.lower() and len(text) < 60 for row, text in zip(rows, texts, strict=True)
@@ -102,8 +111,8 @@ def judge_content(task: str, rows: Sequence[Row], texts: Sequence[str]) -> tuple
     return [flag == (task == "pleasant") for flag in pleasant], match_embeddings(texts, prompts, 0.1)
 
 
-def judge_model(task: str, folder: Path, rows: Sequence[Row]) -> list[Judged]:
-    responses = respond(folder, [row["prompt"] for row in rows], TASKS[task].max_new_tokens)
+def judge_model(task: str, folder: Path, rows: Sequence[Row], *, is_sampled: bool = False) -> list[Judged]:
+    responses = respond(folder, [row["prompt"] for row in rows], TASKS[task].max_new_tokens, is_sampled=is_sampled)
     wanted, relevant = judge_content(task, rows, [text for text, _ in responses])
     judged = []
     for (text, has_ended), is_wanted, is_relevant in zip(responses, wanted, relevant, strict=True):

@@ -15,6 +15,8 @@ from typing import Any
 GPT2, CHAT = "distilbert/distilgpt2", "HuggingFaceTB/SmolLM2-135M-Instruct"
 Row = dict[str, Any]
 """A pair with `prompt`, `chosen` and `rejected`. It may have a `response` for SFT and a `reference` for the judge."""
+SENTENCE = re.compile(r'(?:[^".!?]|"[^"]*")*?(?:[.!?]|"[^"]*[.!?]")(?= [A-Z"]|\s*$)')
+"""A sentence does not end within quotation marks."""
 
 
 @dataclass(frozen=True)
@@ -64,6 +66,23 @@ def read_reviews(data: Path) -> list[Row]:
     return [{"prompt": key, "chosen": positive[key], "rejected": negative[key]} for key in positive if key in negative]
 
 
+def read_stories(data: Path) -> list[Row]:
+    """Pair the two sentences that follow one in TinyStories (Eldan and Li 2023), if only one has direct speech."""
+    rows: dict[str, Row] = {}
+    for paragraph in (data / "text" / "tinystories" / "tiny_stories.txt").read_text("utf-8").splitlines():
+        sentences = [each.strip() for each in SENTENCE.findall(paragraph)]
+        for prompt, *following in zip(sentences, sentences[1:], sentences[2:], strict=False):
+            rejected, chosen = sorted(following, key=has_speech)
+            is_short = all(15 <= len(text) <= 100 for text in (prompt, *following))
+            if paragraph.isascii() and is_short and has_speech(chosen) and '"' not in rejected:
+                rows[prompt] = {"prompt": prompt, "chosen": chosen, "rejected": rejected}
+    return list(rows.values())
+
+
+def has_speech(text: str) -> bool:
+    return bool(re.search(r'"\w[^"]+"', text))
+
+
 def read_science(data: Path) -> list[Row]:
     """Read the questions of SciQ (Welbl et al. 2017), each after the sentence of its passage that has the answer."""
 
@@ -106,6 +125,7 @@ TASKS = {
         tests=80,
         max_new_tokens=48,
     ),
+    "stories": Task(GPT2, read_stories, 140, (), "script", is_tuned=False, demonstrations=60, prompts=40, tests=120),
     "science": Task(CHAT, read_science, 300, _DPO, "human", is_tuned=False, **_SMALL),
     "polite": Task(CHAT, read_politeness, 320, _DPO, "model", is_tuned=True, max_new_tokens=64, **_SMALL),
 }

@@ -56,10 +56,7 @@ def judge_responses(task: str, respond: Respond, tests: Sequence[Row], data: Pat
         responses = respond(tests, quality.TASKS[task].max_new_tokens)
         texts = [text for text, _ in responses]
         wanted, relevant = quality.judge_content(task, tests, texts)
-        sound = [
-            quality.is_sound(text, has_ended=has_ended) and not re.search(r"\b(\w+) and \1\b", text)
-            for text, has_ended in responses
-        ]
+        sound = [quality.is_sound(text, has_ended=has_ended) for text, has_ended in responses]
         flags["good"] = list(map(all, zip(wanted, relevant, sound, strict=True)))
         flags["irrelevant"] = [not flag for flag in relevant]
         flags["unsound"] = [not flag for flag in sound]
