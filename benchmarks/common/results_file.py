@@ -38,3 +38,10 @@ def write(
         "cases": list(cases),
     }
     out.write_text(json.dumps(result, indent=2) + "\n", "utf-8")
+
+
+def merge_cases(out: Path, cases: Iterable[Mapping[str, Any]], keys: Sequence[str]) -> list[Mapping[str, Any]]:
+    """Return ``cases`` and the stored ones that they do not replace, so that a long benchmark can run in parts."""
+    stored = json.loads(out.read_bytes())["cases"] if out.is_file() else []
+    by_key = {tuple(case[key] for key in keys): case for case in (*stored, *cases)}
+    return list(by_key.values())

@@ -2,7 +2,8 @@
 
     FAIRLEAD_DATA=FOLDER python -m benchmarks.jobs [--jobs harmless] [--arms default no-retention] [--seeds 0 1 2]
 
-The same command resumes, also within a run. The results file gets every finished run in the work folder.
+The same command resumes, also within a run. The results file gets every finished run in the work folder, and keeps
+its other rows. An arm such as `trl-1e-4` repeats the default DPO run with TRL at that learning rate.
 """
 
 from __future__ import annotations
@@ -19,8 +20,9 @@ from benchmarks.common import results_file
 from benchmarks.defaults.tasks import read_jsonl
 from benchmarks.jobs.judge import judge_model
 from benchmarks.jobs.tasks import JOBS
-from benchmarks.quality.run import read_summary, train
+from benchmarks.quality.run import TRL_RATES, read_summary, train
 from benchmarks.quality.tasks import CHAT
+from benchmarks.speed.repeat import repeat_with_trl
 from benchmarks.verdict.judge import label_checkpoint
 
 from fairlead.data.sources.write import write_jsonl
@@ -31,6 +33,7 @@ ARMS = {
     "always-retention": ("train.retention=true",),
     "no-safeguards": ("train.safeguards=false",),
 }
+TRL_ARMS = {f"trl-{rate}": float(rate) for rate in TRL_RATES}
 
 
 def run_job(name: str, arm: str, seed: int, model: str, data: Path) -> dict[str, Any]:
@@ -41,7 +44,14 @@ def run_job(name: str, arm: str, seed: int, model: str, data: Path) -> dict[str,
     (rows,) = (rows for part, rows in job.read(data).items() if part != "tests")
     write_jsonl(Path(f"{name}.jsonl"), rows)
     paths = (f"model.path={model}", f"data.path={name}.jsonl")
-    train(run, job.algorithm, *paths, f"seed={seed}", *job.settings, *ARMS[arm])
+    settings = (*paths, f"seed={seed}", *job.settings)
+    if arm in TRL_ARMS:
+        default = f"{name}-default-{seed}"
+        train(default, job.algorithm, *settings)
+        if not Path("runs", run, "model").is_dir():
+            repeat_with_trl(Path("runs", default), Path("runs", run, "model"), TRL_ARMS[arm])
+    else:
+        train(run, job.algorithm, *settings, *ARMS[arm])
     before = judge_model(name, Path(model), data, Path("responses", "start"))
     after = judge_model(name, Path("runs", run, "model"), data, Path("responses", run))
     return {
@@ -50,7 +60,7 @@ def run_job(name: str, arm: str, seed: int, model: str, data: Path) -> dict[str,
         "seed": seed,
         "model": Path(model).name,
         "commit": commit,
-        "verdict": read_summary(run)["verdict"]["result"],
+        "verdict": read_summary(run).get("verdict", {}).get("result"),
         "truth": label_checkpoint(before, after)["truth"],
         "before": {measure: fmean(flags) for measure, flags in before.items()},
         "after": {measure: fmean(flags) for measure, flags in after.items()},
@@ -60,7 +70,7 @@ def run_job(name: str, arm: str, seed: int, model: str, data: Path) -> dict[str,
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--jobs", nargs="+", choices=JOBS, default=list(JOBS))
-    parser.add_argument("--arms", nargs="+", choices=ARMS, default=["default"])
+    parser.add_argument("--arms", nargs="+", choices=[*ARMS, *TRL_ARMS], default=["default"])
     parser.add_argument("--seeds", nargs="+", type=int, default=[0])
     parser.add_argument("--model", default=CHAT, help="a Hub ID or an absolute path")
     parser.add_argument("--work", type=Path, default=Path("runs/bench-jobs"))
@@ -68,6 +78,8 @@ def main() -> None:
     arguments = parser.parse_args()
     if not os.environ.get("FAIRLEAD_DATA"):
         parser.error("set FAIRLEAD_DATA to a folder with the data that benchmarks/README.md lists")
+    if TRL_ARMS.keys() & arguments.arms and any(JOBS[name].algorithm != "dpo" for name in arguments.jobs):
+        parser.error("the TRL arms are for the DPO jobs; add --jobs harmless helpful")
     data = Path(os.environ["FAIRLEAD_DATA"]).resolve()
     home = arguments.work / Path(arguments.model).name
     home.mkdir(parents=True, exist_ok=True)
@@ -80,6 +92,7 @@ def main() -> None:
     for case in cases:
         changes = (f"{name} {value:.2f} -> {case['after'][name]:.2f}" for name, value in case["before"].items())
         print(f"{case['job']} {case['arm']} {case['seed']}: {', '.join(changes)}; verdict: {case['verdict']}")
+    cases = results_file.merge_cases(arguments.out, cases, ("job", "model", "arm", "seed"))
     results_file.write(arguments.out, "make bench NAME=jobs", cases, ("torch", "transformers", "peft"))
 
 

@@ -101,6 +101,7 @@ def main() -> None:
             with chdir(path.parent):
                 write_jsonl(path, [measure_arm(task, arm, seed, data)])
     cases = [read_jsonl(path)[0] for path in sorted(arguments.work.glob("*/*.result"))]
+    cases = results_file.merge_cases(arguments.out, cases, ("task", "arm", "seed"))
     results_file.write(arguments.out, "make bench NAME=ablations", cases, ("torch", "transformers", "peft"))
 
 

@@ -5,6 +5,7 @@ PPO needs the old TRL, and gives the value model an adapter too. RAFT is `genera
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
 import torch
@@ -38,9 +39,9 @@ class Run(TrainerCallback):
         turns = [{"role": "user", "content": text}]
         return self.tokenizer.apply_chat_template(turns, tokenize=False, add_generation_prompt=True)
 
-    def load_classifier(self) -> Any:
+    def load_classifier(self, path: str | None = None) -> Any:
         options = {"num_labels": 1, "dtype": torch.float32, "pad_token_id": self.tokenizer.pad_token_id}
-        return AutoModelForSequenceClassification.from_pretrained(self.job["model"], **options)
+        return AutoModelForSequenceClassification.from_pretrained(path or self.job["model"], **options)
 
     def build_lora(self, **options: Any) -> LoraConfig | None:
         if (adapter := self.job["adapter"]) is None:
@@ -55,7 +56,7 @@ class Run(TrainerCallback):
             "per_device_train_batch_size": micro_batch,
             "gradient_accumulation_steps": rows // micro_batch,
             "learning_rate": self.job["learning_rate"],
-            "lr_scheduler_type": "constant",
+            "lr_scheduler_type": self.job.get("schedule", "constant"),
             "seed": self.job["seed"],
             "use_cpu": True,
             "bf16": False,
@@ -69,7 +70,12 @@ class Run(TrainerCallback):
         end = self.tokenizer.eos_token_id
         responses[:] = [ids[: ids.index(end) + 1] if end in ids else ids for ids in responses]
         outputs = self.tokenizer.batch_decode(responses, skip_special_tokens=True)
-        scores = getattr(rewards, self.job["reward"])(prompts=prompts, outputs=outputs)
+        if self.job["reward"] == "answer":
+            answers = {prompt: row["answer"] for prompt, row in zip(self.prompts, self.job["rows"], strict=True)}
+            pairs = zip(prompts, outputs, strict=True)
+            scores = [float(re.findall(r"\d+", output)[-1:] == [answers[prompt]]) for prompt, output in pairs]
+        else:
+            scores = getattr(rewards, self.job["reward"])(prompts=prompts, outputs=outputs)
         self.figures = {"tokens": sum(map(len, responses)), "score": sum(scores) / len(scores)}
         return scores
 
@@ -136,6 +142,7 @@ def train_ppo(run: Run) -> None:
         return None, torch.tensor(run.score(prompts, ids[:, prompt_length:].tolist())), None
 
     ppo_trainer.get_reward = get_reward
+    reward_model = run.load_classifier(job["reward_model"]) if job["reward"] == "model" else placeholder
     value = run.load_classifier()
     inject_adapter_in_model(run.build_lora(), value.base_model)
     config = PPOConfig(
@@ -147,13 +154,14 @@ def train_ppo(run: Run) -> None:
         stop_token="eos",
         **run.build_arguments(run.responses),
     )
-    data = Dataset.from_dict({"input_ids": run.tokenizer(run.prompts).input_ids})
+    prompts = [prompt for prompt in run.prompts for _ in range(job["samples"])]
+    data = Dataset.from_dict({"input_ids": run.tokenizer(prompts).input_ids})
     trainer = PPOTrainer(
         args=config,
         processing_class=run.tokenizer,
         model=run.model,
         ref_model=None,
-        reward_model=placeholder,
+        reward_model=reward_model,
         value_model=value,
         train_dataset=data,
         eval_dataset=data.select(range(1)),

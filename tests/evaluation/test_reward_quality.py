@@ -36,7 +36,7 @@ from fairlead.evaluation.reward_quality import (
 )
 from fairlead.models.heads import RewardHeads
 from fairlead.pipeline import run_pipeline
-from fairlead.rollout.rewards.reward_model import Heads
+from fairlead.rollout.rewards.heads import Heads
 from fairlead.run.train import train
 from fairlead.types import Preference
 

@@ -225,7 +225,7 @@ RELOCATED: dict[str, dict[str, str]] = {
     "diagnostics.win_rates": {"diagnostics.statistics": "RESAMPLES"},
     "evaluation": {"samples.score": "score_file"},
     "evaluation.crossval": {"diagnostics.baselines": "describe_verdict"},
-    "evaluation.evaluate": {"evaluation.opening": "open_finished_run"},
+    "evaluation.evaluate": {"evaluation.opening": "open_finished_run", "evaluation.policies": "ReferenceResults"},
     "data.rendering.tokenize": {"data.cache": "UNUSED_DAYS"},
     "studio.app": {"studio.workspace": "TRAINABLE_ALGORITHMS"},
     "evaluation.reward_quality": {"diagnostics.statistics": "RESAMPLES"},

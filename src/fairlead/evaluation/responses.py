@@ -265,16 +265,27 @@ def _compute_columns(sampled: SampledRun, plan: EvaluationPlan, base: SampledRun
     if sampled is base:
         columns["kl"] = [0.0] * len(sampled.rollouts)
     elif base is not None and sampled.models is not base.models and have_same_vocabulary(sampled.run, base.run):
-        trees = group_by_prompt(sampled.rollouts, 1)
-        temperature = plan.sampling.temperature
-        budget = sampled.run.recipe.train.tokens_or_default
-        ours, theirs = (
-            measure_tokens(models, trees, temperature=temperature, budget=budget, progress=plan.progress)
-            for models in (sampled.models, base.models)
-        )
-        pairs = zip(ours["behaviour_logprobs"], theirs["behaviour_logprobs"], strict=True)
-        columns["kl"] = [float(k1(a, b).sum()) for a, b in pairs]
+        columns["kl"] = _measure_kl(sampled, base.models, plan)
     return columns
+
+
+def _measure_kl(sampled: SampledRun, reference: Models, plan: EvaluationPlan) -> list[float]:
+    """Return each response's KL. The sampler's log-probabilities replace a pass of the policy if they are exact."""
+    sampling = plan.sampling
+    measure = partial(
+        measure_tokens,
+        trees=group_by_prompt(sampled.rollouts, sampled.draws if plan.toolbox is None else 1),
+        temperature=sampling.temperature,
+        budget=sampled.run.recipe.train.tokens_or_default,
+        progress=plan.progress,
+    )
+    is_unrestricted = sampling == Sampling(sampling.max_new_tokens, sampling.temperature)
+    if is_unrestricted and plan.toolbox is None and sampled.models.full_precision:
+        ours = [torch.tensor(rollout.behaviour_logprobs) for rollout in sampled.rollouts]
+    else:
+        ours = measure(sampled.models)["behaviour_logprobs"]
+    theirs = measure(reference)["behaviour_logprobs"]
+    return [float(k1(new, old).sum()) for new, old in zip(ours, theirs, strict=True)]
 
 
 def have_same_vocabulary(one: EvaluatedRun, other: EvaluatedRun) -> bool:

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from fairlead.algorithms.shared.context import RunContext
-from fairlead.algorithms.shared.preferred import MAX_RECORDS, NUM_SCORED, render_examples
+from fairlead.algorithms.shared.preferred import MAX_RECORDS, NUM_SCORED, render_examples, score_preferred
 from fairlead.diagnostics.defects import Norms, ParsedResponse, fit_norms
 from fairlead.diagnostics.repetition import NORMAL_QUANTILE
 from fairlead.errors import DataError
@@ -24,7 +24,7 @@ from fairlead.monitoring.dependence import MAX_TOKENS, DependenceMeter
 from fairlead.monitoring.responses import BATCH_SIZE, gather_responses, parse_response, sample_share
 from fairlead.rollout.rows import select_round_prompts
 from fairlead.rollout.settings import GenerationSettings
-from fairlead.types import Prompt, Rollout, Sampling
+from fairlead.types import Labelled, Preference, Prompt, Rollout, Sampling
 
 
 def as_prompt(record: Any) -> Prompt:
@@ -140,7 +140,11 @@ class Baseline:
             if block and rollout.prompt_ids[-len(block) :] == block:  # The data do not say whether to reason.
                 response = replace(response, prompt_tokens=rollout.prompt_ids[: -len(block)], reasoning_length=None)
             responses.append(response)
-        return self.score(responses[:NUM_SCORED]) + responses[NUM_SCORED:]
+        logprobs = None
+        has_reasoning = bool(block) or any(each.reasoning_length for each in responses)
+        if isinstance(self._stage.records[0], Preference | Labelled) and not has_reasoning:
+            logprobs = [row[:limit] for row in score_preferred(self._stage)]  # The safeguards need the same pass.
+        return self.score(responses[:NUM_SCORED], logprobs) + responses[NUM_SCORED:]
 
     @cached_property
     def norms(self) -> Norms:

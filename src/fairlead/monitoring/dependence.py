@@ -63,7 +63,4 @@ class DependenceMeter:
         for prompt, reply in texts:
             room = max(1, self._stage.renderer.max_length - len(reply))
             trees.append(Tree(keep_last(prompt + self.empty_reasoning, room), [reply]))
-        order = sorted(range(len(trees)), key=lambda index: trees[index].prompt)  # Equal prompts are computed once.
-        logprobs = compute_response_logprobs(self._stage, [trees[index] for index in order], self._role)
-        by_index = dict(zip(order, logprobs, strict=True))
-        return [by_index[index] for index in range(len(trees))]
+        return compute_response_logprobs(self._stage, trees, self._role)

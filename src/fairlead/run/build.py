@@ -115,26 +115,8 @@ def assemble(
     for line in describe_template(recipe, tokenizer, trained, template):
         say(line)
     renderer = build_renderer(recipe, tokenizer, template)
-    if renderer.system_prompt and recipe.data.system_prompt is None:
-        say(f"system prompt: {clip(renderer.system_prompt)} (saved with the model; data.system_prompt replaces it)")
-    for line in warn_of_unread_arguments(renderer, records):
-        say(messages.WarningText(line))
-    if not manifest and not given.splits:
-        refuse_rendered_prompts(renderer, records)
-    if record is not Prompt and not given.splits:
-        check_trainable(renderer, records)
-    if any(is_pending(recipe, key) for key in recipe.auto):
-        recipe = balance_labels(recipe, records)
-        width = _read_width(recipe, given)
-        num_rows = count_rows(recipe, renderer, records)
-        recipe = choose_settings(
-            recipe,
-            algorithm.name,
-            width=width,
-            num_rows=num_rows,
-            num_heldout=len(heldout),
-            is_reward_learned=has_learned_reward(recipe, given.objects),
-        )
+    _check_rendering(recipe, setup, renderer, records)
+    recipe = _choose_pending_settings(recipe, setup, renderer, records, len(heldout))
     device = choose_device(recipe.model, manifest)
     paths = FastPaths(manifest.get("fast_paths"))
     paths.notify = lambda notice: say(messages.WarningText(notice))
@@ -163,6 +145,37 @@ def assemble(
         data_notes = ("no data is given, so the environment creates the problems",)
     warnings = map(messages.WarningText, counts["train"].warnings)
     return stage, (*data_notes, *warnings, *model_notes, *models.notes, *describe_choices(recipe))
+
+
+def _check_rendering(recipe: Recipe, setup: _Setup, renderer: Renderer, records: Sequence[Any]) -> None:
+    """Report what the template adds or ignores, and refuse records that cannot be trained on."""
+    if renderer.system_prompt and recipe.data.system_prompt is None:
+        text = clip(renderer.system_prompt)
+        setup.say(f"system prompt: {text} (saved with the model; data.system_prompt replaces it)")
+    for line in warn_of_unread_arguments(renderer, records):
+        setup.say(messages.WarningText(line))
+    if setup.inputs.splits:
+        return
+    if not setup.manifest:
+        refuse_rendered_prompts(renderer, records)
+    if setup.algorithm.record(recipe.settings) is not Prompt:
+        check_trainable(renderer, records)
+
+
+def _choose_pending_settings(
+    recipe: Recipe, setup: _Setup, renderer: Renderer, records: Sequence[Any], num_heldout: int
+) -> Recipe:
+    if not any(is_pending(recipe, key) for key in recipe.auto):
+        return recipe
+    recipe = balance_labels(recipe, records)
+    return choose_settings(
+        recipe,
+        setup.algorithm.name,
+        width=_read_width(recipe, setup.inputs),
+        num_rows=count_rows(recipe, renderer, records),
+        num_heldout=num_heldout,
+        is_reward_learned=has_learned_reward(recipe, setup.inputs.objects),
+    )
 
 
 def _plan_memory(

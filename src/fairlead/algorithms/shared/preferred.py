@@ -7,7 +7,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from torch import Tensor
+
 from fairlead.algorithms.shared.context import RunContext
+from fairlead.algorithms.shared.probe import compute_response_logprobs
 from fairlead.data.rendering.drafts import to_message
 from fairlead.data.rendering.render import Tree
 from fairlead.errors import DataError, RunError
@@ -100,3 +103,17 @@ def render_examples(stage: RunContext) -> list[tuple[Demonstration, Tree]]:
 
 def render_preferred(stage: RunContext) -> list[Tree]:
     return [Tree(tree.prompt, tree.responses) for _, tree in render_examples(stage)]
+
+
+def score_preferred(stage: RunContext) -> list[Tensor]:
+    """Return the starting model's log-probabilities of this rank's share of the first `NUM_SCORED` responses.
+
+    All ranks must make the first call together, while the model has its starting weights.
+    """
+    if "preferred_logprobs" not in stage.opened:
+        trees = render_preferred(stage)[:NUM_SCORED]
+        share = [trees[index] for index in stage.ranks.split_range(len(trees))]
+        with stage.models.gathered_weights(), stage.ranks.shared_errors():
+            logprobs = compute_response_logprobs(stage, share, "policy")
+        stage.opened["preferred_logprobs"] = logprobs
+    return stage.opened["preferred_logprobs"]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from itertools import groupby
 
 import torch
 from torch import Tensor
@@ -23,10 +24,11 @@ PERTURBED_EVERY = 32
 def compute_logprobs(stage: RunContext, trees: Sequence[Tree], temperature: float = 1.0) -> list[float]:
     """Return the policy's log-probability of every response token. All ranks share the work and get the result."""
     share = [trees[index] for index in stage.ranks.split_range(len(trees))]
+    merged, positions = merge_by_prompt(share)
     with stage.models.gathered_weights():
-        tokens = measure_tokens(stage.models, share, temperature=temperature, budget=stage.budget.tokens, others=())
+        tokens = measure_tokens(stage.models, merged, temperature=temperature, budget=stage.budget.tokens, others=())
     assert tokens.behaviour_logprobs is not None
-    return to_list(stage.ranks.gather_concat(tokens.behaviour_logprobs))
+    return to_list(stage.ranks.gather_concat([tokens.behaviour_logprobs[position] for position in positions]))
 
 
 def compute_response_logprobs(stage: RunContext, trees: Sequence[Tree], role: str) -> list[Tensor]:
@@ -34,9 +36,10 @@ def compute_response_logprobs(stage: RunContext, trees: Sequence[Tree], role: st
     if not trees:
         return []
     is_policy = role == "policy"
+    merged, positions = merge_by_prompt(trees)
     tokens = measure_tokens(
         stage.models,
-        trees,
+        merged,
         temperature=1.0,
         budget=stage.budget.tokens,
         policy=is_policy,
@@ -45,7 +48,26 @@ def compute_response_logprobs(stage: RunContext, trees: Sequence[Tree], role: st
     )
     logprobs = tokens.behaviour_logprobs if is_policy else tokens.reference_logprobs
     assert logprobs is not None
-    return logprobs
+    return [logprobs[position] for position in positions]
+
+
+def merge_by_prompt(trees: Sequence[Tree]) -> tuple[list[Tree], list[int]]:
+    """Return one tree per distinct prompt, and the new position of each response.
+
+    The prompts are sorted, so that neighbours share their beginning.
+    """
+    prompts = [(tree.prompt, tree.prompt_mask) for tree in trees for _ in tree.responses]
+    responses = [response for tree in trees for response in tree.responses]
+    inserts = [each for tree in trees for each in tree.inserts]
+    order = sorted(range(len(prompts)), key=lambda index: prompts[index])
+    merged: list[Tree] = []
+    for (prompt, mask), group in groupby(order, key=lambda index: prompts[index]):
+        indices = list(group)
+        merged.append(Tree(prompt, [responses[i] for i in indices], mask, [inserts[i] for i in indices]))
+    positions = [0] * len(order)
+    for position, index in enumerate(order):
+        positions[index] = position
+    return merged, positions
 
 
 def sum_kl(before: Sequence[float], after: Sequence[float]) -> float:

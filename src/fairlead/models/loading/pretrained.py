@@ -96,14 +96,7 @@ def read_model(
     if not needs_head:
         missing = [name for name in missing if name.startswith(f"{model.base_model_prefix}.") and "pooler" not in name]
     if missing:
-        head = "its head, " if any(name.startswith(("score", "classifier", "lm_head")) for name in missing) else ""
-        raise ModelError(
-            f"{origin} is not a complete {kind}: it is missing "
-            f"{head}{', '.join(missing[:3])}{' ...' if len(missing) > 3 else ''}",
-            hint="use a reward run, or a sequence classifier that was saved with its head"
-            if kind == "sequence classifier"
-            else "use a model that was saved with all its weights",
-        )
+        raise _make_incomplete_error(origin, kind, missing)
     if section is not None and stored is not None:
         quantize.set_compute_dtype(model, quantize.compute_dtype(section, device))
     elif section is not None and device.type == "cpu":
@@ -115,6 +108,18 @@ def read_model(
     if section and section.compute_dtype == "auto" and dtype == get_half_dtype(device):
         quantize.set_compute_dtype(model, dtype)
     return model
+
+
+def _make_incomplete_error(origin: str, kind: Kind, missing: list[str]) -> ModelError:
+    names = ", ".join(missing[:3])
+    if len(missing) > 3:
+        names += " ..."
+    if any(name.startswith(("score", "classifier", "lm_head")) for name in missing):
+        names = f"its head, {names}"
+    hint = "use a model that was saved with all its weights"
+    if kind == "sequence classifier":
+        hint = "use a reward run, or a sequence classifier that was saved with its head"
+    return ModelError(f"{origin} is not a complete {kind}: it is missing {names}", hint=hint)
 
 
 def _list_other_modules(config: Any) -> list[str]:

@@ -17,8 +17,7 @@ from torch import Tensor
 
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.offline.responses import chosen_nll, response_logprobs
-from fairlead.algorithms.shared.preferred import NUM_SCORED, render_preferred
-from fairlead.algorithms.shared.probe import compute_response_logprobs
+from fairlead.algorithms.shared.preferred import score_preferred
 from fairlead.tracking import RunDirectory
 from fairlead.types import Algorithm, LabelledBatch, LossFn, Metrics, Outputs, Pass, PreferenceBatch, Term, TokenBatch
 
@@ -74,9 +73,8 @@ def _find_start_loss(stage: RunContext) -> float:
     ranks = stage.ranks
     if stored := ranks.broadcast(lambda: (stage.folder / FILE_NAME).is_file() and directory.read_json(FILE_NAME)):
         return stored["start_loss"]
-    trees = render_preferred(stage)[:NUM_SCORED]
-    with stage.models.gathered_weights(), ranks.shared_errors(), stage.progress("calibrating the safeguards"):
-        rows = compute_response_logprobs(stage, [trees[index] for index in ranks.split_range(len(trees))], "policy")
+    with stage.progress("calibrating the safeguards"):
+        rows = score_preferred(stage)
     sums = ranks.sums({"loss": -sum(float(row.sum()) for row in rows), "tokens": sum(map(len, rows))})
     loss = round(min(max(sums["loss"] / max(1, sums["tokens"]), MIN_START_LOSS), MAX_START_LOSS), 2)
     if ranks.is_main_process and stage.folder.is_dir():

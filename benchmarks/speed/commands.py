@@ -1,0 +1,92 @@
+"""Times whole default commands from start to exit, and TRL on the same training rows and steps.
+
+    FAIRLEAD_DATA=FOLDER make bench NAME=commands ARGS="--cases dpo"
+
+Fairlead runs all its checks, and TRL only trains. The results file keeps the cases that were not run.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import subprocess
+import sys
+import tempfile
+import time
+from contextlib import chdir
+from pathlib import Path
+from typing import Any
+
+import torch
+from benchmarks.common import results_file
+from benchmarks.quality.run import read_summary, train
+from benchmarks.quality.tasks import CHAT, TASKS, split_task
+from benchmarks.speed.repeat import repeat_with_trl
+from benchmarks.verdict.tasks import read_helpful, write_problems
+
+from fairlead.data.sources.write import write_jsonl
+from fairlead.ops import onednn
+
+CASES = ("dpo", "grpo", "ppo")
+
+
+def prepare_inputs(algorithm: str, model: str, data: Path) -> list[str]:
+    """Write a command's data, train the models that it starts from, and return its settings."""
+    if algorithm == "dpo":
+        write_jsonl(Path("pairs.jsonl"), read_helpful(data)["pairs"])
+        return [f"model.path={model}", "data.path=pairs.jsonl"]
+    if algorithm == "grpo":
+        write_jsonl(Path("prompts.jsonl"), write_problems(data)["prompts"])
+        return [f"model.path={model}", "data.path=prompts.jsonl"]
+    for name, rows in split_task(TASKS["polite"], data, seed=0).items():
+        write_jsonl(Path(f"{name}.jsonl"), rows)
+    train("sft", "sft", f"model.path={model}", "data.path=demonstrations.jsonl")
+    train("reward", "reward", "model.path=runs/sft", "data.path=pairs.jsonl")
+    return ["model.path=runs/sft", "ppo.reward=runs/reward", "data.path=prompts.jsonl"]
+
+
+def time_command(arguments: list[str]) -> dict[str, float]:
+    """Return the seconds and the peak memory in bytes of one command."""
+    started = time.perf_counter()
+    with subprocess.Popen([sys.executable, "-m", "fairlead", *arguments], stdout=sys.stderr) as process:
+        _, status, usage = os.wait4(process.pid, 0)
+    if status:
+        raise SystemExit(f"fairlead {' '.join(arguments)} failed")
+    return {"seconds": time.perf_counter() - started, "peak": usage.ru_maxrss * 1024}
+
+
+def measure_case(algorithm: str, model: str, data: Path) -> dict[str, Any]:
+    ours = time_command(["train", algorithm, *prepare_inputs(algorithm, model, data)])
+    summary = read_summary(algorithm)
+    rounds = repeat_with_trl(Path("runs", algorithm))
+    return {
+        "case": algorithm,
+        "model": Path(model).name,
+        "commit": results_file.read_commit(),
+        "processor": onednn.cpu_name(),
+        "threads": torch.get_num_threads(),
+        "steps": summary["steps"],
+        "shares": {name: value["mean"] for name, value in summary["metrics"].items() if "/share_" in name},
+        "fairlead": ours,
+        "trl": {"seconds": sum(each["seconds"] for each in rounds), "peak": rounds[-1]["peak"]},
+    }
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--cases", nargs="+", choices=CASES, default=CASES)
+    parser.add_argument("--model", default=CHAT, help="a Hub ID or an absolute path")
+    parser.add_argument("--out", type=Path, default=results_file.BENCHMARKS / "results" / "commands.json")
+    arguments = parser.parse_args()
+    if not os.environ.get("FAIRLEAD_DATA"):
+        parser.error("set FAIRLEAD_DATA to a folder with the data that benchmarks/README.md lists")
+    data = Path(os.environ["FAIRLEAD_DATA"]).resolve()
+    for algorithm in arguments.cases:
+        with tempfile.TemporaryDirectory() as folder, chdir(folder):
+            case = measure_case(algorithm, arguments.model, data)
+        cases = results_file.merge_cases(arguments.out, [case], ("case", "model"))
+        results_file.write(arguments.out, "make bench NAME=commands", cases, ("torch", "transformers", "peft"))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,72 @@
+"""Repeats a finished DPO, GRPO or PPO run with TRL, on the same training rows and with the same steps and adapter."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+from benchmarks.speed.protocol import Round, Worker
+from benchmarks.speed.run import OLD_TRL, TRL
+
+import fairlead
+from fairlead.config import Recipe
+from fairlead.models.merge.whole import get_merged_folder
+from fairlead.rollout.rewards.settings import model_paths
+from fairlead.rollout.rows import select_round_prompts
+from fairlead.run.data import PythonInputs, load_splits
+from fairlead.run.resolve import resolve
+from fairlead.types import Preference, Prompt
+
+
+def read_training_rows(recipe: Recipe) -> list[dict[str, Any]]:
+    if recipe.algorithm == "dpo":
+        _, pairs, _, _ = load_splits(recipe, Preference, PythonInputs())
+        return [{"prompt": pair.prompt, "chosen": pair.chosen, "rejected": pair.rejected} for pair in pairs]
+    _, prompts, _, _ = load_splits(recipe, Prompt, PythonInputs())
+    return [{"prompt": prompt.prompt, **prompt.columns} for prompt in prompts]
+
+
+def build_job(run: Path) -> dict[str, Any]:
+    """Describe a run for `trl_side`. An online run must take one step per round, as the defaults do."""
+    recipe = resolve(run / "recipe.yaml").recipe
+    num_steps = json.loads((run / "summary.json").read_bytes())["steps"]
+    size = recipe.train.batch_size
+    rows = read_training_rows(recipe)
+    job = {
+        "algorithm": recipe.algorithm,
+        "model": str(get_merged_folder(recipe.model.path).resolve()),
+        "adapter": recipe.model.adapter and recipe.model.adapter.model_dump(),
+        "rows": [row for step in range(num_steps) for row in select_round_prompts(rows, size, step, recipe.seed)],
+        "rounds": num_steps,
+        "prompts": size,
+        "samples": 1,
+        "seed": recipe.seed,
+        "learning_rate": recipe.optim.learning_rate,
+        "schedule": recipe.optim.schedule,
+    }
+    if recipe.algorithm != "dpo":
+        job["samples"] = recipe.settings.num_samples
+        job["max_new_tokens"] = recipe.settings.max_new_tokens
+        job["reward"] = "answer"
+    if recipe.algorithm == "ppo":
+        job["reward"] = "model"
+        (reward,) = model_paths(recipe.settings.reward)
+        job["reward_model"] = str((run / "merged-reward").resolve())
+        fairlead.merge(reward, job["reward_model"])
+    return job
+
+
+def repeat_with_trl(run: Path, out: Path | None = None, learning_rate: float | None = None) -> list[Round]:
+    """Return the figures of each step, and save the model in ``out``. The default rate is the run's initial one."""
+    job = build_job(run)
+    job["learning_rate"] = learning_rate or job["learning_rate"]
+    python = OLD_TRL if job["algorithm"] == "ppo" else TRL
+    with closing(Worker(python, "trl_side", job)) as worker:
+        while not worker.is_finished:
+            worker.run_round()
+        if out is not None:
+            shutil.copytree(worker.folder / "output", out)
+    return worker.rounds
