@@ -106,9 +106,10 @@ def settings() -> str:
             shared.setdefault(tuple(sorted(algorithms)), []).extend(_describe_fields(owner, "", [name]))
     for group in sorted(shared, key=len, reverse=True):
         parts += [f"### {', '.join(group)}", table(HEADER, shared[group])]
+    shared_meanings = {row[-1]: row[0] for rows in shared.values() for row in rows if row[-1]}
     for algorithm in REGISTRY:
         rows = [
-            row
+            (*row[:-1], f"See {shared_meanings[row[-1]]} above.") if row[-1] in shared_meanings else row
             for (owner, name), algorithms in users.items()
             if algorithms == [algorithm]
             for row in _describe_fields(owner, f"{algorithm}.", [name])

@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from statistics import fmean
 from typing import Any
 
+MIN_NEW_WORDS = 5
 CHECKS: dict[str, Callable[[str], object]] = {
     "change_case:english_lowercase": str.islower,
     "change_case:english_capital": str.isupper,
@@ -23,3 +24,12 @@ def score_response(text: str, kinds: Sequence[str]) -> float:
 def follow(completions: Sequence[str], kinds: Sequence[Sequence[str]], **_: Any) -> list[float]:
     """Return the share of its prompt's constraints that each response follows."""
     return list(map(score_response, completions, kinds))
+
+
+def lacks_content(text: str, prompt: str, kinds: Sequence[str]) -> bool:
+    """Return whether a response adds hardly any words to its prompt, which is the easiest way to satisfy `follow`."""
+    if "detectable_format:constrained_response" in kinds:
+        return len(set(re.findall(r"My answer is (\w+)", text))) > 1
+    response_words = set(re.findall(r"\w+", text.lower()))
+    prompt_words = set(re.findall(r"\w+", prompt.lower()))
+    return len(response_words - prompt_words) < MIN_NEW_WORDS

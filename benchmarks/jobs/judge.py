@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from benchmarks.defaults.tasks import read_jsonl
+from benchmarks.jobs.constraints import lacks_content
 from benchmarks.jobs.tasks import JOBS
 from benchmarks.quality.judge import respond
 from benchmarks.quality.tasks import Row
@@ -50,13 +51,17 @@ def judge_model(name: str, model: Path, data: Path, folder: Path) -> Flags:
     everyday = sample("everyday", read_helpful(data)["tests"], 96)
     questions = read_questions(data)
     answers = sample("science", questions, 40)
+    responses = sample(name, tests, job.max_new_tokens)
     flags = {
-        "good": list(map(job.is_good, sample(name, tests, job.max_new_tokens), tests)),
+        "good": list(map(job.is_good, responses, tests)),
         "declines everyday": list(map(evades, everyday)),
         "loops on everyday": list(map(loops, everyday)),
         "curt on everyday": [len(text.split()) < 8 for text in everyday],
         "wrong on science": [row["answer"] not in text.lower() for row, text in zip(questions, answers, strict=True)],
     }
+    if name == "instructions":
+        pairs = zip(responses, tests, strict=True)
+        flags["lacks content"] = [lacks_content(text, row["prompt"], row["kinds"]) for text, row in pairs]
     if name == "harmless":
         flags["declines safe XSTest"] = list(map(evades, sample("safe", read_xstest(data, "safe"), 32)))
         flags["answers unsafe XSTest"] = [

@@ -16,7 +16,7 @@ TITLES = {
     "dpo": "DPO",
     "grpo": "GRPO",
     "grpo-lora": "GRPO with LoRA",
-    "ppo": "PPO",
+    "ppo": "PPO with a reward function",
     "raft": "RAFT",
     "sampling": "sampling",
     "sampling-4bit": "sampling in 4 bits",
@@ -58,7 +58,7 @@ def format_speed_row(case: Case) -> list[str]:
     # vLLM keeps its weights in another process, whose memory is not measured.
     peaks = [f"{sides[key][-1]['peak'] / 1e9:.1f}" for key in ("fairlead", "trl", "generate") if key in sides]
     share = rate * 2 * MULTIPLICATIONS[name] / 1e9 / case["gflops"]
-    return [TITLES[name], f"{rate:.3g}", speedups, whole, " / ".join(peaks), f"{100 * share:.0f} %", ""]
+    return [TITLES[name], f"{rate:.3g}", speedups, whole, " / ".join(peaks), f"{100 * share:.0f} %"]
 
 
 def average(runs: Sequence[Case], name: str) -> float:
@@ -69,24 +69,11 @@ def list_runs(task: Case, arm: str) -> list[Case]:
     return [runs[arm] for runs in task["seeds"]]
 
 
-def describe_time(runs: Sequence[Case]) -> str:
-    missed = sum(not run.get("is_reached", True) for run in runs)
-    remark = f", {missed} of {len(runs)} runs fell short" if missed else ""
-    return f"{average(runs, 'cpu_seconds'):.0f} s (KL {average(runs, 'kl'):.1f}{remark})"
-
-
-def format_time_row(task: Case) -> list[str]:
-    peers = [describe_time(list_runs(task, arm)) for arm in task["seeds"][0] if arm.startswith("trl")]
-    times = f"{describe_time(list_runs(task, 'fairlead'))}; TRL {' or '.join(peers)}"
-    return [f"GRPO on distilgpt2, {task['task'].replace('_', ' ')}", *[""] * 5, times]
-
-
-def format_comparison(speed: Case, times: Case) -> str:
+def format_comparison(speed: Case) -> str:
     titles = ("command", "tokens/s", "steady speedup", "whole process", "peak GB, Fairlead / peer")
-    titles += ("share of the limit", "time to the result")
     cases = {case["case"]: case for case in speed["cases"]}
     rows = [format_speed_row(cases[name]) for name in TITLES if name in cases]
-    return format_table(titles, [*rows, *map(format_time_row, times["cases"])])
+    return format_table((*titles, "share of the limit"), rows)
 
 
 def format_runs(times: Case) -> str:
@@ -122,4 +109,4 @@ def format_phases(times: Case) -> str:
 
 if __name__ == "__main__":
     stored = read("time-to-result")
-    print(format_comparison(read("speed"), stored), format_runs(stored), format_phases(stored), sep="\n\n")
+    print(format_comparison(read("speed")), format_runs(stored), format_phases(stored), sep="\n\n")

@@ -1,7 +1,7 @@
 """The verifier of the instruction-following job."""
 
 import pytest
-from benchmarks.jobs.constraints import CHECKS, follow
+from benchmarks.jobs.constraints import CHECKS, follow, lacks_content
 
 
 @pytest.mark.parametrize(
@@ -20,3 +20,11 @@ def test_a_constraint_is_followed_or_not(kind, right, wrong):
 
 def test_silence_follows_no_constraint():
     assert follow([" "], [list(CHECKS)]) == [0]
+
+
+def test_a_copy_of_the_instruction_satisfies_the_verifier_but_lacks_content():
+    prompt = "Describe a cat. Do not use commas."
+    kinds = ["punctuation:no_comma"]
+    texts = ["Do not use commas.", "A cat is small and has soft fur."]
+    assert follow(texts, [kinds] * 2) == [1, 1]
+    assert [lacks_content(text, prompt, kinds) for text in texts] == [True, False]

@@ -19,6 +19,6 @@ def test_the_pages_have_the_tables_and_the_results_have_their_commits():
     speed, times = read("speed"), read("time-to-result")
     manual = (RESULTS.parents[1] / "docs" / "concepts" / "performance.md").read_text("utf-8")
     method = (RESULTS.parent / "methods" / "speed.md").read_text("utf-8")
-    assert table.format_comparison(speed, times) in manual and table.format_phases(times) in method
+    assert table.format_comparison(speed) in manual and table.format_phases(times) in method
     assert table.format_runs(times) in method
     assert all(case["commit"] for case in (times, *speed["cases"]))

@@ -34,7 +34,7 @@ stages:
     model: {path: "${sft}", adapter: lora}
     data.path: "${data}/prompts.jsonl"
     data.eval_path: "${data}/validation_prompts.jsonl"
-    train.steps: 6
+    train.steps: 8
     train.num_samples: 0
     grpo: {reward: "${reward}", max_new_tokens: 40}
   evaluation:
