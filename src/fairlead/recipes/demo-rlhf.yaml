@@ -1,5 +1,5 @@
 # RLHF on a pretrained chat model: SFT on answers in mixed tones, a reward model on pairs that prefer the friendly
-# tone, and GRPO against that reward model. Learning rates and batch sizes are automatic.
+# tone, and GRPO against that reward model. Learning rates, batches and steps are automatic.
 #
 #   fairlead demo rlhf
 #
@@ -20,10 +20,7 @@ stages:
     model.path: "${model}"
     data.path: "${data}/sft.jsonl"
     data.eval_path: "${data}/validation_sft.jsonl"
-    train.sample_every: 18  # Prints a few responses before and after this stage.
-    # This stage only sets up the task, so it does not look for damage.
-    train.check_prompts: 0
-    train.retention: false
+    train.num_samples: 0
   reward:
     train: reward
     model.path: "${sft}"
@@ -34,7 +31,6 @@ stages:
     model: {path: "${sft}", adapter: lora}
     data.path: "${data}/prompts.jsonl"
     data.eval_path: "${data}/validation_prompts.jsonl"
-    train.steps: 8
     train.num_samples: 0
     grpo: {reward: "${reward}", max_new_tokens: 40}
   evaluation:
