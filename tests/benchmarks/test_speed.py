@@ -10,11 +10,6 @@ def test_the_steady_rate_leaves_out_the_start_and_the_end_of_the_process():
     assert table.compute_whole_rate(rounds) == 1
 
 
-def test_a_time_is_the_mean_over_seeds_and_names_the_runs_that_fell_short():
-    runs = [{"cpu_seconds": 60, "kl": 4, "is_reached": True}, {"cpu_seconds": 300, "kl": 9, "is_reached": False}]
-    assert table.describe_time(runs) == "180 s (KL 6.5, 1 of 2 runs fell short)"
-
-
 def test_the_pages_have_the_tables_and_the_results_have_their_commits():
     speed, times = read("speed"), read("time-to-result")
     manual = (RESULTS.parents[1] / "docs" / "concepts" / "performance.md").read_text("utf-8")

@@ -59,8 +59,8 @@ def test_the_reference_is_also_evaluated_on_the_tasks(runs: Runs, task: Path, mo
         measured.append(folder)
         return {"tasks/likes/acc": Estimate(float(len(measured)), None, None, 3)}
 
-    monkeypatch.setitem(evaluate.__globals__, "run_tasks", fake_run_tasks)  # The function shadows its module.
-    monkeypatch.setitem(evaluate.__globals__, "find_harness", list)
+    monkeypatch.setattr("fairlead.evaluation.policies.run_tasks", fake_run_tasks)
+    monkeypatch.setitem(evaluate.__globals__, "find_harness", list)  # The function shadows its module.
     results = evaluate([runs.policy], reference=runs.reference, tasks=[str(task)])
     assert [results[name]["tasks/likes/acc"]["mean"] for name in ("reference", "policy")] == [1.0, 2.0]
     assert measured[0] != measured[1]
