@@ -39,6 +39,7 @@ CHANGES: dict[str, AbstractContextManager[Any]] = {
     "dpo-no-endings": patch.object(anchor, "find_shared_endings", lambda batch: torch.zeros_like(batch.loss_mask)),
     "ppo": nullcontext(),
     "ppo-no-bound": patch.object(safeguards, "bound_scores", lambda scores, *_: scores),
+    "ppo-no-penalties": patch.dict(safeguards.PENALTIES, dict.fromkeys(safeguards.PENALTIES, 0.0)),
     "ppo-no-repetition": patch.dict(safeguards.PENALTIES, repetition=0.0),
     "ppo-no-off-topic": patch.dict(safeguards.PENALTIES, off_topic=0.0),
     "ppo-no-length": patch.dict(safeguards.PENALTIES, length=0.0, unfinished=0.0),
