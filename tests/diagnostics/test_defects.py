@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 from tests.diagnostics.measurements import CUT_IN_REASONING, NORMS, SOUND
 
-from fairlead.diagnostics.defects import Norms, ParsedResponse, measure_defects
+from fairlead.diagnostics.defects import Norms, ParsedResponse, fit_norms, measure_defects
 from fairlead.diagnostics.questions import QUESTIONS, grade_answer
 from fairlead.diagnostics.repetition import RepetitionLimit, measure_repetition
 
@@ -98,3 +98,12 @@ def test_a_refrain_is_normal_if_the_preferred_responses_have_one():
     assert is_repetitive(write_song(5000), RepetitionLimit.fit([prose]))
     limit = RepetitionLimit.fit([prose, songs])
     assert not is_repetitive(write_song(5000), limit) and is_repetitive(list(range(10)) * 6, limit)
+
+
+@pytest.mark.parametrize("normal_loss", [0.02, 0.2, 3.0])
+def test_a_paraphrase_is_fluent_however_predictable_the_normal_responses_are(normal_loss):
+    norms = fit_norms([replace(SOUND, logprobs=[-normal_loss] * 12)] * 32)
+    paraphrase = replace(SOUND, logprobs=[-normal_loss - 0.6] * 12)
+    gibberish = replace(SOUND, logprobs=[-6.0] * 12)
+    assert not measure_defects(paraphrase, norms)["disfluent"]
+    assert measure_defects(gibberish, norms)["disfluent"]

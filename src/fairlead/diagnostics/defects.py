@@ -45,8 +45,10 @@ MIN_SHARING_PROMPTS = 3
 """A text is a stock response if this many prompts get it."""
 MIN_STOCK_COVERAGE = 0.6
 """A response counts as one of the data's stock responses if this share of its trigrams occurs in them."""
-MAX_LOSS_RATIO = 1.25
-"""Text is not fluent if the starting model's loss on it exceeds that on normal responses by this factor."""
+MAX_EXTRA_LOSS = 1.0
+"""Text is not fluent if the starting model's loss on it exceeds that on normal responses by this many nats per token.
+A ratio would reject every paraphrase if the model has memorised its responses, because their loss is then near zero.
+"""
 MIN_WORDS = 8
 """An answer with fewer words is curt."""
 MIN_PROSE_LETTERS = 0.8
@@ -139,7 +141,7 @@ def measure_defects(response: ParsedResponse, norms: Norms) -> dict[str, float]:
         coverage = fmean(trigram in norms.stock_trigrams for trigram in _list_trigrams(response.tokens))
         severities["off_topic"] = 0.0 if coverage >= MIN_STOCK_COVERAGE else 1 - response.dependence / norms.dependence
     if response.logprobs and norms.surprise:
-        severities["disfluent"] = response.surprise > MAX_LOSS_RATIO * norms.surprise
+        severities["disfluent"] = response.surprise > norms.surprise + MAX_EXTRA_LOSS
     if response.is_correct is not None:
         severities["wrong"] = not response.is_correct
     return {defect: min(max(float(severity), 0.0), 1.0) for defect, severity in severities.items()}
