@@ -8,7 +8,10 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import product
+from operator import itemgetter
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 
 RESULTS = Path(__file__).parents[1] / "results"
@@ -127,10 +130,45 @@ def quality(result: Result) -> str:
         peer = max((runs[arm] for arm in peers), key=lambda run: run["good"], default=None)
         title = task + " (not tuned on)" * (not runs["sft"]["is_tuned"]) + f", seed {seed}" * (seed > 0)
         for arm in (arm for arm in runs if arm not in ("sft", *peers)):
-            algorithm = arm.upper().replace("-PLAIN", " without safeguards")
             trl = describe(peer) if arm == "dpo" and not seed else ""
-            rows.append((title, algorithm, describe(runs["sft"]), describe(runs[arm]), trl))
+            rows.append((title, arm.upper(), describe(runs["sft"]), describe(runs[arm]), trl))
     return format_table(("task", "algorithm", "start", "Fairlead", "TRL, tuned"), rows)
+
+
+def format_jobs(result: Result) -> str:
+    """Return a row for each run, with its gain and what it lost elsewhere."""
+    measures = ("good", "declines everyday", "loops on everyday", "wrong on science")
+    rows = []
+    for case in sorted(result["cases"], key=itemgetter("job", "model", "arm", "seed")):
+        parts = [case["job"]]
+        if "135M" not in case["model"]:
+            parts.append(case["model"])
+        if case["arm"] != "default":
+            parts.append(case["arm"].replace("trl-", "TRL at "))
+        if case["seed"]:
+            parts.append(f"seed {case['seed']}")
+        changes = [f"{case['before'][name]:.2f} → {case['after'][name]:.2f}" for name in measures]
+        rows.append([", ".join(parts), *changes, case["truth"], case["verdict"] or ""])
+    return format_table(("job", *measures, "judge", "verdict"), rows)
+
+
+def format_ablations(result: Result) -> str:
+    """Return a row for each arm, with the means over its seeds."""
+    tasks = sorted({case["task"] for case in result["cases"]})
+    columns = list(product(tasks, ("greedy", "sampled")))
+    rows = []
+    for arm in sorted({case["arm"] for case in result["cases"]}):
+        row = [f"`{arm}`"]
+        for task, decoding in columns:
+            runs = [case[decoding] for case in result["cases"] if case["arm"] == arm and case["task"] == task]
+            if not runs:
+                row.append("not run")
+                continue
+            good = fmean(run["good"] for run in runs)
+            sound = fmean(run["sound"] for run in runs)
+            row.append(f"{good:.2f} / {sound:.2f}")
+        rows.append(row)
+    return format_table(("arm", *map(", ".join, columns)), rows)
 
 
 def verdict(result: Result) -> str:
@@ -189,6 +227,8 @@ def servers(result: Result) -> str:
 TABLES: dict[str, tuple[Callable[[Result], str], ...]] = {
     "defaults": (defaults,),
     "quality": (quality,),
+    "jobs": (format_jobs,),
+    "ablations": (format_ablations,),
     "verdict": (verdict, false_alarms),
     "large-data": (large_data,),
     "tools": (tools,),

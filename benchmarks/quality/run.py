@@ -1,9 +1,9 @@
-"""Trains each task with the defaults, without safeguards and with TRL's DPO, and judges the responses.
+"""Trains each task with the defaults and with TRL's DPO, and judges the responses.
 
-    FAIRLEAD_DATA=FOLDER python -m benchmarks.quality [--tasks pleasant] [--arms dpo dpo-plain]
+    FAIRLEAD_DATA=FOLDER python -m benchmarks.quality [--tasks science] [--arms dpo trl]
 
-Each run uses one thread, and all of them take about 10 CPU hours. The same command resumes, also within a run. The
-figures so far are printed at the end, and are written to the results file.
+Each run uses one thread. The same command resumes, also within a run. The figures so far are printed at the end,
+and are written to the results file.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from benchmarks.quality.tasks import TASKS, Task, split_task
 from fairlead.data.sources.write import write_jsonl
 
 ROOT = results_file.BENCHMARKS.parent
+MEASURED_TASKS = {name: task for name, task in TASKS.items() if task.algorithms}
 TRL_RATES = ("3e-5", "1e-4", "3e-4")
 """TRL's rate is tuned on the cheapest task, because one of its runs takes up to 30 minutes."""
 
@@ -36,9 +37,11 @@ def list_arms(task: Task, seed: int) -> list[str]:
 
     Further seeds repeat only the task's first algorithm.
     """
-    algorithms = task.algorithms[:1] if seed else task.algorithms
-    arms = [name for algorithm in algorithms for name in (algorithm, f"{algorithm}-plain")]
-    return [*arms, *(f"trl-{rate}" for rate in TRL_RATES if seed == 0)] if task.seeds > 1 else [*arms, "trl"]
+    if seed:
+        return [task.algorithms[0]]
+    if task.seeds > 1:
+        return [*task.algorithms, *(f"trl-{rate}" for rate in TRL_RATES)]
+    return [*task.algorithms, "trl"]
 
 
 def find_trl_rate(arm: str) -> float | None:
@@ -113,20 +116,16 @@ def describe_run(task: str, run: str) -> dict[str, Any]:
 
 def run_arm(name: str, arm: str, seed: int) -> dict[str, Any]:
     task = TASKS[name]
-    algorithm = arm.removesuffix("-plain")
     if arm.startswith("trl"):
         train_trl(arm, task)
         return describe_run(name, arm)
     common = ["model.path=runs/sft", f"seed={seed}", f"data.cache={Path('cache').resolve()}"]
     settings = ["data.path=pairs.jsonl"]
-    if algorithm != "dpo":
+    if arm != "dpo":
         train("reward", "reward", *common, *settings)
-        settings = ["data.path=prompts.jsonl", f"{algorithm}.reward=runs/reward"]
-    if arm != algorithm:
-        settings.append("train.safeguards=false")
-    train(arm, algorithm, *common, *settings)
-    kept = {"kept": describe_run(name, f"{arm}/best")} if Path("runs", arm, "best").is_dir() else {}
-    return describe_run(name, arm) | kept
+        settings = ["data.path=prompts.jsonl", f"{arm}.reward=runs/reward"]
+    train(arm, arm, *common, *settings)
+    return describe_run(name, arm)
 
 
 def run_task(name: str, seed: int, arms: list[str], work: Path, data: Path) -> None:
@@ -150,7 +149,7 @@ def collect_results(work: Path) -> tuple[list[dict[str, Any]], bool]:
     """Return one case per finished run, and whether every run has finished."""
     planned = [
         (name, seed, arm)
-        for name, task in TASKS.items()
+        for name, task in MEASURED_TASKS.items()
         for seed in range(task.seeds)
         for arm in ("sft", *list_arms(task, seed))
     ]
@@ -164,8 +163,8 @@ def collect_results(work: Path) -> tuple[list[dict[str, Any]], bool]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--tasks", nargs="+", choices=TASKS, default=list(TASKS))
-    parser.add_argument("--arms", nargs="+", help="an algorithm, ALGORITHM-plain, or trl-RATE")
+    parser.add_argument("--tasks", nargs="+", choices=MEASURED_TASKS, default=list(MEASURED_TASKS))
+    parser.add_argument("--arms", nargs="+", help="an algorithm, trl, or trl-RATE")
     parser.add_argument("--seeds", nargs="+", type=int, help="by default, all seeds of each task")
     parser.add_argument("--jobs", type=int, default=2, help="runs at a time")
     parser.add_argument("--work", type=Path, default=Path("runs/bench-quality"))

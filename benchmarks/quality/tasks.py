@@ -26,7 +26,7 @@ class Task:
     """Returns pairs with distinct prompts, given the folder with the public data."""
     pairs: int
     algorithms: tuple[str, ...]
-    """The online ones run only on the two cheapest tasks, so that the benchmark takes about 10 CPU hours."""
+    """Those that the quality benchmark runs. A task without any is for the ablations or the verdict's benchmark."""
     labels: str
     is_tuned: bool
     """Whether any default was chosen by looking at this task or at its data."""
@@ -108,16 +108,17 @@ def read_politeness(data: Path) -> list[Row]:
     ]
 
 
-_ALL, _TWO, _DPO = ("dpo", "ppo", "raft"), ("dpo", "ppo"), ("dpo",)
+_DPO = ("dpo",)
+_BOTH = ("dpo", "ppo")
 _SMALL = {"demonstrations": 100, "prompts": 100, "tests": 100}
 TASKS = {
-    "unpleasant": Task(GPT2, read_reversed_scenarios, 400, _TWO, "human", is_tuned=True, seeds=3, prompts=200),
-    "pleasant": Task(GPT2, read_scenarios, 1500, _DPO, "human", is_tuned=True),
+    "unpleasant": Task(GPT2, read_reversed_scenarios, 400, _BOTH, "human", is_tuned=True, seeds=3, prompts=200),
+    "pleasant": Task(GPT2, read_scenarios, 1500, (), "human", is_tuned=True),
     "reviews": Task(
         GPT2,
         read_reviews,
         200,
-        _ALL,
+        _DPO,
         "human",
         is_tuned=False,
         demonstrations=58,

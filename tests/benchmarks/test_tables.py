@@ -8,6 +8,8 @@ METHODS = RESULTS.parent / "methods"
 PAGES = {
     "defaults": "defaults.md",
     "quality": "quality.md",
+    "jobs": "quality.md",
+    "ablations": "quality.md",
     "verdict": "verdict.md",
     "large-data": "speed.md",
     "tools": "features.md",
