@@ -12,7 +12,6 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
-from fairlead.diagnostics.defects import MAX_LOSS_RATIO
 from fairlead.diagnostics.drift import (
     COLLAPSED_DIVERSITY_RATIO,
     MAX_TRUSTED_KL,
@@ -28,6 +27,9 @@ from fairlead.tracking import RunDirectory
 
 Evaluation = Mapping[str, float]
 """The `step` of an evaluation and its finite metrics, without the prefix `eval/`."""
+
+MAX_LOSS_RATIO = 1.25
+"""Fluency has fallen if the starting model's loss on the responses has grown by this factor."""
 
 
 @dataclass(frozen=True, slots=True)
