@@ -6,7 +6,14 @@ from dataclasses import replace
 import pytest
 from tests.diagnostics.measurements import CUT_IN_REASONING, NORMS, SOUND
 
-from fairlead.diagnostics.defects import Norms, ParsedResponse, fit_norms, measure_defects
+from fairlead.diagnostics.defects import (
+    Norms,
+    ParsedResponse,
+    build_measurement,
+    fit_norms,
+    flag_defect,
+    measure_defects,
+)
 from fairlead.diagnostics.questions import QUESTIONS, grade_answer
 from fairlead.diagnostics.repetition import RepetitionLimit, measure_repetition
 
@@ -107,3 +114,9 @@ def test_a_paraphrase_is_fluent_however_predictable_the_normal_responses_are(nor
     gibberish = replace(SOUND, logprobs=[-6.0] * 12)
     assert not measure_defects(paraphrase, norms)["disfluent"]
     assert measure_defects(gibberish, norms)["disfluent"]
+
+
+@pytest.mark.parametrize(("prompt_ids", "is_stock"), [([1, 1, 1], False), ([1, 1, 2], False), ([1, 2, 3], True)])
+def test_equal_answers_are_stock_responses_only_if_their_prompts_differ(prompt_ids, is_stock):
+    responses = [build_measurement(replace(SOUND, prompt_tokens=[each]), NORMS) for each in prompt_ids]
+    assert flag_defect(responses, "stock") == [is_stock] * 3

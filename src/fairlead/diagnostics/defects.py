@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from statistics import fmean, median
-from typing import TypedDict
+from typing import NotRequired, TypedDict
 
 import numpy as np
 
@@ -169,7 +169,7 @@ def _list_trigrams(tokens: Sequence[int]) -> list[tuple[int, ...]]:
 
 
 class Measurement(TypedDict):
-    """A response in response_check.json. The test for damage reads only the last three fields."""
+    """A response in response_check.json. The test for damage reads only the last four fields."""
 
     prompt: str
     text: str
@@ -178,6 +178,8 @@ class Measurement(TypedDict):
     length: int
     reasoning_length: int
     num_calls: int
+    prompt_checksum: NotRequired[int]
+    """Responses to the same prompt share it. Without it, every response counts as having its own prompt."""
     checksum: int
     """Responses share it if they have the same calls, and the same answer apart from case, spacing and a full stop."""
     is_prose: bool
@@ -197,6 +199,7 @@ def build_measurement(response: ParsedResponse, norms: Norms) -> Measurement:
         "length": len(response.tokens),
         "reasoning_length": response.reasoning_length or 0,
         "num_calls": len(response.calls),
+        "prompt_checksum": zlib.crc32(ascii([response.prompt, *response.prompt_tokens]).encode()),
         "checksum": zlib.crc32(normalized.encode(errors="replace")),
         "is_prose": num_letters >= MIN_PROSE_LETTERS * len(answer),
         "defects": {defect: round(severity, 2) for defect, severity in measure_defects(response, norms).items()},
@@ -206,7 +209,9 @@ def build_measurement(response: ParsedResponse, norms: Norms) -> Measurement:
 def flag_defect(responses: Sequence[Measurement], defect: str) -> list[bool | None]:
     """Return whether each response has a defect, or None where that was not graded."""
     if defect == "stock":
-        counts = Counter(each["checksum"] for each in responses)
+        # A task with few prompts gets several responses to each, and those may well agree.
+        distinct = {(each.get("prompt_checksum", index), each["checksum"]) for index, each in enumerate(responses)}
+        counts = Counter(checksum for _, checksum in distinct)
         # A response that was cut off while it reasoned has no answer to share.
         return [counts[each["checksum"]] >= MIN_SHARING_PROMPTS if has_reply(each) else None for each in responses]
     severities = [each["defects"].get(defect) for each in responses]
