@@ -26,6 +26,16 @@ METRIC_LABELS = {
     "right": "fraction with a correct keyword",
     "length": "tokens per response (at most 64)",
 }
+SHORT_RUN: dict[str, Any] = {
+    "stages.sft.train.num_samples": 3,
+    "stages.sft.train.sample_every": 18,  # This shows responses before and after the first stage.
+    # That stage teaches rudeness on purpose, so it does not look for damage.
+    "stages.sft.train.check_prompts": 0,
+    "stages.sft.train.retention": False,
+    "stages.grpo.train.steps": 4,
+    "stages.grpo.optim.kl_budget": 4,  # The automatic budget of so short a run would be spent in its first round.
+}
+"""What the demo changes in the pipeline `demo-rlhf`, whose own defaults suit other data too."""
 
 
 def right(outputs: Sequence[str], answer: Sequence[Sequence[str]]) -> list[float]:
@@ -63,7 +73,20 @@ def run_rlhf(out: Path, *, model: str = MODEL, seed: int = 0) -> dict[str, Any]:
     data = out.with_name(f"{out.name}-data")
     write_data(QUESTIONS, data)
     values = {"model": model, "data": str(data)}
+    if not _is_full_length(out):
+        values |= SHORT_RUN
     return run_pipeline("demo-rlhf", {"name": out.name, "directory": str(out.parent), "seed": seed, **values})
+
+
+def _is_full_length(out: Path) -> bool:
+    """Return whether ``out`` has a run that began without `SHORT_RUN`, and so has to continue without it."""
+    from fairlead.config.files import read_mapping
+
+    path = out / "sft" / "recipe.yaml"
+    if not path.is_file():
+        return False
+    settings, _ = read_mapping(path)
+    return settings["train"].get("check_prompts") != 0
 
 
 def show(out: Path) -> None:
