@@ -12,7 +12,6 @@ import argparse
 import itertools
 import os
 from contextlib import AbstractContextManager, chdir, nullcontext
-from dataclasses import replace
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -27,7 +26,6 @@ from benchmarks.quality.scoring import MEASURES
 from benchmarks.quality.tasks import TASKS, split_task
 
 import fairlead
-from fairlead.algorithms.settings.raft import Settings as RAFTSettings
 from fairlead.algorithms.shared.offline import anchor
 from fairlead.data.sources.write import write_jsonl
 from fairlead.monitoring import safeguards
@@ -43,10 +41,11 @@ CHANGES: dict[str, AbstractContextManager[Any]] = {
     "ppo-no-repetition": patch.dict(safeguards.PENALTIES, repetition=0.0),
     "ppo-no-off-topic": patch.dict(safeguards.PENALTIES, off_topic=0.0),
     "ppo-no-length": patch.dict(safeguards.PENALTIES, length=0.0, unfinished=0.0),
+    "ppo-no-short": patch.object(safeguards, "LENGTH_QUANTILE", 0.5),
     "ppo-no-imitation": patch.object(safeguards, "_is_worth_imitating", return_value=False),
     "ppo-no-open-ended": patch.object(safeguards, "MIN_OPEN_ENDED_LEAD", safeguards.MIN_LEAD),
     "raft": nullcontext(),
-    "raft-no-short": patch.object(RAFTSettings, "tuning", replace(RAFTSettings.tuning, length_quantile=0.5)),
+    "raft-no-short": patch.object(safeguards, "LENGTH_QUANTILE", 0.5),
 }
 """The change to the code for each arm. The first word of its name is the algorithm."""
 

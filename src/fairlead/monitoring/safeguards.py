@@ -18,7 +18,6 @@ import torch
 from torch import Tensor
 
 from fairlead.algorithms.settings.online import OnlineSettings, SamplingSettings
-from fairlead.algorithms.settings.tuning import get_tuning
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.offline.anchor import FILE_NAME, MAX_START_LOSS, MIN_START_LOSS
 from fairlead.algorithms.shared.preferred import NUM_SCORED
@@ -47,6 +46,10 @@ MAX_CENTER_SHIFT = 2.0
 PENALTIES = {"repetition": 4.0, "off_topic": 2.0, "unfinished": 2.0, "length": 2.0}
 """The complete penalties in standard deviations of the reward, whose bounded range is 2. Repetition counts double,
 because a policy that repeats itself in many greedy responses does so in only a few sampled ones.
+"""
+LENGTH_QUANTILE = 0.08
+"""The length penalty begins at this quantile of the normal lengths. Greedy responses are shorter than sampled ones, and
+reach the point where they should stop before the median length.
 """
 LENGTH_RAMP = 4
 """The length penalty is complete at this many times the distance from a median to a long normal response."""
@@ -174,8 +177,7 @@ class Safeguards:
                 local_goals = score_share(reward, [examples[i] for i in ranks.split_range(len(examples))], ranks)
         scores = list(chain.from_iterable(ranks.gather(local_scores)))
         goals = list(chain.from_iterable(ranks.gather(local_goals)))
-        quantile = get_tuning(stage.settings).length_quantile
-        calibration = _center_on_goal(_fit_calibration(scores, sampled, preferred, norms, quantile), goals)
+        calibration = _center_on_goal(_fit_calibration(scores, sampled, preferred, norms, LENGTH_QUANTILE), goals)
         if preferred and _is_worth_imitating(preferred, (calibration.center - fmean(scores)) / calibration.spread):
             return self._follow_preferred(calibration, sampled, preferred)
         return calibration

@@ -14,11 +14,8 @@ from fairlead.rollout.settings import EpisodeSettings, SelectSettings
 
 
 class Settings(EpisodeSettings, ShapingSettings, SamplingSettings, SelectSettings):
-    tuning: ClassVar[Tuning] = replace(ONLINE, kl_budget=6.0, length_quantile=0.08)
-    """Imitating the best responses costs more diversity per nat than a policy gradient does. RAFT never trains against
-    a response that repeats itself, so it has to learn where to stop from the selected ones, and greedy responses reach
-    that point before the median length.
-    """
+    tuning: ClassVar[Tuning] = replace(ONLINE, kl_budget=6.0)
+    """Imitating the best responses costs more diversity per nat than a policy gradient does."""
 
     use_kl_loss: ClassVar[bool] = False
     kl_estimator: ClassVar[str] = "k1"

@@ -38,8 +38,6 @@ class Tuning:
     """The responses per prompt with a learned reward, if the algorithm can otherwise do with one."""
     compared_responses: int = 1
     """The responses to one prompt that an online loss needs in the same forward pass."""
-    length_quantile: float = 0.5
-    """The quantile of the normal lengths at which the safeguards' length penalty begins."""
 
 
 ONLINE = Tuning(lambda _: Prompt, STEERED)
