@@ -186,7 +186,7 @@ def test_a_learned_reward_gets_safeguards_that_are_printed_and_logged(start, rew
     assert read_series(guarded, "objective/rlhf_reward") != read_series(textbook, "objective/rlhf_reward")
 
 
-def test_the_length_penalty_of_raft_begins_at_the_shortest_preferred_responses(start, tmp_path):
+def test_the_length_penalty_begins_at_the_shortest_preferred_responses(start, tmp_path):
     pairs = [row | {"chosen": row["chosen"] + " fix" * (2 + 2 * (n % 3))} for n, row in enumerate(PAIRS)]
     reward, lengths = train(start, tmp_path, "reward", {"train.steps": 2}, data=pairs).path, {}
     for algorithm in ("raft", "online_dpo"):
@@ -194,7 +194,7 @@ def test_the_length_penalty_of_raft_begins_at_the_shortest_preferred_responses(s
         run = train(start, tmp_path, algorithm, settings, reward=reward).path
         lengths[algorithm] = json.loads((run / "safeguards.json").read_text())["lengths"]
     # With the end token, the preferred responses have 7, 9 and 11 tokens.
-    assert lengths == {"raft": [7, 27], "online_dpo": [9, 27]}
+    assert lengths == {"raft": [7, 27], "online_dpo": [7, 27]}
 
 
 @pytest.mark.slow
