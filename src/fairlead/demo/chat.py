@@ -35,7 +35,7 @@ SHORT_RUN: dict[str, Any] = {
     "stages.grpo.train.steps": 4,
     "stages.grpo.optim.kl_budget": 4,  # The automatic budget of so short a run would be spent in its first round.
 }
-"""What the demo changes in the pipeline `demo-rlhf`, whose own defaults suit other data too."""
+"""These overrides shorten the demo. They are not in `demo-rlhf`, because users also run that on their own data."""
 
 
 def right(outputs: Sequence[str], answer: Sequence[Sequence[str]]) -> list[float]:
