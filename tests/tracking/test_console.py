@@ -47,6 +47,17 @@ def test_the_first_evaluation_does_not_count_towards_the_remaining_time():
     assert stream.getvalue().splitlines()[-1] == "ppo  10/100  0.5 steps/s  5 tokens/s  0:03:20 elapsed  0:03:00 left"
 
 
+@pytest.mark.parametrize(("slow_steps", "expected"), [({8}, "0:03:00 left"), ({4, 8}, "0:06:00 left")])
+def test_only_a_recurring_pause_counts_towards_the_remaining_time(slow_steps, expected):
+    stream = io.StringIO()
+    console = Console("sft", (), stream=stream, interval_seconds=0)
+    seconds = 0
+    for step in range(1, 11):
+        seconds += 12 if step in slow_steps else 2
+        console.after_step(make_progress(step, seconds))
+    assert stream.getvalue().splitlines()[-1].endswith(expected)
+
+
 def test_rates_are_computed_over_the_last_fifty_steps():
     stream = io.StringIO()
     console = Console("sft", (), stream=stream)

@@ -6,6 +6,8 @@ import sys
 import time
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import pairwise
+from statistics import fmean
 from typing import TYPE_CHECKING, Any, TextIO
 
 from fairlead.sanitize import escape_control_characters
@@ -94,13 +96,28 @@ class Console:
             f"{format_duration(now.seconds)} elapsed",
         ]
         if now.step < now.num_steps:  # The check of the responses may follow the last step.
-            rates.append(f"{format_duration((now.num_steps - now.step) / max(steps_per_second, 1e-9))} left")
+            remaining = (now.num_steps - now.step) * self._estimate_step_seconds()
+            rates.append(f"{format_duration(remaining)} left")
         parts = [
             f"{self._title}  {now.step}/{now.num_steps}",
             *(rates if now.step > step else ()),
             *(self._format_metric(name, now.step) for name in self._headline if name in self._values),
         ]
         return "  ".join(parts)
+
+    def _estimate_step_seconds(self) -> float:
+        """Return the mean time of the recent steps, with the slowest one counted like the second slowest.
+
+        A pause that occurred only once, such as compiling or preparing retention, is not expected again.
+        """
+        durations = sorted(
+            (end_seconds - start_seconds) / (end_step - start_step)
+            for (start_step, _, start_seconds), (end_step, _, end_seconds) in pairwise(self._window)
+            if end_step > start_step
+        )
+        if len(durations) > 1:
+            durations[-1] = durations[-2]
+        return fmean(durations or [0.0])
 
     def _format_metric(self, name: str, step: int) -> str:
         text = f"{name} {self._values[name]:.4g}"
