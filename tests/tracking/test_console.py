@@ -58,6 +58,15 @@ def test_only_a_recurring_pause_counts_towards_the_remaining_time(slow_steps, ex
     assert stream.getvalue().splitlines()[-1].endswith(expected)
 
 
+@pytest.mark.parametrize(
+    ("check_seconds", "expected"), [(60, "0:04:00 left"), (None, "0:03:00 left before the response check")]
+)
+def test_the_remaining_time_includes_the_check_or_says_that_it_does_not(check_seconds, expected):
+    stream = io.StringIO()
+    Console("dpo", (), stream=stream, estimate_check=lambda: check_seconds).after_step(make_progress(10, 20.0))
+    assert stream.getvalue().strip().endswith(expected)
+
+
 def test_rates_are_computed_over_the_last_fifty_steps():
     stream = io.StringIO()
     console = Console("sft", (), stream=stream)

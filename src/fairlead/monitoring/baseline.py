@@ -5,6 +5,7 @@ They are sampled and measured once. The KL probe, the safeguards, the length lim
 
 from __future__ import annotations
 
+import time
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import cached_property
@@ -44,6 +45,8 @@ class Baseline:
 
     def __init__(self, stage: RunContext) -> None:
         self._stage = stage
+        self.sampling_seconds: float | None = None
+        """How long the responses took to sample, or None if they have not been needed yet."""
 
     @cached_property
     def training_prompts(self) -> list[Prompt]:
@@ -84,9 +87,15 @@ class Baseline:
 
     @cached_property
     def _sample(self) -> tuple[Sampling, list[Rollout]]:
+        sampling = self._wanted_sampling
+        prompts = self.prompts
+        started = time.monotonic()
         if isinstance(self._stage.settings, GenerationSettings):
-            return self._wanted_sampling, sample_share(self._stage, self.prompts, self._wanted_sampling)
-        return self.sample_past_reasoning(self.prompts, self._wanted_sampling)
+            rollouts = sample_share(self._stage, prompts, sampling)
+        else:
+            sampling, rollouts = self.sample_past_reasoning(prompts, sampling)
+        self.sampling_seconds = time.monotonic() - started
+        return sampling, rollouts
 
     def sample_past_reasoning(self, prompts: Sequence[Prompt], sampling: Sampling) -> tuple[Sampling, list[Rollout]]:
         """Sample without tools, and again with all the room there is if the model spends the tokens on reasoning."""

@@ -24,6 +24,7 @@ from fairlead.monitoring.candidates import Candidates
 from fairlead.monitoring.movement import MovementCheck
 from fairlead.monitoring.overoptimisation import OveroptimisationMonitor
 from fairlead.monitoring.previews import SampledResponses
+from fairlead.monitoring.response_check import estimate_check_seconds
 from fairlead.monitoring.retention import Retention
 from fairlead.run.callbacks import Callbacks
 from fairlead.run.ending import Ending
@@ -179,10 +180,16 @@ class Trainer:
             return [self._samples, *shared] if stage.ranks.is_sharded else shared
         stage.record_heldout = lambda row: directory.append("heldout.jsonl", [{"step": self._clock.step, **row}])
         self._log.add_sinks(_open_sinks(directory, recipe))
-        title = f"{self._algorithm.name} {directory.path}"
+        console = Console(
+            f"{self._algorithm.name} {directory.path}",
+            self._algorithm.console_metrics,
+            quiet=not recipe.tracking.console,
+            progress=progress,
+            estimate_check=lambda: estimate_check_seconds(stage),
+        )
         return [
             self._log,
-            Console(title, self._algorithm.console_metrics, quiet=not recipe.tracking.console, progress=progress),
+            console,
             self._samples,
             StopRequest(directory.path, self._checkpointer),
             BudgetNote(directory, stage.budget),

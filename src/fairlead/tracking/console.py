@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 import time
 from collections import deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import pairwise
 from statistics import fmean
 from typing import TYPE_CHECKING, Any, TextIO
@@ -44,6 +44,7 @@ class Console:
 
     ``headline`` names the metrics to show, each with its latest value. Rates are averaged over the last 50 steps.
     ``progress`` shows the phases of the same run; the two share one display and one interval.
+    ``estimate_check`` returns the seconds of the check that follows the last step, or None while they are unknown.
     """
 
     def __init__(
@@ -55,7 +56,9 @@ class Console:
         interval_seconds: float = 30.0,
         stream: TextIO | None = None,
         progress: ProgressLines | None = None,
+        estimate_check: Callable[[], float | None] = lambda: 0.0,
     ) -> None:
+        self._estimate_check = estimate_check
         self._title = title
         self._headline = headline
         self._quiet = quiet
@@ -96,14 +99,20 @@ class Console:
             f"{format_duration(now.seconds)} elapsed",
         ]
         if now.step < now.num_steps:  # The check of the responses may follow the last step.
-            remaining = (now.num_steps - now.step) * self._estimate_step_seconds()
-            rates.append(f"{format_duration(remaining)} left")
+            rates.append(self._describe_time_left(now.num_steps - now.step))
         parts = [
             f"{self._title}  {now.step}/{now.num_steps}",
             *(rates if now.step > step else ()),
             *(self._format_metric(name, now.step) for name in self._headline if name in self._values),
         ]
         return "  ".join(parts)
+
+    def _describe_time_left(self, num_steps: int) -> str:
+        training_seconds = num_steps * self._estimate_step_seconds()
+        check_seconds = self._estimate_check()
+        if check_seconds is None:
+            return f"{format_duration(training_seconds)} left before the response check"
+        return f"{format_duration(training_seconds + check_seconds)} left"
 
     def _estimate_step_seconds(self) -> float:
         """Return the mean time of the recent steps, with the slowest one counted like the second slowest.
