@@ -49,7 +49,9 @@ def run_job(name: str, arm: str, seed: int, model: str, data: Path) -> dict[str,
         default = f"{name}-default-{seed}"
         train(default, job.algorithm, *settings)
         if not Path("runs", run, "model").is_dir():
-            repeat_with_trl(Path("runs", default), Path("runs", run, "model"), TRL_ARMS[arm])
+            # One pair at a time gives the same gradient with less padding and memory.
+            out = Path("runs", run, "model")
+            repeat_with_trl(Path("runs", default), out, learning_rate=TRL_ARMS[arm], micro_batch=1)
     else:
         train(run, job.algorithm, *settings, *ARMS[arm])
     before = judge_model(name, Path(model), data, Path("responses", "start"))

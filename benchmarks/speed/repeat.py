@@ -59,10 +59,9 @@ def build_job(run: Path) -> dict[str, Any]:
     return job
 
 
-def repeat_with_trl(run: Path, out: Path | None = None, learning_rate: float | None = None) -> list[Round]:
+def repeat_with_trl(run: Path, out: Path | None = None, **overrides: Any) -> list[Round]:
     """Return the figures of each step, and save the model in ``out``. The default rate is the run's initial one."""
-    job = build_job(run)
-    job["learning_rate"] = learning_rate or job["learning_rate"]
+    job = build_job(run) | overrides
     python = OLD_TRL if job["algorithm"] == "ppo" else TRL
     with closing(Worker(python, "trl_side", job)) as worker:
         while not worker.is_finished:

@@ -50,7 +50,8 @@ class Run(TrainerCallback):
         return LoraConfig(**sizes, target_modules="all-linear", **options)
 
     def build_arguments(self, rows: int) -> dict[str, Any]:
-        micro_batch = max(size for size in range(1, MICRO_BATCH + 1) if rows % size == 0)
+        limit = self.job.get("micro_batch", MICRO_BATCH)
+        micro_batch = max(size for size in range(1, limit + 1) if rows % size == 0)
         return {
             "output_dir": "output",
             "per_device_train_batch_size": micro_batch,
