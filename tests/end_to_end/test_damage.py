@@ -15,8 +15,9 @@ from tests.released.resume import stop_after_step
 
 import fairlead
 from fairlead.errors import Terminated
+from fairlead.monitoring.baseline import open_baseline
 from fairlead.monitoring.candidates import Candidates
-from fairlead.monitoring.response_check import ResponseCheck
+from fairlead.monitoring.response_check import ResponseCheck, estimate_check_seconds
 from fairlead.report import build_report
 from fairlead.report.ending import format_run_summary
 from fairlead.studio.runs import list_runs
@@ -322,3 +323,15 @@ def test_responses_without_prompts_are_checked_by_sampling(start, tmp_path, caps
     assert {finding["responses"] for finding in findings} == {
         "sampled"
     } and "not checked" not in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("check_prompts", "num_batches"), [(32, 3), (0, 0)])
+def test_the_estimated_time_covers_the_batches_of_the_check(start, tmp_path, monkeypatch, check_prompts, num_batches):
+    ratios = []
+
+    def record_estimate(stage):
+        ratios.append(estimate_check_seconds(stage) / open_baseline(stage).sampling_seconds)
+
+    monkeypatch.setattr("fairlead.run.trainer.estimate_check_seconds", record_estimate)
+    train(start, tmp_path, "dpo", {"train.steps": 2, "train.check_prompts": check_prompts, "tracking.console": True})
+    assert ratios[-1] == pytest.approx(num_batches)
