@@ -20,7 +20,7 @@ from benchmarks.common import results_file
 from benchmarks.defaults.tasks import read_jsonl
 from benchmarks.jobs.judge import judge_model
 from benchmarks.jobs.tasks import JOBS
-from benchmarks.quality.run import TRL_RATES, read_summary, train
+from benchmarks.quality.run import read_summary, train
 from benchmarks.quality.tasks import CHAT
 from benchmarks.speed.repeat import repeat_with_trl
 from benchmarks.verdict.judge import label_checkpoint
@@ -33,7 +33,7 @@ ARMS = {
     "always-retention": ("train.retention=true",),
     "no-safeguards": ("train.safeguards=false",),
 }
-TRL_ARMS = {f"trl-{rate}": float(rate) for rate in TRL_RATES}
+TRL_ARMS = {f"trl-{rate}": float(rate) for rate in ("1e-4", "3e-4", "1e-3")}
 
 
 def run_job(name: str, arm: str, seed: int, model: str, data: Path) -> dict[str, Any]:
