@@ -88,6 +88,8 @@ class SteeredSource:
             self._interval = min(math.ceil(source.num_steps / MEASUREMENTS), rounds.steps_per_round)
         self._schedule = sum_schedule(stage.recipe.optim, source.num_steps)
         self._controller = KLController()
+        self._is_capped = rounds is None
+        """Whether the rate stops growing at `MAX_OFFLINE_FACTOR`."""
         self._probe: Probe | None = None
         self._scores: list[float] = []
         self._losses: list[float] = []
@@ -162,7 +164,7 @@ class SteeredSource:
         if self._rounds is not None:
             may_grow = may_grow and len(self._rounds.distinct_scores) > 1 and not self._rounds.is_warming_up
             self._scores = sorted({*self._scores, *self._rounds.distinct_scores})[: MAX_VERIFIABLE_SCORES + 1]
-        if self._rounds is None or self._stage.added_passes:
+        if self._is_capped:
             may_grow = may_grow and self._controller.factor < MAX_OFFLINE_FACTOR
         with self._stage.phases.measure("steering"):
             movement = self._measure()
@@ -274,6 +276,7 @@ class SteeredSource:
         probe = asdict(self._probe) if self._probe and self._stage.step() else None
         steering = {
             "controller": asdict(self._controller),
+            "is_capped": self._is_capped,
             "probe": probe,
             "scores": self._scores,
             "losses": self._losses,
@@ -286,6 +289,8 @@ class SteeredSource:
         self._source.load_state_dict(state)
         if steering := state.get("steering"):  # It is missing in a fork of a run with a fixed learning rate.
             self._controller = KLController(**steering["controller"])
+            # Runs that were stored without this entry are also capped if they imitate preferred responses.
+            self._is_capped = steering.get("is_capped", self._is_capped or bool(self._stage.added_passes))
             self._scores = steering["scores"]
             self._losses = list(steering["losses"])
             self._round_means = list(steering.get("round_means", ()))
