@@ -55,8 +55,11 @@ def time_command(arguments: list[str]) -> dict[str, float]:
     return {"seconds": time.perf_counter() - started, "peak": usage.ru_maxrss * 1024}
 
 
-def measure_case(algorithm: str, model: str, data: Path) -> dict[str, Any]:
-    ours = time_command(["train", algorithm, *prepare_inputs(algorithm, model, data)])
+def measure_case(algorithm: str, model: str, data: Path, steps: int | None) -> dict[str, Any]:
+    settings = prepare_inputs(algorithm, model, data)
+    if steps is not None:
+        settings.append(f"train.steps={steps}")
+    ours = time_command(["train", algorithm, *settings])
     summary = read_summary(algorithm)
     rounds = repeat_with_trl(Path("runs", algorithm))
     return {
@@ -66,6 +69,7 @@ def measure_case(algorithm: str, model: str, data: Path) -> dict[str, Any]:
         "processor": onednn.cpu_name(),
         "threads": torch.get_num_threads(),
         "steps": summary["steps"],
+        "has_default_length": steps is None,
         "shares": {name: value["mean"] for name, value in summary["metrics"].items() if "/share_" in name},
         "fairlead": ours,
         "trl": {"seconds": sum(each["seconds"] for each in rounds), "peak": rounds[-1]["peak"]},
@@ -76,6 +80,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--cases", nargs="+", choices=CASES, default=CASES)
     parser.add_argument("--model", default=CHAT, help="a Hub ID or an absolute path")
+    parser.add_argument("--steps", type=int, help="shorten both sides, which favours TRL: the checks take as long")
     parser.add_argument("--out", type=Path, default=results_file.BENCHMARKS / "results" / "commands.json")
     arguments = parser.parse_args()
     if not os.environ.get("FAIRLEAD_DATA"):
@@ -83,7 +88,7 @@ def main() -> None:
     data = Path(os.environ["FAIRLEAD_DATA"]).resolve()
     for algorithm in arguments.cases:
         with tempfile.TemporaryDirectory() as folder, chdir(folder):
-            case = measure_case(algorithm, arguments.model, data)
+            case = measure_case(algorithm, arguments.model, data, arguments.steps)
         cases = results_file.merge_cases(arguments.out, [case], ("case", "model"))
         results_file.write(arguments.out, "make bench NAME=commands", cases, ("torch", "transformers", "peft"))
 
