@@ -22,6 +22,7 @@ from benchmarks.common import results_file
 from benchmarks.quality.run import read_summary, train
 from benchmarks.quality.tasks import CHAT, TASKS, split_task
 from benchmarks.speed.repeat import repeat_with_trl
+from benchmarks.speed.table import format_commands
 from benchmarks.verdict.tasks import read_helpful, write_problems
 
 from fairlead.data.sources.write import write_jsonl
@@ -91,6 +92,7 @@ def main() -> None:
             case = measure_case(algorithm, arguments.model, data, arguments.steps)
         cases = results_file.merge_cases(arguments.out, [case], ("case", "model"))
         results_file.write(arguments.out, "make bench NAME=commands", cases, ("torch", "transformers", "peft"))
+        print(format_commands({"cases": cases}))
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Formats the results of `speed` and `time-to-result` for the manual: `python -m benchmarks.speed.table`."""
+"""Formats the results of the speed benchmarks for the manual: `python -m benchmarks.speed.table`."""
 
 from __future__ import annotations
 
@@ -34,6 +34,32 @@ MULTIPLICATIONS = {
 }
 """The least number per token. A backward pass costs as much as one forward pass under LoRA, and otherwise two."""
 PHASES = ("sampling", "scoring", "measuring", "training", "steering", "evaluation", "checking")
+COMMANDS = {
+    "dpo": "DPO on 320 pairs",
+    "grpo": "GRPO with a verifier",
+    "ppo": "PPO with a reward model",
+}
+MONITORING_PHASES = ("checking", "evaluation", "steering")
+
+
+def format_command_row(case: Case) -> list[str]:
+    ours = case["fairlead"]
+    peer = case["trl"]
+    monitoring = sum(case["shares"].get(f"performance/share_{phase}", 0) for phase in MONITORING_PHASES)
+    return [
+        COMMANDS[case["case"]],
+        str(case["steps"]) if case["has_default_length"] else f"{case['steps']} (shortened)",
+        f"{ours['seconds'] / 60:.0f} / {peer['seconds'] / 60:.0f}",
+        f"{peer['seconds'] / ours['seconds']:.1f}x",
+        f"{ours['peak'] / 1e9:.1f} / {peer['peak'] / 1e9:.1f}",
+        f"{100 * monitoring:.0f} %",
+    ]
+
+
+def format_commands(commands: Case) -> str:
+    titles = ("command", "steps", "minutes, Fairlead / TRL", "speedup", "peak GB, Fairlead / TRL", "monitoring")
+    cases = sorted(commands["cases"], key=lambda case: case["case"])
+    return format_table(titles, [format_command_row(case) for case in cases])
 
 
 def compute_steady_rate(rounds: Sequence[Case]) -> float:

@@ -10,6 +10,19 @@ def test_the_steady_rate_leaves_out_the_start_and_the_end_of_the_process():
     assert table.compute_whole_rate(rounds) == 1
 
 
+def test_a_whole_command_says_when_it_was_shortened_and_counts_only_the_monitoring_phases():
+    shares = {"checking": 0.2, "steering": 0.05, "training": 0.75}
+    case = {
+        "case": "grpo",
+        "steps": 6,
+        "has_default_length": False,
+        "shares": {f"performance/share_{phase}": share for phase, share in shares.items()},
+        "fairlead": {"seconds": 120, "peak": 2e9},
+        "trl": {"seconds": 300, "peak": 5e9},
+    }
+    assert table.format_command_row(case)[1:] == ["6 (shortened)", "2 / 5", "2.5x", "2.0 / 5.0", "25 %"]
+
+
 def test_the_pages_have_the_tables_and_the_results_have_their_commits():
     speed, times = read("speed"), read("time-to-result")
     manual = (RESULTS.parents[1] / "docs" / "concepts" / "performance.md").read_text("utf-8")
