@@ -300,3 +300,14 @@ def test_the_kept_tokens_are_listed_row_after_row() -> None:
     logits = keep_top(torch.tensor([SKEWED, SKEWED[::-1]]).log(), top_k=3, top_p=0.8)
     ids, counts = kept_tokens(logits)
     assert (ids.tolist(), counts.tolist()) == ([1, 3, 1, 3], [2, 2])
+
+
+@pytest.mark.parametrize("vocabulary", [64, 130, 1000])
+@pytest.mark.parametrize("top_k", [1, 70])
+def test_kept_tokens_are_found_in_every_block_of_the_vocabulary(vocabulary: int, top_k: int) -> None:
+    logits = torch.randn(5, vocabulary, generator=torch.Generator().manual_seed(0))
+    logits[0, -1] = 9.0
+    expected = logits.argsort(1, descending=True)[:, :top_k].sort(1).values
+    ids, counts = kept_tokens(keep_top(logits, top_k=top_k, top_p=1.0))
+    assert ids.tolist() == expected.flatten().tolist()
+    assert counts.tolist() == [expected.shape[1]] * 5

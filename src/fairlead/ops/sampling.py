@@ -51,22 +51,28 @@ def sample_tokens(logits: Tensor, uniforms: Tensor) -> tuple[Tensor, Tensor]:
     ``logits`` [R, V] must already be divided by the temperature, and a logit of -inf is never sampled. ``uniforms``
     is [2, R]. The log-probabilities are in at least fp32.
     """
-    rows, vocabulary = logits.shape
     probs = logits.softmax(1, dtype=torch.promote_types(logits.dtype, torch.float32))
-    blocks = -(-vocabulary // BLOCK_SIZE)
-    if blocks * BLOCK_SIZE != vocabulary:
-        probs = torch.nn.functional.pad(probs, (0, blocks * BLOCK_SIZE - vocabulary))
-    blocked = probs.view(rows, blocks, BLOCK_SIZE)
+    blocked = _split_into_blocks(probs, 0.0)
     block = _inverse_cdf(blocked.sum(2), uniforms[0])
-    block_probs = blocked[torch.arange(rows, device=logits.device), block]
+    block_probs = blocked[torch.arange(len(logits), device=logits.device), block]
     token = block * BLOCK_SIZE + _inverse_cdf(block_probs, uniforms[1])
     return token, probs.gather(1, token[:, None])[:, 0].log()
 
 
 def kept_tokens(logits: Tensor) -> tuple[Tensor, Tensor]:
     """Return the concatenated IDs of the tokens that `keep_top` kept [M], and their number per row [R]."""
-    is_kept = logits > -torch.inf
-    return is_kept.nonzero()[:, 1], is_kept.sum(1)
+    # Few blocks contain a kept token, and finding those blocks is much faster than searching the whole vocabulary.
+    blocked = _split_into_blocks(logits, -torch.inf)
+    rows, blocks = (blocked.amax(2) > -torch.inf).nonzero().unbind(1)
+    hits, offsets = (blocked[rows, blocks] > -torch.inf).nonzero().unbind(1)
+    return blocks[hits] * BLOCK_SIZE + offsets, torch.bincount(rows[hits], minlength=len(logits))
+
+
+def _split_into_blocks(values: Tensor, padding: float) -> Tensor:
+    """Reshape ``values`` [R, V] to [R, blocks, `BLOCK_SIZE`], and fill up the last block with ``padding``."""
+    if missing := -values.shape[1] % BLOCK_SIZE:
+        values = torch.nn.functional.pad(values, (0, missing), value=padding)
+    return values.unflatten(1, (-1, BLOCK_SIZE))
 
 
 def keep_top(logits: Tensor, *, top_k: int, top_p: float) -> Tensor:
@@ -75,7 +81,7 @@ def keep_top(logits: Tensor, *, top_k: int, top_p: float) -> Tensor:
     ``top_k=0`` disables top-k. Top-p keeps the fewest tokens whose probabilities sum to at least ``top_p``.
     """
     if top_k and top_k < logits.shape[1]:
-        floor = logits.topk(top_k, dim=1).values[:, -1:]
+        floor = logits.amax(1, keepdim=True) if top_k == 1 else logits.topk(top_k, dim=1).values[:, -1:]
         logits = logits.masked_fill(logits < floor, -torch.inf)
     return _keep_nucleus(logits, top_p) if top_p < 1.0 else logits
 
