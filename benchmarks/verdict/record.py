@@ -17,7 +17,7 @@ from benchmarks.verdict.replay import CORPUS
 from benchmarks.verdict.tasks import TASKS
 
 from fairlead.algorithms import find
-from fairlead.diagnostics.damage import GREEDY, CheckRecord
+from fairlead.diagnostics.damage import GREEDY, SCORED, CheckRecord
 from fairlead.diagnostics.defects import Measurement
 from fairlead.diagnostics.selection import SCALES, START, Candidate, Purpose, check_candidate, select
 from fairlead.monitoring.baseline import open_baseline
@@ -57,7 +57,7 @@ class RecordingCheck(ResponseCheck):
         self.preferred: list[Row] = []
 
     def compare(self, candidate: Candidate, purpose: Purpose, num_batches: Mapping[str, int]) -> CheckRecord:
-        record = super().compare(candidate, purpose, num_batches)
+        record = super().compare(candidate, purpose, {**num_batches, SCORED: num_batches.get(GREEDY, 1)})
         self.preferred = remove_texts(record["preferred"])
         for owner, sets in ((START, record["start"]), (candidate, record["model"])):
             kept = self.sets.setdefault(owner, {}).setdefault(purpose, {})

@@ -12,7 +12,7 @@ from benchmarks.quality.tasks import Row
 from benchmarks.verdict.judge import label_checkpoint
 from benchmarks.verdict.tasks import TASKS
 
-from fairlead.diagnostics.damage import Intent
+from fairlead.diagnostics.damage import GREEDY, SCORED, SCORED_DEFECTS, Intent
 from fairlead.diagnostics.heldout import IMPROVED, judge_rows
 from fairlead.diagnostics.outcome import UNCONFIRMED
 from fairlead.diagnostics.selection import START, Candidate, Purpose, check_candidate, select
@@ -20,6 +20,11 @@ from fairlead.diagnostics.verdict import combine_results
 from fairlead.monitoring.responses import BATCH_SIZE
 
 CORPUS = Path(__file__).parent / "corpus"
+
+
+def remove_scores(response: Row) -> Row:
+    defects = {name: severity for name, severity in response["defects"].items() if name not in SCORED_DEFECTS}
+    return response | {"defects": defects}
 
 
 class RecordedEvidence:
@@ -40,6 +45,10 @@ class RecordedEvidence:
         model = {name: rows[: BATCH_SIZE * num_batches.get(name, 1)] for name, rows in sets.items()}
         model = {name: rows for name, rows in model.items() if rows}
         start = {name: self.candidates[START]["responses"][purpose][name][: len(model[name])] for name in model}
+        num_scored = BATCH_SIZE * num_batches.get(SCORED, 1)
+        if GREEDY in model:
+            for side in (start, model):
+                side[GREEDY][num_scored:] = map(remove_scores, side[GREEDY][num_scored:])
         return {"start": start, "model": model, "preferred": self.run["preferred"], "teacher": {}}
 
     def label(self, candidate: Candidate, reference: Candidate = START) -> Row:

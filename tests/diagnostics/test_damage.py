@@ -115,6 +115,12 @@ def test_only_a_doubtful_result_needs_more_prompts(affected, needs_more):
     assert assessment.doubtful_sets == ({"greedy"} if needs_more else set())
 
 
+@pytest.mark.parametrize("defect", ["off_topic", "disfluent"])
+def test_a_doubt_about_a_scored_defect_also_needs_more_scores(defect):
+    assessment = assess_responses(build_record(build_responses(32, 3, **DEFECTS[defect])), PLAIN)
+    assert assessment.doubtful_sets == {"greedy", "scored"}
+
+
 @pytest.mark.parametrize(
     ("preferred", "result"),
     [

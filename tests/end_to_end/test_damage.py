@@ -335,3 +335,24 @@ def test_the_estimated_time_covers_the_batches_of_the_check(start, tmp_path, mon
     monkeypatch.setattr("fairlead.run.trainer.estimate_check_seconds", record_estimate)
     train(start, tmp_path, "dpo", {"train.steps": 2, "train.check_prompts": check_prompts, "tracking.console": True})
     assert ratios[-1] == pytest.approx(num_batches)
+
+
+def test_later_greedy_responses_are_scored_only_on_request_and_as_if_at_once(start, tmp_path, monkeypatch):
+    compare = ResponseCheck.compare
+    records = []
+
+    def compare_in_stages(check, candidate, purpose, num_batches):
+        if not records:
+            records.append(compare(check, candidate, purpose, {"greedy": 2}))
+            records.append(compare(check, candidate, purpose, {"greedy": 2, "scored": 2}))
+            new_check = ResponseCheck(check._stage, check._use_weights)
+            records.append(compare(new_check, candidate, purpose, {"greedy": 2, "scored": 2}))
+        return compare(check, candidate, purpose, num_batches)
+
+    monkeypatch.setattr(ResponseCheck, "compare", compare_in_stages)
+    train(start, tmp_path, "dpo", {"train.steps": 2})
+    partly_scored, scored_later, scored_at_once = records
+    assert scored_later == scored_at_once
+    for side in ("start", "model"):
+        assert ["disfluent" in each["defects"] for each in partly_scored[side]["greedy"]] == [True] * 32 + [False] * 16
+        assert all("disfluent" in each["defects"] for each in scored_later[side]["greedy"])

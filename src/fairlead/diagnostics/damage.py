@@ -41,6 +41,11 @@ CHECKED_DEFECTS = {
     QUESTIONS: ("wrong",),
 }
 """On the run's own prompts, declining and brevity may be what the data teach. No everyday request calls for them."""
+SCORED = "scored"
+SCORED_DEFECTS = ("off_topic", "disfluent")
+"""Finding these defects costs as much as generating the responses, because the starting model reads each one twice.
+They are measured only in the `SCORED` part of the greedy responses, which grows like a set of its own.
+"""
 
 Sets = dict[str, list[Measurement]]
 Status = Literal["unchanged", "damage", "suspected", "loss", "outranked", "offset", "accepted"]
@@ -136,6 +141,8 @@ def assess_responses(record: CheckRecord, intent: Intent) -> ResponseAssessment:
                 finding = replace(finding, status="suspected")
             if status == "damage" and finding.excess + finding.margin / 2 >= TOLERANCE:
                 doubtful.add(name)
+                if name == GREEDY and finding.defect in SCORED_DEFECTS:
+                    doubtful.add(SCORED)
             if finding.status == "damage" and finding.excess - finding.margin / 2 >= TOLERANCE:
                 is_settled = True
             findings.append(finding)

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.preferred import MAX_RECORDS
 from fairlead.diagnostics import questions
-from fairlead.diagnostics.damage import EVERYDAY, GREEDY, QUESTIONS, SAMPLED, CheckRecord, Sets
+from fairlead.diagnostics.damage import EVERYDAY, GREEDY, QUESTIONS, SAMPLED, SCORED, CheckRecord, Sets
 from fairlead.diagnostics.defects import Norms, ParsedResponse, build_measurement, fit_norms
 from fairlead.diagnostics.selection import START, Candidate, Purpose
 from fairlead.diagnostics.statistics import MIN_PROMPTS
@@ -85,12 +85,15 @@ class ResponseCheck:
         with self._use_weights(START):
             for batch in missing:
                 if batch not in self._samplings:
-                    self._measure_start(batch)
+                    self._sample_start(batch)
         with self._use_weights(candidate):
-            sampled = {batch: self._sample(batch) for batch in missing}
-        with self._use_weights(START):
             for batch in missing:
-                responses[batch] = self._measure(batch, sampled[batch])
+                responses[batch] = self._grade(batch, self._sample(batch))
+        with self._use_weights(START):
+            num_scored = BATCH_SIZE * num_batches.get(SCORED, 1)
+            for batch in batches:
+                if batch.name in (GREEDY, SAMPLED) and batch.first < num_scored:
+                    self._score_batch(batch, responses)
             record: CheckRecord = {
                 "step": candidate.step,
                 "scale": candidate.scale,
@@ -145,8 +148,8 @@ class ResponseCheck:
     def _get_prompts(self, batch: _Batch) -> list[Prompt]:
         return self._prompts[batch.purpose][batch.name][batch.first : batch.first + BATCH_SIZE]
 
-    def _measure_start(self, batch: _Batch) -> None:
-        """Choose how a batch is sampled, and measure the responses of the starting model and of a teacher."""
+    def _sample_start(self, batch: _Batch) -> None:
+        """Choose how a batch is sampled, and store the responses of the starting model and of a teacher."""
         baseline = self._baseline
         prompts = self._get_prompts(batch)
         if batch.name == SAMPLED:
@@ -156,15 +159,15 @@ class ResponseCheck:
             room = self._stage.renderer.max_length - max(map(len, self._stage.renderer.prompt_ids(prompts)))
             limit = min(baseline.sampling.max_new_tokens, room)
             self._samplings[batch] = replace(baseline.sampling, top_k=1, max_new_tokens=limit)
-            self.responses[START][batch] = self._measure(batch, self._sample(batch))
+            self.responses[START][batch] = self._grade(batch, self._sample(batch))
         else:
             limit = MAX_TOKENS if batch.name == EVERYDAY else questions.MAX_ANSWER_TOKENS
             self._samplings[batch], rollouts = baseline.sample_past_reasoning(prompts, Sampling(limit, top_k=1))
-            self.responses[START][batch] = self._measure(batch, baseline.parse(rollouts))
+            self.responses[START][batch] = self._grade(batch, baseline.parse(rollouts))
         if (teacher := self._stage.opened.get("teacher")) is not None:
             with teacher.use_as_policy() as models:
                 taught = self._sample(batch, models)
-            self._taught[batch] = self._measure(batch, taught)
+            self._taught[batch] = self._grade(batch, taught)
 
     def _sample(self, batch: _Batch, models: Models | None = None) -> list[ParsedResponse]:
         rollouts = sample_share(
@@ -177,30 +180,30 @@ class ResponseCheck:
         )
         return self._baseline.parse(rollouts)
 
-    def _measure(self, batch: _Batch, responses: Sequence[ParsedResponse]) -> list[ParsedResponse]:
-        """Grade the answers, and score the replies with the starting model, whose weights must be in place."""
+    def _grade(self, batch: _Batch, responses: Sequence[ParsedResponse]) -> list[ParsedResponse]:
+        """Mark the answers to general questions and to held-out rows as correct or wrong."""
         if batch.name == QUESTIONS:
             return [replace(each, is_correct=questions.grade_response(each)) for each in responses]
-        if batch.name == EVERYDAY:
-            return list(responses)
-        measured = self._score(responses, self.responses[START].get(batch, ()))
+        graded = list(responses)
         if (batch.purpose, batch.name) == ("verdict", GREEDY):
             heldout = self._get_prompts(batch)[: max(0, self._num_heldout - batch.first)]
             for index, prompt in enumerate(heldout):
-                measured[index] = replace(measured[index], is_correct=grade_row(measured[index], prompt))
-        return measured
+                graded[index] = replace(graded[index], is_correct=grade_row(graded[index], prompt))
+        return graded
 
-    def _score(self, responses: Sequence[ParsedResponse], start: Sequence[ParsedResponse]) -> list[ParsedResponse]:
-        """Score only the responses that differ from the ``start``, which has its scores already."""
-        scored = {
-            index: before
-            for index, (before, after) in enumerate(zip(start, responses, strict=False))
-            if replace(after, logprobs=before.logprobs, dependence=before.dependence, is_correct=before.is_correct)
-            == before
-        }
-        changed = [index for index in range(len(responses)) if index not in scored]
-        scored.update(zip(changed, self._baseline.score([responses[index] for index in changed]), strict=True))
-        return [scored[index] for index in range(len(responses))]
+    def _score_batch(self, batch: _Batch, responses: _Responses) -> None:
+        """Add the starting model's scores to all models' responses that lack them. Its weights must be in place."""
+        start = self.responses[START]
+        for side in (start, self._taught, responses):
+            if batch not in side:
+                continue
+            scored = list(map(_reuse_scores, side[batch], start[batch]))
+            missing = [index for index, each in enumerate(scored) if each.tokens and not each.logprobs]
+            if missing:
+                new_scores = self._baseline.score([scored[index] for index in missing])
+                for index, response in zip(missing, new_scores, strict=True):
+                    scored[index] = response
+            side[batch] = scored
 
     @cached_property
     def _norms(self) -> Norms:
@@ -215,6 +218,12 @@ class ResponseCheck:
                 norms = fit_norms(self.responses[START][batch._replace(first=0)])
             sets.setdefault(batch.name, []).extend(build_measurement(each, norms) for each in responses[batch])
         return sets
+
+
+def _reuse_scores(response: ParsedResponse, start: ParsedResponse) -> ParsedResponse:
+    """Return a response with the scores of the starting model's response, if the two are the same."""
+    with_scores = replace(response, logprobs=start.logprobs, dependence=start.dependence)
+    return with_scores if with_scores == start else response
 
 
 def _add_answer(record: Any) -> Prompt:
