@@ -60,7 +60,7 @@ def test_a_dense_reward_is_assigned_to_its_tokens() -> None:
 
 def test_merged_moments_equal_the_moments_of_all_values() -> None:
     values = torch.randn(50, generator=torch.Generator().manual_seed(0), dtype=torch.float64) * 3 + 100
-    moments = Moments() | values[:3] | values[3:40] | values[40:]
+    moments = Moments().add(values[:3]).add(values[3:40]) | values[40:]
     assert moments.mean == pytest.approx(float(values.mean()), abs=1e-10)
     assert moments.deviation == pytest.approx(float(values.std()), abs=1e-10)
 

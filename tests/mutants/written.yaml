@@ -490,8 +490,8 @@
 
 - name: advantages stand at other responses
   file: algorithms/shared/online/rollout_source.py
-  old: responses = [i for part in group for i in parts[part][1]]
-  new: responses = sorted(i for part in group for i in parts[part][1])
+  old: responses = [response for index in group for response in selected[index]]
+  new: responses = sorted(response for index in group for response in selected[index])
 
 - name: the KL controller moves at every step
   file: algorithms/shared/online/rollout_source.py

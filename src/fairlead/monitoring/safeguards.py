@@ -19,7 +19,7 @@ from torch import Tensor
 
 from fairlead.algorithms.settings.online import OnlineSettings, SamplingSettings
 from fairlead.algorithms.shared.context import RunContext
-from fairlead.algorithms.shared.offline.anchor import FILE_NAME, MAX_START_LOSS, MIN_START_LOSS
+from fairlead.algorithms.shared.offline.anchor import FILE_NAME, MAX_START_LOSS, MIN_START_LOSS, read_calibration
 from fairlead.algorithms.shared.preferred import NUM_SCORED
 from fairlead.config import Recipe
 from fairlead.diagnostics.damage import NEARLY_ALL
@@ -93,12 +93,13 @@ class Calibration:
         return Norms(limit, self.dependence, stock, allows_echoes=self.allows_echoes)
 
     def describe(self) -> str:
-        defects = {
-            "repetition": "repetition",
-            **({"off_topic": "ignoring the prompt"} if self.dependence else {}),
-            **({"unfinished": "not finishing"} if self.must_finish else {}),
-            **({"length": f"exceeding {self.lengths[0]:.0f} tokens"} if self.lengths else {}),
-        }
+        defects = {"repetition": "repetition"}
+        if self.dependence:
+            defects["off_topic"] = "ignoring the prompt"
+        if self.must_finish:
+            defects["unfinished"] = "not finishing"
+        if self.lengths:
+            defects["length"] = f"exceeding {self.lengths[0]:.0f} tokens"
         penalties = ", ".join(f"{PENALTIES[name] * self.spread:.3g} for {text}" for name, text in defects.items())
         return (
             f"safeguards: the learned reward is bounded to [{self.center - self.spread:.3g}, "
@@ -130,7 +131,7 @@ class Safeguards:
         prompts = select_round_prompts(prompts, NUM_OTHER_PROMPTS, 0, stage.recipe.seed + 2)
         self._meter = DependenceMeter(stage, "reference", stage.renderer.prompt_ids(prompts))
         directory = RunDirectory(stage.folder)
-        stored = stage.ranks.broadcast(lambda: (stage.folder / FILE_NAME).is_file() and directory.read_json(FILE_NAME))
+        stored = read_calibration(stage)
         self.calibration = Calibration(**stored) if stored else self._calibrate(reward, teacher)
         if not stored and stage.ranks.is_main_process and stage.folder.is_dir():
             directory.write_json(FILE_NAME, asdict(self.calibration))

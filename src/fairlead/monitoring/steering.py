@@ -82,7 +82,8 @@ class SteeredSource:
         self._stage = stage
         self.budget = budget
         self._is_strict = is_strict
-        self._rounds = rounds = source if isinstance(source, RolloutSource) else None
+        rounds = source if isinstance(source, RolloutSource) else None
+        self._rounds = rounds
         self._interval = min(math.ceil(source.num_steps / OFFLINE_MEASUREMENTS), MAX_OFFLINE_INTERVAL)
         if rounds is not None:
             self._interval = min(math.ceil(source.num_steps / MEASUREMENTS), rounds.steps_per_round)
@@ -153,28 +154,30 @@ class SteeredSource:
         step = self._stage.step()
         source_metrics = source.after_step(metrics)
         self._losses.append(metrics["loss"])
-        if math.isfinite(mean := source_metrics.get("objective/scores", math.nan)) and self._may_end_early:
-            self._round_means.append(mean)
+        mean_score = source_metrics.get("objective/scores", math.nan)
+        if self._may_end_early and math.isfinite(mean_score):
+            self._round_means.append(mean_score)
         number, remainder = divmod(step, self._interval)
         intervals = 2 if self._skips_measurements and number > 2 else 1
-        if (remainder or number % intervals) and step < self.num_steps:
+        is_due = remainder == 0 and number % intervals == 0
+        if not is_due and step < self.num_steps:
             return source_metrics
         started = time.monotonic()
-        may_grow = metrics.get("grad_norm", 0.0) > 0 and step < GROWTH_PHASE * self.num_steps
+        may_grow = self._may_grow(step, metrics.get("grad_norm", 0.0))
         if self._rounds is not None:
-            may_grow = may_grow and len(self._rounds.distinct_scores) > 1 and not self._rounds.is_warming_up
             self._scores = sorted({*self._scores, *self._rounds.distinct_scores})[: MAX_VERIFIABLE_SCORES + 1]
-        if self._is_capped:
-            may_grow = may_grow and self._controller.factor < MAX_OFFLINE_FACTOR
         with self._stage.phases.measure("steering"):
             movement = self._measure()
         if self._follows_heldout:
             self._verified_scores = self._stage.ranks.broadcast(self._read_verified_scores)
-        horizon = len(self._schedule) // 2 if self._may_double_pace and may_be_rising(self._round_means) else -1
+        previous_step = max(0, step - intervals * self._interval)
+        horizon = len(self._schedule) - 1  # The step by which the budget should be spent.
+        if self._may_double_pace and may_be_rising(self._round_means):
+            horizon = len(self._schedule) // 2
         self._controller.update(
             movement,
             budget=self.budget,
-            steps_taken=self._schedule[step] - self._schedule[max(0, step - intervals * self._interval)],
+            steps_taken=self._schedule[step] - self._schedule[previous_step],
             steps_left=max(0.0, self._schedule[horizon] - self._schedule[step]),
             may_grow=may_grow,
             floor=self._compute_floor(),
@@ -186,6 +189,14 @@ class SteeredSource:
             self._ending = (step, reason)
         measured = {"steering/kl": movement.kl, "steering/round_kl": movement.round_kl}
         return source_metrics | measured | {"performance/seconds_steering": time.monotonic() - started}
+
+    def _may_grow(self, step: int, grad_norm: float) -> bool:
+        """Return whether the rate may grow. Without a learning signal, a higher rate would only add noise."""
+        if grad_norm <= 0 or step >= GROWTH_PHASE * self.num_steps:
+            return False
+        if self._rounds is not None and (len(self._rounds.distinct_scores) <= 1 or self._rounds.is_warming_up):
+            return False
+        return not self._is_capped or self._controller.factor < MAX_OFFLINE_FACTOR
 
     def _read_verified_scores(self) -> list[float]:
         rows = RunDirectory(self._stage.folder).read_jsonl("heldout.jsonl")

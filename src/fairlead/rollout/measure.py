@@ -52,15 +52,21 @@ def measure_tokens(
     tokens = TokenData()
     # For each role, the fields of `Outputs` to compute and the list that collects each of them.
     outputs_by_role: dict[str, dict[str, PerToken]] = {"policy": {}}
+
+    def collect(role: str, name: str) -> PerToken:
+        rows: PerToken = []
+        outputs_by_role.setdefault(role, {})[name] = rows
+        return rows
+
     if policy:
-        tokens.behaviour_logprobs = outputs_by_role["policy"]["logprobs"] = []
+        tokens.behaviour_logprobs = collect("policy", "logprobs")
     if entropy:
-        tokens.entropy = outputs_by_role["policy"]["entropy"] = []
+        tokens.entropy = collect("policy", "entropy")
     if "value" in models.roles and "value" in others:
-        role = "policy" if models.value_shares_trunk else "value"
-        tokens.value_estimates = outputs_by_role.setdefault(role, {})["values"] = []
+        value_role = "policy" if models.value_shares_trunk else "value"
+        tokens.value_estimates = collect(value_role, "values")
     if "reference" in models.roles and "reference" in others:
-        tokens.reference_logprobs = outputs_by_role.setdefault("reference", {})["logprobs"] = []
+        tokens.reference_logprobs = collect("reference", "logprobs")
     if whole_kl:
         tokens.full_kl = []
     models.prepare_images(tree.prompt for tree in trees)
@@ -112,7 +118,8 @@ def _remove_copies(trees: Sequence[Tree]) -> tuple[list[Tree], list[int], list[i
     for tree in trees:
         keys = list(zip(tree.responses, tree.inserts, strict=True))
         firsts = sorted({keys.index(key) for key in keys})
-        distinct += [len(copies) + index for index in firsts]
-        copies += [len(distinct) - len(firsts) + firsts.index(keys.index(key)) for key in keys]
+        new_indices = {first: len(distinct) + number for number, first in enumerate(firsts)}
+        distinct += [len(copies) + first for first in firsts]
+        copies += [new_indices[keys.index(key)] for key in keys]
         reduced.append(tree if len(firsts) == len(keys) else tree.select(firsts))
     return reduced, distinct, copies

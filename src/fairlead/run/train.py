@@ -160,12 +160,7 @@ def _build_and_train(
     phases = PhaseTimer()
     report = messages.log if ranks.is_main_process else ignore_message
     torch.set_num_threads(ranks.broadcast(torch.get_num_threads))
-    for key, value in (("model.path", recipe.model.path), ("data.path", recipe.data.path)):
-        is_loaded = (inputs.model if key == "model.path" else inputs.data) is not None
-        if value is not None and not is_loaded and not resolved.is_chosen(key):
-            report(f"using the recipe's default {value}; override it with {key}=...")
-            if key == "data.path":
-                require_prepared(str(value))
+    _report_default_paths(resolved, inputs, report)
     progress = ProgressLines(quiet=not (ranks.is_main_process and recipe.tracking.console))
     manifest = dict[str, Any]()
     hashes = dict[str, dict[str, str]]()
@@ -177,7 +172,7 @@ def _build_and_train(
     inputs = replace(inputs, revisions=ranks.broadcast(lambda: get_revisions(hashes)))
     is_length_automatic = bool(recipe.auto) and not resolved.is_chosen("data.max_length")
     with gc_disabled():
-        stage, notes = assemble(
+        stage, assembly_notes = assemble(
             recipe, algorithm, inputs, directory.path, report, ranks, progress, is_length_automatic=is_length_automatic
         )
     phases.add({"loading": phases.seconds})
@@ -185,25 +180,26 @@ def _build_and_train(
     if inputs.model is not None and ranks.size == 1:
         remember_start(inputs.model, stage.models, directory.path, hashes["model"]["sha256"])
     precision = ranks.broadcast(lambda: _choose_precision(stage, manifest))
-    warnings = (*resolved.warnings, *describe_unpinned(recipe, inputs))
-    notes = (*map(messages.WarningText, warnings), *describe_inherited(resolved), *notes)
+    warnings = [*resolved.warnings, *describe_unpinned(recipe, inputs)]
+    notes = [*map(messages.WarningText, warnings), *describe_inherited(resolved), *assembly_notes]
     if upgrade := describe_upgrade(manifest):
-        notes = (*notes, *upgrade)
+        notes += upgrade
         RolloutStore(directory.rounds).drop_unfinished_chunks()
     if precision == "medium":
-        notes = (*notes, "matmuls round their inputs to bfloat16 (model.matmul_precision=medium)")
+        notes.append("matmuls round their inputs to bfloat16 (model.matmul_precision=medium)")
     for note in notes:
         report(note)
     with use_matmul_precision(precision), stage.toolbox or contextlib.nullcontext():
         if not ranks.broadcast(lambda: bool(manifest)):
             stage = raise_length_limit(stage, resolved)
         retained = load_retained_prompts(stage)
-        fresh = [key for key in recipe.auto if is_pending(recipe, key)]
-        source = add_steering(algorithm.source(stage), stage, fresh)
+        pending_keys = [key for key in recipe.auto if is_pending(recipe, key)]
+        source = add_steering(algorithm.source(stage), stage, pending_keys)
         stage.num_steps = source.num_steps
-        evaluate = algorithm.evaluation(stage) if stage.is_evaluated else dict
+        evaluate = algorithm.evaluation(stage) if stage.is_evaluated else _skip_evaluation
         stage.note_pace(source.num_steps)
-        stage.notes += [describe_anchor(anchor)] if (anchor := find_anchor(algorithm, stage)) else []
+        if anchor := find_anchor(algorithm, stage):
+            stage.notes.append(describe_anchor(anchor))
         stage.notes += estimate_judge_cost(stage, source)
         for note in stage.notes:
             report(note)
@@ -223,6 +219,21 @@ def _build_and_train(
         shutil.rmtree(directory.path / reference.FOLDER_NAME, ignore_errors=True)
     model, tokenizer = hand_over(stage, inputs)
     return RunResult(directory.path, summary, model, tokenizer)
+
+
+def _report_default_paths(resolved: ResolvedRecipe, inputs: PythonInputs, report: Callable[[str], None]) -> None:
+    """Say if the run uses the example model or data of its recipe, because the user has named none."""
+    model_path = resolved.recipe.model.path
+    if model_path is not None and inputs.model is None and not resolved.is_chosen("model.path"):
+        report(f"using the recipe's default {model_path}; override it with model.path=...")
+    data_path = resolved.recipe.data.path
+    if data_path is not None and inputs.data is None and not resolved.is_chosen("data.path"):
+        report(f"using the recipe's default {data_path}; override it with data.path=...")
+        require_prepared(str(data_path))
+
+
+def _skip_evaluation() -> dict[str, float]:
+    return {}
 
 
 def evaluate_stage(resolved: ResolvedRecipe, inputs: PythonInputs, folder: Path) -> dict[str, float]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import math
 import shutil
 from collections.abc import Callable, Sequence
@@ -76,13 +75,10 @@ class Trainer:
         stage.step = lambda: self._clock.step
         self._log = MetricsLog(directory, log_every=train.log_every, device=models.device.type)
         self._patience = EarlyStopping(self._best_metric, train.early_stopping_patience)
-        is_precise = models.full_precision or (models.multiplies_in or models.causal.dtype) == torch.float16
-        is_precise = is_precise and stage.recipe.common.engine == stage.recipe.common.local_engine  # Servers may round.
-        max_mismatch = MAX_MISMATCH if is_precise else MAX_BFLOAT16_MISMATCH
         self._alarms = Alarms(
             directory,
             messages.warn if is_main else ignore_message,
-            max_mismatch=math.inf if stage.recipe.common.sample_ahead else max_mismatch,
+            max_mismatch=_choose_max_mismatch(stage),
             read_preferred=lambda: [str(each.response) for each in list_preferred(stage)],
         )
         self._movement = MovementCheck(stage, self._alarms.raise_alarm)
@@ -98,10 +94,11 @@ class Trainer:
             "alarms": self._alarms,
             "movement": self._movement,
             "batch_limits": models.batch_limits,
-            **({} if self._scale is None else {"loss_scale": self._scale}),
         }
+        if self._scale is not None:
+            parts["loss_scale"] = self._scale
         self._state = RunState(models.state(), self._optimizer, parts, stage.ranks)
-        self._checkpointer = parts["checkpointer"] = Checkpointer(
+        self._checkpointer = Checkpointer(
             directory.checkpoints,
             self._state,
             every=train.save_every,
@@ -109,6 +106,7 @@ class Trainer:
             best=self._best_metric,
             pinned_step=lambda: self._monitor.best_step,
         )
+        parts["checkpointer"] = self._checkpointer
         self._candidates = Candidates(stage, self._checkpointer)
         self._retention: Retention | None = None
         if retained:
@@ -146,13 +144,20 @@ class Trainer:
             total_seconds = earlier_seconds + self._stage.phases.seconds
             shares = self._stage.phases.compute_shares() | {"performance/total_seconds": total_seconds}
             summary = build_summary(self._directory, self._algorithm.name, self._clock, status, stop_reason, shares)
-            summary |= {"verdict": verdict} if verdict else {}
-            if self._stage.ranks.is_main_process:
-                # A failure to write the summary must not hide the error that ended the run.
-                with contextlib.suppress(*(() if status == "finished" else (RunError,))):
-                    self._directory.write_json("summary.json", summary)
+            if verdict:
+                summary["verdict"] = verdict
+            self._write_summary(summary, is_finished=status == "finished")
         self._candidates.remove()
         return summary
+
+    def _write_summary(self, summary: dict[str, Any], *, is_finished: bool) -> None:
+        if not self._stage.ranks.is_main_process:
+            return
+        try:
+            self._directory.write_json("summary.json", summary)
+        except RunError:
+            if is_finished:  # Otherwise this error would hide the one that ended the run.
+                raise
 
     def _resume(self) -> bool:
         """Load the newest checkpoint, remove what was logged after it, and return whether there was one."""
@@ -249,11 +254,27 @@ class Trainer:
         return reason
 
 
+def _choose_max_mismatch(stage: RunContext) -> float:
+    """Return by how much the sampler's log-probabilities may differ from the trainer's before an alarm is raised."""
+    settings = stage.recipe.common
+    models = stage.models
+    if settings.sample_ahead:
+        return math.inf
+    if settings.engine != settings.local_engine:  # Servers may round.
+        return MAX_BFLOAT16_MISMATCH
+    if models.full_precision or (models.multiplies_in or models.causal.dtype) == torch.float16:
+        return MAX_MISMATCH
+    return MAX_BFLOAT16_MISMATCH
+
+
 def _load_checkpoint(directory: RunDirectory, state: RunState, ranks: Ranks, report: Callable[[str], None]) -> bool:
     """Load the newest intact checkpoint on all ranks, and return whether there was one."""
-    name = ranks.broadcast(
-        lambda: (folder := find_latest_checkpoint(directory.checkpoints, messages.warn)) and folder.name
-    )
+
+    def find_name() -> str | None:
+        folder = find_latest_checkpoint(directory.checkpoints, messages.warn)
+        return None if folder is None else folder.name
+
+    name = ranks.broadcast(find_name)
     if name is None:
         return False
     if warning := state.load(directory.checkpoints / name):
@@ -281,8 +302,11 @@ def _schedule_evaluation(
     every = recipe.train.eval_every
 
     def evaluate_if_due(step: int) -> dict[str, float]:
-        # The number of steps is read each time, because a source may end early.
-        is_due = step == source.num_steps or (every is not None and step % every == 0)
-        return evaluate() if (is_due if step else not is_resumed) else {}
+        if step == 0:
+            is_due = not is_resumed
+        else:
+            is_last = step == source.num_steps  # This is read each time, because a source may end early.
+            is_due = is_last or (every is not None and step % every == 0)
+        return evaluate() if is_due else {}
 
     return evaluate_if_due

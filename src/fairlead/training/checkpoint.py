@@ -159,10 +159,12 @@ class RunState:
                 part.load_state_dict(state[name])
         before = manifest.get("ranks", 1)
         now = self.ranks.size
+        if before == now:
+            return ""
         return (
             f"the number of ranks changed from {before} to {now}: the resumed run is not bit-identical to an "
             "uninterrupted one"
-        ) * (before != now)
+        )
 
 
 def read_manifest(folder: Path) -> dict[str, Any]:

@@ -38,8 +38,11 @@ def backward(
 
     ``added`` is a regulariser's pass with its micro-batches, which the other passes do not see.
     """
-    added_passes = [added[0]] if added else []
-    added_batches = added[1] if added else []
+    added_passes: list[Pass] = []
+    added_batches: Sequence[TokenBatch] = []
+    if added is not None:
+        added_pass, added_batches = added
+        added_passes.append(added_pass)
     counts = ranks.sums(total_counts([*micro_batches, *added_batches]))
     _check_counts(passes, counts, step)
     pass_metrics: dict[int, Metrics] = {}

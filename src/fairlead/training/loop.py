@@ -98,7 +98,8 @@ def run(
             added = None
             if regulariser is not None and regulariser.is_active:
                 added = (regulariser.model_pass, regulariser.build_batches(clock.step))
-            torch.manual_seed(stream_key(seed, "dropout", clock.step, *([ranks.rank] if ranks.rank else ())))
+            rank_key = [ranks.rank] if ranks.rank else []  # Rank 0 has the dropout masks of a single process.
+            torch.manual_seed(stream_key(seed, "dropout", clock.step, *rank_key))
             return backward(models, passes, micro_batches, ranks, step=clock.step, loss_scale=factor, added=added)
 
         metrics = _accumulate_within_memory(accumulate, micro_batches, source, optimizer, budget, clock.step, ranks)
@@ -121,7 +122,8 @@ def run(
             metrics["grad_norm"] = norm
         else:
             metrics["learning_rate"] = optimizer.skip()
-        clock.tokens += int(ranks.sums({"tokens": sum(batch.num_tokens for batch in micro_batches)})["tokens"])
+        local_tokens = sum(batch.num_tokens for batch in micro_batches)
+        clock.tokens += int(ranks.sums({"tokens": local_tokens})["tokens"])
         metrics |= source.after_step(metrics)
         notify(metrics | measure(clock.step))
         if stop():
@@ -157,7 +159,8 @@ def _accumulate_within_memory(
             )
         optimizer.skip()  # Drop the gradients of the failed attempt.
         devices.release_memory()
-        before = after = _count_micro_batches(micro_batches, ranks)
+        before = _count_micro_batches(micro_batches, ranks)
+        after = before
         while after == before and budget.halve(step):
             micro_batches = source.remake()
             after = _count_micro_batches(micro_batches, ranks)

@@ -69,7 +69,10 @@ class Inspection:
         """The first line of the output, which names the record type and the alternatives to it."""
         kind = self.measures.kind
         number = self.measures.records
-        headline = f"{self.target}: {number:,} {PLURALS[KINDS[kind]].removesuffix('s' * (number == 1))} ({kind})"
+        noun = PLURALS[KINDS[kind]]
+        if number == 1:
+            noun = noun.removesuffix("s")
+        headline = f"{self.target}: {number:,} {noun} ({kind})"
         headline += f", dropped {dropped:,}" if (dropped := self.counts.dropped.total()) else ""
         return f"{headline}; can also be read with --as {'|'.join(self.others)}" if self.others else headline
 
@@ -262,7 +265,12 @@ def _print_run(console: Console, run: DisplayedText, *, is_last: bool) -> None:
 def _choose_style(piece: Piece) -> str:
     if piece.is_left_out:
         return "italic"
-    return " ".join(["reverse"] * piece.is_special + ["dim"] * (not piece.is_learned)) or "none"
+    styles: list[str] = []
+    if piece.is_special:
+        styles.append("reverse")
+    if not piece.is_learned:
+        styles.append("dim")
+    return " ".join(styles) or "none"
 
 
 # --- HTML page -----------------------------------------------------------------------------------------------------

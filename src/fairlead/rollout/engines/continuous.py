@@ -7,7 +7,7 @@ same bits. Keyed random numbers make the texts independent of the schedule, up t
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
@@ -121,7 +121,7 @@ class ContinuousBatch:
         size = self._turns.size if self._turns else len(requests)
         longest = self._sampling.max_new_tokens
         stops = Stops(self._renderer, self._sampling.stop, size)
-        numbers: dict[int, int] = {}  # The row of each item in `stops`.
+        stop_rows: dict[int, int] = {}  # The row of each item in `stops`.
         self._requests = {request.item: request for request in requests}
         waiting = deque(requests)
         draw = None
@@ -132,21 +132,14 @@ class ContinuousBatch:
             if draw is None:
                 draw = self._prepare_draws(items)
                 for item in items:
-                    numbers.setdefault(item, len(numbers))
+                    stop_rows.setdefault(item, len(stop_rows))
             steps = [draw(logits)]
             room = longest - max(self._requests[item].used + len(self._rows[item].response.ids) for item in items)
             for _ in range(min(interval, room) - 1):
                 steps.append(draw(self._decoder.step(steps[-1], (), waiting)))
             tokens: list[list[int]] = torch.stack(steps).tolist()
-            for ids in tokens:
-                new_tokens = {item: token for item, token in zip(items, ids, strict=True) if item in self._rows}
-                if self._sampling.stop and new_tokens:
-                    stops.stopped.clear()  # An episode may have continued after a stop string.
-                    stops.add([numbers[item] for item in new_tokens], list(new_tokens.values()))
-                for item, token in new_tokens.items():
-                    if length := self._append(item, token, is_stopped=numbers[item] in stops.stopped):
-                        advance(1 - length / longest)
-                advance(len(new_tokens) / longest)
+            for step_tokens in tokens:
+                self._record_step(dict(zip(items, step_tokens, strict=True)), stops, stop_rows, advance)
             finished = {item for item in items if item not in self._rows}
             if self._turns is not None:
                 self._submit_turns(self._turns)
@@ -161,6 +154,21 @@ class ContinuousBatch:
             logits = self._decoder.step(steps[-1], finished, waiting)
             if finished or len(logits) != len(items):
                 draw = None
+
+    def _record_step(
+        self, tokens: Mapping[int, int], stops: Stops, stop_rows: Mapping[int, int], advance: Advance
+    ) -> None:
+        """Append each item's token to its response, unless that has ended. Progress is counted in responses."""
+        longest = self._sampling.max_new_tokens
+        new_tokens = {item: token for item, token in tokens.items() if item in self._rows}
+        if self._sampling.stop and new_tokens:
+            stops.stopped.clear()  # An episode may have continued after a stop string.
+            stops.add([stop_rows[item] for item in new_tokens], list(new_tokens.values()))
+        for item, token in new_tokens.items():
+            final_length = self._append(item, token, is_stopped=stop_rows[item] in stops.stopped)
+            if final_length:
+                advance(1 - final_length / longest)
+        advance(len(new_tokens) / longest)
 
     def _submit_turns(self, turns: Turns) -> None:
         if not self._ended:

@@ -63,6 +63,17 @@ def find_anchor(algorithm: Algorithm[Any], stage: RunContext) -> Term | None:
     return replace(anchor, weight=anchor.weight / stage.opened["start_loss"])
 
 
+def read_calibration(stage: RunContext) -> dict[str, Any]:
+    """Return the content of a resumed run's safeguards.json, or an empty dict. All ranks must call this together."""
+
+    def read() -> dict[str, Any]:
+        if not (stage.folder / FILE_NAME).is_file():
+            return {}
+        return RunDirectory(stage.folder).read_json(FILE_NAME)
+
+    return stage.ranks.broadcast(read)
+
+
 def _find_start_loss(stage: RunContext) -> float:
     """Return the starting model's nats per token on preferred responses. A resumed run reads the stored value.
 
@@ -71,12 +82,13 @@ def _find_start_loss(stage: RunContext) -> float:
     """
     directory = RunDirectory(stage.folder)
     ranks = stage.ranks
-    if stored := ranks.broadcast(lambda: (stage.folder / FILE_NAME).is_file() and directory.read_json(FILE_NAME)):
+    if stored := read_calibration(stage):
         return stored["start_loss"]
     with stage.progress("calibrating the safeguards"):
         rows = score_preferred(stage)
     sums = ranks.sums({"loss": -sum(float(row.sum()) for row in rows), "tokens": sum(map(len, rows))})
-    loss = round(min(max(sums["loss"] / max(1, sums["tokens"]), MIN_START_LOSS), MAX_START_LOSS), 2)
+    loss_per_token = sums["loss"] / max(1, sums["tokens"])
+    loss = round(min(max(loss_per_token, MIN_START_LOSS), MAX_START_LOSS), 2)
     if ranks.is_main_process and stage.folder.is_dir():
         directory.write_json(FILE_NAME, {"start_loss": loss})
     return loss

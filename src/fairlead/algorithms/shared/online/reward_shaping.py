@@ -28,25 +28,28 @@ class NoKLSettings(ShapingSettings):
 
 @dataclass(frozen=True, slots=True)
 class Moments:
-    """Running mean and variance, updated one batch at a time with ``moments | values`` (Chan et al. 1979)."""
+    """Running mean and variance, updated one batch at a time (Chan et al. 1979)."""
 
     number: int = 0
     mean: float = 0.0
     squares: float = 0.0
     """The sum of squared deviations from the mean."""
 
-    def __or__(self, values: Tensor) -> Moments:
+    def add(self, values: Tensor) -> Moments:
+        """Return the moments of the earlier values together with these."""
         values = values.double()
         number = len(values)
         mean = float(values.mean())
         squares = float(((values - mean) ** 2).sum())
-        total = self.number + len(values)
+        total = self.number + number
         shift = mean - self.mean
         return Moments(
             total,
             self.mean + shift * number / total,
             self.squares + squares + shift**2 * self.number * number / total,
         )
+
+    __or__ = add
 
     @property
     def deviation(self) -> float:
@@ -101,56 +104,47 @@ class Shaper:
         settings = self._settings
         lengths = torch.tensor(experience.lengths)
         inside = torch.arange(int(lengths.max()))[None] < lengths[:, None]
-        scores, scale, moments = self._normalize_scores(experience)
+        scores, scale, moments = self._scale_scores(experience.adjusted_scores)
+        scores = self._clip_and_penalise(scores, experience.finished)
         kl, kl_metrics = self._compute_kl(experience, inside)
-        dense_rewards = experience.tokens.dense_rewards
         kl_coef = 0.0 if settings.use_kl_loss else self._kl_coef
-        # The score of a dense reward is the sum over its tokens, so it must not be added again at the last token.
-        final_rewards = scores if dense_rewards is None else scores - experience.scores / scale
-        token_rewards = None if dense_rewards is None else pad_responses(dense_rewards) / scale
+        final_rewards = scores
+        token_rewards = None
+        if experience.tokens.dense_rewards is not None:
+            token_rewards = pad_responses(experience.tokens.dense_rewards) / scale
+            # The score of a dense reward is the sum over its tokens, so it must not be added again at the last token.
+            final_rewards = scores - experience.scores / scale
         rewards = shaped_rewards(final_rewards, kl, lengths, kl_coef=kl_coef, dense=token_rewards)
-        self._next_state = self._next_kl_coef(kl_metrics.get("objective/kl", 0.0), len(scores)), moments
-        is_scored = ~experience.scores.isnan()
-        raw_scores = experience.scores[is_scored]
-        metrics = kl_metrics | {
-            "objective/scores": float(experience.scores[is_scored].mean()),
-            "objective/scores_std": float(experience.scores[is_scored].std()) if int(is_scored.sum()) > 1 else 0.0,
-            "objective/scores_differing": float((raw_scores != raw_scores.mode().values).float().mean())
-            if len(raw_scores)
-            else 0.0,
-            "objective/rlhf_reward": float(rewards.sum(1)[is_scored].mean()),
-            **{
-                f"objective/scores/{name}": float(values[is_scored].mean()) for name, values in experience.parts.items()
-            },
-            **{
-                f"safeguards/{name}": float(values[is_scored].mean()) for name, values in experience.adjustments.items()
-            },
-            "objective/kl_coef": self._kl_coef,
-        }
+        next_kl_coef = self._next_kl_coef(kl_metrics.get("objective/kl", 0.0), len(scores))
+        self._next_state = next_kl_coef, moments
+        metrics = kl_metrics | _compute_score_metrics(experience, rewards) | {"objective/kl_coef": self._kl_coef}
         return ShapedRewards(rewards, scores, lengths, inside, metrics)
 
     def finish_round(self) -> None:
         assert self._next_state is not None
         self._kl_coef, self._moments = self._next_state
 
-    def _normalize_scores(self, experience: Experience) -> tuple[Tensor, float, Moments]:
-        """Return the scaled, clipped and penalised scores, their divisor, and the moments after this round."""
+    def _scale_scores(self, scores: Tensor) -> tuple[Tensor, float, Moments]:
+        """Return the scaled scores, their divisor, and the moments after this round."""
         settings = self._settings
-        scores = experience.adjusted_scores
-        previous = self._moments
-        scale = 1.0
-        moments = previous | scores[~scores.isnan()]
-        if settings.reward_scaling != "none":
-            first = previous if previous.number else moments
-            current = Moments() | scores[~scores.isnan()]
-            used = {"running": moments, "first": first, "round": current}[settings.reward_scaling]
-            moments = first if settings.reward_scaling == "first" else moments
-            scale = max(used.deviation, 1e-8) if used.deviation else 1.0
-            scores = (scores - used.mean if settings.reward_center else scores) / scale
+        valid_scores = scores[~scores.isnan()]
+        moments = self._moments
+        if settings.reward_scaling != "first" or not moments.number:
+            moments = moments.add(valid_scores)
+        if settings.reward_scaling == "none":
+            return scores, 1.0, moments
+        used = Moments().add(valid_scores) if settings.reward_scaling == "round" else moments
+        scale = max(used.deviation, 1e-8) if used.deviation else 1.0
+        if settings.reward_center:
+            scores = scores - used.mean
+        return scores / scale, scale, moments
+
+    def _clip_and_penalise(self, scores: Tensor, finished: Tensor) -> Tensor:
+        settings = self._settings
         if settings.reward_clip is not None:
             scores = scores.clamp(-settings.reward_clip, settings.reward_clip)
-        truncated = (~experience.finished).float()
-        return scores - settings.reward_baseline - settings.missing_eos_penalty * truncated, scale, moments
+        truncated = (~finished).float()
+        return scores - settings.reward_baseline - settings.missing_eos_penalty * truncated
 
     def _compute_kl(self, experience: Experience, inside: Tensor) -> tuple[Tensor, dict[str, float]]:
         """Return the KL that is penalised at each token [S, T], and the KL metrics."""
@@ -186,3 +180,25 @@ class Shaper:
             self._kl_coef = float(state["kl_coef"])
         number, mean, squares = state["moments"]
         self._moments = Moments(int(number), float(mean), float(squares))
+
+
+def _compute_score_metrics(experience: Experience, rewards: Tensor) -> dict[str, float]:
+    """Summarise the raw scores, their parts and the shaped ``rewards`` [S, T] of the responses that have a score."""
+    is_scored = ~experience.scores.isnan()
+    scores = experience.scores[is_scored]
+    deviation = 0.0
+    differing_share = 0.0
+    if len(scores) > 1:
+        deviation = float(scores.std())
+        differing_share = float((scores != scores.mode().values).float().mean())
+    metrics = {
+        "objective/scores": float(scores.mean()),
+        "objective/scores_std": deviation,
+        "objective/scores_differing": differing_share,
+        "objective/rlhf_reward": float(rewards.sum(1)[is_scored].mean()),
+    }
+    for name, values in experience.parts.items():
+        metrics[f"objective/scores/{name}"] = float(values[is_scored].mean())
+    for name, values in experience.adjustments.items():
+        metrics[f"safeguards/{name}"] = float(values[is_scored].mean())
+    return metrics

@@ -178,17 +178,24 @@ class RolloutSource:
         if estimate.keep is not None and estimate.experience is None:
             self._collector.store.select(number, [bool(kept) for kept in estimate.keep])
         if not self._position:
-            mean, margin = mean_with_margin(experience.by_prompt(experience.scores))
-            self.ended = self.ended or self._plateau.after_round(mean, margin)
-            seconds = {f"performance/seconds_{phase}": duration for phase, duration in self._collector.seconds.items()}
-            self._metrics |= compute_rollout_metrics(experience) | shaped.metrics | dict(estimate.metrics) | seconds
-            self._metrics |= {"objective/scores_margin": margin, "rollout/round": float(number)}
-            if number == 0:
-                self._stage.warn_of_truncation(self._metrics["rollout/finished"])
+            self._record_round(number, experience, {**shaped.metrics, **estimate.metrics})
         training_data = estimate.experience or experience
-        return _Round(
-            number, training_data, estimate, _group_kept_responses(training_data, estimate.keep, self._epochs)
-        )
+        passes = _group_kept_responses(training_data, estimate.keep, self._epochs)
+        return _Round(number, training_data, estimate, passes)
+
+    def _record_round(self, number: int, experience: Experience, metrics: Mapping[str, float]) -> None:
+        """Keep the metrics of a new round for its first step, and check whether the score has stopped rising."""
+        mean, margin = mean_with_margin(experience.by_prompt(experience.scores))
+        if not self.ended:
+            self.ended = self._plateau.after_round(mean, margin)
+        self._metrics |= compute_rollout_metrics(experience)
+        self._metrics |= metrics
+        for phase, duration in self._collector.seconds.items():
+            self._metrics[f"performance/seconds_{phase}"] = duration
+        self._metrics["objective/scores_margin"] = margin
+        self._metrics["rollout/round"] = float(number)
+        if number == 0:
+            self._stage.warn_of_truncation(self._metrics["rollout/finished"])
 
     def _choose_refill(self, number: int, experience: Experience, attempts: int) -> list[Prompt]:
         """Return as many other prompts as should replace those that teach nothing, at the share found so far."""
@@ -221,29 +228,33 @@ class RolloutSource:
         settings = self._stage.settings
         return Pace(settings.lr_decay_per_round**self._round_number, settings.reset_optimizer and self._position == 1)
 
-    def _build_minibatch(self, current: _Round, position: int) -> list[TokenBatch]:
-        starts = [0, *accumulate(self._count_steps(current))]
-        epoch = bisect_right(starts, position) - 1
-        index = position - starts[epoch]
-        seed = self._stage.recipe.seed
-        experience = current.experience
+    def _select_groups(self, current: _Round, position: int) -> dict[int, list[int]]:
+        """Return the prompts of a round's step at ``position``, each with the responses to train on."""
+        epoch_starts = [0, *accumulate(self._count_steps(current))]
+        epoch = bisect_right(epoch_starts, position) - 1
         responses_by_prompt = current.passes[epoch]
         prompts = list(responses_by_prompt)
-        order = permutation(stream_key(seed, "minibatch", current.number, epoch), len(prompts))
-        batch_prompts = [prompts[i] for i in order[index * self._batch_size : (index + 1) * self._batch_size]]
+        key = stream_key(self._stage.recipe.seed, "minibatch", current.number, epoch)
+        shuffled = [prompts[index] for index in permutation(key, len(prompts))]
+        first = (position - epoch_starts[epoch]) * self._batch_size
+        return {prompt: responses_by_prompt[prompt] for prompt in shuffled[first : first + self._batch_size]}
+
+    def _build_minibatch(self, current: _Round, position: int) -> list[TokenBatch]:
+        experience = current.experience
+        responses_by_prompt = self._select_groups(current, position)
         all_responses = [response for tree in experience.trees for response in tree.responses]
         all_inserts = [inserts for tree in experience.trees for inserts in tree.inserts]
-        owners = {response: prompt for prompt in batch_prompts for response in responses_by_prompt[prompt]}
-        selected = [responses_by_prompt[prompt] for prompt in batch_prompts]
-        tokens = current.estimate.tokens
+        owners = {response: prompt for prompt, responses in responses_by_prompt.items() for response in responses}
+        selected = list(responses_by_prompt.values())
+        tokens = dict(current.estimate.tokens)
         if self.is_warming_up:
-            tokens = {**tokens, "advantages": [torch.zeros_like(row) for row in tokens["advantages"]]}
+            tokens["advantages"] = [torch.zeros_like(row) for row in tokens["advantages"]]
         removed_counts: Mapping[str, float] = {}
         if self._skips_redundant:
             reduction = remove_redundant(selected, all_responses, tokens["advantages"], all_inserts)
             selected = reduction.groups
             removed_counts = reduction.removed_counts
-            tokens = {**tokens, "advantages": reduction.advantages}
+            tokens["advantages"] = reduction.advantages
 
         def build_tree(indices: Sequence[int]) -> Tree:
             prompt = experience.trees[owners[indices[0]]].prompt
@@ -257,24 +268,23 @@ class RolloutSource:
                 for responses in selected
                 for group in group_responses(build_tree(responses), budget, packed=packed)
             ]
-        parts = [(build_tree(responses), responses) for responses in selected]
-        sizes = [tree.num_tokens for tree, _ in parts]
+        trees = [build_tree(responses) for responses in selected]
+        sizes = [tree.num_tokens for tree in trees]
         groups = group_step_items(sizes, budget, packed=packed, share=self._stage.ranks.split_by_size)
         batches: list[TokenBatch] = []
         for group in groups:
-            responses = [i for part in group for i in parts[part][1]]
-            batches.append(
-                self._collate(
-                    [parts[part][0] for part in group],
-                    {name: [rows[i] for i in responses] for name, rows in tokens.items()},
-                    packed=packed,
-                    pad_id=self._stage.pad_id,
-                    support=experience.support_of(responses),
-                )
+            responses = [response for index in group for response in selected[index]]
+            batch = self._collate(
+                [trees[index] for index in group],
+                {name: [rows[response] for response in responses] for name, rows in tokens.items()},
+                packed=packed,
+                pad_id=self._stage.pad_id,
+                support=experience.support_of(responses),
             )
             if 0 in group:  # Exactly one micro-batch of one rank accounts for the removed responses.
                 for unit, count in removed_counts.items():
-                    batches[-1].counts[unit] += count
+                    batch.counts[unit] += count
+            batches.append(batch)
         if self.mixed is not None:
             batches += self.mixed.batches(self._step - 1)
         return batches

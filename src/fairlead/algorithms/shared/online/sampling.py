@@ -79,7 +79,8 @@ def build_collector(
     engine = sampler or open_round_sampler(stage)
     safeguards = None
     if stage.open_safeguards is not None:
-        safeguards = stage.opened["safeguards"] = stage.open_safeguards(stage, reward, prompts, sampler)
+        safeguards = stage.open_safeguards(stage, reward, prompts, sampler)
+        stage.opened["safeguards"] = safeguards
         stage.notes.append(safeguards.calibration.describe())
     collector = Collector(
         sampler=engine,
