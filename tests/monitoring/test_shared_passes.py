@@ -5,6 +5,7 @@ import torch
 from tests.algorithms.test_redundancy import score_letter
 from tests.monitoring.test_probe_size import TASK
 
+from fairlead.algorithms import find
 from fairlead.algorithms.shared.probe import compute_logprobs, compute_response_logprobs, merge_by_prompt
 from fairlead.conformance.case import prompts
 from fairlead.conformance.staged import assemble_run
@@ -36,3 +37,23 @@ def test_the_baseline_reuses_the_safeguards_pass_over_the_chosen_responses(tmp_p
         assert reused.logprobs == pytest.approx(separate.logprobs, abs=1e-5)
         assert reused.dependence == pytest.approx(separate.dependence, abs=1e-5)
     assert len(stage.opened["preferred_logprobs"]) == 2
+
+
+@pytest.mark.parametrize("is_moved", [False, True])
+def test_the_first_evaluation_reuses_the_reference_only_if_the_policy_equals_it(tmp_path, is_moved):
+    rows = [{"prompt": prompt, "chosen": "c", "rejected": "a"} for prompt in ("a b", "b c", "c a")]
+    run = assemble_run(TASK, "dpo", {"train.steps": 1, "train.micro_batch_tokens": 16}, rows * 4, tmp_path)
+    stage = run.stage
+    stage.eval_records = stage.records
+    evaluate = find("dpo").evaluation(stage)
+    if is_moved:
+        run.move()
+    calls = []
+    stage.models.register_forward_hook(lambda *_: calls.append(None))
+    metrics = evaluate()
+    num_passes = len(calls)
+    calls.clear()
+    stage.step = lambda: 1
+    assert evaluate() == metrics
+    assert len(calls) > 1
+    assert num_passes == (len(calls) if is_moved else 1)

@@ -117,28 +117,46 @@ def evaluate(
     micro_batches: Iterable[TokenBatch],
     ranks: Ranks = SINGLE_PROCESS,
     observe: Callable[[int, Outputs, TokenBatch], None] = lambda *_: None,
+    *,
+    is_untrained: bool = False,
 ) -> dict[str, float]:
     """Compute the training losses and metrics over all ``micro_batches``, without gradients.
 
     The micro-batches are dealt out to the ranks in turn. ``observe`` receives the index of each micro-batch, its
     outputs and the batch itself.
+
+    A policy that ``is_untrained`` is usually its own reference. If the first micro-batch confirms that bit for bit, the
+    others take their log-probabilities from the reference instead of computing them again.
     """
     batches = list(islice(micro_batches, ranks.rank, None, ranks.size))
     counts = ranks.sums(total_counts(batches))
     pass_metrics: list[Metrics] = []
+    matches_reference = False
     models.eval()
     try:
         with models.gathered_weights():
             for turn, batch in enumerate(_prepare_batches(models, passes, batches, ranks)):
                 batch = batch.to(models.device)
                 for model_pass in select_passes(passes, batch):
+                    reference = _get_reference_outputs(model_pass, batch) if is_untrained else None
+                    known = reference if matches_reference else None
                     with models.use(model_pass.role):
-                        _, metrics, outputs = _compute_loss(models, model_pass, batch, counts)
+                        _, metrics, outputs = _compute_loss(models, model_pass, batch, counts, known)
+                    if turn == 0 and reference is not None:
+                        matches_reference = torch.equal(outputs.logprobs, reference.logprobs)
                     pass_metrics.append(metrics)
                     observe(turn * ranks.size + ranks.rank, outputs, batch)
     finally:
         models.train()
     return _reduce_metrics(_to_floats(pass_metrics), ranks)
+
+
+def _get_reference_outputs(model_pass: Pass, batch: TokenBatch) -> Outputs | None:
+    """Return the reference's log-probabilities, if the batch has them and the pass needs no other outputs."""
+    logprobs: torch.Tensor | None = getattr(batch, "reference_logprobs", None)
+    if logprobs is None or model_pass.role != "policy" or model_pass.needs != {"logprobs"}:
+        return None
+    return Outputs(logprobs=logprobs)
 
 
 def _to_floats(pass_metrics: Collection[Metrics]) -> list[Metrics]:
@@ -197,10 +215,11 @@ def total_counts(batches: Sequence[TokenBatch]) -> dict[str, float]:
 
 
 def _compute_loss(
-    models: Models, model_pass: Pass, batch: TokenBatch, counts: Mapping[str, float]
+    models: Models, model_pass: Pass, batch: TokenBatch, counts: Mapping[str, float], outputs: Outputs | None = None
 ) -> tuple[torch.Tensor, Metrics, Outputs]:
     """Return one pass's contribution to the step's loss, with its metrics and outputs. This does not synchronise."""
-    outputs = models(batch, model_pass.needs, model_pass.temperature, uniform=model_pass.same_weight_per_token)
+    if outputs is None:
+        outputs = models(batch, model_pass.needs, model_pass.temperature, uniform=model_pass.same_weight_per_token)
     metrics: Metrics = {}
     losses: list[torch.Tensor] = []
     for term in model_pass.terms:

@@ -307,7 +307,9 @@ class RunContext(Generic[S]):
         def run() -> tuple[dict[str, float], HeldoutCollector]:
             collector = HeldoutCollector(self.ranks, **options)
             with self.progress("evaluation"):
-                return evaluate(self.models, passes, batches(), self.ranks, collector.add), collector
+                is_untrained = self.step() == 0
+                metrics = evaluate(self.models, passes, batches(), self.ranks, collector.add, is_untrained=is_untrained)
+            return metrics, collector
 
         def measure() -> dict[str, float]:
             metrics, collector = self.run_within_memory("evaluating", run)
