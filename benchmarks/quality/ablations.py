@@ -85,7 +85,7 @@ def measure_arm(task: str, arm: str, seed: int, data: Path) -> dict[str, Any]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--tasks", nargs="+", choices=TASKS, default=["reviews", "science", "stories"])
+    parser.add_argument("--tasks", nargs="+", choices=TASKS, default=["articles", "reviews", "science", "stories"])
     parser.add_argument("--arms", nargs="+", choices=CHANGES, default=list(CHANGES))
     parser.add_argument("--seeds", nargs="+", type=int, default=[0])
     parser.add_argument("--work", type=Path, default=Path("runs/bench-ablations"))
