@@ -114,7 +114,7 @@ def test_an_interruption_of_the_check_skips_only_the_check(run, tmp_path, monkey
         assert (tmp_path / "runs/dpo/model/model.safetensors").is_file()
         raise error
 
-    monkeypatch.setattr(ResponseCheck, "_measure", fail)
+    monkeypatch.setattr(ResponseCheck, "_score_batch", fail)
     result = train_to_decline(tmp_path)
     assert "were not checked for damage" in result.summary["verdict"]["warnings"][-1]
     assert torch.equal(result.model.lm_head.weight, fairlead.load(run.path / "last").model.lm_head.weight)

@@ -72,7 +72,7 @@ def _split_into_blocks(values: Tensor, padding: float) -> Tensor:
     """Reshape ``values`` [R, V] to [R, blocks, `BLOCK_SIZE`], and fill up the last block with ``padding``."""
     if missing := -values.shape[1] % BLOCK_SIZE:
         values = torch.nn.functional.pad(values, (0, missing), value=padding)
-    return values.unflatten(1, (-1, BLOCK_SIZE))
+    return values.view(len(values), values.shape[1] // BLOCK_SIZE, BLOCK_SIZE)
 
 
 def keep_top(logits: Tensor, *, top_k: int, top_p: float) -> Tensor:

@@ -215,11 +215,11 @@ def total_counts(batches: Sequence[TokenBatch]) -> dict[str, float]:
 
 
 def _compute_loss(
-    models: Models, model_pass: Pass, batch: TokenBatch, counts: Mapping[str, float], outputs: Outputs | None = None
+    models: Models, model_pass: Pass, batch: TokenBatch, counts: Mapping[str, float], known: Outputs | None = None
 ) -> tuple[torch.Tensor, Metrics, Outputs]:
     """Return one pass's contribution to the step's loss, with its metrics and outputs. This does not synchronise."""
-    if outputs is None:
-        outputs = models(batch, model_pass.needs, model_pass.temperature, uniform=model_pass.same_weight_per_token)
+    is_uniform = model_pass.same_weight_per_token
+    outputs: Outputs = known or models(batch, model_pass.needs, model_pass.temperature, uniform=is_uniform)
     metrics: Metrics = {}
     losses: list[torch.Tensor] = []
     for term in model_pass.terms:
