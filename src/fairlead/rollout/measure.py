@@ -49,24 +49,7 @@ def measure_tokens(
         entropy: Whether to compute ``entropy``.
         whole_kl: Whether to compute ``full_kl``.
     """
-    tokens = TokenData()
-    # For each role, the fields of `Outputs` to compute and the list that collects each of them.
-    outputs_by_role: dict[str, dict[str, PerToken]] = {"policy": {}}
-
-    def collect(role: str, name: str) -> PerToken:
-        rows: PerToken = []
-        outputs_by_role.setdefault(role, {})[name] = rows
-        return rows
-
-    if policy:
-        tokens.behaviour_logprobs = collect("policy", "logprobs")
-    if entropy:
-        tokens.entropy = collect("policy", "entropy")
-    if "value" in models.roles and "value" in others:
-        value_role = "policy" if models.value_shares_trunk else "value"
-        tokens.value_estimates = collect(value_role, "values")
-    if "reference" in models.roles and "reference" in others:
-        tokens.reference_logprobs = collect("reference", "logprobs")
+    tokens, outputs_by_role = _plan_outputs(models, policy=policy, others=others, entropy=entropy)
     if whole_kl:
         tokens.full_kl = []
     models.prepare_images(tree.prompt for tree in trees)
@@ -108,6 +91,30 @@ def measure_tokens(
         if rows is not None:
             rows[:] = [rows[position] for position in copies]
     return tokens
+
+
+def _plan_outputs(
+    models: Models, *, policy: bool, others: Sequence[str], entropy: bool
+) -> tuple[TokenData, dict[str, dict[str, PerToken]]]:
+    """Return an empty result and, for each role, the fields of `Outputs` to compute with the list for each of them."""
+    tokens = TokenData()
+    outputs_by_role: dict[str, dict[str, PerToken]] = {"policy": {}}
+
+    def collect(role: str, name: str) -> PerToken:
+        rows: PerToken = []
+        outputs_by_role.setdefault(role, {})[name] = rows
+        return rows
+
+    if policy:
+        tokens.behaviour_logprobs = collect("policy", "logprobs")
+    if entropy:
+        tokens.entropy = collect("policy", "entropy")
+    if "value" in models.roles and "value" in others:
+        value_role = "policy" if models.value_shares_trunk else "value"
+        tokens.value_estimates = collect(value_role, "values")
+    if "reference" in models.roles and "reference" in others:
+        tokens.reference_logprobs = collect("reference", "logprobs")
+    return tokens, outputs_by_role
 
 
 def _remove_copies(trees: Sequence[Tree]) -> tuple[list[Tree], list[int], list[int]]:
