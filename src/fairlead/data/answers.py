@@ -21,7 +21,7 @@ from fairlead.data.formats import (
 from fairlead.data.label_audit import LabelAudit
 from fairlead.data.record_sources import is_prepared
 from fairlead.data.row_parser import UNKNOWN_LABEL, normalise_row
-from fairlead.data.sources import Row, read_source
+from fairlead.data.sources import Dropped, Row, read_source
 from fairlead.errors import DataError
 from fairlead.types import Conversation, Demonstration, Labelled, Message, Preference, Prompt, Ranking, Record
 
@@ -47,10 +47,10 @@ def read_responses(
     notes: Notes | None = None,
     labels: Mapping[Any, str] | None = None,
     ignore_columns: Collection[str] = (),
-) -> Iterator[tuple[Row, Format | None, RowResponses | str]]:
+) -> Iterator[tuple[Row, Format | None, RowResponses | Dropped]]:
     """Yield each unchanged row of a file, folder or Hub data set, with its format and its responses.
 
-    If a row has nothing to score, the reason (a string) takes the place of the responses. The keyword arguments are
+    If a row has nothing to score, the reason takes the place of the responses. The keyword arguments are
     those of `load_records`. Raises DataError if the source cannot be read, if a row matches no format that has
     responses, and after the last row if the verdicts of its pairs are unknown or ambiguous.
     """
@@ -64,27 +64,27 @@ def read_responses(
 
 def _iter_answers(
     rows: Iterator[Row], forced: Format | None, columns: Mapping[str, str] | None, audit: LabelAudit, notes: Notes
-) -> Iterator[tuple[Row, Format | None, RowResponses | str]]:
+) -> Iterator[tuple[Row, Format | None, RowResponses | Dropped]]:
     for original in rows:
         row = normalise_row(original, columns, audit, notes).row
-        if isinstance(row, str):
+        if isinstance(row, Dropped):
             yield original, None, row
-        elif isinstance(format := _detect_format(row, forced), str):
+        elif isinstance(format := _detect_format(row, forced), Dropped):
             yield original, None, format
         elif format.record is Preference and not audit.observe(row, format):  # Only pairs depend on their verdict.
-            yield original, None, UNKNOWN_LABEL
+            yield original, None, Dropped(UNKNOWN_LABEL)
         else:
             yield original, format, _extract_answers(row, format, notes)
     audit.check(check_unused=False)
 
 
-def _detect_format(row: Row, forced: Format | None) -> Format | str:
+def _detect_format(row: Row, forced: Format | None) -> Format | Dropped:
     among = None if forced is None else (forced,)
     best = match_format(row, KINDS, among)
     if best is not None and best.record in KINDS:
         return best
     if null := find_null_field(row, [format for format in among or FORMATS.values() if format.record in KINDS]):
-        return f"{null} is null"
+        return Dropped(f"{null} is null")
     if best is None:
         raise build_unknown_format_error(row, forced)
     raise DataError(
@@ -94,24 +94,26 @@ def _detect_format(row: Row, forced: Format | None) -> Format | str:
     )
 
 
-def _extract_answers(row: Row, format: Format, notes: Notes) -> RowResponses | str:
+def _extract_answers(row: Row, format: Format, notes: Notes) -> RowResponses | Dropped:
     parsed = format.parse(row, notes)
-    if isinstance(parsed, str):
+    if isinstance(parsed, Dropped):
         return parsed
     records = parsed if isinstance(parsed, list) else [parsed]
     pairs: list[Answer] = []
     for record in records:
+        if isinstance(record, Prompt):
+            return Dropped("does not end in an assistant turn")
         if not isinstance(record, KINDS):
-            return "does not end in an assistant turn" if isinstance(record, Prompt) else "contains only text"
+            return Dropped("contains only text")
         if _is_blank(record.prompt):
-            return "empty prompt"
+            return Dropped("empty prompt")
         prompt = Prompt(record.prompt, tools=getattr(record, "tools", ()))
         pairs += [(prompt, response) for response in _list_responses(row, record)]
     answers = tuple(None if _is_empty(response) else (prompt, response) for prompt, response in pairs)
     if isinstance(parsed, Preference):
-        return RowResponses(("chosen_score", "rejected_score"), answers) if all(answers) else "empty response"
+        return RowResponses(("chosen_score", "rejected_score"), answers) if all(answers) else Dropped("empty response")
     if not any(answers):
-        return "empty response"
+        return Dropped("empty response")
     return RowResponses(("scores",) if isinstance(parsed, list | Ranking) else ("score",), answers)
 
 

@@ -11,7 +11,7 @@ from fairlead.data.formats.choices import CHOICE_PROMPTS
 from fairlead.data.formats.demonstrations import read_conversation
 from fairlead.data.formats.turns import read_response_turns
 from fairlead.data.records import load_records
-from fairlead.data.sources import Row, read_rows
+from fairlead.data.sources import Dropped, Row, read_rows
 from fairlead.errors import DataError
 from fairlead.images.rows import insert_images, read_columns, require_images
 from fairlead.label_parsing import parse_label
@@ -30,7 +30,7 @@ def read_items(path: str, models: Sequence[str] = ()) -> Iterator[tuple[Any, Seq
     by_prompt: dict[str, tuple[Any, list[Answer]]] = {}
     files = [part.strip() for part in path.split(",")]
     for file, model in zip(files, models or files, strict=True):
-        rows = [row for row in map(normalise_fields, read_rows(file)) if not isinstance(row, str)]
+        rows = [row for row in map(normalise_fields, read_rows(file)) if not isinstance(row, Dropped)]
         if rows and all(find_response_columns(tuple(row.data)) for row in rows):
             yield from filter(None, map(_read_unjudged, rows))
         elif rows and all(row.data.keys() >= {"prompt", "response"} and "chosen" not in row.data for row in rows):

@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from fairlead.data.formats import RecordType
+from fairlead.data.sources import Dropped
 from fairlead.types import Demonstration, Labelled, Preference, Prompt, Ranking, Record, Text
 
 PLURALS: dict[RecordType, str] = {
@@ -18,27 +19,27 @@ PLURALS: dict[RecordType, str] = {
 }
 
 
-def _pair_best_with_worst(record: Ranking) -> list[Record] | str:
+def _pair_best_with_worst(record: Ranking) -> list[Record] | Dropped:
     scores = record.scores
     if len(record.responses) < 2:
-        return "fewer than two responses"
+        return Dropped("fewer than two responses")
     if scores is not None and scores[0] == scores[-1]:
-        return "tie"
+        return Dropped("tie")
     margin = None if scores is None else scores[0] - scores[-1]
     return [Preference(record.prompt, record.responses[0], record.responses[-1], margin)]
 
 
-def _keep_if_good(record: Labelled) -> list[Record] | str:
-    return [Demonstration(record.prompt, record.response)] if record.label else "labelled as bad"
+def _keep_if_good(record: Labelled) -> list[Record] | Dropped:
+    return [Demonstration(record.prompt, record.response)] if record.label else Dropped("labelled as bad")
 
 
-def _extract_text(record: Demonstration | Labelled) -> list[Record] | str:
+def _extract_text(record: Demonstration | Labelled) -> list[Record] | Dropped:
     if record.prompt or not isinstance(record.response, str):
-        return "has a prompt, so it is not plain text"
+        return Dropped("has a prompt, so it is not plain text")
     return [Text(record.response)]
 
 
-CONVERSIONS: dict[tuple[RecordType, RecordType], tuple[str, Callable[[Any], list[Record] | str]]] = {
+CONVERSIONS: dict[tuple[RecordType, RecordType], tuple[str, Callable[[Any], list[Record] | Dropped]]] = {
     (Ranking, Preference): ("the best response against the worst", _pair_best_with_worst),
     (Ranking, Demonstration): ("the best response", lambda r: [Demonstration(r.prompt, r.responses[0])]),
     (Ranking, Prompt): ("the prompt", lambda r: [Prompt(r.prompt, answer=r.responses[0])]),
@@ -75,23 +76,29 @@ def get_source_types(wanted: RecordType) -> tuple[RecordType, ...]:
     return (wanted, *(source for source, target in CONVERSIONS if target is wanted))
 
 
-def convert(records: Sequence[Record], wanted: RecordType) -> list[Record | str]:
-    """Convert records to the type ``wanted``, with a reason (a string) in place of each one that is dropped.
+def convert(records: Sequence[Record], wanted: RecordType) -> list[Record | Dropped]:
+    """Convert records to the type ``wanted``, with a `Dropped` in place of each one that is dropped.
 
     Equal prompts are merged into one.
     """
-    converted: list[Record | str] = []
+    converted: list[Record | Dropped] = []
     for record in records:
         if type(record) is wanted:
             converted.append(record)
         elif conversion := CONVERSIONS.get((type(record), wanted)):
             result = conversion[1](record)
-            converted += [result] if isinstance(result, str) else result
+            converted += [result] if isinstance(result, Dropped) else result
         else:
-            converted.append(_INCOMPLETE_REASONS.get(type(record), f"contains only {PLURALS[type(record)]}"))
+            reason = _INCOMPLETE_REASONS.get(type(record), f"contains only {PLURALS[type(record)]}")
+            converted.append(Dropped(reason))
     if wanted is Prompt:
         converted = [record for index, record in enumerate(converted) if record not in converted[:index]]
-    return [record if isinstance(record, str) else find_drop_reason(record) or record for record in converted]
+    return [record if isinstance(record, Dropped) else _drop_if_unusable(record) for record in converted]
+
+
+def _drop_if_unusable(record: Record) -> Record | Dropped:
+    reason = find_drop_reason(record)
+    return record if reason is None else Dropped(reason)
 
 
 _INCOMPLETE_REASONS: dict[RecordType, str] = {Prompt: "does not end in an assistant turn", Text: "not labelled"}

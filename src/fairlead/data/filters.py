@@ -23,7 +23,7 @@ from fairlead.data.near_duplicates import near_duplicates, split_words
 from fairlead.data.record_sources import has_heldout
 from fairlead.data.records import load_records
 from fairlead.data.row_parser import normalise_row, read_label
-from fairlead.data.sources import Counts, Row, read_source
+from fairlead.data.sources import Counts, Dropped, Row, read_source
 from fairlead.errors import ConfigError, DataError
 from fairlead.images.markers import list_digests
 from fairlead.types import (
@@ -334,12 +334,12 @@ def detect_record_type(
     """
     audit = LabelAudit(labels, ignore_columns)
 
-    def normalise(row: Row) -> Row | str:
+    def normalise(row: Row) -> Row | Dropped:
         present = {name: column for name, column in (columns or {}).items() if column in row.data}
         return normalise_row(row, present, audit, Notes()).row
 
     normalised = map(normalise, read_source(source, heldout=heldout))
-    rows = list(islice((row for row in normalised if not isinstance(row, str)), NUM_DETECTION_ROWS))
+    rows = list(islice((row for row in normalised if not isinstance(row, Dropped)), NUM_DETECTION_ROWS))
     if not rows:  # Every row is skipped. Loading the source as any type reports why.
         return Text
     row = max(rows, key=lambda row: sum(value is not None for value in row.data.values()))

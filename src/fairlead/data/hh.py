@@ -15,7 +15,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
-from fairlead.data.sources import Counts, clip, read_rows
+from fairlead.data.sources import Counts, Dropped, clip, read_rows
 from fairlead.errors import DataError
 
 if TYPE_CHECKING:
@@ -37,53 +37,53 @@ class Pair(NamedTuple):
     rejected: str
 
 
-def split_turns(transcript: str, marker: re.Pattern[str] = TURN) -> list[Message] | str:
-    """Return the turns of a transcript, or the reason (a string) why it is invalid.
+def split_turns(transcript: str, marker: re.Pattern[str] = TURN) -> list[Message] | Dropped:
+    """Return the turns of a transcript, or the reason why it is invalid.
 
     The last turn may have either role and may be empty.
     """
     before, *pieces = marker.split(transcript.replace("\r\n", "\n"))
     if not pieces:
-        return "no turn markers"
+        return Dropped("no turn markers")
     turns: list[Message] = [
         {"role": _ROLES[speaker], "content": content.strip()}
         for speaker, content in zip(pieces[::2], pieces[1::2], strict=True)
     ]
     roles = [turn["role"] for turn in turns]
     if before.strip():
-        return "text before the first turn"
+        return Dropped("text before the first turn")
     if any(role == following for role, following in pairwise(roles)):
-        return "two turns of the same role running"
+        return Dropped("two turns of the same role running")
     if roles[0] != "user":
-        return "does not begin with a human turn"
-    return turns if all(turn["content"] for turn in turns[:-1]) else "empty turn in the prompt"
+        return Dropped("does not begin with a human turn")
+    return turns if all(turn["content"] for turn in turns[:-1]) else Dropped("empty turn in the prompt")
 
 
-def parse_turns(transcript: str) -> list[Message] | str:
-    """Return the turns of a transcript that ends in a response, or the reason (a string) why it is invalid."""
+def parse_turns(transcript: str) -> list[Message] | Dropped:
+    """Return the turns of a transcript that ends in a response, or the reason why it is invalid."""
     turns = split_turns(transcript)
-    if isinstance(turns, str):
+    if isinstance(turns, Dropped):
         return turns
     if turns[-1]["role"] != "assistant":
-        return "does not end in an assistant turn"
-    return turns if turns[-1]["content"] else "empty response"
+        return Dropped("does not end in an assistant turn")
+    return turns if turns[-1]["content"] else Dropped("empty response")
 
 
-def parse_pair(chosen: str, rejected: str) -> Pair | str:
-    """Return two transcripts as a pair, or the reason (a string) why they do not form one.
+def parse_pair(chosen: str, rejected: str) -> Pair | Dropped:
+    """Return two transcripts as a pair, or the reason why they do not form one.
 
     The shared prompt consists of whole turns, not of the longest common prefix.
     """
     chosen_turns = parse_turns(chosen)
     rejected_turns = parse_turns(rejected)
-    if isinstance(chosen_turns, str):
+    if isinstance(chosen_turns, Dropped):
         return chosen_turns
-    if isinstance(rejected_turns, str):
+    if isinstance(rejected_turns, Dropped):
         return rejected_turns
     if chosen_turns[:-1] != rejected_turns[:-1]:
-        return "prompts differ"
+        return Dropped("prompts differ")
     if chosen_turns == rejected_turns:
-        return "chosen equal to rejected"
+        return Dropped("chosen equal to rejected")
     return Pair(chosen_turns[:-1], chosen_turns[-1]["content"], rejected_turns[-1]["content"])
 
 
@@ -99,9 +99,12 @@ def read_pairs(paths: Iterable[Path], counts: Counts) -> Iterator[Pair]:
                     'a row of HH-RLHF looks like {"chosen": "\\n\\nHuman: ...\\n\\nAssistant: ...", ...}',
                 )
         pair = parse_pair(row.data["chosen"], row.data["rejected"])
+        if isinstance(pair, Dropped):
+            counts.dropped[pair.reason] += 1
+            continue
         identity = json.dumps(pair)
-        if isinstance(pair, str) or identity in seen:
-            counts.dropped[pair if isinstance(pair, str) else "duplicate pair"] += 1
+        if identity in seen:
+            counts.dropped["duplicate pair"] += 1
             continue
         seen.add(identity)
         counts.kept += 1

@@ -20,7 +20,7 @@ from fairlead.data.formats.choices import (
     read_winner,
 )
 from fairlead.data.formats.scores import SCORE_FIELDS
-from fairlead.data.sources import Row, clip
+from fairlead.data.sources import Dropped, Row, clip
 from fairlead.errors import DataError
 from fairlead.label_parsing import LABELS, normalise, parse_verdict
 from fairlead.types import Preference, Ranking
@@ -93,7 +93,7 @@ class LabelAudit:
         data = {key: value for key, value in row.data.items() if key in keep or to_snake_case(key) not in self._ignored}
         return replace(row, data=data)
 
-    def map_labels(self, row: Row) -> Row | str:
+    def map_labels(self, row: Row) -> Row | Dropped:
         """Replace the row's label or verdict according to `data.labels`, or return the reason to skip the row."""
         if not self._mapping:
             return row
@@ -103,7 +103,7 @@ class LabelAudit:
             return row
         if self._mapping[value] == "skip":
             self._count(row, name, pair, value, "skip")
-            return f"{name} is {clip(value)}, which data.labels skips"
+            return Dropped(f"{name} is {clip(value)}, which data.labels skips")
         meaning = _MappedValue(self._mapping[value])
         meaning.original = value
         return replace(row, data={**row.data, name: meaning})

@@ -34,7 +34,7 @@ from fairlead.data.row_parser import (
     parse_normalised,
     read_label,
 )
-from fairlead.data.sources import Counts, Row
+from fairlead.data.sources import Counts, Dropped, Row
 from fairlead.data.splits import keyed_hash
 from fairlead.data.unused import warn_of_unused_content
 from fairlead.errors import ConfigError, DataError
@@ -255,7 +255,7 @@ def _normalise_rows(
         rows = join_consecutive_rows(rows, normalise_fields)
     items = (normalise_row(row, columns, audit, notes, reads_thumbs=record not in (Text, Prompt)) for row in rows)
     if isinstance(min_score, int | float) and record in (Demonstration, Labelled):
-        return (i if isinstance(i.row, str) else i._replace(row=apply_threshold(i.row, min_score)) for i in items)
+        return (i if isinstance(i.row, Dropped) else i._replace(row=apply_threshold(i.row, min_score)) for i in items)
     if audit is None or record not in (Preference, Ranking):
         return items
     return _group_by_prompt(items, audit, record)
@@ -269,7 +269,7 @@ def _group_by_prompt(items: Iterator[NormalisedRow], audit: LabelAudit, record: 
         key = None
         if isinstance(row, Row) and (record is Preference or find_score_column(row.data)):
             key = get_group_key(row, uses_scores=True)
-        if isinstance(row, str) or key is None or _is_pair(row):
+        if isinstance(row, Dropped) or key is None or _is_pair(row):
             yield item
         else:
             score = find_score_column(row.data)
@@ -311,8 +311,8 @@ def _parse_rows(
                 is_unlabelled = audit is not None or any(item.row.data.get(name, 0) in (None, "") for name in LABELS)
         for outcome in outcomes:
             counts.read += 1
-            if isinstance(outcome, str):
-                counts.dropped[outcome] += 1
+            if isinstance(outcome, Dropped):
+                counts.dropped[outcome.reason] += 1
             else:
                 selection.add(is_unlabelled=is_unlabelled, score=score, is_sample=is_sample)
                 yield outcome, item.original

@@ -26,7 +26,7 @@ from fairlead.data.formats.context import join_context
 from fairlead.data.formats.scores import convert_thumbs, find_score_column
 from fairlead.data.formats.turns import as_turns, attach_template_arguments
 from fairlead.data.label_audit import LabelAudit
-from fairlead.data.sources import Row, clip
+from fairlead.data.sources import Dropped, Row, clip
 from fairlead.errors import DataError
 from fairlead.images.markers import MARKER
 from fairlead.images.rows import check_markers
@@ -48,7 +48,7 @@ class NormalisedRow(NamedTuple):
     original: Row
     names: Collection[str]
     """The column names after `data.columns`, in the file's own spelling."""
-    row: Row | str
+    row: Row | Dropped
     """The normalised row, or the reason to drop it."""
 
 
@@ -61,7 +61,7 @@ def parse_row(
     notes: Notes | None = None,
     audit: LabelAudit | None = None,
 ) -> list[Any]:
-    """Return the records of a row, with a reason (a string) in place of each dropped one.
+    """Return the records of a row, with a `Dropped` in place of each dropped one.
 
     Raises DataError in the same cases as `load_records`.
     """
@@ -78,9 +78,9 @@ def normalise_row(
     named = row if audit is None else audit.remove_ignored(row)
     named = rename_columns(named, columns) if columns else named
     result = normalise_fields(named, notes)
-    if columns and "context" in columns and not isinstance(result, str):
+    if columns and "context" in columns and not isinstance(result, Dropped):
         result = join_context(result)
-    if audit is not None and not isinstance(result, str):
+    if audit is not None and not isinstance(result, Dropped):
         # Flattening an annotation tool's layout can reveal more columns to ignore.
         result = audit.remove_ignored(result, keep=columns or ())
         result = audit.map_labels(convert_thumbs(result) if reads_thumbs else result)
@@ -92,7 +92,7 @@ def parse_normalised(
 ) -> tuple[Format | None, list[Any]]:
     """Return the row's format, if it has one, and the result of `parse_row`."""
     row = item.row
-    if isinstance(row, str):
+    if isinstance(row, Dropped):
         return None, [row]
     audit = None if record in (Text, Prompt) else audit  # These types do not depend on labels.
     try:
@@ -102,14 +102,14 @@ def parse_normalised(
         fallback = match_format(row) if record is Labelled else None
         if audit is None or fallback is None or audit.observe(row, fallback):
             raise
-        return None, [UNKNOWN_LABEL]
-    if isinstance(detected, str):
+        return None, [Dropped(UNKNOWN_LABEL)]
+    if isinstance(detected, Dropped):
         return None, [detected]
     if audit is not None and not audit.observe(row, detected):
-        return None, [UNKNOWN_LABEL]
+        return None, [Dropped(UNKNOWN_LABEL)]
     notes[FORMAT_NOTE + detected.name] += 1
     if audit is not None and detected.record is Demonstration and read_label(row) is False:
-        return detected, ["labelled as bad"]
+        return detected, [Dropped("labelled as bad")]
     if row.data.get("labelled_by") == "model":
         notes[f"model-labelled by {row.data.get('judge', 'a judge')}"] += 1
     return detected, _build_records(row, item.names, detected, record, notes)
@@ -123,7 +123,7 @@ def read_label(row: Row) -> bool | None:
 
 def _build_records(row: Row, names: Collection[str], format: Format, record: RecordType, notes: Notes) -> list[Any]:
     parsed = format.parse(row, notes)
-    if isinstance(parsed, str):
+    if isinstance(parsed, Dropped):
         return [parsed]
     records = parsed if isinstance(parsed, list) else [parsed]
     if row.data.get("chat_template_kwargs"):
@@ -136,7 +136,7 @@ def _build_records(row: Row, names: Collection[str], format: Format, record: Rec
             columns = {**format.columns(row.data), **outcome.columns}
             original_spellings = {name: columns[plain] for name in names if (plain := to_snake_case(name)) in columns}
             outcomes[index] = replace(outcome, columns=columns | original_spellings, place=row.place)
-        if not isinstance(outcome, str) and any(_SPECIAL_TOKEN.search(text) for text in _iter_texts(outcome)):
+        if not isinstance(outcome, Dropped) and any(_SPECIAL_TOKEN.search(text) for text in _iter_texts(outcome)):
             _note_special_tokens(outcome, row.place, notes)
     return outcomes
 
@@ -154,7 +154,7 @@ def _note_special_tokens(record: Record, place: str, notes: Notes) -> None:
         notes["special token written as text"] += 1
 
 
-def detect_format(row: Row, record: RecordType, name: str = "auto") -> Format | str:
+def detect_format(row: Row, record: RecordType, name: str = "auto") -> Format | Dropped:
     """Return a format of the row that yields ``record``, or the reason to drop the row if a required field is null."""
     kinds = get_source_types(record)
     forced = None if name == "auto" else find_format(name)
@@ -167,7 +167,7 @@ def detect_format(row: Row, record: RecordType, name: str = "auto") -> Format | 
         return best
     usable = [format for format in among or FORMATS.values() if format.record in kinds]
     if null := find_null_field(row, usable):
-        return f"{null} is null"
+        return Dropped(f"{null} is null")
     raise build_unknown_format_error(row, forced) if best is None else _build_conversion_error(row, best, record)
 
 

@@ -11,7 +11,7 @@ from fairlead.data.formats import KNOWN_FIELDS, Notes, RecordType, to_snake_case
 from fairlead.data.formats.base import is_metadata
 from fairlead.data.label_audit import LabelAudit
 from fairlead.data.row_parser import parse_row
-from fairlead.data.sources import Row
+from fairlead.data.sources import Dropped, Row
 from fairlead.errors import DataError
 from fairlead.types import Prompt
 
@@ -39,7 +39,7 @@ def find_unused_columns(
             outcomes = parse_row(row, record, notes=Notes(), audit=LabelAudit(labels, ignore_columns), **options)
         except DataError:
             return None
-        return None if all(isinstance(outcome, str) for outcome in outcomes) else list(outcomes)
+        return None if all(isinstance(outcome, Dropped) for outcome in outcomes) else list(outcomes)
 
     seen = dict[str, None]()
     used = set[str]()

@@ -11,7 +11,7 @@ from typing import Any
 from fairlead.algorithms import find
 from fairlead.data.convert import convert
 from fairlead.data.records import load_tagged
-from fairlead.data.sources import Row
+from fairlead.data.sources import Dropped, Row
 from fairlead.errors import ConfigError
 from fairlead.evaluation.responses import EvaluatedRun
 from fairlead.run.build import PythonInputs
@@ -116,14 +116,14 @@ def load(
         return []
     if isinstance(data, HeldOut):
         converted = data.records if data.are_problems else convert(data.records, record)
-        dropped = Counter(item for item in converted if isinstance(item, str))
+        dropped = Counter(item.reason for item in converted if isinstance(item, Dropped))
         counts[name] = {
             "read": len(converted),
             "kept": len(converted) - dropped.total(),
             "cut": 0,
             "dropped": dict(dropped),
         }
-        return [(item, "") for item in converted if not isinstance(item, str)][:limit]
+        return [(item, "") for item in converted if not isinstance(item, Dropped)][:limit]
     parts: Any = [data] if isinstance(data, str | Path) else data
     source = [str(part) if isinstance(part, Path) else part for part in parts]
 

@@ -15,7 +15,7 @@ from fairlead import messages
 from fairlead.config import Section
 from fairlead.data.answers import RowResponses, read_responses
 from fairlead.data.formats import Format
-from fairlead.data.sources import Counts, Row, write_jsonl
+from fairlead.data.sources import Counts, Dropped, Row, write_jsonl
 from fairlead.devices import pick_device
 from fairlead.errors import ConfigError, DataError
 from fairlead.evaluation.opening import open_finished_run
@@ -147,7 +147,7 @@ def _parse_settings(
 
 def _score_rows(
     reward: ModelReward,
-    rows: Iterable[tuple[Row, Format | None, RowResponses | str]],
+    rows: Iterable[tuple[Row, Format | None, RowResponses | Dropped]],
     tally: _Tally,
     single: str | None,
     say: Callable[[str], None],
@@ -164,8 +164,8 @@ def _score_rows(
             tally.counts.read += 1
             if format is not None:
                 tally.formats[format.name] += 1
-            if isinstance(answers, str):
-                tally.counts.dropped[answers] += 1
+            if isinstance(answers, Dropped):
+                tally.counts.dropped[answers.reason] += 1
             elif single is not None and answers.columns != ("score",):
                 raise ConfigError(
                     f"{single} needs rows with one score each, but {row.place} has {len(answers.answers)} responses",

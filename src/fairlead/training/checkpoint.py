@@ -167,21 +167,18 @@ class RunState:
         )
 
 
-def read_manifest(folder: Path) -> dict[str, Any]:
-    manifest = _try_read_manifest(folder)
-    if isinstance(manifest, str):
-        raise CheckpointError(manifest)
-    return manifest
-
-
 def serialize_manifest(manifest: Mapping[str, Any]) -> str:
     """Serialise a manifest, adding a checksum of its contents."""
     digest = hashlib.sha256(json.dumps(manifest, indent=1).encode()).hexdigest()
     return json.dumps({**manifest, "sha256": digest}, indent=1) + "\n"
 
 
-def _try_read_manifest(folder: Path) -> dict[str, Any] | str:
-    """Return the manifest, or the reason why it is unusable. Raise CheckpointError for another format version."""
+class _IncompleteCheckpointError(CheckpointError):
+    """An earlier checkpoint may replace this one, which is not so for one of another format version."""
+
+
+def read_manifest(folder: Path) -> dict[str, Any]:
+    """Return the manifest. Raise CheckpointError if it is unusable or has another format version."""
     try:
         text = (folder / "manifest.json").read_bytes().decode("utf-8")
         manifest = json.loads(text)
@@ -193,7 +190,7 @@ def _try_read_manifest(folder: Path) -> dict[str, Any] | str:
         ):
             raise ValueError("manifest.json does not match its checksum")
     except (OSError, ValueError) as error:
-        return f"{folder} is not a complete checkpoint: {error}"
+        raise _IncompleteCheckpointError(f"{folder} is not a complete checkpoint: {error}") from error
     if manifest["format_version"] != FORMAT_VERSION:
         raise CheckpointError(
             f"{folder} has format version {manifest['format_version']}, this Fairlead reads {FORMAT_VERSION}",
@@ -204,9 +201,10 @@ def _try_read_manifest(folder: Path) -> dict[str, Any] | str:
 
 def verify(folder: Path) -> str | None:
     """Return the reason why a checkpoint is unusable, or None. Raise CheckpointError for another format version."""
-    manifest = _try_read_manifest(folder)
-    if isinstance(manifest, str):
-        return manifest
+    try:
+        manifest = read_manifest(folder)
+    except _IncompleteCheckpointError as error:
+        return str(error)
     for name, digest in manifest["files"].items():
         path = folder / name
         if not path.is_file() or file_sha256(path) != digest:

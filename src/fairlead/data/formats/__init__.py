@@ -59,7 +59,7 @@ from fairlead.data.formats.tidy import (
 )
 from fairlead.data.formats.transcripts import is_transcript, parse_transcript
 from fairlead.data.formats.turns import parse_labelled_messages, parse_messages
-from fairlead.data.sources import Row
+from fairlead.data.sources import Dropped, Row
 from fairlead.errors import ConfigError, DataError
 from fairlead.label_parsing import parse_verdict
 from fairlead.types import Demonstration, Labelled, Preference, Prompt, Ranking, Text
@@ -314,8 +314,8 @@ UNSUPPORTED_LMFLOW_TYPES = {
 """The LMFlow types that are not supported, with the reason."""
 
 
-def normalise_fields(row: Row, notes: Notes | None = None) -> Row | str:
-    """Return the normalised row, or the reason (a string) to drop it, such as an annotator's rejection."""
+def normalise_fields(row: Row, notes: Notes | None = None) -> Row | Dropped:
+    """Return the normalised row, or the reason to drop it, such as an annotator's rejection."""
     return normalise_columns(row, _RENAMED_FIELDS, Notes() if notes is None else notes)
 
 

@@ -7,7 +7,7 @@ from typing import Any, cast
 
 from fairlead.data.formats.base import Data, Notes, Parsed, build_type_error, is_list_of, parse_number, read_string
 from fairlead.data.formats.demonstrations import PROMPTS, read_conversation
-from fairlead.data.sources import Row
+from fairlead.data.sources import Dropped, Row
 from fairlead.types import Ranking
 
 Attributes = dict[str, tuple[float | None, ...]]
@@ -31,7 +31,7 @@ def parse_rated(row: Row, notes: Notes) -> Parsed:
     attributes = {name: (_parse_score(row, f"attributes.{name}", value),) for name, value in raw_scores.items()}
     score = mean_scores(attributes)[0] if attributes else None
     if score is None:
-        return "no score of an attribute"
+        return Dropped("no score of an attribute")
     return Ranking(read_conversation(row, PROMPTS, notes), (read_string(row, RATED_RESPONSES),), (score,), attributes)
 
 

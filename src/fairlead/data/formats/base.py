@@ -12,7 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any
 
-from fairlead.data.sources import Row, clip
+from fairlead.data.sources import Dropped, Row, clip
 from fairlead.errors import DataError
 from fairlead.images import rows as images
 from fairlead.label_parsing import parse_label
@@ -20,7 +20,7 @@ from fairlead.types import Demonstration, Labelled, Preference, Prompt, Ranking,
 
 RecordType = type[Text] | type[Demonstration] | type[Preference] | type[Ranking] | type[Labelled] | type[Prompt]
 Notes = Counter[str]
-Parsed = Record | list[Record] | str
+Parsed = Record | list[Record] | Dropped
 Parser = Callable[[Row, Notes], Parsed]
 Data = Mapping[str, Any]
 
@@ -68,7 +68,7 @@ class Format:
         return {name: value for name, value in data.items() if name not in used}
 
     def parse(self, row: Row, notes: Notes | None = None) -> Parsed:
-        """Return the row's record, a list of records, or the reason (a string) to drop the row.
+        """Return the row's record, a list of records, or the reason to drop the row.
 
         ``notes`` counts the rows that needed a repair. Raises DataError with the file and line for a value of the
         wrong type.
@@ -88,7 +88,7 @@ class Format:
         parsed = self.parser(row, row_notes)
         if notes is not None:
             notes.update(row_notes.keys())
-        if isinstance(parsed, str) or not markers:
+        if isinstance(parsed, Dropped) or not markers:
             return parsed
         if isinstance(parsed, list):
             return [_add_images(record, markers, row.place) for record in parsed]

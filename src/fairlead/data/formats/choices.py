@@ -10,7 +10,7 @@ from typing import Any
 from fairlead.data.formats.base import Data, Notes, Parsed, parse_number
 from fairlead.data.formats.demonstrations import read_conversation
 from fairlead.data.formats.turns import get_response_text, read_response_turns
-from fairlead.data.sources import Row, clip
+from fairlead.data.sources import Dropped, Row, clip
 from fairlead.errors import DataError
 from fairlead.label_parsing import Winner, normalise, parse_verdict
 from fairlead.types import Preference
@@ -83,33 +83,35 @@ def parse_choice(row: Row, notes: Notes) -> Parsed:
     pair = find_response_columns(tuple(row.data))
     assert pair is not None  # `is_choice` has checked this.
     name = find_verdict_column(row.data, pair)
-    margin = "not judged" if name is None else _read_signed_margin(row, name, pair)
-    if isinstance(margin, str):
+    if name is None:
+        return Dropped("not judged")
+    margin = _read_signed_margin(row, name, pair)
+    if isinstance(margin, Dropped):
         return margin
     prompt = read_conversation(row, CHOICE_PROMPTS, notes)
     if not (prompt.strip() if isinstance(prompt, str) else prompt):
-        return "empty prompt"
+        return Dropped("empty prompt")
     better, worse = (read_response_turns(row, side, notes)[-1] for side in (pair if margin < 0 else pair[::-1]))
     texts = get_response_text(better, notes), get_response_text(worse, notes)
     if texts[0] is None or texts[1] is None:
-        return "a tool call is compared"
+        return Dropped("a tool call is compared")
     return Preference(prompt, texts[0], texts[1], None if math.isinf(margin) else abs(margin))
 
 
-def _read_signed_margin(row: Row, name: str, pair: tuple[str, str]) -> float | str:
+def _read_signed_margin(row: Row, name: str, pair: tuple[str, str]) -> float | Dropped:
     """Return a negative margin if the first response wins, a positive one if the second wins, or a reason to drop.
 
     The margin is infinite if the verdict has no strength.
     """
     value: Any = row.data[name]
     if value is None or value == "":
-        return "not judged"
+        return Dropped("not judged")
     if other := list_score_columns(pair).get(name):
-        return parse_number(row, other, row.data.get(other)) - parse_number(row, name, value) or "tie"
+        return parse_number(row, other, row.data.get(other)) - parse_number(row, name, value) or Dropped("tie")
     if name in SIGNED_VERDICTS and NUMBER.fullmatch(normalise(value)):
-        return parse_number(row, name, value) or "tie"
+        return parse_number(row, name, value) or Dropped("tie")
     if winner := read_winner(name, value, pair):
-        return {"first": -math.inf, "second": math.inf, "tie": "tie"}[winner]
+        return {"first": -math.inf, "second": math.inf, "tie": Dropped("tie")}[winner]
     raise DataError(
         f"{row.place}: {name} is {clip(value)}, which names neither {pair[0]} nor {pair[1]}",
         f"write {pair[0]}, {pair[1]} or tie, or map your values with data.labels='{{VALUE: first, VALUE: second}}'",

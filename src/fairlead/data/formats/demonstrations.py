@@ -27,7 +27,7 @@ from fairlead.data.formats.turns import (
     read_tools,
 )
 from fairlead.data.rendering.templates import is_prefilled
-from fairlead.data.sources import Row
+from fairlead.data.sources import Dropped, Row
 from fairlead.errors import DataError
 from fairlead.types import Conversation, Demonstration, Labelled, Message, Prompt, Record
 
@@ -94,9 +94,9 @@ def make_demonstration_parser(prompts: str, response: str) -> Any:
         prompt = read_conversation(row, prompts, notes)
         *earlier_turns, last = read_response_turns(row, find_field(row.data, response), notes)
         if not isinstance(prompt, str) and not prompt:
-            return "nothing before the response"
+            return Dropped("nothing before the response")
         if isinstance(prompt, str) and not prompt.strip():
-            return "empty prompt"
+            return Dropped("empty prompt")
         target = last["content"] if last.keys() <= {"role", "content"} else last
         finished = "sample" not in row.data or row.data.get("finished") is not False
         return Demonstration(
@@ -116,7 +116,7 @@ def make_multi_response_parser(prompts: str, responses: str) -> Any:
             return single(row, notes)
         prompt = read_conversation(row, prompts, notes)
         samples = read_strings(row, name)
-        return [Demonstration(prompt, sample) for sample in samples] or "no responses"
+        return [Demonstration(prompt, sample) for sample in samples] or Dropped("no responses")
 
     return parse
 
@@ -130,7 +130,7 @@ def parse_seed_task(row: Row, notes: Notes) -> Parsed:
     for instance in cast(list[dict[str, Any]], instances):
         instance_row = Row({"instruction": row.data["instruction"], **instance}, row.place)
         records.append(Demonstration(read_alpaca_prompt(instance_row, notes), read_string(instance_row, "output")))
-    return records or "no instances"
+    return records or Dropped("no instances")
 
 
 def parse_labelled(row: Row, notes: Notes) -> Parsed:
@@ -138,12 +138,12 @@ def parse_labelled(row: Row, notes: Notes) -> Parsed:
     prompt = read_conversation(row, LABELLED_PROMPTS, notes)
     *earlier_turns, last = read_response_turns(row, find_field(row.data, LABELLED_RESPONSES), notes)
     if not last.get("counts", True):
-        return UNTRAINED_RESPONSE
+        return Dropped(UNTRAINED_RESPONSE)
     label = parse_boolean_label(row.data[find_field(row.data, "label|kto_tag")])
     response = get_response_text(last, notes)
     assert label is not None  # `has_label` has checked this.
     if response is None:
-        return "a tool call is labelled"
+        return Dropped("a tool call is labelled")
     return Labelled((*as_turns(prompt), *earlier_turns) if earlier_turns else prompt, response, label)
 
 

@@ -1,6 +1,6 @@
 """Flattens the layouts of annotation tools and published data sets into the fields that the formats expect.
 
-Each converter returns the new fields, a reason (a string) to drop the row, or None if the row has another layout.
+Each converter returns the new fields, a `Dropped` to drop the row, or None if the row has another layout.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, cast
 
 from fairlead.data.formats.base import Data, parse_literal
-from fairlead.data.sources import Row
+from fairlead.data.sources import Dropped, Row
 from fairlead.errors import DataError, describe_error
 from fairlead.label_parsing import parse_label
 
@@ -19,7 +19,7 @@ _SURROGATE = re.compile("[\ud800-\udfff]")
 _PROMPT_NAMES = ("prompt", "question", "query", "anchor", "instruction", "messages", "conversations")
 
 
-def _convert_label_studio(data: Data) -> Data | str | None:
+def _convert_label_studio(data: Data) -> Data | Dropped | None:
     """Merge a task with its first annotation that was not cancelled."""
     task = data.get("data")
     annotations = data.get("annotations")
@@ -27,7 +27,7 @@ def _convert_label_studio(data: Data) -> Data | str | None:
         return None
     completed = [annotation for annotation in cast(list[Any], annotations) if not annotation.get("was_cancelled")]
     if not completed:
-        return "skipped by the annotator"
+        return Dropped("skipped by the annotator")
     fields: dict[str, Any] = dict(task)
     for result in completed[0].get("result", ()):
         value = result.get("value", {})
@@ -37,7 +37,7 @@ def _convert_label_studio(data: Data) -> Data | str | None:
     return fields
 
 
-def _convert_prodigy(data: Data) -> Data | str | None:
+def _convert_prodigy(data: Data) -> Data | Dropped | None:
     """Apply the annotator's decision, which Prodigy stores in the field `answer`."""
     has_response = not data.keys().isdisjoint(("response", "completion", "output", "messages"))
     is_decision = has_response or not data.keys().isdisjoint(("_task_hash", "text", "options", "chosen"))
@@ -47,7 +47,7 @@ def _convert_prodigy(data: Data) -> Data | str | None:
     if has_response and "label" not in data and "chosen" not in data and data["answer"] != "ignore":
         return fields | {"label": data["answer"]}
     if data["answer"] != "accept":
-        return f"marked {data['answer']} by the annotator"
+        return Dropped(f"marked {data['answer']} by the annotator")
     options = fields.get("options")
     accepted = fields.get("accept")
     if isinstance(options, list) and isinstance(accepted, list):
@@ -57,7 +57,7 @@ def _convert_prodigy(data: Data) -> Data | str | None:
     return fields
 
 
-def _convert_argilla(data: Data) -> Data | str | None:
+def _convert_argilla(data: Data) -> Data | Dropped | None:
     """Merge a record's fields with the values of its first submitted annotation."""
     fields = data.get("fields")
     annotations = data.get("responses")
@@ -65,7 +65,7 @@ def _convert_argilla(data: Data) -> Data | str | None:
         return None
     submitted = [item for item in cast(list[Any], annotations) if item.get("status", "submitted") == "submitted"]
     if annotations and not submitted:
-        return "discarded by the annotator"
+        return Dropped("discarded by the annotator")
     values = submitted[0].get("values", {}) if submitted else {}
     return {**fields, **{name: value.get("value") for name, value in values.items()}}
 
@@ -113,7 +113,7 @@ def _convert_exchanges(data: Data) -> Data | None:
     return {**{key: value for key, value in data.items() if key != name}, "messages": turns}
 
 
-def _convert_arena_table(data: Data) -> Data | str | None:
+def _convert_arena_table(data: Data) -> Data | Dropped | None:
     """Convert Chatbot Arena's table, which has one flag per outcome and stores the turns as JSON lists."""
     flags = {"winner_model_a": "model_a", "winner_model_b": "model_b", "winner_tie": "tie"}
     winners = [winner for name, winner in flags.items() if parse_label(data.get(name))]
@@ -124,14 +124,14 @@ def _convert_arena_table(data: Data) -> Data | str | None:
             turns = parse_literal(turns)
         if isinstance(turns, list):
             if len(turns) != 1:
-                return SEVERAL_TURNS
+                return Dropped(SEVERAL_TURNS)
             fields[name] = turns[0] or ""
             if _SURROGATE.search(fields[name]):  # Tokenizers reject these, and JSON escapes can produce them.
-                return "text contains a lone surrogate"
+                return Dropped("text contains a lone surrogate")
     return fields | {"winner": " and ".join(winners) or None}
 
 
-def _convert_arena_conversations(data: Data) -> Data | str | None:
+def _convert_arena_conversations(data: Data) -> Data | Dropped | None:
     """Convert two complete conversations. MT-Bench's `turn` is the number of the exchange that was judged."""
     sides = [data["conversation_a"], data["conversation_b"]]
     first, second = (parse_literal(side) if isinstance(side, str) else side for side in sides)
@@ -139,21 +139,21 @@ def _convert_arena_conversations(data: Data) -> Data | str | None:
         first = first[:2]
         second = second[:2]
     if first[:-1] != second[:-1]:
-        return SEVERAL_TURNS
+        return Dropped(SEVERAL_TURNS)
     return {**data, "prompt": first[:-1], "response_a": first[-1], "response_b": second[-1]}
 
 
-def _rename_prompt(data: Data) -> Data | str | None:
+def _rename_prompt(data: Data) -> Data | Dropped | None:
     """Find the prompt of UltraInteract (`trajectory`) and of Argilla's Orca pairs (`input`), which also mark ties."""
     if data.get("status") == "tie":
-        return "tie"
+        return Dropped("tie")
     name = "trajectory" if "trajectory" in data else "input"
     if not data.get(name) or any(str(key).strip().lower() in _PROMPT_NAMES for key in data):
         return None
     return {"prompt" if key == name else key: value for key, value in data.items()}
 
 
-_LAYOUTS: tuple[tuple[str, str, Callable[[Data], Data | str | None]], ...] = (
+_LAYOUTS: tuple[tuple[str, str, Callable[[Data], Data | Dropped | None]], ...] = (
     ("annotations", "Label Studio", _convert_label_studio),
     ("answer", "Prodigy", _convert_prodigy),
     ("fields", "Argilla", _convert_argilla),
@@ -168,8 +168,8 @@ _LAYOUTS: tuple[tuple[str, str, Callable[[Data], Data | str | None]], ...] = (
 """For each layout: a field that identifies it, its name and its converter."""
 
 
-def lift_fields(row: Row) -> dict[str, Any] | str:
-    """Return the row's flattened fields, or the reason (a string) to drop the row."""
+def lift_fields(row: Row) -> dict[str, Any] | Dropped:
+    """Return the row's flattened fields, or the reason to drop the row."""
     data = row.data
     for field, name, lift in _LAYOUTS:
         if field in data:
@@ -181,7 +181,7 @@ def lift_fields(row: Row) -> dict[str, Any] | str:
                     f"match that layout: {describe_error(error)}",
                     f"export the data again with all fields, or set data.ignore_columns=[{field}]",
                 ) from error
-            if isinstance(lifted, str):
+            if isinstance(lifted, Dropped):
                 return lifted
             data = data if lifted is None else dict(lifted)
     return data

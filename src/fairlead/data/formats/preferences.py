@@ -27,7 +27,7 @@ from fairlead.data.formats.turns import (
     read_response_turns,
     read_tools,
 )
-from fairlead.data.sources import Row
+from fairlead.data.sources import Dropped, Row
 from fairlead.errors import DataError
 from fairlead.types import Conversation, Message, Preference, Ranking
 from fairlead.words import find_common_prefix, is_word_boundary
@@ -66,12 +66,12 @@ def make_pair_parser(chosen: str, rejected: str, prompt: str | None = None) -> P
         else:
             better, worse = (read_response_turns(row, name, notes) for name in names)
         for side in (better, worse):
-            if isinstance(side, str):
+            if isinstance(side, Dropped):
                 return side
             if side[-1]["role"] != "assistant":
-                return "does not end in an assistant turn"
+                return Dropped("does not end in an assistant turn")
             if not side[-1].get("counts", True):
-                return UNTRAINED_RESPONSE
+                return Dropped(UNTRAINED_RESPONSE)
         return _build_preference(row, explicit_prompt, cast(list[Message], better), cast(list[Message], worse), notes)
 
     return parse
@@ -90,7 +90,9 @@ def _build_preference(
     shared_turns = chosen[:-1]
     if shared_turns != rejected[:-1]:
         differing = next((a for a, b in zip(chosen, rejected, strict=False) if a != b), chosen[-1])
-        return DIVERGES_EARLY if differing["role"] == "assistant" and prompt is not None else "prompts differ"
+        if differing["role"] == "assistant" and prompt is not None:
+            return Dropped(DIVERGES_EARLY)
+        return Dropped("prompts differ")
     if prompt is None:
         prompt = tuple(shared_turns)
     elif shared_turns and shared_turns != list(as_turns(prompt)):
@@ -102,15 +104,15 @@ def _build_preference(
         ]:  # Both sides repeat the prompt.
             prompt = tuple(shared_turns)
         else:
-            return "prompts differ"
+            return Dropped("prompts differ")
     if not isinstance(prompt, str) and not prompt:
-        return "nothing before the response"
+        return Dropped("nothing before the response")
     if isinstance(prompt, str) and not prompt.strip():
-        return "empty prompt"
+        return Dropped("empty prompt")
     better = get_response_text(chosen[-1], notes)
     worse = get_response_text(rejected[-1], notes)
     if better is None or worse is None:
-        return "a tool call is compared"
+        return Dropped("a tool call is compared")
     finished = row.data.get("finished")
     is_finished = (finished[0], finished[1]) if finished in _TRUNCATED else (True, True)
     return Preference(prompt, better, worse, _read_margin(row), read_tools(row), is_finished)
@@ -128,7 +130,7 @@ def parse_plain_texts(row: Row, notes: Notes) -> Parsed:
     chosen = row.data["chosen"]
     rejected = row.data["rejected"]
     if not chosen.strip() or not rejected.strip():
-        return "empty response"
+        return Dropped("empty response")
     end = min(len(find_common_prefix(chosen, rejected)), *(len(text.rstrip()) - 1 for text in (chosen, rejected)))
     while end and not (is_word_boundary(chosen, end) and is_word_boundary(rejected, end)):
         end -= 1
@@ -156,10 +158,10 @@ def parse_judgement(row: Row, notes: Notes) -> Parsed:
     """
     preference = row.data.get("preference")
     if preference is None:
-        return "not judged"
+        return Dropped("not judged")
     preference = parse_number(row, "preference", preference)
     if preference in (0, 1.5):
-        return "tie"
+        return Dropped("tie")
     if not 1 <= preference <= 2:
         raise DataError(f"{row.place}: preference must be 0 or between 1 and 2, got {preference!r}")
     outputs = read_string(row, "output_1"), read_string(row, "output_2")
@@ -211,7 +213,7 @@ def parse_ranking(row: Row, notes: Notes) -> Parsed:
             value = parse_number(row, key or "score", score) if is_scored else 0.0
             ranked.append((-value if key == "ranks" else value, index))
     if len(ranked) < 2:
-        return "fewer than two responses"
+        return Dropped("fewer than two responses")
     ranked.sort(key=lambda item: -item[0])  # The sort is stable, so equal scores keep the row's order.
     return Ranking(
         prompt,
@@ -252,7 +254,7 @@ def parse_rejection(row: Row, notes: Notes) -> Parsed:
     turns = read_messages(row, column, notes) if column else read_response_turns(row, "response", notes)
     worse = read_response_turns(row, find_field(row.data, "rejected_response|rejected_messages"), notes)
     if not turns or turns[-1]["role"] != "assistant":
-        return "does not end in an assistant turn"
+        return Dropped("does not end in an assistant turn")
     context = [*as_turns(prompt), *turns[:-1]] if column or turns[:-1] else prompt
     return _build_preference(
         row, context if isinstance(context, str) else tuple(context), [turns[-1]], [worse[-1]], notes

@@ -18,7 +18,7 @@ from fairlead.data.formats.base import (
 )
 from fairlead.data.formats.scores import find_score_column
 from fairlead.data.formats.turns import read_messages
-from fairlead.data.sources import Row
+from fairlead.data.sources import Dropped, Row
 from fairlead.images import rows as images
 
 _MESSAGE_FIELDS = frozenset(("message_id", "parent_id", "role", "text"))
@@ -89,7 +89,7 @@ def _build_reply_rows(messages: list[_TreeMessage], as_rankings: bool) -> Iterat
                 yield Row({"messages": build_conversation(message["message_id"])}, place)
 
 
-def join_consecutive_rows(rows: Iterator[Row], tidy: Callable[[Row], Row | str]) -> Iterator[Row]:
+def join_consecutive_rows(rows: Iterator[Row], tidy: Callable[[Row], Row | Dropped]) -> Iterator[Row]:
     """Join consecutive rows that each label one response to the same prompt (HelpSteer, KTO) into one ranking.
 
     This is how pairs are built when labels are not audited. Otherwise rows are grouped by `get_group_key`.
@@ -98,7 +98,7 @@ def join_consecutive_rows(rows: Iterator[Row], tidy: Callable[[Row], Row | str])
 
     def get_key(row: Row) -> object:
         tidied = tidy(row)
-        if isinstance(tidied, str) or tidied.data.get("prompt") is None or get_group_key(tidied) is None:
+        if isinstance(tidied, Dropped) or tidied.data.get("prompt") is None or get_group_key(tidied) is None:
             return next(unique_keys)
         return repr(tidied.data["prompt"])
 

@@ -15,7 +15,7 @@ from typing import Any, cast
 
 from fairlead.data.formats.base import Notes, parse_literal
 from fairlead.data.formats.layouts import lift_fields
-from fairlead.data.sources import Row, clip
+from fairlead.data.sources import Dropped, Row, clip
 from fairlead.errors import DataError
 
 CONVERSATION_FIELDS = ("messages", "conversations", "conversation")
@@ -44,14 +44,14 @@ _TURN = re.compile(r"""\s*[\[{]\s*\{?\s*["'](?:role|from|content|value|messages)
 _PARSED_NOTE = "conversations stored as text were parsed"
 
 
-def normalise_columns(row: Row, known: Collection[str], notes: Notes) -> Row | str:
-    """Return the normalised row, or the reason (a string) to drop it, such as an annotator's rejection.
+def normalise_columns(row: Row, known: Collection[str], notes: Notes) -> Row | Dropped:
+    """Return the normalised row, or the reason to drop it, such as an annotator's rejection.
 
     Columns are renamed to the matching names in ``known``. Raises DataError for a conversation that is stored as
     text and cannot be parsed.
     """
     data = lift_fields(row)
-    if isinstance(data, str):
+    if isinstance(data, Dropped):
         return data
     if names := _find_renames(tuple(data), frozenset(known)):
         data = {names.get(name, name): value for name, value in data.items()}

@@ -6,7 +6,7 @@ import re
 
 from fairlead.data.formats.base import Data, Notes, Parsed, find_field, read_string
 from fairlead.data.hh import HASH_TURN, MARKER, TURN, split_turns
-from fairlead.data.sources import Row
+from fairlead.data.sources import Dropped, Row
 from fairlead.types import Conversation, Demonstration, Message, Prompt
 
 _HELPSTEER_TURN = re.compile(r"\n?<extra_id_1>(User|Assistant)\n")
@@ -26,14 +26,14 @@ def is_transcript(data: Data) -> bool:
     return detect_turn_marker(data.get(find_field(data, "text|chosen"))) is not None
 
 
-def read_transcript(text: str, notes: Notes) -> list[Message] | str:
-    """Return the turns of a transcript, or the reason (a string) why it is invalid.
+def read_transcript(text: str, notes: Notes) -> list[Message] | Dropped:
+    """Return the turns of a transcript, or the reason why it is invalid.
 
     A marker inside a turn is kept as text and counted in ``notes``.
     """
     style = detect_turn_marker(text) or TURN
     turns = split_turns(text, style)
-    if not isinstance(turns, str) and any(MARKER.search(turn["content"]) for turn in turns):
+    if not isinstance(turns, Dropped) and any(MARKER.search(turn["content"]) for turn in turns):
         notes["marker inside a turn"] += 1
     return turns
 
@@ -50,7 +50,7 @@ def read_prompt(prompt: Conversation, notes: Notes) -> Conversation:
     ):
         return prompt
     turns = split_turns(prompt[: end.start()], detect_turn_marker(prompt) or TURN)
-    if isinstance(turns, str):
+    if isinstance(turns, Dropped):
         return prompt
     notes["prompt written as a transcript, read as turns"] += 1
     return tuple(turns)
@@ -59,7 +59,7 @@ def read_prompt(prompt: Conversation, notes: Notes) -> Conversation:
 def parse_transcript(row: Row, notes: Notes) -> Parsed:
     """Parse a transcript as a Demonstration of its last response, or as a Prompt if it ends in a user turn."""
     turns = read_transcript(read_string(row, "text|chosen"), notes)
-    if isinstance(turns, str):
+    if isinstance(turns, Dropped):
         return turns
     if turns[-1]["role"] == "user":
         return Prompt(tuple(turns))

@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import Any, cast
 
 from fairlead.data.formats.base import Data, Notes, Parsed, build_type_error, find_field, parse_boolean_label
-from fairlead.data.sources import Row, clip
+from fairlead.data.sources import Dropped, Row, clip
 from fairlead.errors import DataError
 from fairlead.images.rows import PART_TYPES, read_part
 from fairlead.types import Conversation, Demonstration, Labelled, Message, Prompt, Record, Text, Tools
@@ -32,18 +32,18 @@ def parse_messages(row: Row, notes: Notes) -> Parsed:
     """Parse a conversation as a Demonstration of its last response, or as a Prompt if it ends in another role."""
     turns = read_messages(row, find_field(row.data, "messages|conversations|conversation"), notes)
     if not turns:
-        return "no turns"
+        return Dropped("no turns")
     if not turns[-1].get("counts", True):
         trained = [i for i, turn in enumerate(turns) if turn["role"] == "assistant" and turn.get("counts", True)]
         if not trained:
-            return "every response has weight 0"
+            return Dropped("every response has weight 0")
         turns = turns[: trained[-1] + 1]
         notes["turns after the last trained response removed"] += 1
     *prompt, response = turns
     if response["role"] != "assistant":
         return Prompt(tuple(turns), tools=read_tools(row))
     if not prompt:
-        return "nothing before the response"
+        return Dropped("nothing before the response")
     is_text = response.keys() <= {"role", "content"}
     return Demonstration(tuple(prompt), response["content"] if is_text else response, read_tools(row))
 
@@ -52,13 +52,13 @@ def parse_labelled_messages(row: Row, notes: Notes) -> Parsed:
     """Parse a conversation whose last response is labelled good or bad, as KTO uses them."""
     turns = read_messages(row, find_field(row.data, "messages|conversations|conversation"), notes)
     if not turns or turns[-1]["role"] != "assistant":
-        return "does not end in an assistant turn"
+        return Dropped("does not end in an assistant turn")
     if not turns[-1].get("counts", True):
-        return UNTRAINED_RESPONSE
+        return Dropped(UNTRAINED_RESPONSE)
     response = get_response_text(turns[-1], notes)
     label = parse_boolean_label(row.data[find_field(row.data, "label|kto_tag")])
     assert label is not None  # `has_label` has checked this.
-    return "a tool call is labelled" if response is None else Labelled(tuple(turns[:-1]), response, label)
+    return Dropped("a tool call is labelled") if response is None else Labelled(tuple(turns[:-1]), response, label)
 
 
 def read_messages(row: Row, name: str, notes: Notes) -> list[Message]:

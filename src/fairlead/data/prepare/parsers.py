@@ -12,7 +12,7 @@ from typing import Annotated, Any
 from pydantic import Field
 
 from fairlead.data.prepare.sets import Parsed, SetOptions
-from fairlead.data.sources import Row, clip
+from fairlead.data.sources import Dropped, Row, clip
 from fairlead.errors import DataError
 
 _BREAK = re.compile(r"[ \t]*<br\s*/?>[ \t]*", re.IGNORECASE)
@@ -50,7 +50,7 @@ def parse_demonstration(row: Row, file: Path, options: SetOptions, notes: Counte
     from fairlead.types import Demonstration
 
     record = _parse_record(row, Demonstration, notes)
-    if isinstance(record, str):
+    if isinstance(record, Dropped):
         return record
     tools = {"tools": list(record.tools)} if record.tools else {}
     return [
@@ -64,11 +64,11 @@ def parse_pair(row: Row, file: Path, options: SetOptions, notes: Counter[str]) -
     from fairlead.types import Preference
 
     record = _parse_record(row, Preference, notes)
-    if isinstance(record, str):
+    if isinstance(record, Dropped):
         return record
     margin = {} if record.margin is None else {"margin": record.margin}
     if margin and isinstance(options, PairOptions) and margin["margin"] < options.min_margin:
-        return "margin below min_margin"
+        return Dropped("margin below min_margin")
     return [
         ("preference", {"prompt": record.prompt, "chosen": record.chosen, "rejected": record.rejected, **margin}),
         ("sft", {"prompt": record.prompt, "response": record.chosen}),
@@ -79,7 +79,7 @@ def parse_pair(row: Row, file: Path, options: SetOptions, notes: Counter[str]) -
 def parse_paired_answers(row: Row, file: Path, options: SetOptions, notes: Counter[str]) -> Parsed:
     """Convert a stack-exchange-paired row and keep its source columns. Its folder determines the output file."""
     rows = parse_pair(row, file, options, notes)
-    if isinstance(rows, str):
+    if isinstance(rows, Dropped):
         return rows
     output_names = PAIRED_FOLDERS.get(file.parent.name, [name for name, _ in rows])
     origin = {name: row.data[name] for name in ("qid", "date", "metadata") if row.data.get(name) is not None}
@@ -100,7 +100,7 @@ def parse_review(row: Row, file: Path, options: ReviewOptions, notes: Counter[st
         notes["<br /> made line ends"] += 1
     text = text.strip()
     if not text:
-        return "empty review"
+        return Dropped("empty review")
     rows: list[tuple[str, Mapping[str, Any]]] = [("pretrain", {"text": text})]
     if label is None:
         notes["without a label, text alone"] += 1
@@ -123,7 +123,7 @@ def parse_math_problem(row: Row, file: Path, options: MathOptions, notes: Counte
         raise DataError(f"{row.place}: question and answer must be text, got {clip(question)} and {clip(answer)}")
     final = _FINAL.search(answer)
     if not question.strip() or final is None:
-        return "empty question" if final else "no final answer after ####"
+        return Dropped("empty question") if final else Dropped("no final answer after ####")
     number = final[1].replace(",", "")
     if not options.calculations:
         answer = _CALCULATION.sub("", answer)

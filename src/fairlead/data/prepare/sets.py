@@ -14,12 +14,12 @@ from pydantic import Field
 
 from fairlead.data.prepare.kind import Say
 from fairlead.data.prepare.rows import open_outputs
-from fairlead.data.sources import Counts, Row, read_rows, read_source
+from fairlead.data.sources import Counts, Dropped, Row, read_rows, read_source
 from fairlead.data.sources.folders import SKIPPED_FILES_NOTE
 from fairlead.data.sources.splits import detect_split
 from fairlead.data.splits import assign_split
 
-Parsed = Sequence[tuple[str, Mapping[str, Any]]] | str
+Parsed = Sequence[tuple[str, Mapping[str, Any]]] | Dropped
 """The output rows, each with the name of its file, or a drop reason. The first row determines the split."""
 Parse = Callable[[Row, Path, Any, Counter[str]], Parsed]
 """A parser. It takes a row, the row's file, the options, and a counter for notes about corrections."""
@@ -74,7 +74,7 @@ def write_set(
                 corrections = Counter[str]()
                 parsed = parse(row, file, options, corrections)
                 assigned = (
-                    "train" if isinstance(parsed, str) else assign_split(_get_split_key(parsed[0][1]), shares, seed)
+                    "train" if isinstance(parsed, Dropped) else assign_split(_get_split_key(parsed[0][1]), shares, seed)
                 )
                 if uses_published_split or assigned == split:
                     yield parsed, corrections
@@ -85,8 +85,8 @@ def write_set(
         for split, prefix in (("heldout", "heldout_"), ("train", "")):
             for parsed, corrections in parse_split(split):
                 counts.read += 1
-                if isinstance(parsed, str):
-                    counts.dropped[parsed] += 1
+                if isinstance(parsed, Dropped):
+                    counts.dropped[parsed.reason] += 1
                     continue
                 added = 0
                 leaked = 0

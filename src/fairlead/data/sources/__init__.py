@@ -12,7 +12,7 @@ from fairlead.data.sources.folders import container_rows
 from fairlead.data.sources.hub import HubId, could_be_hub_id, get_hub_revision, hub_rows, is_saved_dataset, saved_rows
 from fairlead.data.sources.labels import get_labels_revision, is_labels, label_rows, pin_labels
 from fairlead.data.sources.readers import detect_reader
-from fairlead.data.sources.rows import Counts, Row, clip
+from fairlead.data.sources.rows import Counts, Dropped, Row, clip
 from fairlead.data.sources.tables import workbook_rows
 from fairlead.data.sources.text_rows import decode, remove_nul
 from fairlead.data.sources.write import atomic_write, write_jsonl, write_parquet
@@ -20,6 +20,7 @@ from fairlead.errors import DataError
 
 __all__ = [
     "Counts",
+    "Dropped",
     "HubId",
     "Row",
     "atomic_write",

@@ -22,6 +22,16 @@ class Row:
     """The ``type`` that an LMFlow file declares for its instances, or None for other files."""
 
 
+class Dropped(str):
+    """Takes the place of a row or record that cannot be used. It is also a string, which gives the reason."""
+
+    __slots__ = ()
+
+    @property
+    def reason(self) -> str:
+        return str(self)
+
+
 @dataclass(slots=True)
 class Counts:
     """The numbers of rows that were read, kept and dropped: ``read = kept + sum(dropped.values())``."""

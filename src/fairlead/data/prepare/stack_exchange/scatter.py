@@ -10,7 +10,7 @@ from typing import Any
 import numpy
 import pyarrow
 
-from fairlead.data.sources import Counts, atomic_write
+from fairlead.data.sources import Counts, Dropped, atomic_write
 
 from .dump import ByteRange
 from .options import StackExchangeOptions
@@ -60,8 +60,8 @@ def scatter(target: Path, stretch: ByteRange, site: int, parts: int, options: St
 
     for attributes in read_table(stretch, "posts", counts, options.on_error):
         post = _parse_post(attributes)
-        if isinstance(post, str):
-            counts.dropped[post] += 1
+        if isinstance(post, Dropped):
+            counts.dropped[post.reason] += 1
             continue
         buffer.append(post)
         if len(buffer) == _CHUNK:
@@ -95,19 +95,19 @@ def assign_partitions(question: numpy.ndarray, site: int, parts: int) -> numpy.n
     return ((bits ^ (bits >> numpy.uint64(31))) % numpy.uint64(parts)).astype(numpy.int64)
 
 
-def _parse_post(attributes: Mapping[str, str]) -> Post | str:
+def _parse_post(attributes: Mapping[str, str]) -> Post | Dropped:
     """Return the fields of a post, or the reason for dropping it."""
     kind = attributes.get("PostTypeId")
     if kind not in (_QUESTION, _ANSWER):
-        return "neither question nor answer"
+        return Dropped("neither question nor answer")
     if attributes.get("OwnerUserId") == _COMMUNITY and len(attributes.get("Id", "")) > _LONGEST_ID:
-        return "made up by the publisher"
+        return Dropped("made up by the publisher")
     try:
         id, votes = _parse_integer(attributes["Id"]), _parse_integer(attributes["Score"])
         question = _parse_integer(attributes["ParentId"]) if kind == _ANSWER else id
         accepted = _parse_integer(attributes.get("AcceptedAnswerId", "-1"))
     except (KeyError, ValueError):
-        return "post without id, score or parent"
+        return Dropped("post without id, score or parent")
     return (
         question,
         kind == _ANSWER,
