@@ -2,13 +2,15 @@
 
     FAIRLEAD_DATA=FOLDER make bench NAME=commands ARGS="--cases dpo"
 
-Fairlead runs all its checks, and TRL only trains. The results file keeps the cases that were not run.
+Fairlead runs all its checks and begins with empty caches, and TRL only trains. The models that PPO starts from are
+kept in the working folder, and the results file keeps the cases that were not run.
 """
 
 from __future__ import annotations
 
 import argparse
 import os
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -24,6 +26,7 @@ from benchmarks.quality.tasks import CHAT, TASKS, split_task
 from benchmarks.speed.repeat import repeat_with_trl
 from benchmarks.speed.table import format_commands
 from benchmarks.verdict.tasks import read_helpful, write_problems
+from huggingface_hub.constants import HF_HOME
 
 from fairlead.data.sources.write import write_jsonl
 from fairlead.ops import onednn
@@ -48,19 +51,25 @@ def prepare_inputs(algorithm: str, model: str, data: Path) -> list[str]:
 
 def time_command(arguments: list[str]) -> dict[str, float]:
     """Return the seconds and the peak memory in bytes of one command."""
-    started = time.perf_counter()
-    with subprocess.Popen([sys.executable, "-m", "fairlead", *arguments], stdout=sys.stderr) as process:
-        _, status, usage = os.wait4(process.pid, 0)
+    command = [sys.executable, "-m", "fairlead", *arguments]
+    with tempfile.TemporaryDirectory() as cache:
+        variables = os.environ | {"XDG_CACHE_HOME": cache, "TORCHINDUCTOR_CACHE_DIR": cache, "HF_HOME": HF_HOME}
+        started = time.perf_counter()
+        with subprocess.Popen(command, stdout=sys.stderr, env=variables) as process:
+            _, status, usage = os.wait4(process.pid, 0)
+        seconds = time.perf_counter() - started
     if status:
         raise SystemExit(f"fairlead {' '.join(arguments)} failed")
-    return {"seconds": time.perf_counter() - started, "peak": usage.ru_maxrss * 1024}
+    return {"seconds": seconds, "peak": usage.ru_maxrss * 1024}
 
 
 def measure_case(algorithm: str, model: str, data: Path, steps: int | None) -> dict[str, Any]:
     settings = prepare_inputs(algorithm, model, data)
     if steps is not None:
         settings.append(f"train.steps={steps}")
+    shutil.rmtree(Path("runs", algorithm), ignore_errors=True)
     ours = time_command(["train", algorithm, *settings])
+    print(f"Fairlead took {ours['seconds']:.0f} s and {ours['peak'] / 1e9:.2f} GB. TRL is next.", flush=True)
     summary = read_summary(algorithm)
     rounds = repeat_with_trl(Path("runs", algorithm))
     return {
@@ -82,13 +91,16 @@ def main() -> None:
     parser.add_argument("--cases", nargs="+", choices=CASES, default=CASES)
     parser.add_argument("--model", default=CHAT, help="a Hub ID or an absolute path")
     parser.add_argument("--steps", type=int, help="shorten both sides, which favours TRL: the checks take as long")
+    parser.add_argument("--work", type=Path, default=Path("runs/bench-commands"))
     parser.add_argument("--out", type=Path, default=results_file.BENCHMARKS / "results" / "commands.json")
     arguments = parser.parse_args()
     if not os.environ.get("FAIRLEAD_DATA"):
         parser.error("set FAIRLEAD_DATA to a folder with the data that benchmarks/README.md lists")
     data = Path(os.environ["FAIRLEAD_DATA"]).resolve()
     for algorithm in arguments.cases:
-        with tempfile.TemporaryDirectory() as folder, chdir(folder):
+        folder = arguments.work / Path(arguments.model).name / algorithm
+        folder.mkdir(parents=True, exist_ok=True)
+        with chdir(folder):
             case = measure_case(algorithm, arguments.model, data, arguments.steps)
         cases = results_file.merge_cases(arguments.out, [case], ("case", "model"))
         results_file.write(arguments.out, "make bench NAME=commands", cases, ("torch", "transformers", "peft"))
