@@ -9,6 +9,7 @@ kept in the working folder, and the results file keeps the cases that were not r
 from __future__ import annotations
 
 import argparse
+import math
 import os
 import shutil
 import subprocess
@@ -63,7 +64,7 @@ def time_command(arguments: list[str]) -> dict[str, float]:
     return {"seconds": seconds, "peak": usage.ru_maxrss * 1024}
 
 
-def measure_case(algorithm: str, model: str, data: Path, steps: int | None) -> dict[str, Any]:
+def measure_case(algorithm: str, model: str, data: Path, steps: int | None, peer_seconds: float) -> dict[str, Any]:
     settings = prepare_inputs(algorithm, model, data)
     if steps is not None:
         settings.append(f"train.steps={steps}")
@@ -71,7 +72,7 @@ def measure_case(algorithm: str, model: str, data: Path, steps: int | None) -> d
     ours = time_command(["train", algorithm, *settings])
     print(f"Fairlead took {ours['seconds']:.0f} s and {ours['peak'] / 1e9:.2f} GB. TRL is next.", flush=True)
     summary = read_summary(algorithm)
-    rounds = repeat_with_trl(Path("runs", algorithm))
+    rounds = repeat_with_trl(Path("runs", algorithm), max_seconds=peer_seconds)
     return {
         "case": algorithm,
         "model": Path(model).name,
@@ -82,7 +83,7 @@ def measure_case(algorithm: str, model: str, data: Path, steps: int | None) -> d
         "has_default_length": steps is None,
         "shares": {name: value["mean"] for name, value in summary["metrics"].items() if "/share_" in name},
         "fairlead": ours,
-        "trl": {"seconds": sum(each["seconds"] for each in rounds), "peak": rounds[-1]["peak"]},
+        "trl": {"rounds": rounds},
     }
 
 
@@ -91,6 +92,9 @@ def main() -> None:
     parser.add_argument("--cases", nargs="+", choices=CASES, default=CASES)
     parser.add_argument("--model", default=CHAT, help="a Hub ID or an absolute path")
     parser.add_argument("--steps", type=int, help="shorten both sides, which favours TRL: the checks take as long")
+    parser.add_argument(
+        "--peer-minutes", type=float, default=math.inf, help="stop TRL after this time, and extrapolate its other steps"
+    )
     parser.add_argument("--work", type=Path, default=Path("runs/bench-commands"))
     parser.add_argument("--out", type=Path, default=results_file.BENCHMARKS / "results" / "commands.json")
     arguments = parser.parse_args()
@@ -101,7 +105,7 @@ def main() -> None:
         folder = arguments.work / Path(arguments.model).name / algorithm
         folder.mkdir(parents=True, exist_ok=True)
         with chdir(folder):
-            case = measure_case(algorithm, arguments.model, data, arguments.steps)
+            case = measure_case(algorithm, arguments.model, data, arguments.steps, 60 * arguments.peer_minutes)
         cases = results_file.merge_cases(arguments.out, [case], ("case", "model"))
         results_file.write(arguments.out, "make bench NAME=commands", cases, ("torch", "transformers", "peft"))
         print(format_commands({"cases": cases}))

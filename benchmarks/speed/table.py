@@ -42,16 +42,27 @@ COMMANDS = {
 MONITORING_PHASES = ("checking", "evaluation", "steering")
 
 
+def estimate_seconds(rounds: Sequence[Case], num_steps: int) -> float:
+    """Return a peer's time. If it was stopped, each remaining step counts as the mean of those after the first."""
+    seconds = [each["seconds"] for each in rounds]
+    num_left = max(0, num_steps - len(rounds))
+    return sum(seconds) + num_left * fmean(seconds[1:])
+
+
 def format_command_row(case: Case) -> list[str]:
     ours = case["fairlead"]
-    peer = case["trl"]
+    rounds = case["trl"]["rounds"]
+    peer_seconds = estimate_seconds(rounds, case["steps"])
+    speedup = f"{peer_seconds / ours['seconds']:.1f}x"
+    if len(rounds) < case["steps"]:
+        speedup += f", from {len(rounds)} of TRL's steps"
     monitoring = sum(case["shares"].get(f"performance/share_{phase}", 0) for phase in MONITORING_PHASES)
     return [
         COMMANDS[case["case"]],
         str(case["steps"]) if case["has_default_length"] else f"{case['steps']} (shortened)",
-        f"{ours['seconds'] / 60:.0f} / {peer['seconds'] / 60:.0f}",
-        f"{peer['seconds'] / ours['seconds']:.1f}x",
-        f"{ours['peak'] / 1e9:.1f} / {peer['peak'] / 1e9:.1f}",
+        f"{ours['seconds'] / 60:.0f} / {peer_seconds / 60:.0f}",
+        speedup,
+        f"{ours['peak'] / 1e9:.1f} / {rounds[-1]['peak'] / 1e9:.1f}",
         f"{100 * monitoring:.0f} %",
     ]
 
@@ -135,4 +146,5 @@ def format_phases(times: Case) -> str:
 
 if __name__ == "__main__":
     stored = read("time-to-result")
+    print(format_commands(read("commands")), end="\n\n")
     print(format_comparison(read("speed")), format_runs(stored), format_phases(stored), sep="\n\n")
