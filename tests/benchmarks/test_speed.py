@@ -18,15 +18,28 @@ def test_a_whole_command_says_when_it_was_shortened_and_counts_only_the_monitori
         "has_default_length": False,
         "shares": {f"performance/share_{phase}": share for phase, share in shares.items()},
         "fairlead": {"seconds": 120, "peak": 2e9},
-        "trl": {"seconds": 300, "peak": 5e9},
+        "trl": {"rounds": [{"seconds": seconds, "peak": 5e9} for seconds in (55, 40, 40, 40, 60, 60, 5)]},
     }
     assert table.format_command_row(case)[1:] == ["6 (shortened)", "2 / 5", "2.5x", "2.0 / 5.0", "25 %"]
 
 
+def test_a_peer_that_was_stopped_is_extrapolated_without_its_first_step_and_the_table_says_so():
+    case = {
+        "case": "ppo",
+        "steps": 10,
+        "has_default_length": True,
+        "shares": {},
+        "fairlead": {"seconds": 240, "peak": 2e9},
+        "trl": {"rounds": [{"seconds": seconds, "peak": 5e9} for seconds in (180, 50, 70)]},
+    }
+    assert table.format_command_row(case)[1:4] == ["10", "4 / 12", "3.0x, from 3 of TRL's steps"]
+
+
 def test_the_pages_have_the_tables_and_the_results_have_their_commits():
-    speed, times = read("speed"), read("time-to-result")
+    commands, speed, times = read("commands"), read("speed"), read("time-to-result")
     manual = (RESULTS.parents[1] / "docs" / "concepts" / "performance.md").read_text("utf-8")
     method = (RESULTS.parent / "methods" / "speed.md").read_text("utf-8")
-    assert table.format_comparison(speed) in manual and table.format_phases(times) in method
+    assert table.format_commands(commands) in manual
+    assert table.format_comparison(speed) in method and table.format_phases(times) in method
     assert table.format_runs(times) in method
-    assert all(case["commit"] for case in (times, *speed["cases"]))
+    assert all(case["commit"] for case in (times, *speed["cases"], *commands["cases"]))
