@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from fairlead.data.formats import FORMATS
 from fairlead.data.heldout import prompt_key, split_records
 from fairlead.data.record_sources import has_heldout
 from fairlead.data.records import RecordType, load_records, summarise_counts
@@ -460,3 +461,16 @@ def test_a_small_dataset_holds_out_at_least_one_prompt() -> None:
     assert split_records(records[::-1], 0.01, seed=0)[1] == held_out
     with pytest.raises(DataError, match="leaves 3 to train on and 0 to evaluate on"):
         split_records([Text("one")] * 2 + [Text("one")], 0.01, seed=0)
+
+
+def test_a_parser_may_drop_a_row_with_a_plain_string_and_the_counts_keep_plain_strings(tmp_path, monkeypatch):
+    def parse(row, notes):
+        return Text(row.data["text"]) if row.data["text"] == "kept" else "unwanted"
+
+    monkeypatch.setitem(FORMATS, "custom", replace(FORMATS["text"], name="custom", parser=parse))
+    monkeypatch.setattr("fairlead.data.formats._find_candidates", lambda names: (FORMATS["custom"],))
+    path = tmp_path / "rows.jsonl"
+    path.write_text('{"text": "kept"}\n{"text": "other"}\n')
+    records, counts = load_records(str(path), Text, format="custom")
+    assert list(records) == [Text("kept")]
+    assert [(type(reason), reason) for reason in counts.dropped] == [(str, "unwanted")]

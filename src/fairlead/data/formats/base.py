@@ -88,7 +88,9 @@ class Format:
         parsed = self.parser(row, row_notes)
         if notes is not None:
             notes.update(row_notes.keys())
-        if isinstance(parsed, Dropped) or not markers:
+        if isinstance(parsed, str):  # The parser of a user's format may give the reason as a plain string.
+            return Dropped(parsed)
+        if not markers:
             return parsed
         if isinstance(parsed, list):
             return [_add_images(record, markers, row.place) for record in parsed]
