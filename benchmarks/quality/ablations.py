@@ -44,6 +44,8 @@ CHANGES: dict[str, AbstractContextManager[Any]] = {
     "ppo-no-short": patch.object(safeguards, "LENGTH_QUANTILE", 0.5),
     "ppo-no-imitation": patch.object(safeguards, "_is_worth_imitating", return_value=False),
     "ppo-no-open-ended": patch.object(safeguards, "MIN_OPEN_ENDED_LEAD", safeguards.MIN_LEAD),
+    "rloo": nullcontext(),
+    "rloo-no-repetition": patch.dict(safeguards.PENALTIES, repetition=0.0),
     "raft": nullcontext(),
     "raft-no-short": patch.object(safeguards, "LENGTH_QUANTILE", 0.5),
 }
