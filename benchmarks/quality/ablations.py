@@ -11,7 +11,9 @@ from __future__ import annotations
 import argparse
 import itertools
 import os
-from contextlib import AbstractContextManager, chdir, nullcontext
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, chdir, contextmanager, nullcontext
+from functools import partial
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -26,28 +28,41 @@ from benchmarks.quality.scoring import MEASURES
 from benchmarks.quality.tasks import TASKS, split_task
 
 import fairlead
+from fairlead.algorithms.shared import preferred
 from fairlead.algorithms.shared.offline import anchor
 from fairlead.data.sources.write import write_jsonl
 from fairlead.monitoring import safeguards
 
-CHANGES: dict[str, AbstractContextManager[Any]] = {
-    "sft": nullcontext(),
-    "dpo": nullcontext(),
-    "dpo-no-likelihood": patch.object(anchor, "SUM_WEIGHT", 0.0),
-    "dpo-no-endings": patch.object(anchor, "find_shared_endings", lambda batch: torch.zeros_like(batch.loss_mask)),
-    "ppo": nullcontext(),
-    "ppo-no-bound": patch.object(safeguards, "bound_scores", lambda scores, *_: scores),
-    "ppo-no-penalties": patch.dict(safeguards.PENALTIES, dict.fromkeys(safeguards.PENALTIES, 0.0)),
-    "ppo-no-repetition": patch.dict(safeguards.PENALTIES, repetition=0.0),
-    "ppo-no-off-topic": patch.dict(safeguards.PENALTIES, off_topic=0.0),
-    "ppo-no-length": patch.dict(safeguards.PENALTIES, length=0.0, unfinished=0.0),
-    "ppo-no-short": patch.object(safeguards, "LENGTH_QUANTILE", 0.5),
-    "ppo-no-imitation": patch.object(safeguards, "_is_worth_imitating", return_value=False),
-    "ppo-no-open-ended": patch.object(safeguards, "MIN_OPEN_ENDED_LEAD", safeguards.MIN_LEAD),
-    "rloo": nullcontext(),
-    "rloo-no-repetition": patch.dict(safeguards.PENALTIES, repetition=0.0),
-    "raft": nullcontext(),
-    "raft-no-short": patch.object(safeguards, "LENGTH_QUANTILE", 0.5),
+
+@contextmanager
+def hide_preferred(**penalties: float) -> Iterator[None]:
+    """Treat the reward model like a published one or a judge, whose preferred responses are unknown."""
+    with patch.object(preferred, "list_preferred", return_value=[]), patch.dict(safeguards.PENALTIES, penalties):
+        yield
+
+
+CHANGES: dict[str, Callable[[], AbstractContextManager[Any]]] = {
+    "sft": nullcontext,
+    "dpo": nullcontext,
+    "dpo-no-likelihood": partial(patch.object, anchor, "SUM_WEIGHT", 0.0),
+    "dpo-no-endings": partial(
+        patch.object, anchor, "find_shared_endings", lambda batch: torch.zeros_like(batch.loss_mask)
+    ),
+    "ppo": nullcontext,
+    "ppo-no-bound": partial(patch.object, safeguards, "bound_scores", lambda scores, *_: scores),
+    "ppo-no-penalties": partial(patch.dict, safeguards.PENALTIES, dict.fromkeys(safeguards.PENALTIES, 0.0)),
+    "ppo-no-repetition": partial(patch.dict, safeguards.PENALTIES, repetition=0.0),
+    "ppo-no-off-topic": partial(patch.dict, safeguards.PENALTIES, off_topic=0.0),
+    "ppo-no-length": partial(patch.dict, safeguards.PENALTIES, length=0.0, unfinished=0.0),
+    "ppo-no-short": partial(patch.object, safeguards, "LENGTH_QUANTILE", 0.5),
+    "ppo-no-imitation": partial(patch.object, safeguards, "_is_worth_imitating", return_value=False),
+    "ppo-no-open-ended": partial(patch.object, safeguards, "MIN_OPEN_ENDED_LEAD", safeguards.MIN_LEAD),
+    "ppo-reward-only": hide_preferred,
+    "ppo-reward-only-no-repetition": partial(hide_preferred, repetition=0.0),
+    "rloo": nullcontext,
+    "rloo-no-repetition": partial(patch.dict, safeguards.PENALTIES, repetition=0.0),
+    "raft": nullcontext,
+    "raft-no-short": partial(patch.object, safeguards, "LENGTH_QUANTILE", 0.5),
 }
 """The change to the code for each arm. The first word of its name is the algorithm."""
 
@@ -67,7 +82,7 @@ def train_arm(task: str, arm: str, seed: int) -> Path:
     if algorithm != "dpo":
         train("reward", "reward", settings)
         settings |= {"data.path": "prompts.jsonl", f"{algorithm}.reward": "runs/reward"}
-    with CHANGES[arm]:
+    with CHANGES[arm]():
         train(f"{arm}-{seed}", algorithm, settings | {"seed": seed, "data.eval_fraction": 0})
     return Path("runs", f"{arm}-{seed}")
 
