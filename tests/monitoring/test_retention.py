@@ -3,6 +3,8 @@
 import json
 import math
 from dataclasses import replace
+from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -15,7 +17,7 @@ from fairlead.algorithms.shared.retention import Target
 from fairlead.errors import DataError, Terminated
 from fairlead.monitoring import retention
 from fairlead.ops.divergence import coarsen_logprobs, compute_divergence
-from fairlead.tracking import RunDirectory
+from fairlead.tracking import RunDirectory, phases
 
 POLITE = "Certainly! I would be glad to show you how that is done."
 FIXED = {"optim.learning_rate": 0.02, "optim.warmup_ratio": 0, "train.steps": 16, "train.safeguards": False}
@@ -88,8 +90,28 @@ def test_named_prompts_apply_at_once_and_training_prompts_are_named_and_left_out
     path.write_text("prompt\nQuestion 7?\nWhy?\nHow?\n", "utf-8-sig")
     run = train_to_prefer(tmp_path, POLITE, {"train.retention_prompts": str(path), "train.steps": 1})
     log = (run.path / "train.log").read_text()
-    assert list(read_term(run)) == [1] and "on 2 other prompts" in log
+    assert list(read_term(run)) == [1] and "on up to 2 other prompts" in log
     assert "1 of the retention prompts are also in the run's data" in log and "Question 7?" in log
+
+
+def test_a_short_run_retains_prompts_from_the_whole_file(tmp_path, monkeypatch):
+    """A file may be sorted by subject, so its first prompts would not represent it."""
+    path = tmp_path / "keep.csv"
+    path.write_text("prompt\n" + "".join(f"Why {number}?\n" for number in range(100)))
+    sample_share = Mock(wraps=retention.sample_share)
+    monkeypatch.setattr(retention, "sample_share", sample_share)
+    train_to_prefer(tmp_path, POLITE, {"train.retention_prompts": str(path), "train.steps": 4, "train.batch_size": 8})
+    numbers = {int(each.prompt.strip("Why?")) for each in sample_share.call_args.args[1]}
+    assert len(numbers) == 8 and min(numbers) < 50 < max(numbers)
+
+
+def test_the_time_of_the_term_counts_as_retention(tmp_path, monkeypatch):
+    """On this clock, time passes only while the term is computed."""
+    compare = Mock(wraps=Target.compare)
+    monkeypatch.setattr(Target, "compare", lambda *arguments: compare(*arguments))
+    monkeypatch.setattr(phases, "time", SimpleNamespace(monotonic=lambda: compare.call_count))
+    run = train_to_prefer(tmp_path, POLITE, {"train.retention": True, "train.steps": 2})
+    assert run.summary["metrics"]["performance/share_retention"]["mean"] == 1
 
 
 @pytest.mark.parametrize("content", [None, b"", b"\x00\xff{", json.dumps(PROMPTS[0]).encode()])

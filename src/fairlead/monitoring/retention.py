@@ -6,9 +6,10 @@ with `train.retention=auto`, the term begins only when the verdict's measures fi
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
-from functools import cached_property
+from functools import cached_property, partial
 from importlib import resources
 from itertools import chain
 from typing import Any
@@ -30,9 +31,12 @@ from fairlead.monitoring.baseline import open_baseline
 from fairlead.monitoring.responses import BATCH_SIZE, sample_share
 from fairlead.monitoring.steering import PATIENCE
 from fairlead.rollout.rows import select_round_prompts
-from fairlead.types import Demonstration, Progress, Prompt, Sampling, Text, TokenBatch
+from fairlead.training.gradient import AddedPass
+from fairlead.types import Demonstration, Progress, Prompt, Sampling, Text
 
 MAX_PROMPTS = 1024
+ROWS_PER_PROMPT = 4
+"""A step retains one prompt for this many training rows. Sampling and training on it cost two short rows."""
 NUM_LOOKS = 8
 """A run that has not begun retention looks for harm this many times."""
 MIN_STEPS_PER_LOOK = 4
@@ -72,7 +76,7 @@ def load_retained_prompts(stage: RunContext) -> list[Prompt]:
     condition = "" if is_requested else "if a chat model's responses to other requests show harm, "
     stage.notes.append(
         f"retention: {condition}the loss includes {train.retention_weight:g} times the KL from the starting model on "
-        f"{len(prompts):,} other prompts (metric loss/retention; train.retention=false disables this)"
+        f"up to {len(prompts):,} other prompts (metric loss/retention; train.retention=false disables this)"
     )
     return prompts
 
@@ -124,22 +128,26 @@ class Retention:
         self._has_warned = False
         self.lasting_harm = ""
         """Describes harm that several looks in a row have found. It ends a run with `pace=heldout`."""
-        self.model_pass = build_retention_pass(train.retention_weight)
+        self._model_pass = build_retention_pass(train.retention_weight)
 
     @property
     def is_active(self) -> bool:
         return self._is_requested or self._harm_step is not None
 
-    def build_batches(self, step: int) -> list[TokenBatch]:
-        return self._source.batches(step - 1)
+    def build_pass(self, step: int) -> AddedPass | None:
+        if not self.is_active:
+            return None
+        measure_time = partial(self._stage.phases.measure, "retention")
+        return AddedPass(self._model_pass, self._source.batches(step - 1), measure_time)
 
     @cached_property
     def _source(self) -> RetentionSource:
-        """Sample the starting model's responses. Each step retains as many prompts as it trains on, up to a batch."""
+        """Sample the starting model's responses to as many prompts as the run's steps will use."""
         stage = self._stage
         train = stage.recipe.train
-        batch_size = min(train.batch_size, BATCH_SIZE)
-        prompts = self._prompts[: batch_size * stage.num_steps]
+        batch_size = min(math.ceil(train.batch_size / ROWS_PER_PROMPT), BATCH_SIZE)
+        num_prompts = min(batch_size * stage.num_steps, len(self._prompts))
+        prompts = select_round_prompts(self._prompts, num_prompts, 0, stage.recipe.seed)
         with stage.phases.measure("retention"), stage.progress("preparing retention"), self._use_start():
             rollouts = sample_share(stage, prompts, Sampling(train.retention_tokens), has_tools=False)
             gathered = stage.ranks.gather([(each.prompt_ids, each.response_ids) for each in rollouts])
@@ -155,8 +163,7 @@ class Retention:
         if self.is_active and stage.recipe.common.pace != "heldout":
             return
         try:
-            with stage.phases.measure("retention"):
-                finding = self._find_harm() if self._is_chat_model else None
+            finding = self._find_harm() if self._is_chat_model else None
         except Exception as error:  # The user did not ask for these samples, so they must not end the run.
             if stage.ranks.is_main_process and not self._has_warned:
                 messages.warn("warning: retention cannot look for harm on other requests: %s", describe_error(error))
@@ -182,23 +189,22 @@ class Retention:
 
         A base model may have a chat template too. Retaining its responses would keep it from learning to stop.
         """
-        openings, _ = self._start
+        openings = self._start_openings
         if 2 * sum(each.finished for each in openings) > len(openings):
             return True
         trees, _, _ = self._stage.renderer.limited(COMPLETE_REPLIES)
-        with self._use_start(), self._stage.models.gathered_weights():
+        with self._stage.phases.measure("retention"), self._use_start(), self._stage.models.gathered_weights():
             logprobs = compute_response_logprobs(self._stage, trees, "policy")
         return any(self._stage.ranks.gather(any(row[-1].exp() > 0.5 for row in logprobs)))
 
     def _find_harm(self) -> DefectFinding | None:
         stage = self._stage
-        start, preferred = self._start
         record: CheckRecord = {
             "step": stage.step(),
             "scale": 1.0,
-            "start": {EVERYDAY: _measure_openings(start)},
+            "start": {EVERYDAY: _measure_openings(self._start_openings)},
             "model": {EVERYDAY: _measure_openings(self._sample_openings())},
-            "preferred": preferred,
+            "preferred": self._preferred,
             "teacher": {},
         }
         imitates = isinstance(stage.records[0], Demonstration)
@@ -206,16 +212,23 @@ class Retention:
         return next(iter(assessment.select("damage", "suspected", "loss")), None)
 
     @cached_property
-    def _start(self) -> tuple[list[ParsedResponse], list[Measurement]]:
-        """The starting model's openings, and the responses that the data prefer."""
-        baseline = open_baseline(self._stage)
+    def _start_openings(self) -> list[ParsedResponse]:
         with self._use_start():
-            return self._sample_openings(), [build_measurement(each, baseline.norms) for each in baseline.preferred]
+            return self._sample_openings()
+
+    @cached_property
+    def _preferred(self) -> list[Measurement]:
+        """The responses that the data prefer. The response check needs the same baseline, so it is charged the time."""
+        baseline = open_baseline(self._stage)
+        with self._stage.phases.measure("checking"), self._use_start():
+            return [build_measurement(each, baseline.norms) for each in baseline.preferred]
 
     def _sample_openings(self) -> list[ParsedResponse]:
         stage = self._stage
         sampling = Sampling(stage.recipe.train.retention_tokens, top_k=1)
-        return open_baseline(stage).parse(sample_share(stage, self._prompts[:BATCH_SIZE], sampling, has_tools=False))
+        with stage.phases.measure("retention"):
+            rollouts = sample_share(stage, self._prompts[:BATCH_SIZE], sampling, has_tools=False)
+        return open_baseline(stage).parse(rollouts)
 
     def state_dict(self) -> dict[str, Any]:
         return {"harm_step": self._harm_step, "harmful_looks": self._num_harmful_looks, "harm": self.lasting_harm}

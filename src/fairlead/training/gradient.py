@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from itertools import chain, islice
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass
+from itertools import islice
 
 import torch
 
@@ -24,6 +26,15 @@ DUMMY_BATCH = token_batch([Tree((0,), ((0,),))], packed=True, pad_id=0)
 """With sharded weights, a rank that has run out of micro-batches runs this one to stay in step with the others."""
 
 
+@dataclass(frozen=True, slots=True)
+class AddedPass:
+    """A regulariser's pass with its micro-batches, which the other passes do not see."""
+
+    model_pass: Pass
+    micro_batches: Sequence[TokenBatch]
+    measure_time: Callable[[], AbstractContextManager[None]] = nullcontext
+
+
 def backward(
     models: Models,
     passes: Sequence[Pass],
@@ -32,28 +43,23 @@ def backward(
     *,
     step: int = 0,
     loss_scale: float = 1.0,
-    added: tuple[Pass, Sequence[TokenBatch]] | None = None,
+    added: AddedPass | None = None,
 ) -> dict[str, float]:
-    """Accumulate one step's gradient over all ``ranks``, multiplied by ``loss_scale``. Return the step's metrics.
-
-    ``added`` is a regulariser's pass with its micro-batches, which the other passes do not see.
-    """
-    added_passes: list[Pass] = []
-    added_batches: Sequence[TokenBatch] = []
-    if added is not None:
-        added_pass, added_batches = added
-        added_passes.append(added_pass)
+    """Accumulate one step's gradient over all ``ranks``, multiplied by ``loss_scale``. Return the step's metrics."""
+    added_batches = () if added is None else added.micro_batches
     counts = ranks.sums(total_counts([*micro_batches, *added_batches]))
     _check_counts(passes, counts, step)
-    pass_metrics: dict[int, Metrics] = {}
+    pass_metrics: list[Metrics] = []
     with ranks.shared_errors():
         prepared = _prepare_batches(models, passes, micro_batches, ranks)
         while True:
             try:
-                schedule = chain(
-                    _schedule_passes(passes, prepared, ranks), _schedule_passes(added_passes, added_batches, ranks)
-                )
+                schedule = _schedule_passes(passes, prepared, ranks)
                 pass_metrics = _accumulate(models, schedule, counts, loss_scale)
+                if added is not None:
+                    with added.measure_time():
+                        schedule = _schedule_passes([added.model_pass], added_batches, ranks)
+                        pass_metrics += _accumulate(models, schedule, counts, loss_scale)
                 break
             except Exception as error:  # Ranks exchange nothing here unless they are sharded, so one can start again.
                 if ranks.is_sharded or not models.fall_back(error):
@@ -61,8 +67,8 @@ def backward(
             models.zero_grad()
             torch.manual_seed(torch.initial_seed())  # The same dropout as in the failed attempt.
     with ranks.shared_errors():  # Reading the metrics waits for the device, so all ranks must have finished first.
-        host_metrics = dict(zip(pass_metrics, _to_floats(pass_metrics.values()), strict=True))
-        for index, metrics in host_metrics.items():
+        host_metrics = _to_floats(pass_metrics)
+        for index, metrics in enumerate(host_metrics):
             loss = float(metrics["loss"].sum)
             if not math.isfinite(loss):
                 values = {name: mean.value for name, mean in metrics.items()}
@@ -71,22 +77,23 @@ def backward(
                     hint += "; if float16 overflowed, set model.dtype=float32"
                 raise TrainingError(f"step {step}: forward pass {index} has loss {loss}: {values}", hint)
     ranks.sum_gradients(models.trainable.values())
-    return _reduce_metrics(host_metrics.values(), ranks)
+    return _reduce_metrics(host_metrics, ranks)
 
 
 def _accumulate(
     models: Models, schedule: Iterable[tuple[Pass, TokenBatch | None]], counts: Mapping[str, float], loss_scale: float
-) -> dict[int, Metrics]:
-    metrics: dict[int, Metrics] = {}
-    for index, (model_pass, batch) in enumerate(schedule):
+) -> list[Metrics]:
+    pass_metrics: list[Metrics] = []
+    for model_pass, batch in schedule:
         with models.use(model_pass.role):
             if batch is None:
                 models(DUMMY_BATCH.to(models.device), model_pass.needs).zero_loss.backward()
                 continue
             # The outputs are dropped at once, because they would hold memory during the next pass.
-            loss, metrics[index] = _compute_loss(models, model_pass, batch.to(models.device), counts)[:2]
+            loss, metrics = _compute_loss(models, model_pass, batch.to(models.device), counts)[:2]
             (loss * loss_scale).backward()
-    return metrics
+            pass_metrics.append(metrics)
+    return pass_metrics
 
 
 def _schedule_passes(

@@ -16,7 +16,7 @@ from fairlead.errors import TrainingError
 from fairlead.models.roles import Models
 from fairlead.ops.sampling import stream_key
 from fairlead.training.budget import TokenBudget
-from fairlead.training.gradient import SINGLE_PROCESS, backward
+from fairlead.training.gradient import SINGLE_PROCESS, AddedPass, backward
 from fairlead.training.loss_scale import LossScale
 from fairlead.training.optim import Optimizer
 from fairlead.types import Observer, Pace, Pass, Progress, Ranks, Rounds, Source, TokenBatch
@@ -42,13 +42,8 @@ class Clock:
 class Regulariser(Protocol):
     """A pass over batches of its own, which a run adds to the passes of any algorithm while it is active."""
 
-    model_pass: Pass
-
-    @property
-    def is_active(self) -> bool: ...
-
-    def build_batches(self, step: int) -> list[TokenBatch]:
-        """Return this rank's micro-batches for a step."""
+    def build_pass(self, step: int) -> AddedPass | None:
+        """Return the pass with this rank's micro-batches for a step, or None while it is not active."""
         ...
 
 
@@ -95,9 +90,7 @@ def run(
         factor = 1.0 if scale is None else scale.value
 
         def accumulate(micro_batches: Sequence[TokenBatch], factor: float = factor) -> dict[str, float]:
-            added = None
-            if regulariser is not None and regulariser.is_active:
-                added = (regulariser.model_pass, regulariser.build_batches(clock.step))
+            added = None if regulariser is None else regulariser.build_pass(clock.step)
             rank_key = [ranks.rank] if ranks.rank else []  # Rank 0 has the dropout masks of a single process.
             torch.manual_seed(stream_key(seed, "dropout", clock.step, *rank_key))
             return backward(models, passes, micro_batches, ranks, step=clock.step, loss_scale=factor, added=added)
