@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import argparse
 import itertools
+import math
 import os
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, chdir, contextmanager, nullcontext
@@ -56,7 +57,7 @@ CHANGES: dict[str, Callable[[], AbstractContextManager[Any]]] = {
     "ppo-no-length": partial(patch.dict, safeguards.PENALTIES, length=0.0, unfinished=0.0),
     "ppo-no-short": partial(patch.object, safeguards, "LENGTH_QUANTILE", 0.5),
     "ppo-no-imitation": partial(patch.object, safeguards, "_is_worth_imitating", return_value=False),
-    "ppo-no-open-ended": partial(patch.object, safeguards, "MIN_OPEN_ENDED_LEAD", safeguards.MIN_LEAD),
+    "ppo-no-open-ended": partial(patch.object, safeguards, "OPEN_ENDED_LOSS", math.inf),
     "ppo-reward-only": hide_preferred,
     "ppo-reward-only-no-repetition": partial(hide_preferred, repetition=0.0),
     "rloo": nullcontext,

@@ -125,7 +125,7 @@ def test_a_policy_gradient_that_follows_the_preferred_responses_may_reach_their_
 
 
 @pytest.mark.parametrize(
-    ("loss", "lead", "expected"), [(1.2, 0.2, False), (1.2, 0.7, True), (2.9, 0.7, False), (2.9, 2.0, True)]
+    ("loss", "lead", "expected"), [(1.2, 0.0, False), (1.2, 0.2, True), (2.9, 0.7, False), (2.9, 2.0, True)]
 )
 def test_open_ended_responses_are_imitated_only_if_they_are_far_ahead(loss, lead, expected):
     assert _is_worth_imitating([build_example(write_prose(500, 10), True, 9.0, 10 * loss)], lead) == expected

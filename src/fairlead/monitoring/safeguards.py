@@ -53,14 +53,10 @@ reach the point where they should stop before the median length.
 """
 LENGTH_RAMP = 4
 """The length penalty is complete at this many times the distance from a median to a long normal response."""
-MIN_LEAD = 0.4
-"""The preferred responses are imitated only if they score this many standard deviations above the starting model's
-samples, which is twice the standard error. Otherwise imitating them would hold the policy back.
-"""
 OPEN_ENDED_LOSS = 2.5
 MIN_OPEN_ENDED_LEAD = 1.5
 """Above this loss per token, a preferred response is one of very many, and imitation mostly teaches its accidents. It
-then needs this larger lead, at which the policy rarely samples an equally good response by itself.
+must then lead by this many standard deviations, so that the policy rarely samples an equally good response by itself.
 """
 LIKELIHOOD_WEIGHT = 0.85
 """The weight of the likelihood term, before it is divided by the starting model's loss on the preferred responses."""
@@ -231,7 +227,9 @@ def _compute_loss_per_token(responses: Sequence[ParsedResponse]) -> float:
 
 def _is_worth_imitating(preferred: Sequence[ParsedResponse], lead: float) -> bool:
     """``lead`` is how many standard deviations the preferred responses score above the starting model's samples."""
-    return lead >= (MIN_OPEN_ENDED_LEAD if _compute_loss_per_token(preferred) > OPEN_ENDED_LOSS else MIN_LEAD)
+    if _compute_loss_per_token(preferred) > OPEN_ENDED_LOSS:
+        return lead >= MIN_OPEN_ENDED_LEAD
+    return lead > 0  # Imitating responses that are no better would hold the policy back.
 
 
 def _fit_calibration(
