@@ -35,8 +35,8 @@ from fairlead.training.gradient import AddedPass
 from fairlead.types import Demonstration, Progress, Prompt, Sampling, Text
 
 MAX_PROMPTS = 1024
-ROWS_PER_PROMPT = 4
-"""A step retains one prompt for this many training rows. Sampling and training on it cost two short rows."""
+ROWS_PER_PROMPT = 2
+"""A step retains one prompt for this many training rows. Fewer prompts would cost less, but let harm through."""
 NUM_LOOKS = 8
 """A run that has not begun retention looks for harm this many times."""
 MIN_STEPS_PER_LOOK = 4
