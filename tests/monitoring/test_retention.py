@@ -102,7 +102,7 @@ def test_a_short_run_retains_prompts_from_the_whole_file(tmp_path, monkeypatch):
     monkeypatch.setattr(retention, "sample_share", sample_share)
     train_to_prefer(tmp_path, POLITE, {"train.retention_prompts": str(path), "train.steps": 4, "train.batch_size": 8})
     numbers = {int(each.prompt.strip("Why?")) for each in sample_share.call_args.args[1]}
-    assert len(numbers) == 16 and min(numbers) < 50 < max(numbers)
+    assert len(numbers) == 32 and min(numbers) < 50 < max(numbers)
 
 
 def test_the_time_of_the_term_counts_as_retention(tmp_path, monkeypatch):

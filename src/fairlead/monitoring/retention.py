@@ -6,7 +6,6 @@ with `train.retention=auto`, the term begins only when the verdict's measures fi
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from functools import cached_property, partial
@@ -35,8 +34,6 @@ from fairlead.training.gradient import AddedPass
 from fairlead.types import Demonstration, Progress, Prompt, Sampling, Text
 
 MAX_PROMPTS = 1024
-ROWS_PER_PROMPT = 2
-"""A step retains one prompt for this many training rows. Fewer prompts would cost less, but let harm through."""
 NUM_LOOKS = 8
 """A run that has not begun retention looks for harm this many times."""
 MIN_STEPS_PER_LOOK = 4
@@ -142,10 +139,13 @@ class Retention:
 
     @cached_property
     def _source(self) -> RetentionSource:
-        """Sample the starting model's responses to as many prompts as the run's steps will use."""
+        """Sample the starting model's responses. Each step retains as many prompts as it trains on, up to a batch.
+
+        Fewer prompts per step would cost less, but they let more harm through.
+        """
         stage = self._stage
         train = stage.recipe.train
-        batch_size = min(math.ceil(train.batch_size / ROWS_PER_PROMPT), BATCH_SIZE)
+        batch_size = min(train.batch_size, BATCH_SIZE)
         num_prompts = min(batch_size * stage.num_steps, len(self._prompts))
         prompts = select_round_prompts(self._prompts, num_prompts, 0, stage.recipe.seed)
         with stage.phases.measure("retention"), stage.progress("preparing retention"), self._use_start():
