@@ -142,3 +142,10 @@ def test_a_verdict_without_a_change_names_retention(tmp_path):
     settings = {"train.retention": True, "train.steps": 1, "data.eval_fraction": 0.5, "optim.learning_rate": 1e-12}
     verdict = train_to_prefer(tmp_path, POLITE, settings).summary["verdict"]
     assert verdict["result"] == "no measurable change" and "train.retention_weight" in verdict["cause"]
+
+
+@pytest.mark.parametrize(("setting", "is_warned"), [("auto", True), (True, False)])
+def test_the_verdict_says_that_harm_started_the_term(tmp_path, setting, is_warned):
+    settings = {"train.retention": setting, "data.eval_fraction": 0.5}
+    warnings = train_to_prefer(tmp_path, REFUSAL, settings).summary["verdict"]["warnings"]
+    assert any("other requests became worse" in warning for warning in warnings) == is_warned

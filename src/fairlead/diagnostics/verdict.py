@@ -34,7 +34,7 @@ from fairlead.diagnostics.heldout import (
 from fairlead.diagnostics.outcome import DAMAGED, OVEROPTIMISED, SPECIALISED, UNCONFIRMED, Verdict
 from fairlead.diagnostics.overoptimisation import Assessment, assess_run
 from fairlead.diagnostics.remedies import RunSettings, suggest_retry
-from fairlead.diagnostics.runs import Row, Run, as_list, read_run
+from fairlead.diagnostics.runs import Row, Run, as_list, as_mapping, read_run
 from fairlead.diagnostics.selection import Check
 from fairlead.diagnostics.statistics import ALPHA, MIN_PROMPTS
 from fairlead.tracking import RunDirectory
@@ -86,6 +86,11 @@ def _judge_objective(run: Run, first: Row | None, last: Row | None, alpha: float
     verdict = Verdict(result, *diagnose(run, result, comparison))
     if result == UNCHANGED and run.points("loss/retention"):
         verdict.add_cause("Retention may have held back learning; a lower train.retention_weight risks more harm.")
+    if _has_retention_after_harm(run):
+        verdict.warnings.append(
+            "Retention began because the responses to other requests became worse. Some of that harm can remain on "
+            "requests unlike those that were checked, so try some of your own."
+        )
     columns = [name for name in ("kl", "length", "finished") if name in first and name in last]
     others = [_serialise(compare_column(first, last, name, name)) for name in columns]
     verdict.figures = {**_serialise(comparison), "step": last["step"], "other_metrics": others}
@@ -94,6 +99,12 @@ def _judge_objective(run: Run, first: Row | None, last: Row | None, alpha: float
         if baseline.explains_model:
             verdict.warnings.append(f"{baseline.describe()}.")
     return verdict
+
+
+def _has_retention_after_harm(run: Run) -> bool:
+    train = as_mapping(run.recipe.get("train"))
+    is_automatic = train.get("retention") == "auto" and not train.get("retention_prompts")
+    return is_automatic and bool(run.points("loss/retention"))
 
 
 def _add_responses(run: Run, verdict: Verdict, check: Check) -> None:

@@ -139,10 +139,7 @@ class Retention:
 
     @cached_property
     def _source(self) -> RetentionSource:
-        """Sample the starting model's responses. Each step retains as many prompts as it trains on, up to a batch.
-
-        Fewer prompts per step would cost less, but they let more harm through.
-        """
+        """Sample the starting model's responses. Each step retains as many prompts as it trains on, up to a batch."""
         stage = self._stage
         train = stage.recipe.train
         batch_size = min(train.batch_size, BATCH_SIZE)
