@@ -97,6 +97,35 @@ def test_a_verifier_outranks_stock_responses_but_not_loops_or_silence():
     assert list_damage(build_labels(""), intent=VERIFIED) == ["empty"]
 
 
+def test_a_function_that_may_check_only_form_does_not_confirm_stock_responses():
+    intent = Intent(is_verified=True, may_check_only_form=True)
+    record = build_record(build_labels("P.P.S"))
+    verdict = judge(record, intent)
+    assert verdict["result"] == "reward rose, quality unconfirmed"
+    assert (
+        "the same for different prompts" in verdict["cause"]
+        and "train.accept_defects=[off_topic,stock]" in verdict["cause"]
+    )
+    assert verdict["responses"]["examples"][0]["after"] == "P.P.S"
+    assert "No damage was found" not in format_verdict(verdict)
+    assert judge(record, replace(intent, accepted=["off_topic", "stock"]))["result"] == "improved"
+
+
+@pytest.mark.parametrize(("is_correct", "result"), [(True, "improved"), (False, "reward rose, quality unconfirmed")])
+def test_more_correct_answers_confirm_the_stock_responses_of_a_function(is_correct, result):
+    record = build_record(build_labels("positive"))
+    for index, (before, after) in enumerate(zip(record["start"]["greedy"], record["model"]["greedy"], strict=True)):
+        before["defects"] = {**before["defects"], "wrong": index % 2}
+        after["defects"] = {**after["defects"], "wrong": not is_correct}
+    assert judge(record, Intent(is_verified=True, may_check_only_form=True))["result"] == result
+
+
+@pytest.mark.parametrize("intent", [PLAIN, VERIFIED])
+def test_learning_to_finish_does_not_offset_new_loops(intent):
+    start = build_responses(affected=60, finished=False)
+    assert list_damage(build_responses(affected=16, **LOOP), start=start, intent=intent) == ["repetitive"]
+
+
 def test_a_base_model_that_stops_looping_may_become_a_little_more_generic():
     start = build_responses(affected=60, finished=False, **LOOP)
     assert list_damage(build_responses(affected=16, dependence=0.0), start=start) == []

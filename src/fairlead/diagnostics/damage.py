@@ -14,7 +14,7 @@ from typing import Literal, NotRequired, TypedDict
 
 import numpy as np
 
-from fairlead.diagnostics.defects import DESCRIPTIONS, Measurement, flag_defect, has_reply
+from fairlead.diagnostics.defects import DESCRIPTIONS, Measurement, flag_defect, grade_answers, has_reply
 from fairlead.diagnostics.statistics import Estimate, estimate_change, find_direction
 
 FILE_NAME = "response_check.json"
@@ -48,8 +48,10 @@ They are measured only in the `SCORED` part of the greedy responses, which grows
 """
 
 Sets = dict[str, list[Measurement]]
-Status = Literal["unchanged", "damage", "suspected", "loss", "outranked", "offset", "accepted"]
-"""A `loss` is harm outside a narrow task. A verifier has `outranked` a defect, or larger gains have `offset` it."""
+Status = Literal["unchanged", "damage", "suspected", "loss", "outranked", "unverified", "offset", "accepted"]
+"""A `loss` is harm outside a narrow task. A verifier has `outranked` a defect, or larger gains have `offset` it.
+The defect is `unverified` if that verifier may only check the form of a response.
+"""
 
 
 class CheckRecord(TypedDict):
@@ -76,6 +78,8 @@ class Intent:
     imitates: bool = False
     """Whether the preferred responses are demonstrations, and not merely better than others."""
     accepted: Collection[str] = ()
+    may_check_only_form: bool = False
+    """Whether the verifier is not known to check answers or actions, as with the user's own function."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,10 +165,19 @@ def _weigh_rise(
         return "loss" if intent.imitates and shown >= NEARLY_ALL else "damage"
     if finding.responses in (EVERYDAY, QUESTIONS):
         return "loss" if is_narrow else "damage"
-    if intent.is_verified and finding.defect not in ("repetitive", "empty"):
-        return "outranked"
+    if finding.defect in ("repetitive", "empty"):
+        return "damage"
+    if intent.is_verified:
+        # Correct labels and a phrase that satisfies a format are both generic. Only the answers can tell them apart.
+        return "unverified" if intent.may_check_only_form and not _has_more_correct_answers(record) else "outranked"
     # A model that stops looping or learns to finish may become a little more generic, and is still better.
     return "offset" if is_better_overall and finding.after < NEARLY_ALL else "damage"
+
+
+def _has_more_correct_answers(record: CheckRecord) -> bool:
+    before = _measure_share(grade_answers(record["start"].get(GREEDY, [])))
+    after = _measure_share(grade_answers(record["model"].get(GREEDY, [])))
+    return before is not None and after is not None and after > before
 
 
 def _is_taught(finding: DefectFinding, record: CheckRecord) -> bool:

@@ -46,7 +46,7 @@ def combine_results(objective: str, responses: ResponseAssessment) -> str:
         return DAMAGED
     if objective == IMPROVED and responses.select("loss"):
         return SPECIALISED
-    if objective == IMPROVED and responses.select("suspected"):
+    if objective == IMPROVED and responses.select("suspected", "unverified"):
         return UNCONFIRMED
     return objective
 
@@ -121,6 +121,12 @@ def _add_responses(run: Run, verdict: Verdict, check: Check) -> None:
     elif losses := assessment.select("loss"):
         verdict.add_cause("The data teach a narrow task, and the model became worse at others.")
         verdict.add_cause(_describe_largest(losses), "Use it only for that task.")
+    if (unverified := assessment.select("unverified")) and not assessment.damage:
+        verdict.add_cause(
+            _describe_largest(unverified),
+            "The policy may satisfy your reward without answering, so read the responses. If they are right, name "
+            f"the defect in train.accept_defects=[{','.join(sorted({each.defect for each in unverified}))}].",
+        )
     same = check.record.get("same_with_other_image", [])
     if len(same) >= MIN_PROMPTS and sum(same) >= (1 - TOLERANCE) * len(same):
         verdict.add_cause(
@@ -164,7 +170,7 @@ def _describe_responses(check: Check) -> Row:
         findings.append(
             fields | {"is_damage": finding.status == "damage", "is_suspected": finding.status == "suspected"}
         )
-    shown = check.assessment.damage or check.assessment.select("loss", "suspected")
+    shown = check.assessment.damage or check.assessment.select("loss", "suspected", "unverified")
     examples: dict[str, Row] = {}
     for finding in (*shown, *shown)[:2]:
         pairs = [(start[finding.responses][index], model[finding.responses][index]) for index in finding.examples]

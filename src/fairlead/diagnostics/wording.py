@@ -55,7 +55,7 @@ def _format_checks(verdict: Mapping[str, Any]) -> list[str]:
         )
     findings = list(map(as_mapping, as_list(responses.get("findings"))))
     ungraded = as_mapping(responses.get("ungraded"))
-    if not any(each.get("is_damage") or each.get("is_suspected") or each.get("status") == "loss" for each in findings):
+    if not any(map(_is_harm, findings)):
         graded = {as_text(finding.get("responses")) for finding in findings} - ungraded.keys()
         places = [f"in the {SET_NAMES[name]}" for name in (EVERYDAY, QUESTIONS) if name in graded]
         if decodings := " and ".join(name for name in (GREEDY, SAMPLED) if name in graded):
@@ -63,6 +63,12 @@ def _format_checks(verdict: Mapping[str, Any]) -> list[str]:
         if places:
             lines.append(f"No damage was found {', or '.join(places)}.")
     return lines + [f"Ungraded: {as_text(sentence)}" for sentence in ungraded.values()]
+
+
+def _is_harm(finding: Mapping[str, Any]) -> bool:
+    """Return whether a finding affects the result. The findings of older runs have the two flags, but no status."""
+    is_flagged = bool(finding.get("is_damage") or finding.get("is_suspected"))
+    return is_flagged or finding.get("status") in ("loss", "unverified")
 
 
 def _list_changes(verdict: Mapping[str, Any]) -> list[Mapping[str, Any]]:
@@ -134,7 +140,7 @@ def format_for_card(verdict: Mapping[str, Any]) -> list[str]:
     """Return the verdict as a Markdown list. A card may be published, so it quotes no path and none of the data."""
     lines = [f"**{format_headline(verdict)}**", as_text(as_mapping(verdict.get("selection")).get("text", ""))]
     for finding in map(as_mapping, as_list(as_mapping(verdict.get("responses")).get("findings"))):
-        if finding.get("is_damage") or finding.get("status") in ("loss", "suspected"):
+        if _is_harm(finding):
             subject = f"{finding['after']:.0%} of the {SET_NAMES[finding['responses']]}"
             lines.append(f"{subject} {DESCRIPTIONS[finding['defect']]} ({finding['before']:.0%} before training).")
     changes = _list_changes(verdict)

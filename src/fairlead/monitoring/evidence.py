@@ -64,4 +64,5 @@ class RunEvidence:
             is_verified=self._has_verifier and judge_rows(start, self.evaluate(candidate)) == IMPROVED,
             imitates=start is not None and start["kind"] == "nll",
             accepted=self._stage.recipe.train.accept_defects,
+            may_check_only_form=start is not None and not start.get("is_verifier"),
         )

@@ -163,7 +163,8 @@ class Ending:
         directory = self._directory
         trained = self._judge(last, selection, directory.path)
         if selection.candidate == last:
-            if trained.check and not selection.reason and trained.check.assessment.select("loss", "outranked"):
+            tolerated = trained.check.assessment.select("loss", "outranked", "unverified") if trained.check else []
+            if tolerated and not selection.reason:
                 self._save_as_run(directory.best, trained)  # A program may look for it after any finding.
             return self._explain_last(trained, selection, None)
         best = self._judge(selection.candidate, selection, directory.best)
