@@ -146,6 +146,20 @@ def test_a_reward_that_collapsed_gives_the_model_of_its_peak(tmp_path):
     assert (respond(result), respond(result.path / "last")) == ("Yes.", "No.")
 
 
+@pytest.mark.parametrize(
+    ("columns", "expected"), [({}, "reward rose, quality unconfirmed"), ({"answer": "positive"}, "improved")]
+)
+def test_one_response_that_always_satisfies_a_function_needs_answers_to_be_confirmed(tmp_path, columns, expected):
+    def reward(outputs, **_):
+        return [float(text == "positive") for text in outputs]
+
+    settings = {"optim.learning_rate": 0.03, "train.steps": 8, "train.accept_defects": ["curt"]}
+    rows = [row | columns for row in PROMPTS]
+    result = train(tmp_path, "grpo", {START: {HELP: 0.7, "positive": 0.3}}, settings, data=rows, reward=reward)
+    assert respond(result) == "positive"
+    assert result.summary["verdict"]["result"] == expected
+
+
 def test_the_check_reads_past_the_reasoning(tmp_path):
     thought = ["<think>", *(f" step{number};" for number in range(40)), "</think>"]
     settings = {"optim.learning_rate": 0.1, "train.steps": 4, "grpo.max_new_tokens": 60, "train.select_model": False}
