@@ -169,7 +169,8 @@ def _weigh_rise(
         return "damage"
     if intent.is_verified:
         # Correct labels and a phrase that satisfies a format are both generic. Only the answers can tell them apart.
-        return "unverified" if intent.may_check_only_form and not _has_more_correct_answers(record) else "outranked"
+        is_confirmed = not intent.may_check_only_form or _has_more_correct_answers(record)
+        return "outranked" if is_confirmed else "unverified"
     # A model that stops looping or learns to finish may become a little more generic, and is still better.
     return "offset" if is_better_overall and finding.after < NEARLY_ALL else "damage"
 

@@ -122,10 +122,11 @@ def _add_responses(run: Run, verdict: Verdict, check: Check) -> None:
         verdict.add_cause("The data teach a narrow task, and the model became worse at others.")
         verdict.add_cause(_describe_largest(losses), "Use it only for that task.")
     if (unverified := assessment.select("unverified")) and not assessment.damage:
+        defects = ",".join(sorted({finding.defect for finding in unverified}))
         verdict.add_cause(
             _describe_largest(unverified),
             "The policy may satisfy your reward without answering, so read the responses. If they are right, name "
-            f"the defect in train.accept_defects=[{','.join(sorted({each.defect for each in unverified}))}].",
+            f"the defect in train.accept_defects=[{defects}].",
         )
     same = check.record.get("same_with_other_image", [])
     if len(same) >= MIN_PROMPTS and sum(same) >= (1 - TOLERANCE) * len(same):
