@@ -239,6 +239,7 @@ RELOCATED: dict[str, dict[str, str]] = {
         "models.loading.location": "META locate_base",
     },
     "models.lora.adapters": {"models.lora.targets": "ATTENTION LINEAR find_decoder_layers is_linear"},
+    "models.roles.role_layout": {"models.roles.role_notes": "describe"},
     "diagnostics.wording": {
         "diagnostics.heldout": "CONCLUSIVE_PROMPTS MIN_PER_LABEL decide",
         "diagnostics.verdict": "build_verdict",

@@ -7,7 +7,8 @@ chunks.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 from typing import Any, Protocol
 
 import torch
@@ -36,6 +37,22 @@ class LayerCache(Protocol):
     def fill(self, models: Models, batches: Iterable[TokenBatch], num_tokens: int) -> None: ...
 
     def skipping(self, network: Any, batch: TokenBatch) -> contextlib.AbstractContextManager[None]: ...
+
+
+@dataclass(frozen=True, slots=True)
+class _States:
+    """What a network computes for a batch."""
+
+    hidden: Tensor
+    """The last hidden states [B, T, H]."""
+    logits: Tensor | None = None
+    """The model's own logits [B, T, V]. They are computed only if the head cannot be applied in chunks."""
+    router_loss: Tensor | None = None
+
+    def select(self, rows: Tensor, columns: Tensor) -> _States:
+        """Return the hidden states [N, H] and logits [N, V] at N positions."""
+        logits = None if self.logits is None else self.logits[rows, columns]
+        return _States(self.hidden[rows, columns], logits)
 
 
 @formerly(whole="gathered_weights")
@@ -67,37 +84,56 @@ class Models(RoleNetworks):
         """Compute the fields of `Outputs` that ``needs`` names, for the active role. For ``uniform``, see `Pass`."""
         network = self.active_network()
         offloading = offload_except_shapes(self._shapes) if self._offload else contextlib.nullcontext()
-        positions, rows, columns = _find_indices(batch, tokens=bool(needs - {"scores"}), ends="scores" in needs)
         if self.is_encoder:
             with offloading, self.autocast():
                 scores = classify(network, self.tokenizer, batch.input_ids, batch.subtree_end > 0)
             return Outputs(**self._name_scores(scores.squeeze(1)))
+
+        needs_tokens = bool(needs - {"scores"})
+        positions, rows, columns = _find_indices(batch, tokens=needs_tokens, ends="scores" in needs)
         with offloading, self.autocast():
-            hidden, logits, router_loss = self._run(network, batch, positions, needs)
-        outputs: dict[str, Tensor] = {} if router_loss is None else {"router_loss": router_loss}
-        if needs - {"scores"}:
-            previous = batch.previous[rows, columns]
+            states = self._run(network, batch, positions, needs)
+
+        outputs: dict[str, Tensor] = {}
+        if states.router_loss is not None:
+            outputs["router_loss"] = states.router_loss
+        if needs_tokens:
+            preceding = states.select(rows, batch.previous[rows, columns])
             targets = batch.input_ids[rows, columns]
-            preceding = hidden[rows, previous]
-            if "divergence" in needs:
-                source = self._build_source(network, preceding, None if logits is None else logits[rows, previous])
-                # A rank without a batch of its own still has to take part in a sharded step.
-                compare = batch.compare if isinstance(batch, DistillationBatch) else None
-                fields = {"divergence": map_logits(source, compare or (lambda chunk, _: chunk.sum(1)))}
-            elif logits is None:
-                states = self._cast_for_head(preceding)
-                fields = compute_from_hidden(
-                    network, states, targets, needs, temperature, batch.support, uniform=uniform
-                )
-            else:
-                fields = compute_from_logits(logits[rows, previous], targets, needs, temperature, batch.support)
-            outputs |= {name: _scatter(values, batch, rows, columns) for name, values in fields.items()}
-            if "values" in needs:
-                inputs = preceding.detach() if self._value_trunk == "detached" else preceding
-                outputs["values"] = _scatter(self.heads["value"](inputs), batch, rows, columns)
+            fields = self._compute_token_fields(batch, preceding, targets, needs, temperature, uniform=uniform)
+            for name, values in fields.items():
+                outputs[name] = _scatter(values, batch, rows, columns)
         if "scores" in needs:
-            outputs |= self._name_scores(self.heads["reward"](hidden.flatten(0, 1)[batch.sequence_ends]))
+            last_hidden = states.hidden.flatten(0, 1)[batch.sequence_ends]
+            outputs |= self._name_scores(self.heads["reward"](last_hidden))
         return Outputs(**outputs)
+
+    def _compute_token_fields(
+        self,
+        batch: TokenBatch,
+        preceding: _States,
+        targets: Tensor,
+        needs: frozenset[str],
+        temperature: float,
+        *,
+        uniform: bool,
+    ) -> dict[str, Tensor]:
+        """Return the outputs [N] for the target tokens [N], from the states that precede them."""
+        network = self.active_network()
+        if "divergence" in needs:
+            # A rank without a batch of its own still has to take part in a sharded step.
+            compare = batch.compare if isinstance(batch, DistillationBatch) else None
+            source = self._build_source(network, preceding)
+            fields = {"divergence": map_logits(source, compare or (lambda chunk, _: chunk.sum(1)))}
+        elif preceding.logits is None:
+            hidden = self._cast_for_head(preceding.hidden)
+            fields = compute_from_hidden(network, hidden, targets, needs, temperature, batch.support, uniform=uniform)
+        else:
+            fields = compute_from_logits(preceding.logits, targets, needs, temperature, batch.support)
+        if "values" in needs:
+            value_inputs = preceding.hidden.detach() if self._value_trunk == "detached" else preceding.hidden
+            fields["values"] = self.heads["value"](value_inputs)
+        return fields
 
     def _name_scores(self, scores: Tensor) -> dict[str, Tensor]:
         if self.reward_heads is None:
@@ -106,8 +142,7 @@ class Models(RoleNetworks):
 
     @torch.no_grad()
     def divergence(self, batch: TokenBatch, temperature: float = 1.0) -> Tensor:
-        """Return the exact KL(policy || reference) at each token as [B, T] in nats, with zeros outside the loss
-        mask.
+        """Return the exact KL(policy || reference) of each token [B, T] in nats, with zeros outside the loss mask.
 
         If the batch has a support, both distributions are restricted to it.
         """
@@ -126,13 +161,15 @@ class Models(RoleNetworks):
         """Return the active role's logits [N, V] before the unmasked tokens, or the hidden states and head for them."""
         positions, rows, columns = _find_indices(batch, tokens=True, ends=False)
         network = self.active_network()
-        previous = batch.previous[rows, columns]
         with self.autocast():
-            hidden, logits, _ = self._run(network, batch, positions, frozenset({"logprobs"}))
-        return self._build_source(network, hidden[rows, previous], None if logits is None else logits[rows, previous])
+            states = self._run(network, batch, positions, frozenset({"logprobs"}))
+        preceding = states.select(rows, batch.previous[rows, columns])
+        return self._build_source(network, preceding)
 
-    def _build_source(self, network: Any, hidden: Tensor, logits: Tensor | None) -> Readout | Tensor:
-        return build_readout(network, self._cast_for_head(hidden)) if logits is None else logits
+    def _build_source(self, network: Any, states: _States) -> Readout | Tensor:
+        if states.logits is not None:
+            return states.logits
+        return build_readout(network, self._cast_for_head(states.hidden))
 
     def autocast(self) -> contextlib.AbstractContextManager[Any]:
         """Return a context in which the backbone computes in the same dtype as in training."""
@@ -158,19 +195,22 @@ class Models(RoleNetworks):
         """Cast the last hidden states to the autocast dtype, so that the head computes in it too."""
         return hidden if self._autocast is None else hidden.to(self._autocast)
 
-    def _run(
-        self, network: Any, batch: TokenBatch, positions: Tensor, needs: frozenset[str]
-    ) -> tuple[Tensor, Tensor | None, Tensor | None]:
-        """Return the last hidden states, the model's own logits if they are needed, and the router loss if it is on."""
+    def _run(self, network: Any, batch: TokenBatch, positions: Tensor, needs: frozenset[str]) -> _States:
+        """Run the backbone alone if that suffices, and the model's own forward method otherwise."""
         is_chunked = self.fast_paths.allows("chunked_head")
         needs_logits = not is_chunked and bool(needs - {"scores", "values"})
         needs_router_loss = bool(self.router_loss_coef) and torch.is_grad_enabled() and self._role == self.main
         if is_chunked and not needs_router_loss:
-            return self.run_backbone(network, batch, positions), None, None
-        inputs = self._build_inputs(network, batch) | ({"output_router_logits": True} if needs_router_loss else {})
+            return _States(self.run_backbone(network, batch, positions))
+        inputs = self._build_inputs(network, batch)
+        if needs_router_loss:
+            inputs["output_router_logits"] = True
         output = run_model(network, last_logits_only=not needs_logits, output_hidden_states=True, **inputs)
-        router_loss = output.get("aux_loss") if needs_router_loss else None
-        return output.hidden_states[-1], output.logits if needs_logits else None, router_loss
+        return _States(
+            hidden=output.hidden_states[-1],
+            logits=output.logits if needs_logits else None,
+            router_loss=output.get("aux_loss") if needs_router_loss else None,
+        )
 
     def _build_inputs(self, network: Any, batch: TokenBatch) -> dict[str, Any]:
         if self.forest:
@@ -211,14 +251,13 @@ def _scatter(values: Tensor, batch: TokenBatch, rows: Tensor, columns: Tensor) -
     return values.new_zeros(batch.input_ids.shape).index_put((rows, columns), values)
 
 
-def _find_indices(batch: TokenBatch, *, tokens: bool, ends: bool) -> Iterator[Tensor]:
+def _find_indices(batch: TokenBatch, *, tokens: bool, ends: bool) -> list[Tensor]:
     """Return the flat indices of the hidden states that are needed, and the rows and columns of the target tokens.
 
     They are computed from the host copy of the batch, which avoids a device synchronisation.
     """
     host = batch.host or batch
-    indices = (find_needed_positions(host, tokens=tokens, ends=ends), *host.loss_mask.nonzero(as_tuple=True))
-    return (
-        tensor.to(batch.input_ids.device, non_blocking=devices.has_streams(batch.input_ids.device))
-        for tensor in indices
-    )
+    positions = find_needed_positions(host, tokens=tokens, ends=ends)
+    rows, columns = host.loss_mask.nonzero(as_tuple=True)
+    device = batch.input_ids.device
+    return [indices.to(device, non_blocking=devices.has_streams(device)) for indices in (positions, rows, columns)]

@@ -19,7 +19,7 @@ from fairlead.models.loading.load import Base
 from fairlead.models.lora.adapters import StartAdapter, activate, get_adapter_parameters
 from fairlead.models.offload import collect_weight_shapes
 from fairlead.models.recovery import BatchLimits
-from fairlead.models.roles import role_layout
+from fairlead.models.roles import role_layout, role_notes
 from fairlead.models.roles.role_layout import RoleLayout, ValueTrunk
 from fairlead.types import ReferenceUse
 
@@ -116,7 +116,7 @@ class RoleNetworks(nn.Module):
         self.continues_adapter = adapter is not None and base.start is not None
         """Whether training continues a saved adapter, which is not merged into the base model."""
         self.is_peft = bool(networks.adapters)
-        self.notes = role_layout.describe(networks, base, layout, roles)
+        self.notes = role_notes.describe(networks, base, layout, roles)
         """A description of each role, for the manifest."""
         self._by_role = {role: self._locate_role(role, networks) for role in self.roles}
         if compared:
@@ -157,14 +157,12 @@ class RoleNetworks(nn.Module):
         role_network, adapter = self._by_role["reference"]
         network = self.network if adapter is not None else self.reference or role_network
         reference_parameters = dict(network.named_parameters())
-        return {
-            name: (
-                reference_parameters[name.replace(f".{self.main}.", ".reference.") if self.is_peft else name],
-                parameter,
-            )
-            for name, parameter in self.network.named_parameters()
-            if parameter.requires_grad
-        }
+        pairs: dict[str, tuple[nn.Parameter, nn.Parameter]] = {}
+        for name, parameter in self.network.named_parameters():
+            if parameter.requires_grad:
+                reference_name = name.replace(f".{self.main}.", ".reference.") if self.is_peft else name
+                pairs[name] = (reference_parameters[reference_name], parameter)
+        return pairs
 
     @torch.no_grad()
     def move_reference(self, mix: float) -> None:
@@ -181,8 +179,12 @@ class RoleNetworks(nn.Module):
         separate = {"reference": networks.reference, "value": networks.value}.get(role)
         if separate is not None:
             return role_layout.unwrap_peft(separate), None
-        shared = None if role == "reference" else self.main if networks.adapters else None
-        return role_layout.unwrap_peft(networks.main), role if role in networks.adapters else shared
+        network = role_layout.unwrap_peft(networks.main)
+        if role in networks.adapters:
+            return network, role
+        if role == "reference" or not networks.adapters:
+            return network, None
+        return network, self.main
 
     # --- properties and parameters ---
 
@@ -322,8 +324,8 @@ def _count_weights(network: nn.Module) -> Iterator[tuple[nn.Parameter, int]]:
     """Yield each parameter and its number of weights. A 4-bit parameter stores two weights per byte."""
     for module in network.modules():
         for parameter in module.parameters(recurse=False):
-            is_4bit = type(parameter).__name__ == "Params4bit"
-            yield (
-                parameter,
-                cast(Any, module).in_features * cast(Any, module).out_features if is_4bit else parameter.numel(),
-            )
+            if type(parameter).__name__ == "Params4bit":
+                linear = cast(Any, module)
+                yield parameter, linear.in_features * linear.out_features
+            else:
+                yield parameter, parameter.numel()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Literal, TypeVar, cast
@@ -14,9 +14,7 @@ from torch import Tensor, nn
 from fairlead.config import AdapterSection
 from fairlead.errors import ConfigError, ModelError
 from fairlead.models.architecture import (
-    count_fused_expert_parameters,
     freeze_other_modalities,
-    get_router_loss_coef,
     is_encoder,
     is_multimodal,
     list_classifier_modules,
@@ -137,111 +135,69 @@ def build(
     base: Base, roles: tuple[str, ...], main: str, forms: RoleLayout, *, dtype: torch.dtype, seed: int
 ) -> Networks:
     """Build the networks of a run. ``main`` is the role that is trained, and ``dtype`` is that of the adapters."""
-    model = base.model
-    is_read_only = base.place is not None
-    main_adapter = None if forms.adapter is None else Adapter(forms.adapter, _get_start_adapter(base, forms.adapter))
-    reward_adapter = None if forms.reward is None else Adapter(forms.reward.settings, forms.reward, trained=False)
-    adapters = {
-        name: adapter for name, adapter in ((main, main_adapter), ("reward", reward_adapter)) if adapter is not None
-    }
-    if not adapters:
-        _freeze_untrained(model, forms.num_layers_unfrozen, has_logprobs="policy" in roles)
-    reference = value = score = None
-    frozen = None if main_adapter is None or main_adapter.start is None else replace(main_adapter, trained=False)
-    if "reference" in roles and (forms.separate or (main_adapter is None and forms.reference != "first")):
-        shared = () if forms.separate else [p for p in model.parameters() if not p.requires_grad]
-        reference = _copy(model, shared=shared, is_read_only=is_read_only).requires_grad_(False)
-        if frozen is not None:
-            reference = add_adapters(reference, {"reference": frozen}, dtype)
-    elif "reference" in roles and frozen is not None:
-        adapters["reference"] = frozen
-    elif "reference" in roles and forms.adapter is not None and forms.reference == "moving":
-        adapters["reference"] = Adapter(forms.adapter, trained=False)
-    if "value" in roles and forms.value_trunk in ("adapter", "layers", "model"):
-        start = (
-            replace(reward_adapter, trained=True)
-            if reward_adapter is not None and forms.value_start == "reward"
-            else main_adapter
-        )
-        if forms.value_trunk == "adapter":
-            assert start is not None
-            adapters["value"] = start
-        else:
-            num_layers = forms.num_value_layers if forms.value_trunk == "layers" else None
-            value = _copy_for_value(model, num_layers, is_read_only=is_read_only)
-            score = None if forms.value_weights is None else _load_reward_backbone(value, forms.value_weights, base)
-            value = (
-                value if start is None else _call_with_seed(seed, lambda: add_adapters(value, {"value": start}, dtype))
-            )
-    if adapters:
-        model = _call_with_seed(seed, lambda: add_adapters(base.model, adapters, dtype))
-    return Networks(model, reference, value, adapters, score)
-
-
-def describe(networks: Networks, base: Base, forms: RoleLayout, roles: Iterable[str]) -> tuple[str, ...]:
-    """Return one line about each role, for the console and the manifest."""
-    name = base.model.name_or_path or base.model.config.model_type
-    notes: list[str] = []
-    start = base.start if forms.adapter is not None else None
-    if start is not None:
-        notes.append(f"policy: continues the adapter {start.describe()} on its base model {name}, without merging")
-    if "reference" in roles:
-        if networks.reference is None and forms.adapter is None:
-            description = "log-probabilities of the initial model, computed before the first step"
-        elif networks.reference is None:
-            description = f"{name} with adapters disabled" if start is None else _describe_frozen(start, base)
-        elif forms.adapter is not None:
-            description = (
-                f"a copy of {name}" if start is None else f"a copy of {name} with {_describe_frozen(start, base)}"
-            )
-        elif forms.num_layers_unfrozen and not forms.separate:
-            layers = "layer" if forms.num_layers_unfrozen == 1 else f"{forms.num_layers_unfrozen} layers"
-            description = f"a frozen copy of the last {layers}; the other layers are shared"
-        else:
-            description = "a frozen copy of all weights"
-        notes.append(f"reference: {description}" + ("; it follows the policy" if forms.reference == "moving" else ""))
-    if forms.value_weights is not None:
-        notes.append(f"value: a separate model, initialised from the reward model {forms.value_weights.folder}")
+    networks = Networks(main=base.model, reference=None, value=None, adapters={})
+    if forms.adapter is not None:
+        networks.adapters[main] = Adapter(forms.adapter, _get_start_adapter(base, forms.adapter))
+    main_adapter = networks.adapters.get(main)
     if forms.reward is not None:
-        notes.append(f"reward: on the policy's base, {_describe_frozen(forms.reward, base)}")
-    return (*notes, *_describe_architecture(base, forms))
+        networks.adapters["reward"] = Adapter(forms.reward.settings, forms.reward, trained=False)
+    if not networks.adapters:
+        _freeze_untrained(base.model, forms.num_layers_unfrozen, has_logprobs="policy" in roles)
+
+    # Copies are made before the adapters are added to the main network.
+    if "reference" in roles:
+        _add_reference(networks, base, forms, main_adapter, dtype)
+    if "value" in roles and forms.value_trunk in ("adapter", "layers", "model"):
+        _add_value(networks, base, forms, main_adapter, dtype, seed)
+    if networks.adapters:
+        networks.main = _call_with_seed(seed, lambda: add_adapters(base.model, networks.adapters, dtype))
+    return networks
 
 
-def _describe_architecture(base: Base, forms: RoleLayout) -> Iterator[str]:
-    config = base.model.config
-    if is_multimodal(config):
-        yield f"{config.model_type} is multimodal: only its text model is trained, and the other parts stay unchanged"
-    if not (num_expert_parameters := count_fused_expert_parameters(base.model)):
+def _add_reference(
+    networks: Networks, base: Base, layout: RoleLayout, main_adapter: Adapter | None, dtype: torch.dtype
+) -> None:
+    """Give the reference a copy of the model or an adapter, unless the base model already serves as it."""
+    frozen_adapter = None
+    if main_adapter is not None and main_adapter.start is not None:
+        frozen_adapter = replace(main_adapter, trained=False)
+
+    if layout.separate or (main_adapter is None and layout.reference != "first"):
+        shared = [] if layout.separate else [p for p in base.model.parameters() if not p.requires_grad]
+        networks.reference = _copy(base.model, shared=shared, is_read_only=base.place is not None)
+        networks.reference.requires_grad_(False)
+        if frozen_adapter is not None:
+            networks.reference = add_adapters(networks.reference, {"reference": frozen_adapter}, dtype)
+    elif frozen_adapter is not None:
+        networks.adapters["reference"] = frozen_adapter
+    elif layout.adapter is not None and layout.reference == "moving":
+        networks.adapters["reference"] = Adapter(layout.adapter, trained=False)
+
+
+def _add_value(
+    networks: Networks, base: Base, layout: RoleLayout, main_adapter: Adapter | None, dtype: torch.dtype, seed: int
+) -> None:
+    """Give the value a backbone of its own: an adapter, or a copy of some or all layers."""
+    adapter = main_adapter
+    if layout.reward is not None and layout.value_start == "reward":
+        adapter = replace(networks.adapters["reward"], trained=True)
+    if layout.value_trunk == "adapter":
+        assert adapter is not None
+        networks.adapters["value"] = adapter
         return
-    if forms.adapter is not None and forms.adapter.target_parameters:
-        yield "the experts have adapters, which peft adds to a copy of their weights in every pass"
-    elif forms.adapter is not None:
-        adapted = _ModuleNames(name for name, module in base.model.named_modules() if hasattr(module, "lora_A"))
-        yield (
-            f"the experts ({num_expert_parameters:,} parameters) are stored as fused tensors, so they get no adapters"
-            f"{' and are not quantised' if base.quantize else ''}; adapted: {adapted} "
-            "(model.adapter.target_parameters=experts adapts the experts too)"
-        )
-    if coef := get_router_loss_coef(config):
-        yield f"the router's load-balancing loss is added with the weight {coef:g}, as config.json specifies"
-    elif forms.adapter is None:
-        yield "the router's load-balancing loss is off; set output_router_logits in config.json to enable it"
+
+    num_layers = layout.num_value_layers if layout.value_trunk == "layers" else None
+    networks.value = _copy_for_value(base.model, num_layers, is_read_only=base.place is not None)
+    if layout.value_weights is not None:
+        networks.value_score = _load_reward_backbone(networks.value, layout.value_weights, base)
+    if adapter is not None:
+        networks.value = _call_with_seed(seed, lambda: add_adapters(networks.value, {"value": adapter}, dtype))
 
 
 def unwrap_peft(network: Any) -> Any:
     """Return the causal language model without its peft wrapper."""
     # Only the wrapper has this method. An isinstance check would import peft, which takes seconds.
     return network.get_base_model() if hasattr(network, "get_base_model") else network
-
-
-def _describe_frozen(saved: StartAdapter, base: Base) -> str:
-    trained_with = read_meta(saved.path).get("base", {}).get("quantize")
-    loaded_with = base.quantize and base.quantize.model_dump()
-    description = f"the frozen adapter {saved.describe()}, sha256 {saved.sha256}"
-    if trained_with == loaded_with:
-        return description
-    before, now = (f"in {config['bits']} bits" if config else "unquantised" for config in (trained_with, loaded_with))
-    return f"{description}; its base model was {before} in training and is {now} now"
 
 
 def _get_start_adapter(base: Base, section: AdapterSection) -> StartAdapter | None:
@@ -267,48 +223,48 @@ def _resolve_settings(model: Any, section: AdapterSection) -> Mapping[str, Any]:
         ("target_parameters", find_target_parameters(model, section)),
         ("modules_to_save", find_modules_to_save(model, section)),
     ):
-        settings[key] = _ModuleNames(names)
+        settings[key] = ModuleNames(names)
     return settings
 
 
-class _ModuleNames(frozenset[str]):
+class ModuleNames(frozenset[str]):
     """A set of module names, which prints as their number and their last components."""
 
     def __str__(self) -> str:
         return f"{len(self)} modules ({', '.join(sorted({name.rpartition('.')[2] for name in self}))})"
 
 
-def _freeze_untrained(model: Any, number: int | None, *, has_logprobs: bool) -> None:
-    """Freeze everything except the last ``number`` layers or, without that limit, only the parts that are unused."""
+def _freeze_untrained(model: Any, num_layers: int | None, *, has_logprobs: bool) -> None:
+    """Freeze all but the last ``num_layers`` layers or, without that limit, only the parts that are unused."""
     if is_multimodal(model.config):
         freeze_other_modalities(model)
-    if number is not None:
+    if num_layers is not None:
         model.requires_grad_(False)
         for name in list_classifier_modules(model):
             getattr(model if hasattr(model, name) else model.base_model, name).requires_grad_(True)
-        for parameter in _list_last_layer_parameters(model, number, "model.num_layers_unfrozen"):
+        for parameter in _list_last_layer_parameters(model, num_layers, "model.num_layers_unfrozen"):
             parameter.requires_grad_(True)
     elif not has_logprobs and model.get_output_embeddings() is not None and not is_tied(model):
         model.get_output_embeddings().requires_grad_(False)
 
 
-def _list_last_layer_parameters(model: Any, number: int, setting: str) -> list[nn.Parameter]:
+def _list_last_layer_parameters(model: Any, num_layers: int, setting: str) -> list[nn.Parameter]:
     list_name, total = find_decoder_layers(model)
-    if number > total:
-        raise ModelError(f"{setting}={number}, but the model has {total} layers", hint=f"set it to {total} or less")
-    return list(model.get_submodule(list_name)[total - number :].parameters())
+    if num_layers > total:
+        raise ModelError(f"{setting}={num_layers}, but the model has {total} layers", hint=f"set it to {total} or less")
+    return list(model.get_submodule(list_name)[total - num_layers :].parameters())
 
 
-def _copy_for_value(model: Any, number: int | None, *, is_read_only: bool) -> Any:
-    """Copy the model's last ``number`` layers, or all of it, for the value. The unused output head stays shared."""
-    if number is None:
+def _copy_for_value(model: Any, num_layers: int | None, *, is_read_only: bool) -> Any:
+    """Copy the model's last ``num_layers`` layers, or all of it, for the value. The unused output head stays shared."""
+    if num_layers is None:
         head = model.get_output_embeddings()
         shared = () if is_tied(model) else head.parameters()
         return _copy(model, shared=shared, is_read_only=is_read_only)
-    copied_ids = {id(p) for p in _list_last_layer_parameters(model, number, "ppo.value.num_layers")}
+    copied_ids = {id(p) for p in _list_last_layer_parameters(model, num_layers, "ppo.value.num_layers")}
     fixed = [p for p in model.parameters() if id(p) not in copied_ids]
     network = _copy(model, shared=fixed, is_read_only=is_read_only)
-    for parameter in _list_last_layer_parameters(network, number, ""):
+    for parameter in _list_last_layer_parameters(network, num_layers, ""):
         parameter.requires_grad_(True)
     return network
 
