@@ -85,7 +85,10 @@ def _parse_verdict_text(text: str, marks: tuple[str, str]) -> Winner | None:
             sides = [positions.get(side) for side in match.groups() if side]
             if None in sides or len(set(sides)) < len(sides):
                 return None
-            return "tie" if relation == "ties" else "first" if (sides[0] == 0) == (relation == "wins") else "second"
+            if relation == "ties":
+                return "tie"
+            first_is_named_first = sides[0] == 0
+            return "first" if first_is_named_first == (relation == "wins") else "second"
     return None
 
 

@@ -168,7 +168,12 @@ def _compute_accuracy(chosen: Tensor, rejected: Tensor) -> Tensor:
 
 
 def passes(settings: Settings) -> tuple[Pass, ...]:
-    unit = "attribute_ranking" if settings.attributes else "ranking" if settings.takes_rankings else "pair"
+    if settings.attributes:
+        unit = "attribute_ranking"
+    elif settings.takes_rankings:
+        unit = "ranking"
+    else:
+        unit = "pair"
     if settings.loss == "bradley_terry":
         terms = [Term("bradley_terry", unit, partial(pairwise_term, settings=settings))]
     elif settings.loss == "binary":

@@ -197,9 +197,10 @@ class Partner:
         self._has_replied = False
 
     def __call__(self, text: str) -> str | None:
-        reply = None if self._has_replied else "b" if "a" in text else "a"
+        if self._has_replied:
+            return None
         self._has_replied = True
-        return reply
+        return "b" if "a" in text else "a"
 
 
 @dataclass(frozen=True)

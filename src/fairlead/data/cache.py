@@ -27,7 +27,9 @@ def default_folder() -> Path:
 
 def find_data_cache(setting: str | None) -> Path | None:
     """Return the folder that `data.cache` names, or None if the cache is disabled."""
-    return None if setting == "none" else Path(setting).expanduser() if setting else default_folder()
+    if setting == "none":
+        return None
+    return Path(setting).expanduser() if setting else default_folder()
 
 
 def remove_unused(folder: Path, suffix: str) -> None:

@@ -115,7 +115,11 @@ class LabelAudit:
         name = None
         meaning = None
         self._first_place = self._first_place or row.place
-        kind: _RowKind = "pair" if format.record is Preference else "ranking" if format.record is Ranking else "single"
+        kind: _RowKind = "single"
+        if format.record is Preference:
+            kind = "pair"
+        elif format.record is Ranking:
+            kind = "ranking"
         if format.name in ("choice", "alpaca-eval") and (pair := find_response_columns(tuple(data))):
             kind = "choice"
             name = find_verdict_column(data, pair)
@@ -268,7 +272,7 @@ class LabelAudit:
 
 
 def _find_label_column(row: Row) -> str | None:
-    return "label" if "label" in row.data else "kto_tag" if "kto_tag" in row.data else None
+    return next((name for name in ("label", "kto_tag") if name in row.data), None)
 
 
 def _read_meaning(name: str, value: Any, pair: tuple[str, str] | None, format: Format) -> str | None:
@@ -279,7 +283,9 @@ def _read_meaning(name: str, value: Any, pair: tuple[str, str] | None, format: F
         return {True: "good", False: "bad", None: None}[LABELS.get(text)]
     if (name in SIGNED_VERDICTS or format.name == "alpaca-eval") and NUMBER.fullmatch(text):
         margin = float(text) - (0 if name in SIGNED_VERDICTS or text == "0" else 1.5)
-        return "first" if margin < 0 else "second" if margin > 0 else "tie"
+        if margin < 0:
+            return "first"
+        return "second" if margin > 0 else "tie"
     return read_winner(name, value, pair)
 
 

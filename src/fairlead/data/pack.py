@@ -131,7 +131,8 @@ def micro_batches(sizes: Sequence[int], budget: int, *, packed: bool) -> list[li
     longest = 0
     for index, size in enumerate(sizes):
         longest = max(longest, size)
-        cost = used + size if packed else (len(groups[-1]) + 1 if groups else 1) * longest
+        num_rows = len(groups[-1]) + 1 if groups else 1
+        cost = used + size if packed else num_rows * longest
         if not groups or cost > budget:
             groups.append([])
             used = 0

@@ -129,8 +129,10 @@ def load(
 
     def get_source(index: int, row: Row) -> str:
         named = row.data.get("source")
+        if isinstance(named, str) and named:
+            return named
         path = source[index]
-        return named if isinstance(named, str) and named else path if isinstance(path, str) else ""
+        return path if isinstance(path, str) else ""
 
     mappings = [run.recipe.data.labels for run in runs if run.recipe.data.labels]
     labels = mappings[0] if mappings and mappings.count(mappings[0]) == len(mappings) else None  # Unless they conflict.

@@ -98,7 +98,9 @@ def open_model(path: Path | str, beside: Sequence[EvaluatedRun] = (), home: Path
     if template is None and not tokenizer.chat_template:
         template = next((run.template for run in beside if _supports_template(tokenizer, run.template)), "plain")
     is_adapter = folder is not None and (folder / "adapter_config.json").is_file()
-    config = None if is_adapter else read_config(path if folder is None else str(folder))
+    config = None
+    if not is_adapter:
+        config = read_config(path if folder is None else str(folder))
     limits = [run.recipe.data for run in beside]
     data = DataSection(
         chat_template_kwargs=descendants[0].data.chat_template_kwargs if descendants and template is None else {},

@@ -98,13 +98,11 @@ def list_bundled_configs() -> dict[str, Path]:
 
 def find_bundled_config(path: str | None) -> str | None:
     """Return the name of the bundled configuration for a model, or None if it is read from a folder or the Hub."""
-    return (
-        path
-        if path in list_bundled_configs()
-        else None
-        if Path(path or "").exists()
-        else BUNDLED_CONFIGS.get(path or "")
-    )
+    if path in list_bundled_configs():
+        return path
+    if not path or Path(path).exists():
+        return None
+    return BUNDLED_CONFIGS.get(path)
 
 
 def model_config(path: str) -> Any:

@@ -259,8 +259,10 @@ def convert_target_modules(value: Any) -> str | list[str]:
     names = split_list(value) if isinstance(value, list) or re.fullmatch(r"[\w., -]+", str(value)) else [str(value)]
     if len(names) != 1:
         return names
-    name = "all-linear" if names[0] in ("all", "all-linear", "all_linear") else names[0]
-    return name if name == "all-linear" else [name] if re.fullmatch(r"[\w.]+", name) else f"re:{name}"
+    name = names[0]
+    if name in ("all", "all-linear", "all_linear"):
+        return "all-linear"
+    return [name] if re.fullmatch(r"[\w.]+", name) else f"re:{name}"
 
 
 def convert_layer_range(layers: Any) -> list[int]:

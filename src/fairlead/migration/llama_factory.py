@@ -148,7 +148,12 @@ def _convert_data(draft: RecipeDraft, algorithm: str, folder: Path) -> None:
     trains_on_prompt = draft.take("train_on_prompt")
     masks_history = draft.take("mask_history")
     if algorithm == "sft":
-        loss_on = "all" if trains_on_prompt else "response" if masks_history else "assistant"
+        if trains_on_prompt:
+            loss_on = "all"
+        elif masks_history:
+            loss_on = "response"
+        else:
+            loss_on = "assistant"
         draft.put("data.loss_on", loss_on, "train_on_prompt" if trains_on_prompt else "mask_history")
     is_packed = draft.take("packing")
     neat = draft.take("neat_packing")

@@ -211,9 +211,10 @@ def _convert_mixture(draft: RecipeDraft, sources: list[dict[str, Any]]) -> None:
         files = source.get("data_files")
         name = source.get("name") or source.get("config")
         path = str(source.get("path") or source.get("id"))
-        source_paths = (
-            split_list(files) if files and not isinstance(files, dict) else [f"{path}:{name}" if name else path]
-        )
+        if files and not isinstance(files, dict):
+            source_paths = split_list(files)
+        else:
+            source_paths = [f"{path}:{name}" if name else path]
         paths += source_paths
         weights += [source.get("weight") or 1] * len(source_paths)
         unsupported = [key for key in ("data_dir", "fraction") if source.get(key) is not None]

@@ -31,10 +31,15 @@ def take_rounds(draft: RecipeDraft, section: str, dialect: Dialect, prefix: str 
     generation_batch_size = draft.number(f"{prefix}generation_batch_size")
     steps = draft.number(f"{prefix}steps_per_generation")
     accumulated = draft.given.get("gradient_accumulation_steps") or 1
-    rollout = generation_batch_size or (responses * steps / accumulated if steps else responses)
-    source = (
-        "generation_batch_size" if generation_batch_size else "steps_per_generation" if steps else "train.batch_size"
-    )
+    if generation_batch_size:
+        rollout = generation_batch_size
+        source = "generation_batch_size"
+    elif steps:
+        rollout = responses * steps / accumulated
+        source = "steps_per_generation"
+    else:
+        rollout = responses
+        source = "train.batch_size"
     draft.put(f"{section}.rollout_size", math.ceil(rollout / num_generations), f"{source}, in prompts per round")
     draft.settle(f"{prefix}beta", f"{section}.kl_coef", beta, dialect.library)
     _convert_lengths(draft, section, dialect, prefix)

@@ -42,7 +42,9 @@ def choose_autocast_dtype(section: ModelSection, device: torch.device) -> torch.
 
 def get_half_dtype(device: torch.device) -> torch.dtype | None:
     """Return the 16-bit type that `auto` uses on a device. float16 is subject to a check of the loaded model."""
-    return torch.bfloat16 if has_fast_bf16(device) else torch.float16 if devices.has_only_fast_fp16(device) else None
+    if has_fast_bf16(device):
+        return torch.bfloat16
+    return torch.float16 if devices.has_only_fast_fp16(device) else None
 
 
 def tries_float16(section: ModelSection, device: torch.device) -> bool:

@@ -74,7 +74,9 @@ class SampledResponses:
 
 def _get_last_message(prompt: Conversation) -> str:
     """Return the text that the model responds to, without template markup."""
-    return prompt if isinstance(prompt, str) else prompt[-1]["content"] if prompt else ""
+    if isinstance(prompt, str):
+        return prompt
+    return prompt[-1]["content"] if prompt else ""
 
 
 def choose_preview_prompts(stage: RunContext, number: int) -> list[Prompt]:

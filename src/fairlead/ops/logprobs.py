@@ -284,14 +284,15 @@ class _Gradients:
 
     def __init__(self, inputs: tuple[Tensor | None, ...], needs_grad: Sequence[bool]) -> None:
         self._inputs = inputs
-        self.values = [
-            None
-            if t is None or not is_needed
-            else torch.empty_like(t)
-            if index in (0, 3)
-            else torch.zeros_like(t, dtype=at_least_fp32(t.dtype))
-            for index, (t, is_needed) in enumerate(zip(inputs, needs_grad, strict=False))
-        ]
+        self.values: list[Tensor | None] = []
+        names = ("hidden", "weight", "bias", "reduced", "up")
+        for name, tensor, is_needed in zip(names, inputs, needs_grad, strict=False):
+            if tensor is None or not is_needed:
+                self.values.append(None)
+            elif name in ("hidden", "reduced"):
+                self.values.append(torch.empty_like(tensor))
+            else:
+                self.values.append(torch.zeros_like(tensor, dtype=at_least_fp32(tensor.dtype)))
 
     def add(self, chunk: slice, grad_output: Tensor) -> None:
         hidden, weight, _, reduced, up = self._inputs

@@ -193,7 +193,12 @@ def _run_task(
         _discard(stage, is_owned=bool(old_marker) and not stage.folder.is_symlink())
     partial_results = [*run.path.glob("**/checkpoints/step-*"), *run.path.parent.glob(f".{stage.result.name}.*/")]
     status = "continued" if resumes and partial_results else "ran"
-    prefix = "resuming " if status == "continued" else "changed, rerunning " if old_marker and not unchanged else ""
+    if status == "continued":
+        prefix = "resuming "
+    elif old_marker and not unchanged:
+        prefix = "changed, rerunning "
+    else:
+        prefix = ""
     log(f"{prefix}{stage.verb} {_describe_subject(stage.subject)}")
     marker = {"format_version": FORMAT_VERSION, "verb": stage.verb, "inputs": inputs, "output": None}
     if stage.verb not in MAKES_FOLDER:

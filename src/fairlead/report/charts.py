@@ -236,7 +236,12 @@ def plot_changes(changes: Sequence[float], *, key: str, label: str = "change") -
             tie_width = 0.2 * step
             _set_linear_ticks(axes.xaxis, 6)
         for position, value in zip(positions, values, strict=True):
-            colour = _GOOD if value > 0 else _BAD if value < 0 else _MUTED
+            if value > 0:
+                colour = _GOOD
+            elif value < 0:
+                colour = _BAD
+            else:
+                colour = _MUTED
             bar = axes.bar(position, counts[value], width=width if value else tie_width, color=colour, linewidth=0)
             axes.bar_label(bar, padding=1)
         axes.margins(y=0.15)

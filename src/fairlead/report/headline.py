@@ -18,11 +18,12 @@ def list_facts(runs: list[Run]) -> list[str]:
     days = sorted({run.created[:10] for run in runs} - {""})
     devices = {str(as_mapping(run.manifest.get("hardware")).get("device", "")) for run in runs}
     seeds = {str(run.manifest.get("seed", "")) for run in runs} - {""}
+    seed_label = "seeds" if len(seeds) > 1 else "seed"
     facts = [
         ", ".join(dict.fromkeys(run.algorithm for run in runs)),
         " to ".join(dict.fromkeys((days[0], days[-1]))) if days else "",
         ", ".join(sorted(devices - {""})),
-        f"seed{'s' if len(seeds) > 1 else ''} {', '.join(sorted(seeds))}" if seeds else "",
+        f"{seed_label} {', '.join(sorted(seeds))}" if seeds else "",
     ]
     return [fact for fact in facts if fact]
 

@@ -72,13 +72,15 @@ def _build_row(name: str, runs: list[Run], columns: list[Any], doubts: Collectio
     sign = next((sign for run in runs if (sign := get_direction(run, name))), 0)
     best = max(trusted, key=lambda mean: sign * mean) if sign and trusted and len(means) > 1 else None
     meaning = get_meaning(name)
+    default_text = "mean of this reward" if sign else ""
+    cells: list[dict[str, Any]] = []
+    for run, _, estimates in columns:
+        estimate = estimates.get(name)
+        is_best = estimate is not None and estimate.mean == best and run.name not in doubts
+        cells.append({"estimate": estimate, "is_best": is_best})
     return {
         "name": name,
-        "meaning": meaning.text if meaning else "mean of this reward" if sign else "",
+        "meaning": meaning.text if meaning else default_text,
         "places": choose_decimals(means),
-        "cells": [
-            {"estimate": e, "is_best": e is not None and e.mean == best and run.name not in doubts}
-            for run, _, estimates in columns
-            for e in [estimates.get(name)]
-        ],
+        "cells": cells,
     }

@@ -135,7 +135,12 @@ def _draw_chart_groups(panels: dict[str, list[Series]], key: str, max_points: in
     for title, series in panels.items():
         held_out = all(curve.held_out for curve in series)
         prefix, slash, _ = title.partition("/")
-        heading = prefix + slash if slash else "Held out" if held_out else "Training"
+        if slash:
+            heading = prefix + slash
+        elif held_out:
+            heading = "Held out"
+        else:
+            heading = "Training"
         svg = charts.plot_curves(series, key=f"{key}-{title}", max_points=max_points)
         title = f"eval/{title}" if held_out else title
         groups.setdefault(heading, []).append({"title": title, "series": series, "svg": svg})

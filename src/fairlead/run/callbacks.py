@@ -52,7 +52,9 @@ Callback: TypeAlias = "Callable[[StepEvent], object] | TrainerCallback | type[Tr
 
 def create_callbacks(callbacks: Callback | Sequence[Callback] | None) -> list[Any]:
     """Check the user's callbacks and return them as a list. Classes are instantiated, as in transformers."""
-    candidates: Any = callbacks if isinstance(callbacks, list | tuple) else [callbacks] if callbacks else []
+    candidates: Any = callbacks or []
+    if not isinstance(candidates, list | tuple):
+        candidates = [candidates]
     instances = [callback() if isinstance(callback, type) else callback for callback in candidates]
     for callback in instances:
         if not callable(callback) and not any(hasattr(callback, event) for event in EVENTS):

@@ -46,8 +46,11 @@ def label(
     rows = list[dict[str, Any]]()
     dropped = Counter[str]()
     for (prompt, pair), verdict in zip(pairs, model(contests, progress=ProgressLines()), strict=True):
+        if verdict.win is None:
+            dropped["no verdict"] += 1
+            continue
         if verdict.win not in (0, 1):
-            dropped["no verdict" if verdict.win is None else "tie" if verdict.agrees else "the orders disagree"] += 1
+            dropped["tie" if verdict.agrees else "the orders disagree"] += 1
             continue
         chosen, rejected = pair if verdict.win else pair[::-1]
         finished = [response.get("finished", True) for response in (chosen, rejected)]

@@ -95,9 +95,11 @@ def score_file(
     if (Path(reward) / "recipe.yaml").is_file():
         open_finished_run(reward)
     model = open_model(str(reward), device=pick_device(recipe.model.device))
-    single_score_option = (
-        None if (min_score, top_share) == (None, None) else "min-score" if min_score is not None else "top-share"
-    )
+    single_score_option = None
+    if min_score is not None:
+        single_score_option = "min-score"
+    elif top_share is not None:
+        single_score_option = "top-share"
     scored = _score_rows(model, islice(rows, reading.limit), tally, single_score_option, say)
     if top_share is not None:
         scored = _keep_best(list(scored), top_share, tally)

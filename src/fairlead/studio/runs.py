@@ -117,11 +117,16 @@ def _summarise_sweep(folder: Path, trials: Sequence[Row]) -> Row:
     best = summary.get("best")
     planned = summary.get("planned")
     num_ended = sum(trial["state"] in ("finished", "pruned", "failed") for trial in summary.get("trials", ()))
-    is_running = any(trial["status"] == "running" for trial in trials)
+    if any(trial["status"] == "running" for trial in trials):
+        status = "running"
+    elif planned and num_ended >= planned:
+        status = "finished"
+    else:
+        status = "stopped"
     return build_entry(
         folder.name,
         "sweep",
-        "running" if is_running else "finished" if planned and num_ended >= planned else "stopped",
+        status,
         max([created, *(trial["changed"] for trial in trials)]),
         created=created,
         step=num_ended,
@@ -162,12 +167,18 @@ def summarise_run(run: Path, folder: Path) -> Row:
     latest = {name: value for row in _read_last_rows(run / "metrics.jsonl") for name, value in row.items()}
     algorithm = manifest.get("algorithm", "")
     step = latest.get("step") or 0
-    status = "running" if find_process(run) else summary.get("status") or ("stopped" if latest else "not started")
+    if find_process(run):
+        status = "running"
+    elif summary.get("status"):
+        status = summary["status"]
+    else:
+        status = "stopped" if latest else "not started"
     numbers = {name: value for name in KEY_METRICS if (value := finite(latest.get(name))) is not None}
     verdict = describe_verdict(as_mapping(summary.get("verdict"))) if status == "finished" else None
     latest_result = next((f"{_KEY_METRICS[name]} {number(value)}" for name, value in numbers.items()), None)
     files = [run / name for name in ("metrics.jsonl", "summary.json", "recipe.yaml")]
     changed = max((file.stat().st_mtime for file in files if file.exists()), default=0.0)
+    role = "reward" if algorithm == "reward" else "policy"
     return build_entry(
         run.relative_to(folder).as_posix(),
         algorithm,
@@ -178,7 +189,7 @@ def summarise_run(run: Path, folder: Path) -> Row:
         steps=manifest.get("steps"),
         seconds=finite(latest.get("seconds")),
         numbers=dict(list(numbers.items())[:3]),
-        model=("reward" if algorithm == "reward" else "policy") if (run / "model").is_dir() else None,
+        model=role if (run / "model").is_dir() else None,
         base_model=as_mapping(read_recipe(run).get("model")).get("path"),
         task=_find_task(read_recipe(run), folder),
         verdict=verdict,

@@ -81,9 +81,10 @@ class StoredTensors:
 
         If the two have different numbers of rows, read the whole tensor.
         """
-        first, last = (
-            get_local_rows(like, ranks) if self._totals[name] == len(like if like.ndim else [0]) else (0, None)
-        )
+        num_rows = len(like) if like.ndim else 1
+        if self._totals[name] != num_rows:
+            return self.rows(name)
+        first, last = get_local_rows(like, ranks)
         return self.rows(name, first, last)
 
     def rows(self, name: str, first: int = 0, last: int | None = None) -> Tensor:

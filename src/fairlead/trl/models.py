@@ -96,7 +96,10 @@ class ClassifierReward(LoadedReward):
 
 def combine_rewards(functions: Any, tokenizers: Any, args: Any) -> list[dict[str, Any]]:
     """Return `reward_funcs` with their weights, as the argument `reward` of `fairlead.train`."""
-    functions = functions if isinstance(functions, list | tuple) else [] if functions is None else [functions]
+    if functions is None:
+        functions = []
+    elif not isinstance(functions, list | tuple):
+        functions = [functions]
     tokenizers = tokenizers if isinstance(tokenizers, list | tuple) else [tokenizers] * len(functions)
     weights = args.reward_weights or [1.0] * len(functions)
     for name, values in (("reward_weights", weights), ("reward_processing_classes", tokenizers)):

@@ -109,8 +109,12 @@ def _convert_others(algorithm: str, args: Any, changed: Mapping[str, Any]) -> di
         settings["train.best_metric"] = f"{sign}eval/{'score' if name == 'reward' else name}"
     if args.fairlead_auto:
         if changed.get("assistant_only_loss") or "completion_only_loss" in changed:
-            scope = "response" if args.completion_only_loss else "assistant" if args.assistant_only_loss else "all"
-            settings["data.loss_on"] = scope
+            if args.completion_only_loss:
+                settings["data.loss_on"] = "response"
+            elif args.assistant_only_loss:
+                settings["data.loss_on"] = "assistant"
+            else:
+                settings["data.loss_on"] = "all"
     else:
         settings["train.num_samples"] = 0
     return settings

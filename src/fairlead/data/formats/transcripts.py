@@ -19,7 +19,9 @@ def detect_turn_marker(text: object) -> re.Pattern[str] | None:
     if not isinstance(text, str):
         return None
     start = text.lstrip()
-    return TURN if start.startswith("Human:") else HASH_TURN if HASH_TURN.match(start) else None
+    if start.startswith("Human:"):
+        return TURN
+    return HASH_TURN if HASH_TURN.match(start) else None
 
 
 def is_transcript(data: Data) -> bool:

@@ -14,14 +14,13 @@ TOOL_FIELDS = ("tools", "tool_calls", "function_call")
 
 
 def remove_arrow_padding(row: Mapping[str, Any]) -> dict[str, Any]:
-    return {
-        name: _drop_nulls(value)
-        if name in TOOL_FIELDS
-        else _clean_nested(value)
-        if type(value) in (list, dict)
-        else value
-        for name, value in row.items()
-    }
+    cleaned = dict(row)
+    for name, value in row.items():
+        if name in TOOL_FIELDS:
+            cleaned[name] = _drop_nulls(value)
+        elif type(value) in (list, dict):
+            cleaned[name] = _clean_nested(value)
+    return cleaned
 
 
 def _clean_nested(value: Any) -> Any:

@@ -33,7 +33,12 @@ def detect_code_page(sample: bytes, place: str = "the text") -> str:
     lone = len(_LONE.findall(sample)) + 2 * len(_ACCENT_PAIR.findall(sample))
     if 2 * lone > high and high < _MIN_BYTES:
         return _confirm_western(sample, place)
-    pages = _LATIN if 2 * lone > high else _NON_LATIN if 5 * lone < high else (*_LATIN, *_NON_LATIN)
+    if 2 * lone > high:
+        pages = _LATIN
+    elif 5 * lone < high:
+        pages = _NON_LATIN
+    else:
+        pages = (*_LATIN, *_NON_LATIN)
     results = chardet.detect_all(
         sample, ignore_threshold=True, include_encodings=pages, no_match_encoding=pages[0], compat_names=False
     )

@@ -133,7 +133,12 @@ def _build_run(
     name: str, ids: Sequence[int], mask: Sequence[bool], before: Sequence[int], renderer: Renderer
 ) -> DisplayedText:
     num_trained = sum(mask)
-    status = "masked" if not num_trained else "trained on" if num_trained == len(ids) else f"{num_trained:,} trained on"
+    if not num_trained:
+        status = "masked"
+    elif num_trained == len(ids):
+        status = "trained on"
+    else:
+        status = f"{num_trained:,} trained on"
     if before and ids[-1] not in renderer.ends and renderer.template != PAIR_TEMPLATE:
         status += ", truncated"
     size = f"{len(ids):,} tokens, {status}"

@@ -165,6 +165,11 @@ def _build_lora_config(model: Any, section: AdapterSection) -> Any:
 
     target_names = find_target_modules(model, section)
     modules_to_save = [*find_modules_to_save(model, section), *list_classifier_modules(model)]
+    task_type = None
+    if is_encoder(model.config):
+        task_type = "SEQ_CLS"
+    elif model.can_generate():
+        task_type = "CAUSAL_LM"
     return LoraConfig(
         r=section.rank,
         lora_alpha=section.alpha,  # pyright: ignore[reportArgumentType]  # It is only a scale, so a float works.
@@ -176,7 +181,7 @@ def _build_lora_config(model: Any, section: AdapterSection) -> Any:
         modules_to_save=modules_to_save or None,
         fan_in_fan_out=any(type(model.get_submodule(name)).__name__ == "Conv1D" for name in target_names),
         bias="none",
-        task_type="SEQ_CLS" if is_encoder(model.config) else "CAUSAL_LM" if model.can_generate() else None,
+        task_type=task_type,
     )
 
 
@@ -283,8 +288,14 @@ def read_adapter_settings(folder: Path) -> AdapterSection:
     parameters = tuple(sorted(config.get("target_parameters") or ()))
     names = {name for name in names if not any(_owns(name, parameter) for parameter in parameters)}
     heads = {"score", "classifier"} if config.get("task_type") == "SEQ_CLS" else set[str]()
+    if config.get("use_dora"):
+        method = "dora"
+    elif config.get("use_rslora"):
+        method = "rslora"
+    else:
+        method = "lora"
     return AdapterSection(
-        method="dora" if config.get("use_dora") else "rslora" if config.get("use_rslora") else "lora",
+        method=method,
         rank=config["r"],
         alpha=config["lora_alpha"],
         dropout=config.get("lora_dropout", 0.0),

@@ -115,7 +115,8 @@ class Delta:
         if weight is None or parts is None or not name.endswith(".weight"):
             return weight
         lora_a, lora_b = (self.tensors.read(parts[part]).to(device, torch.float32) for part in ("lora_A", "lora_B"))
-        inputs, outputs = (weight.shape if transposed else reversed(weight.shape)) if weight.dim() == 2 else (0, 0)
+        shape = weight.shape if weight.dim() == 2 else (0, 0)
+        inputs, outputs = shape if transposed else reversed(shape)
         if (lora_a.shape[1], lora_b.shape[0]) != (inputs, outputs):
             raise ModelError(
                 f"the adapter {self.folder} belongs to a different base model: its {name} maps {lora_a.shape[1]} to "

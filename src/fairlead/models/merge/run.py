@@ -123,10 +123,9 @@ def describe(manifest: Mapping[str, Any]) -> str:
     check = manifest["verification"]
     count = len(manifest["adapters"])
     base = manifest["base"]["path"]
+    adapters = "1 adapter" if count == 1 else f"{count} adapters"
     lines = [
-        f"{count} adapter{'s' if count > 1 else ''} merged into {base}"
-        if count
-        else f"saved {base}, which has no adapter",
+        f"{adapters} merged into {base}" if count else f"saved {base}, which has no adapter",
         f"written in {manifest['dtype']}; {check['quantity']} differ by at most {check['largest']:.2g} and by "
         f"{check['mean']:.2g} on average; rounding explains up to {check['bound']:.2g}",
     ]

@@ -272,7 +272,12 @@ def replace_template(tokenizer: Any, chat_template: str | None) -> Any:
 def list_end_tokens(models: Models, ends: Sequence[int]) -> int | list[int]:
     """Return the `eos_token_id` of a generation config: ``ends``, the tokenizer's and the model's previous ones."""
     configured = models.causal.generation_config.eos_token_id
-    previous_ends = configured if isinstance(configured, list) else [] if configured is None else [configured]
+    if configured is None:
+        previous_ends = []
+    elif isinstance(configured, list):
+        previous_ends = configured
+    else:
+        previous_ends = [configured]
     all_ends = list(dict.fromkeys([*ends, models.tokenizer.eos_token_id, *previous_ends]))
     return all_ends[0] if len(all_ends) == 1 else all_ends
 

@@ -42,7 +42,11 @@ def length(
         return float(size)
     if target is not None and (min, max) != (None, None):
         raise ValueError("target cannot be combined with min or max")
-    low, high = (target, target) if target is not None else (min or 0, float("inf") if max is None else max)
+    if target is not None:
+        low = high = target
+    else:
+        low = min or 0
+        high = float("inf") if max is None else max
     if low > high:
         raise ValueError(f"min={low} must not exceed max={high}")
     if low <= size <= high:

@@ -156,7 +156,14 @@ def _collapse_whitespace(text: str) -> str:
     if "\n" not in text and "  " not in text and "\t" not in text and "\f" not in text:
         return text
     pattern = _FORMULA_OR_SPACE if "$" in text else _SPACE
-    return pattern.sub(lambda match: match[0] if "$" in match[0] else "\n" if "\n" in match[0] else " ", text)
+    return pattern.sub(_shorten_match, text)
+
+
+def _shorten_match(match: re.Match[str]) -> str:
+    """Return a formula unchanged, and one character for a run of whitespace."""
+    if "$" in match[0]:
+        return match[0]
+    return "\n" if "\n" in match[0] else " "
 
 
 def _close_block(inner: _OpenElement, outer: _OpenElement) -> None:

@@ -156,7 +156,12 @@ def read_licence(attributes: Mapping[str, str]) -> str | None:
     date = attributes.get("CreationDate", "")
     if not re.match(r"\d{4}-\d\d-\d\d", date):
         return None
-    version = "2.5" if date < "2011-04-08" else "3.0" if date < "2018-05-02" else "4.0"
+    if date < "2011-04-08":
+        version = "2.5"
+    elif date < "2018-05-02":
+        version = "3.0"
+    else:
+        version = "4.0"
     return f"CC BY-SA {version} {BY_DATE}"
 
 
