@@ -57,6 +57,12 @@ def test_a_finding_has_the_paired_interval_and_two_examples():
     assert [example["prompt"] for example in verdict["responses"]["examples"]] == ["prompt 2", "prompt 3"]
 
 
+def test_an_example_is_a_response_that_changed():
+    start = build_responses(affected=1, **DEFECTS["stock"])
+    verdict = judge(build_record(build_responses(affected=20, **DEFECTS["stock"]), start=start))
+    assert [example["prompt"] for example in verdict["responses"]["examples"]] == ["prompt 1", "prompt 2"]
+
+
 def test_labels_are_not_damage_but_always_giving_the_same_one_is():
     assert list_damage(build_labels("yes", "yes", "no"), preferred=build_labels("yes", "no")) == []
     assert list_damage(build_labels("yes"), preferred=build_labels("yes", "no")) == ["stock"]

@@ -175,8 +175,12 @@ def _describe_responses(check: Check) -> Row:
     examples: dict[str, Row] = {}
     for finding in (*shown, *shown)[:2]:
         pairs = [(start[finding.responses][index], model[finding.responses][index]) for index in finding.examples]
-        for before, after in [pair for pair in pairs if pair[1]["prompt"] not in examples][:1]:
-            examples[after["prompt"]] = build_example(before, after) | {"defect": finding.defect}
+        # Changed answers come first. An unchanged one becomes a stock response when others copy it.
+        pairs.sort(key=lambda pair: pair[0]["checksum"] == pair[1]["checksum"])
+        for before, after in pairs:
+            if after["prompt"] not in examples:
+                examples[after["prompt"]] = build_example(before, after) | {"defect": finding.defect}
+                break
     return {
         "prompts": len(model.get(GREEDY) or model[SAMPLED]),
         "findings": findings,
