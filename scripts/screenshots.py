@@ -90,7 +90,7 @@ def main() -> None:
     with serve(args.folder, token) as url, sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=shutil.which("chromium"))
         for width, scheme in variants if args.all_variants else variants[:1]:
-            page = browser.new_page(viewport={"width": width, "height": 834}, color_scheme=scheme)
+            page = browser.new_page(viewport={"width": width, "height": 916}, color_scheme=scheme)
             page.goto(f"{url}/?token={token}")
             for name, (path, ready) in list_pages(args).items():
                 page.goto(url + path)

@@ -71,6 +71,12 @@ def test_a_run_is_served_with_its_curves_and_other_paths_are_rejected(client: Te
         assert response.status_code == 400 and "there is no run named" in response.json()["error"]
 
 
+def test_the_time_of_a_finished_run_includes_its_check(client: TestClient, runs: Runs) -> None:
+    summary = json.loads((runs.policy / "summary.json").read_text())
+    (run,) = client.get("/api/runs").json()["runs"]
+    assert run["seconds"] == summary["metrics"]["performance/total_seconds"]["mean"] > summary["seconds"]
+
+
 def test_labels_are_collected_exported_and_turned_into_a_training_command(
     client: TestClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

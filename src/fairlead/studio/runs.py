@@ -178,6 +178,10 @@ def summarise_run(run: Path, folder: Path) -> Row:
     latest_result = next((f"{_KEY_METRICS[name]} {number(value)}" for name, value in numbers.items()), None)
     files = [run / name for name in ("metrics.jsonl", "summary.json", "recipe.yaml")]
     changed = max((file.stat().st_mtime for file in files if file.exists()), default=0.0)
+    seconds = finite(latest.get("seconds"))
+    if status == "finished":  # The total includes the final check. Older runs did not record it.
+        total = as_mapping(as_mapping(summary.get("metrics")).get("performance/total_seconds"))
+        seconds = finite(total.get("mean")) or seconds
     role = "reward" if algorithm == "reward" else "policy"
     return build_entry(
         run.relative_to(folder).as_posix(),
@@ -187,7 +191,7 @@ def summarise_run(run: Path, folder: Path) -> Row:
         created=_parse_time(manifest.get("created")) or changed,
         step=summary.get("steps", step) if status == "finished" else step,
         steps=manifest.get("steps"),
-        seconds=finite(latest.get("seconds")),
+        seconds=seconds,
         numbers=dict(list(numbers.items())[:3]),
         model=role if (run / "model").is_dir() else None,
         base_model=as_mapping(read_recipe(run).get("model")).get("path"),
