@@ -87,8 +87,8 @@ def _parse_verdict_text(text: str, marks: tuple[str, str]) -> Winner | None:
                 return None
             if relation == "ties":
                 return "tie"
-            first_is_named_first = sides[0] == 0
-            return "first" if first_is_named_first == (relation == "wins") else "second"
+            subject_is_first = sides[0] == 0
+            return "first" if subject_is_first == (relation == "wins") else "second"
     return None
 
 

@@ -303,3 +303,9 @@ def _merge_by_step(rows: list[Row]) -> list[Row]:
         if step is not None:
             steps[step] = {**steps.get(step, {}), **row}
     return [steps[step] for step in sorted(steps)]
+
+
+def get_total_seconds(summary: Row) -> float | None:
+    """Return the time of a run including its final check, or None if its summary does not record that."""
+    total = as_mapping(summary.get("metrics")).get("performance/total_seconds")
+    return finite(as_mapping(total).get("mean"))

@@ -11,7 +11,7 @@ from fairlead import system
 from fairlead.diagnostics.comparison import compare
 from fairlead.diagnostics.numbers import duration, number
 from fairlead.diagnostics.outcome import Verdict
-from fairlead.diagnostics.runs import Row, Run, as_mapping, as_text, finite, read_run
+from fairlead.diagnostics.runs import Row, Run, as_mapping, as_text, finite, get_total_seconds, read_run
 from fairlead.diagnostics.wording import format_verdict
 from fairlead.images.markers import hide_markers
 from fairlead.report.samples import extract_prompts
@@ -75,8 +75,8 @@ def _align_rows(rows: Sequence[tuple[str, str]], width: int) -> Iterator[str]:
 
 def _format_model(run: Run) -> Iterator[str]:
     end = run.end
-    total = as_mapping(as_mapping(run.summary.get("metrics")).get("performance/total_seconds"))
-    yield f"{run.path}: {number(end['steps'])} steps in {duration(finite(total.get('mean')) or end['seconds'])}"
+    seconds = get_total_seconds(run.summary) or end["seconds"]
+    yield f"{run.path}: {number(end['steps'])} steps in {duration(seconds)}"
     yield from _format_phases(run)
     yield f"model: {run.path / 'model'}"
     if (best := _find_best_run(run)) != run.path:

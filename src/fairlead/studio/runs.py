@@ -12,7 +12,7 @@ from typing import Any
 from fairlead.data.sources.labels import TaskLocation, is_labels
 from fairlead.diagnostics.numbers import number
 from fairlead.diagnostics.outcome import read_verdict
-from fairlead.diagnostics.runs import Row, as_mapping, as_text, finite, flatten
+from fairlead.diagnostics.runs import Row, as_mapping, as_text, finite, flatten, get_total_seconds
 from fairlead.diagnostics.wording import describe_verdict
 from fairlead.errors import DataError, FairleadError
 from fairlead.report.alarm_rows import get_alarm_details, get_alarm_title
@@ -179,9 +179,8 @@ def summarise_run(run: Path, folder: Path) -> Row:
     files = [run / name for name in ("metrics.jsonl", "summary.json", "recipe.yaml")]
     changed = max((file.stat().st_mtime for file in files if file.exists()), default=0.0)
     seconds = finite(latest.get("seconds"))
-    if status == "finished":  # The total includes the final check. Older runs did not record it.
-        total = as_mapping(as_mapping(summary.get("metrics")).get("performance/total_seconds"))
-        seconds = finite(total.get("mean")) or seconds
+    if status == "finished":
+        seconds = get_total_seconds(summary) or seconds
     role = "reward" if algorithm == "reward" else "policy"
     return build_entry(
         run.relative_to(folder).as_posix(),

@@ -41,7 +41,7 @@ class LayerCache(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class _States:
-    """What a network computes for a batch."""
+    """The outputs of a network for one batch."""
 
     hidden: Tensor
     """The last hidden states [B, T, H]."""
