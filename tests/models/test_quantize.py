@@ -16,7 +16,7 @@ from torch import nn
 
 from fairlead.config import AdapterSection, ModelSection, QuantizeSection
 from fairlead.data.pack import token_batch
-from fairlead.data.rendering.render import Renderer
+from fairlead.data.rendering.render import Renderer, Tree
 from fairlead.errors import ConfigError, ModelError
 from fairlead.inspection import inspect
 from fairlead.models.loading.load import Base, load_base
@@ -26,6 +26,7 @@ from fairlead.models.roles import Models
 from fairlead.models.saving.save import save_model
 from fairlead.rollout.engines import frozen_weights, packed_linear
 from fairlead.rollout.engines.native import NativeSampler
+from fairlead.rollout.measure import measure_tokens
 from fairlead.types import Prompt, Sampling
 from tests.tiny import (
     CPU,
@@ -170,6 +171,30 @@ def sample_with_notices(folder, quantize):
     sampler = NativeSampler(models, Renderer(build_tiny_tokenizer(), template="plain", max_length=64))
     rollouts = sampler.generate([Prompt("why?"), Prompt("the lamp")], sampling=Sampling(6), key=(0,))
     return [rollout.response_ids for rollout in rollouts], notices
+
+
+@pytest.mark.parametrize("quantization", QUANTIZATIONS[:3], ids=str)
+@pytest.mark.parametrize("family", ["llama", "gpt_neox"], ids=["fused layers", "own layers"])
+@pytest.mark.parametrize("rows", [1, 2])
+def test_the_sampler_of_a_quantised_float32_model_gives_the_trainers_log_probabilities(
+    tmp_path, quantization, family, rows
+):
+    build_tiny_base(family, hidden_size=64, num_layers=2).model.save_pretrained(tmp_path)
+    base = load(tmp_path, quantization | {"compute_dtype": "float32"} if quantization["bits"] == 4 else quantization)
+    models = Models(base, ("policy",), adapter=AdapterSection(rank=4))
+    randomize_weights(models)
+    sampler = NativeSampler(models, Renderer(build_tiny_tokenizer(), template="plain", max_length=64), rows=rows)
+    rollouts = sampler.generate([Prompt("why?"), Prompt("the lamp")], sampling=Sampling(6), key=(0,))
+    trees = [Tree(rollout.prompt_ids, [rollout.response_ids]) for rollout in rollouts]
+    measured = measure_tokens(models, trees, temperature=1.0, budget=64).behaviour_logprobs
+    assert models.full_precision
+    for rollout, logprobs in zip(rollouts, measured, strict=True):
+        torch.testing.assert_close(torch.tensor(rollout.behaviour_logprobs), logprobs, atol=2e-5, rtol=0)
+
+
+def test_4bit_layers_that_multiply_in_bfloat16_are_not_in_full_precision(folder):
+    models = Models(load(folder, QUANTIZATIONS[3]), ("policy",), adapter=AdapterSection(rank=4))
+    assert not models.full_precision
 
 
 @pytest.fixture

@@ -104,7 +104,8 @@ def plan_decoding(
 def _count_prepacked_bytes(models: Models) -> int:
     """Return the bytes that weight prepacking copies: the linear layers of an fp32 model of at most MAX_BYTES."""
     weights = {id(p): p.nbytes for p in models.causal.parameters()}
-    if models.causal.dtype != torch.float32 or not models.full_precision or sum(weights.values()) > MAX_BYTES:
+    is_float32 = models.causal.dtype == torch.float32 and models.full_precision and models.quantize is None
+    if not is_float32 or sum(weights.values()) > MAX_BYTES:
         return 0
     return sum(m.get_parameter("weight").nbytes for m in models.causal.modules() if is_linear(m))
 

@@ -91,6 +91,18 @@ def is_quantised(model: Any) -> bool:
     return any(type(module).__name__ in CLASSES for module in model.modules())
 
 
+def multiplies_in_float32(model: Any) -> bool:
+    """Return whether the quantised layers of a float32 model multiply in float32, whatever the number of rows.
+
+    This is only known for CPUs. On GPUs, bitsandbytes chooses between kernels by the shape of the input.
+    """
+    if model.device.type != "cpu":
+        return False
+    layers = [module for module in model.modules() if type(module).__name__ == "Linear4bit"]
+    # peft's wrapper has the same class name as the layer that it wraps.
+    return all(layer.compute_dtype == torch.float32 for layer in layers if not hasattr(layer, "base_layer"))
+
+
 def set_compute_dtype(model: Any, dtype: torch.dtype) -> None:
     """Set the compute dtype of all 4-bit layers."""
     for module in model.modules():

@@ -16,6 +16,7 @@ from fairlead.models.architecture import get_router_loss_coef, is_encoder
 from fairlead.models.fast import kernels
 from fairlead.models.heads import RewardHeads, ScalarHead
 from fairlead.models.loading.load import Base
+from fairlead.models.loading.quantize import multiplies_in_float32
 from fairlead.models.lora.adapters import StartAdapter, activate, get_adapter_parameters
 from fairlead.models.offload import collect_weight_shapes
 from fairlead.models.recovery import BatchLimits
@@ -210,8 +211,10 @@ class RoleNetworks(nn.Module):
     @property
     def full_precision(self) -> bool:
         """Whether the outputs are independent of the batch layout, up to fp32 rounding."""
+        if self.quantize is not None and not multiplies_in_float32(self.causal):
+            return False
         is_exact = self._autocast is None and torch.get_float32_matmul_precision() == "highest"
-        return is_exact and self.quantize is None and self.causal.dtype in (torch.float32, torch.float64)
+        return is_exact and self.causal.dtype in (torch.float32, torch.float64)
 
     def embeddings(self) -> set[nn.Parameter]:
         """Return the parameters of the token and position embeddings, which may include a tied output head."""
