@@ -31,6 +31,7 @@ from huggingface_hub.constants import HF_HOME
 
 from fairlead.data.sources.write import write_jsonl
 from fairlead.ops import onednn
+from fairlead.tracking import RunDirectory
 
 CASES = ("dpo", "grpo", "ppo")
 
@@ -64,6 +65,12 @@ def time_command(arguments: list[str]) -> dict[str, float]:
     return {"seconds": seconds, "peak": usage.ru_maxrss * 1024}
 
 
+def read_lengths(run: Path) -> list[float]:
+    """Return the mean length of the responses in each step. An offline run has none."""
+    rows = RunDirectory(run).read_jsonl("metrics.jsonl")
+    return [row["rollout/length"] for row in rows if "rollout/length" in row]
+
+
 def measure_case(algorithm: str, model: str, data: Path, steps: int | None, peer_seconds: float) -> dict[str, Any]:
     settings = prepare_inputs(algorithm, model, data)
     if steps is not None:
@@ -82,6 +89,7 @@ def measure_case(algorithm: str, model: str, data: Path, steps: int | None, peer
         "steps": summary["steps"],
         "has_default_length": steps is None,
         "shares": {name: value["mean"] for name, value in summary["metrics"].items() if "/share_" in name},
+        "lengths": read_lengths(Path("runs", algorithm)),
         "fairlead": ours,
         "trl": {"rounds": rounds},
     }

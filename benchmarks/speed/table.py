@@ -42,17 +42,25 @@ COMMANDS = {
 MONITORING_PHASES = ("checking", "evaluation", "steering")
 
 
-def estimate_seconds(rounds: Sequence[Case], num_steps: int) -> float:
-    """Return a peer's time. If it was stopped, each remaining step counts as the mean of those after the first."""
+def estimate_seconds(rounds: Sequence[Case], num_steps: int, lengths: Sequence[float] = ()) -> float:
+    """Return a peer's time. If it was stopped, each remaining step counts as the mean of those after the first.
+
+    ``lengths`` are the mean lengths of Fairlead's responses in each step. If they are given, the remaining steps are
+    scaled in proportion to them, because the peer's responses would change as well.
+    """
     seconds = [each["seconds"] for each in rounds]
-    num_left = max(0, num_steps - len(rounds))
-    return sum(seconds) + num_left * fmean(seconds[1:])
+    num_taken = len(rounds)
+    if num_taken >= num_steps:
+        return sum(seconds)
+    sizes = lengths or [1.0] * num_steps
+    seconds_per_size = sum(seconds[1:]) / sum(sizes[1:num_taken])
+    return sum(seconds) + seconds_per_size * sum(sizes[num_taken:])
 
 
 def format_command_row(case: Case) -> list[str]:
     ours = case["fairlead"]
     rounds = case["trl"]["rounds"]
-    peer_seconds = estimate_seconds(rounds, case["steps"])
+    peer_seconds = estimate_seconds(rounds, case["steps"], case.get("lengths", ()))
     speedup = f"{peer_seconds / ours['seconds']:.1f}x"
     if len(rounds) < case["steps"]:
         speedup += f", from {len(rounds)} of TRL's steps"

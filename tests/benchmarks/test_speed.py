@@ -35,6 +35,12 @@ def test_a_peer_that_was_stopped_is_extrapolated_without_its_first_step_and_the_
     assert table.format_command_row(case)[1:4] == ["10", "4 / 12", "3.0x, from 3 of TRL's steps"]
 
 
+def test_the_steps_that_a_peer_did_not_take_shrink_with_the_responses():
+    rounds = [{"seconds": 90}, {"seconds": 60}]
+    assert table.estimate_seconds(rounds, 4, [100, 120, 60, 30]) == 150 + 30 + 15
+    assert table.estimate_seconds(rounds, 2, [100, 120]) == 150
+
+
 def test_the_pages_have_the_tables_and_the_results_have_their_commits():
     commands, speed, times = read("commands"), read("speed"), read("time-to-result")
     manual = (RESULTS.parents[1] / "docs" / "concepts" / "performance.md").read_text("utf-8")
