@@ -198,8 +198,10 @@ def measure_decoding(
     )
     case = Case(f"decode, {label}, batch {batch}, {load.prompt[1]} + {load.new_tokens} tokens")
     case.add("new tokens a second", "1/s", sum(len(rollout.response_ids) for rollout in rollouts) / seconds)
-    case.add("milliseconds a token after the first", "ms", 1e3 * (seconds - first) / max(1, load.new_tokens - 1))
-    bandwidth(case, job["limits"]["bytes"], needed / max(1e-9, seconds - first))
+    later_seconds = seconds - first
+    if later_seconds > 0:  # The two times are from different calls, and noise can exceed their difference.
+        case.add("milliseconds a token after the first", "ms", 1e3 * later_seconds / max(1, load.new_tokens - 1))
+        bandwidth(case, job["limits"]["bytes"], needed / later_seconds)
     case.add("peak memory", "GB", machine.peak(device) / 1e9)
     if asks:
         case.job = {
