@@ -61,6 +61,9 @@ def sample_tokens(logits: Tensor, uniforms: Tensor) -> tuple[Tensor, Tensor]:
 
 def kept_tokens(logits: Tensor) -> tuple[Tensor, Tensor]:
     """Return the concatenated IDs of the tokens that `keep_top` kept [M], and their number per row [R]."""
+    if logits.device.type != "cpu":  # Every `nonzero` and `bincount` would make the host wait for the device.
+        is_kept = logits > -torch.inf
+        return is_kept.nonzero()[:, 1], is_kept.sum(1)
     # Few blocks contain a kept token, and finding those blocks is much faster than searching the whole vocabulary.
     blocked = _split_into_blocks(logits, -torch.inf)
     rows, blocks = (blocked.amax(2) > -torch.inf).nonzero().unbind(1)
