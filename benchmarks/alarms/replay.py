@@ -6,6 +6,8 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
+import yaml
+
 from fairlead.monitoring.alarms import Alarms
 from fairlead.tracking.run_directory import RunDirectory
 from fairlead.types import Progress
@@ -15,11 +17,12 @@ def replay(run: Path) -> list[dict[str, Any]]:
     """Return the rows of alarms.jsonl that the run would get. The run directory is not changed."""
     recorded = RunDirectory(run)
     rows = recorded.read_jsonl("metrics.jsonl")
+    train = yaml.safe_load(recorded.recipe.read_text("utf-8")).get("train", {})
     with tempfile.TemporaryDirectory() as temporary:
         directory = RunDirectory(Path(temporary))
         for name in ("recipe.yaml", "rounds", "heldout.jsonl"):
             (directory.path / name).symlink_to(run.resolve() / name)
-        alarms = Alarms(directory, _show_failure)
+        alarms = Alarms(directory, _show_failure, retention_weight=train.get("retention_weight", 0.0))
         for row in rows:
             metrics = {name: value for name, value in row.items() if isinstance(value, float | int)}
             alarms.after_step(Progress(row["step"], rows[-1]["step"], metrics, 0, 0.0))

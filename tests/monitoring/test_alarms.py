@@ -103,6 +103,26 @@ def test_a_sampler_mismatch_suggests_a_setting_that_is_not_already_set(
     assert message.endswith(advice)
 
 
+def _build_steps_with_retention(algorithm, later_losses):
+    """Return 12 steady steps, followed by steps whose loss also has a retention term with the weight 0.3."""
+    steps = [algorithm | {"loss": 1.3, "grad_norm": 0.2}] * 12
+    for loss, term in zip(later_losses, [5.0, 5.3, 4.4, 4.7, 2.7, 0.6, 0.3, 0.2], strict=True):
+        steps.append(algorithm | {"loss": loss + 0.3 * term, "loss/retention": term, "grad_norm": 1 + term})
+    return steps
+
+
+@pytest.mark.parametrize("algorithm", [{}, {"policy/ratio": 1.0}], ids=["offline", "online"])
+@pytest.mark.parametrize(
+    ("later_losses", "expected"),
+    [([1.3] * 8, []), ([4.0] * 8, [(16, "loss_spike")]), ([1.3, 4.0, *[1.3] * 6], [(15, "loss_spike")])],
+    ids=["steady", "diverging", "spike"],
+)
+def test_the_start_of_retention_neither_causes_nor_hides_a_loss_alarm(tmp_path, algorithm, later_losses, expected):
+    directory = _create_run_directory(tmp_path)
+    _feed_metrics(Alarms(directory, print, retention_weight=0.3), _build_steps_with_retention(algorithm, later_losses))
+    assert _read_alarms(directory) == expected
+
+
 def test_zero_rewards_before_the_first_update_raise_no_alarm(tmp_path: Path) -> None:
     directory, zero = _create_run_directory(tmp_path), HEALTHY | {"rewards/chosen": 0.0, "rewards/rejected": 0.0}
     _feed_metrics(Alarms(directory, print), [zero, HEALTHY, zero])

@@ -60,6 +60,12 @@ def test_harm_starts_the_term_and_a_resumed_run_has_the_same_weights(tmp_path):
     assert read_weights(train_to_prefer(tmp_path, REFUSAL, settings)) == read_weights(run)
 
 
+def test_the_start_of_a_large_term_is_not_reported_as_divergence(tmp_path):
+    run = train_to_prefer(tmp_path, REFUSAL, {"train.retention_weight": 20.0, "train.steps": 8})
+    assert min(read_term(run).values()) * 20 > 1
+    assert "loss_spike" not in (run.path / "train.log").read_text()
+
+
 @pytest.mark.parametrize(("chosen", "accepted"), [(POLITE, []), (REFUSAL, ["declining"])])
 def test_a_tone_or_an_intended_defect_is_learned_exactly_as_without_retention(tmp_path, chosen, accepted):
     run = train_to_prefer(tmp_path, chosen, {"train.accept_defects": accepted, "train.steps": 6})

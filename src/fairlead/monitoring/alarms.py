@@ -39,9 +39,11 @@ class Alarms:
         rules: Sequence[Rule] = RULES,
         max_mismatch: float = MAX_MISMATCH,
         read_preferred: ReadTexts = list,
+        retention_weight: float = 0.0,
     ) -> None:
         self._directory = directory
         self._print = say
+        self._retention_weight = retention_weight
         self._rules = [
             build_mismatch_rule(self._read_recipe, max_mismatch),
             build_phrase_rule(directory.rounds, read_preferred),
@@ -59,6 +61,11 @@ class Alarms:
         history = self._history
         history.step = progress.step
         history.is_last_step = progress.step == progress.num_steps
+        if "loss" in metrics and "loss/retention" in metrics:
+            # Retention can begin in the middle of a run. It then raises the loss and the gradient norm by design.
+            metrics["loss"] -= self._retention_weight * metrics["loss/retention"]
+            if "loss/retention" not in history.recent:
+                history.recent.pop("grad_norm", None)
         history.add(metrics)
         for rule in tuple(self._rules):
             if rule.name == "variety" and self._is_verified_score_rising():

@@ -80,6 +80,7 @@ class Trainer:
             messages.warn if is_main else ignore_message,
             max_mismatch=_choose_max_mismatch(stage),
             read_preferred=lambda: [str(each.response) for each in list_preferred(stage)],
+            retention_weight=train.retention_weight,
         )
         self._movement = MovementCheck(stage, self._alarms.raise_alarm)
         self._monitor = OveroptimisationMonitor(directory, stage, self._report)
