@@ -17,7 +17,7 @@ from fairlead.demo.tones import is_friendly
 @pytest.mark.slow
 @pytest.mark.timeout(3600)
 def test_the_notebook_teaches_short_and_then_friendly_answers(chat_model: Path, tmp_path: Path) -> None:
-    replies = re.findall(r"\?\n  (.+)", run_notebook(chat_model, tmp_path))
+    replies = re.findall(r"\?\n  (\S.*)", run_notebook(chat_model, tmp_path))
     assert len(replies) == 2 and all(len(reply) < 160 for reply in replies)
     assert "gills" in replies[1]
     runs = [tmp_path / "runs" / name for name in ("sft", "dpo")]
