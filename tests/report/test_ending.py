@@ -68,6 +68,15 @@ def test_a_run_without_held_out_data_asks_for_prompts_and_shows_its_response(tmp
     assert f"fairlead evaluate {tmp_path / 'sft'} --prompts FILE" in text
 
 
+def test_a_reward_model_without_held_out_data_asks_for_pairs(tmp_path: Path) -> None:
+    manifest = {"format_version": 1, "algorithm": "reward", "name": "reward"}
+    summary = {"steps": 4, "seconds": 1.0}
+    run = write_run(tmp_path / "reward", recipe={"algorithm": "reward"}, manifest=manifest, summary=summary)
+    text = format_run_summary(run, width=300)
+    assert f"fairlead evaluate {run} --pairs FILE" in text
+    assert "measure its accuracy" in text and "fairlead chat" not in text
+
+
 def test_long_responses_are_truncated_and_wrapped_to_the_terminal_width(tmp_path: Path) -> None:
     samples = [{"step": 0, "prompt": "Why?", "response": "word " * 200, "finished": True}]
     text = format_run_summary(write_finished_run(tmp_path / "sft", samples=samples), width=60)

@@ -143,15 +143,17 @@ def _format_next_commands(run: Run) -> Iterator[str]:
     """Yield the commands that a user is likely to run next."""
     path = system.quote(str(_find_best_run(run)))
     has_own_data = bool(as_mapping(as_mapping(run.manifest.get("data")).get("eval")).get("kept"))
-    is_policy = not run.algorithm.startswith("reward")
-    commands = [
-        *([(f"fairlead chat {path}", "chat with the model")] if is_policy else []),
-        (
-            f"fairlead evaluate {path}{'' if has_own_data else ' --prompts FILE'}",
-            "compare its responses with the starting model's",
-        ),
-        (f"fairlead report {system.quote(str(run.path))}", "write an HTML report with curves and responses"),
-    ]
+    if run.algorithm.startswith("reward"):
+        option = "" if has_own_data else " --pairs FILE"
+        commands = [(f"fairlead evaluate {path}{option}", "measure its accuracy, and probe what it rewards")]
+    else:
+        option = "" if has_own_data else " --prompts FILE"
+        commands = [
+            (f"fairlead chat {path}", "chat with the model"),
+            (f"fairlead evaluate {path}{option}", "compare its responses with the starting model's"),
+        ]
+    report = f"fairlead report {system.quote(str(run.path))}"
+    commands.append((report, "write an HTML report with curves and responses"))
     if (run.path / "model" / "adapter_config.json").is_file():
         merged = system.quote(str(run.path.with_name(f"{run.path.name}-merged")))
         commands.append((f"fairlead merge {path} --out {merged}", "merge the adapter into the base model"))
