@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import warnings
 from pathlib import Path
 from typing import Any
 
@@ -153,7 +154,8 @@ def test_an_adapter_is_merged_for_a_stage_that_trains_all_weights(tmp_path: Path
     save_tiny_llama(tmp_path / "base", "safetensors")
     folder = save_adapter(tmp_path / "adapter", tmp_path / "base")
     plain: Any = PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained(tmp_path / "base"), str(folder))
-    loaded = load(folder)
+    with warnings.catch_warnings(action="error", category=FutureWarning):  # peft reads a deprecated property.
+        loaded = load(folder)
     assert loaded.start is None
     assert all(parameter.requires_grad for parameter in loaded.model.parameters())
     torch.testing.assert_close(compute_logits(loaded.model), compute_logits(plain), rtol=1e-5, atol=1e-5)

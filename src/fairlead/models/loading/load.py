@@ -34,7 +34,7 @@ from fairlead.models.loading.scratch import build, train_tokenizer
 from fairlead.models.loading.shared_weights import share_weights
 from fairlead.models.loading.tokenizer import add_tokens, load_tokenizer
 from fairlead.models.lora.adapters import StartAdapter, is_for_text_model
-from fairlead.models.lora.rounding import merge_and_unload
+from fairlead.models.lora.rounding import merge_saved_adapter
 from fairlead.models.precision import choose_dtype, tries_float16
 from fairlead.ops.sampling import stream_key
 from fairlead.types import PAIR_TEMPLATE
@@ -264,11 +264,9 @@ def load_causal(
             f"{origin} is an adapter on a quantised base model, so it cannot be merged while loading",
             hint=f"run `fairlead merge {origin} --out DIR`, and start from DIR",
         )
-    from peft import PeftModel
-
     model = load_causal(find_base(folder), dtype, device, **options)
     try:
-        return merge_and_unload(PeftModel.from_pretrained(model, origin)).requires_grad_(True)
+        return merge_saved_adapter(model, origin)
     except RuntimeError as error:
         raise ModelError(
             f"the adapter {origin} belongs to a different base model: {str(error).splitlines()[-1].strip()}",

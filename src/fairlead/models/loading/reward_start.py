@@ -18,7 +18,7 @@ from fairlead.models.loading.location import read_meta
 from fairlead.models.loading.pretrained import read_config, read_model
 from fairlead.models.loading.weights_hash import find_weights_folder
 from fairlead.models.lora.adapters import read_adapter_score, read_adapter_weights
-from fairlead.models.lora.rounding import merge_and_unload
+from fairlead.models.lora.rounding import merge_saved_adapter
 
 OUTPUT_LAYERS = ("score.weight", "classifier.weight", "classifier.out_proj.weight")
 """The names that transformers' sequence classifiers give to their last layer."""
@@ -34,14 +34,12 @@ def load_encoder(
         cpu = torch.device("cpu")
         model = read_model(base, dtype, cpu, kind="sequence classifier", needs_head=False, **build_label_config(heads))
     for adapter in reversed(adapters):
-        from peft import PeftModel
-
         if count_labels(adapter) not in (0, model.config.num_labels):
             raise ModelError(
                 f"{adapter} has {count_labels(adapter)} outputs, but {model.config.num_labels} are needed",
                 hint=f"run `fairlead merge {adapter} --out DIR`, and start from DIR",
             )
-        model = merge_and_unload(PeftModel.from_pretrained(model, adapter)).requires_grad_(True)
+        model = merge_saved_adapter(model, adapter)
     return model.to(device)
 
 

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import warnings
 import zlib
+from pathlib import Path
 from typing import Any
 
 import torch
 from torch import Tensor
 
+from fairlead.models.lora.adapters import PEFT_DEPRECATION
 from fairlead.ops.rounding import DROPPED_BITS, stochastic_round
 
 
@@ -21,6 +23,16 @@ def round_weights(tensor: Tensor, dtype: torch.dtype, name: str) -> Tensor:
     if dtype not in DROPPED_BITS:
         return tensor.to(dtype)
     return stochastic_round(tensor, dtype, torch.Generator(tensor.device).manual_seed(zlib.crc32(name.encode())))
+
+
+def merge_saved_adapter(model: Any, folder: str | Path) -> Any:
+    """Return the model with a saved adapter merged into its weights, all of which are trainable."""
+    from peft import PeftModel
+
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", PEFT_DEPRECATION, FutureWarning)
+        adapted = PeftModel.from_pretrained(model, folder)
+    return merge_and_unload(adapted).requires_grad_(True)
 
 
 @torch.no_grad()
