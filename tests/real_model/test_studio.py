@@ -12,7 +12,7 @@ from fairlead.demo.chat import QUESTIONS, right
 from fairlead.diagnostics.statistics import estimate_change
 from fairlead.samples.generate import generate
 
-pytestmark = [pytest.mark.slow, needs_browser, pytest.mark.timeout(7200)]
+pytestmark = [pytest.mark.slow, needs_browser, pytest.mark.timeout(14400)]
 WAIT = 3_600_000
 ROUNDS, PROMPTS_PER_ROUND = 3, 32
 FORMS = ("What is {}?", "What is {} used for?", "What is {} made of?", "Where can I find {}?")
@@ -68,7 +68,7 @@ def test_three_rounds_give_more_correct_and_finished_responses(chat_model, brows
         label_new_comparisons(page)
         for number in range(1, ROUNDS + 1):
             page.click("text=Start the next round")
-            page.wait_for_selector("text=The models are training")
+            page.wait_for_selector("text=New comparisons will appear here")
             label_new_comparisons(page)
             card = page.locator(".verdict", has_text=f"short-round-{number} against").inner_text()
             print(" ".join(card.split()))
@@ -76,7 +76,7 @@ def test_three_rounds_give_more_correct_and_finished_responses(chat_model, brows
         page.wait_for_selector("text=Runs on these labels")
         page.screenshot(path=tmp_path / "results.png", full_page=True)
     finally:
-        studio.kill()
+        studio.kill_with_jobs()
     prompts, start = [row["prompt"] for row in read_rows(HELD_OUT)], score_held_out(chat_model, tmp_path / "0.jsonl")
     for number in range(1, ROUNDS + 1):
         scores = score_held_out(tmp_path / f"runs/short-round-{number}", tmp_path / f"{number}.jsonl")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
 import shutil
 import subprocess
@@ -11,6 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 from tests.serving.test_serve import free_port
 
@@ -38,6 +40,14 @@ class Studio:
     def kill(self) -> None:
         self.process.kill()
         self.process.communicate()
+
+    def kill_with_jobs(self) -> None:
+        """Kill the studio and its background jobs, which would otherwise keep training after a failed test."""
+        jobs = psutil.Process(self.process.pid).children(recursive=True)
+        self.kill()
+        for job in jobs:
+            with contextlib.suppress(psutil.NoSuchProcess):
+                job.kill()
 
 
 @pytest.fixture(scope="module")
