@@ -4,7 +4,7 @@ import json
 import random
 
 import pytest
-from tests.studio.browsing import Studio, needs_browser, open_page, prefer_the_shorter
+from tests.studio.browsing import Studio, needs_browser, open_page, prefer_the_shorter, vote
 from tests.studio.browsing import browser as browser
 
 from fairlead.data.sources import write_jsonl
@@ -13,7 +13,7 @@ from fairlead.diagnostics.statistics import estimate_change
 from fairlead.samples.generate import generate
 
 pytestmark = [pytest.mark.slow, needs_browser, pytest.mark.timeout(14400)]
-WAIT = 3_600_000
+NO_TIMEOUT = 0
 ROUNDS, PROMPTS_PER_ROUND = 3, 32
 FORMS = ("What is {}?", "What is {} used for?", "What is {} made of?", "Where can I find {}?")
 THINGS = """anchor balloon barrel basket battery blanket bridge broom candle canoe chimney compass crayon drum envelope
@@ -31,16 +31,28 @@ def write_prompts(path):
     write_jsonl(path, random.Random(0).sample(rows, len(rows)))
 
 
+def prefer_finishing_sooner(page):
+    """Choose the response that ends first. If both are truncated, their lengths are unknown, which is a tie."""
+    headings = page.locator(".answer > .who").all_text_contents()
+    is_finished = ["truncated" not in heading.lower() for heading in headings]
+    if all(is_finished):
+        prefer_the_shorter(page, 1)
+    elif any(is_finished):
+        vote(page, "1" if is_finished[0] else "2")
+    else:
+        vote(page, "t")
+
+
 def label_new_comparisons(page):
-    """Wait until the task is idle, and choose the shorter response until no comparison is left."""
-    page.wait_for_selector(".answer, .alert", timeout=WAIT)
+    """Wait until the task is idle, and vote until no comparison is left."""
+    page.wait_for_selector(".answer, .alert", timeout=NO_TIMEOUT)
     while (task := page.evaluate("async () => (await (await fetch('/api/tasks')).json())[0]"))["is_busy"]:
         page.wait_for_timeout(1000)
     assert task["problem"] is None
     page.reload()
     page.wait_for_selector(".answer")
     while page.locator(".answer").count():
-        prefer_the_shorter(page, 1)
+        prefer_finishing_sooner(page)
     page.click("text=See the results")
     page.wait_for_selector("text=Start the next round")
 
@@ -63,7 +75,7 @@ def test_three_rounds_give_more_correct_and_finished_responses(chat_model, brows
         page.goto(f"{studio.address.partition('?')[0]}#/label")
         for name, value in {"name": "short", "file": "prompts.jsonl", "models": str(chat_model)}.items():
             page.fill(f"[name={name}]", value)
-        page.fill("[name=settings]", f"data.limit={PROMPTS_PER_ROUND} max_new_tokens=128 temperature=0.7")
+        page.fill("[name=settings]", f"data.limit={PROMPTS_PER_ROUND} seed=0")
         page.click("text=Create task")
         label_new_comparisons(page)
         for number in range(1, ROUNDS + 1):

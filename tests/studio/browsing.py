@@ -78,6 +78,11 @@ def prefer_the_shorter(page: Any, number: int) -> None:
     """Label ``number`` comparisons with the keyboard, always choosing the shorter response."""
     for _ in range(number):
         texts = page.locator(".answer .prose").all_inner_texts()
-        before = page.locator("[aria-live]").first.inner_text()
-        page.keyboard.press("1" if len(texts[0]) < len(texts[1]) else "2")
-        page.wait_for_function("text => document.querySelector('[aria-live]').innerText !== text", arg=before)
+        vote(page, "1" if len(texts[0]) < len(texts[1]) else "2")
+
+
+def vote(page: Any, key: str) -> None:
+    """Press a shortcut, and wait until the label is saved."""
+    before = page.locator("[aria-live]").first.inner_text()
+    page.keyboard.press(key)
+    page.wait_for_function("text => document.querySelector('[aria-live]').innerText !== text", arg=before)
