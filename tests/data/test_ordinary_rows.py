@@ -220,3 +220,16 @@ def test_a_long_read_shows_the_number_of_rows():
 
     load_records(generate(), Text, progress=progress)
     assert shown[-1].startswith("reading data  19 rows")
+
+
+@pytest.mark.parametrize(("num_truncated", "is_warned"), [(0, False), (2, False), (3, True), (4, True)])
+def test_pairs_of_two_truncated_responses_are_counted_and_a_majority_is_warned_of(num_truncated, is_warned):
+    finished = [[False, False]] * num_truncated + [[True, False]] * (4 - num_truncated)
+    rows = [
+        {"prompt": f"Why {number}?", "chosen": "It is", "rejected": "That is", "finished": pair}
+        for number, pair in enumerate(finished)
+    ]
+    records, counts = load_records(rows, Preference)
+    assert len(records) == 4
+    assert counts.notes["both responses are truncated"] == num_truncated
+    assert ["max_new_tokens" in warning for warning in counts.warnings] == [True] * is_warned

@@ -46,6 +46,7 @@ AUDIT_LOOKAHEAD = 1000
 """The number of rows after `data.limit` that are still audited if labels or verdicts are numbers."""
 NUM_CHECKED_ROWS = 8
 """The number of rows of each source that are checked for unused content."""
+BOTH_TRUNCATED_NOTE = "both responses are truncated"
 MinScore = float | Literal["best"] | None
 
 
@@ -192,7 +193,16 @@ def load_tagged(
         if limit is not None and len(tags) >= limit:
             break
     _require_records(tags, source, counts)
+    _warn_of_truncated_pairs(counts)
     return concatenate(*parts), tags, counts
+
+
+def _warn_of_truncated_pairs(counts: Counts) -> None:
+    if 2 * counts.notes[BOTH_TRUNCATED_NOTE] > counts.kept:
+        counts.warnings.append(
+            "warning: in most pairs both responses were cut off when they were sampled, so the labels only compare "
+            "how responses begin; to teach length or endings, sample with a larger max_new_tokens"
+        )
 
 
 def _separate_tags(parsed: Iterator[tuple[Any, Row]], tag: Callable[[Row], Tag], tags: list[Tag]) -> Iterator[Any]:
@@ -315,6 +325,8 @@ def _parse_rows(
                 counts.dropped[outcome.reason] += 1
             else:
                 selection.add(is_unlabelled=is_unlabelled, score=score, is_sample=is_sample)
+                if isinstance(outcome, Preference) and not any(outcome.finished):
+                    counts.notes[BOTH_TRUNCATED_NOTE] += 1
                 yield outcome, item.original
 
 
