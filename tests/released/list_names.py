@@ -2,7 +2,8 @@
 
 python -m tests.released.list_names CHECKOUT > tests/released/COMMIT-names.json
 
-From 7b97f86 on, only the names of the Python reference are public. Omit CHECKOUT to list those of this version.
+From 7b97f86 on, only the names of the Python reference and of `fairlead.trl` are public. Omit CHECKOUT to list those
+of this version.
 """
 
 import ast
@@ -13,8 +14,6 @@ import re
 import runpy
 import sys
 from pathlib import Path
-
-import fairlead
 
 
 def list_definitions(body, prefix=""):
@@ -54,12 +53,13 @@ def main(checkout):
 def list_public_api():
     reference = Path("docs/reference/python.md").read_text("utf-8")
     rows = [re.findall(r"`([\w.]+)`", line) for line in reference.splitlines() if line.startswith("| `fairlead.")]
+    packages = [[name, *importlib.import_module(name).__all__] for name in ("fairlead", "fairlead.trl")]
     lines = []
-    for module, *exported in [["fairlead", *fairlead.__all__], *rows]:
+    for module, *exported in [*packages, *rows]:
         names = dict.fromkeys(exported)
         for name in exported:
             value = getattr(importlib.import_module(module), name)
-            if inspect.isfunction(value) or inspect.isclass(value):
+            if (inspect.isfunction(value) or inspect.isclass(value)) and value.__module__.startswith("fairlead"):
                 names |= dict(list_definitions(ast.parse(inspect.getsource(value)).body))
         lines.append(f"{json.dumps(module)}: {json.dumps({k: v for k, v in names.items() if is_public(k)})}")
     print("{" + ",\n".join(lines) + "}")

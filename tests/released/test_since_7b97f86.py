@@ -1,4 +1,4 @@
-"""Runs of 7b97f86 resume with the stored calibration of their safeguards, and keep their meaning."""
+"""Runs of 7b97f86 and later releases resume with the stored calibration of their safeguards, and keep their meaning."""
 
 import json
 import tarfile
@@ -21,45 +21,50 @@ from tests.released.resume import read_losses, stop_after_step
 from tests.released.test_22ddf60 import COMMANDS, DATA
 
 HERE = Path(__file__).parent
-LOSSES = json.loads((HERE / "7b97f86.json").read_text("utf-8"))
-RECIPES = json.loads((HERE / "7b97f86-settings.json").read_text("utf-8"))
+
+
+@pytest.fixture(params=["7b97f86", "2a63dc1"])
+def release(request):
+    return request.param
 
 
 @pytest.fixture
-def project(tmp_path, monkeypatch):
-    with tarfile.open(HERE / "7b97f86.tar.gz") as archive:
+def project(release, tmp_path, monkeypatch):
+    with tarfile.open(HERE / f"{release}.tar.gz") as archive:
         archive.extractall(tmp_path, filter="data")
-    monkeypatch.chdir(tmp_path / "7b97f86")
+    monkeypatch.chdir(tmp_path / release)
 
 
-def assert_released_losses(name):
+def assert_released_losses(release, name):
+    expected = json.loads((HERE / f"{release}.json").read_text("utf-8"))[name]
     logged = read_losses(Path(f"runs/{name}-stopped"))
-    assert {step: logged[int(step)] for step in LOSSES[name]} == pytest.approx(LOSSES[name], rel=1e-3, abs=1e-5)
+    assert {step: logged[int(step)] for step in expected} == pytest.approx(expected, rel=1e-3, abs=1e-5)
 
 
-def test_every_shipped_recipe_of_the_release_is_recognised():
-    assert [name for name, released in RECIPES.items() if not is_equivalent_recipe(released, resolve(name))] == []
+def test_every_shipped_recipe_of_the_release_is_recognised(release):
+    recipes = json.loads((HERE / f"{release}-settings.json").read_text("utf-8"))
+    assert [name for name, released in recipes.items() if not is_equivalent_recipe(released, resolve(name))] == []
 
 
-@pytest.mark.sample("ppo")
-@pytest.mark.parametrize("name", LOSSES)
-def test_resume_gives_the_losses_of_the_release(project, name):
+@pytest.mark.sample("7b97f86-ppo", "2a63dc1-ppo")
+@pytest.mark.parametrize("name", ["dpo", "ppo", "raft", "pretrain"])
+def test_resume_gives_the_losses_of_the_release(project, release, name):
     run = Path(f"runs/{name}-stopped")
     recipe = (run / "recipe.yaml").read_bytes()
     with stop_after_step(10), suppress(Terminated):
         resume(run)
-    assert_released_losses(name)
+    assert_released_losses(release, name)
     assert (run / "recipe.yaml").read_bytes() == recipe
 
 
-@pytest.mark.sample("dpo", "raft")
+@pytest.mark.sample("2a63dc1-dpo", "7b97f86-raft")
 @pytest.mark.parametrize("name", COMMANDS)
-def test_the_original_command_gives_the_losses_of_the_release(project, name):
+def test_the_original_command_gives_the_losses_of_the_release(project, release, name):
     settings = {**COMMANDS[name], "run.name": f"{name}-stopped", "tracking.console": False}
     settings |= {"train.save_every": 5, "train.steps": 400, "train.batch_size": 8}
     with stop_after_step(10), suppress(Terminated):
         fairlead.train(name, settings)
-    assert_released_losses(name)
+    assert_released_losses(release, name)
 
 
 def test_the_pipeline_the_sweep_the_labels_and_the_finished_runs_open(project):
