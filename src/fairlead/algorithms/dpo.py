@@ -2,7 +2,7 @@
 
 The implicit reward is the policy's log-ratio to the reference. Several losses can be combined with weights,
 including an SFT loss on the chosen responses (RPO, MPO). Unless the reference is updated during training, its
-log-probabilities are computed once, before the first step.
+log-probabilities are computed only once.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from fairlead.algorithms.settings.dpo import LossSettings, Settings
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.offline.anchor import build_pair_anchor
 from fairlead.algorithms.shared.offline.dpo_losses import LOSSES, get_loss_settings
-from fairlead.algorithms.shared.offline.reference import ReferenceSyncSource, reference_logprobs
+from fairlead.algorithms.shared.offline.reference import ReferenceSyncSource, attach_reference
 from fairlead.algorithms.shared.offline.responses import (
     LengthSettings,
     chosen_nll,
@@ -190,7 +190,7 @@ def evaluation(stage: RunContext[Settings]) -> Callable[[], dict[str, float]]:
 
 def _build_source(stage: RunContext[Settings], records: Sequence[Preference], split: str) -> DatasetSource:
     trees, kept = stage.trees(records, split)
-    reference: Sequence[list[Tensor]] | None = None
+    reference: Callable[[int], list[Tensor]] | None = None
 
     def collate(indices: Sequence[int]) -> PreferenceBatch:
         return preference_batch(
@@ -198,13 +198,13 @@ def _build_source(stage: RunContext[Settings], records: Sequence[Preference], sp
             packed=stage.packed,
             pad_id=stage.pad_id,
             margins=[records[kept[i]].margin for i in indices] if stage.settings.margin_coef else None,
-            reference_logprobs=None if reference is None else [row for i in indices for row in reference[i]],
+            reference_logprobs=None if reference is None else [row for i in indices for row in reference(i)],
         )
 
     # The data set comes first, because the reference is computed only for the rows that it will read.
     dataset = stage.dataset_source(count_tokens(trees), collate)
     if not stage.settings.ref_model_sync_steps:
-        reference = reference_logprobs(stage, trees, dataset.read() if split == "train" else None)
+        reference = attach_reference(stage, dataset, trees, split)
     return dataset
 
 

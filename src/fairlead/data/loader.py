@@ -70,16 +70,40 @@ class DatasetSource:
         self._share = share
         self._step = 0
         self._last_indices: Sequence[int] = ()
+        self.prepare: Callable[[Sequence[int]], None] | None = None
+        """Receives all examples of a step, on every rank, before they are collated."""
+        self.prefetch: Callable[[Sequence[int]], None] | None = None
+        """Receives this rank's examples of the step that begins, followed by those of the next one."""
+
+    @property
+    def num_examples(self) -> int:
+        return len(self._sizes)
 
     def __iter__(self) -> Iterator[list[TokenBatch]]:
         while self._step < self.num_steps:
             epoch, position = divmod(self._step, self._steps_per_epoch)
             order = self._list_order(epoch)
             while self._step < self.num_steps and position < self._steps_per_epoch:
-                indices = order[position * self._batch_size : (position + 1) * self._batch_size].tolist()
+                indices = self._get_step(order, position)
                 position += 1
                 self._step += 1
+                if self.prefetch is not None:
+                    following = self._get_step(order, position) if self._step < self.num_steps else []
+                    self.prefetch([*self._select_own(indices), *self._select_own(following)])
+                if self.prepare is not None:
+                    self.prepare(indices)
                 yield self.batch(indices)
+
+    def _get_step(self, order: NDArray[np.int32], position: int) -> list[int]:
+        return order[position * self._batch_size : (position + 1) * self._batch_size].tolist()
+
+    def _select_own(self, indices: Sequence[int]) -> list[int]:
+        return [indices[position] for position in self._share([self._sizes[index] for index in indices])]
+
+    def list_first_epoch(self) -> list[list[int]]:
+        """Return the examples of each step of the first epoch."""
+        order = self._list_order(0)
+        return [self._get_step(order, position) for position in range(self._steps_per_epoch)]
 
     def _list_order(self, epoch: int) -> NDArray[np.int32]:
         if self._order is not None:

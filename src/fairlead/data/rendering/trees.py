@@ -68,6 +68,15 @@ class Tree:
         return self._inserts or ((),) * len(self._responses)
 
     @property
+    def num_responses(self) -> int:
+        return len(self._responses)
+
+    @property
+    def length(self) -> int:
+        """The tokens of the prompt and of its longest response, which is what `data.max_length` limits."""
+        return len(self._prompt) + max(map(len, self._responses), default=0)
+
+    @property
     def num_tokens(self) -> int:
         inserted = sum(len(ids) for inserts in self._inserts for _, ids in inserts) if self._inserts else 0
         return len(self._prompt) + sum(map(len, self._responses)) + inserted

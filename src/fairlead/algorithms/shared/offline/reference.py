@@ -1,4 +1,4 @@
-"""Precomputes the reference model's log-probabilities for a data set, before the first step.
+"""Computes the reference model's log-probabilities for a data set once, before the first step or as steps need them.
 
 If that is expensive, they are stored in the run and in the cache, under a hash of everything that they depend on.
 """
@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import hashlib
 import json
+from array import array
 from bisect import bisect_left
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import accumulate
 from pathlib import Path
@@ -25,7 +26,7 @@ from fairlead.data.codec import decode_value, encode_value
 from fairlead.data.lazy import derive, select
 from fairlead.data.loader import DatasetSource
 from fairlead.data.mapped import MappedStore
-from fairlead.data.pack import split_by_response, token_batch
+from fairlead.data.pack import micro_batches, split_by_response, token_batch
 from fairlead.data.rendering.render import Tree
 from fairlead.data.rendering.trees import count_tokens
 from fairlead.data.sources import atomic_write
@@ -37,12 +38,80 @@ from fairlead.types import Advance, TokenBatch
 FOLDER_NAME = "reference"
 SHARD_SIZE = 4096
 """Examples per cache file. An interrupted run recomputes at most this many."""
+MAX_PRECOMPUTED = 512
+"""A run with an adapter does not wait for more examples than this before its first step."""
 MIN_CACHED_FLOPS = 1e14
 """The user's cache, and the folder of a run on a GPU, are used only above this many FLOPs (2 per weight and token)."""
 CPU_SLOWDOWN = 100
 """A CPU takes about this much longer than a GPU, so a run on a CPU keeps smaller computations for resuming."""
 OP_VERSION = 1
 """The version of the computation. Incrementing it invalidates all cached files."""
+
+
+def attach_reference(
+    stage: RunContext, source: DatasetSource, trees: Sequence[Tree], split: str
+) -> Callable[[int], list[Tensor]]:
+    """Return a function that gives the reference log-probabilities of a tree while ``source`` collates it.
+
+    ``trees`` has one tree for each of the source's examples. Further such blocks may follow, like KTO's mismatched
+    responses.
+    """
+    if split != "train":
+        return reference_logprobs(stage, trees).__getitem__
+    read = source.read()
+    # In full fine-tuning, the policy is its own reference, which is gone after the first step.
+    if stage.models.is_peft and len(read) > MAX_PRECOMPUTED:
+        reference = StepwiseReference(stage, source, trees)
+        source.prepare = reference.load
+        return reference.get
+    return reference_logprobs(stage, trees, _list_trees(read, source.num_examples, len(trees))).__getitem__
+
+
+def _list_trees(examples: Sequence[int], num_examples: int, num_trees: int) -> Sequence[int]:
+    return array("i", (offset + index for offset in range(0, num_trees, num_examples) for index in examples))
+
+
+class StepwiseReference:
+    """Computes the values for each step of the first epoch when they are first needed, and keeps them as one shard.
+
+    Rounding depends on which texts share a pass. Since the shards are fixed, later epochs and resumed runs get the same
+    bits, even if a shard has to be computed again.
+    """
+
+    def __init__(self, stage: RunContext, source: DatasetSource, trees: Sequence[Tree]) -> None:
+        self._stage = stage
+        self._trees = trees
+        self._folders = _open_folders(stage, trees)
+        self._num_examples = source.num_examples
+        self._shards: list[Sequence[int]] = []
+        self._shard_numbers = np.empty(source.num_examples, np.int32)
+        for number, examples in enumerate(source.list_first_epoch()):
+            self._shards.append(_list_trees(examples, source.num_examples, len(trees)))
+            self._shard_numbers[examples] = number
+        self._unsaved: dict[int, list[list[Tensor]]] = {}
+        self._loaded: dict[int, list[Tensor]] = {}
+
+    def load(self, examples: Sequence[int]) -> None:
+        """Make the values of a step's examples available. All ranks must call this together."""
+        wanted = set(_list_trees(examples, self._num_examples, len(self._trees)))
+        self._loaded = {}
+        for number in sorted({int(self._shard_numbers[index]) for index in examples}):
+            shard = zip(self._shards[number], self._open_shard(number), strict=True)
+            self._loaded |= {index: logprobs for index, logprobs in shard if index in wanted}
+
+    def get(self, index: int) -> list[Tensor]:
+        return self._loaded[index]
+
+    def _open_shard(self, number: int) -> list[list[Tensor]]:
+        if number in self._unsaved:
+            return self._unsaved[number]
+        indices = self._shards[number]
+        name = hashlib.sha256(repr(list(indices)).encode()).hexdigest()[:16]  # Another seed gives other shards.
+        paths = [folder / f"step-{name}.safetensors" for folder in self._folders]
+        shard = _load_shard(self._stage, [self._trees[index] for index in indices], paths, lambda _: None)
+        if not self._stage.ranks.broadcast(lambda: any(map(Path.is_file, paths))):
+            self._unsaved[number] = shard
+        return shard
 
 
 def reference_logprobs(
@@ -65,27 +134,11 @@ def reference_logprobs(
 
         return derive(trees, len(trees), find)
     folders = _open_folders(stage, trees)
-    source = stage.dataset_source(
-        count_tokens(trees),
-        lambda indices: token_batch([trees[i] for i in indices], packed=stage.packed, pad_id=stage.pad_id),
-    )
 
     def iter_logprobs(advance: Advance) -> Iterator[list[Tensor]]:
         for first in range(0, len(trees), SHARD_SIZE):
-            last = min(first + SHARD_SIZE, len(trees))
             paths = [folder / f"{first:09d}.safetensors" for folder in folders]
-            num_responses = [len(tree.responses) for tree in trees[first:last]]
-            shard = next(filter(None, (_read_shard(path, num_responses) for path in paths)), None)
-            if all(stage.ranks.gather(shard is not None)):
-                advance(sum(num_responses))
-            else:
-                shard = _compute_shard(stage, source, trees, range(first, last), num_responses, advance)
-            assert shard is not None
-            for path in paths if stage.ranks.is_main_process else ():
-                if read_with_checksum(path) is None:
-                    with suppress(DataError):  # The values are in memory, so the run can do without the file.
-                        _write_shard(path, shard)
-            yield from shard
+            yield from _load_shard(stage, trees[first : first + SHARD_SIZE], paths, advance)
 
     with stage.progress("reference log-probabilities", sum(len(tree.responses) for tree in trees), "texts") as advance:
         return MappedStore(stage.cache, _encode_logprobs, _decode_logprobs).collect(iter_logprobs(advance))
@@ -129,27 +182,40 @@ def _decode_logprobs(blob: bytes) -> list[Tensor]:
     return [torch.tensor(np.frombuffer(content, dtype)) for dtype, content in decode_value(blob)]
 
 
-def _compute_shard(
-    stage: RunContext,
-    source: DatasetSource,
-    trees: Sequence[Tree],
-    indices: range,
-    num_responses: Sequence[int],
-    advance: Advance,
+def _load_shard(
+    stage: RunContext, trees: Sequence[Tree], paths: Sequence[Path], advance: Advance
 ) -> list[list[Tensor]]:
-    """Compute the log-probabilities of the trees in ``indices``. The ranks share the work, and all get the result."""
-    part = stage.ranks.split_range(len(indices))
-    local_indices = indices[part.start : part.stop]
+    """Read the values of ``trees`` from one of ``paths``, or compute them. Write them to the paths that lack them."""
+    num_responses = [tree.num_responses for tree in trees]
+    shard = next(filter(None, (_read_shard(path, num_responses) for path in paths)), None)
+    if all(stage.ranks.gather(shard is not None)):
+        advance(sum(num_responses))
+    else:
+        shard = _compute_shard(stage, trees, num_responses, advance)
+    assert shard is not None
+    for path in paths if stage.ranks.is_main_process else ():
+        if read_with_checksum(path) is None:
+            with suppress(DataError):  # The values are in memory, so the run can do without the file.
+                _write_shard(path, shard)
+    return shard
+
+
+def _compute_shard(
+    stage: RunContext, trees: Sequence[Tree], num_responses: Sequence[int], advance: Advance
+) -> list[list[Tensor]]:
+    """Compute the log-probabilities of ``trees``. The ranks share the work, and all get the result."""
+    part = stage.ranks.split_range(len(trees))
+    local_trees = trees[part.start : part.stop]
 
     def batches() -> Iterator[TokenBatch]:
-        for batch in source.in_order(local_indices.start, local_indices.stop):
+        for group in micro_batches(count_tokens(local_trees), stage.budget.tokens, packed=stage.packed):
+            batch = token_batch([local_trees[index] for index in group], packed=stage.packed, pad_id=stage.pad_id)
             yield batch
             advance(batch.num_sequences * stage.ranks.size)
 
     with stage.models.gathered_weights():
         logprobs = stage.run_within_memory(
-            "computing the reference of",
-            lambda: list(measure(stage.models, batches(), trees[local_indices.start : local_indices.stop])),
+            "computing the reference of", lambda: list(measure(stage.models, batches(), local_trees))
         )
     if stage.ranks.size == 1:
         return logprobs
@@ -192,11 +258,11 @@ class ReferenceSyncSource:
         self.num_steps = source.num_steps
 
     def __iter__(self) -> Iterator[list[TokenBatch]]:
-        for micro_batches in self._source:
+        for batches in self._source:
             done = self._source.state_dict()["step"] - 1
             if done and done % self._every == 0:
                 self._models.move_reference(self._mix)
-            yield micro_batches
+            yield batches
 
     def remake(self) -> list[TokenBatch]:
         return self._source.remake()
@@ -235,7 +301,7 @@ def _hash_weights(models: Models) -> dict[str, str]:
     digest = hashlib.sha256()
     for name, tensor in models.reference_tensors():
         digest.update(name.encode())
-        digest.update(tensor.detach().cpu().contiguous().view(torch.uint8).numpy().tobytes())
+        digest.update(tensor.detach().cpu().contiguous().view(torch.uint8).numpy().data)
     return {"weights": digest.hexdigest()}
 
 

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from array import array
-from collections.abc import Sequence
-from itertools import chain
+from collections.abc import Callable, Sequence
 
 import torch
 from torch import Tensor
 
 from fairlead.algorithms.shared.context import RunContext
-from fairlead.algorithms.shared.offline.reference import reference_logprobs
+from fairlead.algorithms.shared.offline.reference import attach_reference
 from fairlead.algorithms.shared.offline.responses import response_logprobs
 from fairlead.data.lazy import concatenate, derive, transform
 from fairlead.data.loader import DatasetSource, shuffle_indices
@@ -42,7 +40,7 @@ def label_source(stage: RunContext, records: Sequence[Labelled], split: str, *, 
     )
     if mismatch and split in stage.given_splits:
         mismatched_trees = stage.given_splits[split].mismatched
-    reference: Sequence[list[Tensor]] | None = None
+    reference: Callable[[int], list[Tensor]] | None = None
 
     def build_batch(
         rows: Sequence[Tree], indices: Sequence[int], offset: int, mismatched: LabelledBatch | None
@@ -52,7 +50,7 @@ def label_source(stage: RunContext, records: Sequence[Labelled], split: str, *, 
             [labels[i] for i in indices],
             packed=stage.packed,
             pad_id=stage.pad_id,
-            reference_logprobs=None if reference is None else [v for i in indices for v in reference[offset + i]],
+            reference_logprobs=None if reference is None else [v for i in indices for v in reference(offset + i)],
             mismatched=mismatched,
         )
 
@@ -63,9 +61,7 @@ def label_source(stage: RunContext, records: Sequence[Labelled], split: str, *, 
 
     source = stage.dataset_source(count_tokens(trees), collate)
     if "reference" in stage.models.roles:
-        read = source.read() if split == "train" else range(len(trees))
-        needed = array("i", chain(read, (len(trees) + i for i in read if mismatched_trees)))
-        reference = reference_logprobs(stage, concatenate(trees, mismatched_trees), needed)
+        reference = attach_reference(stage, source, concatenate(trees, mismatched_trees), split)
     return source
 
 
