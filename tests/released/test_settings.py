@@ -55,6 +55,7 @@ def test_old_names_are_accepted_in_a_file_and_on_the_command_line(name: str) -> 
             "optim.timing",
             "data.train_on_empty_reasoning",
             "data.min_score",
+            "data.cut_conversations",
             "ppo.group_baseline",
         )
         if key.split(".")[0] in sections

@@ -27,7 +27,11 @@ def resolve_as_releases(resolved: ResolvedRecipe) -> dict[str, dict[str, Any]]:
         }
 
     readings = {"current": resolved.as_dict()}
-    readings["7b97f86"] = settings = _update(readings["current"], get_shipped_values(releases.SHIPPED_7B97F86))
+    settings = _update(readings["current"], get_shipped_values(releases.SHIPPED_2A63DC1))
+    if "model.adapter" in resolved.inherited and resolved.recipe.model.quantize is None:
+        settings["model"]["adapter"] = None  # GRPO trained all weights of a model of any size.
+    readings["2a63dc1"] = settings
+    readings["7b97f86"] = settings = _update(settings, get_shipped_values(releases.SHIPPED_7B97F86))
     if resolved.section == "ppo" and settings["ppo"]["num_samples"] == 1 and settings["ppo"]["rollout_size"] != AUTO:
         # With a fixed size of the round, `auto` meant 1. The built-in pipelines relied on that.
         readings["7b97f86 with automatic samples"] = _update(settings, {"ppo.num_samples": AUTO})

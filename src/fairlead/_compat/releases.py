@@ -8,6 +8,7 @@ from fairlead.config.automatic import FIXED_AUTO_VALUES
 
 ADDED: dict[str, Any] = {
     "data.chat_template_kwargs": {},
+    "data.cut_conversations": False,
     "data.ignore_columns": [],
     "data.image_size": None,
     "data.labels": {},
@@ -69,6 +70,8 @@ WITH_SAFEGUARDS = (
     *("online-dpo", "raft", "rejection-sampling", "rft"),
 )
 """The built-in recipes that enable `train.safeguards`, which version 0.2.0 did not have."""
+SHIPPED_2A63DC1: dict[str, dict[str, Any]] = {"sft": {"data.cut_conversations": False}}
+"""The values of the built-in recipes at 2a63dc1, for the settings that have changed since."""
 SHIPPED_7B97F86: dict[str, dict[str, Any]] = {
     name: {"train.select_model": False, "train.retention": False, "data.train_on_empty_reasoning": True}
     for name in (*WITH_SAFEGUARDS, "sft", "cpo", "orpo", "distill")

@@ -137,7 +137,12 @@ class DataSection(Section):
     """
     max_length: int = Field(default=512, ge=2)
     """The maximum length of a record in tokens. Longer records are truncated at the end, and their number is
-    reported.
+    reported. Unless you set it, the generic recipes raise it until nearly all records fit, as far as the model's
+    context and the memory allow.
+    """
+    cut_conversations: bool = False
+    """Whether SFT cuts a conversation that exceeds `max_length` after its last assistant turn that fits. Otherwise,
+    it is dropped if its last turn begins beyond the limit. This needs a `loss_on` that includes the earlier turns.
     """
     max_prompt_length: int | None = Field(default=None, ge=1)
     """The maximum length of a prompt in tokens. Records with a longer prompt are dropped, and their number is

@@ -63,9 +63,11 @@ class Baseline:
         stage = self._stage
         # Unconditional texts, such as labelled reviews, have an empty prompt, from which nothing can be sampled.
         prompts = stage.add_tools([replace(as_prompt(record), prompt=record.prompt or "\n") for record in records])
+        wanted_room = stage.renderer.max_length - self._wanted_sampling.max_new_tokens
+        prompts = stage.renderer.shorten_prompts(prompts, min(wanted_room, stage.renderer.max_prompt_length))
         prompts = list(dict(zip(stage.number_prompts(prompts), prompts, strict=True)).values())
         lengths = [len(ids) for ids in stage.renderer.prompt_ids(prompts)]
-        room = max([stage.renderer.max_length - self._wanted_sampling.max_new_tokens, *sorted(lengths)[:1]])
+        room = max([wanted_room, *sorted(lengths)[:1]])
         room = min(room, stage.renderer.max_prompt_length)
         return [prompt for prompt, length in zip(prompts, lengths, strict=True) if 0 < length <= room]
 

@@ -90,5 +90,5 @@ def choose_preview_prompts(stage: RunContext, number: int) -> list[Prompt]:
     ]
     if not prompts:
         return []
-    fitting, _ = stage.renderer.prompts(prompts)
+    fitting, _ = stage.renderer.prompts(stage.renderer.shorten_prompts(prompts, stage.renderer.max_prompt_length))
     return [prompt for prompt, _ in fitting[:number]]

@@ -10,6 +10,7 @@ model:
 data:
   path: HuggingFaceH4/no_robots
   max_length: 1024
+  cut_conversations: true
   eval_fraction: auto
   min_score: best
   loss_on: assistant

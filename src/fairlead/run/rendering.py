@@ -79,6 +79,7 @@ def build_renderer(recipe: Recipe, tokenizer: Any, trained: str | None, records:
         max_prompt_length=max_prompt,
         loss_on=recipe.data.loss_on,
         train_on_empty_reasoning=recipe.data.train_on_empty_reasoning,
+        cut_conversations=recipe.data.cut_conversations,
         chat_template_kwargs=recipe.data.chat_template_kwargs,
     )
 

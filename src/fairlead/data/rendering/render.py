@@ -15,6 +15,7 @@ from dataclasses import replace
 from typing import Any, Literal, get_args
 
 from fairlead.data.rendering.chat import Chat
+from fairlead.data.rendering.conversations import EncodedRow, cut_conversation, get_opening, locate_turns
 from fairlead.data.rendering.drafts import (
     Draft,
     ends_in_reasoning,
@@ -81,6 +82,7 @@ class Renderer:
         loss_on: LossOn = "auto",
         chat_template_kwargs: Mapping[str, Any] | None = None,
         train_on_empty_reasoning: bool = True,
+        cut_conversations: bool = False,
     ) -> None:
         if template == "auto":
             template = "chat" if getattr(tokenizer, "chat_template", None) else "plain"
@@ -97,6 +99,7 @@ class Renderer:
         self.template = template
         self.loss_on = loss_on
         self.train_on_empty_reasoning = train_on_empty_reasoning
+        self.cut_conversations = cut_conversations
         self.max_length = max_length
         self.max_prompt_length = max_length - 1 if max_prompt_length is None else min(max_prompt_length, max_length - 1)
         arguments = dict(chat_template_kwargs or {})
@@ -200,6 +203,15 @@ class Renderer:
         self.refuse_none(kept, counts)
         return kept, counts
 
+    def shorten_prompts(self, prompts: Sequence[Prompt], limit: int) -> Sequence[Prompt]:
+        """If conversations are cut, replace each one of more than ``limit`` tokens by its opening, for sampling."""
+        if not self.cut_conversations:
+            return prompts
+        return [
+            get_opening(prompt) if len(ids) > limit else prompt
+            for prompt, ids in zip(prompts, self.prompt_ids(prompts), strict=True)
+        ]
+
     def prompt_ids(self, prompts: Sequence[Conversation | Prompt]) -> list[tuple[int, ...]]:
         """Render and tokenise prompts. The ids are the same as in `trees`."""
         drafts = [Draft(self._template.prompt(*self._get_turns_and_tools(prompt)), []) for prompt in prompts]
@@ -241,26 +253,16 @@ class Renderer:
         drafts = [write_drafts(record, self._template, self.loss_on, self._tools) for record in records]
         if num_excluded := drafts.count([]):
             counts.dropped[NOT_TRAINED_ON] += num_excluded
-        rows = [(index, records[index], draft) for index, record_drafts in enumerate(drafts) for draft in record_drafts]
         if not self.train_on_empty_reasoning:
-            rows = [(index, each, exclude_empty_reasoning(draft, each, self._template)) for index, each, draft in rows]
-        pieces = self._tokenize_drafts([draft for *_, draft in rows])
-        for index, record, draft in rows:
-            prompt, mask = self._encode_prompt(draft.prompt, pieces)
-            responses = [next(pieces) for _ in draft.responses]
-            if isinstance(record, Text):
-                tree = Tree((), ((*self._bos, *self._append_end(responses[0], self._text_end)),))
-            else:
-                if not draft.prompt:
-                    prompt = self._bos or (self._text_end,)
-                response_ids = [
-                    self._append_end(ids) if is_finished else tuple(ids)
-                    for ids, is_finished in zip(responses, draft.finished, strict=True)
-                ]
-                tree = self._apply_limits(record, prompt, mask if draft.learns_prompt else [], response_ids, counts)
-            if tree is not None:
-                trees.append(tree)
-                kept.append(index)
+            drafts = [
+                [exclude_empty_reasoning(draft, record, self._template) for draft in own]
+                for record, own in zip(records, drafts, strict=True)
+            ]
+        pieces = self._tokenize_drafts([draft for own in drafts for draft in own])
+        for index, (record, own) in enumerate(zip(records, drafts, strict=True)):
+            built = self._build_trees(record, own, pieces, counts)
+            trees += built
+            kept += [index] * len(built)
         counts.kept = len(trees)
         return trees, kept, counts
 
@@ -307,6 +309,33 @@ class Renderer:
 
     # --- Building a tree ---
 
+    def _build_trees(
+        self, record: Record, drafts: Sequence[Draft], pieces: Iterator[list[int]], counts: LengthCounts
+    ) -> list[Tree]:
+        if isinstance(record, Text):
+            return [Tree((), ((*self._bos, *self._append_end(next(pieces), self._text_end)),))]
+        rows = [self._encode_row(draft, pieces) for draft in drafts]
+        is_shortened = False
+        if self.cut_conversations and drafts and drafts[0].learns_prompt:
+            whole = rows
+            rows = cut_conversation(whole, self.max_length, self.max_prompt_length)
+            is_shortened = rows != whole
+        num_cut = counts.cut
+        trees = [tree for row in rows if (tree := self._apply_limits(record, row, counts)) is not None]
+        if is_shortened and trees:
+            counts.cut = num_cut + 1  # A conversation counts once, even if its only remaining turn is truncated too.
+        return trees
+
+    def _encode_row(self, draft: Draft, pieces: Iterator[list[int]]) -> EncodedRow:
+        prompt_pieces = [next(pieces) for _ in draft.prompt]
+        prompt, mask = self._encode_prompt(draft.prompt, iter(prompt_pieces))
+        if not draft.prompt:
+            prompt = self._bos or (self._text_end,)
+        responses = [self._append_end(next(pieces)) if ends else tuple(next(pieces)) for ends in draft.finished]
+        if not draft.learns_prompt:
+            return EncodedRow(prompt, [], responses)
+        return EncodedRow(prompt, mask, responses, locate_turns(draft.prompt, prompt_pieces, len(prompt), self.eos))
+
     def _encode_prompt(
         self, segments: Sequence[Segment], pieces: Iterator[list[int]]
     ) -> tuple[tuple[int, ...], list[bool]]:
@@ -331,15 +360,10 @@ class Renderer:
             mask = [is_learned and token >= 0 for token, is_learned in zip(ids, mask, strict=True)]
         return tuple(ids), mask
 
-    def _apply_limits(
-        self,
-        record: Record,
-        prompt: tuple[int, ...],
-        mask: list[bool],
-        responses: Sequence[tuple[int, ...]],
-        counts: LengthCounts,
-    ) -> Tree | None:
+    def _apply_limits(self, record: Record, row: EncodedRow, counts: LengthCounts) -> Tree | None:
         """Return the tree truncated to the limits, or None if the record is dropped."""
+        prompt = row.prompt
+        responses = row.responses
         if not self.check_prompt_length(prompt, counts):
             return None
         truncated = tuple(self._truncate_end(ids, self.max_length - len(prompt)) for ids in responses)
@@ -348,7 +372,7 @@ class Renderer:
             counts.dropped[IDENTICAL_PAIR if len(truncated) == 2 else IDENTICAL_RESPONSES] += 1
             return None
         counts.cut += any(len(short) < len(ids) for short, ids in zip(truncated, responses, strict=True))
-        return Tree(prompt, truncated, tuple(mask) if any(mask) else ())
+        return Tree(prompt, truncated, row.mask if any(row.mask) else ())
 
     def _truncate_end(self, ids: tuple[int, ...], length: int) -> tuple[int, ...]:
         return ids[:length]
