@@ -105,6 +105,11 @@ def is_accelerator(device: torch.device) -> bool:
     return device.type not in ("cpu", "meta")
 
 
+def has_own_memory(device: torch.device) -> bool:
+    """Return whether moving tensors to the CPU makes room on the device. Apple's GPU shares the CPU's memory."""
+    return is_accelerator(device) and device.type != "mps"
+
+
 def has_cuda_kernels(device: torch.device) -> bool:
     """Return whether code written for CUDA can run: flex attention, flash-attn, liger and paged optimizers."""
     return device.type == "cuda"
@@ -138,7 +143,9 @@ def get_float64_device(device: torch.device) -> torch.device:
 def read_memory(device: torch.device) -> tuple[int, int]:
     """Return the free and the total bytes of the device."""
     if device.type == "cuda":
-        return torch.cuda.mem_get_info(device)
+        free, total = torch.cuda.mem_get_info(device)
+        cached = torch.cuda.memory_reserved(device) - torch.cuda.memory_allocated(device)
+        return free + cached, total  # The driver counts what torch has freed, but keeps for reuse, as occupied.
     import psutil
 
     memory = psutil.virtual_memory()

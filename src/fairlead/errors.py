@@ -50,6 +50,10 @@ class TrainingError(FairleadError):
     exit_code = 5
 
 
+class MemoryLimitError(TrainingError):
+    """Memory ran out, and no remedy that keeps the result is left."""
+
+
 class CheckpointError(FairleadError):
     exit_code = 6
 

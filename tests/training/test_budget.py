@@ -21,10 +21,16 @@ from fairlead.run.resolve import resolve
 from fairlead.run.roles import build_models
 from fairlead.training.budget import TokenBudget
 from fairlead.training.early_stopping import EarlyStopping
-from fairlead.training.loop import _accumulate_within_memory
+from fairlead.training.recovery import Recovery
 from fairlead.types import Progress, Ranks
 
 pytestmark = pytest.mark.whole_runs
+
+
+@pytest.fixture(autouse=True)
+def _skip_trial(monkeypatch):
+    """These tests are about a step that runs out of memory although the trial before training did not."""
+    monkeypatch.setattr("fairlead.run.memory.MemoryPlanner.try_largest_batch", lambda *_: None)
 
 
 def train_dpo(folder: Path, **overrides: Any) -> Path:
@@ -89,7 +95,7 @@ def test_a_sharded_step_is_not_repeated_because_the_other_ranks_are_inside_it():
         raise ERRORS[0]
 
     with pytest.raises(TrainingError, match=r"(?s)rank 1 ran out of memory.*train.micro_batch_tokens=128"):
-        _accumulate_within_memory(accumulate, [], None, None, TokenBudget(256), 1, ranks)
+        Recovery(None, TokenBudget(256), ranks).run(accumulate, [], None, 1)
     assert len(attempts) == 1
 
 

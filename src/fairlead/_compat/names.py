@@ -231,6 +231,7 @@ RELOCATED: dict[str, dict[str, str]] = {
     "evaluation.reward_quality": {"diagnostics.statistics": "RESAMPLES"},
     "evaluation.tasks": {"_compat.retired": "Z"},
     "inspection.plans": {"inspection.tokenizer": "load_renderer"},
+    "memory.meta": {"memory.bundled": "BUNDLED_CONFIGS"},
     "memory.plan": {"memory.decoding": "SAMPLE_TOKENS", "memory.meta": "list_bundled_configs model_config"},
     "models.fast.attention": {"models.fast.forest": "Segment"},
     "models.loading.load": {

@@ -30,6 +30,8 @@ def resolve_as_releases(resolved: ResolvedRecipe) -> dict[str, dict[str, Any]]:
     settings = _update(readings["current"], get_shipped_values(releases.SHIPPED_2A63DC1))
     if "model.adapter" in resolved.inherited and resolved.recipe.model.quantize is None:
         settings["model"]["adapter"] = None  # GRPO trained all weights of a model of any size.
+    if resolved.recipe.model.path is None:  # Nothing was inherited from a loaded model.
+        settings = _update(settings, resolved.inherited)
     readings["2a63dc1"] = settings
     readings["7b97f86"] = settings = _update(settings, get_shipped_values(releases.SHIPPED_7B97F86))
     if resolved.section == "ppo" and settings["ppo"]["num_samples"] == 1 and settings["ppo"]["rollout_size"] != AUTO:

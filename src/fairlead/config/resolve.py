@@ -44,6 +44,8 @@ class ResolvedRecipe:
     """The settings that were taken from the starting checkpoint, each with the value that it replaced."""
     overridden: frozenset[str] = frozenset()
     """The dotted keys that the command line set."""
+    overrides: Mapping[str, Any] = field(default_factory=dict[str, Any])
+    """The command line's settings as they were given, from which the command can be repeated."""
 
     def as_dict(self) -> dict[str, Any]:
         settings = {**self.recipe.model_dump(mode="json"), self.section: self.recipe.settings.model_dump(mode="json")}
@@ -145,7 +147,9 @@ def load_recipe(
     origins = {key: find_origin(key) for key, _ in _flatten(resolved.as_dict())}
     replaced = frozenset(key for key, _ in pairs if "." not in key)
     warnings = (*notes, *_warn_about_unused(recipe, origins))
-    return ResolvedRecipe(recipe, section, origins, warnings, replaced, overridden=frozenset(overridden))
+    return ResolvedRecipe(
+        recipe, section, origins, warnings, replaced, overridden=frozenset(overridden), overrides=dict(pairs)
+    )
 
 
 class _Renamer:

@@ -17,6 +17,7 @@ from fairlead.memory.fit import with_trials
 from fairlead.memory.meta import find_bundled_config
 from fairlead.memory.plan import Plan, plan_run
 from fairlead.rollout.rewards import model_paths
+from fairlead.run.inherit import fetch_config
 from fairlead.run.resolve import resolve
 from fairlead.run.roles import build_models
 
@@ -41,6 +42,8 @@ def inspect_recipe(
             hint="inspect the recipe or the data of one of its stages",
         )
     resolved = resolve(target, settings)
+    if with_model and find_bundled_config(resolved.recipe.model.path) is None:
+        fetch_config(resolved.recipe.model.path)  # The plan's settings follow from it.
     recipe = resolved.recipe
     algorithm = find(recipe.algorithm)
     has_model = (recipe.model.path or recipe.model.scratch) is not None

@@ -11,6 +11,7 @@ from fairlead.config import Recipe
 from fairlead.data.rendering.render import Tree
 from fairlead.memory import sizes as memory
 from fairlead.memory import trace
+from fairlead.memory.estimate import estimate_layer_bytes
 from fairlead.models.architecture import get_max_positions
 from fairlead.models.lora.targets import is_linear
 from fairlead.models.roles import Models
@@ -49,6 +50,10 @@ class Decoding:
     def bytes(self) -> int:
         return self.cache + self.casts + max(self.prompts, self.copies)
 
+    def count_fitting_rows(self, room: float) -> int:
+        """Return how many rows fit in ``room`` bytes, but at least one."""
+        return max(1, int(self.rows * (room - self.casts) / max(1, self.bytes - self.casts)))
+
     def with_rows(self, rows: int) -> Decoding:
         cache, prompts = (size * rows // self.rows for size in (self.cache, self.prompts))
         return replace(self, rows=rows, cache=cache, prompts=prompts)
@@ -69,7 +74,13 @@ def get_position_limit(models: Models) -> int:
 
 
 def plan_decoding(
-    recipe: Recipe, sampling: RoundSizes | None, models: Models, texts: Sequence[Tree], device: torch.device
+    recipe: Recipe,
+    sampling: RoundSizes | None,
+    models: Models,
+    texts: Sequence[Tree],
+    device: torch.device,
+    *,
+    is_traced: bool = True,
 ) -> Decoding:
     """Plan the largest generation batch: that of the rollouts, or of the logged samples for an offline algorithm."""
     num_logged = recipe.train.num_samples
@@ -91,7 +102,8 @@ def plan_decoding(
         length=prompt_length + new_tokens,
         dtype=models.multiplies_in or models.causal.dtype,
     )
-    prefill = trace.decoding_peak(models, -(-rows // num_samples), prompt_length) if rows else 0
+    measure_prefill = trace.decoding_peak if is_traced else estimate_layer_bytes
+    prefill = measure_prefill(models, -(-rows // num_samples), prompt_length) if rows else 0
     copies = _count_prepacked_bytes(models) if rows and device.type == "cpu" else 0
     setting = f"{recipe.algorithm}.generation_batch_size" if sampling else "train.num_samples"
     # Whether the weights fit float16 is unknown until they are read. If they do not, the float32 copies are made.

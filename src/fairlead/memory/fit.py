@@ -7,15 +7,21 @@ from contextlib import suppress
 from dataclasses import replace
 
 from fairlead.config import Recipe
-from fairlead.errors import ConfigError, ModelError
+from fairlead.errors import ConfigError, DataError, ModelError
 from fairlead.memory.gpu import CUDA_OVERHEAD_BYTES
 from fairlead.memory.other_models import VLLM
 from fairlead.memory.plan import MAX_MEMORY_FRACTION, Plan, SettingTrial
-from fairlead.memory.show import format_bytes
 from fairlead.memory.sizes import total
 
+Replan = Callable[[Sequence[str]], tuple[Recipe, Plan]]
+FORECAST_ERROR = 2
+"""After a run has failed against its forecast, the suggested one fits even if it needs this many times its own."""
+MIN_SAVING = 0.05
+MIN_LENGTH = 64
+"""A setting is not worth a different result if it saves less of the peak, or leaves fewer tokens."""
 
-def with_trials(plan: Plan, recipe: Recipe, again: Callable[[Sequence[str]], tuple[Recipe, Plan]]) -> Plan:
+
+def with_trials(plan: Plan, recipe: Recipe, again: Replan) -> Plan:
     """Return the plan together with the settings that were tried to make it fit.
 
     Settings are added one at a time, each targeting the part that is currently the largest, until the run fits or no
@@ -34,27 +40,56 @@ def with_trials(plan: Plan, recipe: Recipe, again: Callable[[Sequence[str]], tup
     return replace(plan, trials=tuple(trials))
 
 
-def require_room(plan: Plan, recipe: Recipe, again: Callable[[Sequence[str]], tuple[Recipe, Plan]]) -> None:
-    """Raise ConfigError, with settings that fit, if the parts whose size is exact already exceed a CUDA GPU's memory.
+def is_impossible(plan: Plan, recipe: Recipe) -> bool:
+    """Return whether the parts whose size is exact, and CUDA's own memory, already exceed a GPU.
 
-    The memory that CUDA itself takes is added. Other devices can swap, and so can paged optimizers.
+    Other devices can swap, and so can the states of paged optimizers.
     """
-    least = plan.least + CUDA_OVERHEAD_BYTES
-    if plan.device != "cuda" or recipe.optim.name.startswith("paged") or least <= plan.size:
-        return
-    trials = with_trials(plan, recipe, again).trials
-    settings = " ".join(trial.setting for trial in trials)
-    raise ConfigError(
-        f"this run needs at least {format_bytes(least)} on each GPU, which has {format_bytes(plan.size)}",
-        hint=f"it fits with {settings}" if trials and trials[-1].fits else "use a smaller model or a larger GPU",
-    )
+    can_swap = plan.device != "cuda" or recipe.optim.name.startswith("paged")
+    return not can_swap and plan.least + CUDA_OVERHEAD_BYTES > plan.size
 
 
-def _suggest_settings(recipe: Recipe, plan: Plan) -> list[str]:
-    """Return settings that reduce the peak memory, starting with the one for the largest part.
+def find_smaller_job(again: Replan) -> tuple[list[str], bool]:
+    """Return the settings for a job that does not fit even in its smallest batches, and whether they should suffice.
 
-    For each part, a setting that does not change the results is preferred.
+    Unlike smaller batches, these change the result. ``again`` must plan with the smallest batches.
     """
+    recipe, plan = again(())
+    target = plan.free
+    if plan.worst <= plan.free:  # The forecast has proved to be too low, so it needs a margin.
+        target = min(plan.free / FORECAST_ERROR, MAX_MEMORY_FRACTION * plan.worst)
+    settings: list[str] = []
+    while plan.worst > target:
+        options = [*_suggest_smaller_models(recipe, plan), *_suggest_shorter_texts(recipe, plan)]
+        for _, option in sorted(options, reverse=True):
+            with suppress(ConfigError, DataError, ModelError):
+                changed, smaller = again([*settings, *option.split()])
+                if smaller.worst < (1 - MIN_SAVING) * plan.worst or plan.step is None:
+                    settings += option.split()
+                    recipe, plan = changed, smaller
+                    break
+        else:
+            break
+    latest = {setting.partition("=")[0]: setting for setting in settings}
+    return list(latest.values()) if plan.worst <= plan.free else [], plan.worst <= target
+
+
+def _suggest_shorter_texts(recipe: Recipe, plan: Plan) -> list[tuple[int, str]]:
+    if plan.step is None:
+        return []
+    new_tokens = recipe.common.max_new_tokens
+    length = min(recipe.data.max_length, plan.step.tokens) // 2
+    setting = f"data.max_length={length}"
+    if new_tokens is not None:  # The prompts or the responses lose half of their room, whichever have more.
+        prompt_room = recipe.data.max_length - new_tokens
+        length = max(prompt_room, new_tokens) // 2
+        setting = f"data.max_length={min(prompt_room, new_tokens) + length}"
+        setting += f" {plan.algorithm}.max_new_tokens={length if new_tokens >= prompt_room else new_tokens}"
+    return [(plan.worst - plan.least, setting)] if length >= MIN_LENGTH else []
+
+
+def _suggest_smaller_models(recipe: Recipe, plan: Plan) -> list[tuple[int, str]]:
+    """Return settings that reduce the static memory, each after the size of the part that it reduces."""
     model = recipe.model
     totals = total(plan.parts)
     options = list[tuple[int, str]]()
@@ -71,6 +106,15 @@ def _suggest_settings(recipe: Recipe, plan: Plan) -> list[str]:
         options.append((sum(totals.values()), optimizer_setting))
     elif model.adapter is not None and (model.quantize is None or model.quantize.bits == 8):
         options.append((totals["weights"], "model.quantize=4bit"))
+    return options
+
+
+def _suggest_settings(recipe: Recipe, plan: Plan) -> list[str]:
+    """Return settings that reduce the peak memory, starting with the one for the largest part.
+
+    For each part, a setting that does not change the results is preferred.
+    """
+    options = _suggest_smaller_models(recipe, plan)
     decoding = plan.decoding
     step = plan.step
     if decoding is not None and plan.held + decoding.bytes >= plan.worst:

@@ -4,36 +4,22 @@ from __future__ import annotations
 
 import copy
 from dataclasses import dataclass, replace
-from importlib import resources
-from pathlib import Path
 from typing import Any
 
 import torch
 
-from fairlead.config import ModelSection
+from fairlead.config import ModelSection, QuantizeSection
 from fairlead.errors import ModelError
 from fairlead.memory import sizes
+from fairlead.memory.bundled import find_bundled_config, list_bundled_configs
 from fairlead.models.architecture import get_classifier_class, get_language_model_class, is_encoder
 from fairlead.models.loading.folders import read_base_config
 from fairlead.models.loading.load import Base, build, find_start_adapter, prepare
 from fairlead.models.loading.pretrained import read_config
-from fairlead.models.loading.quantize import prepare_quantised
+from fairlead.models.loading.quantize import get_stored_quantisation, prepare_quantised
 from fairlead.models.precision import choose_dtype
 
 META = torch.device("meta")
-BUNDLED_CONFIGS = {
-    "EleutherAI/gpt-neo-2.7B": "gpt-neo-2.7b",
-    "facebook/opt-1.3b": "opt-1.3b",
-    "huggyllama/llama-7b": "llama-2-7b",
-    "lvwerra/distilbert-imdb": "distilbert-imdb",
-    "meta-llama/Llama-2-7b-hf": "llama-2-7b",
-    "runs/raft/sft": "gpt-neo-2.7b",
-    "runs/stack-llama/sft-merged": "llama-2-7b",
-}
-"""Maps the models in the built-in recipes to bundled configurations.
-
-This allows the recipes to be planned offline, and before their earlier stages have run.
-"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,11 +46,12 @@ def build_meta_base(section: ModelSection, device: torch.device, *, given: Any =
             tokenizer = tokenizer or _Vocabulary(section.scratch.vocab_size)
             model = build(section.scratch, tokenizer, 0, choose_dtype(section, device))
         elif given is not None:
-            model = _build_from_config(copy.deepcopy(given.config), given.dtype)
+            model = _build_from_config(copy_config(given), given.dtype)
         else:
             model = _build_from_config(model_config(section.path or ""), choose_dtype(section, device))
-    if section.quantize is not None:
-        sizes.mark_quantised(model, section.quantize)
+    quantize = section.quantize or QuantizeSection.from_checkpoint(get_stored_quantisation(model.config))
+    if quantize is not None:
+        sizes.mark_quantised(model, quantize)
         prepare_quantised(model)
     vocab_size = model.get_input_embeddings().weight.shape[0]
     if tokenizer is not None and len(tokenizer) > vocab_size and section.add_tokens:
@@ -77,7 +64,7 @@ def build_meta_base(section: ModelSection, device: torch.device, *, given: Any =
         way="eager" if section.attention == "eager" else "auto",
         kernel=section.kernels if device.type == "cpu" else "none",
     )
-    return replace(base, start=start, quantize=section.quantize)
+    return replace(base, start=start, quantize=quantize)
 
 
 def _build_from_config(config: Any, dtype: torch.dtype) -> Any:
@@ -90,19 +77,18 @@ def _build_from_config(config: Any, dtype: torch.dtype) -> Any:
         raise ModelError(f"{config.model_type} is not a causal language model: {error}") from error
 
 
-def list_bundled_configs() -> dict[str, Path]:
-    """Return the folders of the bundled model configurations, by name."""
-    folder = Path(str(resources.files("fairlead.memory"))) / "shapes"
-    return {path.name: path for path in sorted(folder.iterdir())}
+def copy_config(model: Any) -> Any:
+    """Return the configuration on which all decisions about a loaded model are based."""
+    return copy.deepcopy(model.config)
 
 
-def find_bundled_config(path: str | None) -> str | None:
-    """Return the name of the bundled configuration for a model, or None if it is read from a folder or the Hub."""
-    if path in list_bundled_configs():
-        return path
-    if not path or Path(path).exists():
-        return None
-    return BUNDLED_CONFIGS.get(path)
+def count_resident_bytes(model: Any, device: torch.device) -> int:
+    """Return the bytes that a loaded model already occupies on ``device``, which a run need not find room for again."""
+    if model is None:
+        return 0
+    weight_sizes = sizes.parameter_sizes(model)
+    weights = (each for each in model.parameters() if each.device.type == device.type)
+    return sum(weight_sizes[id(each)][1] for each in weights if (each.device.index or 0) == (device.index or 0))
 
 
 def model_config(path: str) -> Any:

@@ -14,29 +14,23 @@ from typing import Any
 import torch
 from torch import nn
 
-from fairlead.algorithms.settings.tuning import get_tuning
 from fairlead.config import Recipe
 from fairlead.config.automatic import is_pending
 from fairlead.config.schema import DEFAULT_TOKENS
-from fairlead.data.pack import group_responses, token_batch
 from fairlead.data.rendering.render import Tree
 from fairlead.devices import pick_device
-from fairlead.errors import FairleadError
+from fairlead.errors import describe_error
 from fairlead.memory import sizes as memory
-from fairlead.memory import trace
-from fairlead.memory.decoding import Decoding, choose_rows, get_position_limit, plan_decoding
+from fairlead.memory.decoding import Decoding, choose_rows, plan_decoding
 from fairlead.memory.gpu import CUDA_OVERHEAD_BYTES
-from fairlead.memory.meta import META, build_meta_base
-from fairlead.memory.other_models import VLLM, count_other_model_bytes, count_vllm_bytes, count_weight_bytes
+from fairlead.memory.meta import META, build_meta_base, count_resident_bytes
+from fairlead.memory.other_models import VLLM, count_other_model_bytes, count_vllm_bytes
 from fairlead.memory.sizes import Part
-from fairlead.memory.texts import largest_batch
-from fairlead.memory.trace import Peaks
+from fairlead.memory.step import Step, StepPlanner, count_autocast_bytes
 from fairlead.memory.tree import Node, build_tree
-from fairlead.models.heads import get_hidden_size
 from fairlead.models.loading.load import Base
-from fairlead.models.lora.targets import find_decoder_layers
 from fairlead.models.roles import Models
-from fairlead.types import Algorithm, RoundSizes, TokenBatch
+from fairlead.types import Algorithm, RoundSizes
 
 MAX_PASS_TOKENS = 65536
 """The maximum number of tokens per forward pass. Larger passes are not faster."""
@@ -44,23 +38,6 @@ CPU_TOKENS_PER_THREAD = 256
 """On a CPU, a larger forward pass takes more memory and is no faster."""
 MAX_MEMORY_FRACTION = 0.8
 """The fraction of the free memory that automatic settings may use."""
-
-
-@dataclass(frozen=True, slots=True)
-class Step:
-    """The largest micro-batch and its working memory in bytes."""
-
-    rows: int
-    tokens: int
-    texts: int
-    """The number of responses or plain texts in the micro-batch."""
-    peaks: Peaks
-    copies: int
-    """The bytes of the weight copies that autocast keeps from the forward pass until the backward pass."""
-
-    @property
-    def bytes(self) -> int:
-        return self.peaks.kept + self.peaks.head + self.peaks.temporaries + self.copies
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,7 +72,7 @@ class Plan:
     step: Step | None
     decoding: Decoding | None
     untraced: str | None
-    """The reason why the working memory could not be estimated, if any."""
+    """The reason why the working memory is only a cautious estimate, if any."""
     free: int
     size: int
     micro_batch_tokens: int
@@ -109,13 +86,15 @@ class Plan:
     trials: tuple[SettingTrial, ...] = ()
     """The settings that were tried because the run does not fit. Each trial includes the settings before it."""
     adjusted: Mapping[str, Any] = field(default_factory=dict[str, Any])
-    """Defaults that were changed to fit an accelerator. They affect speed, and results only by rounding."""
+    """Defaults that were changed to fit in memory. They affect speed, and results only by rounding."""
     generation_batch_size: int | None = None
     """The value for this setting, if it is `auto`."""
     gathered: int = 0
     """With sharded weights: the whole models, which each rank gathers for sampling, evaluation and saving. `parts`
     then describes one rank's shards.
     """
+    sampling_slots: int | None = None
+    """How many responses fit in memory together, if that may be fewer than the run asks for."""
 
     @property
     def inference(self) -> int:
@@ -183,6 +162,7 @@ def plan_run(
     gpu: int | None = None,
     num_ranks: int = 1,
     stops_early: bool = False,
+    available: tuple[int, int] | None = None,
 ) -> Plan:
     """Return the memory plan of a recipe.
 
@@ -190,6 +170,7 @@ def plan_run(
     ``texts``, the run's tokenised records, the plan is a forecast, and without them it is an upper bound. ``gpu`` is
     the memory in bytes of a GPU to plan for instead of this machine. The plan is that of one of ``num_ranks``
     processes. With ``stops_early``, the working memory of a run that cannot fit anyway is left out, which is faster.
+    ``available`` is the free and the total memory of an earlier plan, for planning again once the weights are loaded.
     Raises the same ModelError and ConfigError as training.
     """
     device = pick_device(recipe.model.device) if gpu is None else META
@@ -199,12 +180,12 @@ def plan_run(
         models = build_models(recipe, algorithm, base, device)
     parts = tuple(memory.measure_roles(models, recipe.optim))
     num_shards = num_ranks if recipe.train.shard == "full" else 1
-    gathered = memory.total(parts)["weights"] + _count_autocast_bytes(models) if num_shards > 1 else 0
+    gathered = memory.total(parts)["weights"] + count_autocast_bytes(models) if num_shards > 1 else 0
     parts = tuple(part.shard(num_shards) for part in parts)
     roles = nn.ModuleDict(dict(sorted(models.named_children(), key=lambda child: child[0] != "network")))
     modules = build_tree(roles, models.trainable.values(), memory.parameter_sizes(models), "models")
     buffers = sum(buffer.nbytes for buffer in models.buffers())
-    free, size = memory.read_available_memory(device) if gpu is None else (gpu - CUDA_OVERHEAD_BYTES, gpu)
+    free, size = (gpu - CUDA_OVERHEAD_BYTES, gpu) if gpu else available or _read_room(device, given)
     plan = Plan(
         algorithm=algorithm.name,
         architecture=base.model.config.model_type,
@@ -233,10 +214,18 @@ def plan_run(
     )
     if stops_early and plan.least > plan.free:
         return plan
-    return _add_working_memory(plan, recipe, algorithm, models, texts, device, num_ranks)
+    if "policy" in models.roles:
+        plan = _add_decoding(plan, recipe, algorithm, models, texts, device, num_ranks)
+    return _add_step(plan, recipe, algorithm, models, texts, device)
 
 
-def _add_working_memory(
+def _read_room(device: torch.device, given: Any) -> tuple[int, int]:
+    """Return the free and the total memory. The plan includes the weights of a loaded model, so they count as free."""
+    free, size = memory.read_available_memory(device)
+    return min(size, free + count_resident_bytes(given, device)), size
+
+
+def _add_decoding(
     plan: Plan,
     recipe: Recipe,
     algorithm: Algorithm[Any],
@@ -245,43 +234,44 @@ def _add_working_memory(
     device: torch.device,
     num_ranks: int,
 ) -> Plan:
-    """Trace sampling and a training step, and fit their automatic sizes to the memory that is left."""
-    inputs = algorithm.inputs(recipe.settings)
-    rows_setting = f"{algorithm.name}.generation_batch_size"
+    """Trace sampling, and fit its batches to the memory that is left."""
+    sampling = algorithm.inputs(recipe.settings).sampling
     try:
-        if "policy" in models.roles:
-            decoding = plan_decoding(recipe, inputs.sampling, models, texts, device)
-            casts = _count_autocast_bytes(models) if decoding.rows and not plan.gathered else 0
-            plan = replace(plan, decoding=replace(decoding, casts=casts))
-        if inputs.sampling is not None and plan.decoding and is_pending(recipe, rows_setting):
-            plan = _fit_generation_batch(plan, plan.decoding, inputs.sampling, device, num_ranks)
-        copies = _count_unsharded_bytes(models) if plan.gathered else _count_autocast_bytes(models)
-        stored_size = models.causal.dtype.itemsize
-        if models.multiplies_in is not None:
-            models.to(models.multiplies_in)
-
-        def plan_step(recipe: Recipe, texts: Sequence[Tree]) -> Step:
-            step = _plan_training_step(recipe, algorithm, models, texts, device, copies)
-            # The trace is in the autocast dtype, but the input that each layer keeps has the dtype of the weights.
-            missing = (stored_size - models.causal.dtype.itemsize) * get_hidden_size(models.causal) * plan.layers
-            return replace(step, peaks=replace(step.peaks, kept=step.peaks.kept + missing * step.tokens))
-
-        if recipe.train.micro_batch_tokens == "auto":
-            recipe = with_budget(
-                recipe, _fit_token_budget(plan, recipe, lambda size: plan_step(with_budget(recipe, size), ()))
-            )
-        elif device.type == "cpu" and recipe.auto and recipe.train.micro_batch_tokens == DEFAULT_TOKENS:
-            enough = max(CPU_TOKENS_PER_THREAD * torch.get_num_threads(), recipe.data.max_length)
-            recipe = with_budget(recipe, min(enough, DEFAULT_TOKENS))
-        plan = replace(plan, step=plan_step(recipe, texts), micro_batch_tokens=recipe.train.tokens_or_default)
-        if device.type == "cpu" or not recipe.auto:
-            return plan
-        return adjust_defaults(plan, recipe, models, lambda tokens: plan_step(with_budget(recipe, tokens), texts))
-    except FairleadError:
-        raise
+        decoding = plan_decoding(recipe, sampling, models, texts, device)
     except Exception as error:  # Layers that branch on their inputs fail on the meta device in many ways.
-        reason = f"{plan.architecture} cannot run without weights: {error}".splitlines()[0]
-        return replace(plan, untraced=reason)
+        plan = _mark_untraced(plan, error)
+        decoding = plan_decoding(recipe, sampling, models, texts, device, is_traced=False)
+    decoding = replace(decoding, casts=count_autocast_bytes(models) if decoding.rows and not plan.gathered else 0)
+    plan = replace(plan, decoding=decoding)
+    if sampling is not None and is_pending(recipe, f"{algorithm.name}.generation_batch_size"):
+        return _fit_generation_batch(plan, decoding, sampling, device, num_ranks)
+    room = MAX_MEMORY_FRACTION * (plan.free - plan.held - plan.gathered)
+    if decoding.rows < 2 or not 0 < room < decoding.bytes:
+        return plan
+    rows = decoding.count_fitting_rows(room)
+    return replace(plan, decoding=decoding.with_rows(rows), sampling_slots=rows, adjusted={decoding.setting: rows})
+
+
+def _add_step(
+    plan: Plan, recipe: Recipe, algorithm: Algorithm[Any], models: Models, texts: Sequence[Tree], device: torch.device
+) -> Plan:
+    """Trace a training step, and fit it to the memory that is left."""
+    planner = StepPlanner(algorithm, models, device, is_sharded=bool(plan.gathered))
+
+    def plan_step(tokens: int, texts: Sequence[Tree] = texts) -> Step:
+        return planner.plan(with_budget(recipe, tokens), texts)
+
+    tokens = recipe.train.micro_batch_tokens
+    if tokens == "auto":
+        tokens = _fit_token_budget(plan, recipe, lambda size: plan_step(size, ()))
+    elif device.type == "cpu" and recipe.auto and tokens == DEFAULT_TOKENS:
+        tokens = min(tokens, max(CPU_TOKENS_PER_THREAD * torch.get_num_threads(), recipe.data.max_length))
+    plan = adjust_defaults(replace(plan, step=plan_step(tokens), micro_batch_tokens=tokens), recipe, models, plan_step)
+    return plan if planner.failure is None else _mark_untraced(plan, planner.failure)
+
+
+def _mark_untraced(plan: Plan, error: Exception) -> Plan:
+    return replace(plan, untraced=f"{plan.architecture} cannot run without weights: {describe_error(error)}")
 
 
 def _fit_generation_batch(
@@ -293,35 +283,26 @@ def _fit_generation_batch(
 
 
 def adjust_defaults(plan: Plan, recipe: Recipe, models: Models, step_of: Callable[[int], Step]) -> Plan:
-    """Shrink the default micro-batch and generation batch until they fit.
+    """Shrink the default micro-batch until it fits. One that the user chose keeps its size.
 
     Gradient checkpointing is enabled if even the smallest micro-batch would not fit without it.
     """
-    room = MAX_MEMORY_FRACTION * (plan.free - plan.held)
-    adjusted = dict[str, Any]()
+    room = MAX_MEMORY_FRACTION * (plan.free - plan.held - memory.total(plan.parts)["gradients"])
     step = plan.step
-    tokens = plan.micro_batch_tokens
-    step_room = room - memory.total(plan.parts)["gradients"]
-    if step is None or step_room <= 0:
+    if step is None or not 0 < room < step.bytes:
         return plan
-    if step.bytes > step_room and recipe.train.micro_batch_tokens == DEFAULT_TOKENS:
-        shortest = min(recipe.data.max_length, tokens)
-        can_recompute = not plan.checkpointing and models.causal.supports_gradient_checkpointing
-        if can_recompute and step_of(shortest).bytes > step_room:
-            models.enable_checkpointing()
-            plan = replace(plan, checkpointing=True)
-            step = step_of(tokens)
-            adjusted["model.gradient_checkpointing"] = True
-        while step.bytes > step_room and tokens > shortest:
-            tokens = adjusted["train.micro_batch_tokens"] = max(shortest, tokens // 2)
-            step = step_of(tokens)
-    room -= MAX_MEMORY_FRACTION * plan.gathered
-    if (decoding := plan.decoding) and decoding.bytes > room and decoding.rows > 1:
-        rows = adjusted[decoding.setting] = max(
-            1, int(decoding.rows * (room - decoding.casts) / (decoding.bytes - decoding.casts))
-        )
-        decoding = decoding.with_rows(rows)
-    return replace(plan, step=step, decoding=decoding, micro_batch_tokens=tokens, adjusted=adjusted)
+    adjusted = dict(plan.adjusted)
+    tokens = plan.micro_batch_tokens
+    shortest = min(recipe.data.max_length, tokens) if recipe.train.micro_batch_tokens == DEFAULT_TOKENS else tokens
+    if models.can_start_checkpointing and step_of(shortest).bytes > room:
+        models.enable_checkpointing()
+        plan = replace(plan, checkpointing=True)
+        step = step_of(tokens)
+        adjusted["model.gradient_checkpointing"] = True
+    while step.bytes > room and tokens > shortest:
+        tokens = adjusted["train.micro_batch_tokens"] = max(shortest, tokens // 2)
+        step = step_of(tokens)
+    return replace(plan, step=step, micro_batch_tokens=tokens, adjusted=adjusted)
 
 
 def fitting_tokens(recipe: Recipe, algorithm: Algorithm[Any], build_models: BuildModels, **plan_kwargs: Any) -> int:
@@ -349,67 +330,6 @@ def _fit_token_budget(plan: Plan, recipe: Recipe, plan_step: Callable[[int], Ste
 
 def with_budget(recipe: Recipe, tokens: int) -> Recipe:
     return recipe.model_copy(update={"train": recipe.train.model_copy(update={"micro_batch_tokens": tokens})})
-
-
-# --- Working memory ------------------------------------------------------------------------------------------------
-
-
-def _count_autocast_bytes(models: Models) -> int:
-    """Return the bytes of the weight copies that autocast makes."""
-    autocast = models.multiplies_in
-    if autocast is None:
-        return 0
-    linear_layers = [module for module in models.network.modules() if type(module).__name__ in ("Linear", "Conv1D")]
-    return sum(m.weight.numel() * autocast.itemsize for m in linear_layers if m.weight.dtype == torch.float32)
-
-
-def _count_unsharded_bytes(models: Models) -> int:
-    """Return what a sharded step holds whole, with its gradients: two decoder layers and everything outside them."""
-    layers = models.causal.get_submodule(find_decoder_layers(models.causal)[0])
-    outside = count_weight_bytes(models.causal) - count_weight_bytes(layers)
-    return 2 * (outside + 2 * max(map(count_weight_bytes, layers)))
-
-
-def _plan_training_step(
-    recipe: Recipe,
-    algorithm: Algorithm[Any],
-    models: Models,
-    texts: Sequence[Tree],
-    device: torch.device,
-    copies: int,
-) -> Step:
-    sampling = algorithm.inputs(recipe.settings).sampling
-    batch = _build_largest_batch(recipe, models, texts, epochs=sampling.epochs if sampling else 1)
-    peaks = max(
-        (
-            trace.training_peaks(models, forward_pass, batch, on_gpu=device.type != "cpu")
-            for forward_pass in algorithm.passes(recipe.settings)
-        ),
-        key=lambda peak: peak.kept + peak.head + peak.temporaries,
-    )
-    return Step(batch.input_ids.shape[0], batch.input_ids.numel(), batch.num_sequences, peaks, copies)
-
-
-def _build_largest_batch(recipe: Recipe, models: Models, texts: Sequence[Tree], *, epochs: int) -> TokenBatch:
-    """Return the largest micro-batch of ``texts``.
-
-    Without texts, return a micro-batch that is filled to the token budget with sequences of the maximum length.
-    """
-    packed = recipe.data.packing != "none" and models.forest
-    if texts:
-        largest = largest_batch(recipe, texts, packed=packed, epochs=epochs)
-        if recipe.common.max_new_tokens is not None and len(largest) == 1:  # A large group takes several passes.
-            size = len(group_responses(largest[0], recipe.train.tokens_or_default, packed=packed)[0])
-            group = largest[0]
-            largest = [group.select(range(max(size, get_tuning(recipe.settings).compared_responses)))]
-            room = min(recipe.train.tokens_or_default, group.num_tokens) - largest[0].num_tokens
-            if packed and room > 1:  # Shorter responses can fill the rest of the budget.
-                largest.append(Tree((), ((0,) * room,)))
-        # Prefix sharing is ignored, because another batch of the same size may have no common prefixes.
-        return token_batch(largest, packed=packed, pad_id=0, share_prefixes=False)
-    budget = recipe.train.tokens_or_default
-    length = min(recipe.data.max_length, budget, get_position_limit(models))
-    return token_batch([Tree((), ((0,) * length,))] * max(1, budget // length), packed=packed, pad_id=0)
 
 
 def _count_rollout_bytes(recipe: Recipe, sampling: RoundSizes) -> int:

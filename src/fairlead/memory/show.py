@@ -42,7 +42,7 @@ def summary(plan: Plan) -> list[str]:
         settings = " ".join(f"{key}={str(value).lower()}" for key, value in plan.adjusted.items())
         messages.append(f"to fit in memory, the run uses {settings}")
     if plan.untraced:
-        messages.append(f"this estimate excludes activations: {plan.untraced}")
+        messages.append(f"the activations are a cautious estimate: {plan.untraced}")
     if plan.worst > plan.free:
         part, num_bytes, advice = largest_part(plan)
         warning = (

@@ -17,6 +17,7 @@ from torch import nn
 
 from fairlead import devices
 from fairlead.config import OptimSection, QuantizeSection
+from fairlead.models.architecture import get_text_prefix
 from fairlead.models.lora.targets import is_linear
 from fairlead.models.roles import Models
 from fairlead.training.optimizers import uses_muon
@@ -30,6 +31,9 @@ OUTER_BLOCK = 256
 BLOCK_8BIT = 256
 SMALLEST_8BIT = 4096
 """In 8-bit optimizers, the state values per scale, and the smallest tensor whose state is stored in 8 bits."""
+
+LAYERS_WITHOUT_KEYS = ("linear_attention", "mamba", "conv")
+"""These `layer_types` have a state whose size does not depend on the length of the text."""
 
 GLIBC_FRAGMENTATION = 1.75
 """The factor by which fragmentation can increase the working memory of a step, measured with glibc 2.36.
@@ -120,7 +124,7 @@ def parameter_sizes(models: nn.Module) -> dict[int, tuple[int, int]]:
         layer: Any = module
         if hasattr(module, "base_layer"):  # peft's wrappers have the same class names as the layers that they wrap.
             continue
-        if hasattr(module, _MARK):
+        if is_marked_quantised(module):
             sizes[id(layer.weight)] = layer.weight.numel(), getattr(module, _MARK)
         elif type(module).__name__ in ("Linear4bit", "Linear8bitLt") and not layer.weight.is_floating_point():
             sizes[id(layer.weight)] = (
@@ -131,13 +135,18 @@ def parameter_sizes(models: nn.Module) -> dict[int, tuple[int, int]]:
 
 
 def mark_quantised(model: Any, section: QuantizeSection) -> None:
-    """Store the quantised size on each linear layer of a meta model. The output head is never quantised."""
-    for module in model.modules():
-        if is_linear(module) and module is not model.get_output_embeddings():
+    """Store the quantised size on each linear layer of a meta model. The head and a vision tower are left out."""
+    prefix = get_text_prefix(model)
+    for name, module in model.named_modules():
+        if name.startswith(prefix) and is_linear(module) and module is not model.get_output_embeddings():
             rows, columns = module.get_parameter("weight").shape
             if type(module).__name__ == "Conv1D":  # GPT-2 stores its weight matrices transposed.
                 rows, columns = columns, rows
             setattr(module, _MARK, quantised_bytes(rows, columns, section))
+
+
+def is_marked_quantised(module: nn.Module) -> bool:
+    return hasattr(module, _MARK)
 
 
 def _count_scale_bytes(layer: Any) -> int:
@@ -206,10 +215,24 @@ def state_bytes(
 
 def cache_bytes(config: Any, *, rows: int, length: int, dtype: torch.dtype) -> int:
     """Return the bytes of the KV cache for ``rows`` sequences of ``length`` tokens."""
-    heads = config.num_attention_heads
-    width = getattr(config, "head_dim", None) or config.hidden_size // heads
-    key_heads = getattr(config, "num_key_value_heads", None) or heads
-    return 2 * config.num_hidden_layers * key_heads * width * rows * length * dtype.itemsize
+    layers = config.per_layer_config if getattr(config, "is_heterogeneous", False) else None
+    kinds = getattr(config, "layer_types", None) or ["attention"] * config.num_hidden_layers
+    per_token = sum(
+        _count_cached_values(config if layers is None else layers[index])
+        for index, kind in enumerate(kinds)
+        if kind not in LAYERS_WITHOUT_KEYS
+    )
+    return per_token * rows * length * dtype.itemsize
+
+
+def _count_cached_values(config: Any) -> int:
+    """Return the size of one token's keys and values in one layer."""
+    heads = getattr(config, "num_attention_heads", None)
+    if not heads:
+        return 0
+    key_width = getattr(config, "qk_head_dim", None) or getattr(config, "head_dim", None) or config.hidden_size // heads
+    value_width = getattr(config, "v_head_dim", None) or key_width
+    return (getattr(config, "num_key_value_heads", None) or heads) * (key_width + value_width)
 
 
 def total(parts: Iterable[Part]) -> dict[str, int]:

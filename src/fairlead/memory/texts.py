@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import heapq
 import math
 from collections.abc import Sequence
 from typing import Any
@@ -14,8 +15,17 @@ from fairlead.types import Prompt, RoundSizes, Text
 
 MAX_MEASURED_RECORDS = 1000
 """The maximum number of records to tokenise for the plan. Larger data sets are sampled at even intervals."""
+NUM_LONGEST_RECORDS = 8
+"""The records with the most text are added to such a sample, because one long row can determine the peak."""
 EPOCHS = 10
 """The maximum number of epochs to search for the largest micro-batch."""
+
+
+def select_sample(records: Sequence[Any]) -> list[Any]:
+    if len(records) <= MAX_MEASURED_RECORDS:
+        return list(records)
+    interval = math.ceil(len(records) / (MAX_MEASURED_RECORDS - NUM_LONGEST_RECORDS))
+    return [*records[::interval], *heapq.nlargest(NUM_LONGEST_RECORDS, records, key=lambda record: len(repr(record)))]
 
 
 def tokenize_sample(renderer: Renderer, records: Sequence[Any], sampling: RoundSizes | None) -> list[Tree]:
@@ -25,7 +35,7 @@ def tokenize_sample(renderer: Renderer, records: Sequence[Any], sampling: RoundS
     """
     if not records or isinstance(records[0], Text):
         return []
-    sample = list(records[:: math.ceil(len(records) / MAX_MEASURED_RECORDS)])
+    sample = select_sample(records)
     if not isinstance(sample[0], Prompt):
         return renderer.limited(sample)[0]
     responses = ((0,) * sampling.max_new_tokens,) * sampling.num_samples if sampling else ((0,),)

@@ -11,7 +11,7 @@ from __future__ import annotations
 import itertools
 import weakref
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import astuple, dataclass, replace
 from typing import Any
 from unittest.mock import patch
@@ -53,12 +53,12 @@ def training_peaks(models: Models, each: Pass, batch: TokenBatch, *, on_gpu: boo
         network = models.active_network()
         groups = _group_identical_layers(network)
         counts = [min(2, len(group)) for group in groups]
-        with _keep_first_layers(network, groups, counts):
+        with _skip_layers(network, groups, counts):
             baseline = astuple(_trace_pass(models, each, batch))
         peaks = np.array(baseline)
         for index, group in enumerate(groups):
             if num_remaining := len(group) - counts[index]:
-                with _keep_first_layers(network, groups, [count + (i == index) for i, count in enumerate(counts)]):
+                with _skip_layers(network, groups, [count + (i == index) for i, count in enumerate(counts)]):
                     per_layer = np.array(astuple(_trace_pass(models, each, batch))) - baseline
                 # With few layers, the embedding gradient can dominate, so temporaries may appear to decrease.
                 peaks += num_remaining * np.maximum(per_layer, 0)
@@ -115,27 +115,36 @@ def _use_meta_device() -> Iterator[None]:
 
 
 def _group_identical_layers(network: Any) -> list[list[nn.Module]]:
-    """Group consecutive layers whose parameters have the same names, shapes and `requires_grad` flags."""
+    """Group the layers that have the same parameters and the same flags, such as whether they share their keys."""
+    groups: dict[str, list[nn.Module]] = {}
+    follows_trained = False  # A frozen layer keeps activations only if a gradient has to pass through it.
+    for layer in _get_layers(network):
+        weights = [(name, each.shape, each.requires_grad) for name, each in layer.named_parameters()]
+        flags = [item for module in layer.modules() for item in vars(module).items() if isinstance(item[1], bool)]
+        follows_trained |= any(is_trained for *_, is_trained in weights)
+        groups.setdefault(repr((weights, flags, follows_trained)), []).append(layer)
+    return list(groups.values())
 
-    def get_signature(layer: nn.Module) -> Any:
-        return [(name, p.shape, p.requires_grad) for name, p in layer.named_parameters()]
 
-    layers = network.get_submodule(find_decoder_layers(network)[0])
-    return [list(group) for _, group in itertools.groupby(layers, get_signature)]
+def _get_layers(network: Any) -> nn.ModuleList:
+    return network.get_submodule(find_decoder_layers(network)[0])
 
 
 @contextmanager
-def _keep_first_layers(network: Any, groups: Sequence[Sequence[nn.Module]], counts: Sequence[int]) -> Iterator[None]:
-    """Temporarily reduce the network to the first few layers of each group, as given by ``counts``."""
-    parent_name, _, name = find_decoder_layers(network)[0].rpartition(".")
-    module = network.get_submodule(parent_name)
-    layers = getattr(module, name)
-    selected = [layer for group, count in zip(groups, counts, strict=True) for layer in group[:count]]
-    setattr(module, name, nn.ModuleList(selected))
-    try:
+def _skip_layers(network: Any, groups: Sequence[Sequence[nn.Module]], counts: Sequence[int]) -> Iterator[None]:
+    """Compute only ``counts`` layers of each group, among them its first and its last.
+
+    The others repeat the preceding output. They stay in place, because hybrid models choose masks by a layer's index.
+    """
+    skipped = {layer for group, count in zip(groups, counts, strict=True) for layer in group[count - 1 : -1]}
+    pending: list[Any] = []
+    with ExitStack() as stack:
+        for layer, following in itertools.pairwise(_get_layers(network)):
+            if layer in skipped:
+                stack.enter_context(patch.object(layer, "forward", lambda *_, **__: pending.pop()))
+            if following in skipped:
+                stack.enter_context(layer.register_forward_hook(lambda _, __, output: pending.append(output)))
         yield
-    finally:
-        setattr(module, name, layers)
 
 
 def _move_to_meta(models: Models, batch: TokenBatch) -> TokenBatch:
@@ -164,7 +173,7 @@ def decoding_peak(models: Models, rows: int, length: int) -> int:
         attention_mask = (
             torch.ones(rows, 1, length, length, dtype=torch.bool) if models.forest else torch.ones_like(ids)
         )
-        with _keep_first_layers(network, groups, [2] * len(groups)):
+        with _skip_layers(network, groups, [2] * len(groups)):
             hidden = network.get_decoder()(
                 input_ids=ids, position_ids=torch.zeros_like(ids), attention_mask=attention_mask, use_cache=False
             ).last_hidden_state
@@ -211,7 +220,11 @@ class _FusedAttentionMode(TorchFunctionMode):
             key = key.repeat_interleave(groups, 1)
             value = value.repeat_interleave(groups, 1)
         flash = torch.ops.aten._scaled_dot_product_flash_attention_for_cpu
-        return flash(query, key, value, 0.0, kwargs.get("is_causal", False), scale=kwargs.get("scale"))[0]
+        width = value.shape[-1]
+        if width < query.shape[-1]:  # Latent attention has narrower values, which this kernel does not support.
+            value = F.pad(value, (0, query.shape[-1] - width))
+        output = flash(query, key, value, 0.0, kwargs.get("is_causal", False), scale=kwargs.get("scale"))[0]
+        return output if output.shape[-1] == width else output[..., :width]
 
     def backward(self, loss: Tensor) -> None:
         """Run the backward pass with this mode active.
@@ -238,6 +251,8 @@ class _MemoryTracker(TorchDispatchMode):
         self._tracked.update((id(storage), storage) for storage in self._model_storages)
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if func is torch.ops.aten._local_scalar_dense.default and args[0].is_meta and args[0].dtype == torch.bool:
+            return False  # Models ask whether they may take a shortcut, such as leaving out a mask without padding.
         if func is torch.ops.aten._grouped_mm.default:  # Its meta kernel, which experts use, accepts only bfloat16.
             left, right, *others = args
             result = func(left.bfloat16(), right.bfloat16(), *others, **(kwargs or {})).to(left.dtype)

@@ -8,7 +8,7 @@ from weakref import WeakMethod
 
 from fairlead import messages
 from fairlead.devices import is_out_of_memory, release_memory
-from fairlead.errors import TrainingError, describe_error
+from fairlead.errors import MemoryLimitError, describe_error
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")
@@ -23,6 +23,7 @@ class BatchLimits:
 
     def __init__(self, fall_back: Callable[[Exception], bool] | None = None) -> None:
         self.sizes: dict[str, int] = {}
+        self._reported: set[str] = set()
         self._fall_back = fall_back and WeakMethod(fall_back)  # A reference cycle would keep the model in memory.
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -34,18 +35,23 @@ class BatchLimits:
     ) -> Iterator[Result]:
         """Yield ``compute(batch)`` for batches of up to ``size`` items.
 
-        Raises TrainingError if even a single item does not fit in memory.
+        Raises MemoryLimitError if even a single item does not fit in memory.
         """
         start = 0
+        has_halved = False
         while batch := items[start : start + min(size or len(items), self.sizes.get(activity, len(items)))]:
             try:
                 result = compute(batch)
             except Exception as error:
                 if is_out_of_memory(error):
                     self._halve(activity, len(batch), describe_error(error))
+                    has_halved = True
                 elif not (self._fall_back and (fall_back := self._fall_back()) and fall_back(error)):
                     raise
             else:
+                if has_halved:
+                    self.report(activity, f"out of memory while {activity}: continuing with batches of {len(batch)}")
+                    has_halved = False
                 start += len(batch)
                 yield result
                 continue
@@ -53,12 +59,16 @@ class BatchLimits:
 
     def _halve(self, activity: str, size: int, reason: str) -> None:
         if size == 1:
-            raise TrainingError(
+            raise MemoryLimitError(
                 f"out of memory while {activity} with a batch of one: {reason}",
                 hint="lower data.max_length or max_new_tokens, or set model.quantize=4bit",
             )
         self.sizes[activity] = size // 2
-        messages.warn("out of memory while %s: continuing with batches of %d", activity, size // 2)
+
+    def report(self, activity: str, notice: str) -> None:
+        """Show the first recovery of an activity, and write later ones only to the log."""
+        (messages.record if activity in self._reported else messages.warn)(notice)
+        self._reported.add(activity)
 
     def state_dict(self) -> dict[str, int]:
         return dict(self.sizes)

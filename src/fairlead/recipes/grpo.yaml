@@ -1,5 +1,6 @@
-# Group relative policy optimisation (GRPO) with full fine-tuning. It samples eight responses per prompt and needs no
-# value model. It needs a reference model only with a learned reward, or if kl_coef is above 0.
+# Group relative policy optimisation (GRPO). It samples eight responses per prompt and needs no value model. It needs a
+# reference model only with a learned reward, or if kl_coef is above 0. A model of up to about 0.7B parameters is
+# trained in full, and a larger one with LoRA, unless you set model.adapter.
 #
 #   fairlead train grpo model.path=runs/sft data.path=prompts.jsonl grpo.reward=runs/reward
 #

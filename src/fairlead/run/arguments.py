@@ -19,11 +19,13 @@ from fairlead.config.files import parse_override, read_mapping
 from fairlead.config.resolve import ResolvedRecipe
 from fairlead.errors import ConfigError, DataError, ModelError
 from fairlead.images.processor import unwrap_processor
+from fairlead.memory.meta import copy_config
 from fairlead.models.lora.adapters import StartAdapter, move_adapter, remove_untrained_adapter
 from fairlead.rollout.rewards.loaded import LoadedReward
 from fairlead.run.callbacks import create_callbacks
 from fairlead.run.data import PythonInputs
 from fairlead.run.in_memory import get_finished, get_unfinished, restore_start
+from fairlead.run.inherit import inherit_settings
 from fairlead.run.resolve import list_example_task, resolve
 
 Location = str | os.PathLike[str]
@@ -90,6 +92,7 @@ def read_arguments(
         elif not _has_stored_reward(folder, resolved.section):
             resolved = resolve(recipe, overrides | {f"{resolved.section}.reward": None})
     if "model" in objects:
+        resolved = inherit_settings(resolved, copy_config(objects["model"]).to_dict())
         objects["model_sha256"] = restore_start(objects["model"], folder)
     return resolved, PythonInputs(**objects, callbacks=callbacks)
 

@@ -22,11 +22,9 @@ from fairlead.data.records import summarise_counts
 from fairlead.data.rendering.render import Renderer
 from fairlead.data.sources import Counts, clip
 from fairlead.errors import ConfigError
-from fairlead.memory.fit import require_room
-from fairlead.memory.meta import model_config
-from fairlead.memory.plan import Plan, plan_run
+from fairlead.memory.meta import copy_config, model_config
+from fairlead.memory.plan import Plan
 from fairlead.memory.show import forecast
-from fairlead.memory.texts import tokenize_sample
 from fairlead.models.architecture import get_max_positions
 from fairlead.models.fast.fast_paths import FastPaths
 from fairlead.models.precision import describe_precision_risks
@@ -36,7 +34,9 @@ from fairlead.rollout.rewards.settings import has_learned_reward
 from fairlead.run import images
 from fairlead.run.automatic import count_rows, describe_choices
 from fairlead.run.data import PythonInputs, load_splits
+from fairlead.run.data_length import list_length_limits
 from fairlead.run.defaults import BASE_WIDTH, balance_labels, choose_settings
+from fairlead.run.memory import MemoryPlanner
 from fairlead.run.own_base import keep_base
 from fairlead.run.rendering import (
     build_renderer,
@@ -45,7 +45,6 @@ from fairlead.run.rendering import (
     refuse_rendered_prompts,
     warn_of_unread_arguments,
 )
-from fairlead.run.resolve import resolve
 from fairlead.run.roles import build_models
 from fairlead.run.starting_model import LOADER_VERSION, check_attention, choose_device, handle_untrained_end, load_start
 from fairlead.run.tokenizer import iter_tokenizer_texts, load_run_tokenizer
@@ -82,11 +81,13 @@ def assemble(
     progress: ShowProgress = no_progress,
     *,
     is_length_automatic: bool = False,
+    describe_change: Callable[[Sequence[str]], str] = lambda _: "",
 ) -> tuple[RunContext, tuple[str, ...]]:
     """Load the records and the models of a stage. Return its context and the notes that the user should read.
 
     The records are loaded first, so that a mistake in them is reported without waiting for the weights. ``say``
-    receives the template and the memory plan before the weights are loaded.
+    receives the template and the memory plan before the weights are loaded. For ``describe_change``, see
+    `MemoryPlanner`.
     """
     record = algorithm.record(recipe.settings)
     role = "policy" if "policy" in algorithm.roles(recipe.settings) else "reward"
@@ -106,27 +107,29 @@ def assemble(
         tokenizer, trained = load_run_tokenizer(recipe, given, iter_tokenizer_texts(records), role)
     first_image = next((count.first_image for count in counts.values() if count.first_image), "")
     digests = images.list_images(chain(records, heldout)) if first_image or given.splits else []
+    chooses_length = is_length_automatic and "data.max_length" not in recipe.auto
     if digests:
         images.refuse_unsupported(recipe, has_tools=toolbox is not None)
         say(images.fix_resolution(recipe, tokenizer, manifest, digests, first_image))
-        if is_length_automatic and "data.max_length" not in recipe.auto:
+        if chooses_length:
             recipe = images.make_room(recipe, tokenizer, _read_config(recipe, given), chain(records, heldout))
     template = manifest.get("template") or choose_template(recipe, tokenizer, trained, () if manifest else records)
     for line in describe_template(recipe, tokenizer, trained, template):
         say(line)
-    renderer = build_renderer(recipe, tokenizer, template)
-    _check_rendering(recipe, setup, renderer, records)
-    recipe = _choose_pending_settings(recipe, setup, renderer, records, len(heldout))
     device = choose_device(recipe.model, manifest)
     paths = FastPaths(manifest.get("fast_paths"))
     paths.notify = lambda notice: say(messages.WarningText(notice))
-    plan = _plan_memory(recipe, setup, paths, renderer, records)
-    recipe = _choose_generation_batch(recipe, setup, plan)
-    models, renderer, model_notes = _load_models(recipe, setup, paths, device, renderer, template)
-    if digests:
-        images.enable_images(models, renderer, digests[0])
-    budget = _apply_plan(recipe, setup, models, plan)
-    _distribute(recipe, models, ranks)
+    planner = MemoryPlanner(_bind_forecast(setup, tokenizer), algorithm, records, paths, describe_change)
+    limits = [recipe]
+    if chooses_length and not manifest:
+        limits = list_length_limits(recipe, tokenizer, template, records, _read_context_length(recipe, given))
+    _check_rendering(recipe, setup, build_renderer(limits[0], tokenizer, template), records)
+    recipe, renderer, plan = _plan_memory(limits, setup, planner, tokenizer, template, records, len(heldout))
+    with planner.explain_failure(recipe, renderer):
+        models, renderer, model_notes = _load_models(recipe, setup, paths, device, renderer, template)
+        if digests:
+            images.enable_images(models, renderer, digests[0])
+    budget = TokenBudget(plan.micro_batch_tokens if plan else recipe.train.tokens_or_default)
     rows = {split: _serialize_counts(count) for split, count in counts.items()}
     stage = RunContext(
         recipe, models, renderer, records, heldout, folder, budget, given.objects, rows, ranks=ranks, progress=progress
@@ -135,8 +138,8 @@ def assemble(
     stage.given_splits = given.splits
     if has_safeguards(recipe, given.objects):
         stage.open_safeguards = Safeguards
-    if plan is not None:
-        stage.fits_in_memory = partial(_fits_in_memory, setup, plan, records)
+    _apply_plan(stage, setup, planner, plan)
+    _distribute(recipe, models, ranks)
     stage.closes_responses = role == "reward" and not (models.is_encoder or setup.predates_checks or given.splits)
     data_notes = (summarise_counts(count, record) for count in counts.values())
     if given.splits:
@@ -178,50 +181,48 @@ def _choose_pending_settings(
     )
 
 
-def _plan_memory(
-    recipe: Recipe, setup: _Setup, paths: FastPaths, renderer: Renderer, records: Sequence[Record]
-) -> Plan | None:
-    build = partial(build_models, objects=setup.inputs.objects)
-    with setup.progress("planning memory"):
-        lines, plan = forecast(
-            recipe,
-            setup.algorithm,
-            build,
-            paths,
-            given=setup.inputs.model,
-            tokenizer=renderer.tokenizer,
-            renderer=renderer,
-            records=records,
-            num_ranks=setup.ranks.size,
-        )
-    for line in lines:
-        setup.say(line)
-
-    def plan_with(settings: Sequence[str]) -> tuple[Recipe, Plan]:
-        changed = resolve(setup.folder / "recipe.yaml", settings).recipe
-        texts = tokenize_sample(renderer, records, setup.algorithm.inputs(changed.settings).sampling)
-        options: dict[str, Any] = {"given": setup.inputs.model, "num_ranks": setup.ranks.size, "texts": texts}
-        return changed, plan_run(changed, setup.algorithm, build, stops_early=True, **options)
-
-    if plan is not None and not setup.manifest:
-        require_room(plan, recipe, plan_with)
-    return plan
-
-
-def _fits_in_memory(setup: _Setup, plan: Plan, records: Sequence[Record], recipe: Recipe, renderer: Renderer) -> bool:
-    """Return whether other length limits fit in the memory that was free before the model was loaded."""
-    _, longer = forecast(
-        recipe,
-        setup.algorithm,
-        partial(build_models, objects=setup.inputs.objects),
-        FastPaths(),
+def _bind_forecast(setup: _Setup, tokenizer: Any) -> Callable[..., tuple[list[str], Plan | None]]:
+    return partial(
+        forecast,
+        algorithm=setup.algorithm,
+        build_models=partial(build_models, objects=setup.inputs.objects),
         given=setup.inputs.model,
-        tokenizer=renderer.tokenizer,
-        renderer=renderer,
-        records=records,
+        tokenizer=tokenizer,
         num_ranks=setup.ranks.size,
     )
-    return longer is not None and longer.worst <= plan.free and longer.checkpointing <= plan.checkpointing
+
+
+def _plan_memory(
+    limits: Sequence[Recipe],
+    setup: _Setup,
+    planner: MemoryPlanner,
+    tokenizer: Any,
+    template: str,
+    records: Sequence[Record],
+    num_heldout: int,
+) -> tuple[Recipe, Renderer, Plan | None]:
+    """Complete and plan the first of the recipes ``limits`` that fits, or else the last one."""
+
+    def complete(recipe: Recipe) -> tuple[Recipe, Renderer]:
+        renderer = build_renderer(recipe, tokenizer, template)
+        return _choose_pending_settings(recipe, setup, renderer, records, num_heldout), renderer
+
+    with setup.progress("planning memory"):
+        recipe, renderer = complete(limits[0])
+        for shorter in limits[1:]:
+            _, plan = planner.forecast(recipe, renderer)
+            if not any(setup.ranks.gather(plan is not None and plan.least <= plan.free < plan.worst)):
+                break
+            recipe, renderer = complete(shorter)
+        lines, plan = planner.forecast(recipe, renderer)
+    for line in lines:
+        setup.say(line)
+    if recipe.data.max_length < (needed := limits[0].data.max_length):
+        warning = f"warning: the records need data.max_length={needed}, but memory allows only {recipe.data.max_length}"
+        setup.say(messages.WarningText(warning))
+    if not setup.manifest:
+        planner.require_room(recipe, renderer)
+    return _choose_generation_batch(recipe, setup, plan), renderer, plan
 
 
 def _load_models(
@@ -273,14 +274,21 @@ def _choose_generation_batch(recipe: Recipe, setup: _Setup, plan: Plan | None) -
     return fill_pending(recipe, {key: min(setup.ranks.gather(rows))})
 
 
-def _apply_plan(recipe: Recipe, setup: _Setup, models: Models, plan: Plan | None) -> TokenBudget:
-    """Apply the memory plan to the models, and return the number of tokens per pass on which all ranks agree."""
-    if plan and plan.checkpointing:
-        models.enable_checkpointing()
-    if plan and plan.decoding and plan.decoding.setting in plan.adjusted:
-        models.batch_limits.sizes["sampling"] = plan.decoding.rows
-    tokens = plan.micro_batch_tokens if plan else recipe.train.tokens_or_default
-    return TokenBudget(min(setup.ranks.gather(setup.manifest.get("micro_batch_tokens") or tokens)))
+def _apply_plan(stage: RunContext, setup: _Setup, planner: MemoryPlanner, plan: Plan | None) -> None:
+    """A resumed run keeps the batch sizes that it began with, because rounding depends on them."""
+    planner.apply(stage)
+    if all(setup.ranks.gather(plan is not None)):
+        stage.memory = planner
+        stage.fits_in_memory = planner.fits
+    stage.budget.tokens = setup.manifest.get("micro_batch_tokens") or stage.budget.tokens
+    stage.recovery.load_state_dict(setup.manifest.get("recovery", {}))
+    stage.models.batch_limits.sizes |= setup.manifest.get("batch_limits", {})
+
+
+def _read_context_length(recipe: Recipe, inputs: PythonInputs) -> int | None:
+    if inputs.model is None and recipe.model.scratch is not None:
+        return recipe.model.scratch.context_length
+    return get_max_positions(_read_config(recipe, inputs))
 
 
 def _read_width(recipe: Recipe, inputs: PythonInputs) -> int:
@@ -290,7 +298,7 @@ def _read_width(recipe: Recipe, inputs: PythonInputs) -> int:
 
 
 def _read_config(recipe: Recipe, inputs: PythonInputs) -> Any:
-    return model_config(recipe.model.path or "") if inputs.model is None else inputs.model.config
+    return model_config(recipe.model.path or "") if inputs.model is None else copy_config(inputs.model)
 
 
 def _distribute(recipe: Recipe, models: Models, ranks: Ranks) -> None:

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from statistics import fmean
 
-from fairlead.algorithms.shared.context import RunContext
+from fairlead.algorithms.shared.context import RunContext, RunMemory
 from fairlead.config.automatic import replace_chosen
 from fairlead.config.resolve import ResolvedRecipe
 from fairlead.diagnostics.damage import NEARLY_ALL, TOLERANCE
 from fairlead.diagnostics.remedies import MIN_FINISHED_SHARE
+from fairlead.errors import MemoryLimitError
 from fairlead.models.architecture import get_max_positions
 from fairlead.monitoring.baseline import open_baseline
 from fairlead.rollout.settings import GenerationSettings
@@ -27,27 +29,51 @@ def raise_length_limit(stage: RunContext, resolved: ResolvedRecipe) -> RunContex
     """
     key = f"{resolved.section}.max_new_tokens"
     is_automatic = stage.recipe.auto and not (resolved.is_chosen(key) or resolved.is_chosen("data.max_length"))
-    if not is_automatic or not isinstance(stage.settings, GenerationSettings) or stage.fits_in_memory is None:
+    memory = stage.memory
+    if not is_automatic or not isinstance(stage.settings, GenerationSettings) or memory is None:
         return stage
     shares = [_measure_endings(stage)[0]]
     if shares[0] >= MIN_FINISHED_SHARE:
         return stage
-    chosen = stage
-    for longer in _double_limit(stage, key):
-        share, is_reasoning = _measure_endings(longer)
-        if share >= MIN_FINISHED_SHARE or (is_reasoning and share > shares[-1]):
-            chosen = longer
-        shares.append(share)
-        has_doubled_twice = len(shares) > 2
-        if share >= NEARLY_ALL or (has_doubled_twice and not is_reasoning and share - shares[-2] < TOLERANCE):
-            break  # A base model may never end.
+    limits = stage.models.batch_limits
+    initial_sizes = limits.state_dict()
+    helpful: list[RunContext] = []
+    # If not even one response fits, a lower limit must do. Other ranks would have ended with that error already.
+    with suppress(MemoryLimitError) if stage.ranks.size == 1 else nullcontext():
+        for longer in _double_limit(stage, key):
+            memory.limit_sampling(longer)
+            share, is_reasoning = _measure_endings(longer)
+            if share >= MIN_FINISHED_SHARE or (is_reasoning and share > shares[-1]):
+                helpful.append(longer)
+            shares.append(share)
+            has_doubled_twice = len(shares) > 2
+            if share >= NEARLY_ALL or (has_doubled_twice and not is_reasoning and share - shares[-2] < TOLERANCE):
+                break  # A base model may never end.
+    limits.load_state_dict(initial_sizes)
+    chosen = next((longer for longer in reversed(helpful) if _adopt_plan(longer, memory)), stage)
     if chosen is not stage:
         chosen.notes.append(
             f"{1 - shares[0]:.0%} of the starting model's responses were cut off at {stage.settings.max_new_tokens} "
             f"tokens, so the run uses {key}={chosen.recipe.common.max_new_tokens} "
-            f"data.max_length={chosen.recipe.data.max_length}"
+            f"data.max_length={chosen.recipe.data.max_length}, with {chosen.recovery.describe()}"
         )
     return chosen
+
+
+def _adopt_plan(stage: RunContext, memory: RunMemory) -> bool:
+    """Apply the plan for a higher limit and try it. If it does not fit after all, undo it and return False."""
+    models = stage.models
+    tokens = stage.budget.tokens
+    sizes = models.batch_limits.state_dict()
+    was_offloading = models.offloads_activations
+    memory.apply(stage)
+    with suppress(MemoryLimitError):
+        memory.try_largest_batch(stage)
+        return True
+    stage.budget.tokens = tokens  # Checkpointing stays on, since memory has proved to be scarcer than forecast.
+    models.batch_limits.load_state_dict(sizes)
+    models.offloads_activations = was_offloading
+    return False
 
 
 def _double_limit(stage: RunContext, key: str) -> Iterator[RunContext]:

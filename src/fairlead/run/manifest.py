@@ -77,7 +77,7 @@ def hash_weights(model: torch.nn.Module) -> str:
     digest = hashlib.sha256()
     for name, tensor in model.state_dict().items():
         digest.update(name.encode())
-        digest.update(tensor.detach().cpu().contiguous().view(-1).view(torch.uint8).numpy().tobytes())
+        digest.update(tensor.detach().cpu().contiguous().view(-1).view(torch.uint8).numpy().data)
     return digest.hexdigest()
 
 
@@ -148,6 +148,8 @@ def write_manifest(
             **({"image_size": image_size} if image_size else {}),
             "parameters": stage.models.parameter_counts(),
             "micro_batch_tokens": stage.budget.tokens,
+            "recovery": stage.recovery.state_dict(),
+            "batch_limits": stage.models.batch_limits.state_dict(),
             "loader_version": previous.get("loader_version", 1) if previous else LOADER_VERSION,
             "fast_paths": _merge_fast_paths(previous, stage.models.fast_paths),
             "notes": list(notes),
@@ -184,19 +186,19 @@ def describe_upgrade(manifest: Mapping[str, Any]) -> list[str]:
 
 
 class BudgetNote:
-    """An observer that adds a note to the manifest whenever memory runs out and the token budget is halved."""
+    """An observer that adds a note to the manifest whenever memory has run out. ``describe`` names the remedies."""
 
-    def __init__(self, directory: RunDirectory, budget: TokenBudget) -> None:
+    def __init__(self, directory: RunDirectory, budget: TokenBudget, describe: Callable[[], str] | None = None) -> None:
         self._directory = directory
-        self._budget = budget
-        self._num_recorded = len(budget.halved)
+        self._describe = describe or (lambda: f"forward passes of {budget.tokens} tokens")
+        self._recorded = self._describe()
 
     def after_step(self, progress: Progress) -> None:
-        if len(self._budget.halved) == self._num_recorded:
+        if self._describe() == self._recorded:
             return
-        self._num_recorded = len(self._budget.halved)
+        self._recorded = self._describe()
         manifest = self._directory.read_json("manifest.json")
-        note = f"out of memory in step {progress.step}: continuing with forward passes of {self._budget.tokens} tokens"
+        note = f"out of memory in step {progress.step}: continuing with {self._recorded}"
         self._directory.write_json("manifest.json", {**manifest, "notes": [*manifest["notes"], note]})
 
     def close(self) -> None: ...

@@ -20,7 +20,7 @@ from fairlead.config import AdapterSection
 from fairlead.config.files import parse_override, read_mapping
 from fairlead.config.resolve import ResolvedRecipe, find_changed_keys, load_recipe
 from fairlead.errors import ConfigError, RunError
-from fairlead.run.inherit import inherit_settings
+from fairlead.run.inherit import SIZE_DEPENDENT_RECIPE, inherit_settings
 from fairlead.tracking import RunDirectory
 from fairlead.tracking.moved import update_moved_paths
 
@@ -29,11 +29,24 @@ def resolve(
     source: str | Path | Mapping[str, Any], overrides: Sequence[str] | Mapping[str, Any] = ()
 ) -> ResolvedRecipe:
     """Load a recipe, apply ``overrides``, and adapt it to the starting model with `follow_adapter`."""
+    if source == SIZE_DEPENDENT_RECIPE:
+        overrides = _add_adapter_if_quantised(overrides)
     resolved = load_recipe(source, overrides, settings_of=get_settings_class)
     if resolved.recipe.common.environment_factory and (example := list_example_task(resolved)):
         given = overrides if isinstance(overrides, Mapping) else dict(map(parse_override, overrides))
         resolved = load_recipe(source, {**given, **example}, settings_of=get_settings_class)
     return follow_adapter(resolved)
+
+
+def _add_adapter_if_quantised(overrides: Sequence[str] | Mapping[str, Any]) -> Sequence[str] | Mapping[str, Any]:
+    """Quantised weights need an adapter whatever their size, and a recipe is validated before that size is known."""
+    given = overrides if isinstance(overrides, Mapping) else dict(map(parse_override, overrides))
+    is_quantised = any(key.startswith("model.quantize") and value for key, value in given.items())
+    if not is_quantised or any(key.startswith("model.adapter") for key in given):
+        return overrides
+    return (
+        {**overrides, "model.adapter": "lora"} if isinstance(overrides, Mapping) else [*overrides, "model.adapter=lora"]
+    )
 
 
 def list_example_task(resolved: ResolvedRecipe) -> dict[str, None]:
@@ -145,9 +158,13 @@ def match_stored_recipe(path: Path, resolved: ResolvedRecipe) -> ResolvedRecipe:
     raise RunError(f"{path} contains a run with other settings: {changes}{more}", _suggest_name(path))
 
 
+def find_free_name(path: Path) -> str:
+    return next(name for number in itertools.count(2) if not (path.parent / (name := f"{path.name}-{number}")).exists())
+
+
 def _suggest_name(path: Path) -> str:
     """Return the hint for a run name that is taken by a run of another recipe."""
-    free = next(name for number in itertools.count(2) if not (path.parent / (name := f"{path.name}-{number}")).exists())
+    free = find_free_name(path)
     return f"set run.name={free} to start a new run, or resume the existing one with `fairlead resume {path}`"
 
 

@@ -16,6 +16,7 @@ from fairlead.data.pack import token_batch
 from fairlead.data.rendering.render import END_TOKEN_KEY, Renderer, Tree
 from fairlead.devices import pick_device
 from fairlead.errors import ModelError
+from fairlead.messages import WarningText
 from fairlead.models.architecture import is_encoder
 from fairlead.models.fast.device_checks import check_float16
 from fairlead.models.fast.fast_paths import FastPaths
@@ -106,6 +107,9 @@ def load_start(
         fast_paths=paths,
     )
     base = replace(base, quantize=QuantizeSection.from_checkpoint(model.config.to_dict().get("quantization_config")))
+    if section.quantize is not None and base.quantize is None:
+        warning = "warning: model.quantize has no effect on a loaded model; pass its path, or load it quantised"
+        base = replace(base, notes=(*base.notes, WarningText(warning)))
     return replace(base, score=model.score.requires_grad_(False).weight) if hasattr(model, "score") else base
 
 

@@ -7,6 +7,7 @@ import os
 import shutil
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -32,6 +33,7 @@ from fairlead.run import own_base
 from fairlead.run.arguments import EnvironmentFactory, Location, read_arguments
 from fairlead.run.build import PythonInputs, assemble
 from fairlead.run.callbacks import Callback, Callbacks
+from fairlead.run.command import describe_restart
 from fairlead.run.data import describe_unpinned, require_prepared
 from fairlead.run.disk import describe_disk
 from fairlead.run.handover import hand_over
@@ -173,7 +175,15 @@ def _build_and_train(
     is_length_automatic = bool(recipe.auto) and not resolved.is_chosen("data.max_length")
     with gc_disabled():
         stage, assembly_notes = assemble(
-            recipe, algorithm, inputs, directory.path, report, ranks, progress, is_length_automatic=is_length_automatic
+            recipe,
+            algorithm,
+            inputs,
+            directory.path,
+            report,
+            ranks,
+            progress,
+            is_length_automatic=is_length_automatic,
+            describe_change=partial(describe_restart, resolved, inputs, directory.path),
         )
     phases.add({"loading": phases.seconds})
     stage.phases = phases
@@ -189,9 +199,15 @@ def _build_and_train(
         notes.append("matmuls round their inputs to bfloat16 (model.matmul_precision=medium)")
     for note in notes:
         report(note)
-    with use_matmul_precision(precision), stage.toolbox or contextlib.nullcontext():
-        if not ranks.broadcast(lambda: bool(manifest)):
-            stage = raise_length_limit(stage, resolved)
+    with use_matmul_precision(precision), stage.toolbox or contextlib.nullcontext(), contextlib.ExitStack() as stack:
+        is_new = not ranks.broadcast(lambda: bool(manifest))
+        if (memory := stage.memory) is not None:
+            if is_new:
+                with memory.explain_failure(stage.recipe, stage.renderer):
+                    with phases.measure("loading"):
+                        memory.try_largest_batch(stage)
+                    stage = raise_length_limit(stage, resolved)
+            stack.enter_context(memory.explain_failure(stage.recipe, stage.renderer))
         retained = load_retained_prompts(stage)
         pending_keys = [key for key in recipe.auto if is_pending(recipe, key)]
         source = add_steering(algorithm.source(stage), stage, pending_keys)
@@ -208,9 +224,9 @@ def _build_and_train(
             check_saveable(stage.models, directory.path)
             for line in describe_disk(stage):
                 report(line)
-            write_manifest(directory, stage, algorithm, hashes, (*notes, *stage.notes), steps=source.num_steps)
-            if stage.recipe.auto != recipe.auto:
+            if stage.recipe.auto != recipe.auto:  # This comes first: a run with a manifest chooses no limits.
                 directory.write_text("recipe.yaml", replace(resolved, recipe=stage.recipe).as_yaml())
+            write_manifest(directory, stage, algorithm, hashes, (*notes, *stage.notes), steps=source.num_steps)
         trainer = Trainer(directory, stage, algorithm, source, evaluate, Callbacks(inputs.callbacks, stage), retained)
         summary = trainer.train(progress)
     if inputs.model is not None:

@@ -94,6 +94,7 @@ class Trainer:
             "patience": self._patience,
             "alarms": self._alarms,
             "movement": self._movement,
+            "recovery": stage.recovery,
             "batch_limits": models.batch_limits,
         }
         if self._scale is not None:
@@ -198,7 +199,7 @@ class Trainer:
             console,
             self._samples,
             StopRequest(directory.path, self._checkpointer),
-            BudgetNote(directory, stage.budget),
+            BudgetNote(directory, stage.budget, stage.recovery.describe),
             FastPathRecorder(directory, stage.models.fast_paths),
             self._alarms,
             *shared,

@@ -30,7 +30,7 @@ from fairlead.training.sharded_tensors import StoredTensors, get_local_shard, wr
 from fairlead.types import Progress, Ranks
 
 FORMAT_VERSION = 2
-OPTIONAL_PARTS = ("movement", "batch_limits", "retention")
+OPTIONAL_PARTS = ("movement", "batch_limits", "retention", "recovery")
 """Parts of the state that checkpoints from earlier releases do not have."""
 
 

@@ -10,8 +10,6 @@ from typing import Any, Protocol
 
 import torch
 
-from fairlead import devices
-from fairlead.devices import is_out_of_memory
 from fairlead.errors import TrainingError
 from fairlead.models.roles import Models
 from fairlead.ops.sampling import stream_key
@@ -19,6 +17,7 @@ from fairlead.training.budget import TokenBudget
 from fairlead.training.gradient import SINGLE_PROCESS, AddedPass, backward
 from fairlead.training.loss_scale import LossScale
 from fairlead.training.optim import Optimizer
+from fairlead.training.recovery import Recovery
 from fairlead.types import Observer, Pace, Pass, Progress, Ranks, Rounds, Source, TokenBatch
 
 
@@ -69,7 +68,7 @@ def run(
         source: Yields this rank's micro-batches. Everything else is the same on all ranks.
         measure: Called at step 0 and after every step. Returns held-out metrics, or nothing if no evaluation is due.
         scale: With a loss scale, a step whose gradients overflow is skipped. Without one, it raises TrainingError.
-        budget: A step that runs out of memory is retried with half of this budget.
+        budget: With a budget, a step that runs out of memory is repeated. See `Recovery`.
         stop: Called before each step. Training ends when it returns True.
     """
     started = time.monotonic() - clock.seconds
@@ -95,7 +94,12 @@ def run(
             torch.manual_seed(stream_key(seed, "dropout", clock.step, *rank_key))
             return backward(models, passes, micro_batches, ranks, step=clock.step, loss_scale=factor, added=added)
 
-        metrics = _accumulate_within_memory(accumulate, micro_batches, source, optimizer, budget, clock.step, ranks)
+        if budget is None:
+            metrics = accumulate(micro_batches)
+        else:
+            metrics = Recovery(models, budget, ranks).run(
+                accumulate, micro_batches, lambda: source.remake(), clock.step
+            )
         norm = float(optimizer.clip(factor))
         finite = math.isfinite(norm)
         if not finite and factor <= 1:
@@ -121,49 +125,3 @@ def run(
         notify(metrics | measure(clock.step))
         if stop():
             break
-
-
-def _accumulate_within_memory(
-    accumulate: Callable[[Sequence[TokenBatch]], dict[str, float]],
-    micro_batches: Sequence[TokenBatch],
-    source: Source,
-    optimizer: Optimizer,
-    budget: TokenBudget | None,
-    step: int,
-    ranks: Ranks,
-) -> dict[str, float]:
-    """Accumulate the step's gradients, retrying with smaller micro-batches if memory runs out.
-
-    Raises TrainingError if even the smallest micro-batches do not fit.
-    """
-    while True:
-        try:
-            return accumulate(micro_batches)
-        except Exception as error:
-            if budget is None or not is_out_of_memory(error):
-                raise
-            message = str(error).splitlines()[0]
-            largest = max((batch.num_tokens for batch in micro_batches), default=0)
-        if ranks.is_sharded:  # The other ranks wait inside a forward pass, and cannot be told to repeat the step.
-            raise TrainingError(
-                f"step {step}: rank {ranks.rank} ran out of memory in a pass of {largest:,} tokens: {message}",
-                hint=f"start a new run with train.micro_batch_tokens={max(1, budget.tokens // 2)} or "
-                "model.gradient_checkpointing=true; with train.shard=full, a step cannot be repeated",
-            )
-        optimizer.skip()  # Drop the gradients of the failed attempt.
-        devices.release_memory()
-        before = _count_micro_batches(micro_batches, ranks)
-        after = before
-        while after == before and budget.halve(step):
-            micro_batches = source.remake()
-            after = _count_micro_batches(micro_batches, ranks)
-        if after == before:
-            raise TrainingError(
-                f"step {step}: out of memory in a forward pass of {largest:,} tokens, which cannot be split further: "
-                f"{message}",
-                hint="set model.gradient_checkpointing=true or model.adapter=lora, or lower data.max_length",
-            )
-
-
-def _count_micro_batches(micro_batches: Sequence[TokenBatch], ranks: Ranks) -> float:
-    return ranks.sums({"batches": len(micro_batches)})["batches"]

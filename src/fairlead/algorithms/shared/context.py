@@ -5,10 +5,11 @@ from __future__ import annotations
 import math
 from array import array
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field, replace
 from itertools import groupby
 from pathlib import Path
-from typing import Any, Generic
+from typing import Any, Generic, Protocol
 
 from pydantic import BaseModel
 from typing_extensions import TypeVar
@@ -28,19 +29,32 @@ from fairlead.devices import is_out_of_memory, release_memory
 from fairlead.diagnostics.causes import FEW_STEPS
 from fairlead.diagnostics.doubts import Doubt
 from fairlead.diagnostics.remedies import RunSettings, format_settings
-from fairlead.errors import TrainingError, describe_error
+from fairlead.errors import MemoryLimitError, describe_error
 from fairlead.models.roles import Models
 from fairlead.rollout.episodes.toolbox import Toolbox
 from fairlead.rollout.rewards.functions import build_trainer_state
 from fairlead.tracking.phases import PhaseTimer
 from fairlead.training.budget import TokenBudget
 from fairlead.training.gradient import evaluate
+from fairlead.training.recovery import Recovery
 from fairlead.types import Pass, Prompt, Ranks, ShowProgress, TokenBatch, no_progress
 
 T = TypeVar("T")
 S = TypeVar("S", bound=BaseModel, default=BaseModel, covariant=True)
 MIN_LORA_LEARNING_RATE = 5e-6
 """Learning rates below this suit full fine-tuning, but barely move an adapter."""
+
+
+class RunMemory(Protocol):
+    """What a run can do with its memory plan once it is assembled. `fairlead.run.memory` implements it."""
+
+    def limit_sampling(self, stage: RunContext) -> None: ...
+
+    def apply(self, stage: RunContext) -> None: ...
+
+    def try_largest_batch(self, stage: RunContext) -> None: ...
+
+    def explain_failure(self, recipe: Recipe, renderer: Renderer) -> AbstractContextManager[None]: ...
 
 
 @dataclass(slots=True)
@@ -99,6 +113,8 @@ class RunContext(Generic[S]):
     given_splits: Mapping[str, GivenSplit] = field(default_factory=dict[str, GivenSplit])
     """The splits that the caller rendered itself."""
     phases: PhaseTimer = field(default_factory=PhaseTimer)
+    memory: RunMemory | None = None
+    """It is None if memory could not be estimated."""
 
     def get_trainer_state(self) -> Any:
         """Return the run's `transformers.TrainerState` with the present step. `Callbacks` updates its other fields."""
@@ -120,6 +136,10 @@ class RunContext(Generic[S]):
     def settings(self) -> S:
         """The algorithm's own settings."""
         return self.recipe.settings
+
+    @property
+    def recovery(self) -> Recovery:
+        return Recovery(self.models, self.budget, self.ranks)
 
     @property
     def is_evaluated(self) -> bool:
@@ -268,19 +288,25 @@ class RunContext(Generic[S]):
 
     def run_within_memory(self, activity: str, compute: Callable[[], T]) -> T:
         """Call ``compute`` on all ranks, and again with half the token budget whenever one runs out of memory."""
+        initial_tokens = self.budget.tokens
         while True:
             try:
                 with self.ranks.shared_errors():
-                    return compute()
+                    result = compute()
+                break
             except Exception as error:
                 if self.ranks.is_sharded or not is_out_of_memory(error):
                     raise
                 if not self.budget.halve(self.step()):
-                    raise TrainingError(
+                    raise MemoryLimitError(
                         f"out of memory while {activity} a single record: {describe_error(error)}",
                         hint="lower data.max_length, or set model.quantize=4bit",
                     ) from error
             release_memory()
+        if self.budget.tokens < initial_tokens and self.ranks.is_main_process:
+            notice = f"out of memory while {activity} the data: continuing with {self.recovery.describe()}"
+            self.models.batch_limits.report("training", notice)
+        return result
 
     def number_prompts(self, prompts: Sequence[Prompt]) -> list[int]:
         """Return a number for each prompt that equal prompts share. An environment makes each one its own problem."""

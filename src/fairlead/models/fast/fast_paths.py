@@ -34,7 +34,7 @@ FALLBACKS = {
     "image_embeddings": "rows with images are padded, and sampled with the model's own forward method",
     "image_features": "the vision tower runs again in every pass",
     "streaming_merge": "peft merges the whole model in memory",
-    "memory_trace": "the memory forecast is incomplete",
+    "memory_trace": "the memory forecast is a rough estimate",
 }
 """The name of each fast path, and the notice that describes its fallback."""
 

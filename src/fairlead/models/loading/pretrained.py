@@ -13,6 +13,7 @@ from typing import Any, Literal
 import torch
 
 from fairlead.config import QuantizeSection
+from fairlead.devices import is_out_of_memory
 from fairlead.errors import ModelError
 from fairlead.models.architecture import get_classifier_class, get_language_model_class, get_text_prefix, is_multimodal
 from fairlead.models.loading import quantize
@@ -91,6 +92,8 @@ def read_model(
             **options,
         )
     except Exception as error:  # Each kind of damaged checkpoint raises a different exception.
+        if is_out_of_memory(error):
+            raise
         raise make_load_error(origin, kind, error) from error
     missing = sorted([*info["missing_keys"], *(name for name, *_ in info["mismatched_keys"])])
     if not needs_head:

@@ -83,7 +83,7 @@ class Models(RoleNetworks):
     ) -> Outputs:
         """Compute the fields of `Outputs` that ``needs`` names, for the active role. For ``uniform``, see `Pass`."""
         network = self.active_network()
-        offloading = offload_except_shapes(self._shapes) if self._offload else contextlib.nullcontext()
+        offloading = offload_except_shapes(self._shapes) if self.offloads_activations else contextlib.nullcontext()
         if self.is_encoder:
             with offloading, self.autocast():
                 scores = classify(network, self.tokenizer, batch.input_ids, batch.subtree_end > 0)
@@ -230,7 +230,7 @@ class Models(RoleNetworks):
         backbone = network.get_decoder() if is_text_model else network.base_model
         last_layer = contextlib.nullcontext()
         # Gradient checkpointing recomputes the layer later, outside this context.
-        if read is not None and not self._uses_checkpointing and self.fast_paths.allows("last_layer"):
+        if read is not None and not self.uses_checkpointing and self.fast_paths.allows("last_layer"):
             last_layer = restrict_last_mlp(network, read, batch.input_ids.numel())
         frozen_layers = contextlib.nullcontext()
         if self.frozen_layers is not None and self._role != "reward":

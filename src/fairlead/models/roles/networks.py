@@ -93,7 +93,7 @@ class RoleNetworks(nn.Module):
         self._suspect_paths = ["compiled_attention", "kernels"]
         self.router_loss_coef = get_router_loss_coef(base.model.config)
         self.quantize = base.quantize
-        self._offload = offload_activations
+        self.offloads_activations = offload_activations
         self.gathered_weights: Callable[[], contextlib.AbstractContextManager[Any]] = contextlib.nullcontext
         """Gathers weights that are sharded across ranks. Everything except a forward pass with gradients needs it."""
         self.planned_responses = 0
@@ -128,7 +128,7 @@ class RoleNetworks(nn.Module):
             from fairlead.models.fast import lora_kernel  # It imports peft, which a run without adapters does not need.
 
             lora_kernel.install(self.network, self.fast_paths)
-        self._uses_checkpointing = False
+        self.uses_checkpointing = False
         if gradient_checkpointing:
             self.enable_checkpointing()
         self._is_own_reference = "reference" in roles and not (self.is_peft or self.reference)
@@ -141,16 +141,28 @@ class RoleNetworks(nn.Module):
         """For a moving reference, pairs each of its parameters with the policy's, by name."""
         self.train()
 
+    @property
+    def can_start_checkpointing(self) -> bool:
+        return not self.uses_checkpointing and self.causal.supports_gradient_checkpointing
+
+    @property
+    def can_start_offloading(self) -> bool:
+        return not self.offloads_activations and devices.has_own_memory(self.device)
+
+    def enable_offloading(self) -> None:
+        self.offloads_activations = True
+        self._shapes = collect_weight_shapes(self.parameters())
+
     def enable_checkpointing(self) -> None:
-        if not self._uses_checkpointing:
-            self._uses_checkpointing = True
+        if not self.uses_checkpointing:
+            self.uses_checkpointing = True
             for network in {id(network): network for network, _ in self._by_role.values()}.values():
                 role_layout.recompute_activations(network)
 
     def disable_checkpointing(self) -> None:
         """Undo `enable_checkpointing` in the main network. transformers 5.20 renamed the method that does this."""
-        if self._uses_checkpointing:
-            self._uses_checkpointing = False
+        if self.uses_checkpointing:
+            self.uses_checkpointing = False
             causal = self.causal
             (getattr(causal, "activation_checkpointing_disable", None) or causal.gradient_checkpointing_disable)()
 
@@ -284,7 +296,7 @@ class RoleNetworks(nn.Module):
         """Refresh the cached parameter lists. Call this after parameters have been replaced, as FSDP does."""
         self.trainable = {name: p for name, p in self.named_parameters() if p.requires_grad}
         self._requires_grad = [(p, p.requires_grad) for p in self.network.parameters()] if self.is_peft else []
-        self._shapes = collect_weight_shapes(self.parameters()) if self._offload else set[tuple[int, ...]]()
+        self._shapes = collect_weight_shapes(self.parameters()) if self.offloads_activations else set[tuple[int, ...]]()
         self._initial_writes = self._count_writes()
 
     def _count_writes(self) -> int:

@@ -1,0 +1,69 @@
+"""Tells the user how to start a run again with further settings, in the way in which they started it."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from fairlead import system
+from fairlead.config.files import parse_override
+from fairlead.config.resolve import RECIPES, ResolvedRecipe
+from fairlead.errors import ConfigError
+from fairlead.run.data import PythonInputs
+from fairlead.run.resolve import find_free_name
+
+TRL_EQUIVALENTS = {
+    "model.adapter": 'peft_config=LoraConfig(target_modules="all-linear")',
+    "optim.name": 'optim="adamw_8bit"',
+    "data.max_length": "max_length={}",
+    "max_new_tokens": "max_completion_length={}",
+    "engine": "use_vllm=False",
+    "train.shard": "fsdp=None",
+}
+LOAD_IN_4_BITS = (
+    'load the model with quantization_config=BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4")'
+)
+
+
+def describe_restart(resolved: ResolvedRecipe, inputs: PythonInputs, folder: Path, settings: Sequence[str]) -> str:
+    """Return the end of a hint: the whole command or, for a run on Python objects, what to change in the call."""
+    changes = dict(map(parse_override, settings))
+    actions: list[str] = []
+    if inputs.model is not None and changes.pop("model.quantize", None):
+        actions.append(LOAD_IN_4_BITS)
+    if inputs.splits:
+        return ":\n  " + ", and ".join([*actions, *_describe_for_trl(resolved.section, changes)])
+    if (folder / "manifest.json").is_file():  # The failed run may keep its folder, which other settings cannot use.
+        changes["run.name"] = find_free_name(folder)
+    overrides = {key: value for key, value in resolved.overrides.items() if key not in changes} | changes
+    source = Path(resolved.origins.get("algorithm", "").rpartition(":")[0])
+    objects = (inputs.model, inputs.tokenizer, inputs.data, inputs.eval_data, *inputs.objects.values())
+    if any(each is not None for each in objects) or not source.is_file():
+        if changes:
+            actions.append(f"add {changes} to the settings")
+        return ":\n  " + ", and ".join(actions)
+    name = source.relative_to(RECIPES).with_suffix("").as_posix() if source.is_relative_to(RECIPES) else str(source)
+    arguments = [name, *(f"{key}={_format_value(value)}" for key, value in overrides.items())]
+    return f":\n  fairlead train {' '.join(map(system.quote, arguments))}"
+
+
+def _describe_for_trl(section: str, changes: dict[str, Any]) -> list[str]:
+    actions: list[str] = []
+    if new_tokens := changes.get(f"{section}.max_new_tokens"):  # TRL's online trainers have no limit for prompts.
+        actions.append(f"remove prompts of more than {changes.pop('data.max_length') - new_tokens} tokens")
+    for key, value in changes.items():
+        equivalent = TRL_EQUIVALENTS.get(key.removeprefix(f"{section}."))
+        actions.append(f"pass {equivalent.format(value)}" if equivalent else f"set {key}={value} in fairlead_settings")
+    return actions
+
+
+def _format_value(value: Any) -> str:
+    """Write a value so that the command line reads it back unchanged."""
+    if isinstance(value, str):
+        with suppress(ConfigError):
+            if parse_override(f"key={value}")[1] == value:
+                return value
+    return json.dumps(value, ensure_ascii=False)

@@ -1,0 +1,53 @@
+"""Derives `data.max_length` for a new run of a generic recipe from its records and the model's context."""
+
+from __future__ import annotations
+
+import math
+import random
+from collections.abc import Sequence
+from typing import Any
+
+from fairlead.config import Recipe
+from fairlead.config.automatic import replace_chosen
+from fairlead.run.rendering import build_renderer
+from fairlead.types import Prompt, Text
+
+SAMPLE_SIZE = 1000
+COVERED_SHARE = 0.995
+"""The share of the records that fit whole. The few longest would otherwise determine the memory of every run."""
+LENGTH_MULTIPLE = 128
+UNLIMITED = 2**30
+
+
+def list_length_limits(
+    recipe: Recipe, tokenizer: Any, template: str, records: Sequence[Any], context_length: int | None
+) -> list[Recipe]:
+    """Return the recipe with the limit that the records need, followed by ever lower ones in case memory is short.
+
+    No limit is below the recipe's own. That would save nothing, and leave the response check less room.
+    """
+    if isinstance(records[0], Text):  # Plain text is split into rows, so none of it is lost.
+        return [recipe]
+    new_tokens = recipe.common.max_new_tokens or 0
+    unlimited = build_renderer(_with_limit(recipe, UNLIMITED), tokenizer, template)
+    indices = random.Random(0).sample(range(len(records)), min(SAMPLE_SIZE, len(records)))
+    sample = [records[index] for index in sorted(indices)]
+    if isinstance(sample[0], Prompt):
+        lengths = [min(len(ids), unlimited.max_prompt_length) for ids in unlimited.prompt_ids(sample)]
+    else:
+        lengths = [tree.length for tree in unlimited.limited(sample)[0]] or [0]
+    needed = sorted(lengths)[math.ceil(COVERED_SHARE * len(lengths)) - 1]
+    own_room = recipe.data.max_length - new_tokens
+    if needed <= own_room:
+        return [recipe]
+    highest = min(context_length or UNLIMITED, unlimited.max_length) - new_tokens
+    room = min(highest, math.ceil(needed / LENGTH_MULTIPLE) * LENGTH_MULTIPLE)
+    limits: list[Recipe] = []
+    while room > max(own_room, 0):
+        limits.append(_with_limit(recipe, room + new_tokens))
+        room = room * 3 // 4 // LENGTH_MULTIPLE * LENGTH_MULTIPLE
+    return limits if limits and own_room < 1 else [*limits, recipe]
+
+
+def _with_limit(recipe: Recipe, length: int) -> Recipe:
+    return replace_chosen(recipe, {"data.max_length": length})
