@@ -47,6 +47,15 @@ def get_half_dtype(device: torch.device) -> torch.dtype | None:
     return torch.float16 if devices.has_only_fast_fp16(device) else None
 
 
+def get_compute_dtype(tensor: torch.Tensor) -> torch.dtype:
+    """Return the dtype in which a matmul would read ``tensor`` right now, which autocast may narrow."""
+    kind = tensor.device.type
+    is_cast = (
+        tensor.dtype == torch.float32 and torch.amp.is_autocast_available(kind) and torch.is_autocast_enabled(kind)
+    )
+    return torch.get_autocast_dtype(kind) if is_cast else tensor.dtype
+
+
 def tries_float16(section: ModelSection, device: torch.device) -> bool:
     return section.dtype == "auto" and get_half_dtype(device) == torch.float16
 

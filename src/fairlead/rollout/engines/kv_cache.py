@@ -9,6 +9,8 @@ import torch
 from torch import Tensor
 from transformers.cache_utils import Cache, DynamicCache, DynamicLayer
 
+from fairlead.models.precision import get_compute_dtype
+
 Place = Callable[[Tensor], Tensor]
 """Maps the keys or values of the prompts to those of the rows [rows, heads, width, D], padded on the left."""
 
@@ -39,7 +41,8 @@ class PreallocatedLayer(DynamicLayer):
 
     def update(self, key_states: Tensor, value_states: Tensor, *_: Any, **__: Any) -> tuple[Tensor, Tensor]:
         # Under autocast, rotary embeddings widen the keys. Attention would then cast the whole cache for every token.
-        new_states = (key_states.to(value_states.dtype), value_states)
+        dtype = get_compute_dtype(value_states)
+        new_states = (key_states.to(dtype), value_states.to(dtype))
         if not self._store:  # This is the pass over the prompts, which attend only to themselves.
             for states in map(self._place, new_states):
                 rows, heads, width, size = states.shape
@@ -83,10 +86,11 @@ class PreallocatedCache(Cache):
 
 
 class _OwnCache(DynamicCache):
-    """The model's own cache layers, with the keys cast to the dtype of the values."""
+    """The model's own cache layers, with keys and values in the dtype in which attention reads them."""
 
     def update(self, key_states: Tensor, value_states: Tensor, *args: Any, **kwargs: Any) -> tuple[Tensor, Tensor]:
-        return super().update(key_states.to(value_states.dtype), value_states, *args, **kwargs)
+        dtype = get_compute_dtype(value_states)
+        return super().update(key_states.to(dtype), value_states.to(dtype), *args, **kwargs)
 
     def batch_select_indices(self, indices: Tensor) -> None:
         self.reorder_cache(cast(Any, indices))  # The layers of hybrid models implement only this method.

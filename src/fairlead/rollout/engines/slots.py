@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from fairlead.models.fast.attention import decode
+from fairlead.models.precision import get_compute_dtype
 
 BAND = 8
 """On a CPU, attention is bound by reading keys, so each band of this many slots reads only up to its longest row."""
@@ -47,7 +48,9 @@ class SlotCache:
         """Store the keys and values [rows, key heads, T, D] of prompts in the first slots."""
         rows, heads, length, size = values.shape
         if self._states is None:
-            self._states = values.new_empty(self._num_layers, 2, self.num_slots, heads, self.capacity, size)
+            # Despite autocast, the quantised layers of a float32 model return float32.
+            shape = (self._num_layers, 2, self.num_slots, heads, self.capacity, size)
+            self._states = values.new_empty(shape, dtype=get_compute_dtype(values))
         self.clear_up_to(length)
         self._states[layer, 0, :rows, :, :length] = keys
         self._states[layer, 1, :rows, :, :length] = values
@@ -162,7 +165,7 @@ class DecodingStep:
         """Return the attention output [R, heads, 1, D] for the new tokens."""
         keys, values = self._states[layer].unbind()
         size = keys.shape[-1]
-        for cached, new in ((keys, key), (values, value)):
+        for cached, new in ((keys, key.to(keys.dtype)), (values, value.to(values.dtype))):
             if cached.device.type in SLOW_INDEX_COPY:
                 cached.view(-1, size)[self._places] = new.reshape(-1, size)
             else:
