@@ -9,22 +9,29 @@ from typing import Any
 import torch
 from transformers import AutoConfig, AutoTokenizer
 
-from fairlead.errors import ConfigError
+from fairlead import devices
+from fairlead.errors import ConfigError, MemoryLimitError, describe_error
 from fairlead.images.processor import unwrap_processor
 from fairlead.models.architecture import get_classifier_class, get_language_model_class
+from fairlead.models.loading import fp8
+from fairlead.models.loading.quantize import get_stored_quantisation
 from fairlead.rollout.rewards.loaded import LoadedReward
 from fairlead.types import Rollout
 
 
-def load_model(model: Any, args: Any, *, is_reward: bool, quantization_config: Any = None) -> Any:
+def load_model(
+    model: Any, args: Any, *, is_reward: bool, quantization_config: Any = None, on_device: bool = True
+) -> Any:
     """Load a model from its path or Hub ID. An adapter is loaded with its base, so that training continues it."""
     if not isinstance(model, str | os.PathLike):
         if quantization_config is not None:
             raise ConfigError("quantization_config cannot be applied to a loaded model", hint="pass the model's name")
         return model
-    from peft import AutoPeftModelForCausalLM, AutoPeftModelForSequenceClassification
-
     options: dict[str, Any] = {"dtype": torch.float32}
+    is_sharded = args.fsdp or (args.fairlead_settings or {}).get("train.shard") == "full"
+    name = "cpu" if args.use_cpu else (args.fairlead_settings or {}).get("model.device", "auto")
+    if on_device and not is_sharded and devices.has_own_memory(device := devices.pick_device(name)):
+        options["device_map"] = {"": device}  # Otherwise the whole model would pass through the host's memory.
     options |= args.model_init_kwargs or {}
     if options.pop("trust_remote_code", False):
         raise ConfigError(
@@ -35,13 +42,36 @@ def load_model(model: Any, args: Any, *, is_reward: bool, quantization_config: A
         options["quantization_config"] = quantization_config
     if is_reward:
         options["num_labels"] = 1
+    try:
+        return _read_model(os.fspath(model), options, is_reward=is_reward)
+    except RuntimeError as error:
+        if not devices.is_out_of_memory(error):
+            raise
+        raise MemoryLimitError(
+            f"out of memory while loading {model} in {options['dtype']}: {describe_error(error)}",
+            hint='as in TRL, the default is float32; with a peft_config, set model_init_kwargs={"dtype": "auto"}, or '
+            "pass quantization_config=BitsAndBytesConfig(load_in_4bit=True)",
+        ) from error
+
+
+def _read_model(model: str, options: dict[str, Any], *, is_reward: bool) -> Any:
+    from peft import AutoPeftModelForCausalLM, AutoPeftModelForSequenceClassification
+
     if (Path(model) / "adapter_config.json").is_file():
         peft_class = AutoPeftModelForSequenceClassification if is_reward else AutoPeftModelForCausalLM
-        return peft_class.from_pretrained(os.fspath(model), is_trainable=True, trust_remote_code=False, **options)
+        return peft_class.from_pretrained(model, is_trainable=True, trust_remote_code=False, **options)
     location = {name: options[name] for name in ("revision", "token", "subfolder", "cache_dir") if name in options}
-    config = AutoConfig.from_pretrained(os.fspath(model), trust_remote_code=False, **location)
+    config = AutoConfig.from_pretrained(model, trust_remote_code=False, **location)
     model_class = get_classifier_class(config) if is_reward else get_language_model_class(config)
-    return model_class.from_pretrained(os.fspath(model), trust_remote_code=False, **options)
+    stored = get_stored_quantisation(config)
+    if stored is None or not fp8.is_fp8(stored) or "subfolder" in location:
+        return model_class.from_pretrained(model, trust_remote_code=False, **options)
+    dtype = options["dtype"] if isinstance(options["dtype"], torch.dtype) else config.dtype or torch.float32
+    is_quantised = getattr(options.get("quantization_config"), "quant_method", None) == "bitsandbytes"
+    source, further = fp8.prepare_loading(model, stored, dtype, is_quantised_again=is_quantised, **location)
+    loaded = model_class.from_pretrained(source, trust_remote_code=False, **options | further)
+    fp8.finish_loading(loaded, model)
+    return loaded
 
 
 def load_tokenizer(tokenizer: Any, origin: Any, args: Any) -> Any:

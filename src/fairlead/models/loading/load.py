@@ -19,7 +19,7 @@ from fairlead.models.fast.checks import install_fast_paths
 from fairlead.models.fast.device_checks import check_float16
 from fairlead.models.fast.fast_paths import FastPaths
 from fairlead.models.heads import RewardHeads
-from fairlead.models.loading import quantize
+from fairlead.models.loading import fp8, quantize
 from fairlead.models.loading.folders import (
     find_base,
     is_adapter,
@@ -163,8 +163,9 @@ def load_base(
             release_memory()
             model = read(dtype := torch.float32)
     base = prepare_model(model, tokenizer, template, device, added=section.add_tokens, seed=seed)
-    if quantize.is_mxfp4(config):
-        base = replace(base, notes=(*base.notes, f"the MXFP4 weights were dequantised to {str(dtype)[6:]}"))
+    if quantize.is_mxfp4(config) or fp8.is_fp8(quantize.get_stored_quantisation(config)):
+        kind = "MXFP4" if quantize.is_mxfp4(config) else "FP8"
+        base = replace(base, notes=(*base.notes, f"the {kind} weights were dequantised to {str(dtype)[6:]}"))
     if role == "reward":
         is_kept, notes = describe_head(chain[0], reward_heads)
         score = read_score(chain[0]) if is_kept and not is_encoder(config) else None

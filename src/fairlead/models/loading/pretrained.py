@@ -16,7 +16,7 @@ from fairlead.config import QuantizeSection
 from fairlead.devices import is_out_of_memory
 from fairlead.errors import ModelError
 from fairlead.models.architecture import get_classifier_class, get_language_model_class, get_text_prefix, is_multimodal
-from fairlead.models.loading import quantize
+from fairlead.models.loading import fp8, quantize
 from fairlead.models.loading.weights_hash import find_weights_folder
 from fairlead.models.precision import get_half_dtype
 
@@ -61,7 +61,13 @@ def read_model(
     config = read_config(origin, kind)
     stored = quantize.get_stored_quantisation(config)
     options = dict[str, Any](overrides)
-    if quantize.is_mxfp4(config):
+    source = origin
+    is_fp8 = fp8.is_fp8(stored)
+    if stored is not None and is_fp8:
+        source, further = fp8.prepare_loading(origin, stored, dtype, is_quantised_again=section is not None)
+        options |= further
+        stored = None
+    elif quantize.is_mxfp4(config):
         if section is not None:
             raise ModelError(f"{origin} is stored in MXFP4 and cannot be quantised again", hint="remove model.quantize")
         from transformers.utils.quantization_config import Mxfp4Config
@@ -83,7 +89,7 @@ def read_model(
         model, info = _load(
             loader,
             not needs_head,
-            origin,
+            source,
             dtype=dtype,
             device_map={"": device},
             output_loading_info=True,
@@ -100,6 +106,8 @@ def read_model(
         missing = [name for name in missing if name.startswith(f"{model.base_model_prefix}.") and "pooler" not in name]
     if missing:
         raise _make_incomplete_error(origin, kind, missing)
+    if is_fp8:
+        fp8.finish_loading(model, origin)
     if section is not None and stored is not None:
         quantize.set_compute_dtype(model, quantize.compute_dtype(section, device))
     elif section is not None and device.type == "cpu":

@@ -11,6 +11,7 @@ from torch import Tensor, nn
 
 from fairlead.config import QuantizeSection
 from fairlead.errors import ConfigError, ModelError
+from fairlead.models.loading.fp8 import is_fp8
 from fairlead.models.precision import has_fast_bf16
 
 CLASSES = ("Linear8bitLt", "Linear4bit")
@@ -54,7 +55,7 @@ def get_stored_quantisation(config: Any) -> Mapping[str, Any] | None:
 
 def require_known_format(origin: str, stored: Mapping[str, Any] | None) -> None:
     """Raise ModelError for a checkpoint whose quantisation format Fairlead cannot train on."""
-    if stored is not None and stored.get("quant_method") not in ("bitsandbytes", "mxfp4"):
+    if stored is not None and stored.get("quant_method") not in ("bitsandbytes", "mxfp4") and not is_fp8(stored):
         raise ModelError(
             f"{origin} is quantised with {stored.get('quant_method', 'an unknown method')}, which is not supported",
             hint="use the unquantised model with model.quantize=4bit or 8bit",
