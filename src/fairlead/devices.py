@@ -132,6 +132,16 @@ def has_only_fast_fp16(device: torch.device) -> bool:
     return device.type == "cuda" and torch.cuda.is_available() and torch.cuda.get_device_capability(device)[0] == 7
 
 
+def loops_over_groups(device: torch.device) -> bool:
+    """Return whether torch's grouped matmul waits for the device and then launches one kernel per group.
+
+    It has a kernel of its own only for the data-centre GPUs from Hopper on.
+    """
+    if device.type == "cuda":
+        return torch.cuda.get_device_capability(device)[0] not in (9, 10)
+    return is_accelerator(device)
+
+
 def get_float64_device(device: torch.device) -> torch.device:
     """Return where float64 arithmetic is done for a device. Apple's GPU has none."""
     return device if device.type == "cuda" else CPU

@@ -269,7 +269,7 @@ def test_fragmentation_overhead_is_added_only_for_the_glibc_allocator(
 
 def test_allocator_advice_appears_only_when_memory_is_tight() -> None:
     recipe = resolve({"algorithm": "sft", "model": {"path": "opt-1.3b", "adapter": {}, "device": "cpu"}}).recipe
-    planned = replace(plan_run(recipe, find("sft"), build_models), reuses_freed=False)
+    planned = replace(plan_run(recipe, find("sft"), build_models, available=(10**12, 10**12)), reuses_freed=False)
     assert planned.most - planned.worst > 10**9
 
     def extra_lines(free: float) -> list[str]:

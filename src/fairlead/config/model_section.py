@@ -50,6 +50,7 @@ class AdapterSection(Section):
     target_modules: tuple[str, ...] | str = "all-linear"
     """The linear layers to adapt: `all-linear` (all except the output layer), `attention`, `mlp`, a list of module
     names such as `[q_proj, v_proj]`, or `re:` followed by a regular expression that matches full module names.
+    As in peft, `gate_proj`, `up_proj` and `down_proj` also name the fused experts of a mixture.
     """
     target_parameters: tuple[str, ...] | Literal["experts"] = ()
     """Weights outside linear layers to adapt too: `experts` for all fused experts of a mixture, or a list of names

@@ -15,9 +15,8 @@ from fairlead.data.sources import Dropped, Row
 from fairlead.errors import ConfigError
 from fairlead.evaluation.responses import EvaluatedRun
 from fairlead.run.build import PythonInputs
-from fairlead.run.data import load_splits
+from fairlead.run.data import follow_manifest, load_splits
 from fairlead.run.manifest import get_revisions
-from fairlead.run.starting_model import LOADER_VERSION
 from fairlead.tracking.results import resolve_recipe_path
 from fairlead.types import Demonstration, Preference, Prompt, Record, Text
 
@@ -88,10 +87,9 @@ def load_held_out(runs: Sequence[EvaluatedRun]) -> HeldOut:
             inputs = PythonInputs(  # Read the data exactly as the run did, so that the same records are held out.
                 objects={"environment_factory": None} if has_environment else {},
                 revisions=get_revisions(manifest.get("inputs") or {}),
-                audits_labels=manifest.get("loader_version", 1) >= LOADER_VERSION,
             )
             kind = find(recipe.algorithm).record(recipe.settings)
-            if records := list(load_splits(recipe, kind, inputs)[2]):
+            if records := list(load_splits(recipe, kind, follow_manifest(inputs, manifest))[2]):
                 return HeldOut(run.name, records, bool(has_environment))
     names = ", ".join(run.name for run in runs)
     raise ConfigError(

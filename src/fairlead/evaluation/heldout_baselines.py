@@ -18,7 +18,7 @@ from fairlead.evaluation.responses import EvaluatedRun
 from fairlead.evaluation.reward_quality import pair_margins
 from fairlead.rollout.rewards import open_model
 from fairlead.run.build import PythonInputs
-from fairlead.run.data import load_data
+from fairlead.run.data import follow_manifest, load_data
 from fairlead.tracking import RunDirectory
 from fairlead.types import Preference, Prompt
 
@@ -37,7 +37,8 @@ def compare_with_baselines(run: str | Path, *, out: str | Path, seed: int = 0) -
     recipe = opened.recipe
     if not opened.is_run or opened.role != "reward" or find(recipe.algorithm).record(recipe.settings) is not Preference:
         raise ConfigError(f"{run} is not a reward run that was trained on pairs", hint="pass a `train: reward` stage")
-    train, heldout, _ = load_data(recipe, Preference, PythonInputs())
+    inputs = follow_manifest(PythonInputs(), opened.directory.read_json("manifest.json"))
+    train, heldout, _ = load_data(recipe, Preference, inputs)
     if not heldout:
         raise ConfigError(f"{run} has no held-out pairs", hint="set data.eval_fraction or data.eval_path in that stage")
     train = _drop_long_prompts(train, opened)

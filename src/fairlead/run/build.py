@@ -27,13 +27,14 @@ from fairlead.memory.plan import Plan
 from fairlead.memory.show import forecast
 from fairlead.models.architecture import get_max_positions
 from fairlead.models.fast.fast_paths import FastPaths
+from fairlead.models.lora.targets import exclude_expert_names
 from fairlead.models.precision import describe_precision_risks
 from fairlead.models.roles import Models
 from fairlead.monitoring.safeguards import Safeguards, has_safeguards
 from fairlead.rollout.rewards.settings import has_learned_reward
 from fairlead.run import images
 from fairlead.run.automatic import count_rows, describe_choices
-from fairlead.run.data import PythonInputs, load_splits
+from fairlead.run.data import PythonInputs, began_before, follow_manifest, load_splits
 from fairlead.run.data_length import list_length_limits
 from fairlead.run.defaults import BASE_WIDTH, balance_labels, choose_settings
 from fairlead.run.memory import MemoryPlanner
@@ -46,7 +47,7 @@ from fairlead.run.rendering import (
     warn_of_unread_arguments,
 )
 from fairlead.run.roles import build_models
-from fairlead.run.starting_model import LOADER_VERSION, check_attention, choose_device, handle_untrained_end, load_start
+from fairlead.run.starting_model import check_attention, choose_device, handle_untrained_end, load_start
 from fairlead.run.tokenizer import iter_tokenizer_texts, load_run_tokenizer
 from fairlead.tracking.progress import redirect_transformers_bars
 from fairlead.training.budget import TokenBudget
@@ -68,7 +69,7 @@ class _Setup:
 
     @property
     def predates_checks(self) -> bool:
-        return bool(self.manifest) and self.manifest.get("loader_version", 1) < LOADER_VERSION
+        return began_before(self.manifest, 2)
 
 
 def assemble(
@@ -101,9 +102,7 @@ def assemble(
     ranks = ranks or Ranks()
     setup = _Setup(algorithm, given, manifest, role, ranks, say, progress, folder)
     with progress("preparing data"):
-        recipe, records, heldout, counts = load_splits(
-            recipe, record, replace(given, audits_labels=not setup.predates_checks), progress
-        )
+        recipe, records, heldout, counts = load_splits(recipe, record, follow_manifest(given, manifest), progress)
         tokenizer, trained = load_run_tokenizer(recipe, given, iter_tokenizer_texts(records), role)
     first_image = next((count.first_image for count in counts.values() if count.first_image), "")
     digests = images.list_images(chain(records, heldout)) if first_image or given.splits else []
@@ -243,6 +242,9 @@ def _load_models(
         trained_recipe, end_notes = handle_untrained_end(recipe, base, renderer)
         if end_notes:
             renderer = build_renderer(recipe, renderer.tokenizer, template)
+    if began_before(setup.manifest, 3) and (adapter := trained_recipe.model.adapter) is not None:
+        section = trained_recipe.model.model_copy(update={"adapter": exclude_expert_names(base.model, adapter)})
+        trained_recipe = trained_recipe.model_copy(update={"model": section})
     limit = get_max_positions(base.model.config)
     if limit is not None and renderer.max_length > limit:
         raise ConfigError(

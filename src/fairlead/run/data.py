@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
@@ -40,6 +40,8 @@ class PythonInputs:
     """For each data set that can change under its name, the revision that the run started with."""
     audits_labels: bool = True
     """False for a run that began before labels were audited."""
+    reduces_images: bool = True
+    """False for a run that began before large images were reduced."""
     callbacks: Sequence[Any] = ()
     model_sha256: str | None = None
     """The hash of `model` before an interrupted call changed it."""
@@ -49,6 +51,16 @@ class PythonInputs:
     """A `StartAdapter` to continue on `model`."""
     splits: Mapping[str, GivenSplit] = field(default_factory=dict[str, GivenSplit])
     """The splits `train` and `eval`, if they have been read already. They replace `data` and `eval_data`."""
+
+
+def began_before(manifest: Mapping[str, Any], loader_version: int) -> bool:
+    """Return whether a run predates a value of `starting_model.LOADER_VERSION`. A new run has an empty manifest."""
+    return bool(manifest) and manifest.get("loader_version", 1) < loader_version
+
+
+def follow_manifest(inputs: PythonInputs, manifest: Mapping[str, Any]) -> PythonInputs:
+    """Return inputs with which the data are read as the run first read them, so that the same records are held out."""
+    return replace(inputs, audits_labels=not began_before(manifest, 2), reduces_images=not began_before(manifest, 3))
 
 
 def load_data(

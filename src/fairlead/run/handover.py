@@ -14,8 +14,8 @@ from torch import Tensor
 
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.models.fast import kernels
-from fairlead.models.lora.adapters import PEFT_DEPRECATION, remove_adapters, save_adapter
-from fairlead.models.lora.plain_peft import hide_bitsandbytes
+from fairlead.models.lora.adapters import remove_adapters, save_adapter
+from fairlead.models.lora.plain_peft import hide_bitsandbytes, hide_spurious_warnings
 from fairlead.models.roles import Models
 from fairlead.models.saving.reward_tokenizer import configure_for_classifier
 from fairlead.models.saving.save import build_classifier, list_end_tokens, replace_template
@@ -65,9 +65,8 @@ def _reload_adapter(models: Models, score: Tensor | None, inputs: PythonInputs) 
 
     wrapper = inputs.peft_model
     name = "default" if wrapper is None else wrapper.active_adapter
-    with TemporaryDirectory() as folder, warnings.catch_warnings():
+    with TemporaryDirectory() as folder, hide_spurious_warnings():
         warnings.filterwarnings("ignore", module=r"peft\.")  # The run has reported on this adapter already.
-        warnings.filterwarnings("ignore", PEFT_DEPRECATION, FutureWarning)
         save_adapter(models.network, models.main, Path(folder), score=score)
         remove_adapters(models.network)
         model = PeftModel.from_pretrained(_attach_head(models, score), folder, name, is_trainable=True)

@@ -25,10 +25,13 @@ from fairlead.models.loading.load import Base, ShardTarget, load_base, prepare
 from fairlead.models.precision import tries_float16
 from fairlead.models.roles import Models
 
-LOADER_VERSION = 2
-"""Stored in the manifest. Runs of version 1 resume as they began: they load only the text model of some multimodal
-checkpoints, do not use float16, have no router loss, keep an untrained end token, and train a reward model on
-truncated responses without an end token."""
+LOADER_VERSION = 3
+"""Stored in the manifest, so that runs resume as they began.
+
+Version 1 loads only the text model of some multimodal checkpoints, does not use float16, has no router loss, keeps an
+untrained end token, and trains a reward model on truncated responses without an end token. Up to version 2,
+`target_modules` never names fused experts, and images keep their full size.
+"""
 SAME_ROW = 0.03
 """Rows of the output head count as equal if their distance is below this share of the median distance."""
 

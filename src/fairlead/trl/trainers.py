@@ -6,7 +6,6 @@ import itertools
 import json
 import re
 import shutil
-import warnings
 from collections.abc import Mapping
 from dataclasses import fields, replace
 from pathlib import Path
@@ -25,7 +24,7 @@ from fairlead.diagnostics.wording import format_verdict
 from fairlead.errors import ConfigError, RunError
 from fairlead.files import atomic_write
 from fairlead.models.architecture import get_text_prefix, is_multimodal
-from fairlead.models.lora.adapters import PEFT_DEPRECATION
+from fairlead.models.lora.plain_peft import hide_spurious_warnings
 from fairlead.models.saving.push import push
 from fairlead.models.saving.save import copy_processor_files
 from fairlead.run.fork import rewind
@@ -124,8 +123,7 @@ class Trainer:
         if is_multimodal(self.model.config) and config.exclude_modules is None:
             messages.log("the adapter is added only to the text model, because the vision tower stays frozen")
             config = replace(config, exclude_modules=f"(?!{re.escape(get_text_prefix(self.model))}|lm_head).*")
-        with warnings.catch_warnings():
-            warnings.filterwarnings("ignore", PEFT_DEPRECATION, FutureWarning)
+        with hide_spurious_warnings():
             self.model = get_peft_model(self.model, config)
 
     def add_callback(self, callback: Any) -> None:
@@ -305,7 +303,7 @@ class ReferenceTrainer(Trainer):
     def __init__(self, model: Any, ref_model: Any = None, *args: Any, **kwargs: Any) -> None:
         super().__init__(model, *args, **kwargs)
         if ref_model is not None:
-            require_same_weights(self.model, load_model(ref_model, self.args, is_reward=False))
+            require_same_weights(self.model, load_model(ref_model, self.args, is_reward=False, on_device=False))
 
 
 class DPOTrainer(ReferenceTrainer):

@@ -22,13 +22,17 @@ from fairlead.config import AdapterSection
 from fairlead.errors import ModelError
 from fairlead.models.architecture import get_language_model_class, get_text_prefix, is_encoder, list_classifier_modules
 from fairlead.models.loading.weights_hash import weights_sha256
-from fairlead.models.lora.plain_peft import hide_bitsandbytes
+from fairlead.models.lora.plain_peft import hide_bitsandbytes, hide_spurious_warnings
 from fairlead.models.lora.targets import (
+    FUSED_PARTS,
+    FUSED_PROJECTION,
     find_modules_to_save,
+    find_named_experts,
     find_target_modules,
     find_target_parameters,
     get_embeddings,
     is_tied,
+    split_fused_name,
 )
 
 SCORE = "base_model.model.score.weight"
@@ -44,9 +48,6 @@ UNSUPPORTED_OPTIONS = (
     "alora_invocation_tokens",
     "arrow_config",
 )
-
-PEFT_DEPRECATION = "`is_gradient_checkpointing` is deprecated"
-"""peft reads this property of a model, which the user can do nothing about."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,10 +98,9 @@ def add_adapters(model: Any, wanted: Mapping[str, Adapter], dtype: torch.dtype) 
         )
     has_tied_head = is_tied(model)
     first, *others = wanted
-    with warnings.catch_warnings():
+    with hide_spurious_warnings():
         # peft ties the embeddings of only one adapter, so all of them are tied below.
         warnings.filterwarnings("ignore", "Model has `tie_word_embeddings=True`")
-        warnings.filterwarnings("ignore", PEFT_DEPRECATION, FutureWarning)
         wrapped = get_peft_model(model, configs[first], adapter_name=first, autocast_adapter_dtype=False)
         for name in others:
             wrapped.add_adapter(name, configs[name], autocast_adapter_dtype=False)
@@ -112,7 +112,7 @@ def add_adapters(model: Any, wanted: Mapping[str, Adapter], dtype: torch.dtype) 
         for parameter in get_adapter_parameters(wrapped, name).values():
             parameter.data = parameter.data.to(dtype)
             parameter.requires_grad_(adapter.trained)
-        if adapter.settings.target_parameters and adapter.settings.dropout:  # peft allows it only on linear layers.
+        if configs[name].target_parameters and adapter.settings.dropout:  # peft allows it only on linear layers.
             for module in wrapped.modules():
                 if name in getattr(module, "lora_dropout", ()) and not hasattr(module, "parameter_name"):
                     module.lora_dropout[name] = nn.Dropout(adapter.settings.dropout)
@@ -164,6 +164,8 @@ def _build_lora_config(model: Any, section: AdapterSection) -> Any:
     from peft import LoraConfig
 
     target_names = find_target_modules(model, section)
+    parameter_names = find_target_parameters(model, section)
+    names_both_halves = any(name.endswith(FUSED_PROJECTION) for name in find_named_experts(model, section))
     modules_to_save = [*find_modules_to_save(model, section), *list_classifier_modules(model)]
     task_type = None
     if is_encoder(model.config):
@@ -173,16 +175,28 @@ def _build_lora_config(model: Any, section: AdapterSection) -> Any:
     return LoraConfig(
         r=section.rank,
         lora_alpha=section.alpha,  # pyright: ignore[reportArgumentType]  # It is only a scale, so a float works.
-        lora_dropout=0.0 if section.target_parameters else section.dropout,
+        lora_dropout=0.0 if parameter_names else section.dropout,
         use_rslora=section.method == "rslora",
         use_dora=section.method == "dora",
         target_modules=target_names,
-        target_parameters=find_target_parameters(model, section) or None,
+        target_parameters=parameter_names or None,
+        **(_build_fused_patterns(section.rank, section.alpha) if names_both_halves else {}),
         modules_to_save=modules_to_save or None,
         fan_in_fan_out=any(type(model.get_submodule(name)).__name__ == "Conv1D" for name in target_names),
         bias="none",
         task_type=task_type,
     )
+
+
+def _build_fused_patterns(rank: int, alpha: float) -> dict[str, Any]:
+    """Return peft's options for a fused weight that takes the place of two adapted layers, and gets both ranks."""
+    pattern = rf".*\.{FUSED_PROJECTION}"
+    return {"rank_pattern": {pattern: len(FUSED_PARTS) * rank}, "alpha_pattern": {pattern: len(FUSED_PARTS) * alpha}}
+
+
+def _has_fused_patterns(config: Mapping[str, Any]) -> bool:
+    is_fused = any(name.endswith(FUSED_PROJECTION) for name in config.get("target_parameters") or ())
+    return is_fused and _build_fused_patterns(config["r"], config["lora_alpha"]).items() <= config.items()
 
 
 def _cast_around_saved_modules(wrapped: Any, dtype: torch.dtype) -> None:
@@ -267,6 +281,8 @@ def _list_unsupported(config: Mapping[str, Any]) -> list[str]:
     if config.get("peft_type") != "LORA":
         return [str(config.get("peft_type"))]
     unsupported = [key for key in config if config[key] and key in UNSUPPORTED_OPTIONS]
+    if _has_fused_patterns(config):
+        unsupported = [key for key in unsupported if key not in ("rank_pattern", "alpha_pattern")]
     unsupported += ["bias"] if config.get("bias", "none") != "none" else []
     unsupported += ["use_rslora with use_dora"] if config.get("use_rslora") and config.get("use_dora") else []
     return unsupported
@@ -287,6 +303,9 @@ def read_adapter_settings(folder: Path) -> AdapterSection:
     }
     parameters = tuple(sorted(config.get("target_parameters") or ()))
     names = {name for name in names if not any(_owns(name, parameter) for parameter in parameters)}
+    if _has_fused_patterns(config):
+        names |= {part for name in parameters if name.endswith(FUSED_PROJECTION) for part in split_fused_name(name)}
+        parameters = tuple(name for name in parameters if not name.endswith(FUSED_PROJECTION))
     heads = {"score", "classifier"} if config.get("task_type") == "SEQ_CLS" else set[str]()
     if config.get("use_dora"):
         method = "dora"

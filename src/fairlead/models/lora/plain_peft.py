@@ -1,8 +1,9 @@
-"""Stops peft from importing bitsandbytes when no model needs it, which saves about a second."""
+"""Stops peft from importing bitsandbytes needlessly, which takes about a second, and from warning needlessly."""
 
 from __future__ import annotations
 
 import sys
+import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -25,3 +26,13 @@ def hide_bitsandbytes() -> Iterator[None]:
 
         for cached_function in (is_bnb_available, is_bnb_4bit_available, is_bitsandbytes_available):
             cached_function.cache_clear()
+
+
+@contextmanager
+def hide_spurious_warnings() -> Iterator[None]:
+    """Hide the warnings about creating or loading an adapter that the user can do nothing about."""
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "`is_gradient_checkpointing` is deprecated", FutureWarning)
+        # peft applies these patterns to fused experts, but looks for matches only among modules.
+        warnings.filterwarnings("ignore", r"The following \w+_pattern keys .*gate_up_proj'\]", RuntimeWarning)
+        yield

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from fairlead.models.lora.adapters import PEFT_DEPRECATION
+from fairlead.models.lora.plain_peft import hide_spurious_warnings
 from fairlead.ops.rounding import DROPPED_BITS, stochastic_round
 
 
@@ -29,8 +29,7 @@ def merge_saved_adapter(model: Any, folder: str | Path) -> Any:
     """Return the model with a saved adapter merged into its weights, all of which are trainable."""
     from peft import PeftModel
 
-    with warnings.catch_warnings():
-        warnings.filterwarnings("ignore", PEFT_DEPRECATION, FutureWarning)
+    with hide_spurious_warnings():
         adapted = PeftModel.from_pretrained(model, folder)
     return merge_and_unload(adapted).requires_grad_(True)
 
@@ -47,6 +46,6 @@ def merge_and_unload(model: Any) -> Any:
             weight.data = weight.data.float()
             module.merge()
             weight.data = round_weights(weight.data, dtype, name)
-    with warnings.catch_warnings():
+    with hide_spurious_warnings():
         warnings.filterwarnings("ignore", "All adapters are already merged")
         return model.merge_and_unload()

@@ -23,6 +23,9 @@ LINEAR = ("Conv1D", "Linear8bitLt", "Linear4bit")
 """The linear layer classes of GPT-2 and bitsandbytes, which count in addition to `nn.Linear`."""
 MAMBA_TYPES = ("falcon_h1", "falcon_mamba", "mamba", "mamba2", "nemotron_h")
 """The model types for which peft refuses to adapt `out_proj`."""
+FUSED_PROJECTION = "gate_up_proj"
+FUSED_PARTS = ("gate_proj", "up_proj")
+"""The names by which `target_modules` refers to the two halves of that weight."""
 
 
 def find_target_modules(model: Any, section: AdapterSection) -> list[str]:
@@ -58,7 +61,8 @@ def find_target_modules(model: Any, section: AdapterSection) -> list[str]:
                 f"model.adapter.target_modules={spec!r} is not a valid regular expression: {error}"
             ) from error
     else:
-        missing = [name for name in spec if not any(_matches(full_name, name) for full_name in all_linears)]
+        known = [*all_linears, *_list_expert_names(model)]
+        missing = [name for name in spec if not any(_matches(full_name, name) for full_name in known)]
         if missing:
             raise _make_target_error(f"no layer is named {', '.join(missing)}", linears)
         # A short name such as q_proj does not reach into a vision tower. A full name does.
@@ -73,16 +77,20 @@ def find_target_modules(model: Any, section: AdapterSection) -> list[str]:
         selected = [name for name in selected if first <= _get_layer_index(name, list_name) <= last]
     fully_trained = find_modules_to_save(model, section)
     selected = _keep_loadable(model, [name for name in selected if name not in fully_trained])
-    if not selected and not section.target_parameters:
+    if not selected and not find_target_parameters(model, section):
         scope = f" of layers {first} to {last}" if needs_layers else ""
         raise _make_target_error(f"{spec!r} matches no linear layer{scope}", linears)
     return selected
 
 
 def find_target_parameters(model: Any, section: AdapterSection) -> list[str]:
-    """Return the full names of the `target_parameters`. Raises ModelError if a target matches no weight."""
+    """Return the full names of the `target_parameters`, and of the experts' weights that `target_modules` names.
+
+    Raises ModelError if a target matches no weight.
+    """
     spec = section.target_parameters
-    if not spec:
+    named = find_named_experts(model, section)
+    if not (spec or named):
         return []
     experts = [name for name, parameter in list_fused_experts(model).items() if parameter.ndim == 3]
     if spec == "experts":
@@ -98,11 +106,67 @@ def find_target_parameters(model: Any, section: AdapterSection) -> list[str]:
             f"model.adapter.target_parameters: the model has no {' and no '.join(missing)}",
             hint=f"its fused experts are {', '.join(names)}" if names else "use target_modules for linear layers",
         )
+    selected = [*selected, *named]
     if not (section.layers or section.last_n_layers):
         return selected
     list_name, num_layers = find_decoder_layers(model)
     first, last = _resolve_layer_range(section, num_layers)
     return [name for name in selected if first <= _get_layer_index(name, list_name) <= last]
+
+
+def split_fused_name(name: str) -> list[str]:
+    """Return the names that an expert weight would have as linear layers."""
+    owner, _, weight = name.rpartition(".")
+    return [f"{owner or 'experts'}.{part}" for part in FUSED_PARTS] if weight == FUSED_PROJECTION else [name]
+
+
+def _list_expert_names(model: Any) -> dict[str, str]:
+    """Map the names from `split_fused_name` to the fused weights."""
+    weights = (name for name, parameter in list_fused_experts(model).items() if parameter.ndim == 3)
+    return {part: name for name in weights for part in split_fused_name(name)}
+
+
+def find_named_experts(model: Any, section: AdapterSection) -> list[str]:
+    """Return the fused weights that `target_modules` names as if they were linear layers, which peft accepts too.
+
+    As in peft, a name refers to the experts only if no linear layer of that name can be adapted. Weights that are
+    among the `target_parameters` are left out. Raises ModelError if only half of a weight is named.
+    """
+    spec = section.target_modules
+    if isinstance(spec, str) or section.target_parameters == "experts" or not (weights := _list_expert_names(model)):
+        return []
+    prefix = get_text_prefix(model)
+    linears = [name for name, module in model.named_modules() if is_linear(module) and name.startswith(prefix)]
+    linears = _keep_loadable(model, linears)
+    names = [name for name in spec if not any(_matches(full_name, name) for full_name in linears)]
+    parts = [part for part in weights if any(_matches(part, name) for name in names)]
+    selected = [
+        weight
+        for weight in dict.fromkeys(weights[part] for part in parts)
+        if not any(_matches(weight, name) for name in section.target_parameters)
+    ]
+    if any(part not in parts for weight in selected for part in split_fused_name(weight)):
+        raise ModelError(
+            "model.adapter.target_modules has only one of gate_proj and up_proj, which the experts store as one weight",
+            hint="name both or neither",
+        )
+    if selected and section.method == "dora":
+        raise ModelError(
+            "model.adapter.target_modules names the experts, for which peft does not support dora",
+            hint="use lora or rslora, or set model.adapter.target_modules=attention",
+        )
+    return selected
+
+
+def exclude_expert_names(model: Any, section: AdapterSection) -> AdapterSection:
+    """Return the settings as version 0.3 read them, in which `target_modules` never referred to the experts."""
+    spec = section.target_modules
+    if isinstance(spec, str) or not count_fused_expert_parameters(model):
+        return section
+    linears = [name for name, module in model.named_modules() if is_linear(module)]
+    if not all(any(_matches(full_name, name) for full_name in linears) for name in spec):
+        return section  # That version refused these settings.
+    return section.model_copy(update={"target_modules": tuple(find_target_modules(model, section))})
 
 
 def _takes_lora(model: Any, name: str) -> bool:

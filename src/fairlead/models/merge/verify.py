@@ -20,6 +20,7 @@ from fairlead.config import QuantizeSection
 from fairlead.models.architecture import count_usable_positions, is_encoder
 from fairlead.models.loading.pretrained import read_config, read_model
 from fairlead.models.lora.adapters import is_for_text_model
+from fairlead.models.lora.plain_peft import hide_spurious_warnings
 from fairlead.models.merge.deltas import Delta
 
 MAX_TO_MEAN_RATIO = 32
@@ -112,6 +113,7 @@ def load(folder: Path, *, scores: bool, device: str, quantised: Quantisation | N
     return read_model(str(folder), dtype, torch.device(device), section=section, kind=kind, **options).eval()
 
 
+@hide_spurious_warnings()
 def load_with_adapters(
     base: Path, deltas: Sequence[Delta], target: Any, *, scores: bool, quantised: Quantisation | None, device: str
 ) -> Any:

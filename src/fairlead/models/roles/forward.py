@@ -17,7 +17,7 @@ from torch import Tensor
 from fairlead import devices
 from fairlead._compat import formerly
 from fairlead.images.markers import has_image_ids
-from fairlead.models.fast import attention
+from fairlead.models.fast import attention, experts
 from fairlead.models.fast.attention import build_attention_arguments
 from fairlead.models.fast.last_layer import find_needed_positions, restrict_last_mlp
 from fairlead.models.generic import classify, run_model
@@ -183,6 +183,7 @@ class Models(RoleNetworks):
 
     def restore_attention(self) -> None:
         """Permanently restore transformers' attention and peft's layers, before the model is returned to the user."""
+        experts.uninstall(self.network)
         if self.is_peft:
             from fairlead.models.fast import lora_kernel
 

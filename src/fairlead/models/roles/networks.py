@@ -13,11 +13,12 @@ from fairlead import devices
 from fairlead.config import AdapterSection
 from fairlead.errors import FairleadError, ModelError, describe_error
 from fairlead.models.architecture import get_router_loss_coef, is_encoder
-from fairlead.models.fast import kernels
+from fairlead.models.fast import experts, kernels
 from fairlead.models.heads import RewardHeads, ScalarHead
 from fairlead.models.loading.load import Base
 from fairlead.models.loading.quantize import multiplies_in_float32
 from fairlead.models.lora.adapters import StartAdapter, activate, get_adapter_parameters
+from fairlead.models.lora.targets import exclude_expert_names, find_target_parameters
 from fairlead.models.offload import collect_weight_shapes
 from fairlead.models.recovery import BatchLimits
 from fairlead.models.roles import role_layout, role_notes
@@ -68,6 +69,12 @@ class RoleNetworks(nn.Module):
         roles = tuple(roles)
         if autocast == torch.float16 and not base.fast_paths.allows("float16"):
             autocast = None
+        if (
+            adapter is not None
+            and base.start is not None
+            and not find_target_parameters(base.model, base.start.settings)
+        ):
+            adapter = exclude_expert_names(base.model, adapter)
         layout = RoleLayout(
             adapter,
             num_layers_unfrozen,
@@ -128,6 +135,7 @@ class RoleNetworks(nn.Module):
             from fairlead.models.fast import lora_kernel  # It imports peft, which a run without adapters does not need.
 
             lora_kernel.install(self.network, self.fast_paths)
+        experts.install(self.network, self.fast_paths, self.device)
         self.uses_checkpointing = False
         if gradient_checkpointing:
             self.enable_checkpointing()

@@ -60,8 +60,8 @@ def _describe_architecture(base: Base, layout: RoleLayout) -> Iterator[str]:
         yield f"{config.model_type} is multimodal: only its text model is trained, and the other parts stay unchanged"
     if not (num_expert_parameters := count_fused_expert_parameters(base.model)):
         return
-    if layout.adapter is not None and layout.adapter.target_parameters:
-        yield "the experts have adapters, which peft adds to a copy of their weights in every pass"
+    if any(hasattr(module, "parameter_name") for module in base.model.modules()):
+        yield f"each expert has its own adapter{', and the experts are not quantised' if base.quantize else ''}"
     elif layout.adapter is not None:
         adapted = ModuleNames(name for name, module in base.model.named_modules() if hasattr(module, "lora_A"))
         yield (
