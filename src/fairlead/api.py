@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from fairlead.data.sources import write_jsonl
 from fairlead.devices import pick_device
 from fairlead.errors import ConfigError, DataError
-from fairlead.images.rows import make_portable
+from fairlead.images.rows import leave_undecoded, make_portable
 from fairlead.rollout.policy import load_policy
 from fairlead.rollout.rewards.settings import RewardLike
 from fairlead.run.arguments import Location, as_rows, convert_paths, read_settings
@@ -139,7 +139,7 @@ def _as_file(source: Location | Iterable[Any], name: str, folder: str) -> str:
     if rows and all("role" in row and "content" in row for row in rows):
         raise DataError(f"{name} is a single conversation", hint=f"pass it in a list: {name}=[messages]")
     path = Path(folder) / f"{name}.jsonl"
-    write_jsonl(path, (make_portable(row, f"row {index}") for index, row in enumerate(rows)))
+    write_jsonl(path, (make_portable(row, f"row {index}") for index, row in enumerate(leave_undecoded(rows))))
     return str(path)
 
 

@@ -21,7 +21,7 @@ NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.ENOTSUP)
 
 
 @contextmanager
-def atomic_write(path: Path) -> Iterator[IO[bytes]]:
+def atomic_write(path: Path, *, is_durable: bool = True) -> Iterator[IO[bytes]]:
     """Open a file for writing, creating its folder. Readers see either the old file or the complete new one."""
     temporary = path.with_name(f".{path.name}.{secrets.token_hex(4)}.tmp")
     try:
@@ -29,9 +29,11 @@ def atomic_write(path: Path) -> Iterator[IO[bytes]]:
         with temporary.open("wb") as file:
             yield file
             file.flush()
-            os.fsync(file.fileno())
+            if is_durable:
+                os.fsync(file.fileno())
         move(temporary, path)
-        fsync(path.parent)  # The rename must survive a power cut too.
+        if is_durable:
+            fsync(path.parent)  # The rename must survive a power cut too.
     finally:
         with suppress(OSError):
             temporary.unlink(missing_ok=True)

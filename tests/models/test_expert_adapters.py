@@ -145,10 +145,10 @@ def test_an_older_gpu_decodes_without_a_grouped_matmul_or_a_copy_of_the_experts(
 
 
 def test_a_small_update_survives_in_bfloat16(tmp_path):
-    """peft adds it to the weights, whose rounding removes nearly all of it."""
+    """peft adds it to the weights, whose rounding removes most of it."""
     path = save_checkpoint("qwen3_moe", tmp_path)
     torch.manual_seed(0)
-    states, shares = torch.randn(4096, 64), torch.full((4096, 2), 0.5)
+    states, shares = torch.randn(4096, 64), torch.rand(4096, 2)
     choices = torch.rand(4096, 4).topk(2).indices
 
     def measure_effect(dtype, *, is_plain):

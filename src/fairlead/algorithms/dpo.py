@@ -29,7 +29,6 @@ from fairlead.algorithms.shared.offline.responses import (
 )
 from fairlead.data.loader import DatasetSource
 from fairlead.data.pack import preference_batch
-from fairlead.data.rendering.trees import count_tokens
 from fairlead.errors import ConfigError
 from fairlead.ops.preference import divergence_score
 from fairlead.types import Algorithm, Call, Metrics, Outputs, Pass, Preference, PreferenceBatch, Ranks, Term
@@ -202,7 +201,7 @@ def _build_source(stage: RunContext[Settings], records: Sequence[Preference], sp
         )
 
     # The data set comes first, because the reference is computed only for the rows that it will read.
-    dataset = stage.dataset_source(count_tokens(trees), collate)
+    dataset = stage.tree_source(trees, collate)
     if not stage.settings.ref_model_sync_steps:
         reference = attach_reference(stage, dataset, trees, split)
     return dataset

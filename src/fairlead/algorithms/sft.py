@@ -14,7 +14,6 @@ from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.likelihood import nll, with_perplexity
 from fairlead.data.loader import DatasetSource
 from fairlead.data.pack import token_batch
-from fairlead.data.rendering.trees import count_tokens
 from fairlead.types import Algorithm, Demonstration, Metrics, Outputs, Pass, Term, TokenBatch
 
 
@@ -43,8 +42,8 @@ def evaluation(stage: RunContext[Settings]) -> Callable[[], dict[str, float]]:
 def _build_source(stage: RunContext[Settings], records: Sequence[Demonstration], split: str) -> DatasetSource:
     trees, _ = stage.trees(records, split)
     share_prefixes = not stage.settings.neftune_alpha  # NEFTune adds separate noise to each sequence.
-    return stage.dataset_source(
-        count_tokens(trees),
+    return stage.tree_source(
+        trees,
         lambda indices: token_batch(
             [trees[i] for i in indices], packed=stage.packed, pad_id=stage.pad_id, share_prefixes=share_prefixes
         ),

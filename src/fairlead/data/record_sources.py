@@ -12,6 +12,7 @@ from fairlead.data.formats import Notes, RecordType
 from fairlead.data.sources import Row, read_source
 from fairlead.data.sources.arrow import remove_arrow_padding
 from fairlead.errors import DataError
+from fairlead.images.rows import leave_undecoded
 from fairlead.types import Demonstration, Labelled, Preference, Prompt, Ranking, Text
 
 Rows = Iterable[Mapping[str, Any]]
@@ -41,7 +42,7 @@ def open_sources(
 ) -> Iterator[tuple[int, Iterator[Row]]]:
     """Yield the index and the rows of each source. Rows in memory are one source, with index 0."""
     if hasattr(source, "features"):  # A datasets.Dataset stores its rows in Arrow.
-        source = map(remove_arrow_padding, cast(Rows, source))
+        source = map(remove_arrow_padding, leave_undecoded(source))
     items = iter([source] if isinstance(source, str) else source)
     for index, item in enumerate(items):
         if not isinstance(item, str):

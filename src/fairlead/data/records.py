@@ -38,6 +38,8 @@ from fairlead.data.sources import Counts, Dropped, Row
 from fairlead.data.splits import keyed_hash
 from fairlead.data.unused import warn_of_unused_content
 from fairlead.errors import ConfigError, DataError
+from fairlead.images.markers import MARKER
+from fairlead.images.rows import make_portable
 from fairlead.types import Demonstration, Labelled, Preference, Prompt, Ranking, Record, ShowProgress, Text, no_progress
 
 Tag = TypeVar("Tag")
@@ -284,6 +286,10 @@ def _group_by_prompt(items: Iterator[NormalisedRow], audit: LabelAudit, record: 
         else:
             score = find_score_column(row.data)
             audit.observe(replace(row, data={k: v for k, v in row.data.items() if k != score}), FORMATS["kto"])
+            if MARKER.search(key):  # The groups stay in memory, so they must not contain the images themselves.
+                row = replace(row, data=make_portable(row.data, row.place))
+                original = replace(item.original, data=make_portable(item.original.data, row.place))
+                item = item._replace(original=original, row=row)
             groups.setdefault(key, (item, []))[1].append(row)
     can_compare = any(len(rows) > 1 for _, rows in groups.values())
     for item, rows in groups.values():

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import json
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
 from pathlib import Path
@@ -15,7 +15,7 @@ from weakref import WeakKeyDictionary
 from fairlead.errors import DataError, ModelError, describe_error
 from fairlead.extras import require_extra
 from fairlead.images.markers import MARKER, ImageKey, list_digests, split_parts, substitute, to_marker
-from fairlead.images.store import open_image
+from fairlead.images.store import open_image, read_size
 
 SIZE_KEY = "fairlead_image_size"
 """The entry of tokenizer_config.json that stores `data.image_size`."""
@@ -23,6 +23,16 @@ CPU_SIZE = 512
 GPU_SIZE = 768
 SOFT_TOKEN_BUDGETS = (70, 140, 280, 560, 1120)
 """The values that Gemma 4 accepts."""
+COUNTING_PROCESSORS = (
+    "Qwen2_5_VLProcessor",
+    "Qwen3VLProcessor",
+    "LlavaProcessor",
+    "Gemma3Processor",
+    "Gemma4Processor",
+    "Idefics3Processor",
+    "SmolVLMProcessor",
+)
+"""The processors whose own count of an image's tokens and tiles is verified to determine its text."""
 
 _PROCESSORS: WeakKeyDictionary[Any, dict[int, ImageProcessor]] = WeakKeyDictionary()
 
@@ -112,6 +122,7 @@ class ImageProcessor:
         require_extra("vision", "reading images")
         self._size = size
         self._expand = functools.lru_cache(2**16)(self._expand_image)
+        self._expansions: dict[Hashable, tuple[str, int]] = {}
         try:
             self.processor = load_processor(tokenizer, size)
             self.settings: str = self.processor.image_processor.to_json_string()
@@ -126,9 +137,12 @@ class ImageProcessor:
 
     def process(self, rows: Sequence[Sequence[str]], text: str = "") -> dict[str, Any]:
         """Return the model's inputs for rows that consist of some images, given by their digests, and ``text``."""
-        images = [list(map(open_image, digests)) for digests in rows]
-        texts = [self.token * len(digests) + text for digests in rows]
-        options = {"return_tensors": "pt", "add_special_tokens": False, "padding": True}
+        return self._call([list(map(open_image, digests)) for digests in rows], text, return_tensors="pt")
+
+    def _call(self, images: Sequence[Sequence[Any]], text: str, **options: Any) -> dict[str, Any]:
+        texts = [self.token * len(row) + text for row in images]
+        # Threads share the tokenizer, which is safe as long as no call changes its padding.
+        options |= {"add_special_tokens": False, "padding": True}
         try:
             return dict(self.processor(text=texts, images=images, **options))
         except ValueError as error:
@@ -137,11 +151,24 @@ class ImageProcessor:
             raise DataError(message, hint="resize the image, or remove its row") from error
 
     def _expand_image(self, digest: str) -> tuple[str, int]:
-        """Return the text that replaces an image, and its number of placeholders."""
-        # This is the processor's text before tokenising, because its white space can merge with that around it.
-        inputs = self.processor(text=[self.token], images=[[open_image(digest)]], return_text_replacement_offsets=True)
-        text = inputs["text_replacement_offsets"][0][0]["replacement"]
-        return text, list(inputs["input_ids"][0]).count(self.placeholder_id)
+        """Return the text that replaces an image, and its number of placeholders. Both depend only on its size."""
+        from PIL import Image
+
+        size = read_size(digest)
+        layout = self._find_layout(*size)
+        if layout not in self._expansions:
+            # This is the processor's text before tokenising, because its white space can merge with that around it.
+            inputs = self._call([[Image.new("RGB", size)]], "", return_text_replacement_offsets=True)
+            text = inputs["text_replacement_offsets"][0][0]["replacement"]
+            self._expansions[layout] = text, list(inputs["input_ids"][0]).count(self.placeholder_id)
+        return self._expansions[layout]
+
+    def _find_layout(self, width: int, height: int) -> Hashable:
+        """Return a value that images with the same tokens share. Cropped photos hardly ever have the same size."""
+        with suppress(AttributeError, KeyError, TypeError, ValueError):
+            if type(self.processor).__base__.__name__ in COUNTING_PROCESSORS:
+                return repr(self.processor._get_num_multimodal_tokens(image_sizes=[(height, width)])), width > height
+        return width, height
 
     def count_placeholders(self, digest: str) -> int:
         return self._expand(digest)[1]

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import base64
+import copy
 import os
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -13,7 +14,7 @@ from urllib.parse import unquote
 
 from fairlead.errors import DataError
 from fairlead.images.markers import MARKER, list_digests, substitute, to_marker
-from fairlead.images.store import EXPORT_FOLDER, get_image_path, import_images, store_image
+from fairlead.images.store import EXPORT_FOLDER, has_image, import_images, store_image
 from fairlead.types import Conversation
 from fairlead.web import WebError, send_request
 
@@ -61,7 +62,7 @@ def _read_source(value: Any, place: str) -> Any:
         text = unquote(text.removeprefix("file://"))
     paths = [_find_folder(place) / os.path.expanduser(name) for name in (text, text.replace("\\", "/"))]
     for path in filter(Path.is_file, paths):
-        return path.read_bytes()
+        return path
     raise DataError(f"there is no file {paths[0]}", hint="a relative path starts at the folder of the data file")
 
 
@@ -137,7 +138,7 @@ def require_images(prompt: Conversation, place: str) -> None:
     """Raise DataError unless the images of a prompt's markers are in the cache, or can be added to it."""
     for digest in list_digests(str(prompt)):
         import_images([digest], _find_folder(place))
-        if not get_image_path(digest).is_file():
+        if not has_image(digest):
             hint = f"keep the folder {EXPORT_FOLDER} beside the file"
             raise DataError(f"{place}: the image {digest} is missing", hint)
 
@@ -160,3 +161,36 @@ def make_portable(row: Mapping[str, Any], place: str) -> dict[str, Any]:
             markers = read_columns({name: row[name]}, place)
             portable[name] = markers if isinstance(row[name], list | tuple) else next(iter(markers), None)
     return portable
+
+
+def leave_undecoded(dataset: Any) -> Any:
+    """Return a data set of `datasets` whose rows have the bytes or paths of their images. Others stay as they are."""
+    is_plain_table = hasattr(dataset, "cache_files") and dataset.format["type"] is None
+    if not is_plain_table or not len(dataset) or not any(_iter_image_features(dataset.info.features)):
+        return dataset
+    undecoded = copy.deepcopy(dataset)  # This shares the Arrow table.
+    for feature in _iter_image_features(undecoded.info.features):
+        feature.decode = False
+    # Only `datasets` can open a path into an archive or a repository.
+    return undecoded if _has_only_local_files(undecoded[0]) else dataset
+
+
+def _iter_image_features(feature: Any, name: str = "") -> Iterator[Any]:
+    """Images in columns of other names may go to a reward function, which expects them decoded."""
+    if isinstance(feature, Mapping):
+        for key, inner in feature.items():
+            yield from _iter_image_features(inner, key)
+    elif hasattr(feature, "feature") or isinstance(feature, list):
+        yield from _iter_image_features(feature[0] if isinstance(feature, list) else feature.feature, name)
+    elif type(feature).__name__ == "Image" and name in COLUMNS and feature.mode is None:
+        yield feature
+
+
+def _has_only_local_files(value: Any) -> bool:
+    if isinstance(value, list):
+        return all(map(_has_only_local_files, value))
+    if not isinstance(value, Mapping):
+        return True
+    if value.keys() == {"bytes", "path"}:
+        return value["bytes"] is not None or os.path.isfile(value["path"] or "")
+    return all(map(_has_only_local_files, value.values()))

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import hashlib
 from collections import OrderedDict
-from collections.abc import Callable, Hashable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from contextlib import nullcontext
 from copy import copy
 from functools import partial
@@ -23,12 +23,15 @@ from torch.utils._pytree import tree_leaves, tree_map_only
 
 from fairlead.errors import ModelError
 from fairlead.images.markers import HEADER_LENGTH, ImageKey
+from fairlead.images.prefetch import Prefetcher
 from fairlead.images.processor import open_processor
 from fairlead.models.architecture import list_other_modalities
 from fairlead.models.fast import attention
 from fairlead.models.fast.fast_paths import FastPaths, computes_in_half, find_failure, probe_mode, require_close
 
 CACHE_BYTES = 2 * 2**30
+PREFETCH_BYTES = 2**29
+"""The pixels that may wait for the tower. In 16 bits and at the default size, this is a step of 64 images."""
 EMBEDDING_FAMILIES = frozenset({"idefics3", "smolvlm", "llava"})
 """The model types that treat features like any embedding. In 16 bits, the check alone could miss a difference."""
 TOKEN_TYPES = ("token_type_ids", "mm_token_type_ids")
@@ -42,6 +45,9 @@ class FeatureCache:
     def __init__(self) -> None:
         self._entries: OrderedDict[Hashable, dict[str, Any]] = OrderedDict()
         self._num_bytes = 0
+
+    def __contains__(self, key: Hashable) -> bool:
+        return key in self._entries
 
     def get(self, key: Hashable, compute: Callable[[], dict[str, Any]]) -> dict[str, Any]:
         if key not in self._entries:
@@ -80,6 +86,8 @@ class ImageInputs:
         key = ImageKey.from_ids([token for token in ids if token < 0])
         example = open_processor(tokenizer, key.size).process([[key.digest]], "What is this?")
         self._token_types = [name for name in TOKEN_TYPES if name in example and example[name].any()]
+        image_bytes = max(example["pixel_values"].numel(), 3 * key.size**2) * model.dtype.itemsize
+        self._prefetcher = Prefetcher(partial(_load_pixels, tokenizer, model.dtype), PREFETCH_BYTES // image_bytes)
         plain = nullcontext()
         if attention.can_pack(model.config):
             plain = attention.use_implementation(model, attention.get_plain_name(model.config))
@@ -113,11 +121,21 @@ class ImageInputs:
                 hint="use one of the families in docs/guides/images.md",
             )
 
+    def prefetch(self, prompts: Iterable[Sequence[int]]) -> None:
+        """Decode the images of the prompts that will be read next, in the background."""
+        self._prefetcher.expect(self._list_missing(key for ids in prompts for key in self._find_images(ids)))
+
+    def _list_missing(self, keys: Iterable[ImageKey]) -> list[ImageKey]:
+        """Return the images whose features have yet to be computed."""
+        uses_features = self.are_embeddings or self._paths.allows("image_features")
+        return [key for key in keys if uses_features and self._get_cache_key(key) not in _FEATURES]
+
     def build(self, network: Any, ids: Tensor, mask: Tensor | None = None) -> dict[str, Any]:
         """Return the inputs for ``ids`` [B, T]. Unless `are_embeddings`, they need the ``mask`` of padded rows."""
         is_image = ids < 0
         rows = [list(self._find_images(row)) for row in ids.tolist()]
         keys = [key for row in rows for key in row]
+        self._prefetcher.start(self._list_missing(keys))
         if self.are_embeddings:
             embeddings = network.get_input_embeddings()(ids.clamp(min=0))
             if keys:
@@ -162,14 +180,16 @@ class ImageInputs:
         inputs = open_processor(self._tokenizer, rows[0][0].size).process([[key.digest for key in row] for row in rows])
         return self._to_device({name: value for name, value in inputs.items() if name not in TEXT_INPUTS})
 
+    def _get_cache_key(self, key: ImageKey) -> Hashable:
+        return self._tower, open_processor(self._tokenizer, key.size).settings, key
+
     def _get_features(self, key: ImageKey) -> dict[str, Any]:
-        settings = open_processor(self._tokenizer, key.size).settings
-        return _FEATURES.get((self._tower, settings, key), partial(self._compute_features, key))
+        return _FEATURES.get(self._get_cache_key(key), partial(self._compute_features, key))
 
     def _compute_features(self, key: ImageKey) -> dict[str, Any]:
         """Each image is computed alone, so its features do not depend on the batch or on what is in the cache."""
         model = self._model
-        pixels = self._read_pixels([[key]])
+        pixels = self._to_device(self._prefetcher.take(key))
         with probe_mode(model), self._autocast():
             output = model.base_model.get_image_features(**pixels, return_dict=True)
         kept = {name: output[name] for name in ("pooler_output", "deepstack_features") if name in output}
@@ -190,6 +210,12 @@ class ImageInputs:
         if GRID in features[0]:
             inputs[GRID] = self._to_device(torch.cat([each[GRID] for each in features]))
         return inputs
+
+
+def _load_pixels(tokenizer: Any, dtype: torch.dtype, key: ImageKey) -> dict[str, Any]:
+    inputs = open_processor(tokenizer, key.size).process([[key.digest]])
+    pixels = {name: value for name, value in inputs.items() if name not in TEXT_INPUTS}
+    return tree_map_only(Tensor, lambda each: each.to(dtype) if each.is_floating_point() else each, pixels)
 
 
 def _hash_tower(model: Any) -> str:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -37,6 +36,7 @@ from fairlead.run.automatic import count_rows, describe_choices
 from fairlead.run.data import PythonInputs, began_before, follow_manifest, load_splits
 from fairlead.run.data_length import list_length_limits
 from fairlead.run.defaults import BASE_WIDTH, balance_labels, choose_settings
+from fairlead.run.manifest import read_manifest
 from fairlead.run.memory import MemoryPlanner
 from fairlead.run.own_base import keep_base
 from fairlead.run.rendering import (
@@ -98,7 +98,7 @@ def assemble(
             hint="set data.packing=best-fit",
         )
     toolbox = create_toolbox(recipe, given.objects)
-    manifest = _read_manifest(folder)
+    manifest = read_manifest(folder)
     ranks = ranks or Ranks()
     setup = _Setup(algorithm, given, manifest, role, ranks, say, progress, folder)
     with progress("preparing data"):
@@ -317,12 +317,6 @@ def _distribute(recipe: Recipe, models: Models, ranks: Ranks) -> None:
             hint="use adamw, adam, sgd or lion with float32 states",
         )
     shard(models, ranks)
-
-
-def _read_manifest(folder: Path) -> dict[str, Any]:
-    """Return the manifest of an unfinished run, which resumes with the same template and micro-batch size."""
-    path = folder / "manifest.json"
-    return json.loads(path.read_text("utf-8")) if path.is_file() else {}
 
 
 def _serialize_counts(counts: Counts) -> dict[str, Any]:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field, replace
-from functools import partial
 from typing import Any
 
 from fairlead.config import Recipe
@@ -18,6 +18,8 @@ from fairlead.data.records import RecordType, load_records
 from fairlead.data.rendering.trees import GivenSplit
 from fairlead.data.sources import Counts, has_revisions, pin_revision
 from fairlead.errors import ConfigError, DataError
+from fairlead.images.codec import REDUCED_SIZE
+from fairlead.images.store import reduce_images
 from fairlead.run.defaults import choose_heldout_size
 from fairlead.run.environment_rows import ENVIRONMENT_ROWS, mark_empty_prompt, remove_mark, split_problems
 from fairlead.types import Message, Prompt, Record, ShowProgress, no_progress
@@ -63,6 +65,11 @@ def follow_manifest(inputs: PythonInputs, manifest: Mapping[str, Any]) -> Python
     return replace(inputs, audits_labels=not began_before(manifest, 2), reduces_images=not began_before(manifest, 3))
 
 
+def store_images_for(inputs: PythonInputs, image_size: int | None) -> AbstractContextManager[None]:
+    """Return a context that reduces large images, unless the run reads them at a higher `data.image_size`."""
+    return reduce_images(inputs.reduces_images and (image_size or 0) <= REDUCED_SIZE)
+
+
 def load_data(
     recipe: Recipe, record: RecordType, given: PythonInputs, progress: ShowProgress = no_progress
 ) -> tuple[list[Any], list[Any], dict[str, Counts]]:
@@ -86,8 +93,12 @@ def load_splits(
     has_environment = "environment_factory" in given.objects or bool(recipe.common.environment_factory)
     if source is None and not has_environment:
         raise ConfigError("no data: data.path is not given", hint="for example data.path=pairs.jsonl")
-    options = {"audited": given.audits_labels, "min_score": data.min_score, **data.reading_options}
-    load = partial(load_records, progress=progress, cache=find_data_cache(data.cache), **options)
+    options: dict[str, Any] = {"audited": given.audits_labels, "min_score": data.min_score, **data.reading_options}
+
+    def load(*args: Any, **kwargs: Any) -> tuple[Any, Counts]:
+        with store_images_for(given, data.image_size):
+            return load_records(*args, progress=progress, cache=find_data_cache(data.cache), **options, **kwargs)
+
     if source is None:
         records: Sequence[Any] = [Prompt((Message(role="user", content=""),))] * ENVIRONMENT_ROWS
         counts = Counts(read=ENVIRONMENT_ROWS, kept=ENVIRONMENT_ROWS)

@@ -1,38 +1,64 @@
-"""Forecasts the disk space that a run's checkpoints and models take at their peak."""
+"""Forecasts the disk space that a run's checkpoints, models and images take at their peak."""
 
 from __future__ import annotations
 
 import math
 import shutil
+from itertools import chain
 
 from rich.filesize import decimal
 
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.config.schema import parse_interval
 from fairlead.errors import describe_error
+from fairlead.files import get_cache_folder
+from fairlead.images.store import get_image_path
 from fairlead.memory import sizes
 from fairlead.messages import WarningText
 from fairlead.monitoring.candidates import count_parts
 from fairlead.monitoring.response_check import can_check_responses
+from fairlead.run.images import list_images
 
 MIN_REPORTED_BYTES = 10**9
+REDUCED_IMAGE_BYTES = 800_000
+"""A generous size for the copy of a photo, at 2.7 bits per pixel."""
 
 
 def estimate_peak_bytes(stage: RunContext) -> int:
     """Return an upper bound. A new checkpoint is written before an old one is removed."""
     models = stage.models
-    train = stage.recipe.train
     weights = sum(weight.nbytes for weight in models.state().values())
-    checkpoint = weights + sizes.total(sizes.measure_roles(models, stage.recipe.optim))["optimizer"]
+    optimizer = sizes.total(sizes.measure_roles(models, stage.recipe.optim))["optimizer"]
+    model = weights if models.is_peft else sum(weight.nbytes for weight in models.causal.parameters())
+    return count_run_bytes(stage, weights, optimizer, model)
+
+
+def count_run_bytes(stage: RunContext, weights: int, optimizer: int, model: int) -> int:
+    """Return that bound for the given sizes of the trained weights, the optimizer's state and a saved model."""
+    train = stage.recipe.train
+    checkpoint = weights + optimizer
     unit, interval = parse_interval(train.save_every)
     num_saves = stage.num_steps if unit == "seconds" else math.ceil(stage.num_steps / (interval or math.inf)) + 1
     num_checkpoints = min(train.keep_checkpoints + 1, num_saves)
     if stage.is_evaluated:  # The best one is kept too, and so is the last one before over-optimisation.
         num_checkpoints += 1 if stage.recipe.common.rollout_size is None else 2
-    model = weights if models.is_peft else sum(weight.nbytes for weight in models.causal.parameters())
     if can_check_responses(stage) or train.retention:  # These keep candidates, and may save two more models.
         return num_checkpoints * checkpoint + count_parts(stage.recipe) * weights + 3 * model
     return num_checkpoints * checkpoint + model
+
+
+def estimate_image_bytes(stage: RunContext) -> int:
+    """Return what the cache will need for the photos that have not been reduced yet."""
+    digests = set(list_images(chain(stage.records, stage.eval_records))) if stage.models.images else ()
+    return REDUCED_IMAGE_BYTES * sum(not get_image_path(digest).is_file() for digest in digests)
+
+
+def _describe_cache(needed: int, free: int) -> list[str]:
+    text = f"reduced copies of the photos may take up to {decimal(needed)} in {get_cache_folder('images')}"
+    if needed > free:
+        hint = "set XDG_CACHE_HOME to a folder on another disk"
+        return [WarningText(f"warning: {text}, but its disk has {decimal(free)}\nhint: {hint}")]
+    return [f"disk: {text}"] if needed >= MIN_REPORTED_BYTES else []
 
 
 def describe_disk(stage: RunContext) -> list[str]:
@@ -43,6 +69,16 @@ def describe_disk(stage: RunContext) -> list[str]:
         return [f"disk space could not be estimated: {describe_error(error)}"]
     written = sum(path.stat().st_size for path in stage.folder.glob("c*/step-*/*"))  # A resumed run has some already.
     free = shutil.disk_usage(stage.folder).free + written
+    lines: list[str] = []
+    if image_bytes := estimate_image_bytes(stage):
+        cache = get_cache_folder("")
+        lines = _describe_cache(image_bytes, shutil.disk_usage(cache).free)
+        if cache.stat().st_dev == stage.folder.stat().st_dev:
+            free = max(0, free - image_bytes)
+    return [*lines, *_describe_run_folder(peak, free)]
+
+
+def _describe_run_folder(peak: int, free: int) -> list[str]:
     if peak > free:
         return [
             WarningText(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import json
 import platform
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import asdict
@@ -33,6 +34,12 @@ from fairlead.training.budget import TokenBudget
 from fairlead.types import Algorithm, Progress
 
 FORMAT_VERSION = 1
+
+
+def read_manifest(folder: Path) -> dict[str, Any]:
+    """Return the manifest of an unfinished run, which resumes with the same template and micro-batch size."""
+    path = folder / "manifest.json"
+    return json.loads(path.read_text("utf-8")) if path.is_file() else {}
 
 
 def fingerprint_inputs(

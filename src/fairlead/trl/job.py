@@ -15,9 +15,11 @@ from fairlead.data.pack import best_fit
 from fairlead.data.rendering.trees import GivenSplit, count_tokens
 from fairlead.errors import ConfigError, DataError
 from fairlead.images.processor import SIZE_KEY
+from fairlead.images.rows import leave_undecoded, make_portable
 from fairlead.models.architecture import get_max_positions
 from fairlead.run.arguments import as_rows, read_arguments
-from fairlead.run.data import PythonInputs
+from fairlead.run.data import PythonInputs, follow_manifest, store_images_for
+from fairlead.run.manifest import read_manifest
 from fairlead.trl.configs import OnlineConfig
 from fairlead.trl.rows import Row, RowTokenizer, encode_turns, inline_images, is_conversational, read_prompts
 from fairlead.trl.settings import convert_fields, count_interval, list_changed_fields
@@ -28,13 +30,15 @@ def build_job(trainer: Any, datasets: Mapping[str, Any], folder: Path) -> tuple[
     args = trainer.args
     changed = list_changed_fields(args, trainer.config_class)
     settings, notes = convert_fields(trainer.algorithm, args, changed)
-    rows = {split: _list_rows(trainer, data, split) for split, data in datasets.items() if data is not None}
+    size = (args.fairlead_settings or {}).get("data.image_size")
+    with store_images_for(follow_manifest(PythonInputs(), read_manifest(folder)), size):
+        rows = {split: _list_rows(trainer, data, split) for split, data in datasets.items() if data is not None}
     first = rows["train"][0] if "train" in rows else {"prompt": []}
     settings |= {"run.directory": str(folder.parent), "run.name": folder.name}
     if not hasattr(trainer.model, "unload"):
         settings["model.adapter"] = None
     sources = {"model": trainer.model, "tokenizer": trainer.processing_class}
-    if size := (args.fairlead_settings or {}).get("data.image_size"):
+    if size:
         trainer.processing_class.init_kwargs[SIZE_KEY] = size
     splits: dict[str, GivenSplit] = {}
     recipe: Any = trainer.algorithm if args.fairlead_auto else {"algorithm": trainer.algorithm}
@@ -76,17 +80,22 @@ def _list_rows(trainer: Any, dataset: Any, split: str) -> list[Row]:
         if args.max_steps < 1:
             raise ConfigError("train_dataset has no length", hint="set max_steps")
         limit = args.max_steps * args.per_device_train_batch_size * args.gradient_accumulation_steps * args.world_size
-    rows = list(islice(as_rows(dataset, f"{split}_dataset"), limit))
+    # Each row is converted as it is read, so that only one row's images are in memory at a time.
+    unread = islice(leave_undecoded(as_rows(dataset, f"{split}_dataset")), limit)
+    rows = [_convert_row(trainer, row, f"row {index}") for index, row in enumerate(unread)]
     if not rows:
         raise DataError(f"{split}_dataset is empty", hint="check the filters that were applied to it")
+    return rows
+
+
+def _convert_row(trainer: Any, row: Row, place: str) -> Row:
     if trainer.formatting_func is None:
-        return rows if args.fairlead_auto else [inline_images(row, f"row {index}") for index, row in enumerate(rows)]
-    if images := {"image", "images"} & rows[0].keys():
+        return make_portable(row, place) if trainer.args.fairlead_auto else inline_images(row, place)
+    if images := {"image", "images"} & row.keys():
         raise DataError(f"formatting_func would drop the column {min(images)}", hint="remove one or the other")
-    texts = list(map(trainer.formatting_func, rows))
-    if not all(isinstance(text, str) for text in texts):
+    if not isinstance(text := trainer.formatting_func(row), str):
         raise DataError("formatting_func did not return a string", hint="it receives one row, and returns its text")
-    return [{args.dataset_text_field: text} for text in texts]
+    return {trainer.args.dataset_text_field: text}
 
 
 def _read_split(trainer: Any, rows: Sequence[Row]) -> GivenSplit:

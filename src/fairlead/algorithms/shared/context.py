@@ -23,7 +23,7 @@ from fairlead.data.lazy import select, transform
 from fairlead.data.loader import Collate, DatasetSource
 from fairlead.data.rendering import tokenize
 from fairlead.data.rendering.render import LengthCounts, Renderer, Tree
-from fairlead.data.rendering.trees import GivenSplit, LengthLimit
+from fairlead.data.rendering.trees import GivenSplit, LengthLimit, count_tokens
 from fairlead.data.splits import keyed_hash
 from fairlead.devices import is_out_of_memory, release_memory
 from fairlead.diagnostics.causes import FEW_STEPS
@@ -285,6 +285,13 @@ class RunContext(Generic[S]):
             share=self.ranks.split_by_size,
             order=self.given_splits["train"].order if self.given_splits else None,
         )
+
+    def tree_source(self, trees: Sequence[Tree], collate: Collate, sizes: Sequence[int] = ()) -> DatasetSource:
+        """Return a `dataset_source` with one example per tree, whose images are decoded ahead of their step."""
+        source = self.dataset_source(sizes or count_tokens(trees), collate)
+        if (images := self.models.images) is not None:
+            source.prefetch = lambda indices: images.prefetch(trees[index].prompt for index in indices)
+        return source
 
     def run_within_memory(self, activity: str, compute: Callable[[], T]) -> T:
         """Call ``compute`` on all ranks, and again with half the token budget whenever one runs out of memory."""

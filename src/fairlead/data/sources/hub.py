@@ -13,6 +13,7 @@ from fairlead.data.sources.readers import ARCHIVES, READERS
 from fairlead.data.sources.rows import Row
 from fairlead.data.sources.splits import choose_split
 from fairlead.errors import DataError
+from fairlead.images.rows import leave_undecoded
 
 
 def is_saved_dataset(path: Path) -> bool:
@@ -133,7 +134,7 @@ def _read_splits(
     for split in [None] if None in splits else choose_split(list(splits), source, heldout=heldout, prefer=prefer):
         place = source if split is None else f"{source} {split}"
         try:
-            for number, row in enumerate(splits[split], start=1):
+            for number, row in enumerate(leave_undecoded(splits[split]), start=1):
                 yield Row(remove_arrow_padding(row), f"{place} row {number}")
         except Exception as error:
             raise _build_read_error(place, error) from error

@@ -34,6 +34,8 @@ _FIELD_NAME = re.compile(
 """Column names that distinguish a table's header from notes above it or on another sheet."""
 _HEADER_ROWS = 8
 _BATCH_SIZE = 1024
+_BATCH_BYTES = 2**26
+"""A full batch of rows with photos would take gigabytes."""
 _MAX_RATIO = 100
 _SCANNED_BYTES = 2**24
 _COMPRESSED_BUFFER = re.compile(rb"\0\0\0(?:\x28\xb5\x2f\xfd|\x04\x22\x4d\x18)")
@@ -295,7 +297,7 @@ def parquet_rows(file: io.BufferedReader, name: str, notes: Counter[str]) -> Ite
 
     try:
         # With pre-buffering, memory use would grow with the size of the file.
-        with pq.ParquetFile(_make_seekable(file, name), pre_buffer=False) as table:
+        with pq.ParquetFile(_make_seekable(file, name), pre_buffer=False, buffer_size=2**20) as table:
             groups = list(map(table.metadata.row_group, range(table.num_row_groups)))
             if any(group.total_byte_size > MAX_ROW_BYTES * max(1, group.num_rows) for group in groups):
                 raise build_size_error(name)
@@ -309,6 +311,8 @@ def parquet_rows(file: io.BufferedReader, name: str, notes: Counter[str]) -> Ite
                 if each.total_uncompressed_size > _MAX_RATIO * each.total_compressed_size
             ]
             size = max(1, min(_BATCH_SIZE, MAX_ROW_BYTES // max(inflated, default=1)))
+            row_bytes = max((group.total_byte_size // max(1, group.num_rows) for group in groups), default=0)
+            size = max(1, min(size, _BATCH_BYTES // max(1, row_bytes)))
             yield from _read_batches(table.iter_batches(size, use_threads=False), name)
     except (pyarrow.ArrowException, UnicodeDecodeError) as error:
         raise _build_damage_error(name, "Parquet", error) from error

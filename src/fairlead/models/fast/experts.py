@@ -104,6 +104,8 @@ def _forward(module: Any, hidden_states: Tensor, top_k_index: Tensor, top_k_weig
         weights = getattr(experts, name)
         rows = rows.to(weights.dtype)
         output = routing.multiply(rows, weights if experts.is_transposed else weights.mT)
+        if wrappers:  # A small update would vanish in a 16-bit sum. It survives the rounding of later results.
+            output = output.to(torch.promote_types(output.dtype, torch.float32))
         for wrapper in wrappers:
             if wrapper.parameter_name == name and not wrapper.disable_adapters:
                 for down, up, scale in _iter_factors(wrapper, weights.dtype):
@@ -118,7 +120,7 @@ def _forward(module: Any, hidden_states: Tensor, top_k_index: Tensor, top_k_weig
             rows = experts.act_fn(project("up_proj", rows))
         rows = project("down_proj", rows)
     if getattr(experts, "has_post_expert_norm", False):
-        rows = experts.post_expert_norm(rows)
+        rows = experts.post_expert_norm(rows.to(experts.down_proj.dtype))
     outputs = routing.restore_order(rows).unflatten(0, top_k_index.shape)
     return (outputs * top_k_weights[..., None]).sum(1).to(hidden_states.dtype)
 

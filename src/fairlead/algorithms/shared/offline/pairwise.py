@@ -23,7 +23,7 @@ def pair_source(stage: RunContext, records: Sequence[Preference], split: str) ->
     with_prompts = getattr(stage.settings, "sft_on_prompt", False)
     sizes = array("i", (tree.num_tokens + len(tree.prompt) for tree in trees)) if with_prompts else count_tokens(trees)
     collate = partial(preference_batch, packed=stage.packed, pad_id=stage.pad_id, with_prompts=with_prompts)
-    return stage.dataset_source(sizes, lambda indices: collate([trees[i] for i in indices]))
+    return stage.tree_source(trees, lambda indices: collate([trees[i] for i in indices]), sizes)
 
 
 def pair_algorithm(

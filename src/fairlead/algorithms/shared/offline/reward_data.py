@@ -18,7 +18,6 @@ from fairlead.algorithms.shared.offline.unpaired import label_source
 from fairlead.data.lazy import select
 from fairlead.data.loader import DatasetSource
 from fairlead.data.pack import preference_batch, ranking_batch
-from fairlead.data.rendering.trees import count_tokens
 from fairlead.errors import DataError
 from fairlead.ops.sampling import keyed_uniform, stream_key
 from fairlead.types import Preference, PreferenceBatch, Ranking, RankingBatch
@@ -66,7 +65,7 @@ def reward_source(stage: RunContext[Settings], records: Sequence[Any], split: st
         )
         return batch if times is None else replace(batch, times=times[list(indices)])
 
-    return stage.dataset_source(count_tokens(trees), collate)
+    return stage.tree_source(trees, collate)
 
 
 def _build_pair_source(stage: RunContext[Settings], records: Sequence[Preference], split: str) -> DatasetSource:
@@ -82,7 +81,7 @@ def _build_pair_source(stage: RunContext[Settings], records: Sequence[Preference
         )
         return batch if times is None else replace(batch, times=times[list(indices)])
 
-    return stage.dataset_source(count_tokens(trees), collate)
+    return stage.tree_source(trees, collate)
 
 
 def _get_bootstrap_counts(stage: RunContext[Settings], examples: Sequence[int], split: str) -> Tensor | None:

@@ -14,7 +14,6 @@ from fairlead.data.lazy import concatenate, derive, transform
 from fairlead.data.loader import DatasetSource, shuffle_indices
 from fairlead.data.pack import labelled_batch
 from fairlead.data.rendering.render import Tree
-from fairlead.data.rendering.trees import count_tokens
 from fairlead.errors import DataError
 from fairlead.ops.sampling import stream_key
 from fairlead.types import Labelled, LabelledBatch, Mean, Metrics, Outputs
@@ -59,7 +58,7 @@ def label_source(stage: RunContext, records: Sequence[Labelled], split: str, *, 
             trees, indices, 0, build_batch(mismatched_trees, indices, len(trees), None) if mismatched_trees else None
         )
 
-    source = stage.dataset_source(count_tokens(trees), collate)
+    source = stage.tree_source(trees, collate)
     if "reference" in stage.models.roles:
         reference = attach_reference(stage, source, concatenate(trees, mismatched_trees), split)
     return source
