@@ -17,7 +17,7 @@ from tests.census.check import check_model_type, is_trainable
 from tests.census.models import list_model_types
 
 PAGE = Path(__file__).parents[2] / "docs" / "reference" / "families.md"
-COLUMNS = ("packing", "chunked_head", "native_sampler", "streaming_merge")
+COLUMNS = ("packing", "chunked_head", "native_sampler", "streaming_merge", "memory_trace")
 REQUIRED_SHARE = 0.95
 
 

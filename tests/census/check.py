@@ -88,4 +88,6 @@ def check_model_type(model_type, base, folder):
     manifest = merge(run, folder / "merged")
     plain = load_plain(model_type, base, run / "model"), load_plain(model_type, folder / "merged")
     paths = compare_policy(run, *plain).models.fast_paths.as_dict() | manifest["fast_paths"]
+    paths["memory_trace"] = {"used": "memory_trace" not in read_fallbacks(run)}
+    assert "memory could not be estimated" not in (run / "train.log").read_text("utf-8")
     return sorted(name for name, path in paths.items() if path["used"])

@@ -11,6 +11,7 @@ aten = torch.ops.aten
 INDEXING = (aten.index, aten.index_put, aten.index_put_, aten._index_put_impl_)
 FACTORIES = (aten.empty.memory_format, aten.empty_strided.default, aten.eye.default, aten.eye.m)
 RANGES = (aten.arange.default, aten.arange.start, aten.arange.start_step)
+AUTOCAST = ("linear", "mm", "bmm", "matmul", "addmm", "baddbmm", "conv2d", "conv3d", "scaled_dot_product_attention")
 unsupported_dtypes = set()
 
 
@@ -52,6 +53,9 @@ class SimulatedTensor(torch.Tensor):
         torch.Tensor.data.__set__(self, value)
         self.inner = value.inner
 
+    def __format__(self, specification):
+        return format(self.inner, specification)
+
     def tolist(self):
         return self.inner.tolist()
 
@@ -78,6 +82,10 @@ class SimulatedTensor(torch.Tensor):
         if kwargs.get("device") is not None and (stays := kwargs["device"].type == DEVICE.type):
             kwargs["device"] = CPU
         args, kwargs = tree_map_only(cls, lambda tensor: tensor.inner, (args, kwargs))
+        if operator is aten.histc.default:  # A GPU also counts integers.
+            return cls(operator(args[0].float(), *args[1:], **kwargs).to(args[0].dtype))
+        if operator is aten.convolution_overrideable.default:
+            operator = aten.convolution.default
         result, inputs = operator(*args, **kwargs), {id(each.inner): each for each in tensors if isinstance(each, cls)}
         if not stays:
             return result
@@ -104,10 +112,27 @@ def _copy(source, target, non_blocking=False):
     return target
 
 
+def _wrap_autocast(operator):
+    def cast(tensor):
+        is_eligible = tensor.is_floating_point() and tensor.dtype != torch.float64
+        return tensor.to(torch.get_autocast_dtype(DEVICE.type)) if is_eligible else tensor
+
+    def compute(*args, **kwargs):
+        with torch._C._ExcludeDispatchKeyGuard(torch._C.DispatchKeySet(torch._C.DispatchKey.AutocastPrivateUse1)):
+            args, kwargs = tree_map_only(torch.Tensor, cast, (args, kwargs))
+            return operator(*args, **kwargs)
+
+    return compute
+
+
+_fallbacks = torch.library.Library("_", "IMPL")
+_fallbacks.fallback(torch.library.fallthrough_kernel, "AutocastPrivateUse1")
 _library = torch.library.Library("aten", "IMPL")
 _library.impl("_copy_from", _copy, "PrivateUse1")
 for _operator in (*FACTORIES, *RANGES):
     _library.impl(_operator, _wrap_factory(_operator), "PrivateUse1")
+for _name in AUTOCAST:
+    _library.impl(_name, _wrap_autocast(getattr(aten, _name).default), "AutocastPrivateUse1")
 # torch caches which functions obey `with torch.device(...)`, and must see the originals. Otherwise transformers
 # does not notice that it builds a model on the meta device, and leaves its rotary frequencies uninitialised.
 _device._device_constructors()

@@ -289,7 +289,7 @@ def _group_by_prompt(items: Iterator[NormalisedRow], audit: LabelAudit, record: 
             if MARKER.search(key):  # The groups stay in memory, so they must not contain the images themselves.
                 row = replace(row, data=make_portable(row.data, row.place))
                 original = replace(item.original, data=make_portable(item.original.data, row.place))
-                item = item._replace(original=original, row=row)
+                item = NormalisedRow(original, tuple(item.names), row)
             groups.setdefault(key, (item, []))[1].append(row)
     can_compare = any(len(rows) > 1 for _, rows in groups.values())
     for item, rows in groups.values():

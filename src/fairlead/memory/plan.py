@@ -246,9 +246,14 @@ def _add_decoding(
     if sampling is not None and is_pending(recipe, f"{algorithm.name}.generation_batch_size"):
         return _fit_generation_batch(plan, decoding, sampling, device, num_ranks)
     room = MAX_MEMORY_FRACTION * (plan.free - plan.held - plan.gathered)
+    if sampling is None and device.type != "cpu" and decoding.rows and room > 0:
+        # The response check samples longer responses than the previews do. A CPU touches only the cache that it uses.
+        length = max(decoding.length, recipe.data.max_length)
+        check = replace(decoding, cache=decoding.cache * length // decoding.length)
+        plan = replace(plan, sampling_slots=check.count_fitting_rows(room))
     if decoding.rows < 2 or not 0 < room < decoding.bytes:
         return plan
-    rows = decoding.count_fitting_rows(room)
+    rows = plan.sampling_slots or decoding.count_fitting_rows(room)
     return replace(plan, decoding=decoding.with_rows(rows), sampling_slots=rows, adjusted={decoding.setting: rows})
 
 

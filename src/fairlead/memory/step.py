@@ -106,15 +106,22 @@ def build_largest_batch(recipe: Recipe, algorithm: Algorithm[Any], models: Model
     if texts:
         sampling = algorithm.inputs(recipe.settings).sampling
         largest = largest_batch(recipe, texts, packed=packed, epochs=sampling.epochs if sampling else 1)
-        if recipe.common.max_new_tokens is not None and len(largest) == 1:  # A large group takes several passes.
-            size = len(group_responses(largest[0], recipe.train.tokens_or_default, packed=packed)[0])
-            group = largest[0]
-            largest = [group.select(range(max(size, get_tuning(recipe.settings).compared_responses)))]
-            room = min(recipe.train.tokens_or_default, group.num_tokens) - largest[0].num_tokens
-            if packed and room > 1:  # Shorter responses can fill the rest of the budget.
-                largest.append(Tree((), ((0,) * room,)))
+        if recipe.common.max_new_tokens is not None:
+            largest = _fill_online_batch(recipe, largest, packed=packed)
         # Prefix sharing is ignored, because another batch of the same size may have no common prefixes.
         return token_batch(largest, packed=packed, pad_id=0, share_prefixes=False)
     budget = recipe.train.tokens_or_default
     length = min(recipe.data.max_length, get_position_limit(models))
     return token_batch([Tree((), ((0,) * length,))] * max(1, budget // length), packed=packed, pad_id=0)
+
+
+def _fill_online_batch(recipe: Recipe, groups: list[Tree], *, packed: bool) -> list[Tree]:
+    """Correct a micro-batch of ``groups`` whose responses all reach the limit, since real ones are packed tighter."""
+    budget = recipe.train.tokens_or_default
+    step_tokens = max(1, recipe.train.batch_size // len(groups)) * sum(group.num_tokens for group in groups)
+    if len(groups) == 1:  # A large group takes several passes.
+        size = len(group_responses(groups[0], budget, packed=packed)[0])
+        groups = [groups[0].select(range(max(size, get_tuning(recipe.settings).compared_responses)))]
+    room = min(budget, step_tokens) - sum(group.num_tokens for group in groups) if packed else 0
+    lengths = (min(groups[0].length, left) for left in range(room, 1, -groups[0].length))
+    return [*groups, *(Tree((), ((0,) * length,)) for length in lengths)]

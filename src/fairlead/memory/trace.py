@@ -136,7 +136,7 @@ def _skip_layers(network: Any, groups: Sequence[Sequence[nn.Module]], counts: Se
 
     The others repeat the preceding output. They stay in place, because hybrid models choose masks by a layer's index.
     """
-    skipped = {layer for group, count in zip(groups, counts, strict=True) for layer in group[count - 1 : -1]}
+    skipped = {layer for group, count in zip(groups, counts, strict=True) for layer in group[max(1, count - 1) : -1]}
     pending: list[Any] = []
     with ExitStack() as stack:
         for layer, following in itertools.pairwise(_get_layers(network)):

@@ -98,8 +98,7 @@ class MemoryPlanner:
 
         Raises MemoryLimitError if nothing makes it fit. Sharded ranks cannot repeat a pass, so they try none.
         """
-        _, plan = self.forecast(stage.recipe, stage.renderer)
-        if plan is None or stage.ranks.is_sharded:
+        if stage.ranks.is_sharded:
             return
         models = stage.models
         texts = tokenize_sample(stage.renderer, self._sample, self._algorithm.inputs(stage.settings).sampling)
@@ -110,7 +109,7 @@ class MemoryPlanner:
         def attempt(batches: Sequence[TokenBatch]) -> None:
             with stage.ranks.shared_errors():
                 try:
-                    self._run_passes(stage, plan, batches[0])
+                    self._run_passes(stage, batches[0])
                 except Exception as error:
                     if devices.is_out_of_memory(error):
                         raise
@@ -121,16 +120,15 @@ class MemoryPlanner:
             stage.recovery.run(attempt, build(), build, step=0)
         models.zero_grad()
 
-    def _run_passes(self, stage: RunContext, plan: Plan, batch: TokenBatch) -> None:
-        """A real step also holds the gradients of earlier micro-batches, the optimizer's state and other models."""
+    def _run_passes(self, stage: RunContext, batch: TokenBatch) -> None:
+        """A real step also holds the gradients of earlier micro-batches, and the optimizer's state."""
+        optim = stage.recipe.optim
         models = stage.models
         for parameter in models.trainable.values():
             parameter.grad = torch.zeros_like(parameter)
-        absent = sum(plan.others.values())
-        if not stage.recipe.optim.name.startswith("paged"):
-            absent += sizes.total(plan.parts)["optimizer"]
         # Apple's GPU limits the size of a single buffer, and a CPU would not back this one with memory.
-        size = absent if devices.has_own_memory(models.device) else 0
+        is_reserved = devices.has_own_memory(models.device) and not optim.name.startswith("paged")
+        size = sizes.total(sizes.measure_roles(models, optim))["optimizer"] if is_reserved else 0
         placeholder = torch.empty(size, dtype=torch.uint8, device=models.device)
         for each in self._algorithm.passes(stage.settings):
             with models.use(each.role):

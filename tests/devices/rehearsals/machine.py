@@ -1,0 +1,89 @@
+"""Makes this process look like a job's machine, and records what a run does on it."""
+
+import copy
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import torch
+import transformers
+
+from fairlead import devices
+from fairlead.config import ModelSection
+from fairlead.images.processor import GPU_SIZE
+from fairlead.memory import meta, plan, sizes
+from fairlead.memory.gpu import CUDA_OVERHEAD_BYTES
+from fairlead.memory.other_models import count_weight_bytes
+from fairlead.models.lora import adapters
+from fairlead.models.lora.adapters import read_adapter_score, read_adapter_settings
+
+
+@dataclass
+class Usage:
+    """The bytes that the published weights would take where the shrunken ones were loaded."""
+
+    on_gpu: dict = field(default_factory=dict)
+    on_host: int = 0
+    downloads: dict = field(default_factory=dict)
+
+
+def read_published_config(model):
+    config = transformers.AutoConfig.from_pretrained(model.name_or_path)
+    if hasattr(model.config, "quantization_config"):
+        config.quantization_config = copy.deepcopy(model.config.quantization_config)
+    return config
+
+
+def is_planning():
+    return torch.get_default_device() == meta.META
+
+
+def imitate(machine, patch):
+    """Replace the questions about the hardware, and the reading of weights. Everything else is the real code."""
+    usage = Usage()
+    from_pretrained = transformers.PreTrainedModel.from_pretrained.__func__
+    load_weights = adapters._load_weights
+
+    def load_shrunken(cls, path, *args, config=None, **options):
+        loaded = from_pretrained(cls, Path(path, "shrunken"), *args, **options)
+        model = loaded[0] if isinstance(loaded, tuple) else loaded
+        model.name_or_path = model.config.name_or_path = str(path)
+        published = meta.build_meta_base(ModelSection(), meta.META, given=model).model
+        usage.on_gpu[model.name_or_path] = count_weight_bytes(published)
+        usage.downloads[model.name_or_path] = 2 * published.num_parameters()
+        # With a device map, only one tensor at a time passes through the host.
+        largest = max(weight.nbytes for weight in published.parameters())
+        usage.on_host = max(usage.on_host, largest if options.get("device_map") else count_weight_bytes(published))
+        return loaded
+
+    def read_settings(folder):
+        """An adapter on all layers of the shrunken model stands for one on all layers of the published model."""
+        settings = read_adapter_settings(folder)
+        names = sorted({name.rpartition(".")[2] for name in settings.target_modules})
+        return settings.model_copy(update={"target_modules": tuple(names)})
+
+    def read_score(folder):
+        return (
+            torch.empty(1, meta.model_config(str(folder)).hidden_size) if is_planning() else read_adapter_score(folder)
+        )
+
+    def read_memory(_):
+        return int(machine.gpu) - CUDA_OVERHEAD_BYTES - sum(usage.on_gpu.values()), int(machine.gpu)
+
+    patch.setattr(transformers.PreTrainedModel, "from_pretrained", classmethod(load_shrunken))
+    patch.setattr(adapters, "read_adapter_settings", read_settings)
+    patch.setattr(adapters, "_load_weights", lambda *args: is_planning() or load_weights(*args))
+    patch.setattr("fairlead.models.roles.role_layout.read_adapter_score", read_score)
+    for module in ("memory.meta", "run.build", "run.arguments"):
+        patch.setattr(f"fairlead.{module}.copy_config", read_published_config)
+    patch.setattr(plan, "pick_device", lambda _: meta.META)
+    patch.setattr(
+        plan, "count_resident_bytes", lambda model, _: 0 if model is None else usage.on_gpu[model.name_or_path]
+    )
+    patch.setattr(sizes, "read_available_memory", read_memory)
+    for module in ("precision", "loading.quantize"):
+        patch.setattr(f"fairlead.models.{module}.has_fast_bf16", lambda _: machine.has_bfloat16)
+    patch.setattr(devices, "has_only_fast_fp16", lambda _: not machine.has_bfloat16)
+    patch.setattr(devices, "has_own_memory", lambda _: True)
+    patch.setattr("fairlead.images.processor.CPU_SIZE", GPU_SIZE)
+    patch.setattr("fairlead.run.images.CPU_SIZE", GPU_SIZE)
+    return usage

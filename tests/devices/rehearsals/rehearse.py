@@ -1,0 +1,171 @@
+"""Starts a job through its entry point, in the working directory, and reports what it would need at full size."""
+
+import json
+import sys
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import datasets
+import pytest
+import torch
+import transformers
+from peft import LoraConfig, get_peft_model
+
+import fairlead
+from fairlead import cli, system, trl
+from fairlead.config import Recipe
+from fairlead.memory import sizes
+from fairlead.memory.plan import Plan
+from fairlead.models import image_inputs
+from fairlead.models.lora.plain_peft import hide_spurious_warnings
+from fairlead.run import build, disk, length_limit
+from fairlead.run.callbacks import Callbacks
+from fairlead.run.memory import MemoryPlanner
+from tests.devices.rehearsals import models
+from tests.devices.rehearsals.machine import imitate
+from tests.devices.rehearsals.rows import write_rows
+
+NUM_STEPS = 2
+PLANNED_ROWS = 200
+"""A plan without a run reads this many rows, but is told their real number."""
+CUDA_HOST_BYTES = 2 * 10**9
+"""An allowance for the libraries that a CUDA build of torch loads."""
+
+
+@dataclass
+class Report:
+    """Only the first three fields are set if the job was only planned."""
+
+    recipe: Recipe
+    plan: Plan
+    uses_checkpointing: bool
+    trained_share: float = 0.0
+    fallbacks: dict = field(default_factory=dict)
+    ram: int = 0
+    disk: int = 0
+    summary: dict = field(default_factory=dict)
+
+
+class Planned(BaseException):
+    """Ends a run once its settings are final."""
+
+
+def grade(completions, answer, **_):
+    return [
+        float(completion[0]["content"].endswith(each)) for completion, each in zip(completions, answer, strict=True)
+    ]
+
+
+def start(job, device, patch):
+    half = torch.bfloat16 if job.machine.has_bfloat16 else torch.float16
+    quantization = None
+    if job.is_4bit:
+        quantization = transformers.BitsAndBytesConfig(
+            load_in_4bit=True, bnb_4bit_quant_type="nf4", bnb_4bit_use_double_quant=True, bnb_4bit_compute_dtype=half
+        )
+    settings = job.settings | {"model.device": device}
+    if job.entry == "command":
+        settings |= {"model.path": "model", "data.path": "rows.jsonl"} | (
+            {"model.quantize": "4bit"} if job.is_4bit else {}
+        )
+        patch.setattr(
+            sys, "argv", ["fairlead", "train", job.recipe, *(f"{key}={value}" for key, value in settings.items())]
+        )
+        try:
+            cli.main()
+        except SystemExit as stop:
+            assert not stop.code
+    elif job.entry == "loaded":
+        model = transformers.AutoModelForCausalLM.from_pretrained(
+            "model", dtype=half, device_map={"": device}, quantization_config=quantization
+        )
+        if job.lora:
+            with hide_spurious_warnings():
+                model = get_peft_model(model, LoraConfig(**job.lora))
+        fairlead.train(job.recipe, settings, model=model, data="rows.jsonl")
+    else:
+        rows = datasets.Dataset.from_list(list(map(json.loads, Path("rows.jsonl").read_bytes().splitlines())))
+        arguments = getattr(trl, f"{job.recipe.upper()}Config")("out", use_cpu=True, **job.settings)
+        options = {"reward_funcs": grade} if job.recipe == "grpo" else {}
+        getattr(trl, f"{job.recipe.upper()}Trainer")(
+            "model",
+            args=arguments,
+            train_dataset=rows,
+            peft_config=LoraConfig(**job.lora),
+            quantization_config=quantization,
+            **options,
+        ).train()
+
+
+def set_up(job, patch, num_rows):
+    patch.setenv("XDG_CACHE_HOME", str(Path("cache").absolute()))
+    models.save_model(job.model, "model")
+    if job.reward_model == "adapter":
+        models.save_reward_adapter("model", "reward")
+    elif job.reward_model:
+        models.save_model(job.reward_model, "reward", is_classifier=True)
+    write_rows(job.data, num_rows)
+    # Whether responses end in time is a property of the published weights.
+    patch.setattr(
+        length_limit, "_measure_endings", lambda stage: (float(stage.settings.max_new_tokens > job.reasoning), True)
+    )
+    return imitate(job.machine, patch)
+
+
+def read_plan(stage):
+    assert stage.memory is not None, stage.models.fast_paths.as_dict()["memory_trace"]
+    return Report(stage.recipe, stage.memory.forecast(stage.recipe, stage.renderer)[1], stage.models.uses_checkpointing)
+
+
+def plan_job(job):
+    def stop(stage):
+        raise Planned(read_plan(stage))
+
+    with pytest.MonkeyPatch.context() as patch, pytest.raises(Planned) as ending:
+        set_up(job, patch, PLANNED_ROWS)
+        patch.setattr(build, "count_rows", lambda *_: job.data.rows)
+        patch.setattr(MemoryPlanner, "try_largest_batch", lambda *_: None)
+        patch.setattr("fairlead.run.train.load_retained_prompts", stop)
+        start(job, "cpu", patch)
+    return ending.value.args[0]
+
+
+def rehearse(job, device, num_rows=None):
+    stages = []
+    after_step = Callbacks.after_step
+
+    def stop_early(callbacks, progress):
+        after_step(callbacks, progress)
+        callbacks.has_stopped = progress.step >= NUM_STEPS
+
+    with pytest.MonkeyPatch.context() as patch:
+        usage = set_up(job, patch, num_rows or job.data.rows)
+        patch.setattr(Callbacks, "after_step", stop_early)
+        patch.setattr(
+            "fairlead.run.train.describe_disk", lambda stage: stages.append((stage, estimate_disk(stage))) or []
+        )
+        start(job, device, patch)
+    ((stage, run_bytes),) = stages
+    report = read_plan(stage)
+    counts = stage.counts["train"]
+    report.trained_share = counts["kept"] / (counts["kept"] + sum(counts["dropped"].values()))
+    report.fallbacks = {
+        name: path["reason"] for name, path in stage.models.fast_paths.as_dict().items() if not path["used"]
+    }
+    report.summary = json.loads((stage.folder / "summary.json").read_text("utf-8"))
+    totals = sizes.total(report.plan.parts)
+    checkpoint = totals["gradients"] + totals["optimizer"]  # It is copied to the host while it is written.
+    features = image_inputs.CACHE_BYTES if stage.models.images else 0
+    report.ram = (
+        system.read_peak_memory() + CUDA_HOST_BYTES + max(usage.on_host, checkpoint + features + report.plan.rollouts)
+    )
+    written = sum(path.stat().st_size for path in Path().rglob("*") if path.is_file())
+    report.disk = written + sum(usage.downloads.values()) + run_bytes
+    return report
+
+
+def estimate_disk(stage):
+    """Return the run's own forecast, for the weights of the published model."""
+    totals = sizes.total(read_plan(stage).plan.parts)
+    trained = totals["gradients"]
+    return disk.count_run_bytes(stage, trained, totals["optimizer"], trained) + disk.estimate_image_bytes(stage)

@@ -1,0 +1,210 @@
+"""A run on a device with a memory cap gives the same model, however wrong its forecast is."""
+
+import json
+import shlex
+from dataclasses import astuple
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+import torch
+from peft import LoraConfig
+
+import fairlead
+from fairlead import devices
+from fairlead.algorithms.shared.offline import reference
+from fairlead.data.sources.write import write_jsonl
+from fairlead.errors import MemoryLimitError, Terminated
+from fairlead.memory import sizes, trace
+from fairlead.models.roles import Models
+from fairlead.rollout.engines.slots import SlotCache
+from fairlead.run import length_limit
+from fairlead.trl import DPOConfig, DPOTrainer
+from tests.census.models import save_checkpoint
+from tests.devices.test_faults import assert_same_weights
+from tests.released.resume import stop_after_step
+
+pytestmark = pytest.mark.whole_runs
+
+MB = 10**6
+PAIRS = [{"prompt": f"{number}?", "chosen": "yes " * 60, "rejected": "no " * 70} for number in range(16)]
+SETTINGS = {
+    "train.steps": 3,
+    "train.batch_size": 8,
+    "train.save_every": 1,
+    "train.retention": False,
+    "train.check_prompts": 0,
+    "train.num_samples": 0,
+    "optim.name": "sgd",
+    "optim.learning_rate": 0.01,
+    "data.max_length": 512,
+    "data.eval_fraction": 0,
+}
+GRPO = {"grpo.max_new_tokens": 24, "grpo.min_new_tokens": 24, "grpo.rollout_size": 8, "model.adapter": "lora"}
+
+
+@pytest.fixture(scope="module")
+def base(tmp_path_factory):
+    return save_checkpoint("llama", tmp_path_factory.mktemp("base"))
+
+
+@pytest.fixture(autouse=True)
+def _enter_project(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    write_jsonl("my pairs.jsonl", PAIRS)
+
+
+def score(completions, **_):
+    return [float(len(set(str(each)))) for each in completions]
+
+
+def train(base, name, algorithm="dpo", settings=None, **options):
+    if algorithm == "grpo":
+        settings, options = GRPO | (settings or {}), options | {"reward": score}
+    return fairlead.train(
+        algorithm, SETTINGS | {"run.name": name} | (settings or {}), model=base, data="my pairs.jsonl", **options
+    ).path
+
+
+def cap_memory(monkeypatch, limit, forecast_factor=1.0):
+    """Limit the bytes of the sampler's cache, and of the tensors that a forward pass really allocates.
+
+    The planner is told the limit, but its activations and cache are multiplied by ``forecast_factor``.
+    """
+    cap = SimpleNamespace(limit=limit, failures=0)
+    forward, write, training_peaks, cache_bytes = (
+        Models.forward,
+        SlotCache.write,
+        trace.training_peaks,
+        sizes.cache_bytes,
+    )
+
+    def require_room(size):
+        if size > cap.limit:
+            cap.failures += 1
+            raise torch.OutOfMemoryError("CUDA out of memory")
+
+    def limited_forward(models, *args, **kwargs):
+        with trace._MemoryTracker(models) as tracker:
+            outputs = forward(models, *args, **kwargs)
+        # Here, the host and the device are the same memory, so what offloading would move is subtracted.
+        require_room(tracker.peak - tracker.now * models.offloads_activations)
+        return outputs
+
+    def scale_peaks(*args, **kwargs):
+        return trace.Peaks(*(round(forecast_factor * size) for size in astuple(training_peaks(*args, **kwargs))))
+
+    monkeypatch.setattr(Models, "forward", limited_forward)
+    monkeypatch.setattr(
+        SlotCache, "write", lambda cache, *args: write(cache, *args) or require_room(cache.states.nbytes)
+    )
+    monkeypatch.setattr(trace, "training_peaks", scale_peaks)
+    monkeypatch.setattr(
+        sizes, "cache_bytes", lambda *args, **kwargs: round(forecast_factor * cache_bytes(*args, **kwargs))
+    )
+    monkeypatch.setattr(
+        sizes, "read_available_memory", lambda _: (int(limit) + MB,) * 2
+    )  # The weights take about 1 MB.
+    monkeypatch.setattr("fairlead.memory.plan.CPU_TOKENS_PER_THREAD", 8192)
+    return cap
+
+
+def read_state(run, step):
+    return json.loads((run / "checkpoints" / f"step-{step:06d}" / "state.json").read_text("utf-8"))
+
+
+@pytest.mark.sample("dpo-5-0.5")
+@pytest.mark.parametrize("factor", [0.5, 2])
+@pytest.mark.parametrize(("algorithm", "megabytes"), [("dpo", 5), ("dpo", 20), ("grpo", 5)])
+def test_a_forecast_that_is_wrong_by_a_factor_of_two_changes_no_result(
+    base, monkeypatch, capsys, algorithm, megabytes, factor
+):
+    expected = train(base, "free", algorithm)
+    cap = cap_memory(monkeypatch, megabytes * MB, factor)
+    assert_same_weights(train(base, "capped", algorithm), expected)
+    output = capsys.readouterr().err
+    assert bool(cap.failures) == (factor < 1)
+    assert output.count("out of memory in") == (factor < 1)
+    assert output.count("out of memory while sampling") == (factor < 1 and algorithm == "grpo")
+    assert "out of memory in step" not in output  # The trial has found it.
+
+
+@pytest.mark.sample("offloading")
+@pytest.mark.parametrize("remedy", ["checkpointing", "offloading"])
+def test_a_step_goes_through_the_remedies_and_a_resumed_run_remembers_them(base, monkeypatch, capsys, remedy):
+    expected = train(base, "free")
+    monkeypatch.setattr(devices, "has_own_memory", lambda _: True)
+    cap = cap_memory(monkeypatch, 200 * MB)
+
+    def lose_memory(event):
+        cap.limit = {"checkpointing": 5 * MB, "offloading": 1.2 * MB}[remedy]
+
+    with stop_after_step(2), pytest.raises(Terminated):
+        train(base, "capped", callbacks=lose_memory)
+    assert capsys.readouterr().err.count("out of memory") == 1
+    state = read_state(Path("runs/capped"), 2)
+    assert state["recovery"] == {"checkpointing": True, "offloading": remedy == "offloading"}
+    assert state["budget"]["tokens"] >= 512
+    cap.limit = 200 * MB
+    run = train(base, "capped")
+    assert all(read_state(run, 3)[name] == state[name] for name in ("recovery", "budget"))
+    assert_same_weights(run, expected)
+
+
+def test_a_run_that_nothing_helps_ends_before_any_long_phase_with_a_command_that_fits(base, monkeypatch):
+    cap_memory(monkeypatch, 1.2 * MB, 0.5)
+    with monkeypatch.context() as patch, pytest.raises(MemoryLimitError, match="trial") as caught:
+        patch.setattr(reference, "measure", lambda *_: pytest.fail("the reference was computed first"))
+        train(base, "capped")
+    program, verb, recipe, *settings = shlex.split(caught.value.hint.splitlines()[-1])
+    assert (program, verb) == ("fairlead", "train")
+    assert fairlead.train(recipe, settings).summary["steps"] == 3
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "place", ["transformers.AutoModelForCausalLM.from_pretrained", "fairlead.training.optim.Optimizer.step"]
+)
+def test_memory_that_runs_out_in_loading_or_in_the_optimizer_gives_a_command_too(base, monkeypatch, place):
+    def fail(*_, **__):
+        raise torch.OutOfMemoryError("CUDA out of memory")
+
+    monkeypatch.setattr(place, fail)
+    with pytest.raises(
+        MemoryLimitError, match=r"(?s)CUDA out of memory.*fairlead train dpo .*'data.path=my pairs.jsonl'"
+    ):
+        train(base, "capped")
+
+
+@pytest.mark.slow
+def test_a_script_is_told_what_to_change_in_its_own_terms(base, monkeypatch):
+    cap_memory(monkeypatch, 1.2 * MB, 0.5)
+    trainer = DPOTrainer(base, args=DPOConfig("out", use_cpu=True), train_dataset=PAIRS, peft_config=LoraConfig())
+    with pytest.raises(MemoryLimitError, match=r"pass max_length=\d+"):
+        trainer.train()
+
+
+@pytest.mark.slow
+def test_a_length_limit_that_fails_its_trial_is_not_adopted(base, monkeypatch):
+    monkeypatch.setattr(length_limit, "_measure_endings", lambda stage: (stage.settings.max_new_tokens / 1024, True))
+    monkeypatch.setattr(
+        "fairlead.run.train.load_retained_prompts", lambda stage: pytest.fail(f"{stage.settings.max_new_tokens}")
+    )
+    cap_memory(monkeypatch, 2.5 * MB, 0.1)
+    with pytest.raises(pytest.fail.Exception, match="512"):
+        fairlead.train("rloo", {"data.eval_fraction": 0}, model=base, data=PAIRS, reward=score)
+
+
+@pytest.mark.slow
+def test_checkpointing_can_begin_while_frozen_layers_are_cached(base, monkeypatch):
+    settings = {"model.adapter": {"last_n_layers": 2}, "grpo.epochs": 3}
+    expected = train(base, "free", "grpo", settings)
+    forward, steps = Models.forward, []
+
+    def limited_forward(models, *args, **kwargs):
+        if steps and torch.is_grad_enabled() and not models.uses_checkpointing:
+            raise torch.OutOfMemoryError("CUDA out of memory")
+        return forward(models, *args, **kwargs)
+
+    monkeypatch.setattr(Models, "forward", limited_forward)
+    assert_same_weights(train(base, "capped", "grpo", settings, callbacks=steps.append), expected)
