@@ -11,7 +11,7 @@ aten = torch.ops.aten
 INDEXING = (aten.index, aten.index_put, aten.index_put_, aten._index_put_impl_)
 FACTORIES = (aten.empty.memory_format, aten.empty_strided.default, aten.eye.default, aten.eye.m)
 RANGES = (aten.arange.default, aten.arange.start, aten.arange.start_step)
-AUTOCAST = ("linear", "mm", "bmm", "matmul", "addmm", "baddbmm", "conv2d", "conv3d", "scaled_dot_product_attention")
+AUTOCAST = ("linear", "mm", "bmm", "matmul", "addmm", "baddbmm", "conv2d", "conv3d")
 unsupported_dtypes = set()
 
 
@@ -92,6 +92,10 @@ class SimulatedTensor(torch.Tensor):
         return tree_map_only(torch.Tensor, lambda out: inputs[id(out)] if id(out) in inputs else cls(out), result)
 
 
+def _unwrap(value):
+    return value.inner if isinstance(value, SimulatedTensor) else value
+
+
 def _wrap_factory(operator):
     return lambda *args, **kwargs: SimulatedTensor(operator(*args, **kwargs | {"device": CPU, "pin_memory": False}))
 
@@ -101,6 +105,8 @@ def _wrap_constructor(function):
         if device is None:
             return function(*args, **kwargs)
         if torch.device(device).type == DEVICE.type:
+            if args and isinstance(args[0], list):  # A GPU accepts a list of its scalars.
+                args = (list(map(_unwrap, args[0])), *args[1:])
             return function(*args, **kwargs).to(device)
         return function(*args, device=device, **kwargs)
 
@@ -108,7 +114,7 @@ def _wrap_constructor(function):
 
 
 def _copy(source, target, non_blocking=False):
-    getattr(target, "inner", target).copy_(getattr(source, "inner", source))
+    _unwrap(target).copy_(_unwrap(source))
     return target
 
 
@@ -125,6 +131,17 @@ def _wrap_autocast(operator):
     return compute
 
 
+def _attend(*args, **kwargs):
+    """Use the CPU's fused attention. torch would otherwise store all scores, which is too slow for long rows."""
+    args, kwargs = tree_map_only(torch.Tensor, _move_to_cpu, (args, kwargs))
+    return aten.scaled_dot_product_attention(*args, **kwargs).to(DEVICE)
+
+
+def _move_to_cpu(tensor):
+    assert tensor.device == DEVICE, "attention received tensors on two devices"
+    return tensor.cpu()
+
+
 _fallbacks = torch.library.Library("_", "IMPL")
 _fallbacks.fallback(torch.library.fallthrough_kernel, "AutocastPrivateUse1")
 _library = torch.library.Library("aten", "IMPL")
@@ -133,6 +150,7 @@ for _operator in (*FACTORIES, *RANGES):
     _library.impl(_operator, _wrap_factory(_operator), "PrivateUse1")
 for _name in AUTOCAST:
     _library.impl(_name, _wrap_autocast(getattr(aten, _name).default), "AutocastPrivateUse1")
+_library.impl("scaled_dot_product_attention", _wrap_autocast(_attend), "AutocastPrivateUse1")
 # torch caches which functions obey `with torch.device(...)`, and must see the originals. Otherwise transformers
 # does not notice that it builds a model on the meta device, and leaves its rotary frequencies uninitialised.
 _device._device_constructors()

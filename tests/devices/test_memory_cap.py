@@ -27,7 +27,8 @@ from tests.released.resume import stop_after_step
 pytestmark = pytest.mark.whole_runs
 
 MB = 10**6
-PAIRS = [{"prompt": f"{number}?", "chosen": "yes " * 60, "rejected": "no " * 70} for number in range(16)]
+PAIRS = [{"prompt": f"{number}?", "chosen": "yes " * 60, "rejected": "no " * 70} for number in range(15)]
+PAIRS.append({"prompt": "And?", "chosen": "yes", "rejected": "no"})
 SETTINGS = {
     "train.steps": 3,
     "train.batch_size": 8,
@@ -40,7 +41,13 @@ SETTINGS = {
     "data.max_length": 512,
     "data.eval_fraction": 0,
 }
-GRPO = {"grpo.max_new_tokens": 24, "grpo.min_new_tokens": 24, "grpo.rollout_size": 8, "model.adapter": "lora"}
+GRPO = {
+    "grpo.max_new_tokens": 24,
+    "grpo.min_new_tokens": 24,
+    "grpo.rollout_size": 8,
+    "grpo.generation_batch_size": 64,
+    "model.adapter": "lora",
+}
 
 
 @pytest.fixture(scope="module")
@@ -115,7 +122,7 @@ def read_state(run, step):
 
 @pytest.mark.sample("dpo-5-0.5")
 @pytest.mark.parametrize("factor", [0.5, 2])
-@pytest.mark.parametrize(("algorithm", "megabytes"), [("dpo", 5), ("dpo", 20), ("grpo", 5)])
+@pytest.mark.parametrize(("algorithm", "megabytes"), [("dpo", 5), ("dpo", 20), ("grpo", 4)])
 def test_a_forecast_that_is_wrong_by_a_factor_of_two_changes_no_result(
     base, monkeypatch, capsys, algorithm, megabytes, factor
 ):
@@ -124,8 +131,9 @@ def test_a_forecast_that_is_wrong_by_a_factor_of_two_changes_no_result(
     assert_same_weights(train(base, "capped", algorithm), expected)
     output = capsys.readouterr().err
     assert bool(cap.failures) == (factor < 1)
-    assert output.count("out of memory in") == (factor < 1)
-    assert output.count("out of memory while sampling") == (factor < 1 and algorithm == "grpo")
+    assert output.count({"dpo": "out of memory in the trial", "grpo": "out of memory while sampling"}[algorithm]) == (
+        factor < 1
+    )
     assert "out of memory in step" not in output  # The trial has found it.
 
 

@@ -26,7 +26,8 @@ SHORT = {
     "data.eval_fraction": 0,
     "train.num_samples": 0,
 }
-LONG_ROWS = [{"prompt": f"{number}" + "a" * 500, "response": "b" * 1400} for number in range(2)]
+LONG_ROWS = [{"prompt": "a" * 500, "response": "b" * 1401}, {"prompt": "a" * 500, "response": "b" * 505}]
+"""With the template, they have 1,920 and 1,024 tokens."""
 
 
 def list_limits(name, records, context=32768, settings=()):
@@ -57,7 +58,7 @@ def test_a_resumed_run_keeps_the_derived_limit(tmp_path, monkeypatch):
     inputs = {"model": save_checkpoint("qwen3", "base"), "data": LONG_ROWS}
     with stop_after_step(1), pytest.raises(Terminated):
         fairlead.train("sft", SHORT, **inputs)
-    assert fairlead.train("sft", SHORT, **inputs).summary["tokens"] > 2 * 1900
+    assert fairlead.train("sft", SHORT, **inputs).summary["tokens"] == 1920 + 1024
     assert (
         fairlead.train("sft", SHORT | {"data.max_length": 1024, "run.name": "typed"}, **inputs).summary["tokens"]
         == 2048
@@ -76,10 +77,10 @@ def test_a_run_that_began_with_the_recipes_own_limit_keeps_it(tmp_path, monkeypa
 @pytest.mark.slow
 def test_the_limit_is_raised_only_as_far_as_memory_allows(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(sizes, "read_available_memory", lambda _: (14 * 10**6,) * 2)
+    monkeypatch.setattr(sizes, "read_available_memory", lambda _: (10 * 10**6,) * 2)
     result = fairlead.train("sft", SHORT, model=save_checkpoint("qwen3", "base"), data=LONG_ROWS)
-    assert 2 * 1024 <= result.summary["tokens"] < 2 * 1900
-    assert "the records need data.max_length=2048, but memory allows only" in capsys.readouterr().err
+    assert 2 * 1024 <= result.summary["tokens"] < 1920 + 1024
+    assert "the records need data.max_length=1920, but memory allows only" in capsys.readouterr().err
 
 
 @pytest.mark.slow

@@ -78,13 +78,17 @@ def _suggest_shorter_texts(recipe: Recipe, plan: Plan) -> list[tuple[int, str]]:
     if plan.step is None:
         return []
     new_tokens = recipe.common.max_new_tokens
-    length = min(recipe.data.max_length, plan.step.tokens) // 2
+    length = plan.step.length // 2
     setting = f"data.max_length={length}"
-    if new_tokens is not None:  # The prompts or the responses lose half of their room, whichever have more.
-        prompt_room = recipe.data.max_length - new_tokens
-        length = max(prompt_room, new_tokens) // 2
-        setting = f"data.max_length={min(prompt_room, new_tokens) + length}"
-        setting += f" {plan.algorithm}.max_new_tokens={length if new_tokens >= prompt_room else new_tokens}"
+    if new_tokens is not None:  # The prompts or the responses are halved, whichever are longer.
+        prompt_length = plan.step.length - new_tokens
+        length = max(prompt_length, new_tokens) // 2
+        if new_tokens >= prompt_length:
+            total_length = recipe.data.max_length - new_tokens + length
+            new_tokens = length
+        else:
+            total_length = length + new_tokens
+        setting = f"data.max_length={total_length} {plan.algorithm}.max_new_tokens={new_tokens}"
     return [(plan.worst - plan.least, setting)] if length >= MIN_LENGTH else []
 
 

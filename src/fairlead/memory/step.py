@@ -36,6 +36,8 @@ class Step:
     peaks: Peaks
     copies: int
     """The bytes of the weight copies that autocast keeps from the forward pass until the backward pass."""
+    length: int = 0
+    """The tokens of the longest text, with its prompt."""
 
     @property
     def bytes(self) -> int:
@@ -83,7 +85,7 @@ class StepPlanner:
         rows, length = batch.input_ids.shape
         peaks = self._trace(recipe, batch) or estimate_peaks(self._models, rows, length)
         peaks = replace(peaks, kept=peaks.kept + self._missing_per_token * rows * length)
-        return Step(rows, rows * length, batch.num_sequences, peaks, self._copies)
+        return Step(rows, rows * length, batch.num_sequences, peaks, self._copies, int(batch.position_ids.max()) + 1)
 
     def _trace(self, recipe: Recipe, batch: TokenBatch) -> Peaks | None:
         if self.failure is not None:

@@ -219,6 +219,8 @@ def _plan_memory(
     if recipe.data.max_length < (needed := limits[0].data.max_length):
         warning = f"warning: the records need data.max_length={needed}, but memory allows only {recipe.data.max_length}"
         setup.say(messages.WarningText(warning))
+        if not isinstance(records[0], Prompt):
+            check_trainable(renderer, records)
     if not setup.manifest:
         planner.require_room(recipe, renderer)
     return _choose_generation_batch(recipe, setup, plan), renderer, plan

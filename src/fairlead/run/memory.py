@@ -15,6 +15,7 @@ from fairlead import devices, messages
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.config import Recipe
 from fairlead.config.resolve import ResolvedRecipe
+from fairlead.data.filters import check_trainable
 from fairlead.data.rendering.render import Renderer
 from fairlead.errors import ConfigError, MemoryLimitError, ModelError, describe_error
 from fairlead.memory import sizes
@@ -28,7 +29,7 @@ from fairlead.models.fast.fast_paths import FastPaths
 from fairlead.run.rendering import build_renderer
 from fairlead.run.resolve import resolve
 from fairlead.training.budget import MIN_TOKENS
-from fairlead.types import Algorithm, Record, TokenBatch
+from fairlead.types import Algorithm, Prompt, Record, TokenBatch
 
 
 class MemoryPlanner:
@@ -171,6 +172,8 @@ class MemoryPlanner:
                     current, [*smallest, f"model.gradient_checkpointing={checkpointing}", *settings]
                 ).recipe
                 limited = build_renderer(changed, renderer.tokenizer, renderer.template)
+                if limited.max_length < renderer.max_length and not isinstance(self._sample[0], Prompt):
+                    check_trainable(limited, self._sample)
                 if plan := self._compute(changed, limited, FastPaths(), stops_early=True)[1]:
                     return changed, plan
             raise ModelError(f"the run cannot be planned with {' '.join(settings)}")

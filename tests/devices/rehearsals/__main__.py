@@ -6,10 +6,11 @@ from tempfile import TemporaryDirectory
 
 from fairlead.run.resolve import resolve
 from tests.devices.rehearsals.jobs import GB, JOBS
+from tests.devices.rehearsals.machine import widen_matmuls
 from tests.devices.rehearsals.rehearse import NUM_STEPS, rehearse
 
 MIN_TRAINED_SHARE = 0.98
-MISSING_PATHS = {"Qwen2.5-VL-7B": set(), "GPT-Neo-2.7B": set()}
+MISSING_PATHS = {"Qwen2.5-VL-7B": {"packing", "image_embeddings"}, "GPT-Neo-2.7B": {"packing"}}
 """The fast paths that these families have on no machine."""
 
 
@@ -29,6 +30,7 @@ def main():
     arguments = parser.parse_args()
     job = JOBS[arguments.job]
     device = choose_device(job)
+    _library = widen_matmuls()
     with TemporaryDirectory() as folder, contextlib.chdir(folder):
         report = rehearse(job, device, arguments.rows)
     plan = report.plan

@@ -1,11 +1,13 @@
 """Makes this process look like a job's machine, and records what a run does on it."""
 
 import copy
+import warnings
 from dataclasses import dataclass, field
 from pathlib import Path
 
 import torch
 import transformers
+from torch.utils._pytree import tree_map_only
 
 from fairlead import devices
 from fairlead.config import ModelSection
@@ -87,3 +89,32 @@ def imitate(machine, patch):
     patch.setattr("fairlead.images.processor.CPU_SIZE", GPU_SIZE)
     patch.setattr("fairlead.run.images.CPU_SIZE", GPU_SIZE)
     return usage
+
+
+def widen_matmuls():
+    """Compute 16-bit matmuls in float32 and round the results, for as long as the returned library exists.
+
+    A GPU's tensor cores do much the same. A CPU without 16-bit instructions would take twenty times as long.
+    """
+
+    def wrap(kernel, num_rounded):
+        def compute(keys, *args, **kwargs):
+            dtype = args[0].dtype
+            if dtype.itemsize > 2:
+                return kernel.call_boxed(keys, *args, **kwargs)
+            args, kwargs = tree_map_only(torch.Tensor, torch.Tensor.float, (args, kwargs))
+            result = kernel.call_boxed(keys, *args, **kwargs)
+            if isinstance(result, torch.Tensor):
+                return result.to(dtype)
+            return *(each.to(dtype) for each in result[:num_rounded]), *result[num_rounded:]
+
+        return compute
+
+    library = torch.library.Library("aten", "IMPL")
+    attention = "_scaled_dot_product_flash_attention_for_cpu"
+    with warnings.catch_warnings(action="ignore"):  # torch warns when a kernel is replaced.
+        for name, num_rounded in {"mm": 1, "addmm": 1, "bmm": 1, attention: 1, f"{attention}_backward": 3}.items():
+            library.impl(
+                name, wrap(torch.library.get_kernel(f"aten::{name}", "CPU"), num_rounded), "CPU", with_keyset=True
+            )
+    return library
