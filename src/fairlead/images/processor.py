@@ -166,7 +166,7 @@ class ImageProcessor:
     def _find_layout(self, width: int, height: int) -> Hashable:
         """Return a value that images with the same tokens share. Cropped photos hardly ever have the same size."""
         with suppress(AttributeError, KeyError, TypeError, ValueError):
-            if type(self.processor).__base__.__name__ in COUNTING_PROCESSORS:
+            if type(self.processor).__bases__[0].__name__ in COUNTING_PROCESSORS:
                 return repr(self.processor._get_num_multimodal_tokens(image_sizes=[(height, width)])), width > height
         return width, height
 

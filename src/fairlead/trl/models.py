@@ -66,7 +66,8 @@ def _read_model(model: str, options: dict[str, Any], *, is_reward: bool) -> Any:
     stored = get_stored_quantisation(config)
     if stored is None or not fp8.is_fp8(stored) or "subfolder" in location:
         return model_class.from_pretrained(model, trust_remote_code=False, **options)
-    dtype = options["dtype"] if isinstance(options["dtype"], torch.dtype) else config.dtype or torch.float32
+    dtype: Any = config.dtype if options["dtype"] in ("auto", None) else options["dtype"]
+    dtype = getattr(torch, dtype) if isinstance(dtype, str) else dtype or torch.float32
     is_quantised = getattr(options.get("quantization_config"), "quant_method", None) == "bitsandbytes"
     source, further = fp8.prepare_loading(model, stored, dtype, is_quantised_again=is_quantised, **location)
     loaded = model_class.from_pretrained(source, trust_remote_code=False, **options | further)
