@@ -48,3 +48,15 @@ def test_each_text_is_computed_once_when_its_step_begins(tmp_path, monkeypatch, 
     assert sizes == [8 if algorithm == "kto" else 4]
     assert_close(train("resumed"), stepwise, atol=0, rtol=0)
     assert sum(sizes) == num_trees + (0 if is_saved else sizes[0])
+
+
+@pytest.mark.slow
+def test_a_run_that_has_precomputed_its_reference_resumes_with_it(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(reference, "MIN_CACHED_FLOPS", 0)
+    inputs = {"model": save_checkpoint("qwen3", "base"), "data": PAIRS}
+    with stop_after_step(1), pytest.raises(Terminated):
+        fairlead.train("dpo", SETTINGS, **inputs)
+    monkeypatch.setattr(reference, "MAX_PRECOMPUTED", 4)
+    monkeypatch.setattr(reference, "measure", lambda *_: pytest.fail("the reference was computed again"))
+    assert fairlead.train("dpo", SETTINGS, **inputs).summary["steps"] == 6

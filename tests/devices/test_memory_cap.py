@@ -1,6 +1,7 @@
 """A run on a device with a memory cap gives the same model, however wrong its forecast is."""
 
 import json
+import os
 import shlex
 from dataclasses import astuple
 from pathlib import Path
@@ -22,6 +23,7 @@ from fairlead.run import length_limit
 from fairlead.trl import DPOConfig, DPOTrainer
 from tests.census.models import save_checkpoint
 from tests.devices.test_faults import assert_same_weights
+from tests.ranks import launch_ranks
 from tests.released.resume import stop_after_step
 
 pytestmark = pytest.mark.whole_runs
@@ -216,3 +218,24 @@ def test_checkpointing_can_begin_while_frozen_layers_are_cached(base, monkeypatc
 
     monkeypatch.setattr(Models, "forward", limited_forward)
     assert_same_weights(train(base, "capped", "grpo", settings, callbacks=steps.append), expected)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("first_failing_step", [0, 2])
+def test_all_ranks_take_the_remedy_that_one_of_them_needs(base, tmp_path, monkeypatch, first_failing_step):
+    expected = train(base, "alone")
+    forward, steps = Models.forward, []
+
+    def limited_forward(models, *args, **kwargs):
+        is_short = os.environ["RANK"] == "1" and len(steps) + 1 >= first_failing_step
+        if is_short and torch.is_grad_enabled() and not models.uses_checkpointing:
+            raise torch.OutOfMemoryError("CUDA out of memory")
+        return forward(models, *args, **kwargs)
+
+    monkeypatch.setattr(Models, "forward", limited_forward)
+    monkeypatch.setattr(reference, "MAX_PRECOMPUTED", 4)
+    monkeypatch.setattr(reference, "MIN_CACHED_FLOPS", 0)
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    launch_ranks(2, tmp_path / "forks", lambda: str(train(base, "together", callbacks=steps.append)))
+    assert read_state(Path("runs/together"), 3)["recovery"]["checkpointing"]
+    assert_same_weights(Path("runs/together"), expected)

@@ -11,7 +11,9 @@ from tests.released.resume import stop_after_step
 
 import fairlead
 from fairlead._compat.recipes import is_equivalent_recipe
+from fairlead.data.sources.write import write_jsonl
 from fairlead.errors import Terminated
+from fairlead.inspection import inspect
 from fairlead.memory import sizes
 from fairlead.run.data_length import list_length_limits
 from fairlead.run.resolve import resolve
@@ -128,3 +130,10 @@ def test_a_stored_grpo_run_of_all_weights_and_a_recipe_of_the_user_stay_as_they_
     assert is_equivalent_recipe(stored, resolve("grpo", ["model.path=llama-2-7b"]))
     assert resolve(stored).recipe.model.adapter is None
     assert resolve({"algorithm": "grpo", "model": {"path": "llama-2-7b"}}).recipe.model.adapter is None
+
+
+@pytest.mark.slow
+def test_inspect_shows_the_limit_that_a_run_would_use(tmp_path):
+    write_jsonl(tmp_path / "rows.jsonl", LONG_ROWS)
+    paths = [f"model.path={save_checkpoint('qwen3', tmp_path / 'base')}", f"data.path={tmp_path / 'rows.jsonl'}"]
+    assert inspect("sft", [*paths, "data.eval_fraction=0"]).plan.step.length == 1920

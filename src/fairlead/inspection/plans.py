@@ -17,6 +17,7 @@ from fairlead.memory.fit import with_trials
 from fairlead.memory.meta import find_bundled_config
 from fairlead.memory.plan import Plan, plan_run
 from fairlead.rollout.rewards import model_paths
+from fairlead.run.data_length import is_length_automatic
 from fairlead.run.inherit import fetch_config
 from fairlead.run.resolve import resolve
 from fairlead.run.roles import build_models
@@ -53,10 +54,14 @@ def inspect_recipe(
     data = None
     renderer = None
     if with_data and (recipe.data.path is not None or not with_model):
-        data, renderer = inspect_records(target, recipe, record or algorithm.record(recipe.settings), rows)
+        kind = record or algorithm.record(recipe.settings)
+        data, renderer = inspect_records(target, recipe, kind, rows, derives_length=is_length_automatic(resolved))
     if not with_model:
         return None, data, resolved.warnings
     overrides, notes = _handle_missing_stages(resolved)
+    if renderer is not None and renderer.max_length > recipe.data.max_length:
+        overrides.append(f"data.max_length={renderer.max_length}")
+        notes.append(f"a run raises data.max_length to {renderer.max_length} for these records, if memory allows")
     plan = _plan(
         target,
         [*settings, *overrides],

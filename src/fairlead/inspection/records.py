@@ -40,7 +40,9 @@ PREPARED = {
 """The file name of each record type in a prepared folder, starting with the most informative type."""
 
 
-def inspect_records(target: str, recipe: Recipe, record: type[Any], rows: int) -> tuple[Inspection, Renderer | None]:
+def inspect_records(
+    target: str, recipe: Recipe, record: type[Any], rows: int, *, derives_length: bool = False
+) -> tuple[Inspection, Renderer | None]:
     """Return the statistics of a recipe's records with ``rows`` examples, and the renderer if there is a tokenizer."""
     recipe = prepare_data(recipe, PythonInputs())
     records, held_out, counts = load_data(recipe, record, PythonInputs(), ProgressLines())
@@ -49,7 +51,7 @@ def inspect_records(target: str, recipe: Recipe, record: type[Any], rows: int) -
     if model.path or model.scratch or model.tokenizer:
         from fairlead.inspection.tokenizer import load_renderer
 
-        renderer = load_renderer(recipe, records)
+        renderer = load_renderer(recipe, records, derives_length=derives_length)
     measures = measure(
         records,
         renderer,

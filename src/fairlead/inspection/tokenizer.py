@@ -3,18 +3,27 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any
 
 from fairlead.config import Recipe
 from fairlead.data.rendering.render import Renderer
+from fairlead.errors import ModelError
 from fairlead.models.loading.load import load_recipe_tokenizer, load_tokenizer
 from fairlead.run.build import build_renderer
+from fairlead.run.data_length import list_length_limits, read_context_length
+from fairlead.run.rendering import choose_template
 from fairlead.run.tokenizer import iter_tokenizer_texts
 
 
-def load_renderer(recipe: Recipe, records: Sequence[Any]) -> Renderer:
+def load_renderer(recipe: Recipe, records: Sequence[Any], *, derives_length: bool = False) -> Renderer:
     """Return the renderer for the recipe's model, or for `model.tokenizer` if the recipe has no model."""
     model = recipe.model
     if model.path or model.scratch:
-        return build_renderer(recipe, *load_recipe_tokenizer(model, iter_tokenizer_texts(records)), records)
+        tokenizer, trained = load_recipe_tokenizer(model, iter_tokenizer_texts(records))
+        if derives_length:
+            template = choose_template(recipe, tokenizer, trained, records)
+            with suppress(ModelError):  # The base of an adapter need not be on this machine.
+                recipe = list_length_limits(recipe, tokenizer, template, records, read_context_length(recipe))[0]
+        return build_renderer(recipe, tokenizer, trained, records)
     return build_renderer(recipe, load_tokenizer(model.tokenizer or ""), None, records)

@@ -34,7 +34,7 @@ from fairlead.rollout.rewards.settings import has_learned_reward
 from fairlead.run import images
 from fairlead.run.automatic import count_rows, describe_choices
 from fairlead.run.data import PythonInputs, began_before, follow_manifest, load_splits
-from fairlead.run.data_length import list_length_limits
+from fairlead.run.data_length import list_length_limits, read_context_length
 from fairlead.run.defaults import BASE_WIDTH, balance_labels, choose_settings
 from fairlead.run.manifest import read_manifest
 from fairlead.run.memory import MemoryPlanner
@@ -121,7 +121,7 @@ def assemble(
     planner = MemoryPlanner(_bind_forecast(setup, tokenizer), algorithm, records, paths, describe_change)
     limits = [recipe]
     if chooses_length and not manifest:
-        limits = list_length_limits(recipe, tokenizer, template, records, _read_context_length(recipe, given))
+        limits = list_length_limits(recipe, tokenizer, template, records, read_context_length(recipe, given.model))
     _check_rendering(recipe, setup, build_renderer(limits[0], tokenizer, template), records)
     recipe, renderer, plan = _plan_memory(limits, setup, planner, tokenizer, template, records, len(heldout))
     with planner.explain_failure(recipe, renderer):
@@ -287,12 +287,6 @@ def _apply_plan(stage: RunContext, setup: _Setup, planner: MemoryPlanner, plan: 
     stage.budget.tokens = setup.manifest.get("micro_batch_tokens") or stage.budget.tokens
     stage.recovery.load_state_dict(setup.manifest.get("recovery", {}))
     stage.models.batch_limits.sizes |= setup.manifest.get("batch_limits", {})
-
-
-def _read_context_length(recipe: Recipe, inputs: PythonInputs) -> int | None:
-    if inputs.model is None and recipe.model.scratch is not None:
-        return recipe.model.scratch.context_length
-    return get_max_positions(_read_config(recipe, inputs))
 
 
 def _read_width(recipe: Recipe, inputs: PythonInputs) -> int:

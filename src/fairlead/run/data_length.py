@@ -9,6 +9,9 @@ from typing import Any
 
 from fairlead.config import Recipe
 from fairlead.config.automatic import replace_chosen
+from fairlead.config.resolve import ResolvedRecipe
+from fairlead.memory.meta import model_config
+from fairlead.models.architecture import get_max_positions
 from fairlead.run.rendering import build_renderer
 from fairlead.types import Prompt, Text
 
@@ -51,3 +54,15 @@ def list_length_limits(
 
 def _with_limit(recipe: Recipe, length: int) -> Recipe:
     return replace_chosen(recipe, {"data.max_length": length})
+
+
+def is_length_automatic(resolved: ResolvedRecipe) -> bool:
+    return bool(resolved.recipe.auto) and not resolved.is_chosen("data.max_length")
+
+
+def read_context_length(recipe: Recipe, loaded_model: Any = None) -> int | None:
+    if loaded_model is not None:
+        return get_max_positions(loaded_model.config)
+    if recipe.model.scratch is not None:
+        return recipe.model.scratch.context_length
+    return get_max_positions(model_config(recipe.model.path or ""))

@@ -35,6 +35,7 @@ from fairlead.run.build import PythonInputs, assemble
 from fairlead.run.callbacks import Callback, Callbacks
 from fairlead.run.command import describe_restart
 from fairlead.run.data import describe_unpinned, require_prepared
+from fairlead.run.data_length import is_length_automatic
 from fairlead.run.disk import describe_disk
 from fairlead.run.handover import hand_over
 from fairlead.run.in_memory import INITIAL_WEIGHTS, fingerprint_rows, mark_finished, remember_start
@@ -172,7 +173,6 @@ def _build_and_train(
             hashes = fingerprint_inputs(recipe, inputs, manifest.get("inputs", {}))
         require_same_inputs(directory, hashes)
     inputs = replace(inputs, revisions=ranks.broadcast(lambda: get_revisions(hashes)))
-    is_length_automatic = bool(recipe.auto) and not resolved.is_chosen("data.max_length")
     with gc_disabled():
         stage, assembly_notes = assemble(
             recipe,
@@ -182,7 +182,7 @@ def _build_and_train(
             report,
             ranks,
             progress,
-            is_length_automatic=is_length_automatic,
+            is_length_automatic=is_length_automatic(resolved),
             describe_change=partial(describe_restart, resolved, inputs, directory.path),
         )
     phases.add({"loading": phases.seconds})

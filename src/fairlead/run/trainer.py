@@ -143,6 +143,8 @@ class Trainer:
         finally:
             for observer in observers:
                 observer.close()
+            if (images := self._stage.models.images) is not None:
+                images.prefetch(())  # An interrupted process would wait for the photos of the next step.
             total_seconds = earlier_seconds + self._stage.phases.seconds
             shares = self._stage.phases.compute_shares() | {"performance/total_seconds": total_seconds}
             summary = build_summary(self._directory, self._algorithm.name, self._clock, status, stop_reason, shares)

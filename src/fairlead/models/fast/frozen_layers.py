@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from fairlead.devices import is_out_of_memory
 from fairlead.models.fast.fast_paths import computes_in_half, probe_mode, require_close
 from fairlead.models.roles import Models
 from fairlead.types import TokenBatch
@@ -45,7 +46,12 @@ class FrozenLayerCache:
         nodes: dict[tuple[int, int], int] = {}
         states: Tensor | None = None
         for batch in batches:
-            hidden = self._compute(models, batch).flatten(0, 1)
+            try:
+                hidden = self._compute(models, batch).flatten(0, 1)
+            except RuntimeError as error:
+                if is_out_of_memory(error):  # The passes do without the cache, and can split their batches.
+                    return
+                raise
             states = hidden.new_empty(num_tokens, hidden.shape[1], device="cpu") if states is None else states
             first = len(nodes)
             places = list[int]()

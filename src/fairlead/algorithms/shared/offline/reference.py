@@ -61,10 +61,22 @@ def attach_reference(
     read = source.read()
     # In full fine-tuning, the policy is its own reference, which is gone after the first step.
     if stage.models.is_peft and len(read) > MAX_PRECOMPUTED:
-        reference = StepwiseReference(stage, source, trees)
-        source.prepare = reference.load
-        return reference.get
+        folders = _open_folders(stage, trees)
+        if not _is_precomputed(stage, folders):
+            reference = StepwiseReference(stage, source, trees, folders)
+            source.prepare = reference.load
+            return reference.get
     return reference_logprobs(stage, trees, _list_trees(read, source.num_examples, len(trees))).__getitem__
+
+
+def _is_precomputed(stage: RunContext, folders: Sequence[Path]) -> bool:
+    """Return whether a run of version 0.3 has stored its values already."""
+    own = [folder for folder in folders if folder.parent == stage.folder / FOLDER_NAME]
+    return stage.ranks.broadcast(lambda: any((folder / _name_shard(0)).is_file() for folder in own))
+
+
+def _name_shard(first: int) -> str:
+    return f"{first:09d}.safetensors"
 
 
 def _list_trees(examples: Sequence[int], num_examples: int, num_trees: int) -> Sequence[int]:
@@ -78,10 +90,12 @@ class StepwiseReference:
     bits, even if a shard has to be computed again.
     """
 
-    def __init__(self, stage: RunContext, source: DatasetSource, trees: Sequence[Tree]) -> None:
+    def __init__(
+        self, stage: RunContext, source: DatasetSource, trees: Sequence[Tree], folders: Sequence[Path]
+    ) -> None:
         self._stage = stage
         self._trees = trees
-        self._folders = _open_folders(stage, trees)
+        self._folders = folders
         self._num_examples = source.num_examples
         self._shards: list[Sequence[int]] = []
         self._shard_numbers = np.empty(source.num_examples, np.int32)
@@ -137,7 +151,7 @@ def reference_logprobs(
 
     def iter_logprobs(advance: Advance) -> Iterator[list[Tensor]]:
         for first in range(0, len(trees), SHARD_SIZE):
-            paths = [folder / f"{first:09d}.safetensors" for folder in folders]
+            paths = [folder / _name_shard(first) for folder in folders]
             yield from _load_shard(stage, trees[first : first + SHARD_SIZE], paths, advance)
 
     with stage.progress("reference log-probabilities", sum(len(tree.responses) for tree in trees), "texts") as advance:
