@@ -40,11 +40,11 @@ def test_a_plan_for_a_gpu_uses_gpu_dtypes_regardless_of_the_local_device() -> No
 
 @pytest.mark.slow
 def test_settings_are_added_until_the_run_fits() -> None:
-    inspection = inspect("stack-llama/ppo", memory="24GB")
+    inspection = inspect("llama-2-7b", memory="12GB")
     assert inspection.plan is not None and inspection.plan.worst > inspection.plan.free
     trials = inspection.as_dict()["model"]["trials"]
     assert [trial["fits"] for trial in trials] == [False, True]
-    new_plan = inspect("stack-llama/ppo", [trial["setting"] for trial in trials], memory="24GB").plan
+    new_plan = inspect("llama-2-7b", [trial["setting"] for trial in trials], memory="12GB").plan
     assert new_plan is not None and new_plan.worst == trials[-1]["worst"] <= new_plan.free and new_plan.trials == ()
 
 
@@ -57,7 +57,7 @@ def test_full_fine_tuning_is_preferred_while_it_can_fit() -> None:
         assert plan is not None and plan.trials[-1].fits
         return [trial.setting for trial in plan.trials]
 
-    assert list_trials("24GB") == ["optim.name=adamw-8bit", "train.micro_batch_tokens=auto"]
+    assert list_trials("24GB") == ["optim.name=adamw-8bit"]
     assert "model.adapter=lora" in list_trials("12GB")
 
 

@@ -16,7 +16,7 @@ EXAMPLES = re.findall(r"```sh\n(fairlead [^\n]+)\n```\n\n(?:[^`\n]+\n\n)?```text
 
 
 def test_there_are_two_examples() -> None:
-    assert [command.split()[2] for command, _ in EXAMPLES] == ["stack-llama/ppo", "llama-2-7b"]
+    assert [command.split()[2] for command, _ in EXAMPLES] == ["opt-1.3b", "llama-2-7b"]
 
 
 @pytest.mark.sample("llama-2-7b")

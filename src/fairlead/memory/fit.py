@@ -7,6 +7,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 from fairlead.config import Recipe
+from fairlead.config.schema import DEFAULT_TOKENS
 from fairlead.errors import ConfigError, DataError, ModelError
 from fairlead.memory.gpu import CUDA_OVERHEAD_BYTES
 from fairlead.memory.other_models import VLLM
@@ -119,13 +120,15 @@ def _suggest_settings(recipe: Recipe, plan: Plan) -> list[str]:
     For each part, a setting that does not change the results is preferred.
     """
     options = _suggest_smaller_models(recipe, plan)
+    if options and plan.least >= plan.free:  # Smaller batches cannot help yet.
+        return [setting for _, setting in sorted(options, reverse=True)]
     decoding = plan.decoding
     step = plan.step
     if decoding is not None and plan.held + decoding.bytes >= plan.worst:
         rows = decoding.rows * max(0, plan.free - plan.held) // decoding.bytes
         if decoding.rows > 1:
             options.append((decoding.bytes, f"{decoding.setting}={2 ** (max(1, rows).bit_length() - 1)}"))
-    elif step is not None and recipe.train.micro_batch_tokens != "auto":
+    elif step is not None and recipe.train.micro_batch_tokens not in ("auto", DEFAULT_TOKENS):
         options.append((step.bytes, "train.micro_batch_tokens=auto"))
     elif step is not None and not plan.checkpointing:
         options.append((step.bytes, "model.gradient_checkpointing=true"))

@@ -4,7 +4,7 @@
 #
 # Hardware: the source used 3 x 8 A100 GPUs (80 GB) for 20 hours, and its reward levelled off after about 1,000 rounds.
 # This recipe has not been run at full size.
-# One GPU of 24 GB: `fairlead train stack-llama/ppo train.micro_batch_tokens=auto ppo.generation_batch_size=32`, 19.5 GB estimated.
+# One GPU of 24 GB: `fairlead train stack-llama/ppo`, 19.5 GB estimated.
 #
 # Differences from the source:
 # - A response ends at its EOS token. The source sets eos_token_id=100_000, outside the vocabulary, so every response

@@ -3,7 +3,7 @@
 #
 # Hardware: the source used 8 A100 GPUs (80 GB) for a few hours, and reports a held-out accuracy of 67 %. This recipe
 # has not been run at full size.
-# One GPU of 24 GB: `fairlead train stack-llama/reward train.micro_batch_tokens=auto`, 18.2 GB estimated.
+# One GPU of 24 GB: `fairlead train stack-llama/reward`, 18.2 GB estimated.
 #
 # Differences from the source:
 # - There is no LoRA dropout (0.1 in the source), because it would add noise to the comparison within a pair.
