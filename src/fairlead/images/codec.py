@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import math
+import re
 import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -16,6 +17,7 @@ if TYPE_CHECKING:
     from PIL.Image import Image
 
 Size = tuple[int, int]
+Parts = list[bytes | memoryview]
 
 MAX_PIXELS = 64_000_000
 FORMATS = ("JPEG", "PNG", "WEBP", "GIF", "BMP", "TIFF", "PPM", "AVIF")
@@ -28,7 +30,7 @@ ORIENTATION_TAG = 0x0112
 SIDEWAYS_ORIENTATIONS = (5, 6, 7, 8)
 
 _START_OF_SCAN = 0xDA
-_END_OF_IMAGE = b"\xff\xd9"
+_END_OF_IMAGE = re.compile(b"\xff\xd9")
 _METADATA_MARKERS = {*range(0xE1, 0xEE), 0xEF, 0xFE}
 """JPEG's comment and application segments, except those of JFIF and Adobe, which say how colours are stored."""
 
@@ -116,14 +118,18 @@ def encode_png(image: Image) -> bytes:
 
 
 def encode_reduced(image: Image, digest: str) -> bytes:
-    """Return a JPEG that has the original's digest as its comment, because that cannot be computed from it."""
     buffer = io.BytesIO()
-    image.resize(reduce_size(image.size)).save(buffer, "JPEG", quality=REDUCED_QUALITY, comment=digest)
-    return buffer.getvalue()
+    image.resize(reduce_size(image.size)).save(buffer, "JPEG", quality=REDUCED_QUALITY)
+    return add_comment(buffer.getvalue(), digest)
 
 
-def strip_jpeg(content: bytes, header: Image) -> bytes | None:
-    """Return a JPEG with the same pixels and orientation, but without metadata such as the GPS position.
+def add_comment(jpeg: bytes, digest: str) -> bytes:
+    """Give a copy its original's digest, which cannot be computed from it, so that it can be imported elsewhere."""
+    return b"".join([jpeg[:2], b"\xff\xfe", (len(digest) + 2).to_bytes(2), digest.encode(), jpeg[2:]])
+
+
+def strip_jpeg(content: bytes, header: Image) -> Parts | None:
+    """Return the parts of a JPEG with the same pixels and orientation, but no metadata such as the GPS position.
 
     This decodes nothing. The result is None for other formats, and for a file that is irregular or cut off.
     """
@@ -140,8 +146,8 @@ def strip_jpeg(content: bytes, header: Image) -> bytes | None:
     while position + 4 < len(content) and content[position] == 0xFF and content[position + 1] != 0xFF:
         marker = content[position + 1]
         if marker == _START_OF_SCAN:
-            end = content.find(_END_OF_IMAGE, position)
-            return None if end < 0 else b"".join([*parts, content[position:end], _END_OF_IMAGE])
+            match = _END_OF_IMAGE.search(content, position)
+            return match and [*parts, memoryview(content)[position : match.end()]]
         following = position + 2 + int.from_bytes(content[position + 2 : position + 4])
         if marker not in _METADATA_MARKERS:
             parts.append(content[position:following])

@@ -1,7 +1,7 @@
 """Keeps a copy of each image in the cache, without metadata and at a limited resolution, under a digest.
 
 The digest is a hash of the pixels, so it does not depend on how a picture was saved. Large JPEG photos are the
-exception, since decoding thousands of them takes hours. Their digest is a hash of the compressed data, and they are
+exception, since decoding thousands of them takes hours. Their digest is a hash of the file, and they are
 *pending* until they are first opened.
 """
 
@@ -101,43 +101,39 @@ def _store_file(path: Path) -> str:
 
 
 def _store_content(content: bytes, path: Path | None) -> str:
-    key = _hash(bytes([_REDUCES.get()]), content)
-    if (digest := _read_note("known", key)) and has_image(digest):
+    key = _hash_file(content) + ("" if _REDUCES.get() else "-full-size")
+    if has_image(digest := _read_note("known", key) or key):
         return digest
     header = codec.read_header(content)
     stripped = codec.strip_jpeg(content, header)
     if stripped is not None and _REDUCES.get() and header.width * header.height >= MIN_PENDING_PIXELS:
-        digest = _store_photo(stripped, codec.get_upright_size(header), path)
-    else:
-        digest = _store_pixels(codec.decode_image(content), stripped)
+        _store_photo(key, stripped, codec.get_upright_size(header), path)
+        return key
+    digest = _store_pixels(codec.decode_image(content), stripped)
     _write_note("known", key, digest)
     return digest
 
 
-def _store_pixels(image: Image, stripped: bytes | None) -> str:
+def _store_pixels(image: Image, stripped: codec.Parts | None) -> str:
     is_reduced = _REDUCES.get() and codec.reduce_size(image.size) != image.size
     digest = _hash(b"reduced" * is_reduced, f"{image.size}".encode(), image.tobytes())
     if stripped is not None:  # This also replaces a copy with metadata, which version 0.3 stored.
-        _write(get_image_path(digest), stripped)
+        _write(get_image_path(digest), b"".join(stripped))
     elif not get_image_path(digest).is_file():
         _write(get_image_path(digest), codec.encode_reduced(image, digest) if is_reduced else codec.encode_png(image))
     return digest
 
 
-def _store_photo(stripped: bytes, size: codec.Size, path: Path | None) -> str:
-    digest = _hash(stripped)
-    if has_image(digest):
-        return digest
+def _store_photo(digest: str, stripped: codec.Parts, size: codec.Size, path: Path | None) -> None:
     if codec.reduce_size(size) == size:
-        _write(get_image_path(digest), stripped)
-        return digest
+        _write(get_image_path(digest), codec.add_comment(b"".join(stripped), digest))
+        return
     source = path or _get_original_path(digest)
     if path is None:
-        _write(source, stripped)
+        _write(source, b"".join(stripped))
     _write_note("pending", digest, {"path": str(source), "file": _describe_file(source), "size": size})
     if path is None and shutil.disk_usage(source).free < MIN_FREE_BYTES:
         _read_content(digest)
-    return digest
 
 
 def _get_original_path(digest: str) -> Path:
@@ -149,6 +145,11 @@ def _hash(*parts: bytes) -> str:
     for part in parts:
         digest.update(part)
     return digest.hexdigest()[:DIGEST_LENGTH]
+
+
+def _hash_file(content: bytes) -> str:
+    """This is most of the time that reading a photo takes. On older CPUs, SHA-256 would take nearly twice as long."""
+    return hashlib.blake2b(content).hexdigest()[:DIGEST_LENGTH]
 
 
 def _describe_file(path: Path) -> list[int] | None:
@@ -202,10 +203,9 @@ def _read_content(digest: str) -> bytes:
 
 def _reduce_photo(digest: str, source: Path) -> None:
     content = source.read_bytes()
-    stripped = codec.strip_jpeg(content, codec.open_content(content))
-    if stripped is None or _hash(stripped) != digest:
+    if source != _get_original_path(digest) and _hash_file(content) != digest:
         raise DataError("it has changed since the data were read", hint="restore it, or start a new run")
-    _write(get_image_path(digest), codec.encode_reduced(codec.decode_image(stripped, is_reduced=True), digest))
+    _write(get_image_path(digest), codec.encode_reduced(codec.decode_image(content, is_reduced=True), digest))
     _get_original_path(digest).unlink(missing_ok=True)
 
 
@@ -243,7 +243,7 @@ def import_images(digests: Iterable[str], folder: Path) -> None:
         if not source.is_file() or has_image(digest):
             continue
         content = source.read_bytes()
-        if _hash(content) == digest or codec.read_header(content).info.get("comment") == digest.encode():
+        if codec.read_header(content).info.get("comment") == digest.encode():
             _write(get_image_path(digest), content)
         else:
             with reduce_images(False):

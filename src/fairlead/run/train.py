@@ -200,14 +200,10 @@ def _build_and_train(
     for note in notes:
         report(note)
     with use_matmul_precision(precision), stage.toolbox or contextlib.nullcontext(), contextlib.ExitStack() as stack:
-        is_new = not ranks.broadcast(lambda: bool(manifest))
-        if (memory := stage.memory) is not None:
-            if is_new:
-                with memory.explain_failure(stage.recipe, stage.renderer):
-                    with phases.measure("loading"):
-                        memory.try_largest_batch(stage)
-                    stage = raise_length_limit(stage, resolved)
-            stack.enter_context(memory.explain_failure(stage.recipe, stage.renderer))
+        if not ranks.broadcast(lambda: bool(manifest)):
+            stage = _fit_new_run(stage, resolved)
+        if stage.memory is not None:
+            stack.enter_context(stage.memory.explain_failure(stage.recipe, stage.renderer))
         retained = load_retained_prompts(stage)
         pending_keys = [key for key in recipe.auto if is_pending(recipe, key)]
         source = add_steering(algorithm.source(stage), stage, pending_keys)
@@ -235,6 +231,16 @@ def _build_and_train(
         shutil.rmtree(directory.path / reference.FOLDER_NAME, ignore_errors=True)
     model, tokenizer = hand_over(stage, inputs)
     return RunResult(directory.path, summary, model, tokenizer)
+
+
+def _fit_new_run(stage: RunContext, resolved: ResolvedRecipe) -> RunContext:
+    """Test the memory plan on the device, and return the stage with its final length limits."""
+    if stage.memory is None:
+        return stage
+    with stage.memory.explain_failure(stage.recipe, stage.renderer):
+        with stage.phases.measure("loading"):
+            stage.memory.try_largest_batch(stage)
+        return raise_length_limit(stage, resolved)
 
 
 def _report_default_paths(resolved: ResolvedRecipe, inputs: PythonInputs, report: Callable[[str], None]) -> None:

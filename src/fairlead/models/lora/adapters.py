@@ -24,13 +24,14 @@ from fairlead.models.architecture import get_language_model_class, get_text_pref
 from fairlead.models.loading.weights_hash import weights_sha256
 from fairlead.models.lora.plain_peft import hide_bitsandbytes, hide_spurious_warnings
 from fairlead.models.lora.targets import (
-    FUSED_PARTS,
     FUSED_PROJECTION,
+    build_fused_patterns,
     find_modules_to_save,
     find_named_experts,
     find_target_modules,
     find_target_parameters,
     get_embeddings,
+    has_fused_patterns,
     is_tied,
     split_fused_name,
 )
@@ -180,23 +181,12 @@ def _build_lora_config(model: Any, section: AdapterSection) -> Any:
         use_dora=section.method == "dora",
         target_modules=target_names,
         target_parameters=parameter_names or None,
-        **(_build_fused_patterns(section.rank, section.alpha) if names_both_halves else {}),
+        **(build_fused_patterns(section.rank, section.alpha) if names_both_halves else {}),
         modules_to_save=modules_to_save or None,
         fan_in_fan_out=any(type(model.get_submodule(name)).__name__ == "Conv1D" for name in target_names),
         bias="none",
         task_type=task_type,
     )
-
-
-def _build_fused_patterns(rank: int, alpha: float) -> dict[str, Any]:
-    """Return peft's options for a fused weight that takes the place of two adapted layers, and gets both ranks."""
-    pattern = rf".*\.{FUSED_PROJECTION}"
-    return {"rank_pattern": {pattern: len(FUSED_PARTS) * rank}, "alpha_pattern": {pattern: len(FUSED_PARTS) * alpha}}
-
-
-def _has_fused_patterns(config: Mapping[str, Any]) -> bool:
-    is_fused = any(name.endswith(FUSED_PROJECTION) for name in config.get("target_parameters") or ())
-    return is_fused and _build_fused_patterns(config["r"], config["lora_alpha"]).items() <= config.items()
 
 
 def _cast_around_saved_modules(wrapped: Any, dtype: torch.dtype) -> None:
@@ -281,7 +271,7 @@ def _list_unsupported(config: Mapping[str, Any]) -> list[str]:
     if config.get("peft_type") != "LORA":
         return [str(config.get("peft_type"))]
     unsupported = [key for key in config if config[key] and key in UNSUPPORTED_OPTIONS]
-    if _has_fused_patterns(config):
+    if has_fused_patterns(config):
         unsupported = [key for key in unsupported if key not in ("rank_pattern", "alpha_pattern")]
     unsupported += ["bias"] if config.get("bias", "none") != "none" else []
     unsupported += ["use_rslora with use_dora"] if config.get("use_rslora") and config.get("use_dora") else []
@@ -303,7 +293,7 @@ def read_adapter_settings(folder: Path) -> AdapterSection:
     }
     parameters = tuple(sorted(config.get("target_parameters") or ()))
     names = {name for name in names if not any(_owns(name, parameter) for parameter in parameters)}
-    if _has_fused_patterns(config):
+    if has_fused_patterns(config):
         names |= {part for name in parameters if name.endswith(FUSED_PROJECTION) for part in split_fused_name(name)}
         parameters = tuple(name for name in parameters if not name.endswith(FUSED_PROJECTION))
     heads = {"score", "classifier"} if config.get("task_type") == "SEQ_CLS" else set[str]()

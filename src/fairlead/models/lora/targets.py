@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from typing import Any
 
 import torch
@@ -118,6 +119,17 @@ def split_fused_name(name: str) -> list[str]:
     """Return the names that an expert weight would have as linear layers."""
     owner, _, weight = name.rpartition(".")
     return [f"{owner or 'experts'}.{part}" for part in FUSED_PARTS] if weight == FUSED_PROJECTION else [name]
+
+
+def build_fused_patterns(rank: int, alpha: float) -> dict[str, Any]:
+    """Return peft's options for a fused weight that takes the place of two adapted layers, and gets both ranks."""
+    pattern = rf".*\.{FUSED_PROJECTION}"
+    return {"rank_pattern": {pattern: len(FUSED_PARTS) * rank}, "alpha_pattern": {pattern: len(FUSED_PARTS) * alpha}}
+
+
+def has_fused_patterns(config: Mapping[str, Any]) -> bool:
+    is_fused = any(name.endswith(FUSED_PROJECTION) for name in config.get("target_parameters") or ())
+    return is_fused and build_fused_patterns(config["r"], config["lora_alpha"]).items() <= config.items()
 
 
 def _list_expert_names(model: Any) -> dict[str, str]:
