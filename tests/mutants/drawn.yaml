@@ -141,9 +141,9 @@
   old: '        clock.step += 1'
   new: '        clock.step += 2'
 - name: 'training/loop.py, line 111: True -> False'
-  file: training/loop.py
-  old: "    while True:\n        try:\n            return"
-  new: "    while False:\n        try:\n            return"
+  file: training/recovery.py
+  old: '        while True:'
+  new: '        while False:'
 - name: 'training/loop.py, line 203: + -> -'
   file: training/gradient.py
   old: '            counts[unit] = counts.get(unit, 0.0) + number'

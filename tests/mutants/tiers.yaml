@@ -361,3 +361,6 @@ monitoring/steering.py:
 - tests/monitoring/test_probe_size.py
 run/ending.py:
 - tests/end_to_end/test_selection.py
+training/recovery.py:
+- tests/training/test_budget.py
+- tests/devices/test_memory_cap.py

@@ -96,7 +96,11 @@ def test_the_strategy_for_a_mac_uses_few_shapes_and_no_index_copy(monkeypatch):
 def test_uninitialised_memory_does_not_reach_the_result(monkeypatch):
     models = Models(build_prepared_base("llama"), ("policy",))
     expected = sample(models, Sampling(50, shortest_limit=1))
-    monkeypatch.setattr(torch.Tensor, "new_empty", lambda tensor, *shape: tensor.new_full(shape, torch.nan))
+    monkeypatch.setattr(
+        torch.Tensor,
+        "new_empty",
+        lambda tensor, *shape, **options: tensor.new_zeros(*shape, **options).fill_(torch.nan),
+    )
     assert_same(sample(models, Sampling(50, shortest_limit=1)), expected, 0)
 
 
