@@ -109,13 +109,15 @@ class MemoryPlanner:
 
         def attempt(batches: Sequence[TokenBatch]) -> None:
             with stage.ranks.shared_errors():
-                try:
-                    self._run_passes(stage, batches[0])
-                except Exception as error:
-                    if devices.is_out_of_memory(error):
-                        raise
-                    # The first step falls back from a failing kernel, or reports the error with its real batch.
-                    messages.record(f"the largest micro-batch could not be tried: {describe_error(error)}")
+                while True:
+                    try:
+                        return self._run_passes(stage, batches[0])
+                    except Exception as error:
+                        if devices.is_out_of_memory(error):
+                            raise
+                        if not models.fall_back(error):  # If the error is real, the first step reports it.
+                            messages.record(f"the largest micro-batch could not be tried: {describe_error(error)}")
+                            return None
 
         with stage.progress("trying the largest micro-batch"), devices.fork_rng(models.device):
             stage.recovery.run(attempt, build(), build, step=0)
