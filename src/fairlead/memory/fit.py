@@ -120,8 +120,8 @@ def _suggest_settings(recipe: Recipe, plan: Plan) -> list[str]:
     For each part, a setting that does not change the results is preferred.
     """
     options = _suggest_smaller_models(recipe, plan)
-    if options and plan.least >= plan.free:  # Smaller batches cannot help yet.
-        return [setting for _, setting in sorted(options, reverse=True)]
+    if plan.least >= plan.free:  # Smaller batches cannot help yet, so they come last.
+        options = [(plan.worst + size, setting) for size, setting in options]
     decoding = plan.decoding
     step = plan.step
     if decoding is not None and plan.held + decoding.bytes >= plan.worst:
