@@ -122,7 +122,7 @@ def read_state(run, step):
     return json.loads((run / "checkpoints" / f"step-{step:06d}" / "state.json").read_text("utf-8"))
 
 
-@pytest.mark.sample("dpo-5-0.5")
+@pytest.mark.slow
 @pytest.mark.parametrize("factor", [0.5, 2])
 @pytest.mark.parametrize(("algorithm", "megabytes"), [("dpo", 5), ("dpo", 20), ("grpo", 4)])
 def test_a_forecast_that_is_wrong_by_a_factor_of_two_changes_no_result(
@@ -139,7 +139,7 @@ def test_a_forecast_that_is_wrong_by_a_factor_of_two_changes_no_result(
     assert "out of memory in step" not in output  # The trial has found it.
 
 
-@pytest.mark.sample("offloading")
+@pytest.mark.slow
 @pytest.mark.parametrize("remedy", ["checkpointing", "offloading"])
 def test_a_step_goes_through_the_remedies_and_a_resumed_run_remembers_them(base, monkeypatch, capsys, remedy):
     expected = train(base, "free")
