@@ -17,6 +17,7 @@ from fairlead.errors import MemoryLimitError
 from fairlead.models.architecture import get_max_positions
 from fairlead.monitoring.baseline import open_baseline
 from fairlead.rollout.settings import GenerationSettings
+from fairlead.run.data_length import is_length_automatic
 from fairlead.run.rendering import build_renderer
 
 MAX_NEW_TOKENS = 8192
@@ -28,7 +29,7 @@ def raise_length_limit(stage: RunContext, resolved: ResolvedRecipe) -> RunContex
     The limit doubles for as long as that helps and fits in memory. Prompts keep the room that they had.
     """
     key = f"{resolved.section}.max_new_tokens"
-    is_automatic = stage.recipe.auto and not (resolved.is_chosen(key) or resolved.is_chosen("data.max_length"))
+    is_automatic = is_length_automatic(resolved) and not resolved.is_chosen(key)
     memory = stage.memory
     if not is_automatic or not isinstance(stage.settings, GenerationSettings) or memory is None:
         return stage

@@ -33,16 +33,19 @@ def resolve(
         overrides = _add_adapter_if_quantised(overrides)
     resolved = load_recipe(source, overrides, settings_of=get_settings_class)
     if resolved.recipe.common.environment_factory and (example := list_example_task(resolved)):
-        given = overrides if isinstance(overrides, Mapping) else dict(map(parse_override, overrides))
-        resolved = load_recipe(source, {**given, **example}, settings_of=get_settings_class)
+        resolved = load_recipe(source, {**_parse_overrides(overrides), **example}, settings_of=get_settings_class)
     return follow_adapter(resolved)
+
+
+def _parse_overrides(overrides: Sequence[str] | Mapping[str, Any]) -> Mapping[str, Any]:
+    return overrides if isinstance(overrides, Mapping) else dict(map(parse_override, overrides))
 
 
 def _add_adapter_if_quantised(overrides: Sequence[str] | Mapping[str, Any]) -> Sequence[str] | Mapping[str, Any]:
     """Quantised weights need an adapter whatever their size, and a recipe is validated before that size is known."""
-    given = overrides if isinstance(overrides, Mapping) else dict(map(parse_override, overrides))
-    is_quantised = any(key.startswith("model.quantize") and value for key, value in given.items())
-    if not is_quantised or any(key.startswith("model.adapter") for key in given):
+    settings = _parse_overrides(overrides)
+    is_quantised = any(key.startswith("model.quantize") and value for key, value in settings.items())
+    if not is_quantised or any(key.startswith("model.adapter") for key in settings):
         return overrides
     return (
         {**overrides, "model.adapter": "lora"} if isinstance(overrides, Mapping) else [*overrides, "model.adapter=lora"]

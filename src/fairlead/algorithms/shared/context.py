@@ -46,7 +46,7 @@ MIN_LORA_LEARNING_RATE = 5e-6
 
 
 class RunMemory(Protocol):
-    """What a run can do with its memory plan once it is assembled. `fairlead.run.memory` implements it."""
+    """Applies and tests the memory plan of an assembled run. `fairlead.run.memory.MemoryPlanner` implements it."""
 
     def limit_sampling(self, stage: RunContext) -> None: ...
 

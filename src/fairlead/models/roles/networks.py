@@ -127,15 +127,7 @@ class RoleNetworks(nn.Module):
         self.notes = role_notes.describe(networks, base, layout, roles)
         """A description of each role, for the manifest."""
         self._by_role = {role: self._locate_role(role, networks) for role in self.roles}
-        if compared:
-            role_layout.disable_dropout(self)
-        if autocast is not None:
-            role_layout.disable_input_casting(self)
-        if self.is_peft and self.device.type == "cpu" and self.fast_paths.allows("kernels"):
-            from fairlead.models.fast import lora_kernel  # It imports peft, which a run without adapters does not need.
-
-            lora_kernel.install(self.network, self.fast_paths)
-        experts.install(self.network, self.fast_paths, self.device)
+        self._prepare_layers(disables_dropout=compared)
         self.uses_checkpointing = False
         if gradient_checkpointing:
             self.enable_checkpointing()
@@ -148,6 +140,18 @@ class RoleNetworks(nn.Module):
         self.moving = self._pair_with_policy() if "reference" in roles and reference == "moving" else {}
         """For a moving reference, pairs each of its parameters with the policy's, by name."""
         self.train()
+
+    def _prepare_layers(self, *, disables_dropout: bool) -> None:
+        """Remove needless dropout and casts, and install the fast paths of adapters and experts."""
+        if disables_dropout:
+            role_layout.disable_dropout(self)
+        if self._autocast is not None:
+            role_layout.disable_input_casting(self)
+        if self.is_peft and self.device.type == "cpu" and self.fast_paths.allows("kernels"):
+            from fairlead.models.fast import lora_kernel  # It imports peft, which a run without adapters does not need.
+
+            lora_kernel.install(self.network, self.fast_paths)
+        experts.install(self.network, self.fast_paths, self.device)
 
     @property
     def can_start_checkpointing(self) -> bool:
