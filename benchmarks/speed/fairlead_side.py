@@ -4,17 +4,27 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
+from typing import Any
 
 from benchmarks.defaults import rewards
 from benchmarks.speed.protocol import end_round, read_job
 
 import fairlead
 from fairlead.data.sources.write import write_jsonl
+from fairlead.models.fast.fast_paths import FastPaths
 from fairlead.tracking.phases import PREFIX
+
+
+def disable_path(job: dict[str, Any]) -> None:
+    """Turn off the job's `disabled_path`, if it has one, in every model of this process. No setting does that."""
+    if path := job.get("disabled_path"):
+        initialise = FastPaths.__init__
+        FastPaths.__init__ = lambda self, *_: initialise(self, {path: {"used": False, "reason": "it is measured"}})
 
 
 def main() -> None:
     job = read_job()
+    disable_path(job)
     figures: dict[str, float] = {}
 
     def report(event: fairlead.StepEvent) -> None:

@@ -103,7 +103,7 @@ def count_tokens(rows: list[Row]) -> int:
     return total
 
 
-def measure_training(case: Training, data: list[Row]) -> dict[str, list[Round]]:
+def build_training_job(case: Training, data: list[Row]) -> dict[str, Any]:
     name, is_online = case.algorithm, case.algorithm in ("grpo", "ppo", "raft")
     columns = ("prompt", *(() if is_online else ("response",) if name == "sft" else ("chosen", "rejected")))
     rows = [{column: row[column] for column in columns} for row in data[: case.prompts * case.rounds]]
@@ -114,6 +114,12 @@ def measure_training(case: Training, data: list[Row]) -> dict[str, list[Round]]:
         sizes = {"rollout_size": case.prompts, "num_samples": case.samples, "max_new_tokens": MAX_NEW_TOKENS}
         settings |= {f"{name}.{key}": value for key, value in sizes.items()}
         job |= {"reward": "variety", "max_new_tokens": MAX_NEW_TOKENS}
+    return job | {"rows": rows, "settings": settings}
+
+
+def measure_training(case: Training, data: list[Row]) -> dict[str, list[Round]]:
+    job = build_training_job(case, data)
+    name, rows, settings, is_online = case.algorithm, job["rows"], job["settings"], "reward" in job
     adapter = resolve(name, settings).recipe.model.adapter
     ordered = select_round_prompts(rows, len(rows), 0, 0) if is_online else as_read(rows)
     peer_job = job | {"rows": ordered, "adapter": adapter and adapter.model_dump(), "learning_rate": 1e-5}
@@ -130,14 +136,20 @@ def measure_training(case: Training, data: list[Row]) -> dict[str, list[Round]]:
     return sides
 
 
-def measure_decoding(case: Decoding, data: list[Row]) -> dict[str, list[Round]]:
-    """`generate` has the same rate for any number of batches, so it samples only one in each round."""
-    prompts, batch = [row["prompt"] for row in data], case.rows // case.samples
+def build_decoding_job(case: Decoding, data: list[Row]) -> dict[str, Any]:
+    prompts = [row["prompt"] for row in data]
     rounds = [prompts[number * case.prompts : (number + 1) * case.prompts] for number in range(case.rounds)]
     job = asdict(case) | {"rank": 16, "texts": rounds}
     job |= {"options": {"quantize": "4bit"} if case.is_quantised else {}}
     # Whether Fairlead compiles depends on the planned tokens. They are those of a default run.
     job["planned_responses"] = RESPONSES * 128 // case.max_new_tokens
+    return job
+
+
+def measure_decoding(case: Decoding, data: list[Row]) -> dict[str, list[Round]]:
+    """`generate` has the same rate for any number of batches, so it samples only one in each round."""
+    job = build_decoding_job(case, data)
+    batch = case.rows // case.samples
     workers = {"fairlead": Worker(sys.executable, "sampling_side", job | {"engine": "native"})}
     if case.model == SMALL:
         one_batch = {"engine": "plain", "texts": [texts[:: len(texts) // batch] for texts in job["texts"]]}

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 import torch
+from benchmarks.speed.fairlead_side import disable_path
 from benchmarks.speed.protocol import end_round, read_job
 
 from fairlead.config import AdapterSection, ModelSection
@@ -59,6 +60,7 @@ def open_generate(job: dict[str, Any]) -> Sample:
 
 def main() -> None:
     job = read_job()
+    disable_path(job)
     sample = open_generate(job) if job["engine"] == "plain" else open_engine(job)
     for seed, texts in enumerate(job["texts"]):
         end_round(tokens=sample(texts, Sampling(job["max_new_tokens"]), seed))
