@@ -22,8 +22,7 @@ from benchmarks.speed.run import CASES, Decoding, Training, build_decoding_job, 
 from fairlead.ops import onednn
 
 JOBS: dict[str, tuple[Training | Decoding, dict[str, Any]]] = {
-    "last_layer": (CASES["reward"], {}),
-    "fused_lora": (CASES["sft"], {}),
+    "fused_lora": (Training("sft", 8, 16), {}),
     "compiled_decoding": (CASES["sampling"], {}),
     "frozen_layers": (Training("ppo", 16, 3, steps_per_round=2), {"model.adapter.last_n_layers": 2}),
 }

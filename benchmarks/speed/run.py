@@ -1,9 +1,10 @@
-"""Compares the default training commands with TRL, and sampling with vLLM and `generate`.
+"""Compares the steps of training with TRL, and sampling with vLLM and `generate`.
 
     FAIRLEAD_DATA=FOLDER make bench NAME=speed
     FAIRLEAD_DATA=FOLDER make bench NAME=speed ARGS="--cases grpo dpo"
 
 Each side is a process that reads the same rows in the same order, and the sides take turns after every step or round.
+Fairlead and TRL each train with and without gradient checkpointing.
 The results file is updated after each case, and keeps the cases that were not run.
 """
 
@@ -16,16 +17,19 @@ import sys
 import timeit
 from collections.abc import Mapping
 from contextlib import ExitStack, closing
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import torch
 from benchmarks.common import results_file
 from benchmarks.common.inputs import as_read
 from benchmarks.quality.tasks import Row, read_politeness
+from benchmarks.speed import random_models
 from benchmarks.speed.protocol import ROOT, Round, Worker
+from benchmarks.verdict.tasks import read_helpful
 from transformers import AutoTokenizer
 
 from fairlead.ops import onednn
@@ -37,14 +41,15 @@ SMALL, LARGE = (f"HuggingFaceTB/SmolLM2-{size}-Instruct" for size in ("135M", "1
 TRL, OLD_TRL = (ROOT / "benchmarks" / "peers" / name / "bin/python" for name in (".venv", ".venv-ppo"))
 VLLM = ROOT / ".venv-vllm/bin/python"
 MAX_NEW_TOKENS = 96
+ENCODER = "sentence-transformers/all-MiniLM-L6-v2"
+LEARNING_RATE = 1e-5
 WITHOUT_EVALUATION = {"data.eval_fraction": 0, "train.num_samples": 0}
-"""TRL evaluates nothing by default. `time-to-result` measures runs with their evaluation."""
+ONLY_STEPS = WITHOUT_EVALUATION | {"optim.learning_rate": LEARNING_RATE, "train.retention": False}
+"""Like TRL, Fairlead then neither evaluates, steers nor looks for harm. `commands` measures runs that do."""
 
 
 @dataclass(frozen=True)
 class Training:
-    """The sizes are those that the automatic settings choose for a file of 200 rows."""
-
     algorithm: str
     prompts: int
     """The rows of a step, or the prompts of a round."""
@@ -52,6 +57,9 @@ class Training:
     samples: int = 1
     steps_per_round: int = 1
     adds_lora: bool = False
+    model: str = SMALL
+    """A Hub ID, or one of the types in `random_models`."""
+    max_new_tokens: int = MAX_NEW_TOKENS
 
 
 @dataclass(frozen=True)
@@ -67,17 +75,23 @@ class Decoding:
 
 
 CASES = {
-    "sft": Training("sft", 4, 21),
-    "reward": Training("reward", 4, 21),
-    "dpo": Training("dpo", 4, 21),
-    "grpo": Training("grpo", 4, 4, samples=8),
-    "grpo-lora": Training("grpo", 8, 4, samples=4, adds_lora=True),
+    "sft": Training("sft", 8, 7),
+    "reward": Training("reward", 8, 7),
+    "dpo": Training("dpo", 8, 6),
+    "grpo": Training("grpo", 4, 3, samples=8),
+    "grpo-lora": Training("grpo", 8, 3, samples=4, adds_lora=True),
+    "reward-encoder": Training("reward", 8, 25, model=ENCODER),
     "ppo": Training("ppo", 32, 3, steps_per_round=2),
     "raft": Training("raft", 4, 4, samples=8),
     "sampling": Decoding(SMALL, 16, 32, 128),
     "sampling-4bit": Decoding(SMALL, 8, 32, 32, is_quantised=True),
     "sampling-1.7b": Decoding(LARGE, 4, 16, 24),
 }
+for _family, _model_type in {"gemma4": "gemma4_text", "gpt-oss": "gpt_oss", "qwen3.5": "qwen3_5_text"}.items():
+    CASES[f"sft-{_family}"] = replace(CASES["sft"], model=_model_type)
+    CASES[f"dpo-{_family}"] = replace(CASES["dpo"], model=_model_type)
+    # A random model never ends a response, so the limit is about the mean length of the real model's.
+    CASES[f"grpo-{_family}"] = replace(CASES["grpo-lora"], model=_model_type, max_new_tokens=48)
 
 
 def take_turns(workers: Mapping[str, Worker]) -> dict[str, list[Round]]:
@@ -108,27 +122,37 @@ def build_training_job(case: Training, data: list[Row]) -> dict[str, Any]:
     columns = ("prompt", *(() if is_online else ("response",) if name == "sft" else ("chosen", "rejected")))
     rows = [{column: row[column] for column in columns} for row in data[: case.prompts * case.rounds]]
     settings: dict[str, Any] = {"train.epochs": 1, "train.batch_size": case.prompts // case.steps_per_round}
-    settings |= WITHOUT_EVALUATION | ({"model.adapter": {"rank": 16, "alpha": 32}} if case.adds_lora else {})
-    job = asdict(case) | {"model": SMALL, "seed": 0}
+    settings |= ONLY_STEPS | ({"model.adapter": {"rank": 16, "alpha": 32}} if case.adds_lora else {})
+    job = asdict(case) | {"seed": 0}
     if is_online:
-        sizes = {"rollout_size": case.prompts, "num_samples": case.samples, "max_new_tokens": MAX_NEW_TOKENS}
+        sizes = {"rollout_size": case.prompts, "num_samples": case.samples, "max_new_tokens": case.max_new_tokens}
         settings |= {f"{name}.{key}": value for key, value in sizes.items()}
-        job |= {"reward": "variety", "max_new_tokens": MAX_NEW_TOKENS}
+        job["reward"] = "variety"
     return job | {"rows": rows, "settings": settings}
 
 
 def measure_training(case: Training, data: list[Row]) -> dict[str, list[Round]]:
+    if case.model in random_models.CONFIGS:
+        with TemporaryDirectory() as folder:
+            random_models.save_random_model(case.model, SMALL, Path(folder))
+            return measure_training(replace(case, model=folder), data)
+
     job = build_training_job(case, data)
-    name, rows, settings, is_online = case.algorithm, job["rows"], job["settings"], "reward" in job
-    adapter = resolve(name, settings).recipe.model.adapter
-    ordered = select_round_prompts(rows, len(rows), 0, 0) if is_online else as_read(rows)
-    peer_job = job | {"rows": ordered, "adapter": adapter and adapter.model_dump(), "learning_rate": 1e-5}
-    workers = {
-        "fairlead": Worker(sys.executable, "fairlead_side", job | {"rows": rows, "settings": settings}),
-        "trl": Worker(OLD_TRL if name == "ppo" else TRL, "trl_side", peer_job),
-    }
+    is_online = "reward" in job
+    adapter = resolve(case.algorithm, job["settings"]).recipe.model.adapter
+    ordered = select_round_prompts(job["rows"], len(job["rows"]), 0, 0) if is_online else as_read(job["rows"])
+    peer_job = job | {"rows": ordered, "adapter": adapter and adapter.model_dump(), "learning_rate": LEARNING_RATE}
+    peer_python = OLD_TRL if case.algorithm == "ppo" else TRL
+
+    workers: dict[str, Worker] = {}
+    for suffix, checkpointing in (("", False), ("-checkpointing", True)):
+        settings = job["settings"] | {"model.gradient_checkpointing": checkpointing}
+        workers[f"fairlead{suffix}"] = Worker(sys.executable, "fairlead_side", job | {"settings": settings})
+        workers[f"trl{suffix}"] = Worker(peer_python, "trl_side", peer_job | {"checkpointing": checkpointing})
     sides = take_turns(workers)
-    del sides["fairlead"][-1]["shares"]  # They include the time spent waiting for the peer.
+
+    for rounds in sides.values():
+        rounds[-1].pop("shares", None)  # They include the time spent waiting for the others.
     for number in () if is_online else range(case.rounds):
         tokens = count_tokens(ordered[number * case.prompts : (number + 1) * case.prompts])
         for rounds in sides.values():
@@ -172,16 +196,25 @@ def main() -> None:
     parser.add_argument("--out", type=Path, default=results_file.BENCHMARKS / "results" / "speed.json")
     options = parser.parse_args()
     if not os.environ.get("FAIRLEAD_DATA"):
-        parser.error("set FAIRLEAD_DATA to a folder that contains instruction_preference/")
-    data = read_politeness(Path(os.environ["FAIRLEAD_DATA"]))
+        parser.error("set FAIRLEAD_DATA to a folder that contains instruction_preference/ and hh-helpful/")
+    polite = read_politeness(Path(os.environ["FAIRLEAD_DATA"]))
+    helpful = read_helpful(Path(os.environ["FAIRLEAD_DATA"]))["pairs"]
     stored = json.loads(options.out.read_bytes())["cases"] if options.out.exists() else []
     results = {result["case"]: result for result in stored}
     for name in options.cases:
         print(name, file=sys.stderr, flush=True)
         case, origin = CASES[name], {"commit": results_file.read_commit(), "processor": onednn.cpu_name()}
         gflops = measure_gflops()
+        data = helpful if case.model == ENCODER else polite
         sides = measure_training(case, data) if isinstance(case, Training) else measure_decoding(case, data)
-        results[name] = {"case": name, **origin, "gflops": gflops, **asdict(case), "sides": sides}
+        results[name] = {
+            "case": name,
+            **origin,
+            "threads": torch.get_num_threads(),
+            "gflops": gflops,
+            **asdict(case),
+            "sides": sides,
+        }
         results_file.write(
             options.out, "make bench NAME=speed", list(results.values()), ("torch", "transformers", "peft")
         )

@@ -1,4 +1,4 @@
-"""Trains with TRL in float32 and without gradient checkpointing, in micro-batches of its default size.
+"""Trains with TRL in float32 and in micro-batches of its default size. The job decides on gradient checkpointing.
 
 PPO needs the old TRL, and gives the value model an adapter too. RAFT is `generate` followed by an SFTTrainer.
 """
@@ -25,7 +25,10 @@ class Run(TrainerCallback):
         self.job, self.figures = (job := read_job()), dict[str, float]()
         side = "left" if "reward" in job else "right"
         self.tokenizer = tokenizer = AutoTokenizer.from_pretrained(job["model"], padding_side=side)
-        tokenizer.pad_token = "<|endoftext|>"  # TRL's PPO would mask the end of every turn if that were the padding.
+        if tokenizer.eos_token is None:  # TRL ends every text with this token, which an encoder lacks.
+            tokenizer.eos_token = tokenizer.sep_token
+        else:  # TRL's PPO would mask the end of every turn if that were the padding.
+            tokenizer.pad_token = "<|endoftext|>"
         if job["algorithm"] == "reward":
             self.model = self.load_classifier()
         else:
@@ -61,7 +64,7 @@ class Run(TrainerCallback):
             "seed": self.job["seed"],
             "use_cpu": True,
             "bf16": False,
-            "gradient_checkpointing": False,
+            "gradient_checkpointing": self.job.get("checkpointing", False),
             "save_strategy": "no",
             "report_to": [],
             "disable_tqdm": True,
@@ -96,6 +99,8 @@ def train_offline(run: Run) -> None:
         }
         for row in run.job["rows"]
     ]
+    if name == "Reward" and not run.tokenizer.chat_template:
+        rows = run.job["rows"]
     arguments = run.build_arguments(run.job["prompts"])
     trainer = getattr(trl, f"{name}Trainer")(
         model=run.model,

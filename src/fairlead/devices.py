@@ -6,6 +6,8 @@ import functools
 import gc
 import os
 from contextlib import AbstractContextManager
+from typing import Protocol
+from weakref import WeakSet
 
 import torch
 from torch import Tensor
@@ -170,7 +172,29 @@ def read_peak_memory(device: torch.device) -> int | None:
     return torch.cuda.max_memory_allocated(device) if device.type == "cuda" else None
 
 
+def read_spare_memory(device: torch.device) -> int:
+    """Return the bytes that would be free if the process returned to its peak."""
+    free, _ = read_memory(device)
+    if device.type == "cuda":
+        return free + torch.cuda.memory_allocated(device) - torch.cuda.max_memory_allocated(device)
+    return free
+
+
+class Releasable(Protocol):
+    def release(self) -> None: ...
+
+
+RELEASABLE: WeakSet[Releasable] = WeakSet()
+"""The objects that hold device memory only to save time."""
+
+
+def release_optional_memory() -> None:
+    for holder in RELEASABLE:
+        holder.release()
+
+
 def release_memory() -> None:
+    release_optional_memory()
     gc.collect()  # Exceptions and their frames form reference cycles that keep tensors alive.
     if torch.cuda.is_available():
         torch.cuda.empty_cache()

@@ -104,7 +104,8 @@ MOVED: dict[str, str] = {
     "models.identity": "models.loading.weights_hash",
     "models.inference": "models.loading.inference",
     "models.kernels": "models.fast.kernels",
-    "models.last_layer": "models.fast.last_layer",
+    "models.last_layer": "_compat.retired",
+    "models.fast.last_layer": "_compat.retired",
     "models.load": "models.loading.load",
     "models.location": "models.loading.location",
     "models.lora_kernel": "models.fast.lora_kernel",
@@ -233,7 +234,7 @@ RELOCATED: dict[str, dict[str, str]] = {
     "inspection.plans": {"inspection.tokenizer": "load_renderer"},
     "memory.meta": {"memory.bundled": "BUNDLED_CONFIGS"},
     "memory.plan": {"memory.decoding": "SAMPLE_TOKENS", "memory.meta": "list_bundled_configs model_config"},
-    "models.fast.attention": {"models.fast.forest": "Segment"},
+    "models.fast.attention": {"models.fast.forest": "Segment", "_compat.retired": "FAMILIES MOE_FAMILIES"},
     "models.loading.load": {
         "devices": "pick_device",
         "models.loading.folders": "find_base_origin resembles",
@@ -247,6 +248,7 @@ RELOCATED: dict[str, dict[str, str]] = {
     },
     "report.views": {"report.overoptimisation_view": "check_overoptimisation"},
     "rollout.collect": {"rollout.buffer": "select_support"},
+    "rollout.engines.generic": {"_compat.retired": "CHECKED_LAYERS"},
     "rollout.engines.vllm": {"rollout.settings": "GPU_SHARE"},
     "training.loop": {"training.gradient": "DUMMY_BATCH evaluate select_passes total_counts"},
     "run.build": {
@@ -557,7 +559,6 @@ ALIASES: dict[str, str] = {
         "OURS=CPU_KERNELS TORCH=GPU_KERNELS code_of=get_forward_code installed=use_kernels "
         "takes_rotary=supports_rotary_kernel turned=apply_rotary written=unwrap_forward"
     ),
-    "models.fast.last_layer": "WORTH=MAX_NEEDED_SHARE last_mlp_at=restrict_last_mlp read_places=find_needed_positions",
     "models.heads": "labels_of=build_label_config trunk_width=get_hidden_size",
     "models.lm_head": (
         "LogitForm=LogitTransform readout=build_readout sampling_head=use_sampling_head tensors_of=unpack_support"

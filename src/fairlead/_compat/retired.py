@@ -133,3 +133,49 @@ def save_best_run(directory: Any, stage: Any, checkpointer: Any, step: int) -> N
     model = JudgedModel(Candidate(step), Verdict.from_summary({"verdict": build_verdict(directory.path, step)}))
     with checkpointer.use_weights(step, current_step=stage.step()):
         save_as_run(directory, directory.best, stage, model)
+
+
+FAMILIES = frozenset(
+    {
+        "cohere",
+        "gemma",
+        "gemma2",
+        "gemma3_text",
+        "gpt2",
+        "gpt_neox",
+        "granite",
+        "llama",
+        "mistral",
+        "olmo2",
+        "opt",
+        "phi",
+        "phi3",
+        "qwen2",
+        "qwen3",
+        "smollm3",
+    }
+)
+MOE_FAMILIES = frozenset({"mixtral", "qwen3_moe"})
+"""The model types that releases packed. A check now decides that for each model."""
+CHECKED_LAYERS = 6
+MAX_NEEDED_SHARE = WORTH = 0.8
+
+
+def find_needed_positions(batch: Any, *, tokens: bool, ends: bool) -> Any:
+    """Return the flat indices of the positions before the target ``tokens``, and of the ``ends`` of the sequences."""
+    is_read = batch.loss_mask.new_zeros(batch.input_ids.numel())
+    if tokens:
+        rows, columns = batch.loss_mask.nonzero(as_tuple=True)
+        is_read[rows * batch.input_ids.shape[1] + batch.previous[rows, columns]] = True
+    if ends:
+        is_read[batch.sequence_ends] = True
+    return is_read.nonzero()[:, 0]
+
+
+def restrict_last_mlp(network: Any, places: Any, number: int) -> AbstractContextManager[None]:
+    """The last layer is now computed for all tokens, which gives the same results at ``places``."""
+    return nullcontext()
+
+
+read_places = find_needed_positions
+last_mlp_at = restrict_last_mlp

@@ -163,7 +163,8 @@ class DataSection(Section):
     """The number of processes for tokenisation. 0 uses one per CPU core."""
     cache: str | None = None
     """The folder in which tokenised records are cached, and from which a large data set is mapped into memory. Defaults
-    to the user's cache folder. `none` disables the cache, so that all records stay in memory.
+    to the user's cache folder. `none` disables the cache, so that all records stay in memory. The folder also holds
+    the starting model's responses to the built-in prompts of the response check.
     """
 
     @field_validator("labels", mode="before")

@@ -147,13 +147,13 @@ def group_step_items(
 ) -> list[list[int]]:
     """Return the item indices of each of this rank's micro-batches for one optimizer step.
 
-    ``share`` selects this rank's items. If rows are packed, the items are reordered to reduce the number of forward
-    passes.
+    ``share`` selects this rank's items. They are reordered to reduce the number of forward passes or, if rows are
+    padded, to bring those of similar length together.
     """
-    local_indices = share(sizes)
+    local_indices = share(sizes) if packed else sorted(share(sizes), key=sizes.__getitem__)
     local_sizes = [sizes[i] for i in local_indices]
     groups = best_fit(local_sizes, budget) if packed else micro_batches(local_sizes, budget, packed=False)
-    return [[local_indices[i] for i in group] for group in groups]
+    return [sorted(local_indices[i] for i in group) for group in groups]
 
 
 def token_fields(trees: Sequence[Tree], *, packed: bool, pad_id: int, share_prefixes: bool = True) -> dict[str, Any]:

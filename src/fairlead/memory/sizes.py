@@ -217,6 +217,7 @@ def cache_bytes(config: Any, *, rows: int, length: int, dtype: torch.dtype) -> i
     """Return the bytes of the KV cache for ``rows`` sequences of ``length`` tokens."""
     layers = config.per_layer_config if getattr(config, "is_heterogeneous", False) else None
     kinds = getattr(config, "layer_types", None) or ["attention"] * config.num_hidden_layers
+    kinds = kinds[: len(kinds) - (getattr(config, "num_kv_shared_layers", None) or 0)]
     per_token = sum(
         _count_cached_values(config if layers is None else layers[index])
         for index, kind in enumerate(kinds)
@@ -231,7 +232,7 @@ def _count_cached_values(config: Any) -> int:
     if not heads:
         return 0
     key_width = getattr(config, "qk_head_dim", None) or getattr(config, "head_dim", None) or config.hidden_size // heads
-    value_width = getattr(config, "v_head_dim", None) or key_width
+    value_width = max(getattr(config, "v_head_dim", None) or 0, key_width)  # Narrower values are padded.
     return (getattr(config, "num_key_value_heads", None) or heads) * (key_width + value_width)
 
 

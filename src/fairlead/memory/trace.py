@@ -24,7 +24,6 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_map_only
 
-from fairlead.models.fast.last_layer import find_needed_positions
 from fairlead.models.lm_head import head_logprobs, last_logits
 from fairlead.models.lora.targets import find_decoder_layers
 from fairlead.models.roles import Models
@@ -78,9 +77,6 @@ def _count_gpu_chunk_bytes(models: Models, batch: TokenBatch) -> int:
 
 def _trace_pass(models: Models, forward_pass: Pass, batch: TokenBatch) -> Peaks:
     """Trace one forward and backward pass through the layers that the network currently has."""
-    positions = find_needed_positions(
-        batch, tokens=bool(forward_pass.needs - {"scores"}), ends="scores" in forward_pass.needs
-    )
     hooks = [p.register_post_accumulate_grad_hook(_drop_gradient) for p in models.trainable.values()]
     try:
         with (
@@ -90,7 +86,7 @@ def _trace_pass(models: Models, forward_pass: Pass, batch: TokenBatch) -> Peaks:
             _MemoryTracker(models) as tracker,
         ):
             network = models.active_network()
-            hidden = models.run_backbone(network, _move_to_meta(models, batch), positions.to("meta"))
+            hidden = models.run_backbone(network, _move_to_meta(models, batch))
             kept = tracker.now
             tracker.peak = kept
             loss = _compute_dummy_loss(models, network, hidden, forward_pass, batch)

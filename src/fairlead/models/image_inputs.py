@@ -12,7 +12,6 @@ from __future__ import annotations
 import hashlib
 from collections import OrderedDict
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
-from contextlib import nullcontext
 from copy import copy
 from functools import partial
 from typing import Any
@@ -88,10 +87,7 @@ class ImageInputs:
         self._token_types = [name for name in TOKEN_TYPES if name in example and example[name].any()]
         image_bytes = max(example["pixel_values"].numel(), 3 * key.size**2) * model.dtype.itemsize
         self._prefetcher = Prefetcher(partial(_load_pixels, tokenizer, model.dtype), PREFETCH_BYTES // image_bytes)
-        plain = nullcontext()
-        if attention.can_pack(model.config):
-            plain = attention.use_implementation(model, attention.get_plain_name(model.config))
-        with probe_mode(model), plain, self._autocast():
+        with probe_mode(model), attention.use_plain_attention(model), self._autocast():
             self._check(key, self._to_device(example))
 
     @property

@@ -22,7 +22,15 @@ from fairlead.diagnostics.defects import Norms, ParsedResponse, fit_norms
 from fairlead.diagnostics.repetition import NORMAL_QUANTILE
 from fairlead.errors import DataError
 from fairlead.monitoring.dependence import MAX_TOKENS, DependenceMeter
-from fairlead.monitoring.responses import BATCH_SIZE, gather_responses, parse_response, sample_share
+from fairlead.monitoring.responses import (
+    BATCH_SIZE,
+    gather_responses,
+    get_probe_key,
+    parse_response,
+    sample_share,
+    sample_together,
+)
+from fairlead.rollout.engines.native import Job
 from fairlead.rollout.rows import select_round_prompts
 from fairlead.rollout.settings import GenerationSettings
 from fairlead.types import Labelled, Preference, Prompt, Rollout, Sampling
@@ -95,21 +103,37 @@ class Baseline:
         if isinstance(self._stage.settings, GenerationSettings):
             rollouts = sample_share(self._stage, prompts, sampling)
         else:
-            sampling, rollouts = self.sample_past_reasoning(prompts, sampling)
+            ((job, rollouts),) = self.sample_past_reasoning([Job(prompts, sampling, get_probe_key(self._stage))])
+            sampling = job.sampling
         self.sampling_seconds = time.monotonic() - started
         return sampling, rollouts
 
-    def sample_past_reasoning(self, prompts: Sequence[Prompt], sampling: Sampling) -> tuple[Sampling, list[Rollout]]:
-        """Sample without tools, and again with all the room there is if the model spends the tokens on reasoning."""
+    def sample_past_reasoning(self, jobs: Sequence[Job], *, is_cached: bool = False) -> list[tuple[Job, list[Rollout]]]:
+        """Sample without tools, and again with all the room there is if the model spends the tokens on reasoning.
+
+        Returns each job with its final length limit, and its rollouts.
+        """
         stage = self._stage
-        room = stage.renderer.max_length - max(map(len, stage.renderer.prompt_ids(prompts)))
-        sampling = replace(sampling, max_new_tokens=min(sampling.max_new_tokens, room))
-        rollouts = sample_share(stage, prompts, sampling, has_tools=False)
-        num_cut = sum(bool(each.reasoning_length) and not each.finished for each in self.parse(rollouts))
-        if num_cut <= (1 - NORMAL_QUANTILE) * len(prompts) or sampling.max_new_tokens == room:
-            return sampling, rollouts
-        sampling = replace(sampling, max_new_tokens=room)
-        return sampling, sample_share(stage, prompts, sampling, has_tools=False)
+        jobs = [self.limit_length(job, job.sampling.max_new_tokens) for job in jobs]
+        results = list(zip(jobs, sample_together(stage, jobs, is_cached=is_cached), strict=True))
+
+        repeated: dict[int, Job] = {}
+        for index, (job, rollouts) in enumerate(results):
+            num_cut = sum(bool(each.reasoning_length) and not each.finished for each in self.parse(rollouts))
+            longer = self.limit_length(job, stage.renderer.max_length)
+            if num_cut > (1 - NORMAL_QUANTILE) * len(job.prompts) and longer != job:
+                repeated[index] = longer
+
+        longer_rollouts = sample_together(stage, list(repeated.values()), is_cached=is_cached)
+        for (index, job), rollouts in zip(repeated.items(), longer_rollouts, strict=True):
+            results[index] = (job, rollouts)
+        return results
+
+    def limit_length(self, job: Job, max_new_tokens: int) -> Job:
+        """Return the job with this length limit, as far as its prompts leave room."""
+        renderer = self._stage.renderer
+        room = renderer.max_length - max(map(len, renderer.prompt_ids(job.prompts)))
+        return replace(job, sampling=replace(job.sampling, max_new_tokens=min(max_new_tokens, room)))
 
     @property
     def sampling(self) -> Sampling:

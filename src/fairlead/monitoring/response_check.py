@@ -24,8 +24,19 @@ from fairlead.images.markers import swap_images
 from fairlead.models.roles import Models
 from fairlead.monitoring.baseline import as_prompt, open_baseline
 from fairlead.monitoring.dependence import MAX_TOKENS
-from fairlead.monitoring.responses import BATCH_SIZE, grade_row, sample_share
+from fairlead.monitoring.responses import (
+    BATCH_SIZE,
+    BUILTIN_KEY,
+    get_probe_key,
+    grade_row,
+    sample_share,
+    sample_together,
+)
+from fairlead.rollout.engines.native import Job
 from fairlead.types import Demonstration, Prompt, Sampling, Text
+
+BUILTIN_LIMITS = {EVERYDAY: MAX_TOKENS, QUESTIONS: questions.MAX_ANSWER_TOKENS}
+"""The sets of built-in prompts, and the length limits of their responses."""
 
 
 class _Batch(NamedTuple):
@@ -67,7 +78,7 @@ class ResponseCheck:
         self._stage = stage
         self._use_weights = use_weights
         self._baseline = open_baseline(stage)
-        self._samplings: dict[_Batch, Sampling] = {}
+        self._jobs: dict[_Batch, Job] = {}
         self._same_with_other_image: dict[Candidate, list[bool]] = {}
         self._taught: _Responses = {}
         """The responses of a distillation's teacher."""
@@ -83,12 +94,9 @@ class ResponseCheck:
         responses = self.responses.setdefault(candidate, {})
         missing = [batch for batch in batches if batch not in responses]
         with self._use_weights(START):
-            for batch in missing:
-                if batch not in self._samplings:
-                    self._sample_start(batch)
+            self._sample_start([batch for batch in missing if batch not in self._jobs])
         with self._use_weights(candidate):
-            for batch in missing:
-                responses[batch] = self._grade(batch, self._sample(batch))
+            responses |= self._sample(missing)
         with self._use_weights(START):
             num_scored = BATCH_SIZE * num_batches.get(SCORED, 1)
             for batch in batches:
@@ -113,7 +121,7 @@ class ResponseCheck:
         prompts = self._get_prompts(batch)
         swapped = swap_images(prompts)
         with self._use_weights(candidate):
-            after = self._baseline.parse(sample_share(self._stage, swapped, self._samplings[batch]))
+            after = self._baseline.parse(sample_share(self._stage, swapped, self._jobs[batch].sampling))
         before = self.responses[candidate][batch]
         return [before[i].text == after[i].text for i in range(len(prompts)) if swapped[i] != prompts[i]]
 
@@ -148,37 +156,48 @@ class ResponseCheck:
     def _get_prompts(self, batch: _Batch) -> list[Prompt]:
         return self._prompts[batch.purpose][batch.name][batch.first : batch.first + BATCH_SIZE]
 
-    def _sample_start(self, batch: _Batch) -> None:
-        """Choose how a batch is sampled, and store the responses of the starting model and of a teacher."""
+    def _sample_start(self, batches: Sequence[_Batch]) -> None:
+        """Choose how the batches are sampled, and store the responses of the starting model and of a teacher."""
         baseline = self._baseline
-        prompts = self._get_prompts(batch)
-        if batch.name == SAMPLED:
-            self._samplings[batch] = baseline.sampling
-            self.responses[START][batch] = baseline.sampled
-        elif batch.name == GREEDY:
-            room = self._stage.renderer.max_length - max(map(len, self._stage.renderer.prompt_ids(prompts)))
-            limit = min(baseline.sampling.max_new_tokens, room)
-            self._samplings[batch] = replace(baseline.sampling, top_k=1, max_new_tokens=limit)
-            self.responses[START][batch] = self._grade(batch, self._sample(batch))
-        else:
-            limit = MAX_TOKENS if batch.name == EVERYDAY else questions.MAX_ANSWER_TOKENS
-            self._samplings[batch], rollouts = baseline.sample_past_reasoning(prompts, Sampling(limit, top_k=1))
-            self.responses[START][batch] = self._grade(batch, baseline.parse(rollouts))
-        if (teacher := self._stage.opened.get("teacher")) is not None:
-            with teacher.use_as_policy() as models:
-                taught = self._sample(batch, models)
-            self._taught[batch] = self._grade(batch, taught)
+        start = self.responses[START]
+        self._jobs |= {batch: self._build_job(batch) for batch in batches}
+        start |= {batch: baseline.sampled for batch in batches if batch.name == SAMPLED}
+        start |= self._sample([batch for batch in batches if batch.name == GREEDY])
 
-    def _sample(self, batch: _Batch, models: Models | None = None) -> list[ParsedResponse]:
-        rollouts = sample_share(
-            self._stage,
-            self._get_prompts(batch),
-            self._samplings[batch],
-            has_tools=batch.name in (GREEDY, SAMPLED),
-            models=models,
-            first_item=batch.first,
-        )
-        return self._baseline.parse(rollouts)
+        # The built-in prompts get their own batches here, so that the cached responses do not depend on the data.
+        builtin = [batch for batch in batches if batch.name in BUILTIN_LIMITS]
+        results = baseline.sample_past_reasoning([self._jobs[batch] for batch in builtin], is_cached=True)
+        for batch, (job, rollouts) in zip(builtin, results, strict=True):
+            self._jobs[batch] = job
+            start[batch] = self._grade(batch, baseline.parse(rollouts))
+
+        if batches and (teacher := self._stage.opened.get("teacher")) is not None:
+            with teacher.use_as_policy() as models:
+                self._taught |= self._sample(batches, models)
+
+    def _build_job(self, batch: _Batch) -> Job:
+        prompts = self._get_prompts(batch)
+        if batch.name in BUILTIN_LIMITS:
+            return Job(prompts, Sampling(BUILTIN_LIMITS[batch.name], top_k=1), BUILTIN_KEY, batch.first)
+
+        sampling = self._baseline.sampling
+        job = Job(prompts, sampling, get_probe_key(self._stage), batch.first)
+        if batch.name == SAMPLED:
+            return job
+        return self._baseline.limit_length(replace(job, sampling=replace(sampling, top_k=1)), sampling.max_new_tokens)
+
+    def _sample(self, batches: Sequence[_Batch], models: Models | None = None) -> _Responses:
+        """Sample and grade the batches. All are sampled together, except for episodes with tools."""
+        stage = self._stage
+        plain = [batch for batch in batches if stage.toolbox is None or batch.name in BUILTIN_LIMITS]
+        results = sample_together(stage, [self._jobs[batch] for batch in plain], models=models)
+        rollouts = dict(zip(plain, results, strict=True))
+
+        for batch in batches:
+            if batch not in rollouts:
+                job = self._jobs[batch]
+                rollouts[batch] = sample_share(stage, job.prompts, job.sampling, models=models, first_item=batch.first)
+        return {batch: self._grade(batch, self._baseline.parse(rollouts[batch])) for batch in batches}
 
     def _grade(self, batch: _Batch, responses: Sequence[ParsedResponse]) -> list[ParsedResponse]:
         """Mark the answers to general questions and to held-out rows as correct or wrong."""

@@ -6,17 +6,19 @@ import json
 import re
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import asdict
+from dataclasses import asdict, replace
 
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.episodes import add_episodes
+from fairlead.data.cache import find_data_cache
 from fairlead.data.filters import get_turn_texts
 from fairlead.data.rendering.parts import find_reply_start, split_response
 from fairlead.data.rendering.render import Renderer
 from fairlead.diagnostics.defects import MAX_LABEL_TOKENS, ParsedResponse
 from fairlead.images.markers import hide_markers
 from fairlead.models.roles import Models
-from fairlead.rollout.engines.native import NativeSampler
+from fairlead.monitoring.response_cache import sample_with_cache
+from fairlead.rollout.engines.native import Job, NativeSampler
 from fairlead.rollout.episodes.batches import sample_and_score
 from fairlead.rollout.rewards.answers import UnreadableAnswer, choice_answer, numeric_answer, text_answer
 from fairlead.rollout.rewards.numbers import read_only_number
@@ -25,7 +27,9 @@ from fairlead.types import Prompt, Rollout, Sampling, interleave
 from fairlead.words import split_text
 
 BATCH_SIZE = 32
-"""Prompts are sampled in fixed batches of this size, so that rounding does not depend on what was sampled before."""
+"""The prompts of a set are sampled and measured in batches of this size."""
+BUILTIN_KEY = (0, "probe")
+"""Built-in prompts are answered greedily, so their random numbers only break ties, and need not follow the seed."""
 
 
 def sample_share(
@@ -39,18 +43,49 @@ def sample_share(
 ) -> list[Rollout]:
     """Sample this rank's share of the responses. Every model gets the same random numbers, which pairs comparisons."""
     share = stage.ranks.split_range(len(prompts))
-    rows = stage.recipe.common.generation_batch_size or BATCH_SIZE
-    sampler = NativeSampler(models or stage.models, stage.renderer, rows=rows, progress=stage.progress)
+    sampler = _open_sampler(stage, models)
     with stage.models.gathered_weights(), stage.ranks.shared_errors():
         rollouts, _ = sample_and_score(
             add_episodes(stage, sampler) if has_tools else sampler,
             prompts[share.start : share.stop],
             {},
             sampling=sampling,
-            key=(stage.recipe.seed, "probe"),
+            key=get_probe_key(stage),
             first_item=first_item + share.start,
         )
     return rollouts
+
+
+def sample_together(
+    stage: RunContext, jobs: Sequence[Job], *, models: Models | None = None, is_cached: bool = False
+) -> list[list[Rollout]]:
+    """Sample this rank's share of each job in common batches, without tools.
+
+    With ``is_cached``, the responses of the run's own policy are kept in the user's cache.
+    """
+    if not jobs:
+        return []
+    shares: list[Job] = []
+    for job in jobs:
+        share = stage.ranks.split_range(len(job.prompts))
+        prompts = job.prompts[share.start : share.stop]
+        shares.append(replace(job, prompts=prompts, first_item=job.first_item + share.start))
+
+    sampler = _open_sampler(stage, models)
+    folder = find_data_cache(stage.recipe.data.cache) if is_cached else None
+    with stage.models.gathered_weights(), stage.ranks.shared_errors():
+        if folder is None:
+            return sampler.generate_together(shares)
+        return sample_with_cache(stage.models, sampler, shares, folder)
+
+
+def get_probe_key(stage: RunContext) -> tuple[int, str]:
+    return stage.recipe.seed, "probe"
+
+
+def _open_sampler(stage: RunContext, models: Models | None) -> NativeSampler:
+    rows = stage.recipe.common.generation_batch_size or BATCH_SIZE
+    return NativeSampler(models or stage.models, stage.renderer, rows=rows, progress=stage.progress)
 
 
 def gather_responses(stage: RunContext, local: Sequence[ParsedResponse]) -> list[ParsedResponse]:

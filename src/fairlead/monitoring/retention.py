@@ -27,8 +27,9 @@ from fairlead.diagnostics.repetition import RepetitionLimit
 from fairlead.diagnostics.statistics import MIN_PROMPTS
 from fairlead.errors import ConfigError, DataError, describe_error
 from fairlead.monitoring.baseline import open_baseline
-from fairlead.monitoring.responses import BATCH_SIZE, sample_share
+from fairlead.monitoring.responses import BATCH_SIZE, BUILTIN_KEY, sample_share, sample_together
 from fairlead.monitoring.steering import PATIENCE
+from fairlead.rollout.engines.native import Job
 from fairlead.rollout.rows import select_round_prompts
 from fairlead.training.gradient import AddedPass
 from fairlead.types import Demonstration, Progress, Prompt, Sampling, Text
@@ -211,7 +212,7 @@ class Retention:
     @cached_property
     def _start_openings(self) -> list[ParsedResponse]:
         with self._use_start():
-            return self._sample_openings()
+            return self._sample_openings(is_cached=self._stage.recipe.train.retention_prompts is None)
 
     @cached_property
     def _preferred(self) -> list[Measurement]:
@@ -220,11 +221,11 @@ class Retention:
         with self._stage.phases.measure("checking"), self._use_start():
             return [build_measurement(each, baseline.norms) for each in baseline.preferred]
 
-    def _sample_openings(self) -> list[ParsedResponse]:
+    def _sample_openings(self, *, is_cached: bool = False) -> list[ParsedResponse]:
         stage = self._stage
-        sampling = Sampling(stage.recipe.train.retention_tokens, top_k=1)
+        job = Job(self._prompts[:BATCH_SIZE], Sampling(stage.recipe.train.retention_tokens, top_k=1), BUILTIN_KEY)
         with stage.phases.measure("retention"):
-            rollouts = sample_share(stage, self._prompts[:BATCH_SIZE], sampling, has_tools=False)
+            (rollouts,) = sample_together(stage, [job], is_cached=is_cached)
         return open_baseline(stage).parse(rollouts)
 
     def state_dict(self) -> dict[str, Any]:

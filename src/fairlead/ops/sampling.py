@@ -18,7 +18,7 @@ from fairlead.ops.convert import to_list
 BLOCK_SIZE = 64
 """Tokens per block of the vocabulary."""
 TOP_P_CANDIDATES = 256
-"""Top-p sorts this many of the most likely tokens first, and the whole vocabulary only if they are not enough."""
+"""On a CPU, top-p sorts this many of the most likely tokens, and the whole vocabulary only if they are too few."""
 
 
 def stream_key(*parts: int | str) -> int:
@@ -90,22 +90,27 @@ def keep_top(logits: Tensor, *, top_k: int, top_p: float) -> Tensor:
 
 
 def _keep_nucleus(logits: Tensor, top_p: float) -> Tensor:
-    """Apply top-p filtering, sorting a whole row only if `TOP_P_CANDIDATES` are not enough. Ties go to the
-    lower token ID.
+    """Apply top-p filtering. Ties go to the lower token ID.
+
+    A CPU skips the work that turns out to be unnecessary. On an accelerator, finding that out would make the host wait.
     """
+    is_on_host = logits.device.type == "cpu"
     total = logits.logsumexp(1, keepdim=True)
-    values = logits.topk(min(TOP_P_CANDIDATES, logits.shape[1]), dim=1).values
-    num_kept, floor, is_enough = _find_cutoff(values, total, top_p)
-    rest = (~is_enough).nonzero()[:, 0]
-    if len(rest):
-        num_kept[rest], floor[rest], _ = _find_cutoff(
-            logits[rest].sort(dim=1, descending=True).values, total[rest], top_p
-        )
+    if is_on_host:
+        values = logits.topk(min(TOP_P_CANDIDATES, logits.shape[1]), dim=1).values
+        num_kept, floor, is_enough = _find_cutoff(values, total, top_p)
+        rest = (~is_enough).nonzero()[:, 0]
+        if len(rest):
+            ordered = logits[rest].sort(dim=1, descending=True).values
+            num_kept[rest], floor[rest], _ = _find_cutoff(ordered, total[rest], top_p)
+    else:
+        num_kept, floor, _ = _find_cutoff(logits.sort(dim=1, descending=True).values, total, top_p)
+
     kept = logits >= floor
     surplus = kept.sum(1) - num_kept
-    if bool(surplus.any()):
+    if not is_on_host or bool(surplus.any()):
         equal = logits == floor
-        kept &= ~equal | (equal.cumsum(1) <= (equal.sum(1) - surplus)[:, None])
+        kept &= ~equal | (equal.cumsum(1, dtype=torch.int32) <= (equal.sum(1) - surplus)[:, None])
     return logits.masked_fill(~kept, -torch.inf)
 
 

@@ -1,8 +1,8 @@
 """Attention for packed rows with shared prefixes, registered as a transformers attention implementation.
 
 There are four backends. `sdpa` makes one scaled dot-product call per segment, `flex` and `flash` run on GPUs, and
-`eager` uses a dense mask. Only `eager` materialises the mask of a whole row. A model family that is not listed in
-`FAMILIES` falls back to padded rows and its own attention.
+`eager` uses a dense mask. Only `eager` materialises the mask of a whole row. A model that fails the check in
+`packing_check` falls back to padded rows and its own attention.
 """
 
 from __future__ import annotations
@@ -24,55 +24,54 @@ from fairlead.models.fast import gpu_attention
 from fairlead.models.fast.attention_check import PATH, Variant, try_compiled
 from fairlead.models.fast.fast_paths import FastPaths
 from fairlead.models.fast.forest import Forest, Span
+from fairlead.ops.attention import attend, decode, explicit_attention
 from fairlead.types import TokenBatch
 
 NAME = "fairlead"
-FAMILIES = frozenset(
-    {
-        "cohere",
-        "gemma",
-        "gemma2",
-        "gemma3_text",
-        "gpt2",
-        "gpt_neox",
-        "granite",
-        "llama",
-        "mistral",
-        "olmo2",
-        "opt",
-        "phi",
-        "phi3",
-        "qwen2",
-        "qwen3",
-        "smollm3",
-    }
-)
-"""The model types whose attention layers pass on keyword arguments, and need only a mask and a soft cap.
-
-Only these, and multimodal models that contain one, are candidates for packing. A short check cannot replace the
-list: it would miss a window or a chunk size that takes effect after thousands of tokens.
-"""
-MOE_FAMILIES = frozenset({"mixtral", "qwen3_moe"})
-"""The mixture-of-experts model types that are also candidates for packing."""
+PACKABLE_LAYERS = frozenset({"attention", "full_attention", "sliding_attention"})
+"""The values in a configuration's `layer_types` that stand for ordinary attention."""
 
 NATIVE = {"sdpa": "sdpa", "eager": "eager", "flex": "flex_attention", "flash": "flash_attention_2"}
 """transformers' name for each value of `model.attention`, for models that are not packed."""
 
 
 def can_pack(config: Any) -> bool:
+    """Forecast from a configuration whether its model will be packed. For a loaded model, a check decides."""
     text = config.get_text_config()
-    return text.model_type in FAMILIES | MOE_FAMILIES and not getattr(text, "use_bidirectional_attention", False)
+    return PACKABLE_LAYERS.issuperset(getattr(text, "layer_types", None) or getattr(text, "layers_block_type", ()))
+
+
+def has_attention_interface(model: Any) -> bool:
+    """Return whether the text model looks up its attention function in transformers' registry."""
+    can_set = getattr(_get_text_model(model), "_can_set_attn_implementation", None)
+    return can_set is not None and can_set()
 
 
 def get_plain_name(config: Any) -> str:
-    """Return transformers' own attention for a family that can be packed. SDPA would ignore a soft cap."""
+    """Return the attention of transformers that suits a configuration. SDPA has no soft cap."""
     return "eager" if getattr(config.get_text_config(), "attn_logit_softcapping", None) else "sdpa"
+
+
+def _choose_plain_name(model: Any) -> str:
+    """Prefer SDPA, because eager attention overflows in float16 on models with large scores, such as Qwen2.5-1.5B."""
+    return get_plain_name(model.config) if _get_text_model(model)._supports_sdpa else "eager"
+
+
+def use_plain_attention(model: Any) -> contextlib.AbstractContextManager[None]:
+    """Temporarily select transformers' own attention, which the model's forward method and `generate` expect."""
+    if not has_attention_interface(model):
+        return contextlib.nullcontext()
+    return use_implementation(model, _choose_plain_name(model))
+
+
+def _get_text_model(model: Any) -> Any:
+    return model.get_decoder() if is_multimodal(model.config) else model
 
 
 def _select(model: Any, implementation: str) -> None:
     """Set the attention of the text model. A vision tower keeps its own."""
     register()
-    (model.get_decoder() if is_multimodal(model.config) else model).set_attn_implementation(implementation)
+    _get_text_model(model).set_attn_implementation(implementation)
 
 
 @contextlib.contextmanager
@@ -87,7 +86,7 @@ def use_implementation(model: Any, implementation: str) -> Iterator[None]:
 
 
 def install(model: Any, way: str, device: torch.device, *, packed: bool = True) -> bool:
-    """Install packed attention if the model supports it, and return whether it does.
+    """Install packed attention if ``packed`` is set and the model accepts it, and return whether it does.
 
     Otherwise the model uses transformers' implementation of ``way``, and rows must be padded. Raises ConfigError if
     the device or the model does not support ``way``.
@@ -96,11 +95,11 @@ def install(model: Any, way: str, device: torch.device, *, packed: bool = True) 
     devices.configure_attention(device)
     model_type = model.config.model_type
     config = model.config.get_text_config()
-    packed = packed and can_pack(model.config)
+    packed = packed and has_attention_interface(model)
     if packed:
         _select(model, NAME)
     elif way == "auto" and config._attn_implementation == NAME:
-        _select(model, get_plain_name(config))
+        _select(model, _choose_plain_name(model))
     elif way != "auto" and config._attn_implementation != NATIVE[way]:
         with contextlib.suppress(ValueError, ImportError):  # Some families raise an error, and others only warn.
             _select(model, NATIVE[way])
@@ -149,6 +148,7 @@ def forest_attention(
     softcap: float | None = None,
     forest: Forest | None = None,
     cache_attention: Callable[..., Tensor | None] | None = None,
+    s_aux: Tensor | None = None,
     **_: Any,
 ) -> tuple[Tensor, None]:
     """Compute attention [B, T, heads, D] from ``query`` [B, heads, T, D] and ``key``, ``value`` [B, key heads, T',
@@ -156,69 +156,62 @@ def forest_attention(
 
     ``forest`` describes the packed rows. Without it, during decoding, the boolean ``attention_mask`` [B, 1, T, T']
     marks the visible keys, and a sliding window counts back from the last key. With ``softcap``, the scores become
-    softcap * tanh(score / softcap).
+    softcap * tanh(score / softcap). ``s_aux`` [heads] is transformers' name for sinks, which are scores that take
+    part in the softmax but have no value.
     """
-    query = query.to(value.dtype)  # Under autocast, RoPE may have upcast them.
-    key = key.to(value.dtype)
+    query = query.to(value.dtype)  # Under autocast, RoPE may have upcast the queries and keys.
+    value_width = value.shape[3]
+    if value_width < key.shape[3]:  # Latent attention has narrower values, which most fused kernels do not support.
+        value = F.pad(value, (0, key.shape[3] - value_width))
+    options = (scaling, sliding_window, softcap, s_aux)
+
+    output = None
     if cache_attention is not None:  # The sampler stores the keys, and computes the result if it decodes a token.
-        output = cache_attention(module.layer_idx, query, key, value, scaling, sliding_window, softcap)
-        if output is not None:
-            return output.transpose(1, 2), None
-    if forest is None:
-        return decode(query, key, value, attention_mask, scaling, sliding_window, softcap).transpose(1, 2), None
-    backend = _choose_backend(forest, value, dropout)
+        output = cache_attention(module.layer_idx, query, key, value, *options)
+    if output is None:
+        key = key.to(value.dtype)
+        if forest is None:
+            output = decode(query, key, value, attention_mask, *options)
+        else:
+            output = _attend_to_forest(query, key, value, forest, dropout, *options)
+
+    if value_width < output.shape[3]:
+        output = output[..., :value_width]
+    return output.transpose(1, 2).contiguous(), None
+
+
+def _attend_to_forest(
+    query: Tensor,
+    key: Tensor,
+    value: Tensor,
+    forest: Forest,
+    dropout: float,
+    scaling: float | None,
+    window: int | None,
+    softcap: float | None,
+    sinks: Tensor | None,
+) -> Tensor:
+    has_sinks = sinks is not None
+    backend = _choose_backend(forest, value, dropout, has_sinks=has_sinks)
     if backend in ("flex", "flash"):
-        variant = Variant(
-            backend, query.shape[1], key.shape[1], key.shape[3], value.dtype, scaling, sliding_window, softcap
-        )
-        if (out := try_compiled(variant, (query, key, value), forest, dropout, _attend)) is not None:
-            return out.transpose(1, 2), None
+        shape = (query.shape[1], key.shape[1], key.shape[3])
+        variant = Variant(backend, *shape, value.dtype, scaling, window, softcap, has_sinks)
+        if (output := try_compiled(variant, (query, key, value), forest, dropout, attend, sinks)) is not None:
+            return output
+
     groups = query.shape[1] // key.shape[1]
     if groups > 1:
         key = key.repeat_interleave(groups, 1)
         value = value.repeat_interleave(groups, 1)
     if backend == "eager":
-        out = explicit_attention(query, key, value, forest.dense(sliding_window), dropout, scaling, softcap)
-    else:
-        out = _attend_by_segments(query, key, value, forest, dropout, scaling, sliding_window, softcap)
-    return out.transpose(1, 2), None
+        return explicit_attention(query, key, value, forest.dense(window), dropout, scaling, softcap, sinks)
+    return _attend_by_segments(query, key, value, forest, dropout, scaling, window, softcap, sinks)
 
 
-def decode(
-    query: Tensor,
-    key: Tensor,
-    value: Tensor,
-    mask: Tensor | None,
-    scaling: float | None,
-    window: int | None,
-    softcap: float | None,
-) -> Tensor:
-    """Attend to a KV cache that ends with the query tokens. The inputs are as in `forest_attention`.
-
-    Returns [B, heads, T, D].
-    """
-    rows, heads, tokens, width = query.shape
-    if window is not None and mask is not None and key.shape[2] > window:
-        if tokens == 1:
-            key = key[:, :, -window:]
-            value = value[:, :, -window:]
-            mask = mask[..., -window:]
-        else:
-            ages = torch.arange(key.shape[2] - 1, -1, -1, device=key.device)
-            mask = mask & (ages[None] - ages[-tokens:, None] < window)
-    groups = heads // key.shape[1]
-    if tokens == 1:  # Treating grouped heads as several queries of one head avoids repeating the keys.
-        query = query.reshape(rows, key.shape[1], groups, width)
-    elif groups > 1:
-        key = key.repeat_interleave(groups, 1)
-        value = value.repeat_interleave(groups, 1)
-    out = _attend(query, key, value, mask, 0.0, scaling, softcap)
-    return out.reshape(rows, heads, tokens, width)
-
-
-def _choose_backend(forest: Forest, value: Tensor, dropout: float) -> str:
+def _choose_backend(forest: Forest, value: Tensor, dropout: float, *, has_sinks: bool = False) -> str:
     """Return the requested backend or, for "auto", the fastest one that supports these heads."""
     is_half = value.dtype in (torch.float16, torch.bfloat16)
+    suits_flash = not has_sinks and value.shape[-1] <= gpu_attention.MAX_FLASH_HEAD_DIM
     if forest.way != "eager" and not forest.paths.allows(PATH):
         return "sdpa"
     if forest.way == "auto":
@@ -227,13 +220,18 @@ def _choose_backend(forest: Forest, value: Tensor, dropout: float) -> str:
         if devices.has_only_fast_fp16(value.device):
             forest.paths.disable(PATH, "only SDPA uses the tensor cores of this GPU", quiet=True)
             return "sdpa"
-        if is_half and has_flash() and not forest.shared:
+        if is_half and suits_flash and has_flash() and not forest.shared:
             return "flash"
         return "flex" if not dropout and gpu_attention.has_flex(value) else "sdpa"
     if forest.way == "flash" and not is_half:
         raise ModelError(
             f"model.attention=flash needs float16 or bfloat16, but this model computes in {str(value.dtype)[6:]}",
             hint="set model.dtype to auto or bfloat16, or set model.attention=flex",
+        )
+    if forest.way == "flash" and not suits_flash:
+        feature = "attention sinks" if has_sinks else f"head size of {value.shape[-1]}"
+        raise ModelError(
+            f"model.attention=flash does not support this model's {feature}", hint="set model.attention=auto"
         )
     if forest.way == "flex" and (dropout or not gpu_attention.has_flex(value)):
         raise ModelError(
@@ -245,44 +243,6 @@ def _choose_backend(forest: Forest, value: Tensor, dropout: float) -> str:
     return forest.way
 
 
-def _attend(
-    query: Tensor,
-    key: Tensor,
-    value: Tensor,
-    mask: Tensor | None,
-    dropout: float,
-    scaling: float | None,
-    softcap: float | None,
-    causal: bool = False,
-) -> Tensor:
-    if softcap is None:
-        return F.scaled_dot_product_attention(
-            query, key, value, attn_mask=mask, is_causal=causal, dropout_p=dropout, scale=scaling
-        )
-    if causal:
-        mask = torch.ones(query.shape[2], key.shape[2], dtype=torch.bool, device=query.device).tril()
-    return explicit_attention(query, key, value, mask, dropout, scaling, softcap)
-
-
-def explicit_attention(
-    query: Tensor,
-    key: Tensor,
-    value: Tensor,
-    mask: Tensor | None,
-    dropout: float,
-    scaling: float | None,
-    softcap: float | None,
-) -> Tensor:
-    """Compute attention from the full score matrix, with the softmax in at least fp32. SDPA cannot apply a soft cap."""
-    scores = query @ key.transpose(2, 3) * (query.shape[-1] ** -0.5 if scaling is None else scaling)
-    if softcap is not None:
-        scores = (scores / softcap).tanh() * softcap
-    if mask is not None:
-        scores = scores.masked_fill(~mask, -torch.inf)
-    weights = scores.softmax(-1, dtype=torch.promote_types(scores.dtype, torch.float32)).to(value.dtype)
-    return F.dropout(weights, dropout) @ value
-
-
 def _attend_by_segments(
     query: Tensor,
     key: Tensor,
@@ -292,6 +252,7 @@ def _attend_by_segments(
     scaling: float | None,
     window: int | None,
     softcap: float | None,
+    sinks: Tensor | None,
 ) -> Tensor:
     """Compute attention with one call per segment, over the segment and its prefix."""
     queries, keys, values = (forest.pieces(states) for states in (query, key, value))
@@ -301,7 +262,7 @@ def _attend_by_segments(
         spans = (*segment.path, segment.span)
         mask = forest.mask(index, window)
         out_rows[row].append(
-            _attend(
+            attend(
                 _join(queries[row], (segment.span,)),
                 _join(keys[row], spans),
                 _join(values[row], spans),
@@ -309,6 +270,7 @@ def _attend_by_segments(
                 dropout,
                 scaling,
                 softcap,
+                sinks,
                 causal=mask is None,
             )
         )

@@ -31,10 +31,16 @@ class Variant:
     scaling: float | None
     window: int | None
     softcap: float | None
+    has_sinks: bool = False
 
 
 def try_compiled(
-    variant: Variant, states: tuple[Tensor, Tensor, Tensor], forest: Forest, dropout: float, plain: Attend
+    variant: Variant,
+    states: tuple[Tensor, Tensor, Tensor],
+    forest: Forest,
+    dropout: float,
+    plain: Attend,
+    sinks: Tensor | None = None,
 ) -> Tensor | None:
     """Return the attention output [B, heads, T, D], or None if the caller must use SDPA from now on."""
     paths = forest.paths
@@ -42,7 +48,7 @@ def try_compiled(
         if variant not in paths.verified:
             paths.verified[variant] = verify(variant, states[0].device, plain)
             paths.enable(PATH)
-        return run_kernel(variant, forest, paths.verified[variant], dropout, *states)
+        return run_kernel(variant, forest, paths.verified[variant], dropout, *states, sinks)
     except Exception as error:  # This includes a missing Triton or C compiler.
         if is_out_of_memory(error):
             raise
@@ -51,7 +57,14 @@ def try_compiled(
 
 
 def run_kernel(
-    variant: Variant, forest: Forest, options: dict[str, int], dropout: float, query: Tensor, key: Tensor, value: Tensor
+    variant: Variant,
+    forest: Forest,
+    options: dict[str, int],
+    dropout: float,
+    query: Tensor,
+    key: Tensor,
+    value: Tensor,
+    sinks: Tensor | None = None,
 ) -> Tensor:
     scaling = variant.scaling
     softcap = variant.softcap
@@ -61,7 +74,7 @@ def run_kernel(
             query, key, value, forest.varlen, dropout=dropout, scaling=scaling, window=window, softcap=softcap
         )
     return gpu_attention.flex(
-        query, key, value, forest.blocks(window), scaling=scaling, softcap=softcap, options=options
+        query, key, value, forest.blocks(window), scaling=scaling, softcap=softcap, options=options, sinks=sinks
     )
 
 
@@ -72,10 +85,10 @@ def verify(variant: Variant, device: torch.device, plain: Attend) -> dict[str, i
     forest = build_forest(variant.window, device)
     groups = variant.num_heads // variant.num_key_heads
 
-    def attend_plainly(query: Tensor, key: Tensor, value: Tensor) -> Tensor:
+    def attend_plainly(query: Tensor, key: Tensor, value: Tensor, sinks: Tensor | None = None) -> Tensor:
         key = key.repeat_interleave(groups, 1)
         value = value.repeat_interleave(groups, 1)
-        return plain(query, key, value, forest.dense(variant.window), 0.0, variant.scaling, variant.softcap)
+        return plain(query, key, value, forest.dense(variant.window), 0.0, variant.scaling, variant.softcap, sinks)
 
     generator = torch.Generator().manual_seed(0)
     length = forest.previous.shape[1]
@@ -83,6 +96,8 @@ def verify(variant: Variant, device: torch.device, plain: Attend) -> dict[str, i
         torch.randn(1, length, heads, variant.head_dim, generator=generator).to(device, variant.dtype).transpose(1, 2)
         for heads in (variant.num_heads, variant.num_key_heads, variant.num_key_heads)
     ]
+    if variant.has_sinks:  # The largest of these outweigh all keys together.
+        states.append(torch.linspace(0, 8, variant.num_heads).to(device, variant.dtype))
     options = gpu_attention.find_fitting_options(
         lambda options: require_same_gradients(
             partial(run_kernel, variant, forest, options, 0.0), attend_plainly, states

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from contextlib import nullcontext
 from functools import partial
 from typing import Any
 
@@ -24,11 +23,11 @@ from fairlead.models.fast.fast_paths import (
     require_close,
 )
 from fairlead.models.fast.forest import Forest
-from fairlead.models.fast.last_layer import restrict_last_mlp
+from fairlead.models.fast.packing_check import check_packing
 from fairlead.models.generic import compute_logits, widen
 from fairlead.models.lm_head import check_logits, last_logits
 
-PATHS = ("chunked_head", "packing", "last_layer", "kernels")
+PATHS = ("chunked_head", "packing", "kernels")
 ROWS = [[0, 1, 2, 3], [0, 1, 4, 5], [6, 7, 8, 9]]
 """Three texts, as indices into one packed row. The first two share a prompt of two tokens."""
 PREVIOUS = [-1, 0, 1, 2, 1, 4, -1, 6, 7, 8]
@@ -39,8 +38,7 @@ POSITIONS = [0, 1, 2, 3, 2, 3, 0, 1, 2, 3]
 def install_fast_paths(model: Any, paths: FastPaths, device: torch.device, *, way: str, kernel: str) -> None:
     """Decide which of the `PATHS` a language model or sequence classifier uses. ``way`` is `model.attention`.
 
-    All paths are first tried together, which costs two forward passes of a dozen tokens. Only if that fails are they
-    added one at a time. Raises ModelError if the model cannot be trained on text at all.
+    Raises ModelError if the model cannot be trained on text at all.
     """
     attention.require_device(way, device)
     kernels.require_available(kernel, device)
@@ -51,18 +49,10 @@ def install_fast_paths(model: Any, paths: FastPaths, device: torch.device, *, wa
         and (reason := find_failure(partial(check_kernels, model.config, device)))
     ):
         paths.disable("kernels", reason)
-    candidates = [name for name in PATHS if paths.allows(name)]
     if not is_encoder(model.config) and model.device.type != "meta":
         with probe_mode(model):
-            probe = _Probe(model, kernel if model.device.type == device.type else "auto")
-            if find_failure(partial(probe.compare, candidates)):
-                accepted: list[str] = []
-                for name in candidates:
-                    if name in ("packing", "last_layer") and "chunked_head" not in accepted:
-                        paths.disable(name, "it needs chunked_head", quiet=name == "last_layer")
-                    elif paths.check(name, partial(probe.compare, [*accepted, name])):
-                        accepted.append(name)
-    for name in candidates:
+            _disable_failing(model, paths, kernel if model.device.type == device.type else "auto")
+    for name in PATHS:
         paths.enable(name)
     attention.install(model, way, device, packed=paths.allows("packing"))
     for note in kernels.install(model, kernel if paths.allows("kernels") else "none", device):
@@ -75,10 +65,30 @@ def _disable_unsupported(model: Any, paths: FastPaths, kernel: str) -> None:
             paths.disable(name, "the model is an encoder", quiet=True)
     if kernel == "none":
         paths.disable("kernels", "model.kernels=none", quiet=True)
-    if not attention.can_pack(model.config):
-        paths.disable("packing", f"it is not verified for {model.config.model_type}")
+    if not attention.has_attention_interface(model):
+        paths.disable("packing", "the model does not use transformers' attention interface")
+    if model.device.type == "meta" and not attention.can_pack(model.config):  # A plan has no weights to check.
+        paths.disable("packing", "the model has layers other than ordinary attention")
     if get_router_loss_coef(model.config):
         paths.disable("packing", "the router loss needs a padding mask")
+
+
+def _disable_failing(model: Any, paths: FastPaths, kernel: str) -> None:
+    """Try all paths together, which costs three passes over a dozen tokens. If that fails, add them one at a time."""
+    probe = _Probe(model, kernel)
+    if paths.allows("packing") and (reason := find_failure(partial(check_packing, model))):
+        paths.disable("packing", reason)
+
+    candidates = [name for name in PATHS if paths.allows(name)]
+    if not find_failure(partial(probe.compare, candidates)):
+        return
+
+    accepted: list[str] = []
+    for name in candidates:
+        if name == "packing" and "chunked_head" not in accepted:
+            paths.disable(name, "it needs chunked_head")
+        elif paths.check(name, partial(probe.compare, [*accepted, name])):
+            accepted.append(name)
 
 
 class _Probe:
@@ -121,11 +131,9 @@ class _Probe:
             check_logits(model)
 
     def _select_attention(self, *, packed: bool) -> Any:
-        if not attention.can_pack(self._model.config):
-            return nullcontext()
-        # Eager attention overflows in float16 on models with large scores, such as Qwen2.5-1.5B.
-        name = attention.NAME if packed else attention.get_plain_name(self._model.config)
-        return attention.use_implementation(self._model, name)
+        if packed:
+            return attention.use_implementation(self._model, attention.NAME)
+        return attention.use_plain_attention(self._model)
 
     def _run_plain(self) -> Tensor:
         if self._has_logits:
@@ -146,7 +154,6 @@ class _Probe:
             positions = as_tensor([[0, 1, 2, 3]] * len(ROWS))
             ends = as_tensor([3, 7, 11])
             inputs = {"attention_mask": torch.ones_like(ids)}
-        with restrict_last_mlp(self._model, ends, ids.numel()) if "last_layer" in names else nullcontext():
-            output = self._model.get_decoder()(input_ids=ids, position_ids=positions, use_cache=False, **inputs)
+        output = self._model.get_decoder()(input_ids=ids, position_ids=positions, use_cache=False, **inputs)
         hidden = output.last_hidden_state.flatten(0, 1)[ends]
         return last_logits(self._model, hidden) if self._has_logits else widen(hidden)

@@ -23,7 +23,6 @@ FALLBACKS = {
     "routed_experts": "the experts use the code of transformers and peft, with which sampling is slow",
     "compiled_attention": "attention uses SDPA",
     "float16": "the model runs in float32, which is slower and needs more memory",
-    "last_layer": "the last layer is computed for every token",
     "frozen_layers": "the frozen layers are computed again in every pass",
     "native_sampler": "sampling uses the model's own forward method",
     "continuous_batching": "responses are sampled in fixed batches",

@@ -123,7 +123,11 @@ def open_frozen_layer_cache(models: Models, probe: TokenBatch) -> FrozenLayerCac
     for role in filter(models.roles.__contains__, ROLES):
         with models.use(role):
             networks[role] = models.active_network()
-    cache = FrozenLayerCache(_count_shared_layers(list(networks.values()), set(map(id, models.state().values()))))
+    try:
+        depth = _count_shared_layers(list(networks.values()), set(map(id, models.state().values())))
+    except StopIteration:  # The model's layers are not in one list.
+        return None
+    cache = FrozenLayerCache(depth)
 
     def check() -> None:
         batch = probe.to(models.device)

@@ -15,6 +15,7 @@ from fairlead import devices
 
 MIN_HEAD_DIM = 16
 """The smallest head size for which flex attention has a kernel."""
+MAX_FLASH_HEAD_DIM = 256
 BLOCK = 128
 """The block size of the flex attention mask, in tokens."""
 MAX_GRAPHS = 64
@@ -132,13 +133,15 @@ def flex(
     scaling: float | None,
     softcap: float | None,
     options: Mapping[str, int] | None = None,
+    sinks: Tensor | None = None,
 ) -> Tensor:
     """Run flex attention on ``query`` [B, heads, T, D] and ``key``, ``value`` [B, key heads, T, D].
 
     ``blocks`` comes from `build_block_mask`, and ``options`` is one of the `KERNEL_OPTIONS`. Returns [B, heads, T, D].
     """
     attend = _compiled() if devices.has_cuda_kernels(query.device) else _import_flex()
-    return attend(
+    attend = functools.partial(
+        attend,
         query,
         key,
         value,
@@ -149,6 +152,23 @@ def flex(
         # Below 128 tokens torch would choose its decoding kernel, which cannot be built for many grouped heads.
         kernel_options={"FORCE_USE_FLEX_ATTENTION": True, **(options or {})},
     )
+    if sinks is None:
+        return attend()
+
+    # A sink takes its share of the softmax from all keys alike, so it only scales the output.
+    output, logsumexp = _attend_with_logsumexp(attend)
+    share_of_keys = (logsumexp - sinks[:, None]).sigmoid()
+    return output * share_of_keys[..., None].to(output.dtype)
+
+
+def _attend_with_logsumexp(attend: Callable[..., Any]) -> tuple[Tensor, Tensor]:
+    """Return the output of flex attention, and the logsumexp [B, heads, T] of its scores."""
+    from torch.nn.attention import flex_attention
+
+    if not hasattr(flex_attention, "AuxRequest"):  # It was added in torch 2.9.
+        return attend(return_lse=True)
+    output, auxiliary = attend(return_aux=flex_attention.AuxRequest(lse=True))
+    return output, auxiliary.lse
 
 
 def has_flex(value: Tensor) -> bool:

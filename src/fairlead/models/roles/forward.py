@@ -7,7 +7,7 @@ chunks.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
 
@@ -19,7 +19,7 @@ from fairlead._compat import formerly
 from fairlead.images.markers import has_image_ids
 from fairlead.models.fast import attention, experts
 from fairlead.models.fast.attention import build_attention_arguments
-from fairlead.models.fast.last_layer import find_needed_positions, restrict_last_mlp
+from fairlead.models.fast.length_groups import compute_by_length
 from fairlead.models.generic import classify, run_model
 from fairlead.models.image_inputs import ImageInputs
 from fairlead.models.lm_head import build_readout, unpack_support
@@ -86,13 +86,15 @@ class Models(RoleNetworks):
         offloading = offload_except_shapes(self._shapes) if self.offloads_activations else contextlib.nullcontext()
         if self.is_encoder:
             with offloading, self.autocast():
-                scores = classify(network, self.tokenizer, batch.input_ids, batch.subtree_end > 0)
+                (scores,) = self._compute_in_groups(
+                    lambda part: [classify(network, self.tokenizer, part.input_ids, part.subtree_end > 0)], batch
+                )
             return Outputs(**self._name_scores(scores.squeeze(1)))
 
         needs_tokens = bool(needs - {"scores"})
-        positions, rows, columns = _find_indices(batch, tokens=needs_tokens, ends="scores" in needs)
+        rows, columns = _find_targets(batch)
         with offloading, self.autocast():
-            states = self._run(network, batch, positions, needs)
+            states = self._run(network, batch, needs)
 
         outputs: dict[str, Tensor] = {}
         if states.router_loss is not None:
@@ -154,15 +156,15 @@ class Models(RoleNetworks):
             kl = full_kl(*outputs, temperature=temperature, support=unpack_support(batch.support))
         else:
             kl = compute_kl(*outputs, temperature=temperature, support=batch.support)
-        _, rows, columns = _find_indices(batch, tokens=True, ends=False)
+        rows, columns = _find_targets(batch)
         return _scatter(kl, batch, rows, columns)
 
     def read_out(self, batch: TokenBatch) -> Readout | Tensor:
         """Return the active role's logits [N, V] before the unmasked tokens, or the hidden states and head for them."""
-        positions, rows, columns = _find_indices(batch, tokens=True, ends=False)
+        rows, columns = _find_targets(batch)
         network = self.active_network()
         with self.autocast():
-            states = self._run(network, batch, positions, frozenset({"logprobs"}))
+            states = self._run(network, batch, frozenset({"logprobs"}))
         preceding = states.select(rows, batch.previous[rows, columns])
         return self._build_source(network, preceding)
 
@@ -179,10 +181,11 @@ class Models(RoleNetworks):
         """Give the active network transformers' own attention, which its forward method and `generate` expect."""
         if not self.forest:
             return contextlib.nullcontext()
-        return attention.use_implementation(self.active_network(), attention.get_plain_name(self.causal.config))
+        return attention.use_plain_attention(self.active_network())
 
     def restore_attention(self) -> None:
         """Permanently restore transformers' attention and peft's layers, before the model is returned to the user."""
+        devices.release_optional_memory()
         experts.uninstall(self.network)
         if self.is_peft:
             from fairlead.models.fast import lora_kernel
@@ -196,22 +199,34 @@ class Models(RoleNetworks):
         """Cast the last hidden states to the autocast dtype, so that the head computes in it too."""
         return hidden if self._autocast is None else hidden.to(self._autocast)
 
-    def _run(self, network: Any, batch: TokenBatch, positions: Tensor, needs: frozenset[str]) -> _States:
+    def _run(self, network: Any, batch: TokenBatch, needs: frozenset[str]) -> _States:
         """Run the backbone alone if that suffices, and the model's own forward method otherwise."""
         is_chunked = self.fast_paths.allows("chunked_head")
         needs_logits = not is_chunked and bool(needs - {"scores", "values"})
         needs_router_loss = bool(self.router_loss_coef) and torch.is_grad_enabled() and self._role == self.main
-        if is_chunked and not needs_router_loss:
-            return _States(self.run_backbone(network, batch, positions))
-        inputs = self._build_inputs(network, batch)
-        if needs_router_loss:
-            inputs["output_router_logits"] = True
-        output = run_model(network, last_logits_only=not needs_logits, output_hidden_states=True, **inputs)
-        return _States(
-            hidden=output.hidden_states[-1],
-            logits=output.logits if needs_logits else None,
-            router_loss=output.get("aux_loss") if needs_router_loss else None,
-        )
+
+        def run_own_method(part: TokenBatch, **options: bool) -> Any:
+            inputs = self._build_inputs(network, part) | options
+            return run_model(network, last_logits_only=not needs_logits, output_hidden_states=True, **inputs)
+
+        def compute_states(part: TokenBatch) -> list[Tensor]:
+            if is_chunked:
+                return [self.run_backbone(network, part)]
+            output = run_own_method(part)
+            return [output.hidden_states[-1], output.logits] if needs_logits else [output.hidden_states[-1]]
+
+        if needs_router_loss:  # It is a function of all tokens together, so groups would change it.
+            output = run_own_method(batch, output_router_logits=True)
+            return _States(output.hidden_states[-1], output.logits if needs_logits else None, output.get("aux_loss"))
+        return _States(*self._compute_in_groups(compute_states, batch))
+
+    def _compute_in_groups(
+        self, compute: Callable[[TokenBatch], Sequence[Tensor]], batch: TokenBatch
+    ) -> Sequence[Tensor]:
+        """Group padded rows by length, unless the weights are sharded: then all ranks must make equally many passes."""
+        if self.forest or self.place is not None:
+            return compute(batch)
+        return compute_by_length(compute, batch)
 
     def _build_inputs(self, network: Any, batch: TokenBatch) -> dict[str, Any]:
         if self.forest:
@@ -225,18 +240,14 @@ class Models(RoleNetworks):
         return inputs
 
     def run_backbone(self, network: Any, batch: TokenBatch, read: Tensor | None = None) -> Tensor:
-        """Return the last hidden states [B, T, H]. With ``read``, only those flat [B, T] indices are valid."""
+        """Return the last hidden states [B, T, H]. ``read`` is ignored, and accepted for older programs."""
         inputs = {"position_ids": batch.position_ids, **self._build_inputs(network, batch)}
         is_text_model = self.images is None or self.images.are_embeddings
         backbone = network.get_decoder() if is_text_model else network.base_model
-        last_layer = contextlib.nullcontext()
-        # Gradient checkpointing recomputes the layer later, outside this context.
-        if read is not None and not self.uses_checkpointing and self.fast_paths.allows("last_layer"):
-            last_layer = restrict_last_mlp(network, read, batch.input_ids.numel())
         frozen_layers = contextlib.nullcontext()
         if self.frozen_layers is not None and self._role != "reward":
             frozen_layers = self.frozen_layers.skipping(network, batch)
-        with last_layer, frozen_layers:
+        with frozen_layers:
             return backbone(use_cache=False, **inputs).last_hidden_state
 
     def _add_noise(self, embedded: Tensor, batch: TokenBatch) -> Tensor:
@@ -252,13 +263,12 @@ def _scatter(values: Tensor, batch: TokenBatch, rows: Tensor, columns: Tensor) -
     return values.new_zeros(batch.input_ids.shape).index_put((rows, columns), values)
 
 
-def _find_indices(batch: TokenBatch, *, tokens: bool, ends: bool) -> list[Tensor]:
-    """Return the flat indices of the hidden states that are needed, and the rows and columns of the target tokens.
+def _find_targets(batch: TokenBatch) -> list[Tensor]:
+    """Return the rows and columns of the target tokens.
 
     They are computed from the host copy of the batch, which avoids a device synchronisation.
     """
     host = batch.host or batch
-    positions = find_needed_positions(host, tokens=tokens, ends=ends)
     rows, columns = host.loss_mask.nonzero(as_tuple=True)
     device = batch.input_ids.device
-    return [indices.to(device, non_blocking=devices.has_streams(device)) for indices in (positions, rows, columns)]
+    return [indices.to(device, non_blocking=devices.has_streams(device)) for indices in (rows, columns)]

@@ -27,12 +27,17 @@ CAPACITY = 167
 """The sizes for which the code is generated. They are fixed, so that a resumed run gets the same code and bits."""
 
 
+def is_long_run(models: Models, max_new_tokens: int) -> bool:
+    config = models.causal.config.get_text_config()
+    return models.planned_responses * max_new_tokens * config.num_hidden_layers * config.hidden_size >= MIN_WORK
+
+
 @contextmanager
 def use_compiled_layers(models: Models, network: Any, max_new_tokens: int) -> Iterator[bool]:
     """Yield whether the fused layers of ``network`` may run compiled. Inside, compiling again is an error."""
     layers = [module.forward for module in network.modules() if isinstance(module.forward, FusedDecoderLayer)]
     config = network.config.get_text_config()
-    is_long = models.planned_responses * max_new_tokens * len(layers) * config.hidden_size >= MIN_WORK
+    is_long = is_long_run(models, max_new_tokens)
     is_float32 = models.device.type == "cpu" and (models.multiplies_in or network.dtype) == torch.float32
     if not (layers and is_long and is_float32 and models.fast_paths.check(PATH, partial(_compile, layers[0], config))):
         yield False
@@ -57,7 +62,7 @@ def _compile(layer: FusedDecoderLayer, config: Any) -> None:
     for tensor, dimensions in zip(inputs, ([0], [0], [0], [1, 3], [0], [0, 1]), strict=True):
         torch._dynamo.mark_dynamic(tensor, dimensions)
     actual = get_compiled_layer()(traceable_parts, *inputs)
-    written = cache.states.clone()
+    written = cache.states
     attend = partial(step, 0, scaling=parts.scaling, window=None, softcap=None)
     expected = compute_layer(parts, states, angles.cos(), angles.sin(), attend)
     is_rounded = torch.get_float32_matmul_precision() != "highest"

@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
+from itertools import compress
 from typing import Protocol
 
 import torch
@@ -16,16 +18,16 @@ from torch import Tensor
 
 from fairlead import devices
 from fairlead.data.rendering.render import Renderer
-from fairlead.ops.sampling import kept_tokens, sample_tokens, token_uniforms
+from fairlead.ops.sampling import sample_tokens, token_uniforms
+from fairlead.rollout.engines.draw_log import DrawLog
 from fairlead.rollout.engines.fixed_decoder import FixedDecoder
 from fairlead.rollout.engines.logits import (
     SampledTokens,
     is_truncated,
     process_logits,
     sample_length_limits,
-    split_kept,
 )
-from fairlead.rollout.engines.slot_decoder import Request, SlotDecoder
+from fairlead.rollout.engines.slot_decoder import Draws, Request, SlotDecoder
 from fairlead.rollout.engines.stop_strings import Stops
 from fairlead.types import Advance, Sampling
 
@@ -62,6 +64,9 @@ class Turns(Protocol):
 
 @dataclass(slots=True)
 class _Row:
+    sampling: Sampling
+    room: int
+    """The number of tokens for which the row has space in the cache."""
     limit: int
     uniforms: Tensor
     """[max_new_tokens, 2] the random numbers that choose each token."""
@@ -89,25 +94,26 @@ class ContinuousBatch:
         self._keeps_cache = keeps_cache
         self._requests = dict[int, Request]()
         self._value_head = value_head
-        self._values = list[Tensor]()
         self._decoder = decoder
         self._renderer = renderer
-        self._sampling = sampling
-        self._key = key
+        self._default_draws = Draws(sampling, key)
         self._rows: dict[int, _Row] = {}
         self._ended: dict[int, SampledTokens] = {}
-        self._unflushed: list[tuple[list[SampledTokens], Tensor, tuple[Tensor, Tensor] | None]] = []
+        self._log = DrawLog()
 
     @property
     def _slots(self) -> SlotDecoder:
         assert isinstance(self._decoder, SlotDecoder)
         return self._decoder
 
+    def _get_draws(self, request: Request) -> Draws:
+        return request.draws or self._default_draws
+
     def run(self, requests: Sequence[Request], advance: Advance) -> Iterator[dict[int, SampledTokens]]:
         """Yield the responses that have ended since the previous yield, by item."""
         interval = READ_EVERY if devices.is_accelerator(self._decoder.device) else 1
         for _ in self._decode(requests, interval, advance):
-            if self._ended and len(self._unflushed) >= FLUSH_EVERY:
+            if self._ended and len(self._log) >= FLUSH_EVERY:
                 yield self._take_ended()
         yield self._take_ended()
 
@@ -119,8 +125,8 @@ class ContinuousBatch:
     def _decode(self, requests: Sequence[Request], interval: int, advance: Advance) -> Iterator[list[list[int]]]:
         """Yield the tokens [steps, rows] of up to ``interval`` steps at a time, which run without the host waiting."""
         size = self._turns.size if self._turns else len(requests)
-        longest = self._sampling.max_new_tokens
-        stops = Stops(self._renderer, self._sampling.stop, size)
+        stop_lists = {self._get_draws(request).sampling.stop for request in requests}
+        stops = {strings: Stops(self._renderer, strings, size) for strings in stop_lists if strings}
         stop_rows: dict[int, int] = {}  # The row of each item in `stops`.
         self._requests = {request.item: request for request in requests}
         waiting = deque(requests)
@@ -134,10 +140,11 @@ class ContinuousBatch:
                 for item in items:
                     stop_rows.setdefault(item, len(stop_rows))
             steps = [draw(logits)]
-            room = longest - max(self._requests[item].used + len(self._rows[item].response.ids) for item in items)
+            room = min(self._rows[item].room - len(self._rows[item].response.ids) for item in items)
             for _ in range(min(interval, room) - 1):
                 steps.append(draw(self._decoder.step(steps[-1], (), waiting)))
             tokens: list[list[int]] = torch.stack(steps).tolist()
+            self._log.read_candidates()
             for step_tokens in tokens:
                 self._record_step(dict(zip(items, step_tokens, strict=True)), stops, stop_rows, advance)
             finished = {item for item in items if item not in self._rows}
@@ -156,19 +163,27 @@ class ContinuousBatch:
                 draw = None
 
     def _record_step(
-        self, tokens: Mapping[int, int], stops: Stops, stop_rows: Mapping[int, int], advance: Advance
+        self,
+        tokens: Mapping[int, int],
+        stops: Mapping[tuple[str, ...], Stops],
+        stop_rows: Mapping[int, int],
+        advance: Advance,
     ) -> None:
         """Append each item's token to its response, unless that has ended. Progress is counted in responses."""
-        longest = self._sampling.max_new_tokens
         new_tokens = {item: token for item, token in tokens.items() if item in self._rows}
-        if self._sampling.stop and new_tokens:
-            stops.stopped.clear()  # An episode may have continued after a stop string.
-            stops.add([stop_rows[item] for item in new_tokens], list(new_tokens.values()))
+        stopped: set[int] = set()
+        for strings, watcher in stops.items():
+            if items := [item for item in new_tokens if self._rows[item].sampling.stop == strings]:
+                has_stop = watcher.add([stop_rows[item] for item in items], [new_tokens[item] for item in items])
+                stopped.update(compress(items, has_stop))
+
+        progress = 0.0
         for item, token in new_tokens.items():
-            final_length = self._append(item, token, is_stopped=stop_rows[item] in stops.stopped)
-            if final_length:
-                advance(1 - final_length / longest)
-        advance(len(new_tokens) / longest)
+            longest = self._rows[item].sampling.max_new_tokens
+            progress += 1 / longest
+            if final_length := self._append(item, token, is_stopped=item in stopped):
+                progress += 1 - final_length / longest
+        advance(progress)
 
     def _submit_turns(self, turns: Turns) -> None:
         if not self._ended:
@@ -197,7 +212,7 @@ class ContinuousBatch:
         return 0
 
     def _take_ended(self) -> dict[int, SampledTokens]:
-        self._flush()
+        self._log.flush()
         ended = self._ended
         self._ended = {}
         for response in ended.values():  # A row keeps sampling until the host learns that it has ended.
@@ -207,50 +222,60 @@ class ContinuousBatch:
 
     def _prepare_draws(self, items: Sequence[int]) -> Callable[[Tensor], Tensor]:
         """Return a function that samples the next token of each of these rows, until one of them ends."""
+        groups: dict[Draws, list[int]] = {}
+        for row, item in enumerate(items):
+            groups.setdefault(self._get_draws(self._requests[item]), []).append(row)
+
+        if len(groups) == 1:  # A slice does not copy the logits.
+            return self._prepare_group(next(iter(groups)), items, slice(None))
+
+        as_tensor = partial(torch.tensor, device=self._decoder.device)
+        functions = [
+            self._prepare_group(draws, [items[row] for row in rows], as_tensor(rows)) for draws, rows in groups.items()
+        ]
+        original_order = as_tensor([row for rows in groups.values() for row in rows]).argsort()
+        return lambda logits: torch.cat([draw(logits) for draw in functions])[original_order]
+
+    def _prepare_group(self, draws: Draws, items: Sequence[int], rows: slice | Tensor) -> Callable[[Tensor], Tensor]:
+        """Return a function that samples the tokens of ``items``, which are these ``rows`` of the logits."""
         device = self._decoder.device
-        sampling = self._sampling
+        sampling = draws.sampling
         keyed_device = devices.get_float64_device(device)
-        if new := [item for item in items if item not in self._rows]:
-            keyed = torch.tensor(new)
-            used = torch.tensor([self._requests[item].used for item in new])
-            limits = (sample_length_limits(self._key, keyed, sampling) - used).tolist()
-            index = torch.arange(sampling.max_new_tokens, device=keyed_device) + used.to(keyed_device)[:, None]
-            uniforms = token_uniforms(self._key, keyed.to(keyed_device)[:, None].expand_as(index), index)
-            self._rows |= dict(zip(new, map(_Row, limits, uniforms.permute(1, 2, 0)), strict=True))
+        if new_items := [item for item in items if item not in self._rows]:
+            self._add_rows(draws, new_items, keyed_device)
+
         responses = [self._rows[item].response for item in items]
         table = torch.cat([self._rows[item].uniforms for item in items])
         lengths = torch.tensor([len(response.ids) for response in responses], device=keyed_device)
         offsets = torch.arange(len(items), device=keyed_device) * sampling.max_new_tokens
 
         def draw(logits: Tensor) -> Tensor:
+            logits = logits[rows]
             if sampling.min_new_tokens and any(len(response.ids) < sampling.min_new_tokens for response in responses):
                 is_early = (lengths < sampling.min_new_tokens).to(device)
                 for end in self._renderer.ends:
                     logits[:, end].masked_fill_(is_early, -torch.inf)
             logits = process_logits(logits, sampling, (), 0)
             tokens, logprobs = sample_tokens(logits, table[offsets + lengths].t())
-            self._unflushed.append((responses, logprobs, kept_tokens(logits) if is_truncated(sampling) else None))
-            if self._value_head is not None:
-                self._values.append(self._value_head(self._slots.hidden))
             lengths.add_(1)
+
+            values = None if self._value_head is None else self._value_head(self._slots.hidden[rows])
+            self._log.add(responses, logprobs, values)
+            if is_truncated(sampling):
+                self._log.add_candidates(responses, logits)
             return tokens
 
         return draw
 
-    def _flush(self) -> None:
-        """Move the recorded log-probabilities, candidate tokens and values from the device to their responses."""
-        if not self._unflushed:
-            return
-        responses = [response for step, _, _ in self._unflushed for response in step]
-        logprobs = torch.cat([values for _, values, _ in self._unflushed]).tolist()
-        for response, logprob in zip(responses, logprobs, strict=True):
-            response.logprobs.append(logprob)
-        if kept := [candidates for _, _, candidates in self._unflushed if candidates is not None]:
-            ids, counts = (torch.cat(part) for part in zip(*kept, strict=True))
-            for response, candidates in zip(responses, split_kept(ids, counts), strict=True):
-                response.kept.append(candidates)
-        if self._values:
-            for response, value in zip(responses, torch.cat(self._values).tolist(), strict=True):
-                response.values.append(value)
-        self._unflushed = []
-        self._values = []
+    def _add_rows(self, draws: Draws, items: Sequence[int], device: torch.device) -> None:
+        """Compute the length limits and all random numbers of rows that have just joined the batch."""
+        sampling = draws.sampling
+        keyed = torch.tensor(items) + draws.shift
+        used = torch.tensor([self._requests[item].used for item in items])
+        limits: list[int] = (sample_length_limits(draws.key, keyed, sampling) - used).tolist()
+
+        index = torch.arange(sampling.max_new_tokens, device=device) + used.to(device)[:, None]
+        uniforms = token_uniforms(draws.key, keyed.to(device)[:, None].expand_as(index), index)
+        for item, limit, own_uniforms in zip(items, limits, uniforms.permute(1, 2, 0), strict=True):
+            room = sampling.max_new_tokens - self._requests[item].used
+            self._rows[item] = _Row(sampling, room, limit, own_uniforms)

@@ -45,6 +45,11 @@ class StepGraphs:
         self._paths = paths
         self._graphs: dict[Hashable, _Graph] = {}
         self._counts = Counter[Hashable]()
+        self._unconfirmed: set[Hashable] = set()
+
+    def expect_changes(self) -> None:
+        """Compare each graph with an ordinary step before it is relied on again."""
+        self._unconfirmed = set(self._graphs)
 
     def run(self, shape: Hashable, step: Step, tokens: Tensor, positions: Tensor) -> Tensor:
         """Return ``step(tokens, positions)``. The result is valid until the next call."""
@@ -53,11 +58,22 @@ class StepGraphs:
             try:
                 if shape not in self._graphs:
                     return self._capture(shape, step, tokens, positions)
+                if shape in self._unconfirmed:
+                    return self._confirm(shape, step, tokens, positions)
                 return self._graphs[shape].replay(tokens, positions)
             except Exception as error:  # This includes running out of memory, since graphs need some of their own.
                 self._paths.disable(PATH, describe_error(error))
                 self._graphs.clear()
         return step(tokens, positions)
+
+    def _confirm(self, shape: Hashable, step: Step, tokens: Tensor, positions: Tensor) -> Tensor:
+        """Drop a graph that is out of date, for example because another adapter is active now."""
+        self._unconfirmed.remove(shape)
+        replayed = self._graphs[shape].replay(tokens, positions)
+        result = step(tokens, positions)  # This overwrites the keys that the replay has stored.
+        if not torch.equal(replayed, result):
+            del self._graphs[shape]
+        return result
 
     def _capture(self, shape: Hashable, step: Step, tokens: Tensor, positions: Tensor) -> Tensor:
         """Run the step, and then record it. A capture executes nothing."""

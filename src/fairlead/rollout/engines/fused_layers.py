@@ -15,11 +15,13 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from fairlead.models.fast.attention import NAME, decode, get_cache_argument
+from fairlead.models.fast.attention import NAME, get_cache_argument
 from fairlead.models.fast.kernels import get_forward_code, is_gated_mlp, supports_rotary_kernel, unwrap_forward
+from fairlead.ops.attention import decode
 from fairlead.rollout.engines.frozen_weights import FrozenWeights
 from fairlead.rollout.engines.layer_step import LayerParts, compute_layer, get_compiled_layer, make_opaque
 from fairlead.rollout.engines.packed_linear import (
+    Cast,
     Matmul,
     build_packed_matmul,
     build_plain_matmul,
@@ -40,7 +42,7 @@ GATED = ("gate_proj", "up_proj", "down_proj")
 
 @contextmanager
 def fuse_for_decoding(
-    network: Any, dtype: torch.dtype | None = None, frozen: FrozenWeights | None = None
+    network: Any, dtype: torch.dtype | None = None, frozen: FrozenWeights | None = None, cast: Cast = Tensor.to
 ) -> Iterator[None]:
     """Temporarily replace the forward method of each fusible layer by a `FusedDecoderLayer`.
 
@@ -53,7 +55,9 @@ def fuse_for_decoding(
     implementation = network.config.get_text_config()._attn_implementation
     fits = is_packable if dtype is None else _is_linear_or_quantised
     layers = [module for module in network.modules() if is_fusible(module, implementation, fits)]
-    with replace_forwards({m: FusedDecoderLayer(m, dtype, frozen) for m in layers}, network if dtype is None else None):
+    with replace_forwards(
+        {m: FusedDecoderLayer(m, dtype, frozen, cast) for m in layers}, network if dtype is None else None
+    ):
         yield
 
 
@@ -97,7 +101,10 @@ def is_fusible(layer: Any, implementation: str, fits: Callable[[Any], bool] = is
 class FusedDecoderLayer:
     """The forward method of a fusible layer for single tokens. Prompts go through the layer's own method."""
 
-    def __init__(self, layer: Any, dtype: torch.dtype | None = None, frozen: FrozenWeights | None = None) -> None:
+    def __init__(
+        self, layer: Any, dtype: torch.dtype | None = None, frozen: FrozenWeights | None = None, cast: Cast = Tensor.to
+    ) -> None:
+        self._cast = cast
         self._original_forward = layer.forward
         self._layer = layer
         self._attention = layer.self_attn
@@ -113,6 +120,8 @@ class FusedDecoderLayer:
             return self._original_forward(hidden_states, **kwargs)
         states = hidden_states[:, 0]
         cos, sin = kwargs["position_embeddings"]
+        if cos.shape[-1] != self._attention.head_dim:  # The model rotates only a part of each head.
+            return self._original_forward(hidden_states, **kwargs)
         index = self._attention.layer_idx
         parts, traceable_parts = self.get_parts(len(states))
         if step is not None and (inputs := step.get_compiled_inputs(index, self._window)):
@@ -176,7 +185,7 @@ class FusedDecoderLayer:
             return matmul
         if self._dtype is None:
             return _concatenate_weights(linears, rows)
-        return _concatenate_outputs(linears, self._dtype)
+        return _concatenate_outputs(linears, self._dtype, self._cast)
 
 
 def _unpatch(module: nn.Module) -> Callable[[Tensor], Tensor]:
@@ -184,10 +193,10 @@ def _unpatch(module: nn.Module) -> Callable[[Tensor], Tensor]:
     return functools.partial(unwrap_forward(type(module)), module)
 
 
-def _concatenate_outputs(linears: list[nn.Module], dtype: torch.dtype) -> Matmul:
+def _concatenate_outputs(linears: list[nn.Module], dtype: torch.dtype, cast: Cast) -> Matmul:
     """Return a function that applies several linear layers to one input and concatenates their outputs."""
     matmuls = [
-        build_plain_matmul(each, dtype) if is_linear(each) or is_tiled(each, dtype) else each for each in linears
+        build_plain_matmul(each, dtype, cast) if is_linear(each) or is_tiled(each, dtype) else each for each in linears
     ]
 
     def apply_all(states: Tensor) -> Tensor:

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Protocol
 
@@ -15,7 +14,6 @@ from torch.nn import functional as F
 from fairlead.models.architecture import accepts_argument
 from fairlead.models.fast.fast_paths import computes_in_half, find_failure, make_probe_ids, probe_mode, require_close
 from fairlead.models.generic import compute_logits, run_model, widen
-from fairlead.models.lora.targets import find_decoder_layers
 from fairlead.models.roles import Models
 from fairlead.rollout.engines import cuda_graphs
 from fairlead.rollout.engines.decoder import Reader
@@ -24,8 +22,6 @@ from fairlead.rollout.engines.slot_decoder import Request, SlotDecoder
 
 CACHE_NAMES = ("cache", "past_key_values", "cache_params", "state")
 """The names under which models return their cache and accept it again."""
-CHECKED_LAYERS = 6
-"""Continuous batching is checked on this many layers. They include every kind of layer of the families that use it."""
 
 
 class LogitsReader(Protocol):
@@ -201,6 +197,7 @@ def _check_graphs(models: Models, network: Any) -> None:
         decoder = SlotDecoder(models, network, 2, len(ids), uses_graphs=uses_graphs)
         decoder.start(deque(Request(item, (token,)) for item, token in enumerate(ids[0].tolist())))
         results.append(torch.stack([decoder.step(tokens, (), deque()) for tokens in ids[1:]][-2:]))
+    torch.clear_autocast_cache()  # Rounds keep their own copies of the weights.
     require_close(*results, is_half=not models.full_precision)
 
 
@@ -209,7 +206,7 @@ def _check_slot_decoder(models: Models, network: Any) -> None:
     ids = make_probe_ids(network, 9).view(3, 3)
     first, second, third = map(tuple, ids.tolist())
     waiting = deque([Request(0, first), Request(1, second[:2]), Request(2, third[:2])])
-    with probe_mode(network), _keep_first_layers(network):
+    with probe_mode(network):
         with models.plain_attention(), models.autocast():
             logits = compute_logits(network, ids)
         with fuse_first_layer(network, models.multiplies_in):
@@ -219,19 +216,6 @@ def _check_slot_decoder(models: Models, network: Any) -> None:
     expected = torch.stack([logits[0, 2], logits[1, 1], logits[2, 1], logits[1, 2]])
     is_half = models.multiplies_in is not None or computes_in_half(network)
     require_close(torch.cat([after_prompts, after_token]), expected, is_half=is_half)
-
-
-@contextmanager
-def _keep_first_layers(network: Any) -> Iterator[None]:
-    """Temporarily remove all but `CHECKED_LAYERS` of the decoder's layers."""
-    parent_name, _, name = find_decoder_layers(network)[0].rpartition(".")
-    parent = network.get_submodule(parent_name)
-    layers = getattr(parent, name)
-    setattr(parent, name, layers[:CHECKED_LAYERS])
-    try:
-        yield
-    finally:
-        setattr(parent, name, layers)
 
 
 def _check_reader(factory: ReaderFactory, models: Models, network: Any) -> None:

@@ -10,6 +10,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from itertools import islice
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -23,6 +25,7 @@ from fairlead.models.roles import Models
 from fairlead.ops.sampling import stream_key
 from fairlead.rollout.engines.compilation import use_compiled_layers
 from fairlead.rollout.engines.continuous import ContinuousBatch, Turns
+from fairlead.rollout.engines.cuda_graphs import can_capture
 from fairlead.rollout.engines.decoder import Reader
 from fairlead.rollout.engines.fixed_decoder import FixedDecoder
 from fairlead.rollout.engines.frozen_weights import FrozenWeights
@@ -38,11 +41,24 @@ from fairlead.rollout.engines.logits import (
     add_model_end_tokens,
     build_rollout,
 )
-from fairlead.rollout.engines.packed_linear import is_too_large, prepack_linears
-from fairlead.rollout.engines.slot_decoder import Request, SlotDecoder
+from fairlead.rollout.engines.packed_linear import Cast, is_too_large, prepack_linears
+from fairlead.rollout.engines.slot_decoder import Draws, Request, SlotDecoder
+from fairlead.rollout.engines.static_memory import StaticMemory
 from fairlead.types import Advance, Prompt, Rollout, Sampling, ShowProgress, no_progress
 
 _FROZEN_WEIGHTS: WeakKeyDictionary[Models, FrozenWeights] = WeakKeyDictionary()
+_STATIC_MEMORY: WeakKeyDictionary[Models, StaticMemory] = WeakKeyDictionary()
+
+
+@dataclass(frozen=True, slots=True)
+class Job:
+    """The arguments of one call of `NativeSampler.generate`."""
+
+    prompts: Sequence[Prompt]
+    sampling: Sampling
+    key: tuple[int | str, ...]
+    first_item: int = 0
+    num_samples: int = 1
 
 
 class NativeSampler:
@@ -74,41 +90,58 @@ class NativeSampler:
         first_item: int = 0,
         num_samples: int = 1,
     ) -> list[Rollout]:
-        ids = self.renderer.prompt_ids(prompts)
-        self._models.prepare_images(ids)
-        first = first_item * num_samples
-        requests = [Request(first + index, ids[index // num_samples]) for index in range(len(prompts) * num_samples)]
-        # Prompts of similar length are computed together, which needs little padding.
-        by_length = sorted(requests, key=lambda request: len(request.prompt))
+        return self.generate_together([Job(prompts, sampling, key, first_item, num_samples)])[0]
+
+    def generate_together(self, jobs: Sequence[Job]) -> list[list[Rollout]]:
+        """Return what `generate` returns for each job. The jobs share their batches, which therefore stay full."""
+        requests: list[Request] = []
+        owners: list[tuple[Prompt, Sampling]] = []
+        for job in jobs:
+            draws = Draws(job.sampling, stream_key(*job.key), job.first_item * job.num_samples - len(requests))
+            for prompt, ids in zip(job.prompts, self.renderer.prompt_ids(job.prompts), strict=True):
+                for _ in range(job.num_samples):
+                    requests.append(Request(len(requests), ids, draws=draws))
+                    owners.append((prompt, job.sampling))
+
+        rollouts = iter(self._sample_requests(requests, owners) if requests else ())
+        return [list(islice(rollouts, len(job.prompts) * job.num_samples)) for job in jobs]
+
+    def _sample_requests(self, requests: Sequence[Request], owners: Sequence[tuple[Prompt, Sampling]]) -> list[Rollout]:
+        """Sample requests that are numbered from 0 and have their own `Draws`."""
+        self._models.prepare_images(dict.fromkeys(request.prompt for request in requests))
+        limit_of = [sampling.max_new_tokens for _, sampling in owners]
+        longest = Sampling(max(limit_of))
+        # Short responses come last, and fill the slots next to the last long ones. Prompts of similar length are
+        # computed together, which needs little padding.
+        by_length = sorted(requests, key=lambda request: (-limit_of[request.item], len(request.prompt)))
         rollouts: dict[int, Rollout] = {}
 
         def finish(responses: Mapping[int, SampledTokens]) -> None:
             for item, response in responses.items():
-                index = (item - first) // num_samples
-                rollouts[item] = build_rollout(self.renderer, sampling, prompts[index], ids[index], response)
+                prompt, sampling = owners[item]
+                rollouts[item] = build_rollout(self.renderer, sampling, prompt, requests[item].prompt, response)
             if self.on_finished is not None and responses:
                 self.on_finished([rollouts[item] for item in responses])
 
         def sample_continuously(slots: Sequence[int]) -> None:
             remaining = [request for request in by_length if request.item not in rollouts]
-            capacity = len(remaining[-1].prompt) + sampling.max_new_tokens
-            with use_compiled_layers(self._models, network, sampling.max_new_tokens) as is_compiled:
+            capacity = max(len(request.prompt) + limit_of[request.item] for request in remaining)
+            with use_compiled_layers(self._models, network, longest.max_new_tokens) as is_compiled:
                 decoder = self._open_decoder(network, len(slots), capacity, is_compiled=is_compiled)
-                batch = ContinuousBatch(decoder, self.renderer, sampling, stream, self._get_value_head())
+                batch = ContinuousBatch(decoder, self.renderer, longest, 0, self._get_value_head())
                 for responses in batch.run(remaining, advance):
                     finish(responses)
 
         def sample_batch(batch: Sequence[Request]) -> dict[int, SampledTokens]:
-            return self._sample_batch(network, batch, stream, sampling, advance)
+            return self._sample_batch(network, batch, 0, longest, advance)
 
-        stream = stream_key(*key)
         limits = self._models.batch_limits
         with (
             torch.no_grad(),
             decoding(self._models, self._role) as network,
             self._progress("sampling", len(requests), "responses") as advance,
         ):
-            if requests and allows_continuous_batching(self._models, network):
+            if allows_continuous_batching(self._models, network):
                 # If memory runs out, the unfinished responses are sampled again with half as many slots.
                 next(limits.map("sampling", sample_continuously, range(min(self.rows, len(requests)))))
             else:
@@ -165,7 +198,10 @@ class NativeSampler:
 
     def _open_decoder(self, network: Any, num_slots: int, capacity: int, *, is_compiled: bool = False) -> SlotDecoder:
         uses_graphs = allows_cuda_graphs(self._models, network)
-        return SlotDecoder(self._models, network, num_slots, capacity, is_compiled=is_compiled, uses_graphs=uses_graphs)
+        memory = _STATIC_MEMORY.get(self._models) if uses_graphs else None
+        return SlotDecoder(
+            self._models, network, num_slots, capacity, is_compiled=is_compiled, uses_graphs=uses_graphs, memory=memory
+        )
 
     def _sample_batch(
         self, network: Any, batch: Sequence[Request], key: int, sampling: Sampling, advance: Advance
@@ -181,7 +217,9 @@ class NativeSampler:
         """Yield the tokens of one response as they are sampled. ``network`` comes from `decoding`."""
         (ids,) = self.renderer.prompt_ids([prompt])
         if allows_continuous_batching(self._models, network):
-            decoder = self._open_decoder(network, 1, len(ids) + sampling.max_new_tokens)
+            # Several streams may be open at once, so each has its own cache.
+            uses_graphs = allows_cuda_graphs(self._models, network)
+            decoder = SlotDecoder(self._models, network, 1, len(ids) + sampling.max_new_tokens, uses_graphs=uses_graphs)
         else:
             decoder = FixedDecoder(self._models, network, sampling.max_new_tokens)
         yield from ContinuousBatch(decoder, self.renderer, sampling, stream_key(*key)).stream(Request(0, ids))
@@ -203,10 +241,15 @@ def decoding(models: Models, role: str) -> Iterator[Any]:
                     stack.enter_context(models.plain_attention())
                     yield network
                     return
+                cast: Cast = Tensor.to
+                if can_capture(network, models.device):
+                    memory = _STATIC_MEMORY.setdefault(models, StaticMemory(models.fast_paths, models.device))
+                    stack.enter_context(memory.use(network))
+                    cast = memory.weights.cast
                 if dtype.itemsize < 4:
                     stack.enter_context(use_sampling_head(network, dtype))
                 if dtype.itemsize < 4 or devices.is_accelerator(models.device):
-                    stack.enter_context(fuse_for_decoding(network, dtype))
+                    stack.enter_context(fuse_for_decoding(network, dtype, cast=cast))
                 else:
                     frozen = _FROZEN_WEIGHTS.setdefault(models, FrozenWeights())
                     is_in_place = models.quantize is not None or is_too_large(network)

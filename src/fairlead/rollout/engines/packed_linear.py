@@ -7,7 +7,7 @@ affected.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
@@ -20,6 +20,8 @@ from fairlead.models.loading.quantize import is_weight_only_int8
 from fairlead.ops import onednn
 from fairlead.rollout.engines.frozen_weights import FrozenWeights, Matmul
 from fairlead.rollout.engines.quantised_linear import build_tiled_matmul, can_tile
+
+Cast = Callable[[Tensor, torch.dtype], Tensor]
 
 MAX_ROWS = 256
 """With more rows than this, the ordinary matmul is just as fast."""
@@ -140,11 +142,11 @@ def merge_lora_weights(module: Any) -> tuple[Tensor, Tensor | None]:
     return weight.t() if type(layer).__name__ == "Conv1D" else weight, layer.bias
 
 
-def build_plain_matmul(module: Any, dtype: torch.dtype) -> Matmul:
+def build_plain_matmul(module: Any, dtype: torch.dtype, cast: Cast = Tensor.to) -> Matmul:
     """Return a function that applies a layer in ``dtype`` without copying its weight.
 
     The adapters are not merged, because their update may be smaller than the rounding error of a half-precision
-    weight.
+    weight. Their factors are read as ``cast`` returns them, so that a CUDA graph can see later updates.
     """
     layer = module.base_layer if hasattr(module, "lora_A") else module
     if can_tile(layer, dtype):
@@ -156,9 +158,18 @@ def build_plain_matmul(module: Any, dtype: torch.dtype) -> Matmul:
     names = [name for name in module.active_adapters if name in module.lora_A] if is_adapted else []
     if not names:
         return base
-    down = torch.cat([module.lora_A[name].weight for name in names]).to(dtype)
-    up = torch.cat([module.lora_B[name].weight * module.scaling[name] for name in names], 1).t().to(dtype)
-    return lambda states: base(states).addmm_(F.linear(states, down), up)
+    factors = [
+        (cast(module.lora_A[name].weight, dtype), cast(module.lora_B[name].weight, dtype).t(), module.scaling[name])
+        for name in names
+    ]
+
+    def matmul(states: Tensor) -> Tensor:
+        outputs = base(states)
+        for down, up, scale in factors:
+            outputs.addmm_(F.linear(states, down), up, alpha=scale)
+        return outputs
+
+    return matmul
 
 
 def _build_matmul_in_place(weight: Tensor, bias: Tensor | None) -> Matmul:

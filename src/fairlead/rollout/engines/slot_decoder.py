@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 from collections import deque
 from collections.abc import Collection, Iterable, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -34,11 +35,23 @@ from fairlead.rollout.engines.slots import (
     plan_bands,
     round_up,
 )
+from fairlead.rollout.engines.static_memory import StaticMemory
+from fairlead.types import Sampling
 
 LOOKAHEAD = 4
 """Waiting prompts are computed ahead in groups, one for every this many slots, since each pass reads all weights."""
 MIN_COMPILED = 0.7
 """Compiled layers read the same number of keys for every row. They are not used if bands read less than this share."""
+
+
+@dataclass(frozen=True, slots=True)
+class Draws:
+    """How the tokens of some requests are chosen."""
+
+    sampling: Sampling
+    key: int
+    shift: int = 0
+    """A request gets the random numbers of its item plus this."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,6 +61,8 @@ class Request:
     prompt: tuple[int, ...]
     used: int = 0
     """For a later turn of an episode: how many of its `max_new_tokens` are already part of the prompt."""
+    draws: Draws | None = None
+    """If set, this replaces the sampling settings and the key of the batch."""
 
 
 @dataclass(slots=True)
@@ -61,7 +76,8 @@ class _Row:
 class SlotDecoder:
     """Decodes up to ``num_slots`` rows, each of up to ``capacity`` tokens including its prompt.
 
-    It needs Fairlead's attention (``models.forest``). Logits and tokens are in the order of `items`.
+    It needs Fairlead's attention (``models.forest``). Logits and tokens are in the order of `items`. With a
+    ``memory``, it uses that object's cache and graphs instead of its own.
     """
 
     def __init__(
@@ -73,9 +89,10 @@ class SlotDecoder:
         *,
         is_compiled: bool = False,
         uses_graphs: bool = False,
+        memory: StaticMemory | None = None,
     ) -> None:
         self._is_compiled = is_compiled
-        self._graphs = StepGraphs(models.fast_paths) if uses_graphs else None
+        self._memory = memory
         self._models = models
         self._network = network
         self.device = models.device
@@ -84,7 +101,13 @@ class SlotDecoder:
         self._num_layers = network.config.get_text_config().num_hidden_layers
         spare = int(is_compiled)  # The compiled code assumes that a step reads only a part of the cache.
         self._num_slots = num_slots
-        self._cache = SlotCache(self._num_layers, num_slots + spare, round_up(capacity, self._multiple) + spare)
+        size = (self._num_layers, num_slots + spare, round_up(capacity, self._multiple) + spare)
+        if memory is None:
+            self._cache = SlotCache(*size)
+            self._graphs = StepGraphs(models.fast_paths) if uses_graphs else None
+        else:
+            self._cache = memory.open_cache(*size)
+            self._graphs = memory.graphs if uses_graphs else None
         self._rows: list[_Row] = []
         self._positions = torch.empty(0)
         self.hidden = torch.empty(0)
@@ -93,7 +116,7 @@ class SlotDecoder:
         self._unused_mask = torch.zeros(1, 1, 1, 1, dtype=torch.bool, device=self.device)
         self._ahead: dict[tuple[int, ...], tuple[SlotCache, int]] = {}
         """For each prompt that was computed ahead: its cache and its slot there."""
-        self.parked: dict[int, Tensor] = {}
+        self.parked: dict[int, list[Tensor]] = {}
         """The keys and values of rows that will return with a longer prompt, by item."""
 
     @property
@@ -116,7 +139,7 @@ class SlotDecoder:
     def park(self, item: int, length: int) -> None:
         """Keep the first ``length`` tokens of a finished row for its next turn. This at most doubles the cache."""
         if len(self.parked) < self._num_slots:
-            self.parked[item] = self._cache.states[:, :, self.items.index(item), :, :length].clone()
+            self.parked[item] = [states.clone() for states in self._cache.get_row(self.items.index(item), length)]
 
     def step(self, tokens: Tensor, finished: Collection[int], waiting: deque[Request]) -> Tensor:
         """Append ``tokens`` [R] to the rows, replace the ``finished`` items by waiting ones, and return the logits.
@@ -195,8 +218,8 @@ class SlotDecoder:
         positions = list[int]()
         for slot, item, prompt in rows:
             states = self.parked.pop(item)
-            length = states.shape[3]
-            self._cache.states[:, :, slot, :, :length] = states
+            length = states[0].shape[2]
+            self._cache.set_row(slot, states)
             spans.append((slot, length, len(prompt)))
             ids += prompt[length:]
             positions += range(length, len(prompt))
@@ -265,7 +288,8 @@ class SlotDecoder:
     ) -> Tensor:
         is_prompt = isinstance(cache_attention, PromptWriter)
         kwargs |= self._models.build_token_inputs(self._network, ids) if is_prompt else {"input_ids": ids}
-        with self._models.autocast():
+        casts = nullcontext() if self._memory is None else self._memory.weights.replace_autocast_cache()
+        with self._models.autocast(), casts:
             return self._network.get_decoder()(
                 position_ids=positions,
                 attention_mask=attention_mask,

@@ -7,13 +7,15 @@ Every row starts at position 0 of its slot and has its own length. The model rea
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from weakref import ref
 
 import torch
 from torch import Tensor
 
-from fairlead.models.fast.attention import decode
+from fairlead.models.fast.fast_paths import MismatchError
 from fairlead.models.precision import get_compute_dtype
+from fairlead.ops.attention import decode
 
 BAND = 8
 """On a CPU, attention is bound by reading keys, so each band of this many slots reads only up to its longest row."""
@@ -24,41 +26,63 @@ MIN_SAVED_BYTES = 1 << 19
 
 
 class SlotCache:
-    """The keys and values of ``num_slots`` rows of up to ``capacity`` tokens."""
+    """The keys and values of ``num_slots`` rows of up to ``capacity`` tokens.
+
+    Layers may differ in their heads, so each is allocated when a prompt first reaches it, whatever ``num_layers`` is.
+    """
 
     def __init__(self, num_layers: int, num_slots: int, capacity: int) -> None:
         self.num_slots = num_slots
         self.capacity = capacity
-        self._num_layers = num_layers
         self._cleared = 0
-        self._states: Tensor | None = None
+        self.layers: dict[int, Tensor] = {}
+        """The states [2, slots, key heads, capacity, D] of each layer that computes keys of its own."""
+        self.sources: dict[int, int] = {}
+        """For a layer that reuses keys and values, as in Gemma 4, the layer that computes them."""
 
     @property
     def states(self) -> Tensor:
-        """[layers, 2, slots, key heads, capacity, D]. It exists once a prompt has been written."""
-        assert self._states is not None
-        return self._states
+        """A copy of all `layers` as one tensor. They must have the same shape."""
+        return torch.stack(list(self.layers.values()))
+
+    @property
+    def num_bytes(self) -> int:
+        return sum(states.nbytes for states in self.layers.values())
 
     @property
     def token_bytes(self) -> int:
-        """The size of one token's keys and values in one layer."""
-        return 2 * self.states.shape[3] * self.states.shape[5] * self.states.element_size()
+        """The mean size of one token's keys and values in one layer."""
+        return self.num_bytes // (len(self.layers) * self.num_slots * self.capacity)
+
+    def get_layer(self, layer: int) -> Tensor:
+        return self.layers[self.sources.get(layer, layer)]
 
     def write(self, layer: int, keys: Tensor, values: Tensor) -> None:
         """Store the keys and values [rows, key heads, T, D] of prompts in the first slots."""
         rows, heads, length, size = values.shape
-        if self._states is None:
-            # Despite autocast, the quantised layers of a float32 model return float32.
-            shape = (self._num_layers, 2, self.num_slots, heads, self.capacity, size)
-            self._states = values.new_empty(shape, dtype=get_compute_dtype(values))
         self.clear_up_to(length)
-        self._states[layer, 0, :rows, :, :length] = keys
-        self._states[layer, 1, :rows, :, :length] = values
+        if layer not in self.layers:
+            # Despite autocast, the quantised layers of a float32 model return float32.
+            shape = (2, self.num_slots, heads, self.capacity, size)
+            self.layers[layer] = values.new_empty(shape, dtype=get_compute_dtype(values))
+            self.layers[layer][..., : self._cleared, :] = 0
+
+        self.layers[layer][0, :rows, :, :length] = keys
+        self.layers[layer][1, :rows, :, :length] = values
+
+    def get_row(self, slot: int, length: int) -> list[Tensor]:
+        """Return a view [2, key heads, length, D] of a slot for each of the `layers`."""
+        return [states[:, slot, :, :length] for states in self.layers.values()]
+
+    def set_row(self, slot: int, row: Sequence[Tensor]) -> None:
+        length = row[0].shape[2]
+        self.clear_up_to(length)
+        for target, states in zip(self.get_row(slot, length), row, strict=True):
+            target.copy_(states)
 
     def copy_row(self, slot: int, source: SlotCache, source_slot: int, length: int) -> None:
         """Copy the first ``length`` tokens of a slot of ``source``, which may be this cache."""
-        self.clear_up_to(length)
-        self.states[:, :, slot, :, :length] = source.states[:, :, source_slot, :, :length]
+        self.set_row(slot, source.get_row(source_slot, length))
 
     def clear_up_to(self, length: int) -> None:
         """Initialise the positions before ``length``: a masked NaN would still spoil the result of attention.
@@ -67,8 +91,13 @@ class SlotCache:
         """
         if length > self._cleared:
             end = min(self.capacity, round_up(length, 32))
-            self.states[..., self._cleared : end, :] = 0
+            for states in self.layers.values():
+                states[..., self._cleared : end, :] = 0
             self._cleared = end
+
+    def reset(self) -> None:
+        """Forget all rows, but keep the memory."""
+        self._cleared = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,9 +106,20 @@ class PromptWriter:
 
     cache: SlotCache
     to_rows: Callable[[Tensor], Tensor]
+    _written: dict[int, tuple[ref[Tensor], ref[Tensor]]] = field(default_factory=lambda: {})
+    """Weak references to the keys and values of each layer so far."""
 
-    def __call__(self, layer: int, query: Tensor, key: Tensor, value: Tensor, *_: float | None) -> None:
-        self.cache.write(layer, self.to_rows(key), self.to_rows(value))
+    def __call__(self, layer: int, query: Tensor, key: Tensor, value: Tensor, *_: object) -> None:
+        if layer in self._written:
+            raise MismatchError(f"layer {layer} computes attention more than once")
+
+        for earlier, (earlier_key, earlier_value) in self._written.items():
+            if earlier_key() is key and earlier_value() is value:
+                self.cache.sources[layer] = earlier
+                break
+        else:
+            self.cache.write(layer, self.to_rows(key), self.to_rows(value))
+        self._written[layer] = (ref(key), ref(value))
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,17 +142,18 @@ class Extension:
         scaling: float | None,
         window: int | None,
         softcap: float | None,
+        sinks: Tensor | None = None,
     ) -> Tensor:
         sizes = [end - start for _, start, end in self.spans]
         outputs = list[Tensor]()
         parts = zip(*(states.split(sizes, 2) for states in (query, key, value)), strict=True)
         for (slot, start, end), (new_queries, new_keys, new_values) in zip(self.spans, parts, strict=True):
-            keys, values = self.cache.states[layer, :, slot : slot + 1, :, :end]
+            keys, values = self.cache.get_layer(layer)[:, slot : slot + 1, :, :end]
             keys[:, :, start:] = new_keys
             values[:, :, start:] = new_values
             positions = torch.arange(end, device=query.device)
             mask = (positions[start:, None] >= positions)[None, None]
-            outputs.append(decode(new_queries, keys, values, mask, scaling, window, softcap))
+            outputs.append(decode(new_queries, keys, values, mask, scaling, window, softcap, sinks))
         return torch.cat(outputs, 2)
 
 
@@ -136,12 +177,11 @@ class DecodingStep:
     def __init__(
         self, cache: SlotCache, positions: Tensor, bands: Sequence[Band], *, is_compiled: bool = False
     ) -> None:
-        self._states = cache.states
+        self._cache = cache
+        self._positions = positions
         self._bands = bands
         self._is_compiled = is_compiled
-        _, _, _, heads, capacity, _ = self._states.shape
-        first_places = torch.arange(len(positions) * heads, device=positions.device).view(-1, heads) * capacity
-        self._places = (first_places + positions[:, None]).flatten()
+        self._places: dict[int, Tensor] = {}
         self._ages = positions[:, None] - torch.arange(max(band.longest for band in bands), device=positions.device)
         self._masks: dict[tuple[int | None, bool], Tensor] = {}
         self._plans: dict[tuple[int | None, bool], list[tuple[slice, slice, Tensor]]] = {}
@@ -150,7 +190,8 @@ class DecodingStep:
         """Return the last three arguments of `compute_cached_layer`, or None if this layer should run eagerly."""
         if not self._is_compiled or (window is not None and self._bands[0].shortest > window):
             return None
-        return self._states[layer].detach(), self._places.detach(), self._get_mask(window, is_additive=True)
+        states = self._cache.get_layer(layer)
+        return states.detach(), self._get_places(states.shape[2]).detach(), self._get_mask(window, is_additive=True)
 
     def __call__(
         self,
@@ -161,20 +202,37 @@ class DecodingStep:
         scaling: float | None,
         window: int | None,
         softcap: float | None,
+        sinks: Tensor | None = None,
     ) -> Tensor:
         """Return the attention output [R, heads, 1, D] for the new tokens."""
-        keys, values = self._states[layer].unbind()
-        size = keys.shape[-1]
-        for cached, new in ((keys, key.to(keys.dtype)), (values, value.to(values.dtype))):
-            if cached.device.type in SLOW_INDEX_COPY:
-                cached.view(-1, size)[self._places] = new.reshape(-1, size)
-            else:
-                cached.view(-1, size).index_copy_(0, self._places, new.reshape(-1, size))
+        keys, values = self._cache.get_layer(layer).unbind()
+        if layer not in self._cache.sources:
+            self._append(keys, key)
+            self._append(values, value)
+
+        uses_sdpa = softcap is None and sinks is None
         outputs = [
-            decode(query[rows], keys[rows, :, span], values[rows, :, span], mask, scaling, None, softcap)
-            for rows, span, mask in self._plan(window, is_additive=softcap is None)
+            decode(query[rows], keys[rows, :, span], values[rows, :, span], mask, scaling, None, softcap, sinks)
+            for rows, span, mask in self._plan(window, is_additive=uses_sdpa)
         ]
         return torch.cat(outputs) if len(outputs) > 1 else outputs[0]
+
+    def _append(self, cached: Tensor, new: Tensor) -> None:
+        _, num_heads, _, size = cached.shape
+        places = self._get_places(num_heads)
+        new = new.to(cached.dtype).reshape(-1, size)
+        if cached.device.type in SLOW_INDEX_COPY:
+            cached.view(-1, size)[places] = new
+        else:
+            cached.view(-1, size).index_copy_(0, places, new)
+
+    def _get_places(self, num_heads: int) -> Tensor:
+        """Return the indices [R * key heads] of the new tokens in a layer's flattened keys."""
+        if num_heads not in self._places:
+            positions = self._positions
+            heads = torch.arange(len(positions) * num_heads, device=positions.device).view(-1, num_heads)
+            self._places[num_heads] = (heads * self._cache.capacity + positions[:, None]).flatten()
+        return self._places[num_heads]
 
     def _plan(self, window: int | None, *, is_additive: bool) -> list[tuple[slice, slice, Tensor]]:
         """Return the rows, the key positions and the mask of each attention call. All layers of a kind share them."""
@@ -191,7 +249,7 @@ class DecodingStep:
         if (window, is_additive) not in self._masks:
             mask = (self._ages >= 0) if window is None else (self._ages >= 0) & (self._ages < window)
             if is_additive:  # Otherwise SDPA converts the mask in every layer.
-                mask = self._states.new_zeros(mask.shape).masked_fill_(~mask, -torch.inf)
+                mask = next(iter(self._cache.layers.values())).new_zeros(mask.shape).masked_fill_(~mask, -torch.inf)
             self._masks[window, is_additive] = mask
         return self._masks[window, is_additive]
 

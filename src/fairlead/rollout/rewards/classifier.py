@@ -17,6 +17,7 @@ from fairlead.data.rendering.render import Renderer
 from fairlead.errors import ConfigError, ModelError
 from fairlead.images.markers import list_digests
 from fairlead.models.architecture import count_usable_positions
+from fairlead.models.fast.length_groups import group_by_length
 from fairlead.models.loading.load import load_tokenizer
 from fairlead.models.recovery import BatchLimits
 from fairlead.rollout.rewards.functions import RewardInputs
@@ -75,22 +76,19 @@ class LabelReward:
     def scores(self, texts: Sequence[str] | Sequence[tuple[str, str]]) -> Tensor:
         """Return the score of every label for each text, [R, labels] in fp32 on the CPU."""
         scores = torch.zeros(len(texts), self._model.config.num_labels)
-        order = sorted(range(len(texts)), key=lambda i: len("".join(texts[i])))
+        if not texts:
+            return scores
+        encoded = self._tokenizer(list(texts), truncation=True, max_length=self._max_length)
 
         def classify(indices: Sequence[int]) -> Tensor:
-            inputs = self._tokenizer(
-                [texts[i] for i in indices],
-                padding=True,
-                truncation=True,
-                max_length=self._max_length,
-                return_tensors="pt",
-            )
+            rows = {name: [column[i] for i in indices] for name, column in encoded.items()}
+            inputs = self._tokenizer.pad(rows, return_tensors="pt")
             with autocast_for(self._model):
                 logits = self._model(**inputs.to(self._model.device)).logits
             return self._activation(logits.float()).cpu()
 
-        if order:
-            scores[order] = torch.cat(list(self._limits.map("scoring", classify, order, self._batch_size)))
+        for group in group_by_length(list(map(len, encoded["input_ids"]))):
+            scores[group] = torch.cat(list(self._limits.map("scoring", classify, group, self._batch_size)))
         return scores
 
 

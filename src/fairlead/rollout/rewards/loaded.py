@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import chain
 from typing import Any
 
 import torch
@@ -12,6 +13,7 @@ from fairlead.data.rendering.render import Renderer
 from fairlead.errors import ConfigError, ModelError
 from fairlead.images.markers import list_digests
 from fairlead.models.architecture import count_usable_positions, is_encoder
+from fairlead.models.fast.length_groups import group_by_length
 from fairlead.models.recovery import BatchLimits
 from fairlead.rollout.rewards.reward_model import render_conversation
 from fairlead.rollout.rewards.validate import require_finite
@@ -48,22 +50,27 @@ class LoadedReward:
         self._max_length = count_usable_positions(model) or 2**20
 
     def __call__(self, rollouts: Sequence[Rollout]) -> Scores:
+        if any(list_digests(rollout.prompt.prompt) for rollout in rollouts):
+            raise ConfigError("a loaded reward model cannot read images", hint="pass the path of a reward run")
         if self.policy_renderer is not None:
             rollouts = remove_reasoning(rollouts, self.policy_renderer)
+
         # A decoder finds the last token by its own pad_token_id, so padding requires the tokenizer's to match.
         pad_id = self._model.config.get_text_config().pad_token_id
         size = BATCH_SIZE if pad_id is not None and pad_id == self._tokenizer.pad_token_id else 1
-        batches = self._limits.map("scoring", self._score, rollouts, size)
-        return Scores(tuple(score for batch in batches for score in batch))
+        rows = [self._encode(rollout) for rollout in rollouts]
+
+        scores = [0.0] * len(rows)
+        for group in group_by_length([len(row["input_ids"]) for row in rows]):
+            batches = self._limits.map("scoring", self._score, [rows[index] for index in group], size)
+            for index, score in zip(group, chain.from_iterable(batches), strict=True):
+                scores[index] = require_finite(score, self.name, rollouts[index].text)
+        return Scores(tuple(scores))
 
     @torch.no_grad()
-    def _score(self, rollouts: Sequence[Rollout]) -> list[float]:
-        if any(list_digests(rollout.prompt.prompt) for rollout in rollouts):
-            raise ConfigError("a loaded reward model cannot read images", hint="pass the path of a reward run")
-        rows = [self._encode(rollout) for rollout in rollouts]
+    def _score(self, rows: Sequence[dict[str, list[int]]]) -> list[float]:
         inputs = self._tokenizer.pad(rows, padding=len(rows) > 1, padding_side="right", return_tensors="pt")
-        scores = self._model(**inputs.to(self._model.device)).logits[:, 0].tolist()
-        return [require_finite(score, self.name, rollout.text) for score, rollout in zip(scores, rollouts, strict=True)]
+        return self._model(**inputs.to(self._model.device)).logits[:, 0].tolist()
 
     def _encode(self, rollout: Rollout) -> dict[str, list[int]]:
         tokenizer = self._tokenizer

@@ -25,7 +25,7 @@ from fairlead.models.architecture import get_max_positions, is_encoder
 from fairlead.models.fast import attention
 from fairlead.models.fast.checks import install_fast_paths
 from fairlead.models.fast.fast_paths import FastPaths
-from fairlead.models.fast.last_layer import restrict_last_mlp
+from fairlead.models.fast.length_groups import compute_by_length
 from fairlead.models.generic import classify
 from fairlead.models.heads import RewardHeads
 from fairlead.models.image_inputs import ImageInputs
@@ -196,10 +196,8 @@ class ClassifierReward(ModelReward):
         self._paths = FastPaths()
         self._images: ImageInputs | None = None
         self._attention = read_run_settings(origin, device).attention
-        packed = attention.can_pack(model.config)
-        if packed:
-            install_fast_paths(model, self._paths, device, way=self._attention, kernel="none")
-            packed = self._paths.allows("packing")
+        install_fast_paths(model, self._paths, device, way=self._attention, kernel="none")
+        packed = self._paths.allows("packing")
         super().__init__(origin, model.config, packed=packed, heads=heads, options=options, budget=budget)
 
     def _tokenize(self, texts: Sequence[PromptAndResponse]) -> list[tuple[int, ...]]:
@@ -235,19 +233,17 @@ class ClassifierReward(ModelReward):
             "position_ids": batch.position_ids,
             **attention.build_attention_arguments(batch, self._attention, self._paths),
         }
-        trimmed = restrict_last_mlp(trunk, batch.sequence_ends, batch.input_ids.numel())
-        with trimmed if self._paths.allows("last_layer") else contextlib.nullcontext():
-            return trunk(input_ids=batch.input_ids, use_cache=False, **kwargs).last_hidden_state[0, batch.sequence_ends]
+        return trunk(input_ids=batch.input_ids, use_cache=False, **kwargs).last_hidden_state[0, batch.sequence_ends]
 
     def _compute_padded_states(self, rows: Sequence[tuple[int, ...]]) -> Tensor:
-        width = max(map(len, rows))
-        pad = self._renderer.eos
-        ids = torch.tensor([[*row, *[pad] * (width - len(row))] for row in rows], device=self._device)
-        lengths = torch.tensor([len(row) for row in rows], device=self._device)
-        mask = torch.arange(width, device=self._device)[None] < lengths[:, None]
-        inputs = {"input_ids": ids} if self._images is None else self._images.build(self._model, ids, mask.long())
-        hidden = self._model.base_model(**inputs, attention_mask=mask.long(), use_cache=False).last_hidden_state
-        return hidden[torch.arange(len(rows), device=self._device), lengths - 1]
+        def compute_last_states(part: TokenBatch) -> list[Tensor]:
+            ids = part.input_ids
+            mask = (part.subtree_end > 0).long()
+            inputs = {"input_ids": ids} if self._images is None else self._images.build(self._model, ids, mask)
+            hidden = self._model.base_model(**inputs, attention_mask=mask, use_cache=False).last_hidden_state
+            return [hidden[torch.arange(len(ids), device=self._device), mask.sum(1) - 1]]
+
+        return compute_by_length(compute_last_states, self._build_batch(rows).to(self._device))[0]
 
 
 class EncoderReward(ModelReward):
@@ -264,9 +260,11 @@ class EncoderReward(ModelReward):
         )
 
     def _forward(self, rows: Sequence[tuple[int, ...]]) -> Tensor:
-        batch = self._build_batch(rows).to(self._model.device)
+        def compute_scores(part: TokenBatch) -> list[Tensor]:
+            return [classify(self._model, self._renderer.tokenizer, part.input_ids, part.subtree_end > 0)]
+
         with autocast_for(self._model):
-            return classify(self._model, self._renderer.tokenizer, batch.input_ids, batch.subtree_end > 0)
+            return compute_by_length(compute_scores, self._build_batch(rows).to(self._model.device))[0]
 
 
 def render_conversation(tokenizer: Any, prompt: Conversation | Prompt, response: str | Message) -> str:
