@@ -67,3 +67,6 @@ def build_plain_model(family: str, dtype: torch.dtype = torch.float32, seed: int
 
 def build_prepared_base(family: str, dtype: torch.dtype = torch.float32, **options: Any) -> Base:
     return prepare(build_plain_model(family, dtype), build_tiny_tokenizer(), None, CPU, **options)
+
+
+PACKED_FAMILIES = sorted(CONFIGS.keys() - {"gpt_neo"})

@@ -55,7 +55,7 @@ def time_command(arguments: list[str]) -> dict[str, float]:
     """Return the seconds and the peak memory in bytes of one command."""
     command = [sys.executable, "-m", "fairlead", *arguments]
     with tempfile.TemporaryDirectory() as cache:
-        variables = os.environ | {"XDG_CACHE_HOME": cache, "TORCHINDUCTOR_CACHE_DIR": cache, "HF_HOME": HF_HOME}
+        variables = os.environ | {"XDG_CACHE_HOME": cache, "HF_HOME": HF_HOME}
         started = time.perf_counter()
         with subprocess.Popen(command, stdout=sys.stderr, env=variables) as process:
             _, status, usage = os.wait4(process.pid, 0)

@@ -17,31 +17,25 @@ import torch
 from benchmarks.common import results_file
 from benchmarks.quality.tasks import Row, read_politeness
 from benchmarks.speed.protocol import Worker
-from benchmarks.speed.run import CASES, Decoding, Training, build_decoding_job, build_training_job, take_turns
+from benchmarks.speed.run import Training, build_training_job, take_turns
 
 from fairlead.ops import onednn
 
-JOBS: dict[str, tuple[Training | Decoding, dict[str, Any]]] = {
+JOBS: dict[str, tuple[Training, dict[str, Any]]] = {
     "fused_lora": (Training("sft", 8, 16), {}),
-    "compiled_decoding": (CASES["sampling"], {}),
-    "frozen_layers": (Training("ppo", 16, 3, steps_per_round=2), {"model.adapter.last_n_layers": 2}),
+    "frozen_layers": (Training("ppo", 16, 4, steps_per_round=2, max_new_tokens=32), {"model.adapter.last_n_layers": 2}),
 }
 """The job of each path, and the settings without which the path does not apply."""
 
 
 def measure_path(path: str, data: list[Row]) -> dict[str, Any]:
     case, settings = JOBS[path]
-    if isinstance(case, Decoding):
-        module = "sampling_side"
-        job = build_decoding_job(case, data) | {"engine": "native"}
-    else:
-        module = "fairlead_side"
-        job = build_training_job(case, data)
-        job["settings"] |= settings
+    job = build_training_job(case, data)
+    job["settings"] |= settings
 
     workers = {
-        "with": Worker(sys.executable, module, job),
-        "without": Worker(sys.executable, module, job | {"disabled_path": path}),
+        "with": Worker(sys.executable, "fairlead_side", job),
+        "without": Worker(sys.executable, "fairlead_side", job | {"disabled_path": path}),
     }
     origin = {"commit": results_file.read_commit(), "processor": onednn.cpu_name(), "threads": torch.get_num_threads()}
     return {"path": path, **origin, "sides": take_turns(workers)}

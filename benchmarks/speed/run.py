@@ -34,7 +34,6 @@ from transformers import AutoTokenizer
 
 from fairlead.ops import onednn
 from fairlead.rollout.rows import select_round_prompts
-from fairlead.run.defaults import RESPONSES
 from fairlead.run.resolve import resolve
 
 SMALL, LARGE = (f"HuggingFaceTB/SmolLM2-{size}-Instruct" for size in ("135M", "1.7B"))
@@ -165,8 +164,6 @@ def build_decoding_job(case: Decoding, data: list[Row]) -> dict[str, Any]:
     rounds = [prompts[number * case.prompts : (number + 1) * case.prompts] for number in range(case.rounds)]
     job = asdict(case) | {"rank": 16, "texts": rounds}
     job |= {"options": {"quantize": "4bit"} if case.is_quantised else {}}
-    # Whether Fairlead compiles depends on the planned tokens. They are those of a default run.
-    job["planned_responses"] = RESPONSES * 128 // case.max_new_tokens
     return job
 
 

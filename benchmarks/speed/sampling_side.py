@@ -6,7 +6,6 @@ from collections.abc import Callable
 from typing import Any
 
 import torch
-from benchmarks.speed.fairlead_side import disable_path
 from benchmarks.speed.protocol import end_round, read_job
 
 from fairlead.config import AdapterSection, ModelSection
@@ -25,7 +24,6 @@ def open_engine(job: dict[str, Any]) -> Sample:
     tokenizer, template = load.tokenizer_for(section, ())
     base = load.load_base(section, tokenizer, template, seed=0, device=torch.device("cpu"))
     models = Models(base, ("policy",), adapter=section.adapter)
-    models.planned_responses = job["planned_responses"]
     renderer = Renderer(tokenizer, max_length=512, max_prompt_length=128)
     sampler = open_sampler(job["engine"], models, renderer, rows=job["rows"])
 
@@ -60,7 +58,6 @@ def open_generate(job: dict[str, Any]) -> Sample:
 
 def main() -> None:
     job = read_job()
-    disable_path(job)
     sample = open_generate(job) if job["engine"] == "plain" else open_engine(job)
     for seed, texts in enumerate(job["texts"]):
         end_round(tokens=sample(texts, Sampling(job["max_new_tokens"]), seed))

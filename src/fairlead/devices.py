@@ -181,20 +181,22 @@ def read_spare_memory(device: torch.device) -> int:
 
 
 class Releasable(Protocol):
-    def release(self) -> None: ...
+    def give_up(self) -> bool:
+        """Release the memory for the rest of the run, and return whether there was any."""
+        ...
 
 
 RELEASABLE: WeakSet[Releasable] = WeakSet()
 """The objects that hold device memory only to save time."""
 
 
-def release_optional_memory() -> None:
-    for holder in RELEASABLE:
-        holder.release()
+def release_optional_memory() -> bool:
+    """Return whether any was held. If so, a pass that ran out of memory is worth repeating as it is."""
+    were_holding = [holder.give_up() for holder in RELEASABLE]
+    return any(were_holding)
 
 
 def release_memory() -> None:
-    release_optional_memory()
     gc.collect()  # Exceptions and their frames form reference cycles that keep tensors alive.
     if torch.cuda.is_available():
         torch.cuda.empty_cache()

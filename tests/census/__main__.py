@@ -17,7 +17,7 @@ from tests.census.check import check_model_type, is_trainable
 from tests.census.models import list_model_types
 
 PAGE = Path(__file__).parents[2] / "docs" / "reference" / "families.md"
-COLUMNS = ("packing", "chunked_head", "native_sampler", "streaming_merge", "memory_trace")
+COLUMNS = ("packing", "continuous_batching", "chunked_head", "native_sampler", "streaming_merge", "memory_trace")
 REQUIRED_SHARE = 0.95
 
 
@@ -42,8 +42,10 @@ def format_table(passed, refused):
     groups = defaultdict(list)
     for model_type, paths in passed.items():
         groups[tuple(name in paths for name in COLUMNS)].append(f"`{model_type}`")
+    num_packed = sum("packing" in paths for paths in passed.values())
     lines = [
-        f"With transformers {transformers.__version__}, {len(passed)} of {len(passed) + len(refused)} types pass.\n",
+        f"With transformers {transformers.__version__}, {len(passed)} of {len(passed) + len(refused)} types pass, "
+        f"and {num_packed} are packed.\n",
         f"| {' | '.join(f'`{name}`' for name in COLUMNS)} | model types |",
         "|---" * (len(COLUMNS) + 1) + "|",
     ]

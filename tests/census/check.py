@@ -3,19 +3,23 @@
 from __future__ import annotations
 
 import json
+from copy import deepcopy
 
 import peft
 import torch
 import transformers
 
 import fairlead
+from fairlead.data.pack import token_batch
 from fairlead.data.rendering.render import Tree
+from fairlead.models.loading.load import prepare
 from fairlead.models.merge import merge
+from fairlead.models.roles import Models
 from fairlead.rollout.engines import open_sampler
 from fairlead.rollout.measure import measure_tokens
 from fairlead.rollout.policy import load_policy
 from fairlead.types import Prompt, Sampling
-from tests.census.models import get_auto_class, save_checkpoint
+from tests.census.models import build_tokenizer, get_auto_class, save_checkpoint
 
 TOLERANCE = 1e-4
 RESPONSES = {"Which bird is small?": "The wren.", "Two and two?": "Four, of course.", "Sea?": "Grey.", "Hi": "Hello!"}
@@ -82,12 +86,38 @@ def compare_policy(run, *plain_models):
     return policy
 
 
+def compare_gradients(model):
+    """Assert that a batch with shared prompts and uneven lengths has the gradient of its texts taken one by one."""
+    trees = [Tree(range(10, 30), [range(40, 62), (7, 8)]), Tree((10, 11, 5), [(9,), range(70, 79)])]
+    plain = deepcopy(model)
+    for tree in trees:
+        for response in tree.responses:
+            ids = torch.tensor([[*tree.prompt, *response]])
+            logits = plain(input_ids=ids, attention_mask=torch.ones_like(ids), use_cache=False).logits[0, :-1]
+            logits.log_softmax(-1).gather(1, ids[0, 1:, None])[-len(response) :].sum().backward()
+
+    models = Models(prepare(model, build_tokenizer(), None, CPU), ("policy",)).eval()
+    with models.use("policy"):
+        models(token_batch(trees, packed=models.forest, pad_id=0), frozenset({"logprobs"})).logprobs.sum().backward()
+
+    pairs = [
+        (ours, theirs)
+        for ours, theirs in zip(model.parameters(), plain.parameters(), strict=True)
+        if ours.requires_grad and theirs.grad is not None
+    ]
+    largest = max(float(theirs.grad.abs().max()) for _, theirs in pairs)
+    for ours, theirs in pairs:
+        torch.testing.assert_close(ours.grad, theirs.grad, atol=TOLERANCE * largest, rtol=0)
+    return models
+
+
 def check_model_type(model_type, base, folder):
     """Return the names of the fast paths that the type uses. Raises if a stage fails or a number is wrong."""
     run = train("sft", base, folder / "sft", {"optim.learning_rate": 1e-3}).path
     manifest = merge(run, folder / "merged")
     plain = load_plain(model_type, base, run / "model"), load_plain(model_type, folder / "merged")
     paths = compare_policy(run, *plain).models.fast_paths.as_dict() | manifest["fast_paths"]
+    compare_gradients(load_plain(model_type, base))
     paths["memory_trace"] = {"used": "memory_trace" not in read_fallbacks(run)}
     assert "memory could not be estimated" not in (run / "train.log").read_text("utf-8")
     return sorted(name for name, path in paths.items() if path["used"])

@@ -42,6 +42,8 @@ TEN_FAMILIES = {
     "mistral3": {},
 }
 """The families that people train most, with the settings that give them the layer types of published checkpoints."""
+SECTIONED_ROPE = ("qwen2_vl", "qwen2_5_vl", "glm4v", "glm46v", "glm_ocr")
+"""These divide a head's rotary features among time, height and width, so the sections must shrink with the head."""
 
 
 def build_tokenizer(template=TEMPLATE, special=("<|open|>",), plain=(), eos="<|end|>"):
@@ -87,6 +89,10 @@ def build_model(model_type, **text_settings):
         text |= {"num_hidden_layers": 2, "num_key_value_heads": 2, "initializer_range": 0.1}
     if model_type == "gemma4":
         settings["vision_config"] = _shrink(transformers.Gemma4VisionConfig()) | {"position_embedding_size": 16}
+    if model_type in SECTIONED_ROPE:
+        text["rope_parameters"] = {"rope_type": "default", "rope_theta": 1e4, "mrope_section": [4, 2, 2]}
+    if model_type == "qwen2_vl":
+        settings["vision_config"]["embed_dim"] = 64
     text |= TOKEN_IDS | TEN_FAMILIES.get(model_type, {}) | text_settings
     config = transformers.AutoConfig.for_model(model_type, **settings)
     with torch.device("meta"):

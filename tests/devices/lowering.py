@@ -35,14 +35,15 @@ CARDS = {"T4": (75, 65536), "A100": (80, 166912), "RTX4090": (89, 101376), "H100
 SHAPES = {
     "qwen3,mixtral,mistral3": (32, 8, 128, None),
     "qwen3_moe": (32, 4, 128, None),
-    "gpt_oss": (64, 8, 64, 128),
+    "gpt_oss": (64, 8, 64, 128, True),
     "qwen3_5": (16, 4, 256, None),
     "lfm2": (32, 8, 64, None),
     "granitemoehybrid": (12, 4, 128, None),
     "gemma3": (8, 4, 256, 1024),
     "gemma4": (8, 1, 256, 512),
+    "gemma4_global": (8, 1, 512, None),
 }
-"""Heads, key heads, head dimension and window."""
+"""Heads, key heads, head dimension, window, and whether there are sinks."""
 LENGTHS = (100, 1000)
 """Lengths to compile in addition to the check's 300 tokens. The second uses dynamic shapes, as a run does."""
 
@@ -119,9 +120,9 @@ def lower(attend, states, *, with_backward):
             raise AssertionError("no kernel was lowered")
 
 
-def compile_shape(dtype, heads, key_heads, width, window):
+def compile_shape(dtype, heads, key_heads, width, window, has_sinks=False):
     """Let the load-time check choose the kernel options, and compile other lengths with them."""
-    variant = attention_check.Variant("flex", heads, key_heads, width, dtype, 0.1, window, None)
+    variant = attention_check.Variant("flex", heads, key_heads, width, dtype, 0.1, window, None, has_sinks)
     try:
         options = attention_check.verify(variant, torch.device("cpu"), None)
     except MismatchError:
@@ -132,6 +133,8 @@ def compile_shape(dtype, heads, key_heads, width, window):
         states = [
             torch.zeros(1, length, count, width, dtype=dtype).transpose(1, 2) for count in (heads, key_heads, key_heads)
         ]
+        if has_sinks:
+            states.append(torch.zeros(heads, dtype=dtype))
         lower(functools.partial(attention_check.run_kernel, variant, forest, options, 0.0), states, with_backward=False)
     return f"blocks of {options['BLOCK_M']}" if options else "default blocks"
 

@@ -104,9 +104,7 @@ def cap_memory(monkeypatch, limit, forecast_factor=1.0):
         return trace.Peaks(*(round(forecast_factor * size) for size in astuple(training_peaks(*args, **kwargs))))
 
     monkeypatch.setattr(Models, "forward", limited_forward)
-    monkeypatch.setattr(
-        SlotCache, "write", lambda cache, *args: write(cache, *args) or require_room(cache.states.nbytes)
-    )
+    monkeypatch.setattr(SlotCache, "write", lambda cache, *args: write(cache, *args) or require_room(cache.num_bytes))
     monkeypatch.setattr(trace, "training_peaks", scale_peaks)
     monkeypatch.setattr(
         sizes, "cache_bytes", lambda *args, **kwargs: round(forecast_factor * cache_bytes(*args, **kwargs))

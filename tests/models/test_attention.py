@@ -275,3 +275,22 @@ def test_fused_attention_on_a_gpu_matches_the_reference_outputs_and_gradients(
         strict=True,
     ):
         assert float((ours.double() - theirs).norm() / theirs.norm()) < 5 * bound
+
+
+@pytest.mark.sample("sdpa")
+@pytest.mark.filterwarnings("ignore:flex_attention called without torch.compile")
+@pytest.mark.parametrize("backend", ["sdpa", "eager", "flex"])
+def test_a_sink_takes_its_share_of_the_softmax(backend) -> None:
+    batch = token_batch(TREES, packed=True, pad_id=0)
+    q, k, v = _create_qkv(batch.input_ids.shape[1], 1, size=16)
+    sinks = torch.tensor([-1.0, 2.0], dtype=q.dtype, requires_grad=True)
+    weights = (q @ k.mT / 4).exp() * _build_visibility_mask(batch, 4)
+    expected = weights / (weights.sum(-1, keepdim=True) + sinks.exp()[:, None, None]) @ v
+
+    forest = Forest.of(batch, backend)
+    if backend == "flex":
+        actual = gpu_attention.flex(q, k, v, forest.blocks(4), scaling=None, softcap=None, sinks=sinks)
+    else:
+        actual = forest_attention(None, q, k, v, None, sliding_window=4, forest=forest, s_aux=sinks)[0].transpose(1, 2)
+    torch.testing.assert_close(actual, expected)
+    torch.testing.assert_close(*(torch.autograd.grad(output.sum(), sinks) for output in (actual, expected)))

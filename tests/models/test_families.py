@@ -16,7 +16,6 @@ from torch import Tensor
 from fairlead.config import AdapterSection, ModelSection
 from fairlead.data.pack import split_by_response, token_batch
 from fairlead.data.rendering.render import Renderer, Tree
-from fairlead.models.fast.attention import FAMILIES
 from fairlead.models.loading.load import load_base
 from fairlead.models.roles import Models
 from fairlead.models.saving.save import save_model
@@ -42,10 +41,6 @@ def _compute_plain_logprobs(model: Any, tree: Tree) -> Tensor:
     return logprobs.gather(1, ids[0, 1:, None])[:, 0][max(len(tree.prompt) - 1, 0) :]
 
 
-def test_every_supported_family_is_tested() -> None:
-    assert set(CONFIGS) > FAMILIES
-
-
 @pytest.mark.sample("auto-opt")
 @pytest.mark.parametrize("family", sorted(CONFIGS))
 @pytest.mark.parametrize("kernel", ["auto", "none"])
@@ -63,7 +58,7 @@ def test_a_family_without_packing_support_falls_back_to_padded_rows_with_a_note(
     """GPT-Neo computes its local attention window from the index in the row, not from the position IDs."""
     base = build_prepared_base("gpt_neo")
     assert not base.forest
-    assert any("gpt_neo" in note and "rows are padded" in note for note in base.notes)
+    assert any("attention interface" in note and "rows are padded" in note for note in base.notes)
     assert not any("padded" in note for note in build_prepared_base("llama").notes)
 
 

@@ -10,7 +10,7 @@ from safetensors.torch import load_file
 from fairlead.data.pack import token_batch
 from fairlead.data.rendering.render import Renderer, Tree
 from fairlead.errors import ModelError
-from fairlead.models.fast import attention, kernels
+from fairlead.models.fast import kernels
 from fairlead.models.fast.fast_paths import FastPaths
 from fairlead.models.loading.load import prepare
 from fairlead.models.roles import Models
@@ -44,7 +44,6 @@ FAULTS = {
     "kernels": ("models.kernels.CPU_KERNELS", kernels.Kernels(fail, fail, fail, False)),
     "packing": ("models.attention._attend_by_segments", lambda query, *_: query),
     "chunked_head": ("models.lm_head.LogitTransform.of", fail),
-    "last_layer": ("models.last_layer._forward_at", lambda places, forward, states: states),
     "native_sampler": ("rollout.engines.layer_step.apply_rotary", lambda states, *_: states),
 }
 
@@ -63,7 +62,7 @@ def test_a_broken_path_changes_neither_weights_nor_samples(name, base, expected_
 
 
 def test_failing_previews_and_forecasts_do_not_end_a_run(base, tmp_path, monkeypatch, caplog):
-    monkeypatch.setattr(NativeSampler, "generate", fail)
+    monkeypatch.setattr(NativeSampler, "generate_together", fail)
     monkeypatch.setattr("fairlead.memory.show.plan_run", fail)
     monkeypatch.setattr("fairlead.run.disk.estimate_peak_bytes", fail)
     result = train("sft", base, tmp_path / "sft", SGD | {"train.steps": 12})  # Retention looks for harm twice.
@@ -86,12 +85,6 @@ def test_a_full_disk_is_detected_before_the_first_step(base, tmp_path, monkeypat
     with pytest.raises(ModelError, match=r"needs [\d.]+ kB, but the disk of .* has only \d+ bytes free"):
         train("sft", base, tmp_path / "sft")
     assert not (tmp_path / "sft").exists()
-
-
-def test_the_check_notices_state_that_leaks_between_packed_texts(monkeypatch):
-    monkeypatch.setattr(attention, "FAMILIES", frozenset({"lfm2"}))
-    base = prepare(build_model("lfm2"), build_tokenizer(), None, CPU)
-    assert not base.forest and base.fast_paths.allows("chunked_head")
 
 
 @pytest.mark.slow

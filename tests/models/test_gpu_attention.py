@@ -93,7 +93,7 @@ def test_flash_attn_matches_sdpa_and_gathers_only_for_shared_or_padded_rows(
     states = [torch.randn(*batch.input_ids.shape, 2, 8).transpose(1, 2) for _ in range(3)]
     outputs, paths = list[Tensor](), FastPaths()
     for backend in ("sdpa", "flash"):
-        monkeypatch.setattr(attention, "_choose_backend", lambda *_, backend=backend: backend)
+        monkeypatch.setattr(attention, "_choose_backend", lambda *_, backend=backend, **__: backend)
         forest = Forest.of(batch, backend, paths)
         forest_attention(torch.nn.Module(), *states, None, forest=forest)  # The first call also checks the kernel.
         with Operations() as operations:

@@ -9,9 +9,9 @@ from fairlead.config import AdapterSection
 from fairlead.data.pack import split_by_response, token_batch
 from fairlead.data.rendering.render import Tree
 from fairlead.errors import ModelError
-from fairlead.models.fast.attention import FAMILIES, Forest
+from fairlead.models.fast.attention import Forest
 from fairlead.models.roles import Models
-from tests.families import build_prepared_base
+from tests.families import PACKED_FAMILIES, build_prepared_base
 from tests.tiny import (
     TREES,
     build_tiny_base,
@@ -49,7 +49,7 @@ def fill_head_weights(models) -> None:
 
 
 @pytest.mark.sample("gpt_neox")
-@pytest.mark.parametrize("architecture", sorted(FAMILIES))
+@pytest.mark.parametrize("architecture", PACKED_FAMILIES)
 def test_packed_gradients_match_separate_rows_with_checkpointing_and_peft(architecture: str) -> None:
     logprobs, actual_gradients = _compute_logprobs_and_gradients(architecture, torch.float64, packed=True)
     expected, expected_gradients = _compute_logprobs_and_gradients(architecture, torch.float64, packed=False)

@@ -7,10 +7,10 @@ from transformers import MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING, AutoModelFor
 import fairlead
 from fairlead.data.pack import token_batch
 from fairlead.data.rendering.render import Tree
-from fairlead.models.fast.attention import FAMILIES
 from fairlead.models.roles import Models
 from fairlead.rollout.rewards.reward_model import ClassifierReward
 from tests.end_to_end.rows import SCRATCH, build_run_settings
+from tests.families import PACKED_FAMILIES
 from tests.tiny import CPU, build_tiny_base, build_tiny_models, build_tiny_tokenizer, collect_gradients, relative_error
 
 SHARED_PREFIX_TREES = [
@@ -38,7 +38,7 @@ def test_logprobs_and_gradients_match_padded_rows(lora):
 
 
 @pytest.mark.sample("opt")
-@pytest.mark.parametrize("family", sorted(FAMILIES))
+@pytest.mark.parametrize("family", PACKED_FAMILIES)
 def test_a_reward_model_reads_a_prompt_once_and_scores_as_transformers_does(family, tmp_path):
     config = build_tiny_base(family).model.config
     if type(config) not in MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING:

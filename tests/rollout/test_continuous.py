@@ -182,3 +182,23 @@ def test_the_check_runs_on_the_first_layers_and_restores_the_others(family, monk
     names = list(models.state_dict())
     compare_with_fixed_batches(models, 1e-5)
     assert list(models.state_dict()) == names
+
+
+@pytest.mark.parametrize("family", ["llama", "gpt_neo"])
+def test_jobs_that_share_batches_get_their_own_responses_in_fewer_steps(family):
+    models = Models(build_prepared_base(family, torch.float64), ("policy",))
+    check_sampler(models)
+    sampler = NativeSampler(models, Renderer(build_tiny_tokenizer(), template="plain", max_length=200), rows=8)
+    jobs = [
+        native.Job(PROMPTS[:3], Sampling(5, top_k=1), (0,)),
+        native.Job([], UNEVEN, (0,)),
+        native.Job(PROMPTS[2:], Sampling(14, temperature=0.7, stop=("e",), min_new_tokens=2), (1,), first_item=32),
+        native.Job(PROMPTS[:2], UNEVEN, (0,), num_samples=2),
+    ]
+    passes = []
+    models.causal.get_input_embeddings().register_forward_pre_hook(lambda *_: passes.append(None))
+    together = sampler.generate_together(jobs)
+    num_passes = len(passes)
+    for job, actual in zip(jobs, together, strict=True):
+        assert_same(actual, sampler.generate_together([job])[0], 1e-5)
+    assert num_passes < len(passes) - num_passes

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from contextlib import nullcontext
-from dataclasses import replace
 from itertools import pairwise
 
 import pytest
@@ -64,19 +63,25 @@ def test_a_layer_launches_few_operations_per_token(lora: bool, limit: int) -> No
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("sampling", "limit"), [(Sampling(1), 1), (Sampling(1, top_k=20, top_p=0.9), 4)])
-def test_decoding_synchronises_with_the_device_only_a_few_times_per_token(
-    monkeypatch: pytest.MonkeyPatch, sampling: Sampling, limit: int
+@pytest.mark.parametrize("options", [{}, {"top_k": 1}, {"top_k": 20}, {"top_p": 0.9}])
+def test_decoding_waits_for_the_device_only_when_it_reads_a_block_of_tokens(
+    monkeypatch: pytest.MonkeyPatch, options: dict
 ) -> None:
     monkeypatch.setattr(torch, "autocast", lambda *_, **__: nullcontext())  # Autocast needs a real device.
     monkeypatch.setattr("fairlead.devices.get_float64_device", lambda device: device)  # As on a CUDA device.
+    monkeypatch.setattr("fairlead.rollout.engines.continuous.READ_EVERY", 2 * TOKENS)
+    monkeypatch.setattr("fairlead.devices.is_accelerator", lambda device: device.type != "cpu")
     counts = dict[int, int]()
     renderer = Renderer(build_tiny_tokenizer(), template="question-answer", max_length=200)
     for tokens in (TOKENS, 2 * TOKENS):
         policy = build_tiny_models(("policy",))
         with FakeDevice():
             move_to_fake_device(policy)
-            fixed_length = replace(sampling, max_new_tokens=tokens, min_new_tokens=tokens)
-            NativeSampler(policy, renderer).generate(PROMPTS, sampling=fixed_length, key=(0,), num_samples=ROWS // 2)
+            fixed_length = Sampling(tokens, min_new_tokens=tokens, **options)
+            actual = NativeSampler(policy, renderer).generate(PROMPTS, sampling=fixed_length, key=(0,))
         counts[tokens] = sync_counts.total()
-    assert counts[2 * TOKENS] - counts[TOKENS] <= limit * TOKENS
+    expected = NativeSampler(build_tiny_models(("policy",)), renderer).generate(
+        PROMPTS, sampling=fixed_length, key=(0,)
+    )
+    assert [(each.response_ids, each.kept) for each in actual] == [(each.response_ids, each.kept) for each in expected]
+    assert counts[2 * TOKENS] == counts[TOKENS]

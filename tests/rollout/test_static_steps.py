@@ -1,18 +1,23 @@
-"""Compiled layers, CUDA graphs and unsynchronised steps give the responses of the plain decoding loop."""
+"""CUDA graphs and unsynchronised steps give the responses of the plain decoding loop."""
 
 import contextlib
+from unittest.mock import Mock
 
 import pytest
 import torch
+from tests.census.models import build_tokenizer
 from tests.families import build_prepared_base
+from tests.models.test_packing_check import build_family
 from tests.rollout.test_continuous import assert_same, sample
 from tests.tiny import randomize_weights
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves, tree_map_only
 
+from fairlead import devices
 from fairlead.config import AdapterSection
+from fairlead.models.loading.load import prepare
 from fairlead.models.roles import Models
-from fairlead.rollout.engines import compilation, continuous, cuda_graphs, fused_layers, kv_cache, layer_step
+from fairlead.rollout.engines import continuous, cuda_graphs, kv_cache
 from fairlead.rollout.engines.slot_decoder import SlotDecoder
 from fairlead.types import Sampling
 
@@ -61,10 +66,12 @@ class RecordedGraph(TorchDispatchMode):
     """Like a CUDA graph, this repeats operations on the tensors of the capture, and runs none of the Python code."""
 
     replays = 0
+    captures = 0
 
     def __init__(self):
         super().__init__()
         self.operations = []
+        RecordedGraph.captures += 1
 
     def __torch_dispatch__(self, operator, types, args=(), kwargs=None):
         if operator in (torch.ops.aten._local_scalar_dense.default, torch.ops.aten.nonzero.default):
@@ -130,75 +137,81 @@ def test_a_step_that_cannot_be_replayed_runs_eagerly_with_one_notice(fault, reas
     assert len(notices) == 1 and "(cuda_graphs: " in notices[0] and reason in notices[0]
 
 
-# --- torch.compile ---
+@pytest.mark.slow
+@pytest.mark.parametrize("family", ["gemma4", "gpt_oss", "glm4", "qwen3_vl", "deepseek_v3"])
+def test_shared_keys_sinks_and_latent_attention_can_be_replayed(family, request, monkeypatch):
+    def build_models():
+        return Models(prepare(build_family(family), build_tokenizer(), None, devices.CPU), ("policy",))
+
+    expected = sample(build_models(), LONG)
+    request.getfixturevalue("gpu_layout")
+    monkeypatch.setattr(devices, "loops_over_groups", lambda _: True)
+    actual, notices = sample_with_notices(build_models(), sampling=LONG)
+    assert_same(actual, expected, 1e-4)
+    assert not notices and RecordedGraph.replays > 20
 
 
-def use_compiler(monkeypatch, compiled):
-    for module in (compilation, fused_layers):
-        monkeypatch.setattr(module, "get_compiled_layer", lambda: compiled)
+# --- graphs that last from round to round ---
 
 
-def build_for_long_run(family="llama"):
-    models = build(family)
-    models.planned_responses = 10**9
+@pytest.fixture
+def spare_memory(gpu_layout, monkeypatch):
+    monkeypatch.setattr(devices, "read_memory", lambda _: (2**30, 2**30))
+
+
+def sample_round(models):
+    """Return a round of seven responses of equal length, and the number of graphs that it captured."""
+    before = RecordedGraph.captures
+    return sample(models, Sampling(8, min_new_tokens=8), rows=7, num_samples=1), RecordedGraph.captures - before
+
+
+def build_after_one_round(family="llama", *, has_adapter=True):
+    adapter = AdapterSection(rank=3) if has_adapter else None
+    models = Models(build_prepared_base(family), ("policy",), adapter=adapter, autocast=torch.bfloat16)
+    sample_round(models)
+    randomize_weights(models, 0.1)
     return models
 
 
-@pytest.mark.sample("mistral")
-@pytest.mark.parametrize("family", ["qwen3", "mistral"])
-def test_one_graph_serves_every_layer_and_shape(family, monkeypatch):
-    graphs, calls = [], []
-
-    def backend(graph, _):
-        graphs.append(graph)
-        return lambda *inputs: calls.append(None) or graph(*inputs)
-
-    torch.compiler.reset()
-    use_compiler(
-        monkeypatch, torch.compile(layer_step.compute_cached_layer, fullgraph=True, dynamic=False, backend=backend)
-    )
-    expected = sample(build(family), LONG)
-    assert not graphs  # A short run is not compiled.
-    actual, notices = sample_with_notices(build_for_long_run(family), sampling=LONG)
-    assert_same(actual, expected, 1e-4)
-    assert not notices and len(graphs) == 1 and len(calls) > 4
+def count_captures_of_correct_round(models):
+    actual, num_captures = sample_round(models)
+    assert models.fast_paths.allows("cuda_graphs")
+    models.fast_paths.disable("cuda_graphs", "for comparison", quiet=True)
+    assert_same(actual, sample_round(models)[0], 0)
+    return num_captures
 
 
-@pytest.mark.parametrize("good_calls", [0, 4], ids=["no compiler", "a later step"])
-def test_a_compiler_failure_gives_the_same_responses_with_one_notice(good_calls, monkeypatch):
-    calls = []
-
-    def compiled(*inputs):
-        calls.append(None)
-        if len(calls) > good_calls:
-            raise RuntimeError("no working C++ compiler")
-        return layer_step.compute_cached_layer(*inputs)
-
-    use_compiler(monkeypatch, compiled)
-    actual, notices = sample_with_notices(build_for_long_run(), sampling=LONG)
-    assert_same(actual, sample(build(), LONG), 1e-4)
-    assert len(notices) == 1 and "(compiled_decoding: " in notices[0] and len(calls) == good_calls + 1
+@pytest.mark.sample("True-llama", "False-gemma2")
+@pytest.mark.parametrize("family", ["llama", "gemma2", "gpt2"])
+@pytest.mark.parametrize("has_adapter", [True, False])
+def test_later_rounds_replay_the_first_graphs_with_the_updated_weights(family, has_adapter, spare_memory):
+    assert count_captures_of_correct_round(build_after_one_round(family, has_adapter=has_adapter)) == 0
 
 
-def test_compiled_code_that_loses_the_new_keys_is_not_used(monkeypatch):
-    def compiled(parts, states, cos, sin, cache, *rest):
-        return layer_step.compute_cached_layer(parts, states, cos, sin, cache.clone(), *rest)
-
-    use_compiler(monkeypatch, compiled)
-    _, notices = sample_with_notices(build_for_long_run())
-    assert len(notices) == 1 and "(compiled_decoding: its results differ" in notices[0]
+def test_a_graph_is_captured_again_for_another_adapter(spare_memory):
+    models = build_after_one_round()
+    with models.use_base():
+        assert count_captures_of_correct_round(models) == 1
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:`torch.jit.script_method` is deprecated")  # Inductor's own imports raise it.
-@pytest.mark.parametrize("family", ["llama", "qwen3"])
-def test_generated_code_gives_the_same_responses_and_repeats_its_bits(family):
-    results = []
-    for first_rows in (2, 9):  # A resumed run begins with other shapes.
-        torch.compiler.reset()
-        models = build_for_long_run(family)
-        sample(models, rows=first_rows)
-        results.append(sample(models, LONG))
-        assert models.fast_paths.as_dict()["compiled_decoding"]["used"]
-    assert_same(*results, 0)
-    assert_same(results[0], sample(build(family), LONG), 1e-4)
+def test_a_graph_is_never_replayed_after_a_weight_has_moved(spare_memory, monkeypatch):
+    models = build_after_one_round()
+    weight = models.causal.get_input_embeddings().weight
+    weight.data = weight.data.clone()
+    assert count_captures_of_correct_round(models) == 1
+
+
+@pytest.mark.slow
+def test_nothing_is_kept_on_a_full_device(gpu_layout, monkeypatch):
+    monkeypatch.setattr(devices, "read_memory", lambda _: (2**20, 2**30))
+    assert count_captures_of_correct_round(build_after_one_round()) == 1
+
+
+def test_running_out_of_memory_releases_the_cache_before_any_batch_is_halved(spare_memory):
+    models = build_after_one_round()
+    compute = Mock(side_effect=[torch.OutOfMemoryError(), "done"])
+    assert list(models.batch_limits.map("scoring", compute, [1, 2])) == ["done"]
+    assert not models.batch_limits.sizes
+    sample_round(models)
+    assert not devices.release_optional_memory()

@@ -104,6 +104,7 @@ MOVED: dict[str, str] = {
     "models.identity": "models.loading.weights_hash",
     "models.inference": "models.loading.inference",
     "models.kernels": "models.fast.kernels",
+    "rollout.engines.compilation": "_compat.compiled_decoding",
     "models.last_layer": "_compat.retired",
     "models.fast.last_layer": "_compat.retired",
     "models.load": "models.loading.load",
@@ -249,6 +250,8 @@ RELOCATED: dict[str, dict[str, str]] = {
     "report.views": {"report.overoptimisation_view": "check_overoptimisation"},
     "rollout.collect": {"rollout.buffer": "select_support"},
     "rollout.engines.generic": {"_compat.retired": "CHECKED_LAYERS"},
+    "rollout.engines.layer_step": {"_compat.compiled_decoding": "compute_cached_layer get_compiled_layer make_opaque"},
+    "rollout.engines.slot_decoder": {"_compat.compiled_decoding": "MIN_COMPILED"},
     "rollout.engines.vllm": {"rollout.settings": "GPU_SHARE"},
     "training.loop": {"training.gradient": "DUMMY_BATCH evaluate select_passes total_counts"},
     "run.build": {

@@ -117,7 +117,6 @@ class DistillationSource:
         stage.steps_per_epoch = steps = math.ceil(len(self._prompts) / self._batch_size)
         self.num_steps: int = train.steps or math.ceil(train.passes(steps) * steps)
         stage.num_responses = self.num_steps * self._batch_size * stage.settings.num_samples
-        stage.models.planned_responses = stage.num_responses // stage.ranks.size
         self._step = 0
         self._rollouts = list[Rollout]()
 

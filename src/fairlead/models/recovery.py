@@ -7,7 +7,7 @@ from typing import Any, TypeVar
 from weakref import WeakMethod
 
 from fairlead import messages
-from fairlead.devices import is_out_of_memory, release_memory
+from fairlead.devices import is_out_of_memory, release_memory, release_optional_memory
 from fairlead.errors import MemoryLimitError, describe_error
 
 Item = TypeVar("Item")
@@ -44,8 +44,9 @@ class BatchLimits:
                 result = compute(batch)
             except Exception as error:
                 if is_out_of_memory(error):
-                    self._halve(activity, len(batch), describe_error(error))
-                    has_halved = True
+                    if not release_optional_memory():
+                        self._halve(activity, len(batch), describe_error(error))
+                        has_halved = True
                 elif not (self._fall_back and (fall_back := self._fall_back()) and fall_back(error)):
                     raise
             else:

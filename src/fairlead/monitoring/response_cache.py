@@ -25,7 +25,6 @@ from fairlead.data.rendering.render import Tree
 from fairlead.errors import DataError
 from fairlead.models.roles import Models
 from fairlead.ops import onednn
-from fairlead.rollout.engines.compilation import is_long_run
 from fairlead.rollout.engines.logits import SampledTokens, build_rollout
 from fairlead.rollout.engines.native import Job, NativeSampler
 from fairlead.rollout.measure import measure_tokens
@@ -49,7 +48,6 @@ def sample_with_cache(models: Models, sampler: NativeSampler, jobs: Sequence[Job
         "ends": renderer.ends,
         "rows": (sampler.rows, models.batch_limits.sizes.get("sampling")),
         "model": _describe_model(models, prompt_ids[0][0]),
-        "is_compiled": is_long_run(models, max(job.sampling.max_new_tokens for job in jobs)),
         "numerics": _describe_numerics(models),
     }
     path = folder / (hashlib.sha256(json.dumps(identity, default=str).encode()).hexdigest() + SUFFIX)

@@ -11,7 +11,7 @@ import time
 from bisect import bisect_right
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, replace
-from itertools import accumulate
+from itertools import accumulate, chain
 from statistics import fmean, median_high
 from typing import Any, cast
 
@@ -238,7 +238,8 @@ class SteeredSource:
         stage = self._stage
         # A fork that begins to steer has no starting weights at hand, so it measures from its present ones.
         baseline = Baseline(stage) if stage.step() else open_baseline(stage)
-        local = [[list(each.prompt_ids), list(each.response_ids), *each.inserts] for each in self._sample(baseline)]
+        rollouts = self._sample(baseline)
+        local = [[list(each.prompt_ids), list(each.response_ids), *each.inserts] for each in rollouts]
         texts: list[list[Any]] = [text for part in stage.ranks.gather(local) for text in part]
         if self._rounds is None:
             length = self._measure_data_length()
@@ -249,7 +250,12 @@ class SteeredSource:
         if size < len(texts) and self._rounds is not None:
             num_responses = len(texts) * totals[size - 1] / totals[-1]
             texts = texts[:size]
-        logprobs = self._compute_logprobs(texts)
+        if stage.models.full_precision and stage.toolbox is None:  # The sampler has computed them already.
+            gathered = stage.ranks.gather([each.behaviour_logprobs for each in rollouts])
+            rows = zip(chain.from_iterable(gathered), texts, strict=False)
+            logprobs = [logprob for row, (_, response) in rows for logprob in row[: len(response)]]
+        else:
+            logprobs = self._compute_logprobs(texts)
         noise = measure_noise(stage, lambda: self._compute_logprobs(texts), logprobs)
         return Probe(texts, logprobs, logprobs, num_responses, noise)
 

@@ -217,7 +217,6 @@ def _sample(
             f"model's {limit} positions",
             hint="lower max_new_tokens" + (f", or set data.max_prompt_length={room}" if room > 0 else ""),
         )
-    models.planned_responses = num_samples * len(prompts)
     sampler = open_sampler(
         options.engine,
         models,
@@ -226,7 +225,7 @@ def _sample(
         vllm_memory_share=options.vllm_memory_share,
     )
     chunk_size = choose_chunk_size(options, num_samples)
-    progress = _Progress(models.planned_responses, say)
+    progress = _Progress(num_samples * len(prompts), say)
     if isinstance(sampler, NativeSampler):
         sampler.on_finished = progress.add
     rollouts = RolloutStore(out.parent / f".{out.name}.{_hash_inputs(recipe, prompts, chunk_size)}").sample(

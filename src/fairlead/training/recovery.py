@@ -1,6 +1,7 @@
 """Repeats passes with gradients that ran out of memory, with the remedies that do not change the gradient.
 
-They are tried in the order of what they cost: smaller micro-batches, gradient checkpointing, and offloading.
+They are tried in the order of what they cost: releasing what the sampler has kept, smaller micro-batches, gradient
+checkpointing, and offloading.
 """
 
 from __future__ import annotations
@@ -45,7 +46,6 @@ class Recovery:
                 if not devices.is_out_of_memory(error):
                     raise
                 message = str(error).partition("\n")[0]
-            has_failed = True
             largest = max((batch.num_tokens for batch in micro_batches), default=0)
             if self.ranks.is_sharded:  # The other ranks wait inside a forward pass, and cannot be told to repeat it.
                 raise TrainingError(
@@ -54,7 +54,11 @@ class Recovery:
                     "model.gradient_checkpointing=true; with train.shard=full, a step cannot be repeated",
                 )
             self.models.zero_grad()
+            has_released = any(self.ranks.gather(devices.release_optional_memory()))
             devices.release_memory()
+            if has_released:
+                continue
+            has_failed = True
             if (smaller := self._split(micro_batches, remake, step)) is not None:
                 micro_batches = smaller
             elif self._keep_fewer_activations():

@@ -27,7 +27,6 @@ FALLBACKS = {
     "native_sampler": "sampling uses the model's own forward method",
     "continuous_batching": "responses are sampled in fixed batches",
     "kept_cache": "each turn of an episode reads the earlier turns again",
-    "compiled_decoding": "sampling is not compiled",
     "cuda_graphs": "sampling launches its kernels one by one",
     "batched_cache": "responses are sampled one at a time",
     "cache": "sampling reads the whole text again for each token, which is slow",

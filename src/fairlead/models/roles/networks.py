@@ -103,8 +103,6 @@ class RoleNetworks(nn.Module):
         self.offloads_activations = offload_activations
         self.gathered_weights: Callable[[], contextlib.AbstractContextManager[Any]] = contextlib.nullcontext
         """Gathers weights that are sharded across ranks. Everything except a forward pass with gradients needs it."""
-        self.planned_responses = 0
-        """The number of responses that the run will sample, which decides whether compiling the sampler pays off."""
         self.embedding_noise = 0.0
         """NEFTune's alpha, which scales the noise that is added to the embeddings during training."""
         self.shared_reward = reward

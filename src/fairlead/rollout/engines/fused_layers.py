@@ -16,10 +16,10 @@ import torch
 from torch import Tensor, nn
 
 from fairlead.models.fast.attention import NAME, get_cache_argument
-from fairlead.models.fast.kernels import get_forward_code, is_gated_mlp, supports_rotary_kernel, unwrap_forward
+from fairlead.models.fast.kernels import get_forward_code, is_gated_mlp, supports_rotary_kernel
 from fairlead.ops.attention import decode
 from fairlead.rollout.engines.frozen_weights import FrozenWeights
-from fairlead.rollout.engines.layer_step import LayerParts, compute_layer, get_compiled_layer, make_opaque
+from fairlead.rollout.engines.layer_step import LayerParts, compute_layer
 from fairlead.rollout.engines.packed_linear import (
     Cast,
     Matmul,
@@ -112,7 +112,7 @@ class FusedDecoderLayer:
         self._cache = get_cache_argument(type(layer))
         self._dtype = dtype
         self._frozen = frozen
-        self._parts: tuple[LayerParts, LayerParts] | None = None
+        self._parts: LayerParts | None = None
 
     def __call__(self, hidden_states: Tensor, **kwargs: Any) -> Tensor:
         step = kwargs.get("cache_attention")
@@ -123,9 +123,7 @@ class FusedDecoderLayer:
         if cos.shape[-1] != self._attention.head_dim:  # The model rotates only a part of each head.
             return self._original_forward(hidden_states, **kwargs)
         index = self._attention.layer_idx
-        parts, traceable_parts = self.get_parts(len(states))
-        if step is not None and (inputs := step.get_compiled_inputs(index, self._window)):
-            return get_compiled_layer()(traceable_parts, states.detach(), cos, sin, *inputs)[:, None]
+        parts = self.get_parts(len(states))
 
         def attend(query: Tensor, key: Tensor, value: Tensor) -> Tensor:
             if step is not None:
@@ -135,33 +133,26 @@ class FusedDecoderLayer:
 
         return compute_layer(parts, states, cos, sin, attend)[:, None]
 
-    def get_parts(self, rows: int) -> tuple[LayerParts, LayerParts]:
-        """Return the parts for eager execution and for the compiler. They are built for the first number of rows."""
+    def get_parts(self, rows: int) -> LayerParts:
+        """Return the layer's parts. They are built for the first number of rows."""
         if self._parts is None:
-            attention = self._attention
-            mlp = self._layer.mlp
-            matmuls = self._build_matmuls(rows)
-            query_width = attention.q_proj.out_features
-            key_width = attention.k_proj.out_features
-            widths = (query_width + 2 * key_width, mlp.up_proj.in_features, 2 * mlp.up_proj.out_features)
-            opaque = list(map(make_opaque, matmuls, (*widths, widths[1])))
-            self._parts = self._collect_parts(matmuls, lambda module: module), self._collect_parts(opaque, _unpatch)
+            self._parts = self._collect_parts(self._build_matmuls(rows))
         return self._parts
 
-    def _collect_parts(self, matmuls: list[Matmul], wrap: Callable[[Any], Any]) -> LayerParts:
+    def _collect_parts(self, matmuls: list[Matmul]) -> LayerParts:
         layer = self._layer
         attention = self._attention
         (qkv, out, gate_up, down) = matmuls
         has_head_norms = hasattr(attention, "q_norm")
         return LayerParts(
-            attention_norm=wrap(layer.input_layernorm),
+            attention_norm=layer.input_layernorm,
             qkv=qkv,
-            query_norm=wrap(attention.q_norm) if has_head_norms else None,
-            key_norm=wrap(attention.k_norm) if has_head_norms else None,
+            query_norm=attention.q_norm if has_head_norms else None,
+            key_norm=attention.k_norm if has_head_norms else None,
             out=out,
-            mlp_norm=wrap(layer.post_attention_layernorm),
+            mlp_norm=layer.post_attention_layernorm,
             gate_up=gate_up,
-            activation=wrap(layer.mlp.act_fn),
+            activation=layer.mlp.act_fn,
             down=down,
             num_heads=attention.q_proj.out_features // attention.head_dim,
             num_key_heads=attention.k_proj.out_features // attention.head_dim,
@@ -186,11 +177,6 @@ class FusedDecoderLayer:
         if self._dtype is None:
             return _concatenate_weights(linears, rows)
         return _concatenate_outputs(linears, self._dtype, self._cast)
-
-
-def _unpatch(module: nn.Module) -> Callable[[Tensor], Tensor]:
-    """Return the forward method of a module's class. The compiler fuses it better than Fairlead's kernels."""
-    return functools.partial(unwrap_forward(type(module)), module)
 
 
 def _concatenate_outputs(linears: list[nn.Module], dtype: torch.dtype, cast: Cast) -> Matmul:

@@ -23,7 +23,6 @@ from fairlead.data.rendering.render import Renderer
 from fairlead.models.lm_head import use_sampling_head
 from fairlead.models.roles import Models
 from fairlead.ops.sampling import stream_key
-from fairlead.rollout.engines.compilation import use_compiled_layers
 from fairlead.rollout.engines.continuous import ContinuousBatch, Turns
 from fairlead.rollout.engines.cuda_graphs import can_capture
 from fairlead.rollout.engines.decoder import Reader
@@ -126,11 +125,10 @@ class NativeSampler:
         def sample_continuously(slots: Sequence[int]) -> None:
             remaining = [request for request in by_length if request.item not in rollouts]
             capacity = max(len(request.prompt) + limit_of[request.item] for request in remaining)
-            with use_compiled_layers(self._models, network, longest.max_new_tokens) as is_compiled:
-                decoder = self._open_decoder(network, len(slots), capacity, is_compiled=is_compiled)
-                batch = ContinuousBatch(decoder, self.renderer, longest, 0, self._get_value_head())
-                for responses in batch.run(remaining, advance):
-                    finish(responses)
+            decoder = self._open_decoder(network, len(slots), capacity)
+            batch = ContinuousBatch(decoder, self.renderer, longest, 0, self._get_value_head())
+            for responses in batch.run(remaining, advance):
+                finish(responses)
 
         def sample_batch(batch: Sequence[Request]) -> dict[int, SampledTokens]:
             return self._sample_batch(network, batch, 0, longest, advance)
@@ -164,12 +162,11 @@ class NativeSampler:
 
         def sample_continuously(slots: Sequence[int]) -> None:
             if requests := list_requests():
-                with use_compiled_layers(self._models, network, sampling.max_new_tokens) as is_compiled:
-                    decoder = self._open_decoder(network, len(slots), turns.capacity, is_compiled=is_compiled)
-                    keeps_cache = allows_kept_cache(self._models, network)
-                    batch = ContinuousBatch(decoder, self.renderer, sampling, stream, None, turns, keeps_cache)
-                    for _ in batch.run(requests, report):
-                        pass  # The batch submits each response to `turns` itself.
+                decoder = self._open_decoder(network, len(slots), turns.capacity)
+                keeps_cache = allows_kept_cache(self._models, network)
+                batch = ContinuousBatch(decoder, self.renderer, sampling, stream, None, turns, keeps_cache)
+                for _ in batch.run(requests, report):
+                    pass  # The batch submits each response to `turns` itself.
 
         def sample_batch(batch: Sequence[Request]) -> dict[int, SampledTokens]:
             return self._sample_batch(network, batch, stream, sampling, report)
@@ -196,12 +193,10 @@ class NativeSampler:
         is_shared = self._role == "policy" and "value" in models.roles and models.value_shares_trunk
         return models.heads["value"] if is_shared and models.full_precision else None
 
-    def _open_decoder(self, network: Any, num_slots: int, capacity: int, *, is_compiled: bool = False) -> SlotDecoder:
+    def _open_decoder(self, network: Any, num_slots: int, capacity: int) -> SlotDecoder:
         uses_graphs = allows_cuda_graphs(self._models, network)
         memory = _STATIC_MEMORY.get(self._models) if uses_graphs else None
-        return SlotDecoder(
-            self._models, network, num_slots, capacity, is_compiled=is_compiled, uses_graphs=uses_graphs, memory=memory
-        )
+        return SlotDecoder(self._models, network, num_slots, capacity, uses_graphs=uses_graphs, memory=memory)
 
     def _sample_batch(
         self, network: Any, batch: Sequence[Request], key: int, sampling: Sampling, advance: Advance

@@ -18,7 +18,6 @@ from torch.nn import functional as F
 from fairlead.data.pack import token_batch
 from fairlead.data.prefixes import compute_prompt_positions
 from fairlead.data.rendering.render import Tree
-from fairlead.errors import describe_error
 from fairlead.models.fast.attention import build_attention_arguments
 from fairlead.models.lm_head import LogitTransform, last_logits
 from fairlead.models.roles import Models
@@ -40,8 +39,6 @@ from fairlead.types import Sampling
 
 LOOKAHEAD = 4
 """Waiting prompts are computed ahead in groups, one for every this many slots, since each pass reads all weights."""
-MIN_COMPILED = 0.7
-"""Compiled layers read the same number of keys for every row. They are not used if bands read less than this share."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,7 +74,8 @@ class SlotDecoder:
     """Decodes up to ``num_slots`` rows, each of up to ``capacity`` tokens including its prompt.
 
     It needs Fairlead's attention (``models.forest``). Logits and tokens are in the order of `items`. With a
-    ``memory``, it uses that object's cache and graphs instead of its own.
+    ``memory``, it uses that object's cache and graphs instead of its own. ``is_compiled`` is ignored, and accepted for
+    older programs.
     """
 
     def __init__(
@@ -91,7 +89,6 @@ class SlotDecoder:
         uses_graphs: bool = False,
         memory: StaticMemory | None = None,
     ) -> None:
-        self._is_compiled = is_compiled
         self._memory = memory
         self._models = models
         self._network = network
@@ -99,9 +96,8 @@ class SlotDecoder:
         self._form = LogitTransform.of(network.config)
         self._multiple = STEPS.get(self.device.type, 1)
         self._num_layers = network.config.get_text_config().num_hidden_layers
-        spare = int(is_compiled)  # The compiled code assumes that a step reads only a part of the cache.
         self._num_slots = num_slots
-        size = (self._num_layers, num_slots + spare, round_up(capacity, self._multiple) + spare)
+        size = (self._num_layers, num_slots, round_up(capacity, self._multiple))
         if memory is None:
             self._cache = SlotCache(*size)
             self._graphs = StepGraphs(models.fast_paths) if uses_graphs else None
@@ -158,16 +154,7 @@ class SlotDecoder:
         """Compute only the current rows, and read as few keys as possible. This suits a CPU."""
         lengths = [row.length for row in self._rows]
         bands = plan_bands(lengths, self._cache.token_bytes)
-        longest = max(lengths)
-        self._cache.clear_up_to(longest)
-        banded_keys = sum(band.longest * len(lengths[band.rows]) for band in bands)
-        if self._is_compiled and len(lengths) > 1 and banded_keys >= MIN_COMPILED * longest * len(lengths):
-            try:
-                whole = Band(slice(0, len(lengths)), min(lengths), longest)
-                return self._decode(tokens, self._positions, [whole], is_compiled=True)
-            except Exception as error:  # A step can be repeated, because it writes the same keys to the same places.
-                self._is_compiled = False
-                self._models.fast_paths.disable("compiled_decoding", describe_error(error))
+        self._cache.clear_up_to(max(lengths))
         return self._decode(tokens, self._positions, bands)
 
     def _decode_padded(self, tokens: Tensor) -> Tensor:
@@ -180,8 +167,8 @@ class SlotDecoder:
         hidden = decode(*inputs) if self._graphs is None else self._graphs.run((num_rows, num_keys), decode, *inputs)
         return hidden[: len(tokens)]
 
-    def _decode(self, tokens: Tensor, positions: Tensor, bands: Sequence[Band], *, is_compiled: bool = False) -> Tensor:
-        attention = DecodingStep(self._cache, positions, bands, is_compiled=is_compiled)
+    def _decode(self, tokens: Tensor, positions: Tensor, bands: Sequence[Band]) -> Tensor:
+        attention = DecodingStep(self._cache, positions, bands)
         return self._run_decoder(tokens[:, None], positions[:, None], self._unused_mask, attention)[:, -1]
 
     def _replace_rows(self, tokens: Tensor, finished: Collection[int], waiting: deque[Request]) -> Tensor:

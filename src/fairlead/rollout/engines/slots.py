@@ -130,9 +130,6 @@ class Extension:
     spans: Sequence[tuple[int, int, int]]
     """Each slot, with its number of tokens before and afterwards."""
 
-    def get_compiled_inputs(self, layer: int, window: int | None) -> None:
-        return None
-
     def __call__(
         self,
         layer: int,
@@ -171,7 +168,7 @@ class DecodingStep:
 
     Args:
         positions: [R] the position of each new token, on the device. The cache must be cleared up to the bands.
-        is_compiled: whether fused layers should use their compiled code. This needs a single band.
+        is_compiled: ignored, and accepted for older programs.
     """
 
     def __init__(
@@ -180,18 +177,12 @@ class DecodingStep:
         self._cache = cache
         self._positions = positions
         self._bands = bands
-        self._is_compiled = is_compiled
         self._places: dict[int, Tensor] = {}
         self._ages = positions[:, None] - torch.arange(max(band.longest for band in bands), device=positions.device)
-        self._masks: dict[tuple[int | None, bool], Tensor] = {}
         self._plans: dict[tuple[int | None, bool], list[tuple[slice, slice, Tensor]]] = {}
 
-    def get_compiled_inputs(self, layer: int, window: int | None) -> tuple[Tensor, Tensor, Tensor] | None:
-        """Return the last three arguments of `compute_cached_layer`, or None if this layer should run eagerly."""
-        if not self._is_compiled or (window is not None and self._bands[0].shortest > window):
-            return None
-        states = self._cache.get_layer(layer)
-        return states.detach(), self._get_places(states.shape[2]).detach(), self._get_mask(window, is_additive=True)
+    def get_compiled_inputs(self, layer: int, window: int | None) -> None:
+        """Tell older programs that no layer runs compiled."""
 
     def __call__(
         self,
@@ -237,7 +228,7 @@ class DecodingStep:
     def _plan(self, window: int | None, *, is_additive: bool) -> list[tuple[slice, slice, Tensor]]:
         """Return the rows, the key positions and the mask of each attention call. All layers of a kind share them."""
         if (window, is_additive) not in self._plans:
-            mask = self._get_mask(window, is_additive=is_additive)
+            mask = self._build_mask(window, is_additive=is_additive)
             plan = list[tuple[slice, slice, Tensor]]()
             for band in self._bands:
                 span = slice(0 if window is None else max(0, band.shortest - window), band.longest)
@@ -245,13 +236,13 @@ class DecodingStep:
             self._plans[window, is_additive] = plan
         return self._plans[window, is_additive]
 
-    def _get_mask(self, window: int | None, *, is_additive: bool) -> Tensor:
-        if (window, is_additive) not in self._masks:
-            mask = (self._ages >= 0) if window is None else (self._ages >= 0) & (self._ages < window)
-            if is_additive:  # Otherwise SDPA converts the mask in every layer.
-                mask = next(iter(self._cache.layers.values())).new_zeros(mask.shape).masked_fill_(~mask, -torch.inf)
-            self._masks[window, is_additive] = mask
-        return self._masks[window, is_additive]
+    def _build_mask(self, window: int | None, *, is_additive: bool) -> Tensor:
+        mask = (self._ages >= 0) if window is None else (self._ages >= 0) & (self._ages < window)
+        if not is_additive:
+            return mask
+        # SDPA would otherwise convert the mask in every layer.
+        states = next(iter(self._cache.layers.values()))
+        return states.new_zeros(mask.shape).masked_fill_(~mask, -torch.inf)
 
 
 def plan_bands(lengths: Sequence[int], token_bytes: int) -> list[Band]:

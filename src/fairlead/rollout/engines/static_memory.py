@@ -78,6 +78,7 @@ class StaticMemory:
         self._cache: SlotCache | None = None
         self._addresses: list[int] = []
         self._kept_bytes = 0
+        self._may_keep = True
         self._is_active = False
         devices.RELEASABLE.add(self)
 
@@ -86,7 +87,7 @@ class StaticMemory:
         """Bring the memory up to date with the network's weights, and decide afterwards whether it is kept."""
         addresses = [tensor.data_ptr() for tensor in chain(network.parameters(), network.buffers())]
         if addresses != self._addresses:
-            self.release()
+            self._release()
             self._addresses = addresses
         self.weights.refresh()
         self.graphs.expect_changes()
@@ -95,13 +96,13 @@ class StaticMemory:
         is_kept = False
         try:
             yield
-            is_kept = self._paths.allows("cuda_graphs") and self._has_room(self._count_bytes())
+            is_kept = self._may_keep and self._paths.allows("cuda_graphs") and self._has_room(self._count_bytes())
         finally:
             self._is_active = False
             if is_kept:
                 self._kept_bytes = self._count_bytes()
             else:
-                self.release()
+                self._release()
 
     def open_cache(self, num_layers: int, num_slots: int, capacity: int) -> SlotCache:
         """Return an empty cache of at least this size. If it has to grow, the graphs are captured again."""
@@ -120,7 +121,13 @@ class StaticMemory:
         self._cache = SlotCache(num_layers, num_slots, capacity)
         return self._cache
 
-    def release(self) -> None:
+    def give_up(self) -> bool:
+        was_holding = self._kept_bytes > 0
+        self._may_keep = False
+        self._release()
+        return was_holding
+
+    def _release(self) -> None:
         self.graphs = StepGraphs(self._paths)
         self._cache = None
         self._kept_bytes = 0
@@ -132,7 +139,7 @@ class StaticMemory:
         return cache_bytes + sum(copy.nbytes for copy in self.weights.copies.values())
 
     def _has_room(self, num_bytes: float) -> bool:
-        """The peak covers a training step, because a run tries its largest one before it samples a round."""
+        """The peak covers a training step, because a new run tries its largest one first."""
         if num_bytes <= self._kept_bytes:
             return True
         _, total = devices.read_memory(self._device)

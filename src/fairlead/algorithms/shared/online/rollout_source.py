@@ -112,7 +112,6 @@ class RolloutSource:
         self.num_steps: int = train.steps if train.steps is not None else self._rounds * steps
         self.responses_per_round = self._round_size * collector.num_samples
         stage.num_responses = math.ceil(self.num_steps / steps) * self.responses_per_round
-        stage.models.planned_responses = stage.num_responses // stage.ranks.size
         self.ended = ""
         self.distinct_scores = set[float]()
         """The distinct scores in the current round."""
