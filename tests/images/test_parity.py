@@ -71,7 +71,7 @@ def test_results_equal_those_of_transformers(get_model, family, disabled):
     assert restored == [each["input_ids"][0].tolist() for each in inputs]
     if not disabled:
         assert models.fast_paths.allows("image_features")
-        assert models.forest == (family in ("idefics3", "smolvlm", "llava"))
+        assert models.forest == (family not in ("qwen3_5", "gemma3", "gemma4"))
 
     expected = torch.cat([compute_plain_logprobs(plain, each, response) for each in inputs for response in RESPONSES])
     actual = compute_logprobs(models, ids)
@@ -84,6 +84,7 @@ def test_results_equal_those_of_transformers(get_model, family, disabled):
 
     sampler = NativeSampler(models, policy.renderer, rows=4)
     rollouts = sampler.generate(prompts, sampling=Sampling(4, top_k=1, shortest_limit=2), key=(0,))
+    assert models.fast_paths.allows("continuous_batching")
     for rollout, each in zip(rollouts, inputs, strict=True):
         ids = rollout.response_ids
         placeholder = plain.config.image_token_id  # A random model may sample it, and it is then read as padding.
@@ -120,3 +121,17 @@ def test_the_check_rejects_plain_embeddings_for_a_model_with_its_own_attention(g
     monkeypatch.setattr(image_inputs, "EMBEDDING_FAMILIES", {"gemma3"})
     policy, _, _ = load(get_model("gemma3"))
     assert "differ from plain transformers" in policy.models.fast_paths.as_dict()["image_embeddings"]["reason"]
+
+
+def test_bidirectional_attention_within_an_image_is_found_in_the_mask(get_model):
+    policy, _, _ = load(get_model("gemma4"))
+    assert policy.models.fast_paths.as_dict()["packing"]["reason"] == "the model has its own attention for images"
+
+
+def test_the_layout_for_gpus_continues_at_the_position_after_an_image(get_model, monkeypatch):
+    policy, prompts, _ = load(get_model("qwen3_vl"))
+    monkeypatch.setattr("fairlead.rollout.engines.slot_decoder.STEPS", {"cpu": 16})
+    sampler = NativeSampler(policy.models, policy.renderer, rows=3)
+    for rollout in sampler.generate(prompts, sampling=Sampling(5, shortest_limit=2), key=(0,)):
+        trained = compute_logprobs(policy.models, [rollout.prompt_ids], [rollout.response_ids])
+        assert rollout.behaviour_logprobs == pytest.approx(trained.tolist(), abs=5e-5)

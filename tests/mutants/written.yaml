@@ -787,8 +787,8 @@
 
 - name: each chunk of prompts has the same draws
   file: rollout/engines/native.py
-  old: first = first_item * num_samples
-  new: first = 0
+  old: job.first_item * job.num_samples - len(requests)
+  new: -len(requests)
 
 - name: a stop string across tokens is missed
   file: rollout/engines/stop_strings.py

@@ -2,9 +2,11 @@
 
 There are three ways, from the fastest to the most general:
 
-- `image_embeddings`: the features replace embeddings of the text model, so packing and the native sampler still apply.
-- `image_features`: the whole model reads padded rows, with the cached features, token types and its own positions.
+- `image_embeddings`: the features replace embeddings of the text model.
+- `image_features`: the whole model reads the cached features, with token types and its own positions.
 - Otherwise, it reads the pixels in every pass.
+
+The first way keeps packing and continuous batching, and so does the second if the model attends to images causally.
 """
 
 from __future__ import annotations
@@ -27,6 +29,8 @@ from fairlead.images.processor import open_processor
 from fairlead.models.architecture import list_other_modalities
 from fairlead.models.fast import attention
 from fairlead.models.fast.fast_paths import FastPaths, computes_in_half, find_failure, probe_mode, require_close
+from fairlead.models.fast.forest import Forest
+from fairlead.models.fast.packing_check import require_causal_masks
 
 CACHE_BYTES = 2 * 2**30
 PREFETCH_BYTES = 2**29
@@ -85,6 +89,7 @@ class ImageInputs:
         key = ImageKey.from_ids([token for token in ids if token < 0])
         example = open_processor(tokenizer, key.size).process([[key.digest]], "What is this?")
         self._token_types = [name for name in TOKEN_TYPES if name in example and example[name].any()]
+        self._has_grids = GRID in example
         image_bytes = max(example["pixel_values"].numel(), 3 * key.size**2) * model.dtype.itemsize
         self._prefetcher = Prefetcher(partial(_load_pixels, tokenizer, model.dtype), PREFETCH_BYTES // image_bytes)
         with probe_mode(model), attention.use_plain_attention(model), self._autocast():
@@ -110,12 +115,30 @@ class ImageInputs:
         if self._paths.check("image_embeddings", partial(compare, model.get_decoder())):
             return
         if self._paths.check("image_features", partial(compare, model.base_model)):
+            if self._paths.allows("packing") and (reason := find_failure(partial(self._check_packing, ids, expected))):
+                self._paths.disable("packing", reason)
             return
+        self._paths.disable("packing", "it needs image_features")
         if reason := find_failure(partial(compare, model.base_model)):
             raise ModelError(
                 f"images are not supported for {model.config.model_type}: {reason}",
                 hint="use one of the families in docs/guides/images.md",
             )
+
+    def _check_packing(self, ids: Tensor, expected: Tensor) -> None:
+        """Check the masks of the example, and then read it twice in one row."""
+        model = self._model
+        mask = torch.ones_like(ids)
+        require_causal_masks(model, {"attention_mask": mask, **self.build(model, ids, mask)})
+
+        length = ids.shape[1]
+        indices = torch.arange(2 * length, device=ids.device)[None]
+        positions = indices % length
+        forest = Forest((indices - 1).masked_fill(positions == 0, -1), indices - positions + length, positions, "sdpa")
+        inputs = self.build(model, ids.repeat(1, 2), forest=forest)
+        with attention.use_implementation(model, attention.NAME):
+            actual = model.base_model(**inputs, **attention.pass_forest(forest), use_cache=False)[0]
+        require_close(actual[:, length:], expected, is_half=self._is_half)
 
     def prefetch(self, prompts: Iterable[Sequence[int]]) -> None:
         """Decode the images of the prompts that will be read next, in the background."""
@@ -126,8 +149,12 @@ class ImageInputs:
         uses_features = self.are_embeddings or self._paths.allows("image_features")
         return [key for key in keys if uses_features and self._get_cache_key(key) not in _FEATURES]
 
-    def build(self, network: Any, ids: Tensor, mask: Tensor | None = None) -> dict[str, Any]:
-        """Return the inputs for ``ids`` [B, T]. Unless `are_embeddings`, they need the ``mask`` of padded rows."""
+    def build(
+        self, network: Any, ids: Tensor, mask: Tensor | None = None, forest: Forest | None = None
+    ) -> dict[str, Any]:
+        """Return the inputs for ``ids`` [B, T]. Rows that are padded on the left need a ``mask``, and packed ones a
+        ``forest``.
+        """
         is_image = ids < 0
         rows = [list(self._find_images(row)) for row in ids.tolist()]
         keys = [key for row in rows for key in row]
@@ -138,24 +165,57 @@ class ImageInputs:
                 features = torch.cat([part for key in keys for part in self._get_features(key)["output"].pooler_output])
                 embeddings = embeddings.masked_scatter(is_image[..., None], features.to(embeddings))
             return {"inputs_embeds": embeddings}
-        assert mask is not None
-        ids = self.mask_placeholders(ids).masked_fill(is_image, self._model.config.image_token_id)
-        inputs: dict[str, Any] = {"input_ids": ids, "position_ids": (mask.cumsum(1) - 1).clamp(min=0)}
+
+        mask = torch.ones_like(ids) if mask is None else mask
+        inputs: dict[str, Any] = {
+            "input_ids": self.mask_placeholders(ids).masked_fill(is_image, self._model.config.image_token_id),
+            "position_ids": (mask.cumsum(1) - 1).clamp(min=0) if forest is None else forest.position_ids,
+        }
         if not keys:
             return inputs
+
         inputs |= dict.fromkeys(self._token_types, is_image.long())
         inputs |= self._join_features(keys) if self._paths.allows("image_features") else self._read_pixels(rows)
-        if GRID in inputs:
+        if self._has_grids and forest is not None:
+            inputs["position_ids"] = self._compute_packed_positions(ids.cpu(), forest).to(ids.device)
+        elif self._has_grids:
             inputs["position_ids"], _ = self._model.base_model.get_rope_index(
-                ids, mm_token_type_ids=is_image.long(), image_grid_thw=inputs[GRID], attention_mask=mask
+                inputs["input_ids"], mm_token_type_ids=is_image.long(), image_grid_thw=inputs[GRID], attention_mask=mask
             )
         return inputs
+
+    def _compute_packed_positions(self, ids: Tensor, forest: Forest) -> Tensor:
+        """Return the positions [3, B, T] that each segment's tokens have in their own text."""
+        positions = ids.new_zeros(3, *ids.shape)
+        for segment in forest.segments:
+            text = torch.cat([ids[segment.row, start:end] for start, end in (*segment.path, segment.span)])
+            start, end = segment.span
+            positions[:, segment.row, start:end] = self._compute_grid_positions(text)[:, start - end :]
+        return positions
+
+    def _compute_grid_positions(self, text: Tensor) -> Tensor:
+        """Return the time, height and width [3, T] at which a model such as Qwen-VL places the tokens of one text."""
+        grids = [self._get_features(key)[GRID] for key in self._find_images(text.tolist())]
+        if not grids:
+            return torch.arange(len(text)).expand(3, -1)
+        is_image = text[None] < 0
+        ids = text[None].masked_fill(is_image, self._model.config.image_token_id)
+        positions, _ = self._model.base_model.get_rope_index(
+            ids, mm_token_type_ids=is_image.long(), image_grid_thw=torch.cat(grids)
+        )
+        return positions[:, 0]
+
+    def count_saved_positions(self, prompt: Sequence[int]) -> int:
+        """Return how many fewer positions than tokens a prompt takes, because its images are laid out as grids."""
+        if not self._has_grids:
+            return 0
+        return len(prompt) - 1 - int(self._compute_grid_positions(torch.tensor(prompt)).max())
 
     def mask_placeholders(self, ids: Tensor) -> Tensor:
         """Read a placeholder that the policy sampled as padding. The model would otherwise look for its image."""
         if self.are_embeddings:
             return ids
-        return ids.masked_fill(torch.isin(ids, self._placeholders), self._tokenizer.pad_token_id)
+        return ids.masked_fill((ids[..., None] == self._placeholders).any(-1), self._tokenizer.pad_token_id)
 
     def _find_images(self, row: Sequence[int]) -> Iterator[ImageKey]:
         ids = [token for token in row if token < 0]

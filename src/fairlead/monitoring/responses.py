@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import asdict, replace
 
+from fairlead import devices
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.episodes import add_episodes
 from fairlead.data.cache import find_data_cache
@@ -28,6 +29,8 @@ from fairlead.words import split_text
 
 BATCH_SIZE = 32
 """The prompts of a set are sampled and measured in batches of this size."""
+ACCELERATOR_ROWS = 4 * BATCH_SIZE
+"""A GPU decodes all four sets of a check in about the time of one. The memory plan may allow fewer rows."""
 BUILTIN_KEY = (0, "probe")
 """Built-in prompts are answered greedily, so their random numbers only break ties, and need not follow the seed."""
 
@@ -84,7 +87,8 @@ def get_probe_key(stage: RunContext) -> tuple[int, str]:
 
 
 def _open_sampler(stage: RunContext, models: Models | None) -> NativeSampler:
-    rows = stage.recipe.common.generation_batch_size or BATCH_SIZE
+    default_rows = ACCELERATOR_ROWS if devices.is_accelerator(stage.models.device) else BATCH_SIZE
+    rows = stage.recipe.common.generation_batch_size or default_rows
     return NativeSampler(models or stage.models, stage.renderer, rows=rows, progress=stage.progress)
 
 

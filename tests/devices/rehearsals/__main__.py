@@ -10,7 +10,7 @@ from tests.devices.rehearsals.machine import widen_matmuls
 from tests.devices.rehearsals.rehearse import NUM_STEPS, rehearse
 
 MIN_TRAINED_SHARE = 0.98
-MISSING_PATHS = {"Qwen2.5-VL-7B": {"packing", "image_embeddings"}, "GPT-Neo-2.7B": {"packing"}}
+MISSING_PATHS = {"Qwen2.5-VL-7B": {"image_embeddings"}, "GPT-Neo-2.7B": {"packing"}}
 """The fast paths that these families have on no machine."""
 
 

@@ -131,9 +131,14 @@ def has_flash() -> bool:
 
 def build_attention_arguments(batch: TokenBatch, way: str = "auto", paths: FastPaths | None = None) -> dict[str, Any]:
     """Return the keyword arguments that a model with packed attention needs in addition to tokens and positions."""
+    return pass_forest(Forest.of(batch, way, paths))
+
+
+def pass_forest(forest: Forest) -> dict[str, Any]:
+    """Return the keyword arguments with which a model hands ``forest`` on to packed attention."""
     # transformers passes a 4-D mask through unchanged. Packed attention ignores it and reads the forest instead.
-    placeholder = torch.zeros(1, 1, 1, 1, dtype=torch.bool, device=batch.input_ids.device)
-    return {"attention_mask": placeholder, "forest": Forest.of(batch, way, paths)}
+    placeholder = torch.zeros(1, 1, 1, 1, dtype=torch.bool, device=forest.position_ids.device)
+    return {"attention_mask": placeholder, "forest": forest}
 
 
 def forest_attention(

@@ -148,7 +148,7 @@ class _Probe:
             positions = as_tensor([POSITIONS])
             ends = as_tensor(ROWS)[:, -1]
             forest = Forest(as_tensor([PREVIOUS]), as_tensor([SUBTREE_END]), positions, "sdpa")
-            inputs = {"attention_mask": as_tensor([[[[False]]]]), "forest": forest}
+            inputs = attention.pass_forest(forest)
         else:
             ids = self._rows
             positions = as_tensor([[0, 1, 2, 3]] * len(ROWS))

@@ -30,7 +30,7 @@ FALLBACKS = {
     "cuda_graphs": "sampling launches its kernels one by one",
     "batched_cache": "responses are sampled one at a time",
     "cache": "sampling reads the whole text again for each token, which is slow",
-    "image_embeddings": "rows with images are padded, and sampled with the model's own forward method",
+    "image_embeddings": "the whole model reads the features of images",
     "image_features": "the vision tower runs again in every pass",
     "streaming_merge": "peft merges the whole model in memory",
     "memory_trace": "the memory forecast is a rough estimate",

@@ -15,6 +15,7 @@ from __future__ import annotations
 import inspect
 import sys
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -94,20 +95,41 @@ def check_packing(model: Any) -> None:
             _check_function(call, model.device)
 
 
+def require_causal_masks(model: Any, inputs: dict[str, Any]) -> None:
+    """Raise MismatchError unless a multimodal model reads these inputs causally. Gemma 3 lets an image see itself."""
+
+    def check_call(
+        _: nn.Module, query: Tensor, _key: Tensor, value: Tensor, attention_mask: Any, **options: Any
+    ) -> Any:
+        positions = torch.arange(query.shape[2])
+        expected = _build_causal_mask(positions, positions, options.get("sliding_window"))
+        if not torch.equal(_read_rule(attention_mask).evaluate(positions, positions), expected):
+            raise MismatchError("the model has its own attention for images")
+        return _attend_to_self(query, value)
+
+    with _replace_attention(model, check_call):
+        model.base_model(**inputs, use_cache=False)
+
+
+def _replace_attention(model: Any, function: Callable[..., Any]) -> AbstractContextManager[None]:
+    """Make the text model call ``function``, with placeholders for its masks."""
+    from transformers import AttentionInterface, AttentionMaskInterface
+
+    AttentionInterface.register(NAME, function)
+    AttentionMaskInterface.register(NAME, _create_placeholder)
+    return attention.use_implementation(model, NAME)
+
+
 # --- 1. Tokens interact only in attention ---
 
 
 def _record_calls(model: Any) -> list[_Call]:
-    from transformers import AttentionInterface, AttentionMaskInterface
-
-    AttentionInterface.register(NAME, _attend_to_self)
-    AttentionMaskInterface.register(NAME, _create_placeholder)
     positions = torch.tensor([POSITIONS], device=model.device)
     ids = make_probe_ids(model, len(POSITIONS))[positions]
     recording = _Recording()
 
     with (
-        attention.use_implementation(model, NAME),
+        _replace_attention(model, _record_call),
         model.get_input_embeddings().register_forward_hook(_poison_neighbours),
         _RowIndexTracker(),
     ):
@@ -145,7 +167,15 @@ def _create_placeholder(*, mask_function: Callable[..., Tensor], device: torch.d
     return placeholder
 
 
-def _attend_to_self(
+def _read_rule(attention_mask: Any) -> _MaskRule:
+    # A slice of the placeholder, which some models take, is a view of it.
+    rule = getattr(attention_mask, "rule", None) or getattr(getattr(attention_mask, "_base", None), "rule", None)
+    if rule is None or not attention_mask.all():
+        raise MismatchError("the model builds an attention mask of its own")
+    return rule
+
+
+def _record_call(
     module: nn.Module,
     query: Tensor,
     key: Tensor,
@@ -158,17 +188,17 @@ def _attend_to_self(
     if forest is None:
         raise MismatchError("the layers do not pass their keyword arguments on to the attention function")
 
-    # A slice of the placeholder, which some models take, is a view of it.
-    rule = getattr(attention_mask, "rule", None) or getattr(getattr(attention_mask, "_base", None), "rule", None)
-    if rule is None or not attention_mask.all():
-        raise MismatchError("the model builds an attention mask of its own")
-
+    rule = _read_rule(attention_mask)
     for states in (query, key, value):
         if (len(states), states.shape[2]) != (1, len(POSITIONS)):
             raise MismatchError("attention does not read exactly the tokens of the row")
         _require_independent(states[0].transpose(0, 1))
 
     forest.calls.append(_Call(module, (query.shape, key.shape, value.shape), rule, options))
+    return _attend_to_self(query, value)
+
+
+def _attend_to_self(query: Tensor, value: Tensor) -> tuple[Tensor, None]:
     return value.repeat_interleave(query.shape[1] // value.shape[1], 1).transpose(1, 2).contiguous(), None
 
 
@@ -222,13 +252,16 @@ def _check_mask(call: _Call, num_positions: int) -> None:
     keys = torch.arange(num_positions)
     position = num_positions - 1
     while position > 0:
-        expected = keys <= position
-        if call.window is not None:
-            expected &= keys > position - call.window
-        if not torch.equal(call.mask.evaluate(torch.tensor([position]), keys)[0], expected):
+        queries = torch.tensor([position])
+        if not torch.equal(call.mask.evaluate(queries, keys), _build_causal_mask(queries, keys, call.window)):
             window = "without a window" if call.window is None else f"with a window of {call.window:,}"
             raise MismatchError(f"at position {position:,}, the attention mask is not a causal one {window}")
         position //= 3
+
+
+def _build_causal_mask(queries: Tensor, keys: Tensor, window: int | None) -> Tensor:
+    ages = queries[:, None] - keys
+    return ages >= 0 if window is None else (ages >= 0) & (ages < window)
 
 
 # --- 3. The attention functions agree ---

@@ -19,6 +19,7 @@ from fairlead._compat import formerly
 from fairlead.images.markers import has_image_ids
 from fairlead.models.fast import attention, experts
 from fairlead.models.fast.attention import build_attention_arguments
+from fairlead.models.fast.forest import Forest
 from fairlead.models.fast.length_groups import compute_by_length
 from fairlead.models.generic import classify, run_model
 from fairlead.models.image_inputs import ImageInputs
@@ -68,15 +69,21 @@ class Models(RoleNetworks):
         if ids is None:
             return
         self.images = ImageInputs(self.causal, self.tokenizer, self.fast_paths, ids, self._autocast)
-        if self.forest and not self.images.are_embeddings:
-            self.fast_paths.disable("packing", "the model has its own attention for images")
+        if self.forest and not self.fast_paths.allows("packing"):
             self.forest = False
             for network, _ in self._by_role.values():
                 attention.install(network, "auto", self.device, packed=False)
 
-    def build_token_inputs(self, network: Any, ids: Tensor, mask: Tensor | None = None) -> dict[str, Any]:
+    def build_token_inputs(
+        self, network: Any, ids: Tensor, mask: Tensor | None = None, forest: Forest | None = None
+    ) -> dict[str, Any]:
         """Return the arguments that give a network ``ids`` [B, T], with their images."""
-        return {"input_ids": ids} if self.images is None else self.images.build(network, ids, mask)
+        return {"input_ids": ids} if self.images is None else self.images.build(network, ids, mask, forest)
+
+    def get_backbone(self, network: Any) -> Any:
+        """Return the part of a network that turns the result of `build_token_inputs` into hidden states."""
+        is_text_model = self.images is None or self.images.are_embeddings
+        return network.get_decoder() if is_text_model else network.base_model
 
     def forward(
         self, batch: TokenBatch, needs: frozenset[str], temperature: float = 1.0, *, uniform: bool = False
@@ -236,19 +243,17 @@ class Models(RoleNetworks):
         if self.training and self.embedding_noise:
             inputs["inputs_embeds"] = self._add_noise(network.get_input_embeddings()(batch.input_ids), batch)
         else:
-            inputs |= self.build_token_inputs(network, batch.input_ids, inputs["attention_mask"])
+            inputs |= self.build_token_inputs(network, batch.input_ids, inputs["attention_mask"], inputs.get("forest"))
         return inputs
 
     def run_backbone(self, network: Any, batch: TokenBatch, read: Tensor | None = None) -> Tensor:
         """Return the last hidden states [B, T, H]. ``read`` is ignored, and accepted for older programs."""
         inputs = {"position_ids": batch.position_ids, **self._build_inputs(network, batch)}
-        is_text_model = self.images is None or self.images.are_embeddings
-        backbone = network.get_decoder() if is_text_model else network.base_model
         frozen_layers = contextlib.nullcontext()
         if self.frozen_layers is not None and self._role != "reward":
             frozen_layers = self.frozen_layers.skipping(network, batch)
         with frozen_layers:
-            return backbone(use_cache=False, **inputs).last_hidden_state
+            return self.get_backbone(network)(use_cache=False, **inputs).last_hidden_state
 
     def _add_noise(self, embedded: Tensor, batch: TokenBatch) -> Tensor:
         """Add NEFTune's uniform noise, bounded by alpha / sqrt(sequence length * H), to the embeddings [B, T, H]."""

@@ -68,6 +68,8 @@ class _Row:
     length: int
     """The number of tokens whose keys are in the cache."""
     slot: int | None
+    saved_positions: int = 0
+    """How far the positions of new tokens lag behind their indices. See `ImageInputs.count_saved_positions`."""
 
 
 class SlotDecoder:
@@ -106,6 +108,7 @@ class SlotDecoder:
             self._graphs = memory.graphs if uses_graphs else None
         self._rows: list[_Row] = []
         self._positions = torch.empty(0)
+        """[2, R] the index in the cache and the position of each row's next token."""
         self.hidden = torch.empty(0)
         """[R, H] the hidden states from which the latest logits were computed."""
         # transformers passes a 4-D mask through unchanged, and `DecodingStep` builds its own.
@@ -124,10 +127,10 @@ class SlotDecoder:
         requests = [waiting.popleft() for _ in range(min(self._num_slots, len(waiting)))]
         prompts = list(dict.fromkeys(request.prompt for request in requests))
         requests.sort(key=lambda request: (-len(request.prompt), request.item))
-        self._set_rows([_Row(request.item, len(request.prompt), slot) for slot, request in enumerate(requests)])
         numbers = {prompt: number for number, prompt in enumerate(prompts)}
         owners = [numbers[request.prompt] for request in requests]
         hidden = self._read_prompts(prompts, owners, self._cache)
+        self._set_rows([_Row(request.item, len(request.prompt), None) for request in requests], requests)
         rows = torch.tensor(owners, device=self.device)
         self.hidden = hidden[rows]
         return last_logits(self._network, hidden, self._form)[rows]
@@ -144,6 +147,8 @@ class SlotDecoder:
         """
         if finished or (waiting and len(self._rows) < self._num_slots):
             tokens = self._replace_rows(tokens, finished, waiting)
+        if self._models.images is not None:
+            tokens = self._models.images.mask_placeholders(tokens)
         for row in self._rows:
             row.length += 1
         self.hidden = self._decode_in_bands(tokens) if self._multiple == 1 else self._decode_padded(tokens)
@@ -168,8 +173,8 @@ class SlotDecoder:
         return hidden[: len(tokens)]
 
     def _decode(self, tokens: Tensor, positions: Tensor, bands: Sequence[Band]) -> Tensor:
-        attention = DecodingStep(self._cache, positions, bands)
-        return self._run_decoder(tokens[:, None], positions[:, None], self._unused_mask, attention)[:, -1]
+        attention = DecodingStep(self._cache, positions[0], bands)
+        return self._run_decoder(tokens[:, None], positions[1, :, None], self._unused_mask, attention)[:, -1]
 
     def _replace_rows(self, tokens: Tensor, finished: Collection[int], waiting: deque[Request]) -> Tensor:
         """Move the remaining rows into their bands, add new ones, and return the input token of each row."""
@@ -193,7 +198,7 @@ class SlotDecoder:
             self._cache.copy_row(new_slots[item], *self._ahead[prompt], len(prompt))
         if returning := [(new_slots[item], item, prompt) for item, prompt in joining.items() if item not in fresh]:
             self._restore_rows(returning)
-        self._set_rows(rows)
+        self._set_rows(rows, requests)
         last_tokens = torch.tensor([prompt[-1] for prompt in prompts], dtype=tokens.dtype, device=self.device)
         return torch.cat([tokens, last_tokens])[torch.tensor(order, device=self.device)]
 
@@ -209,7 +214,8 @@ class SlotDecoder:
             self._cache.set_row(slot, states)
             spans.append((slot, length, len(prompt)))
             ids += prompt[length:]
-            positions += range(length, len(prompt))
+            saved = self._count_saved_positions(prompt)
+            positions += range(length - saved, len(prompt) - saved)
         input_ids = torch.tensor([ids], device=self.device)
         position_ids = torch.tensor([positions], device=self.device)
         self._run_decoder(input_ids, position_ids, self._unused_mask, Extension(self._cache, spans))
@@ -226,11 +232,20 @@ class SlotDecoder:
             assert source is not None
             self._cache.copy_row(target, self._cache, source, rows[target].length)
 
-    def _set_rows(self, rows: list[_Row]) -> None:
+    def _set_rows(self, rows: list[_Row], joined: Sequence[Request]) -> None:
+        prompts = {request.item: request.prompt for request in joined}
         for slot, row in enumerate(rows):
             row.slot = slot
+            if row.item in prompts:
+                row.saved_positions = self._count_saved_positions(prompts[row.item])
         self._rows = rows
-        self._positions = torch.tensor([row.length for row in rows], device=self.device)
+        self._positions = torch.tensor(
+            [[row.length for row in rows], [row.length - row.saved_positions for row in rows]], device=self.device
+        )
+
+    def _count_saved_positions(self, prompt: Sequence[int]) -> int:
+        images = self._models.images
+        return 0 if images is None else images.count_saved_positions(prompt)
 
     def _read_ahead(self, upcoming: Iterable[tuple[int, ...]]) -> None:
         """Compute the next few distinct prompts in one pass, in place of those computed before."""
@@ -250,7 +265,9 @@ class SlotDecoder:
         """Write the keys of prompt ``owners[i]`` to slot i of ``cache``, and return each prompt's last hidden state."""
         width = max(map(len, prompts))
         rows = torch.tensor(owners, device=self.device)
-        if self.device.type == "cpu":  # One row without padding, in which a shared prefix is computed once.
+        if (
+            self._multiple == 1 and self.device.type == "cpu"
+        ):  # One row without padding, in which a shared prefix is computed once.
             trees = [Tree(prompt, ()) for prompt in prompts]
             batch = token_batch(trees, packed=True, pad_id=0)
             places = np.stack(
@@ -273,12 +290,17 @@ class SlotDecoder:
     def _run_decoder(
         self, ids: Tensor, positions: Tensor, attention_mask: Tensor, cache_attention: Any, **kwargs: Any
     ) -> Tensor:
-        is_prompt = isinstance(cache_attention, PromptWriter)
-        kwargs |= self._models.build_token_inputs(self._network, ids) if is_prompt else {"input_ids": ids}
+        kwargs["position_ids"] = positions
+        if isinstance(cache_attention, PromptWriter):  # Only prompts have images.
+            backbone = self._models.get_backbone(self._network)
+            kwargs |= self._models.build_token_inputs(self._network, ids, forest=kwargs.get("forest"))
+        else:
+            backbone = self._network.get_decoder()
+            kwargs["input_ids"] = ids
+
         casts = nullcontext() if self._memory is None else self._memory.weights.replace_autocast_cache()
         with self._models.autocast(), casts:
-            return self._network.get_decoder()(
-                position_ids=positions,
+            return backbone(
                 attention_mask=attention_mask,
                 use_cache=False,
                 cache_attention=cache_attention,

@@ -217,6 +217,7 @@ class ClassifierReward(ModelReward):
 
     def _prepare_images(self, ids: Sequence[int]) -> None:
         if self._images is None:
+            self._paths.disable("packing", "a separate reward model reads images in padded rows", quiet=True)
             self._packed = attention.install(self._model, "auto", self._device, packed=False)
             self._images = ImageInputs(self._model, self._renderer.tokenizer, self._paths, ids)
 
