@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import math
 import shutil
 from contextlib import closing
 from pathlib import Path
@@ -60,20 +59,13 @@ def build_job(run: Path) -> dict[str, Any]:
     return job
 
 
-def repeat_with_trl(
-    run: Path, out: Path | None = None, *, max_seconds: float = math.inf, **overrides: Any
-) -> list[Round]:
-    """Return the figures of each step, and save the model in ``out``. The default rate is the run's initial one.
-
-    After ``max_seconds``, TRL is stopped at the end of a step, but not before its second.
-    """
+def repeat_with_trl(run: Path, out: Path | None = None, **overrides: Any) -> list[Round]:
+    """Return the figures of each step, and save the model in ``out``. The default rate is the run's initial one."""
     job = build_job(run) | overrides
     python = OLD_TRL if job["algorithm"] == "ppo" else TRL
     with closing(Worker(python, "trl_side", job)) as worker:
         while not worker.is_finished:
             worker.run_round()
-            if len(worker.rounds) > 1 and sum(each["seconds"] for each in worker.rounds) > max_seconds:
-                break
         if out is not None:
             shutil.copytree(worker.folder / "output", out)
     return worker.rounds

@@ -18,65 +18,48 @@ TITLES = {
     "grpo-lora": "GRPO with LoRA",
     "ppo": "PPO with a reward function",
     "raft": "RAFT",
-    "sampling": "sampling",
-    "sampling-4bit": "sampling in 4 bits",
-    "sampling-1.7b": "sampling, 1.7B",
+    "reward-encoder": "reward model, MiniLM",
+    **{
+        f"{algorithm}-{family}": f"{title}, {name}"
+        for family, name in {"gemma4": "Gemma 4", "gpt-oss": "gpt-oss", "qwen3.5": "Qwen3.5"}.items()
+        for algorithm, title in {"sft": "SFT", "dpo": "DPO", "grpo": "GRPO with LoRA"}.items()
+    },
 }
-SMALL, SMALL_LAYERS, LARGE = 134_515_008, 106_203_456, 1_711_376_384
-MULTIPLICATIONS = {
-    **dict.fromkeys(("sft", "reward", "dpo"), 2 * SMALL_LAYERS),
-    **dict.fromkeys(("sampling", "sampling-4bit"), SMALL),
-    "grpo": 4 * SMALL,
-    "grpo-lora": 3 * SMALL,
-    "ppo": 4 * SMALL,
-    "raft": (1 + 2 / 8) * SMALL,
-    "sampling-1.7b": LARGE,
-}
-"""The least number per token. A backward pass costs as much as one forward pass under LoRA, and otherwise two."""
+SAMPLING_TITLES = {"sampling": "135M", "sampling-4bit": "135M in 4 bits", "sampling-1.7b": "1.7B"}
+TRL_SIDES = ("trl", "trl-checkpointing")
 PHASES = ("sampling", "scoring", "measuring", "training", "steering", "evaluation", "checking")
 COMMANDS = {
     "dpo": "DPO on 320 pairs",
+    "grpo-rounds": "two rounds of GRPO",
     "grpo": "GRPO with a verifier",
     "ppo": "PPO with a reward model",
 }
 MONITORING_PHASES = ("checking", "evaluation", "steering")
 
 
-def estimate_seconds(rounds: Sequence[Case], num_steps: int, lengths: Sequence[float] = ()) -> float:
-    """Return a peer's time. If it was stopped, each remaining step counts as the mean of those after the first.
-
-    ``lengths`` are the mean lengths of Fairlead's responses in each step. If they are given, the remaining steps are
-    scaled in proportion to them, because the peer's responses would change as well.
-    """
-    seconds = [each["seconds"] for each in rounds]
-    num_taken = len(rounds)
-    if num_taken >= num_steps:
-        return sum(seconds)
-    sizes = lengths or [1.0] * num_steps
-    seconds_per_size = sum(seconds[1:]) / sum(sizes[1:num_taken])
-    return sum(seconds) + seconds_per_size * sum(sizes[num_taken:])
-
-
 def format_command_row(case: Case) -> list[str]:
-    ours = case["fairlead"]
-    rounds = case["trl"]["rounds"]
-    peer_seconds = estimate_seconds(rounds, case["steps"], case.get("lengths", ()))
-    speedup = f"{peer_seconds / ours['seconds']:.1f}x"
-    if len(rounds) < case["steps"]:
-        speedup += f", from {len(rounds)} of TRL's steps"
-    monitoring = sum(case["shares"].get(f"performance/share_{phase}", 0) for phase in MONITORING_PHASES)
+    """Compare the time with TRL's faster set-up, and the memory with its smaller one."""
+    sides = case["sides"]
+    ours = sides["fairlead"]
+    peers = [sides[name] for name in TRL_SIDES]
+    monitoring = [
+        sum(side["shares"].get(f"performance/share_{phase}", 0) for phase in MONITORING_PHASES)
+        for side in sides.values()
+        if "shares" in side
+    ]
     return [
         COMMANDS[case["case"]],
         str(case["steps"]) if case["has_default_length"] else f"{case['steps']} (shortened)",
-        f"{ours['seconds'] / 60:.0f} / {peer_seconds / 60:.0f}",
-        speedup,
-        f"{ours['peak'] / 1e9:.1f} / {rounds[-1]['peak'] / 1e9:.1f}",
-        f"{100 * monitoring:.0f} %",
+        " / ".join(f"{side['seconds'] / 60:.1f}" for side in (ours, *peers)),
+        f"{min(peer['seconds'] for peer in peers) / ours['seconds']:.1f}x",
+        " / ".join(f"{side['peak'] / 1e9:.1f}" for side in (ours, *peers)),
+        f"{ours['peak'] / min(peer['peak'] for peer in peers):.2f}",
+        ", later ".join(f"{100 * share:.0f} %" for share in monitoring),
     ]
 
 
 def format_commands(commands: Case) -> str:
-    titles = ("command", "steps", "minutes, Fairlead / TRL", "speedup", "peak GB, Fairlead / TRL", "monitoring")
+    titles = ("command", "steps", "minutes", "speedup", "peak GB", "memory", "monitoring")
     cases = sorted(commands["cases"], key=lambda case: case["case"])
     return format_table(titles, [format_command_row(case) for case in cases])
 
@@ -86,24 +69,58 @@ def compute_steady_rate(rounds: Sequence[Case]) -> float:
     return sum(each["tokens"] for each in rounds[1:-1]) / sum(each["seconds"] for each in rounds[1:-1])
 
 
-def compute_whole_rate(rounds: Sequence[Case]) -> float:
-    return sum(each.get("tokens", 0) for each in rounds) / sum(each["seconds"] for each in rounds)
+def compare_steps(sides: Case, side: str) -> list[str]:
+    """Return a side's speed as a ratio to TRL's faster set-up, and its memory as a ratio to TRL's smaller one."""
+    fastest = max(compute_steady_rate(sides[name]) for name in TRL_SIDES)
+    smallest = min(sides[name][-1]["peak"] for name in TRL_SIDES)
+    return [f"{compute_steady_rate(sides[side]) / fastest:.1f}x", f"{sides[side][-1]['peak'] / smallest:.2f}"]
 
 
-def format_speed_row(case: Case) -> list[str]:
-    name, sides = case["case"], case["sides"]
-    ours, rate = sides["fairlead"], compute_steady_rate(sides["fairlead"])
-    peers = {
-        title: sides[key]
-        for key, title in (("trl", ""), ("generate", " `generate`"), ("vllm", " vLLM"))
-        if key in sides
-    }
-    speedups = ", ".join(f"{rate / compute_steady_rate(rounds):.1f}x{title}" for title, rounds in peers.items())
-    whole = f"{compute_whole_rate(ours) / compute_whole_rate(sides['trl']):.1f}x" if "trl" in sides else ""
-    # vLLM keeps its weights in another process, whose memory is not measured.
-    peaks = [f"{sides[key][-1]['peak'] / 1e9:.1f}" for key in ("fairlead", "trl", "generate") if key in sides]
-    share = rate * 2 * MULTIPLICATIONS[name] / 1e9 / case["gflops"]
-    return [TITLES[name], f"{rate:.3g}", speedups, whole, " / ".join(peaks), f"{100 * share:.0f} %"]
+def list_cases(speed: Case, titles: Mapping[str, str]) -> list[tuple[str, Case]]:
+    """Return the title and the sides of each case that has been measured."""
+    sides = {case["case"]: case["sides"] for case in speed["cases"]}
+    return [(title, sides[name]) for name, title in titles.items() if name in sides]
+
+
+def format_comparison(speed: Case) -> str:
+    rows = [
+        [title, *compare_steps(sides, "fairlead"), *compare_steps(sides, "fairlead-checkpointing")]
+        for title, sides in list_cases(speed, TITLES)
+    ]
+    return format_table(("steps", "speedup", "memory", "speedup with checkpointing", "memory with checkpointing"), rows)
+
+
+def format_sides(speed: Case) -> str:
+    names = ("fairlead", "fairlead-checkpointing", *TRL_SIDES)
+    rows = [
+        [title, *(f"{compute_steady_rate(sides[name]):.0f}, {sides[name][-1]['peak'] / 1e9:.1f}" for name in names)]
+        for title, sides in list_cases(speed, TITLES)
+    ]
+    return format_table(("tokens/s, peak GB", "Fairlead", "with checkpointing", "TRL", "with checkpointing"), rows)
+
+
+def format_sampling(speed: Case) -> str:
+    rows: list[list[str]] = []
+    for title, sides in list_cases(speed, SAMPLING_TITLES):
+        rate = compute_steady_rate(sides["fairlead"])
+        speedups = [
+            f"{rate / compute_steady_rate(sides[peer]):.1f}x" if peer in sides else "" for peer in ("generate", "vllm")
+        ]
+        # vLLM keeps its weights in another process, whose memory is not measured.
+        peaks = [f"{sides[name][-1]['peak'] / 1e9:.1f}" for name in ("fairlead", "generate") if name in sides]
+        rows.append([title, f"{rate:.3g}", *speedups, " / ".join(peaks)])
+    return format_table(
+        ("model", "tokens/s", "against `generate`", "against vLLM", "peak GB, Fairlead / `generate`"), rows
+    )
+
+
+def format_fast_paths(results: Case) -> str:
+    rows: list[list[str]] = []
+    for case in results["cases"]:
+        used, unused = (case["sides"][name] for name in ("with", "without"))
+        time = average(used[1:-1], "seconds") / average(unused[1:-1], "seconds")
+        rows.append([f"`{case['path']}`", f"{time:.2f}", f"{used[-1]['peak'] / unused[-1]['peak']:.2f}"])
+    return format_table(("path", "time", "peak memory"), rows)
 
 
 def average(runs: Sequence[Case], name: str) -> float:
@@ -112,13 +129,6 @@ def average(runs: Sequence[Case], name: str) -> float:
 
 def list_runs(task: Case, arm: str) -> list[Case]:
     return [runs[arm] for runs in task["seeds"]]
-
-
-def format_comparison(speed: Case) -> str:
-    titles = ("command", "tokens/s", "steady speedup", "whole process", "peak GB, Fairlead / peer")
-    cases = {case["case"]: case for case in speed["cases"]}
-    rows = [format_speed_row(cases[name]) for name in TITLES if name in cases]
-    return format_table((*titles, "share of the limit"), rows)
 
 
 def format_runs(times: Case) -> str:
@@ -155,4 +165,7 @@ def format_phases(times: Case) -> str:
 if __name__ == "__main__":
     stored = read("time-to-result")
     print(format_commands(read("commands")), end="\n\n")
-    print(format_comparison(read("speed")), format_runs(stored), format_phases(stored), sep="\n\n")
+    print(
+        *(table(read("speed")) for table in (format_comparison, format_sides, format_sampling)), sep="\n\n", end="\n\n"
+    )
+    print(format_fast_paths(read("fast-paths")), format_runs(stored), format_phases(stored), sep="\n\n")

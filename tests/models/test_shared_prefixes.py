@@ -55,7 +55,7 @@ def test_a_reward_model_reads_a_prompt_once_and_scores_as_transformers_does(fami
     actual = ClassifierReward(str(tmp_path), model, CPU).score_ids(rows)
     assert actual == pytest.approx(expected, abs=1e-5)
     assert actual[0] == actual[3]
-    assert token_counts == [12, 10, 2 + 4 + 2 + 1 + 2]  # The first two are the check of packing.
+    assert token_counts == [12, 13, 10, 2 + 4 + 2 + 1 + 2]  # The first three are the check of packing.
 
 
 @pytest.mark.sample("5.0")
