@@ -1,6 +1,6 @@
 """Measures what one fast path saves, on a job that suits it.
 
-    FAIRLEAD_DATA=FOLDER make bench NAME=fast-paths ARGS="--paths fused_lora"
+    FAIRLEAD_DATA=FOLDER make bench NAME=fast-paths ARGS="--paths frozen_layers"
 
 Two processes run the same job, one of them without the path, and take turns after every step or round.
 """
@@ -22,7 +22,6 @@ from benchmarks.speed.run import Training, build_training_job, take_turns
 from fairlead.ops import onednn
 
 JOBS: dict[str, tuple[Training, dict[str, Any]]] = {
-    "fused_lora": (Training("sft", 8, 16), {}),
     "frozen_layers": (Training("ppo", 16, 4, steps_per_round=2, max_new_tokens=32), {"model.adapter.last_n_layers": 2}),
 }
 """The job of each path, and the settings without which the path does not apply."""

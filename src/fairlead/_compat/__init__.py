@@ -2,7 +2,8 @@
 
 `names` lists the former names of modules and objects, and `imports` resolves them. `settings` lists the former names
 of settings, `releases` the former defaults, and `recipes` recognises the recipes that a release stored. `retired`
-contains released functions that Fairlead itself no longer calls.
+contains released functions that Fairlead itself no longer calls, and `compiled_decoding` and `lora_kernel` the names
+of two former fast paths.
 """
 
 from __future__ import annotations

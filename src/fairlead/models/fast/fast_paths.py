@@ -19,7 +19,6 @@ FALLBACKS = {
     "chunked_head": "the model computes its own logits, which needs more memory",
     "packing": "rows are padded instead of packed",
     "kernels": "the model's own norms, MLPs and rotary embeddings are used",
-    "fused_lora": "adapters use peft's own forward method",
     "routed_experts": "the experts use the code of transformers and peft, with which sampling is slow",
     "compiled_attention": "attention uses SDPA",
     "float16": "the model runs in float32, which is slower and needs more memory",

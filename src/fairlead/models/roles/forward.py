@@ -194,10 +194,6 @@ class Models(RoleNetworks):
         """Permanently restore transformers' attention and peft's layers, before the model is returned to the user."""
         devices.release_optional_memory()
         experts.uninstall(self.network)
-        if self.is_peft:
-            from fairlead.models.fast import lora_kernel
-
-            lora_kernel.uninstall(self.network)
         if self.forest:
             attention.install(self.causal, "auto", self.device, packed=False)
             self.forest = False

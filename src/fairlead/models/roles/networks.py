@@ -140,15 +140,11 @@ class RoleNetworks(nn.Module):
         self.train()
 
     def _prepare_layers(self, *, disables_dropout: bool) -> None:
-        """Remove needless dropout and casts, and install the fast paths of adapters and experts."""
+        """Remove needless dropout and casts, and install the fast path of experts."""
         if disables_dropout:
             role_layout.disable_dropout(self)
         if self._autocast is not None:
             role_layout.disable_input_casting(self)
-        if self.is_peft and self.device.type == "cpu" and self.fast_paths.allows("kernels"):
-            from fairlead.models.fast import lora_kernel  # It imports peft, which a run without adapters does not need.
-
-            lora_kernel.install(self.network, self.fast_paths)
         experts.install(self.network, self.fast_paths, self.device)
 
     @property

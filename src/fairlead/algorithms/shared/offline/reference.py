@@ -299,7 +299,7 @@ def _describe_numerics(stage: RunContext) -> dict[str, Any]:
     return {
         "version": __version__,
         "onednn": onednn.is_faster(),
-        "fused_lora": stage.models.fast_paths.as_dict().get("fused_lora", {}).get("used", False),
+        "fused_lora": False,  # The keys of stored files include this former fast path.
         "matmul_precision": torch.get_float32_matmul_precision(),
         "packed": stage.packed,
         "dtype": model.dtype,
