@@ -50,17 +50,17 @@ def _attend_with_sinks(
     and 0 in every other key.
     """
     width = query.shape[3]
-    scaling = width**-0.5 if scaling is None else scaling
+    scale: float = width**-0.5 if scaling is None else scaling
     num_added_queries = int(causal)  # SDPA's causal mask needs as many queries as keys.
 
     query = F.pad(query, (0, SINK_FEATURES, num_added_queries, 0), value=1.0)
     value = F.pad(value, (0, SINK_FEATURES, 1, 0))
     key = F.pad(key, (0, SINK_FEATURES, 1, 0))
-    key[:, :, 0, width] = sinks / scaling
+    key[:, :, 0, width] = sinks / scale
     if mask is not None:
         mask = F.pad(mask, (1, 0), value=True)
 
-    output = attend(query, key, value, mask, dropout, scaling, None, causal=causal)
+    output = attend(query, key, value, mask, dropout, scale, None, causal=causal)
     return output[:, :, num_added_queries:, :-SINK_FEATURES]
 
 

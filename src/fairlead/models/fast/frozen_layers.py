@@ -43,6 +43,8 @@ class FrozenLayerCache:
         self._states = None
         if num_tokens * models.causal.config.get_text_config().hidden_size * 4 > MAX_BYTES:
             return
+        if models.images is not None and not models.images.are_embeddings:  # Features may be added between layers.
+            return
         nodes: dict[tuple[int, int], int] = {}
         states: Tensor | None = None
         for batch in batches:

@@ -88,7 +88,7 @@ class _Call:
 def check_packing(model: Any) -> None:
     """Raise MismatchError, with the reason, unless the model can read packed rows with shared prompts."""
     num_positions = min(get_max_positions(model.config) or MAX_POSITIONS, MAX_POSITIONS)
-    with probe_mode(model):
+    with torch.inference_mode(False), probe_mode(model):
         calls = _record_calls(model)
         for call in {call.describe(): call for call in calls}.values():
             _check_mask(call, num_positions)

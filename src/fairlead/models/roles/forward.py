@@ -232,6 +232,7 @@ class Models(RoleNetworks):
         return compute_by_length(compute, batch)
 
     def _build_inputs(self, network: Any, batch: TokenBatch) -> dict[str, Any]:
+        inputs: dict[str, Any]
         if self.forest:
             inputs = build_attention_arguments(batch, self._way, self.fast_paths)
         else:

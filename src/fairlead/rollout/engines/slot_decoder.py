@@ -167,7 +167,8 @@ class SlotDecoder:
         num_rows = min(self._num_slots, 1 << (len(tokens) - 1).bit_length())
         num_keys = round_up(max(row.length for row in self._rows), self._multiple)
         self._cache.clear_up_to(num_keys)
-        inputs = [F.pad(values, (0, num_rows - len(tokens))) for values in (tokens, self._positions)]
+        padding = (0, num_rows - len(tokens))
+        inputs = (F.pad(tokens, padding), F.pad(self._positions, padding))
         decode = partial(self._decode, bands=[Band(slice(0, num_rows), 0, num_keys)])
         hidden = decode(*inputs) if self._graphs is None else self._graphs.run((num_rows, num_keys), decode, *inputs)
         return hidden[: len(tokens)]
