@@ -237,3 +237,9 @@ def test_all_ranks_take_the_remedy_that_one_of_them_needs(base, tmp_path, monkey
     launch_ranks(2, tmp_path / "forks", lambda: str(train(base, "together", callbacks=steps.append)))
     assert read_state(Path("runs/together"), 3)["recovery"]["checkpointing"]
     assert_same_weights(Path("runs/together"), expected)
+
+
+@pytest.mark.slow
+def test_a_cpu_with_ample_memory_computes_gradients_only_for_its_steps(base, monkeypatch):
+    monkeypatch.setattr("fairlead.run.memory.MemoryPlanner._run_passes", lambda *_: pytest.fail("a trial was run"))
+    assert read_state(train(base, "free"), 3)["recovery"] == {"checkpointing": False, "offloading": False}

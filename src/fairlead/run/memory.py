@@ -31,6 +31,9 @@ from fairlead.run.resolve import resolve
 from fairlead.training.budget import MIN_TOKENS
 from fairlead.types import Algorithm, Prompt, Record, TokenBatch
 
+AMPLE_FACTOR = 4
+"""A run on a CPU skips the trial of its largest micro-batch if this many times its forecast is free."""
+
 
 class MemoryPlanner:
     """Plans variants of one run, all against the memory that was free before its weights were loaded.
@@ -99,7 +102,7 @@ class MemoryPlanner:
 
         Raises MemoryLimitError if nothing makes it fit. Sharded ranks cannot repeat a pass, so they try none.
         """
-        if stage.ranks.is_sharded:
+        if stage.ranks.is_sharded or all(stage.ranks.gather(self._has_ample_host_memory(stage))):
             return
         models = stage.models
         texts = tokenize_sample(stage.renderer, self._sample, self._algorithm.inputs(stage.settings).sampling)
@@ -122,6 +125,13 @@ class MemoryPlanner:
         with stage.progress("trying the largest micro-batch"), devices.fork_rng(models.device):
             stage.recovery.run(attempt, build(), build, step=0)
         models.zero_grad()
+
+    def _has_ample_host_memory(self, stage: RunContext) -> bool:
+        """On a CPU, the trial takes as long as a step, and the forecast has been compared with real peaks."""
+        if devices.is_accelerator(stage.models.device):
+            return False
+        _, plan = self.forecast(stage.recipe, stage.renderer)
+        return plan is not None and AMPLE_FACTOR * plan.worst <= plan.free
 
     def _run_passes(self, stage: RunContext, batch: TokenBatch) -> None:
         """A real step also holds the gradients of earlier micro-batches, and the optimizer's state."""
