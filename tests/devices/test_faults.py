@@ -152,7 +152,7 @@ def test_sampling_scoring_and_evaluation_shrink_their_batches_when_out_of_memory
     for name in ("reward", "dpo", "ppo"):
         assert_same_weights(tmp_path / "large" / name, tmp_path / "small" / name)
     limit_memory(monkeypatch, 0)
-    with pytest.raises(TrainingError, match="the trial of the largest micro-batch: out of memory"):
+    with pytest.raises(TrainingError, match="out of memory while evaluating a single record"):
         run_all(tmp_path / "none")
 
 
