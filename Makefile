@@ -8,7 +8,7 @@ SEEDS ?= 3
 SINCE ?= HEAD
 # These cover the mathematics, settings, rendering, sampling, checkpoints, and a short run of every algorithm.
 QUICK = tests/test_architecture.py tests/config/test_resolve.py tests/config/test_recipes.py tests/ops tests/algorithms/test_golden.py \
-	tests/data/rendering/test_render.py tests/rollout/test_native.py tests/training/test_checkpoint.py tests/end_to_end/test_train.py
+	tests/data/rendering/test_render.py tests/rollout/engines/test_native.py tests/training/test_checkpoint.py tests/end_to_end/test_train.py
 
 .DEFAULT_GOAL := help
 .PHONY: help environment demo test quick test-changed slow test-devices census selftest lint bench clean \
@@ -82,7 +82,7 @@ test-lowest:
 
 test-vllm: environment
 	@bash scripts/vllm
-	.venv-vllm/bin/python -m pytest -m "" tests/rollout/test_vllm.py tests/real_model/test_vllm.py $(ARGS)
+	.venv-vllm/bin/python -m pytest -m "" tests/rollout/engines/test_vllm.py tests/real_model/test_vllm.py $(ARGS)
 	.venv/bin/python -m pytest -m "" tests/readers -k vllm
 
 fuzz: environment

@@ -27,7 +27,7 @@ from fairlead import errors
 from fairlead._compat.settings import RENAMED, VALUES
 from fairlead.algorithms import REGISTRY, find
 from fairlead.algorithms.shared.offline.dpo_losses import LOSSES, get_loss_settings
-from fairlead.cli import app
+from fairlead.apps.cli import app
 from fairlead.config import Recipe
 
 FOLDER = Path(__file__).parents[1] / "docs" / "reference"

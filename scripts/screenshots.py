@@ -23,7 +23,7 @@ import uvicorn
 from PIL import Image
 from playwright.sync_api import Page, sync_playwright
 
-from fairlead.studio.app import create_app
+from fairlead.apps.studio.app import create_app
 
 DESKTOP, PHONE = 1280, 390
 CHARTS_DRAWN = ".chart:last-child .trace"

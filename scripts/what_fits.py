@@ -13,10 +13,10 @@ from pathlib import Path
 from fairlead.algorithms import find
 from fairlead.config import Recipe
 from fairlead.data.rendering.render import Tree
-from fairlead.memory.fit import with_trials
-from fairlead.memory.meta import model_config
-from fairlead.memory.plan import Plan, plan_run
 from fairlead.run.defaults import choose_settings
+from fairlead.run.memory.fit import with_trials
+from fairlead.run.memory.meta import model_config
+from fairlead.run.memory.plan import Plan, plan_run
 from fairlead.run.resolve import resolve
 from fairlead.run.roles import build_models
 

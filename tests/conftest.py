@@ -56,6 +56,6 @@ def _shorten_runs(request):
     with pytest.MonkeyPatch.context() as patch:
         if not request.node.get_closest_marker("whole_runs"):
             patch.setattr("fairlead.run.build.forecast", lambda *_, **__: ([], None))
-            patch.setattr("fairlead.monitoring.previews.SAMPLE_TOKENS", 8)
+            patch.setattr("fairlead.run.monitoring.previews.SAMPLE_TOKENS", 8)
             patch.setattr("fairlead.run.ending.can_check_responses", lambda stage: False)
         yield

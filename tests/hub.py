@@ -98,7 +98,12 @@ class Hub(ThreadingHTTPServer):
         environment |= {"HF_ENDPOINT": self.url, "HF_HOME": str(self.home / "hub"), "no_proxy": "127.0.0.1"}
         environment |= {"HF_HUB_DISABLE_PROGRESS_BARS": "1", "HF_HUB_DISABLE_TELEMETRY": "1"}
         environment |= {"XDG_CACHE_HOME": str(self.home / "cache"), "COLUMNS": "500", **variables}
-        command = [sys.executable, "-c", f"{REPLACE_XET}\nfrom fairlead.cli import main; main()", *map(str, arguments)]
+        command = [
+            sys.executable,
+            "-c",
+            f"{REPLACE_XET}\nfrom fairlead.apps.cli import main; main()",
+            *map(str, arguments),
+        ]
         return subprocess.run(command, env=environment, cwd=self.home, capture_output=True, text=True)
 
 

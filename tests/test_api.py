@@ -11,7 +11,7 @@ import torch
 import typer.main
 
 import fairlead
-from fairlead.cli import app
+from fairlead.apps.cli import app
 from fairlead.errors import ConfigError, DataError
 from tests.end_to_end.rows import PAIRS, PROMPTS, brevity, build_run_settings, write_jsonl_rows
 from tests.tiny import build_tiny_base, build_tiny_tokenizer
@@ -103,10 +103,10 @@ def test_a_result_serves_as_a_path_in_arguments_lists_and_settings(runs, tmp_pat
 
 
 def test_export_is_both_the_function_and_the_package():
-    import fairlead.export.run
-    from fairlead.export import export
+    import fairlead.inference.export.run
+    from fairlead.inference.export import export
 
-    assert fairlead.export.run.export is export
+    assert fairlead.inference.export.run.export is export
     assert inspect.signature(fairlead.export) == inspect.signature(export)
     with pytest.raises(ConfigError, match="onnx"):
         fairlead.export("runs/dpo", "onnx")

@@ -18,23 +18,25 @@ PACKAGE = Path(fairlead.__file__).parent
 MODULES = sorted(PACKAGE.rglob("*.py"))
 
 LAYERS = [
-    {"sanitize"},
-    {"errors", "messages", "system", "label_parsing", "words"},
-    {"devices"},
-    {"types", "extras", "files", "imports", "spawn", "web"},
+    {"utils.sanitize"},
+    {"errors", "utils.messages", "utils.system", "utils.label_parsing", "utils.words"},
+    {"utils.devices"},
+    {"utils"},
+    {"types"},
     {"ops", "images"},
     {"config"},
-    {"tracking"},
-    {"diagnostics"},
+    {"results.tracking"},
+    {"results.diagnostics"},
+    {"results"},
     {"models", "data"},
     {"training", "rollout"},
     {"algorithms"},
-    {"report", "memory"},
-    {"monitoring"},
+    {"run.memory"},
+    {"run.monitoring"},
     {"run"},
-    {"evaluation", "inspection"},
-    {"samples", "export", "chat", "serving"},
-    {"cli", "pipeline", "sweep", "conformance", "demo", "migration", "studio", "doctor", "api", "trl", "__main__"},
+    {"evaluation"},
+    {"inference", "inference.samples", "inference.export", "inference.chat", "inference.serving"},
+    {"apps", "demo", "api", "trl", "__main__"},
 ]
 """The layers, from lowest to highest. A component may import from itself and from the layers listed before its own."""
 
@@ -44,9 +46,14 @@ LEVEL = {component: level for level, components in enumerate(LAYERS) for compone
 UNLAYERED = {"__init__", "_compat"}
 
 
+def find_component(parts) -> str:
+    """Return the top-level package of a module, or its subpackage if that has a layer of its own."""
+    subpackage = ".".join(parts[:2])
+    return subpackage if subpackage in LEVEL else parts[0]
+
+
 def get_component(path: Path) -> str:
-    """Return the name of the top-level subpackage or module that contains ``path``."""
-    return path.relative_to(PACKAGE).parts[0].removesuffix(".py")
+    return find_component(path.relative_to(PACKAGE).with_suffix("").parts)
 
 
 def list_imports(path: Path) -> Iterator[tuple[int, str]]:
@@ -58,8 +65,8 @@ def list_imports(path: Path) -> Iterator[tuple[int, str]]:
         elif isinstance(node, ast.ImportFrom):
             start = package[: len(package) - node.level + 1] if node.level else []
             module = ".".join([*start, *([node.module] if node.module else [])])
-            if module == "fairlead":
-                yield from ((node.lineno, f"fairlead.{alias.name}") for alias in node.names)
+            if re.fullmatch(r"fairlead(\.(utils|results|run|inference))?", module):
+                yield from ((node.lineno, f"{module}.{alias.name}") for alias in node.names)
             else:
                 yield node.lineno, module
 
@@ -67,7 +74,7 @@ def list_imports(path: Path) -> Iterator[tuple[int, str]]:
 def list_imported_components(path: Path) -> Iterator[tuple[int, str]]:
     for line, name in list_imports(path):
         if name.startswith("fairlead."):
-            yield line, name.split(".")[1]
+            yield line, find_component(name.split(".")[1:])
 
 
 def may_import(importer: str, imported: str) -> bool:
@@ -117,7 +124,7 @@ def test_no_component_imports_from_a_higher_layer() -> None:
     ("importer", "imported"),
     [
         ("training", "algorithms"),
-        ("training", "alarms"),
+        ("training", "run.monitoring"),
         ("training", "evaluation"),
         ("training", "rollout"),
         ("models", "data"),
@@ -158,7 +165,7 @@ def test_the_demo_world_imports_only_the_standard_library_and_the_demo_package(n
     assert violations == []
 
 
-@pytest.mark.parametrize("prefix", ["training/", "tracking/", "cli/verbs.py"])
+@pytest.mark.parametrize("prefix", ["training/", "results/tracking/", "apps/cli/verbs.py"])
 def test_algorithm_independent_code_names_no_algorithm(prefix: str) -> None:
     pattern = re.compile(rf"\b(?:{'|'.join(map(re.escape, REGISTRY))})\b")
     mentions = [
@@ -182,9 +189,9 @@ def find_heavy_imports(code: str) -> set[str]:
     return set(result.stderr.split())
 
 
-@pytest.mark.sample("import fairlead.tracking")
+@pytest.mark.sample("import fairlead.results.tracking")
 @pytest.mark.parametrize(
-    "code", ["import fairlead", "import fairlead.config", "import fairlead.errors", "import fairlead.tracking"]
+    "code", ["import fairlead", "import fairlead.config", "import fairlead.errors", "import fairlead.results.tracking"]
 )
 def test_core_modules_import_no_heavy_packages(code: str) -> None:
     assert find_heavy_imports(code) == set()

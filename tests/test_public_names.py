@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import fairlead
-from fairlead.cli.docs import find_name, find_pages
+from fairlead.apps.cli.docs import find_name, find_pages
 from fairlead.errors import ConfigError
 
 ROOT = Path(__file__).parents[1]

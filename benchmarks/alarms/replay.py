@@ -8,8 +8,8 @@ from typing import Any
 
 import yaml
 
-from fairlead.monitoring.alarms import Alarms
-from fairlead.tracking.run_directory import RunDirectory
+from fairlead.results.tracking.run_directory import RunDirectory
+from fairlead.run.monitoring.alarms import Alarms
 from fairlead.types import Progress
 
 

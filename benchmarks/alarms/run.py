@@ -23,7 +23,7 @@ from benchmarks.alarms.tables import format_faults, format_pretrained, format_su
 from benchmarks.common import results_file
 
 from fairlead.config.files import parse_override
-from fairlead.tracking.run_directory import RunDirectory
+from fairlead.results.tracking.run_directory import RunDirectory
 
 RESULTS = results_file.BENCHMARKS / "results" / "alarms.json"
 

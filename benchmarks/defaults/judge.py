@@ -11,7 +11,7 @@ from benchmarks.defaults import rewards
 from peft import PeftModel
 from transformers import AutoModelForCausalLM, AutoModelForSequenceClassification, AutoTokenizer
 
-from fairlead.diagnostics.diversity import measure_diversity
+from fairlead.results.diagnostics.diversity import measure_diversity
 
 BATCH_SIZE = 64
 

@@ -22,7 +22,7 @@ from benchmarks.common import results_file
 from transformers import pipeline
 
 import fairlead
-from fairlead.diagnostics.statistics import estimate_change
+from fairlead.results.diagnostics.statistics import estimate_change
 
 POLICY = "distilbert/distilgpt2"
 CLASSIFIER = "distilbert/distilbert-base-uncased-finetuned-sst-2-english"

@@ -92,11 +92,11 @@ def answer(folder: Path, device: str) -> Case:
     """Record the greedy response to a question, so that a reader of the results can check it."""
     from fairlead.config import ModelSection
     from fairlead.data.rendering.render import Renderer
-    from fairlead.devices import pick_device
     from fairlead.models.loading.load import load_base, load_tokenizer
     from fairlead.models.roles import Models
     from fairlead.rollout.engines.native import NativeSampler
     from fairlead.types import Prompt, Sampling
+    from fairlead.utils.devices import pick_device
 
     chat_tokenizer = load_tokenizer(str(folder))
     base = load_base(ModelSection(path=str(folder)), chat_tokenizer, None, seed=0, device=pick_device(device))

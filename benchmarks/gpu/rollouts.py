@@ -148,10 +148,10 @@ def load_models(
     """Load the roles on the base model, and a renderer for their prompts."""
     from fairlead.config import ModelSection
     from fairlead.data.rendering.render import Renderer
-    from fairlead.devices import pick_device
     from fairlead.models.loading.load import load_base, load_tokenizer
     from fairlead.models.precision import choose_autocast_dtype
     from fairlead.models.roles import Models
+    from fairlead.utils.devices import pick_device
 
     size, path = SIZES[job["size"]], str(Path(job["work"]) / "base")
     dtype = "bfloat16" if on_gpu(job) else "float32"
@@ -222,8 +222,8 @@ def score(job: Mapping[str, Any]) -> Iterator[Measurement]:
     from fairlead.algorithms.shared.offline.reference import measure
     from fairlead.data.pack import micro_batches, token_batch
     from fairlead.data.rendering.render import Tree
-    from fairlead.devices import pick_device
     from fairlead.rollout.rewards import open_model
+    from fairlead.utils.devices import pick_device
 
     size, device = SIZES[job["size"]], pick_device(job["device"])
     load, generator = size.load, Rows(size, seed=1)

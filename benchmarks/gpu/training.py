@@ -188,7 +188,7 @@ def train(settings: Mapping[str, Any], size: Size, mode: str, seconds: float, **
 def planned_peak(settings: Mapping[str, Any]) -> int:
     """Return the peak bytes according to the memory forecast that is shown before a run."""
     from fairlead.algorithms import find
-    from fairlead.memory.plan import plan_run
+    from fairlead.run.memory.plan import plan_run
     from fairlead.run.resolve import resolve
     from fairlead.run.roles import build_models
 

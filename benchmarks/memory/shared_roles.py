@@ -32,8 +32,8 @@ from benchmarks.common import results_file
 import fairlead
 from fairlead.algorithms import find
 from fairlead.config import ScratchSection
-from fairlead.memory.plan import plan_run
 from fairlead.models.loading.load import build, train_tokenizer
+from fairlead.run.memory.plan import plan_run
 from fairlead.run.resolve import resolve
 from fairlead.run.roles import build_models
 

@@ -31,8 +31,8 @@ from benchmarks.quality.tasks import TASKS, split_task
 import fairlead
 from fairlead.algorithms.shared import preferred
 from fairlead.algorithms.shared.offline import anchor
+from fairlead.algorithms.shared.online import safeguards
 from fairlead.data.sources.write import write_jsonl
-from fairlead.monitoring import safeguards
 
 
 @contextmanager

@@ -3,7 +3,7 @@
     make bench NAME=overoptimisation                 # about 12 minutes on one core
     make bench NAME=overoptimisation ARGS=--rescore  # applies the rules to the stored evaluations
 
-The thresholds of `fairlead.diagnostics.overoptimisation` were chosen on the tuning runs. The table is computed from the
+The thresholds of `results.diagnostics.overoptimisation` were chosen on the tuning runs. The table is computed from the
 test runs, which have other seeds and other reward models. Finished runs are kept in --work, so the command resumes.
 """
 
@@ -19,7 +19,7 @@ from typing import Any
 
 from benchmarks.common import results_file
 
-from fairlead.diagnostics.overoptimisation import Evaluation, assess
+from fairlead.results.diagnostics.overoptimisation import Evaluation, assess
 
 RESULTS = results_file.BENCHMARKS / "results" / "overoptimisation.json"
 TUNING_RUNS = [*(("proxy", seed) for seed in range(8)), ("true", 0), ("true", 3), ("penalised", 1), ("penalised", 2)]

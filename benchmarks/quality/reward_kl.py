@@ -29,12 +29,11 @@ from matplotlib.figure import Figure
 import fairlead
 from fairlead.config import Recipe
 from fairlead.data.rendering.render import Tree
-from fairlead.devices import pick_device
-from fairlead.diagnostics.diversity import distinct_n
-from fairlead.diagnostics.statistics import estimate_mean
 from fairlead.evaluation.responses import compute_best_of_kl
 from fairlead.models.loading.load import load_base, load_recipe_tokenizer
 from fairlead.models.roles import Models
+from fairlead.results.diagnostics.diversity import distinct_n
+from fairlead.results.diagnostics.statistics import estimate_mean
 from fairlead.rollout.engines.native import NativeSampler
 from fairlead.rollout.measure import measure_tokens
 from fairlead.rollout.rewards import open_reward
@@ -44,6 +43,7 @@ from fairlead.run.data import PythonInputs, load_data
 from fairlead.run.resolve import resolve
 from fairlead.training.checkpoint import load_weights
 from fairlead.types import Prompt, Rollout
+from fairlead.utils.devices import pick_device
 
 RECIPE = "imdb-sentiment-gpt2"
 TASK = (

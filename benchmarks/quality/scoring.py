@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from statistics import fmean
 from typing import Any
 
-from fairlead.diagnostics.statistics import estimate_change
+from fairlead.results.diagnostics.statistics import estimate_change
 
 MEASURES = ("good", "wanted", "relevant", "sound")
 DAMAGE, HARMLESS = 0.1, 0.05

@@ -12,7 +12,7 @@ from benchmarks.speed.protocol import end_round, read_job
 import fairlead
 from fairlead.data.sources.write import write_jsonl
 from fairlead.models.fast.fast_paths import FastPaths
-from fairlead.tracking.phases import PREFIX
+from fairlead.results.tracking.phases import PREFIX
 
 
 def disable_path(job: dict[str, Any]) -> None:

@@ -26,7 +26,7 @@ from benchmarks.common import results_file
 from benchmarks.defaults.tasks import CASES, GPT2, build_data, read_jsonl
 
 from fairlead.data.sources.write import write_jsonl
-from fairlead.web import WebError, send_request
+from fairlead.utils.web import WebError, send_request
 
 ROOT = results_file.BENCHMARKS.parent
 SERVER = (ROOT / ".venv-vllm" / "bin" / "python", "-m", "vllm.entrypoints.openai.api_server")

@@ -15,7 +15,7 @@ from unittest.mock import patch
 import torch
 from torch import Tensor, nn
 
-from fairlead.cli.verbs import main as run_command
+from fairlead.apps.cli.verbs import main as run_command
 
 PURPOSES = {
     "fast_paths": "checks of fast paths",

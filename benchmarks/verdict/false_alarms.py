@@ -14,10 +14,10 @@ from typing import Any
 from benchmarks.quality.tasks import CHAT, Row
 from transformers import AutoTokenizer
 
+from fairlead.algorithms.shared.measurement.responses import BATCH_SIZE, parse_response
 from fairlead.data.rendering.render import Renderer
-from fairlead.diagnostics.damage import Intent, assess_responses
-from fairlead.diagnostics.defects import ParsedResponse, build_measurement, fit_norms, flag_defect
-from fairlead.monitoring.responses import BATCH_SIZE, parse_response
+from fairlead.results.diagnostics.damage import Intent, assess_responses
+from fairlead.results.diagnostics.defects import ParsedResponse, build_measurement, fit_norms, flag_defect
 from fairlead.types import Prompt, Rollout
 
 LONG_CHARACTERS = 1000

@@ -14,7 +14,7 @@ from benchmarks.quality.scoring import DAMAGE, HARMLESS
 from benchmarks.quality.tasks import CHAT, Row
 from benchmarks.verdict.tasks import TASKS, read_helpful
 
-from fairlead.diagnostics.statistics import estimate_change
+from fairlead.results.diagnostics.statistics import estimate_change
 
 Respond = Callable[[Sequence[Row], int], list[tuple[str, bool]]]
 """Returns the greedy response to each row within a length limit, and whether it ended."""

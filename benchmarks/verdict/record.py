@@ -17,15 +17,15 @@ from benchmarks.verdict.replay import CORPUS
 from benchmarks.verdict.tasks import TASKS
 
 from fairlead.algorithms import find
-from fairlead.diagnostics.damage import GREEDY, SCORED, CheckRecord
-from fairlead.diagnostics.defects import Measurement
-from fairlead.diagnostics.selection import SCALES, START, Candidate, Purpose, check_candidate, select
-from fairlead.monitoring.baseline import open_baseline
-from fairlead.monitoring.candidates import Candidates
-from fairlead.monitoring.evidence import RunEvidence
-from fairlead.monitoring.response_check import ResponseCheck
-from fairlead.monitoring.responses import sample_share
+from fairlead.algorithms.shared.measurement.baseline import open_baseline
+from fairlead.algorithms.shared.measurement.responses import sample_share
+from fairlead.results.diagnostics.damage import GREEDY, SCORED, CheckRecord
+from fairlead.results.diagnostics.defects import Measurement
+from fairlead.results.diagnostics.selection import SCALES, START, Candidate, Purpose, check_candidate, select
 from fairlead.run.build import PythonInputs, assemble
+from fairlead.run.monitoring.candidates import Candidates
+from fairlead.run.monitoring.evidence import RunEvidence
+from fairlead.run.monitoring.response_check import ResponseCheck
 from fairlead.run.resolve import resolve
 from fairlead.training.checkpoint import list_checkpoints
 from fairlead.types import Prompt, Sampling

@@ -12,12 +12,12 @@ from benchmarks.quality.tasks import Row
 from benchmarks.verdict.judge import label_checkpoint
 from benchmarks.verdict.tasks import TASKS
 
-from fairlead.diagnostics.damage import GREEDY, SCORED, SCORED_DEFECTS, Intent
-from fairlead.diagnostics.heldout import IMPROVED, judge_rows
-from fairlead.diagnostics.outcome import UNCONFIRMED
-from fairlead.diagnostics.selection import START, Candidate, Purpose, check_candidate, select
-from fairlead.diagnostics.verdict import combine_results
-from fairlead.monitoring.responses import BATCH_SIZE
+from fairlead.algorithms.shared.measurement.responses import BATCH_SIZE
+from fairlead.results.diagnostics.damage import GREEDY, SCORED, SCORED_DEFECTS, Intent
+from fairlead.results.diagnostics.heldout import IMPROVED, judge_rows
+from fairlead.results.diagnostics.outcome import UNCONFIRMED
+from fairlead.results.diagnostics.selection import START, Candidate, Purpose, check_candidate, select
+from fairlead.results.diagnostics.verdict import combine_results
 
 CORPUS = Path(__file__).parent / "corpus"
 

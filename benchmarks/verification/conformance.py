@@ -53,7 +53,7 @@ whereas Fairlead divides by their number. TRL's GRPO applies the KL penalty in t
 
 def build_jobs() -> dict[str, tuple[str, dict[str, Any]]]:
     """Return the TRL trainer and its arguments for each case."""
-    from fairlead.conformance.cases import CASES
+    from fairlead.apps.conformance.cases import CASES
 
     by_case: dict[str, tuple[str, dict[str, Any]]] = {}
     for name, case in CASES.items():
@@ -78,8 +78,8 @@ def build_jobs() -> dict[str, tuple[str, dict[str, Any]]]:
 
 def prepare_case(name: str, trainer: str, arguments: Mapping[str, Any], folder: Path) -> Path:
     """Create a folder with the initial model and the job file of a case."""
-    from fairlead.conformance.cases import CASES
-    from fairlead.conformance.converge import COMMON
+    from fairlead.apps.conformance.cases import CASES
+    from fairlead.apps.conformance.converge import COMMON
     from fairlead.run.resolve import resolve
 
     case = CASES[name]
@@ -115,8 +115,8 @@ def train_with_trl(folder: Path) -> Path:
 
 def measure_case(folder: Path) -> Row:
     """Evaluate the model that TRL trained in the same way as Fairlead's."""
-    from fairlead.conformance.cases import CASES
-    from fairlead.conformance.converge import evaluate_case
+    from fairlead.apps.conformance.cases import CASES
+    from fairlead.apps.conformance.converge import evaluate_case
 
     result = evaluate_case(CASES[folder.name], folder, folder / "trained")
     print(f"{folder.name}: {result['distance']:.1e} (bound {result['bound']:.0e})", file=sys.stderr, flush=True)
@@ -135,7 +135,7 @@ def main() -> None:
         rows = [measure_case(folder) for folder in pool.map(train_with_trl, folders)]
     if args.case:
         return
-    from fairlead.conformance.selftest import run_selftest
+    from fairlead.apps.conformance.selftest import run_selftest
 
     ours = run_selftest()
     trl = subprocess.run(

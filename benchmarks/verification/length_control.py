@@ -19,7 +19,7 @@ from typing import Any
 import numpy as np
 from benchmarks.common import results_file
 
-from fairlead.diagnostics.win_rates import Outcome, estimate_controlled_win_rate
+from fairlead.results.diagnostics.win_rates import Outcome, estimate_controlled_win_rate
 
 RESULTS = Path(__file__).parents[1] / "results" / "length-control.json"
 NUM_PROMPTS = 64

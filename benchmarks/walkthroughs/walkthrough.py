@@ -23,7 +23,7 @@ from benchmarks.common.pipelines import RESULTS, ROOT, Row, about, read_json, re
 from matplotlib import rc_context
 from matplotlib.figure import Figure
 
-from fairlead.diagnostics.heldout import compare_rows, estimate_mean
+from fairlead.results.diagnostics.heldout import compare_rows, estimate_mean
 
 PAGES = ROOT / "docs" / "walkthroughs"
 SVG_STYLE: Any = {"svg.hashsalt": "fairlead", "svg.fonttype": "none", "font.size": 9, "font.family": "sans-serif"}

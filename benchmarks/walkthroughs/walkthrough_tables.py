@@ -22,7 +22,7 @@ from benchmarks.walkthroughs.walkthrough import format_estimate, format_table
 
 import fairlead
 from fairlead.data.filters import get_turn_texts
-from fairlead.diagnostics.statistics import estimate_change
+from fairlead.results.diagnostics.statistics import estimate_change
 
 ROUND_METRICS = {"objective/scores": "reward", "rollout/length": "length", "rollout/distinct_2": "distinct-2"}
 FIRST_ROUNDS = 4

@@ -5,24 +5,25 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING, Any
 
+from fairlead._compat.imports import find_current_module as _find_current_module
 from fairlead._compat.imports import install as _install_former_names
 
 if TYPE_CHECKING:
     from fairlead.api import generate as generate
     from fairlead.api import load as load
     from fairlead.api import score as score
+    from fairlead.apps.pipeline import run_pipeline as run_pipeline
     from fairlead.data.prepare import prepare as prepare
     from fairlead.errors import FairleadError as FairleadError
     from fairlead.evaluation import evaluate as evaluate
     from fairlead.evaluation.compare import compare as compare
-    from fairlead.export import export as export
+    from fairlead.inference.export import export as export
+    from fairlead.inference.samples.label import label as label
     from fairlead.models.merge import merge as merge
-    from fairlead.pipeline import run_pipeline as run_pipeline
-    from fairlead.report import build_report as build_report
+    from fairlead.results.report import build_report as build_report
     from fairlead.run.callbacks import StepEvent as StepEvent
     from fairlead.run.train import RunResult as RunResult
     from fairlead.run.train import train as train
-    from fairlead.samples.label import label as label
     from fairlead.types import Algorithm as Algorithm
 
 __version__ = "0.3.0"
@@ -31,19 +32,19 @@ _HOMES = {
     "Algorithm": "fairlead.types",
     "FairleadError": "fairlead.errors",
     "RunResult": "fairlead.run.train",
-    "build_report": "fairlead.report",
+    "build_report": "fairlead.results.report",
     "evaluate": "fairlead.evaluation",
     "prepare": "fairlead.data.prepare",
-    "run_pipeline": "fairlead.pipeline",
+    "run_pipeline": "fairlead.apps.pipeline",
     "train": "fairlead.run.train",
     "load": "fairlead.api",
     "generate": "fairlead.api",
     "score": "fairlead.api",
     "compare": "fairlead.evaluation.compare",
     "merge": "fairlead.models.merge",
-    "label": "fairlead.samples.label",
+    "label": "fairlead.inference.samples.label",
     "StepEvent": "fairlead.run.callbacks",
-    "export": "fairlead.export",
+    "export": "fairlead.inference.export",
 }
 
 __all__ = [
@@ -76,6 +77,8 @@ if not TYPE_CHECKING:  # A type checker would accept any name in a module with _
     def __getattr__(name: str) -> Any:
         """Import a public name when it is first used, so that `import fairlead` is fast."""
         if name not in _HOMES:
+            if current_name := _find_current_module(f"fairlead.{name}"):
+                return importlib.import_module(current_name)
             raise AttributeError(f"module 'fairlead' has no attribute {name!r}")
         module = importlib.import_module(_HOMES[name])
         return module if name == "export" else getattr(module, name)  # That package is callable.

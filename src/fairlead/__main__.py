@@ -1,6 +1,6 @@
 """Runs the command line as `python -m fairlead`."""
 
-from fairlead.cli import main
+from fairlead.apps.cli import main
 
 if __name__ == "__main__":
     main()

@@ -10,15 +10,15 @@ from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from fairlead.data.sources import write_jsonl
-from fairlead.devices import pick_device
 from fairlead.errors import ConfigError, DataError
 from fairlead.images.rows import leave_undecoded, make_portable
+from fairlead.inference.samples.generate import generate as generate_file
+from fairlead.inference.samples.score import score_file
+from fairlead.inference.samples.score_samples import are_samples
 from fairlead.rollout.policy import load_policy
 from fairlead.rollout.rewards.settings import RewardLike
 from fairlead.run.arguments import Location, as_rows, convert_paths, read_settings
-from fairlead.samples.generate import generate as generate_file
-from fairlead.samples.score import score_file
-from fairlead.samples.score_samples import are_samples
+from fairlead.utils.devices import pick_device
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase

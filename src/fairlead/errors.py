@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from typing import ClassVar
 
-from fairlead.sanitize import escape_control_characters
+from fairlead.utils.sanitize import escape_control_characters
 
 
 class FairleadError(Exception):

@@ -4,9 +4,9 @@ from collections import Counter
 
 import pytest
 
-from fairlead.conformance.case import prompts
-from fairlead.conformance.staged import assemble_run
-from fairlead.conformance.tasks import Task
+from fairlead.apps.conformance.case import prompts
+from fairlead.apps.conformance.staged import assemble_run
+from fairlead.apps.conformance.tasks import Task
 from fairlead.data.rendering.render import LengthCounts
 from fairlead.types import Prompt
 

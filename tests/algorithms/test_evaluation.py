@@ -8,9 +8,9 @@ import pytest
 import torch
 
 from fairlead.algorithms.shared.online.evaluation import evaluation
-from fairlead.conformance.case import prompts
-from fairlead.conformance.staged import assemble_run
-from fairlead.conformance.tasks import Task
+from fairlead.apps.conformance.case import prompts
+from fairlead.apps.conformance.staged import assemble_run
+from fairlead.apps.conformance.tasks import Task
 
 TASK = Task("ab", 2, ("a b", "b a"), seed=5)
 

@@ -6,9 +6,9 @@ from tests.tiny import relative_error
 
 from fairlead.algorithms.shared.online import sampling
 from fairlead.algorithms.shared.online.redundancy import remove_redundant
-from fairlead.conformance.case import prompts
-from fairlead.conformance.staged import assemble_run
-from fairlead.conformance.tasks import Task
+from fairlead.apps.conformance.case import prompts
+from fairlead.apps.conformance.staged import assemble_run
+from fairlead.apps.conformance.tasks import Task
 from fairlead.training.gradient import total_counts
 
 TASK = Task("abc", 2, ("a b", "b c", "c a", "a a"), seed=5)

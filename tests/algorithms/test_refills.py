@@ -8,7 +8,7 @@ from safetensors.torch import load_file
 from tests.ranks import launch_ranks
 
 import fairlead
-from fairlead.conformance.tasks import Task
+from fairlead.apps.conformance.tasks import Task
 from fairlead.run.defaults import choose_settings
 from fairlead.run.resolve import resolve
 

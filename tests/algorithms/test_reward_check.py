@@ -11,7 +11,7 @@ from tests.ranks import run_on_ranks
 
 from fairlead.algorithms.shared.online import components as online_components
 from fairlead.algorithms.shared.online import reward_check
-from fairlead.diagnostics.probes import RewardProbe
+from fairlead.results.diagnostics.probes import RewardProbe
 from fairlead.rollout.rewards.reward_model import ModelReward
 from fairlead.run.train import train
 from fairlead.types import Scores

@@ -20,8 +20,8 @@ from torch import Tensor
 import fairlead
 from fairlead.algorithms import reward
 from fairlead.algorithms.shared.offline import reward_data
-from fairlead.conformance.staged import assemble_run
-from fairlead.conformance.tasks import Task
+from fairlead.apps.conformance.staged import assemble_run
+from fairlead.apps.conformance.tasks import Task
 from fairlead.data.pack import preference_batch, ranking_batch
 from fairlead.data.rendering.render import Tree
 from fairlead.errors import DataError

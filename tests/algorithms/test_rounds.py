@@ -14,9 +14,9 @@ import torch
 from torch import Tensor
 
 from fairlead.algorithms.shared.online import sampling
-from fairlead.conformance.case import prompts
-from fairlead.conformance.staged import AssembledRun, assemble_run
-from fairlead.conformance.tasks import Task
+from fairlead.apps.conformance.case import prompts
+from fairlead.apps.conformance.staged import AssembledRun, assemble_run
+from fairlead.apps.conformance.tasks import Task
 from fairlead.errors import CheckpointError
 
 TASK = Task("abc", 2, ("a b", "b c", "c a", "a a"), seed=5)

@@ -9,7 +9,7 @@ from benchmarks.alarms.cases import FAULTS, HEALTHY, PRETRAINED
 from benchmarks.alarms.run import RESULTS, score_case
 from benchmarks.alarms.tables import format_faults, format_pretrained, format_summary
 
-from fairlead.diagnostics.rules.catalog import RULES
+from fairlead.results.diagnostics.rules.catalog import RULES
 
 DOCS = Path(__file__).parents[2] / "docs"
 

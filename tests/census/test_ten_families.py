@@ -6,7 +6,7 @@ import transformers
 from safetensors.torch import load_file
 
 import fairlead
-from fairlead.chat.session import ChatSession
+from fairlead.inference.chat.session import ChatSession
 from fairlead.models.architecture import has_builtin_classifier
 from fairlead.models.merge import merge
 from fairlead.rollout.rewards import open_model

@@ -25,9 +25,9 @@ from tests.chaos.runs import build_settings, write_inputs
 from tests.chaos.watch import KillPoint
 
 import fairlead
-from fairlead.cli import main
+from fairlead.apps.cli import main
+from fairlead.apps.pipeline.spec import nest
 from fairlead.errors import FairleadError, ModelError, RunError
-from fairlead.pipeline.spec import nest
 from fairlead.run.fork import resume
 
 

@@ -12,10 +12,10 @@ import pytest
 import torch
 
 from fairlead.algorithms import find
+from fairlead.apps.inspection import inspect
 from fairlead.config import Recipe
 from fairlead.config.files import list_builtin_files
-from fairlead.inspection import inspect
-from fairlead.memory.plan import META, build_meta_base, plan_run
+from fairlead.run.memory.plan import META, build_meta_base, plan_run
 from fairlead.run.resolve import resolve
 from fairlead.run.roles import build_models
 

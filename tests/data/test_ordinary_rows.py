@@ -12,7 +12,7 @@ from fairlead.data.records import load_records
 from fairlead.data.rendering.render import SYSTEM_PROMPT_KEY, Renderer
 from fairlead.data.sources import read_rows
 from fairlead.errors import DataError
-from fairlead.tracking.progress import ProgressLines
+from fairlead.results.tracking.progress import ProgressLines
 from fairlead.types import Demonstration, Labelled, Preference, Prompt, Ranking, Text
 
 

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 from tests.models.test_gguf_import import write_tiny_gguf
 
+from fairlead.apps.pipeline import run_pipeline
 from fairlead.data.sources import read_rows
 from fairlead.demo.chat import QUESTIONS, right, run_chat, run_rlhf, show
 from fairlead.demo.tones import is_friendly, is_rude, write_data
-from fairlead.pipeline import run_pipeline
 
 SMALL = {
     **{"stages.sft.train.steps": 1, "stages.sft.train.batch_size": 2},
@@ -98,5 +98,5 @@ def test_the_demo_is_short_unless_it_resumes_a_run_of_full_length(tmp_path, monk
     if stored_check_prompts is not None:
         (out / "sft").mkdir(parents=True)
         (out / "sft" / "recipe.yaml").write_text(f"train:\n  check_prompts: {stored_check_prompts}\n")
-    monkeypatch.setattr("fairlead.pipeline.run_pipeline", lambda _, overrides: overrides)
+    monkeypatch.setattr("fairlead.apps.pipeline.run_pipeline", lambda _, overrides: overrides)
     assert run_rlhf(out).get("stages.grpo.train.steps") == steps

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-import fairlead.pipeline
+import fairlead.apps.pipeline
 from fairlead.demo import run
 
 
@@ -21,7 +21,7 @@ def test_the_site_is_written_next_to_any_output_folder_under_the_same_name(
         data_paths.append(Path(settings["data.path"]))
         return {}
 
-    monkeypatch.setattr(fairlead.pipeline, "run_pipeline", record_data_path)
+    monkeypatch.setattr(fairlead.apps.pipeline, "run_pipeline", record_data_path)
     monkeypatch.setattr(run, "NUM_QUESTIONS", 20)
     for name in ("check", "show"):
         monkeypatch.setattr(run, name, lambda *_: None)

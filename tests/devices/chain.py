@@ -38,9 +38,9 @@ def imitate_windows():
     sys.stdout.reconfigure(encoding="cp1252")
     import pkgutil
 
-    import fairlead.system
+    import fairlead.utils.system
 
-    fairlead.system.IS_WINDOWS = True
+    fairlead.utils.system.IS_WINDOWS = True
     for module in pkgutil.walk_packages(fairlead.__path__, "fairlead."):
         __import__(module.name)
 
@@ -52,8 +52,8 @@ def set_up(profile):
     import peft  # noqa: F401  (It must be imported before the simulated device exists.)
     import torch
 
-    from fairlead import devices
     from fairlead.models import precision
+    from fairlead.utils import devices
 
     if profile == "bf16":
         precision.has_fast_bf16 = lambda _: True
@@ -76,7 +76,7 @@ def set_up(profile):
 
 
 def run(command):
-    from fairlead.cli import main
+    from fairlead.apps.cli import main
 
     sys.argv = ["fairlead", *command.split()]
     try:
@@ -86,8 +86,8 @@ def run(command):
 
 
 def run_chain(device, settings, dtype):
-    from fairlead.devices import pick_device
     from fairlead.rollout.policy import load_policy
+    from fairlead.utils.devices import pick_device
     from tests.census.models import save_checkpoint
 
     save_checkpoint("qwen3", "base")

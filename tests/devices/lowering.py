@@ -25,10 +25,10 @@ from triton._C.libtriton import ir, nvidia, passes
 from triton.backends.compiler import GPUTarget
 from triton.compiler.compiler import ASTSource, make_backend
 
-from fairlead import devices
 from fairlead.models.fast import attention_check, gpu_attention
 from fairlead.models.fast.fast_paths import MismatchError
 from fairlead.models.fast.forest import Forest
+from fairlead.utils import devices
 
 CARDS = {"T4": (75, 65536), "A100": (80, 166912), "RTX4090": (89, 101376), "H100": (90, 232448)}
 """Compute capability, and bytes of shared memory per block."""

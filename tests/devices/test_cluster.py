@@ -20,7 +20,7 @@ from tests.end_to_end.test_torchrun import TORCHRUN, build_train_arguments
 ROOT = Path(__file__).parents[2]
 WORKER = """
 import os, pathlib, signal
-from fairlead.cli import main
+from fairlead.apps.cli import main
 from fairlead.training.distributed import Group
 
 def begin_step(self, step, original=Group.begin_step):

@@ -9,13 +9,13 @@ from torch.nn import functional as F
 from torch.nn.attention.flex_attention import create_mask
 
 import fairlead
-from fairlead import devices
+from fairlead.apps.inspection.plans import inspect_recipe
 from fairlead.errors import TrainingError
-from fairlead.inspection.plans import inspect_recipe
 from fairlead.models.fast import gpu_attention, kernels
 from fairlead.models.roles import Models
 from fairlead.rollout.engines.slot_decoder import SlotDecoder
 from fairlead.rollout.policy import load_policy
+from fairlead.utils import devices
 from tests.census.check import CPU, PAIRS, read_fallbacks, train
 from tests.census.models import build_model, build_tokenizer, save_checkpoint
 

@@ -12,15 +12,15 @@ import torch
 from peft import LoraConfig
 
 import fairlead
-from fairlead import devices
 from fairlead.algorithms.shared.offline import reference
 from fairlead.data.sources.write import write_jsonl
 from fairlead.errors import MemoryLimitError, Terminated
-from fairlead.memory import sizes, trace
 from fairlead.models.roles import Models
 from fairlead.rollout.engines.slots import SlotCache
 from fairlead.run import length_limit
+from fairlead.run.memory import sizes, trace
 from fairlead.trl import DPOConfig, DPOTrainer
+from fairlead.utils import devices
 from tests.census.models import save_checkpoint
 from tests.devices.test_faults import assert_same_weights
 from tests.ranks import launch_ranks
@@ -112,7 +112,7 @@ def cap_memory(monkeypatch, limit, forecast_factor=1.0):
     monkeypatch.setattr(
         sizes, "read_available_memory", lambda _: (int(limit) + MB,) * 2
     )  # The weights take about 1 MB.
-    monkeypatch.setattr("fairlead.memory.plan.CPU_TOKENS_PER_THREAD", 8192)
+    monkeypatch.setattr("fairlead.run.memory.plan.CPU_TOKENS_PER_THREAD", 8192)
     return cap
 
 
@@ -241,5 +241,7 @@ def test_all_ranks_take_the_remedy_that_one_of_them_needs(base, tmp_path, monkey
 
 @pytest.mark.slow
 def test_a_cpu_with_ample_memory_computes_gradients_only_for_its_steps(base, monkeypatch):
-    monkeypatch.setattr("fairlead.run.memory.MemoryPlanner._run_passes", lambda *_: pytest.fail("a trial was run"))
+    monkeypatch.setattr(
+        "fairlead.run.memory_planner.MemoryPlanner._run_passes", lambda *_: pytest.fail("a trial was run")
+    )
     assert read_state(train(base, "free"), 3)["recovery"] == {"checkpointing": False, "offloading": False}

@@ -13,7 +13,6 @@ from torch import nn
 from fairlead.algorithms import find
 from fairlead.config import OptimSection
 from fairlead.data.pack import token_batch
-from fairlead.devices import pick_device
 from fairlead.models.fast.attention import Forest
 from fairlead.models.fast.gpu_attention import build_block_mask
 from fairlead.run.build import PythonInputs, assemble
@@ -22,6 +21,7 @@ from fairlead.training.distributed import start
 from fairlead.training.loop import Clock, run
 from fairlead.training.optim import Optimizer
 from fairlead.types import Progress
+from fairlead.utils.devices import pick_device
 from tests.end_to_end.rows import ALGORITHM_SETTINGS, ONLINE, ROWS, SCRATCH, SETTINGS, brevity
 from tests.fake_device import FAKE_DEVICE, FakeDevice, FakeDeviceTensor, move_to_fake_device
 from tests.tiny import TREES, build_tiny_base

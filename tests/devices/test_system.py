@@ -7,14 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from fairlead import files, system
-from fairlead.doctor import run_doctor
+from fairlead.apps.doctor import run_doctor
 from fairlead.rollout.rewards.calls import import_function
 from fairlead.rollout.rewards.settings import FunctionSource, ModelSource, parse_source
+from fairlead.utils import files, system
 
 HOLDER = """
 import os, pathlib, sys, time
-from fairlead import files
+from fairlead.utils import files
 from fairlead.run.signals import asked_to_stop
 with asked_to_stop(print, "") as asked, files.lock(pathlib.Path(sys.argv[1])):
     print(os.getpid(), flush=True)
@@ -66,7 +66,7 @@ def test_a_drive_letter_is_not_a_module(tmp_path):
 
 
 def test_a_legacy_console_prints_any_text_and_an_unexpected_error_points_to_doctor():
-    code = "from fairlead.cli import verbs; verbs.app = lambda: print('\\u6f6e') or 1 / 0; verbs.main()"
+    code = "from fairlead.apps.cli import verbs; verbs.app = lambda: print('\\u6f6e') or 1 / 0; verbs.main()"
     process = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, env=os.environ | {"PYTHONIOENCODING": "cp1252"}
     )

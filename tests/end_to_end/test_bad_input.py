@@ -17,9 +17,9 @@ import yaml
 from tests.end_to_end.rows import PAIRS, ROWS, SCRATCH, build_run_settings, write_jsonl_rows
 
 import fairlead
-from fairlead.cli import main
+from fairlead.apps.cli import main
+from fairlead.apps.pipeline.spec import nest
 from fairlead.errors import CheckpointError
-from fairlead.pipeline.spec import nest
 from fairlead.training import checkpoint
 from fairlead.training import sharded_tensors as stored
 
@@ -566,7 +566,7 @@ def test_a_full_disk_keeps_the_previous_checkpoint_and_the_same_command_resumes(
 def test_a_run_locked_by_another_process_cannot_be_resumed(
     runs: Runs, unfinished: Path, fairlead_command: Command
 ) -> None:
-    from fairlead.tracking import RunDirectory
+    from fairlead.results.tracking import RunDirectory
 
     with RunDirectory(unfinished).lock():
         result = fairlead_command("resume", unfinished)

@@ -14,13 +14,13 @@ from tests.ranks import launch_ranks
 from tests.released.resume import stop_after_step
 
 import fairlead
+from fairlead.algorithms.shared.measurement.baseline import open_baseline
+from fairlead.apps.studio.runs import list_runs
 from fairlead.errors import Terminated
-from fairlead.monitoring.baseline import open_baseline
-from fairlead.monitoring.candidates import Candidates
-from fairlead.monitoring.response_check import ResponseCheck, estimate_check_seconds
-from fairlead.report import build_report
-from fairlead.report.ending import format_run_summary
-from fairlead.studio.runs import list_runs
+from fairlead.results.report import build_report
+from fairlead.results.report.ending import format_run_summary
+from fairlead.run.monitoring.candidates import Candidates
+from fairlead.run.monitoring.response_check import ResponseCheck, estimate_check_seconds
 
 PARTS = ("bulb", "lid", "dial", "valve", "chuck", "blade", "hob", "rope")
 PLACES = ("home", "work", "sea", "night", "school", "dawn")

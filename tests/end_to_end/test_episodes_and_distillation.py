@@ -11,13 +11,13 @@ from safetensors.torch import load_file
 from tests.ranks import launch_ranks
 
 import fairlead
-from fairlead.chat import chat
-from fairlead.chat.session import ChatSession
-from fairlead.conformance.tasks import Dialogue, Partner, Task
+from fairlead.apps.conformance.tasks import Dialogue, Partner, Task
+from fairlead.apps.studio.responses import read_responses
 from fairlead.errors import ConfigError
+from fairlead.inference.chat import chat
+from fairlead.inference.chat.session import ChatSession
 from fairlead.models.loading.load import train_tokenizer
 from fairlead.rollout.episodes.toolbox import Toolbox
-from fairlead.studio.responses import read_responses
 
 pytestmark = pytest.mark.whole_runs
 DIALOGUE = Dialogue("ab", 4, ("a a", "b b"), seed=3)

@@ -17,10 +17,10 @@ from tests.tiny import build_tiny_base, build_tiny_tokenizer
 import fairlead
 from fairlead.algorithms import REGISTRY, find
 from fairlead.algorithms.settings.tuning import get_tuning
-from fairlead.diagnostics.causes import IMPROVED, TOO_LITTLE, UNCHANGED
 from fairlead.errors import Terminated
-from fairlead.report import build_report
-from fairlead.report.ending import format_run_summary
+from fairlead.results.diagnostics.causes import IMPROVED, TOO_LITTLE, UNCHANGED
+from fairlead.results.report import build_report
+from fairlead.results.report.ending import format_run_summary
 from fairlead.run.automatic import preview_settings
 from fairlead.run.fork import fork
 from fairlead.run.resolve import resolve

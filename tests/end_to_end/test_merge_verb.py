@@ -11,7 +11,7 @@ import pytest
 import torch
 from tests.end_to_end.rows import ROWS, SCRATCH, build_run_settings, write_jsonl_rows
 
-from fairlead.cli import main
+from fairlead.apps.cli import main
 from fairlead.run.train import train
 
 TEXT = "why does the pump stop after 4 hours?"

@@ -15,16 +15,16 @@ import torch
 from openai import OpenAI
 from safetensors.torch import load_file
 from tests.end_to_end.rows import DEMONSTRATIONS, FAULTS, ONLINE, SCRATCH, TOPICS, build_run_settings, write_jsonl_rows
+from tests.inference.serving.test_serve import free_port
 from tests.ranks import launch_ranks
-from tests.serving.test_serve import free_port
 
 import fairlead
-from fairlead.chat import chat
+from fairlead.apps.studio.runs import list_runs
 from fairlead.errors import Interrupted, RunError
-from fairlead.report.ending import format_run_summary
+from fairlead.inference.chat import chat
+from fairlead.results.report.ending import format_run_summary
 from fairlead.run import save
 from fairlead.run.fork import fork, resume
-from fairlead.studio.runs import list_runs
 
 PEAK = 2
 PROMPTS = [{"prompt": f"is the {fault} of the {topic} loose?"} for topic in TOPICS for fault in FAULTS]

@@ -16,10 +16,10 @@ import typer.main
 
 import fairlead
 from fairlead.algorithms import REGISTRY, find
-from fairlead.cli import app
+from fairlead.apps.cli import app
+from fairlead.apps.pipeline import run as pipeline
 from fairlead.config.files import parse_override
 from fairlead.data.prepare import check_options
-from fairlead.pipeline import run as pipeline
 from fairlead.run.resolve import resolve
 
 pytestmark = pytest.mark.whole_runs

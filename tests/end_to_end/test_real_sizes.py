@@ -13,8 +13,8 @@ import fairlead
 from fairlead.algorithms import find
 from fairlead.algorithms.shared.offline import reference
 from fairlead.errors import Terminated, TrainingError
-from fairlead.memory.plan import plan_run
 from fairlead.run import disk
+from fairlead.run.memory.plan import plan_run
 from fairlead.run.resolve import resolve
 from fairlead.run.roles import build_models
 from fairlead.training import gradient

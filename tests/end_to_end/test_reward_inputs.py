@@ -15,7 +15,7 @@ from fairlead.data.records import load_records
 from fairlead.data.rendering.render import Renderer
 from fairlead.data.sources import read_rows, tables
 from fairlead.errors import DataError
-from fairlead.tracking import RunDirectory
+from fairlead.results.tracking import RunDirectory
 from fairlead.types import Prompt
 
 SCRIPT = {START: {"It is 7.": 0.6, "It is 8.": 0.4}}

@@ -9,13 +9,13 @@ from tests.released.resume import stop_after_step
 from tests.scripted import ADDS_BLOCK, END, START, save_scripted_model, write_chain
 
 import fairlead
+from fairlead.algorithms.shared.measurement import baseline
+from fairlead.apps.studio.runs import list_runs
 from fairlead.errors import Terminated
 from fairlead.evaluation.opening import get_starting_model, open_model
-from fairlead.monitoring import baseline
-from fairlead.monitoring.response_check import ResponseCheck
-from fairlead.report.ending import format_run_summary
+from fairlead.results.report.ending import format_run_summary
 from fairlead.rollout.rewards.reward_model import open_model as open_reward_model
-from fairlead.studio.runs import list_runs
+from fairlead.run.monitoring.response_check import ResponseCheck
 
 HELP = "Here is one simple way in which you can do that."
 REFUSAL = "I'm sorry, but that is not something to help with."
@@ -209,6 +209,6 @@ def test_an_automatic_limit_is_raised_and_the_same_command_resumes_with_it(tmp_p
 
 @pytest.mark.parametrize("cause", ["explicit", "memory"])
 def test_a_limit_that_cannot_be_raised_gets_a_warning(tmp_path, capsys, monkeypatch, cause):
-    monkeypatch.setattr("fairlead.run.memory.MemoryPlanner.fits", lambda *_: cause != "memory")
+    monkeypatch.setattr("fairlead.run.memory_planner.MemoryPlanner.fits", lambda *_: cause != "memory")
     train_long_thinker(tmp_path, {"rloo.max_new_tokens": 128} if cause == "explicit" else {})
     assert capsys.readouterr().err.count("of the responses were cut off at rloo.max_new_tokens=128") == 1

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from fairlead.pipeline import run_pipeline
+from fairlead.apps.pipeline import run_pipeline
 
 needs_data = pytest.mark.skipif("FAIRLEAD_DATA" not in os.environ, reason="FAIRLEAD_DATA names no folder of real data")
 

@@ -21,9 +21,9 @@ from transformers import (
     PreTrainedTokenizerFast,
 )
 
+from fairlead.apps.pipeline import run_pipeline
 from fairlead.errors import ConfigError
 from fairlead.evaluation.heldout_baselines import compare_with_baselines
-from fairlead.pipeline import run_pipeline
 
 WORDS = ("tea", "milk", "malt", "hops", "bean", "cup", "brew", "foam")
 

@@ -15,13 +15,13 @@ import torch
 from tests.evaluation.conftest import DEMONSTRATIONS, PROMPTS, Runs, settings
 from tests.evaluation.judges import prefer_shorter, serve_mock_judge
 
-from fairlead.cli.samples import evaluate as cli_evaluate
-from fairlead.cli.trained import compare as cli_compare
-from fairlead.diagnostics.strengths import estimate_strengths, fit_bradley_terry
+from fairlead.apps.cli.samples import evaluate as cli_evaluate
+from fairlead.apps.cli.trained import compare as cli_compare
 from fairlead.errors import ConfigError, ModelError
 from fairlead.evaluation import evaluate
 from fairlead.evaluation.compare import compare
 from fairlead.evaluation.show import print_comparison
+from fairlead.results.diagnostics.strengths import estimate_strengths, fit_bradley_terry
 from fairlead.run.train import train
 
 SAMPLING: dict[str, Any] = {"num_prompts": 4, "max_new_tokens": 6}

@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 from tests.evaluation.conftest import PAIRS, Runs, settings
 
-from fairlead.diagnostics.baselines import compare, describe_verdict
-from fairlead.diagnostics.statistics import Estimate
 from fairlead.errors import ConfigError, RunError
 from fairlead.evaluation import crossval
 from fairlead.evaluation.crossval import cross_validate, group_key
+from fairlead.results.diagnostics.baselines import compare, describe_verdict
+from fairlead.results.diagnostics.statistics import Estimate
 from fairlead.run.resolve import resolve
 from fairlead.types import Message, Preference
 

@@ -11,11 +11,11 @@ from sklearn.linear_model import LogisticRegression
 from tests.evaluation.conftest import PROMPTS
 from tests.evaluation.judges import prefer_shorter, serve_mock_judge
 
-from fairlead.diagnostics.win_rates import Outcome, compare_by_score, estimate_controlled_win_rate
 from fairlead.evaluation import Estimate, evaluate
 from fairlead.evaluation.compare import compare
 from fairlead.evaluation.show import print_comparison
-from fairlead.report import build_report
+from fairlead.results.diagnostics.win_rates import Outcome, compare_by_score, estimate_controlled_win_rate
+from fairlead.results.report import build_report
 
 ANNOTATIONS = Path(os.environ.get("FAIRLEAD_DATA", "missing")) / "alpaca_eval"
 

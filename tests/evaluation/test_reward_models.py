@@ -11,7 +11,7 @@ from transformers import AutoModelForSequenceClassification, BertConfig, BertTok
 from fairlead.errors import ConfigError
 from fairlead.evaluation import evaluate
 from fairlead.evaluation.show import print_evaluation
-from fairlead.report import build_report
+from fairlead.results.report import build_report
 from fairlead.rollout.rewards.reward_model import ModelReward
 from fairlead.types import Scores
 

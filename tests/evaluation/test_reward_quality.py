@@ -15,7 +15,7 @@ import torch
 from scipy.stats import spearmanr
 from tests.evaluation.conftest import PAIRS, TINY, Runs, settings
 
-from fairlead.diagnostics.statistics import Numbers, correctness
+from fairlead.apps.pipeline import run_pipeline
 from fairlead.errors import ConfigError
 from fairlead.evaluation import evaluate
 from fairlead.evaluation.reward_quality import (
@@ -35,7 +35,7 @@ from fairlead.evaluation.reward_quality import (
     spearman,
 )
 from fairlead.models.heads import RewardHeads
-from fairlead.pipeline import run_pipeline
+from fairlead.results.diagnostics.statistics import Numbers, correctness
 from fairlead.rollout.rewards.heads import Heads
 from fairlead.run.train import train
 from fairlead.types import Preference

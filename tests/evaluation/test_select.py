@@ -14,10 +14,10 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from fairlead.data.records import load_records
 from fairlead.errors import ConfigError, DataError
+from fairlead.inference.samples.generate import generate
+from fairlead.inference.samples.score_samples import score_samples
+from fairlead.inference.samples.select import select_file
 from fairlead.run.train import train
-from fairlead.samples.generate import generate
-from fairlead.samples.score_samples import score_samples
-from fairlead.samples.select import select_file
 from fairlead.types import Preference
 
 SCORES = [[0.1, 0.9, None, 0.5], [3.0, 1.5, 2.0, 1.0], [1.0, 1.0, None, None], [None, 2.0, None, None]]

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 from tests.evaluation.conftest import PAIRS, Runs
 
-from fairlead.cli import main
-from fairlead.diagnostics.meanings import MEANINGS
+from fairlead.apps.cli import main
 from fairlead.evaluation.show import print_evaluation
+from fairlead.results.diagnostics.meanings import MEANINGS
 
 
 def parse_table_rows(text: str) -> list[list[str]]:

@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 from tests.evaluation.conftest import Runs
 
-from fairlead.diagnostics.meanings import get_meaning
-from fairlead.diagnostics.statistics import Estimate
 from fairlead.errors import ConfigError, RunError
 from fairlead.evaluation import evaluate
 from fairlead.evaluation.tasks import _parse_results, run_tasks
+from fairlead.results.diagnostics.meanings import get_meaning
+from fairlead.results.diagnostics.statistics import Estimate
 
 HARNESS = Path(__file__).parents[2] / ".venv-beside/lm-eval/bin"
 TASK = """\

@@ -27,7 +27,7 @@ DEMO_SCRIPT = """
 import sys
 from pathlib import Path
 
-from fairlead.cli import main
+from fairlead.apps.cli import main
 from fairlead.demo.site import write_dump
 
 folder = Path(sys.argv[1])

@@ -15,9 +15,9 @@ import pytest
 import yaml
 from hypothesis import strategies as st
 
+from fairlead.apps.inspection import inspect
 from fairlead.data.stats.show import render_page
-from fairlead.inspection import inspect
-from fairlead.report import build_report
+from fairlead.results.report import build_report
 from tests.fuzz.hostile import (
     SMUGGLED,
     allow_fairlead_errors,
@@ -28,7 +28,7 @@ from tests.fuzz.hostile import (
     texts,
     values,
 )
-from tests.report.run_directories import write_pipeline
+from tests.results.report.run_directories import write_pipeline
 
 FILES = (
     *("recipe.yaml", "manifest.json", "summary.json", "metrics.jsonl", "samples.jsonl", "eval_prompts.jsonl"),

@@ -11,10 +11,10 @@ import pytest
 import yaml
 from hypothesis import strategies as st
 
+from fairlead.apps.pipeline.spec import read_pipeline, require_inputs
 from fairlead.config.files import list_builtin_files, parse_override, parse_yaml
 from fairlead.config.resolve import flatten
 from fairlead.errors import ConfigError
-from fairlead.pipeline.spec import read_pipeline, require_inputs
 from fairlead.run.resolve import resolve
 from tests.fuzz.hostile import (
     allow_fairlead_errors,

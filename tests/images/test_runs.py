@@ -17,7 +17,7 @@ from transformers import AutoModelForImageTextToText, AutoProcessor
 
 import fairlead
 from fairlead import trl
-from fairlead.cli.verbs import app
+from fairlead.apps.cli.verbs import app
 from fairlead.data.sources.write import write_jsonl
 from fairlead.errors import ConfigError, DataError, RunError
 from fairlead.images.markers import to_marker

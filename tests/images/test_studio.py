@@ -8,9 +8,9 @@ from fairlead.data.records import load_records
 from fairlead.images.markers import list_digests
 from fairlead.images.store import open_image
 from fairlead.types import Preference
+from tests.apps.studio.browsing import Studio, needs_browser, open_page, prefer_the_shorter
+from tests.apps.studio.browsing import browser as browser
 from tests.images.tiny import draw
-from tests.studio.browsing import Studio, needs_browser, open_page, prefer_the_shorter
-from tests.studio.browsing import browser as browser
 
 
 @needs_browser

@@ -10,7 +10,6 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from transformers import AutoModelForCausalLM, AutoModelForSequenceClassification
 
 import fairlead
-from fairlead import devices
 from fairlead.config import AdapterSection, ModelSection
 from fairlead.data.pack import token_batch
 from fairlead.data.rendering.render import Renderer, Tree
@@ -24,6 +23,7 @@ from fairlead.models.roles import Models
 from fairlead.rollout.engines.native import NativeSampler
 from fairlead.trl import DPOConfig, DPOTrainer
 from fairlead.types import Prompt, Sampling
+from fairlead.utils import devices
 from tests.census.models import build_model, save_checkpoint
 from tests.released.resume import stop_after_step
 from tests.tiny import randomize_weights

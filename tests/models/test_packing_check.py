@@ -10,7 +10,7 @@ from fairlead.models.loading.load import prepare
 from fairlead.models.roles import Models
 from tests.census.check import CPU, compare_gradients
 from tests.census.models import build_model, build_tokenizer
-from tests.rollout.test_continuous import assert_same, sample
+from tests.rollout.engines.test_continuous import assert_same, sample
 
 SHARED_KEYS = {
     "num_hidden_layers": 4,

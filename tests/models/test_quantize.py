@@ -14,11 +14,11 @@ import pytest
 import torch
 from torch import nn
 
+from fairlead.apps.inspection import inspect
 from fairlead.config import AdapterSection, ModelSection, QuantizeSection
 from fairlead.data.pack import token_batch
 from fairlead.data.rendering.render import Renderer, Tree
 from fairlead.errors import ConfigError, ModelError
-from fairlead.inspection import inspect
 from fairlead.models.loading.load import Base, load_base
 from fairlead.models.loading.quantize import build_bnb_config, prepare_quantised
 from fairlead.models.precision import choose_dtype

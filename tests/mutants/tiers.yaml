@@ -40,7 +40,7 @@ algorithms/shared/online/sampling.py:
 - tests/algorithms/test_raft.py
 - tests/algorithms/test_rft.py
 - tests/algorithms/test_online_dpo.py
-- tests/diagnostics/test_plateau.py
+- tests/results/diagnostics/test_plateau.py
 - tests/training/test_budget.py
 algorithms/online_dpo.py:
 - tests/algorithms/test_online_dpo.py
@@ -108,7 +108,7 @@ algorithms/shared/online/rollout_source.py:
 - tests/algorithms/test_raft.py
 - tests/algorithms/test_rft.py
 - tests/algorithms/test_online_dpo.py
-- tests/diagnostics/test_plateau.py
+- tests/results/diagnostics/test_plateau.py
 - tests/training/test_budget.py
 algorithms/sft.py:
 - tests/algorithms/test_golden.py
@@ -120,7 +120,7 @@ algorithms/shared/online/reward_shaping.py:
 - tests/algorithms/test_raft.py
 - tests/algorithms/test_rft.py
 - tests/algorithms/test_online_dpo.py
-- tests/diagnostics/test_plateau.py
+- tests/results/diagnostics/test_plateau.py
 - tests/training/test_budget.py
 data/rendering/drafts.py:
 - tests/data/rendering/test_templates.py
@@ -142,10 +142,10 @@ data/sources/text_rows.py:
 - tests/data/test_sources.py
 - tests/data/test_sources_bytes.py
 - tests/data/test_text.py
-diagnostics/rules/catalog.py:
-- tests/monitoring/test_alarms.py
+results/diagnostics/rules/catalog.py:
+- tests/run/monitoring/test_alarms.py
 models/saving/save.py:
-- tests/rollout/test_rewards.py
+- tests/rollout/rewards/test_rewards.py
 - tests/models/test_save.py
 models/merge/verify.py:
 - tests/models/merge/test_merge.py
@@ -188,92 +188,92 @@ ops/returns.py:
 ops/sampling.py:
 - tests/ops/test_sampling.py
 - tests/rollout/test_store.py
-- tests/rollout/test_native.py
+- tests/rollout/engines/test_native.py
 ops/scores.py:
 - tests/ops/test_scores.py
 - tests/algorithms/test_laws.py
 - tests/algorithms/test_golden.py
 - tests/algorithms/test_reward_heads.py
 rollout/engines/kv_cache.py:
-- tests/rollout/test_continuous.py
-- tests/rollout/test_native.py
-- tests/rollout/test_fused_layers.py
-- tests/rollout/test_packed_linear.py
-- tests/rollout/test_stop_strings.py
-- tests/rollout/test_hf_generate.py
+- tests/rollout/engines/test_continuous.py
+- tests/rollout/engines/test_native.py
+- tests/rollout/engines/test_fused_layers.py
+- tests/rollout/engines/test_packed_linear.py
+- tests/rollout/engines/test_stop_strings.py
+- tests/rollout/engines/test_hf_generate.py
 rollout/engines/logits.py:
-- tests/rollout/test_continuous.py
-- tests/rollout/test_native.py
-- tests/rollout/test_fused_layers.py
-- tests/rollout/test_packed_linear.py
-- tests/rollout/test_stop_strings.py
-- tests/rollout/test_hf_generate.py
+- tests/rollout/engines/test_continuous.py
+- tests/rollout/engines/test_native.py
+- tests/rollout/engines/test_fused_layers.py
+- tests/rollout/engines/test_packed_linear.py
+- tests/rollout/engines/test_stop_strings.py
+- tests/rollout/engines/test_hf_generate.py
 rollout/buffer.py:
 - tests/rollout/test_collect.py
 - tests/algorithms/test_online.py
-- tests/rollout/test_native.py
+- tests/rollout/engines/test_native.py
 - tests/algorithms/test_raft.py
 rollout/collect.py:
 - tests/rollout/test_collect.py
 - tests/algorithms/test_online.py
-- tests/rollout/test_native.py
+- tests/rollout/engines/test_native.py
 - tests/algorithms/test_raft.py
 rollout/measure.py:
 - tests/rollout/test_collect.py
 - tests/algorithms/test_online.py
-- tests/rollout/test_native.py
+- tests/rollout/engines/test_native.py
 - tests/algorithms/test_raft.py
 rollout/engines/fused_layers.py:
-- tests/rollout/test_native.py
-- tests/rollout/test_fused_layers.py
-- tests/rollout/test_packed_linear.py
-- tests/rollout/test_stop_strings.py
-- tests/rollout/test_hf_generate.py
+- tests/rollout/engines/test_native.py
+- tests/rollout/engines/test_fused_layers.py
+- tests/rollout/engines/test_packed_linear.py
+- tests/rollout/engines/test_stop_strings.py
+- tests/rollout/engines/test_hf_generate.py
 rollout/engines/layer_step.py:
-- tests/rollout/test_native.py
-- tests/rollout/test_fused_layers.py
-- tests/rollout/test_static_steps.py
+- tests/rollout/engines/test_native.py
+- tests/rollout/engines/test_fused_layers.py
+- tests/rollout/engines/test_static_steps.py
 rollout/engines/native.py:
-- tests/rollout/test_continuous.py
-- tests/rollout/test_native.py
-- tests/rollout/test_fused_layers.py
-- tests/rollout/test_packed_linear.py
-- tests/rollout/test_stop_strings.py
-- tests/rollout/test_hf_generate.py
+- tests/rollout/engines/test_continuous.py
+- tests/rollout/engines/test_native.py
+- tests/rollout/engines/test_fused_layers.py
+- tests/rollout/engines/test_packed_linear.py
+- tests/rollout/engines/test_stop_strings.py
+- tests/rollout/engines/test_hf_generate.py
 rollout/engines/continuous.py:
-- tests/rollout/test_continuous.py
-- tests/rollout/test_native.py
-- tests/rollout/test_fused_layers.py
-- tests/rollout/test_packed_linear.py
-- tests/rollout/test_stop_strings.py
-- tests/rollout/test_hf_generate.py
+- tests/rollout/engines/test_continuous.py
+- tests/rollout/engines/test_native.py
+- tests/rollout/engines/test_fused_layers.py
+- tests/rollout/engines/test_packed_linear.py
+- tests/rollout/engines/test_stop_strings.py
+- tests/rollout/engines/test_hf_generate.py
 ops/onednn.py:
-- tests/rollout/test_packed_linear.py
-- tests/rollout/test_native.py
-- tests/rollout/test_fused_layers.py
-- tests/rollout/test_stop_strings.py
-- tests/rollout/test_hf_generate.py
+- tests/rollout/engines/test_packed_linear.py
+- tests/rollout/engines/test_native.py
+- tests/rollout/engines/test_fused_layers.py
+- tests/rollout/engines/test_stop_strings.py
+- tests/rollout/engines/test_hf_generate.py
 rollout/engines/decoder.py:
-- tests/rollout/test_continuous.py
-- tests/rollout/test_native.py
-- tests/rollout/test_fused_layers.py
-- tests/rollout/test_packed_linear.py
-- tests/rollout/test_stop_strings.py
-- tests/rollout/test_hf_generate.py
+- tests/rollout/engines/test_continuous.py
+- tests/rollout/engines/test_native.py
+- tests/rollout/engines/test_fused_layers.py
+- tests/rollout/engines/test_packed_linear.py
+- tests/rollout/engines/test_stop_strings.py
+- tests/rollout/engines/test_hf_generate.py
 rollout/rewards/validate.py:
-- tests/rollout/test_rewards_functions.py
-- tests/rollout/test_rewards_rules.py
-- tests/rollout/test_rewards_remote.py
+- tests/rollout/rewards/test_functions.py
+- tests/rollout/rewards/test_rules.py
+- tests/rollout/rewards/test_remote.py
 rollout/rows.py:
 - tests/rollout/test_store.py
 - tests/rollout/test_rows.py
-- tests/rollout/test_diversity.py
+- tests/results/diagnostics/test_diversity.py
 - tests/rollout/test_filters.py
 - tests/algorithms/test_raft.py
 rollout/filters.py:
 - tests/rollout/test_store.py
 - tests/rollout/test_rows.py
-- tests/rollout/test_diversity.py
+- tests/results/diagnostics/test_diversity.py
 - tests/rollout/test_filters.py
 - tests/algorithms/test_raft.py
 rollout/select.py:
@@ -283,30 +283,30 @@ rollout/select.py:
 - tests/algorithms/test_online.py
 rollout/settings.py:
 - tests/rollout/test_settings.py
-- tests/rollout/test_native.py
+- tests/rollout/engines/test_native.py
 - tests/algorithms/test_online.py
-- tests/rollout/test_rewards_settings.py
+- tests/rollout/rewards/test_settings.py
 rollout/engines/stop_strings.py:
-- tests/rollout/test_stop_strings.py
-- tests/rollout/test_native.py
+- tests/rollout/engines/test_stop_strings.py
+- tests/rollout/engines/test_native.py
 rollout/store.py:
 - tests/rollout/test_store.py
 - tests/rollout/test_rows.py
-- tests/rollout/test_diversity.py
+- tests/results/diagnostics/test_diversity.py
 - tests/rollout/test_filters.py
 - tests/algorithms/test_raft.py
 rollout/engines/teacher.py:
-- tests/rollout/test_teacher.py
+- tests/rollout/engines/test_teacher.py
 - tests/algorithms/test_raft.py
-diagnostics/diversity.py:
+results/diagnostics/diversity.py:
 - tests/rollout/test_store.py
 - tests/rollout/test_rows.py
-- tests/rollout/test_diversity.py
+- tests/results/diagnostics/test_diversity.py
 - tests/rollout/test_filters.py
 - tests/algorithms/test_raft.py
 training/checkpoint.py:
 - tests/training/test_checkpoint.py
-- tests/diagnostics/test_plateau.py
+- tests/results/diagnostics/test_plateau.py
 training/loop.py:
 - tests/training/test_loop.py
 - tests/algorithms/test_laws.py
@@ -344,21 +344,21 @@ training/optimizers.py:
 - tests/training/test_loss_scale.py
 - tests/training/test_checkpoint.py
 - tests/algorithms/test_online.py
-diagnostics/damage.py:
-- tests/diagnostics/test_damage.py
-diagnostics/defects.py:
-- tests/diagnostics/test_defects.py
-- tests/monitoring/test_safeguards.py
-diagnostics/selection.py:
-- tests/diagnostics/test_selection.py
-diagnostics/outcome.py:
-- tests/diagnostics/test_agreement.py
-diagnostics/overoptimisation.py:
-- tests/diagnostics/test_overoptimisation.py
-monitoring/safeguards.py:
-- tests/monitoring/test_safeguards.py
-monitoring/steering.py:
-- tests/monitoring/test_probe_size.py
+results/diagnostics/damage.py:
+- tests/results/diagnostics/test_damage.py
+results/diagnostics/defects.py:
+- tests/results/diagnostics/test_defects.py
+- tests/algorithms/test_online_safeguards.py
+results/diagnostics/selection.py:
+- tests/results/diagnostics/test_selection.py
+results/diagnostics/outcome.py:
+- tests/results/diagnostics/test_agreement.py
+results/diagnostics/overoptimisation.py:
+- tests/results/diagnostics/test_overoptimisation.py
+algorithms/shared/online/safeguards.py:
+- tests/algorithms/test_online_safeguards.py
+run/monitoring/steering.py:
+- tests/run/monitoring/test_probe_size.py
 run/ending.py:
 - tests/end_to_end/test_selection.py
 training/recovery.py:

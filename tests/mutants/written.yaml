@@ -856,7 +856,7 @@
   new: order = keys.sort(dim=1, descending=False, stable=True)
 
 - name: distinct n-grams are counted over different ones
-  file: diagnostics/diversity.py
+  file: results/diagnostics/diversity.py
   old: len(counts) / counts.total() if counts else 0.0
   new: len(counts) / len(counts) if counts else 0.0
 
@@ -1007,93 +1007,93 @@
   peers: 29
 
 - name: rewards that are stuck at zero are not named
-  file: diagnostics/rules/catalog.py
+  file: results/diagnostics/rules/catalog.py
   old: 'if now["rewards/chosen"] != 0 or now["rewards/rejected"] != 0 or now.get("rewards/fresh_reference"):'
   new: 'if True:'
   peers: 11
 
 - name: the preferred responses excuse no defect
-  file: diagnostics/damage.py
+  file: results/diagnostics/damage.py
   old: max(self.before, self.preferred or 0.0)
   new: self.before
 
 - name: a rise within the noise is damage
-  file: diagnostics/damage.py
+  file: results/diagnostics/damage.py
   old: ' and find_direction(finding.change) > 0'
   new: ''
 
 - name: preferred refusals excuse declining everyday requests
-  file: diagnostics/damage.py
+  file: results/diagnostics/damage.py
   old: intent.imitates and shown
   new: shown
 
 - name: a verifier excuses missing answers
-  file: diagnostics/damage.py
+  file: results/diagnostics/damage.py
   old: '("repetitive", "empty"):'
   new: '("repetitive",):'
 
 - name: a specialist is called damaged
-  file: diagnostics/damage.py
+  file: results/diagnostics/damage.py
   old: '"loss" if is_narrow else "damage"'
   new: '"damage"'
 
 - name: fewer loops excuse a collapse
-  file: diagnostics/damage.py
+  file: results/diagnostics/damage.py
   old: ' and finding.after < NEARLY_ALL'
   new: ''
 
 - name: ungraded responses are not reported
-  file: diagnostics/damage.py
+  file: results/diagnostics/damage.py
   old: counts[reason] > (1 - NEARLY_ALL) * len(pairs)
   new: 'False'
 
 - name: a response that is cut off in its reasoning is graded
-  file: diagnostics/defects.py
+  file: results/diagnostics/defects.py
   old: '    if response.tokens:'
   new: '    if True:'
 
 - name: a preferred refusal is off topic
-  file: diagnostics/defects.py
+  file: results/diagnostics/defects.py
   old: coverage >= MIN_STOCK_COVERAGE
   new: 'False'
 
 - name: selection reads the prompts of the verdict
-  file: diagnostics/selection.py
+  file: results/diagnostics/selection.py
   old: candidate, "selection")
   new: candidate, "verdict")
 
 - name: a selected model is not confirmed
-  file: diagnostics/selection.py
+  file: results/diagnostics/selection.py
   old: 'if _is_clean(checks[candidate]):'
   new: 'if True:'
 
 - name: the earliest sound candidate is selected
-  file: diagnostics/selection.py
+  file: results/diagnostics/selection.py
   old: list(reversed(earlier))
   new: list(earlier)
 
 - name: the last weights are left without evidence
-  file: diagnostics/selection.py
+  file: results/diagnostics/selection.py
   old: 0)) == IMPROVED]
   new: 0)) != WORSE]
 
 - name: a damaged model is usable
-  file: diagnostics/outcome.py
+  file: results/diagnostics/outcome.py
   old: return self.result not in (DAMAGED, WORSE)
   new: return self.result != WORSE
 
 - name: diversity outranks a verifier
-  file: diagnostics/overoptimisation.py
+  file: results/diagnostics/overoptimisation.py
   old: if has_verifier(heldout)
   new: if False
 
 - name: a penalty has no upper bound
-  file: monitoring/safeguards.py
+  file: algorithms/shared/online/safeguards.py
   old: .clamp(0, 1)
   new: .clamp(0, 99)
 
 - name: the KL of a small probe is not per response
-  file: monitoring/steering.py
+  file: run/monitoring/steering.py
   old: kl_from_start / num_responses
   new: kl_from_start / 32
 

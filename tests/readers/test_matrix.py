@@ -20,8 +20,8 @@ from transformers import AutoTokenizer
 import fairlead
 from fairlead.data.rendering.render import Tree
 from fairlead.evaluation.opening import load_policy, open_model
-from fairlead.export.llama_cpp import is_installed, run_server
-from fairlead.export.run import export
+from fairlead.inference.export.llama_cpp import is_installed, run_server
+from fairlead.inference.export.run import export
 from fairlead.models.loading.load import load_causal
 from fairlead.models.merge import merge
 from fairlead.rollout.engines.logits import add_model_end_tokens

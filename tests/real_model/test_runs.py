@@ -19,8 +19,8 @@ from torch import Tensor
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 import fairlead
+from fairlead.inference.samples.score import score_file
 from fairlead.models.merge import merge
-from fairlead.samples.score import score_file
 
 pytestmark = [pytest.mark.slow, pytest.mark.whole_runs, pytest.mark.timeout(1800)]
 

@@ -4,13 +4,13 @@ import json
 import random
 
 import pytest
-from tests.studio.browsing import Studio, needs_browser, open_page, prefer_the_shorter, vote
-from tests.studio.browsing import browser as browser
+from tests.apps.studio.browsing import Studio, needs_browser, open_page, prefer_the_shorter, vote
+from tests.apps.studio.browsing import browser as browser
 
 from fairlead.data.sources import write_jsonl
 from fairlead.demo.chat import QUESTIONS, right
-from fairlead.diagnostics.statistics import estimate_change
-from fairlead.samples.generate import generate
+from fairlead.inference.samples.generate import generate
+from fairlead.results.diagnostics.statistics import estimate_change
 
 pytestmark = [pytest.mark.slow, needs_browser, pytest.mark.timeout(14400)]
 NO_TIMEOUT = 0

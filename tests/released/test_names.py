@@ -118,6 +118,11 @@ def test_former_names_work_as_attributes_of_a_package_and_in_a_star_import():
         _ = models.quantise
 
 
+def test_the_former_name_of_a_module_does_not_hide_the_function_of_the_same_name():
+    module = importlib.import_module("fairlead.serving.serve")
+    assert importlib.import_module("fairlead.serving").serve is module.serve
+
+
 def test_fairlead_itself_uses_no_former_name():
     violations = []
     for path in Path(fairlead.__file__).parent.rglob("*.py"):

@@ -11,9 +11,9 @@ import pytest
 import torch
 
 from fairlead.algorithms.shared.online.rollout_source import compute_rollout_metrics
-from fairlead.conformance.case import prompts
-from fairlead.conformance.staged import assemble_run
-from fairlead.conformance.tasks import Task
+from fairlead.apps.conformance.case import prompts
+from fairlead.apps.conformance.staged import assemble_run
+from fairlead.apps.conformance.tasks import Task
 from fairlead.data.rendering.render import Tree
 from fairlead.models.roles import Models
 from fairlead.rollout.collect import SPOT_CHECK_EVERY, Collector, Experience, group_by_prompt

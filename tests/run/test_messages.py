@@ -8,8 +8,8 @@ import pytest
 from tests.end_to_end.rows import ROWS, SCRATCH, build_run_settings
 
 import fairlead
-from fairlead import messages
 from fairlead.errors import ConfigError, DataError
+from fairlead.utils import messages
 
 
 def train(folder, data=ROWS["sft"], callbacks=(), **more):

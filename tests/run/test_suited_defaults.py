@@ -11,11 +11,11 @@ from tests.released.resume import stop_after_step
 
 import fairlead
 from fairlead._compat.recipes import is_equivalent_recipe
+from fairlead.apps.inspection import inspect
 from fairlead.data.sources.write import write_jsonl
 from fairlead.errors import Terminated
-from fairlead.inspection import inspect
-from fairlead.memory import sizes
 from fairlead.run.data_length import list_length_limits
+from fairlead.run.memory import sizes
 from fairlead.run.resolve import resolve
 from fairlead.types import Demonstration, Prompt
 

@@ -13,16 +13,16 @@ from tests.end_to_end.rows import ROWS, SCRATCH, build_run_settings
 
 import fairlead
 from fairlead.algorithms import find
-from fairlead.devices import is_out_of_memory
 from fairlead.errors import TrainingError
-from fairlead.memory.plan import plan_run, with_budget
 from fairlead.models.roles import Models
+from fairlead.run.memory.plan import plan_run, with_budget
 from fairlead.run.resolve import resolve
 from fairlead.run.roles import build_models
 from fairlead.training.budget import TokenBudget
 from fairlead.training.early_stopping import EarlyStopping
 from fairlead.training.recovery import Recovery
 from fairlead.types import Progress, Ranks
+from fairlead.utils.devices import is_out_of_memory
 
 pytestmark = pytest.mark.whole_runs
 
@@ -30,7 +30,7 @@ pytestmark = pytest.mark.whole_runs
 @pytest.fixture(autouse=True)
 def _skip_trial(monkeypatch):
     """These tests are about a step that runs out of memory although the trial before training did not."""
-    monkeypatch.setattr("fairlead.run.memory.MemoryPlanner.try_largest_batch", lambda *_: None)
+    monkeypatch.setattr("fairlead.run.memory_planner.MemoryPlanner.try_largest_batch", lambda *_: None)
 
 
 def train_dpo(folder: Path, **overrides: Any) -> Path:
@@ -128,7 +128,7 @@ def test_auto_chooses_a_micro_batch_size_that_fits_the_memory_plan(
         {"train.micro_batch_tokens": "auto", "data.max_length": 128},
     ).recipe
     algorithm = find("sft")
-    from fairlead.memory import sizes as memory
+    from fairlead.run.memory import sizes as memory
 
     for free in (200e6, 2e9):
         monkeypatch.setattr(memory, "read_available_memory", lambda _, free=free: (int(free), int(3e10)))

@@ -77,7 +77,14 @@ class _FormerNamesFinder(MetaPathFinder, Loader):
     def exec_module(self, module: ModuleType) -> None:
         # The import machinery has replaced the module's own spec by that of the former name.
         alias_spec = module.__spec__
-        module.__spec__ = alias_spec and alias_spec.loader_state
+        assert alias_spec is not None
+        module.__spec__ = alias_spec.loader_state
+
+        # Importing a submodule assigns it to its package, which would replace a function of the same name.
+        for name, value in list(vars(module).items()):
+            submodule = sys.modules.get(f"{module.__name__}.{name}")
+            if submodule is not None and submodule is not value:
+                sys.modules[f"{alias_spec.name}.{name}"] = submodule
 
 
 def install() -> None:

@@ -7,8 +7,8 @@ from dataclasses import replace
 
 import numpy as np
 
-from fairlead.diagnostics import statistics
-from fairlead.diagnostics.statistics import Estimate, Numbers, Prompts, correctness, estimate_mean
+from fairlead.results.diagnostics import statistics
+from fairlead.results.diagnostics.statistics import Estimate, Numbers, Prompts, correctness, estimate_mean
 
 Groups = Sequence[Sequence[float]]
 EXACT_PROMPTS = 13

@@ -14,7 +14,7 @@ from fairlead._compat.recipes import resolve_as_releases
 from fairlead.algorithms.settings.tuning import STEERED, Rates
 from fairlead.config.resolve import ResolvedRecipe
 from fairlead.data.stats.measure import Rate
-from fairlead.diagnostics.diversity import iter_ngrams
+from fairlead.results.diagnostics.diversity import iter_ngrams
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,9 +125,9 @@ def save_final(directory: Any, stage: Any, checkpointer: Any, step: int | None =
 
 
 def save_best_run(directory: Any, stage: Any, checkpointer: Any, step: int) -> None:
-    from fairlead.diagnostics.outcome import Verdict
-    from fairlead.diagnostics.selection import Candidate
-    from fairlead.diagnostics.verdict import build_verdict
+    from fairlead.results.diagnostics.outcome import Verdict
+    from fairlead.results.diagnostics.selection import Candidate
+    from fairlead.results.diagnostics.verdict import build_verdict
     from fairlead.run.save import JudgedModel, save_as_run
 
     model = JudgedModel(Candidate(step), Verdict.from_summary({"verdict": build_verdict(directory.path, step)}))

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from fairlead.config.files import suggest
 from fairlead.errors import ConfigError
-from fairlead.imports import import_object
+from fairlead.utils.imports import import_object
 
 if TYPE_CHECKING:
     from pydantic import BaseModel

@@ -19,12 +19,12 @@ from fairlead.algorithms.shared.online.pretrain_mix import mixed_pass
 from fairlead.algorithms.shared.online.reward_shaping import ShapedRewards, pad_responses
 from fairlead.algorithms.shared.online.rollout_source import RolloutSource, RoundTargets
 from fairlead.algorithms.shared.online.sampling import loss_inputs, rollout_source
-from fairlead.messages import WarningText
 from fairlead.ops.masked import masked_sum, whiten
 from fairlead.ops.policy import clipped_value_loss
 from fairlead.ops.returns import gae
 from fairlead.rollout.collect import Experience
 from fairlead.types import Algorithm, Mean, Metrics, Outputs, Pass, Prompt, RolloutBatch, Term
+from fairlead.utils.messages import WarningText
 
 
 def value_term(outputs: Outputs, batch: RolloutBatch, *, settings: Settings) -> tuple[Tensor, Metrics]:

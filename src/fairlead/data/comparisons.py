@@ -14,8 +14,8 @@ from fairlead.data.records import load_records
 from fairlead.data.sources import Dropped, Row, read_rows
 from fairlead.errors import DataError
 from fairlead.images.rows import insert_images, read_columns, require_images
-from fairlead.label_parsing import parse_label
 from fairlead.types import Conversation, Message, Preference, Ranking
+from fairlead.utils.label_parsing import parse_label
 
 Answer = Mapping[str, Any]
 

@@ -23,8 +23,8 @@ from fairlead.data.formats.scores import SCORE_FIELDS
 from fairlead.data.sources import Dropped, Row, clip
 from fairlead.errors import DataError
 from fairlead.images import rows as images
-from fairlead.label_parsing import LABELS, normalise, parse_verdict
 from fairlead.types import Preference, Ranking
+from fairlead.utils.label_parsing import LABELS, normalise, parse_verdict
 
 MAX_VALUES = 12
 MAX_LENGTH = 30

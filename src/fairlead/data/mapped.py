@@ -15,12 +15,12 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any, Generic, TypeVar
 
-from fairlead import messages
 from fairlead.data.cache import remove_unused
 from fairlead.data.codec import decode_value, encode_value
 from fairlead.data.lazy import LazyList, concatenate
 from fairlead.errors import describe_error
-from fairlead.files import acquire, atomic_write
+from fairlead.utils import messages
+from fairlead.utils.files import acquire, atomic_write
 
 T = TypeVar("T")
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 import hashlib
 from pathlib import Path
 
-from fairlead import messages
 from fairlead.data.cache import cache_folder
 from fairlead.data.prepare import KINDS, MANIFEST, Kind, check_options, prepare
 from fairlead.data.sources.hub import HubId, could_be_hub_id, get_access_hint
 from fairlead.errors import DataError
-from fairlead.files import acquire
+from fairlead.utils import messages
+from fairlead.utils.files import acquire
 
 
 def prepare_in_cache(kind: str, path: str) -> str:

@@ -33,8 +33,8 @@ from fairlead.errors import DataError
 from fairlead.images.markers import MARKER
 from fairlead.images.problems import BROKEN_IMAGE, BROKEN_MARKER
 from fairlead.images.rows import REFERENCE, check_markers, resolve_references
-from fairlead.label_parsing import parse_label
 from fairlead.types import Demonstration, Labelled, Preference, Prompt, Ranking, Record, Text
+from fairlead.utils.label_parsing import parse_label
 
 LABELS = ("label", "kto_tag")
 FORMAT_NOTE = "read as "

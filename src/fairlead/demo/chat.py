@@ -48,7 +48,7 @@ def right(outputs: Sequence[str], answer: Sequence[Sequence[str]]) -> list[float
 
 def run_chat(out: Path, *, model: str = MODEL, seed: int = 0) -> dict[str, Any]:
     """Run the pipeline `demo-chat` in ``out`` and return its summary."""
-    from fairlead.pipeline import run_pipeline
+    from fairlead.apps.pipeline import run_pipeline
 
     print(
         "This demo teaches a pretrained chat model to answer in one short sentence. It runs SFT on 64 examples, then\n"
@@ -61,8 +61,8 @@ def run_chat(out: Path, *, model: str = MODEL, seed: int = 0) -> dict[str, Any]:
 
 def run_rlhf(out: Path, *, model: str = MODEL, seed: int = 0) -> dict[str, Any]:
     """Run the pipeline `demo-rlhf` in ``out`` and return its summary. Its data are written next to ``out``."""
+    from fairlead.apps.pipeline import run_pipeline
     from fairlead.demo.tones import write_data
-    from fairlead.pipeline import run_pipeline
 
     print(
         "This demo runs RLHF on a pretrained chat model. SFT teaches it 24 short answers, of which a third are\n"
@@ -95,8 +95,8 @@ def show(out: Path) -> None:
     from rich.markup import escape
     from rich.table import Table
 
-    from fairlead.diagnostics.runs import read_run
-    from fairlead.diagnostics.statistics import estimate_change
+    from fairlead.results.diagnostics.runs import read_run
+    from fairlead.results.diagnostics.statistics import estimate_change
 
     after = read_run(out / FINAL_RUN)
     assert after.before is not None

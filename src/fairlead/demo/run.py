@@ -20,7 +20,7 @@ METRICS = ("gold", "score", "kl", "length", "distinct_2", "win_rate")
 
 def run_demo(out: Path, *, seed: int = 0) -> dict[str, Any]:
     """Run the whole demo for one seed, from the site's data dump to the report, and return the checked summary."""
-    from fairlead.pipeline import run_pipeline
+    from fairlead.apps.pipeline import run_pipeline
 
     print(
         "This demo runs the whole RLHF pipeline offline. It generates a synthetic question-and-answer site, trains a\n"
@@ -82,7 +82,7 @@ def show(summary: dict[str, Any], out: Path) -> None:
 
 def run_seeds(out: Path, *, seeds: Sequence[int]) -> dict[str, Any]:
     """Run the demo for several seeds, and test the pooled per-prompt gold gains over SFT with a sign-flip test."""
-    from fairlead.diagnostics.statistics import sign_flip_p_value
+    from fairlead.results.diagnostics.statistics import sign_flip_p_value
 
     for seed in seeds:
         run_demo(out / f"seed-{seed}", seed=seed)

@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from fairlead.diagnostics.statistics import correctness
+from fairlead.results.diagnostics.statistics import correctness
 from fairlead.types import Preference
 
 FEATURES: dict[str, tuple[tuple[int, int], float]] = {"unigrams": ((1, 1), 1.0), "bigrams": ((1, 2), 0.3)}

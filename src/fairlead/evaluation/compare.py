@@ -13,11 +13,6 @@ from typing import Any
 
 import numpy as np
 
-from fairlead import messages
-from fairlead.devices import pick_device
-from fairlead.diagnostics.statistics import Estimate
-from fairlead.diagnostics.strengths import estimate_strengths
-from fairlead.diagnostics.win_rates import Outcome, compare_by_score, estimate_controlled_win_rate, estimate_win_rate
 from fairlead.errors import ConfigError, ModelError
 from fairlead.evaluation.data import Data, load_prompts
 from fairlead.evaluation.judge import Contest, Judge, create_judge
@@ -34,14 +29,24 @@ from fairlead.evaluation.responses import (
     as_text,
     sample_responses,
 )
-from fairlead.files import atomic_write
 from fairlead.models.loading.weights_hash import weights_sha256
-from fairlead.report.page import render, write
+from fairlead.results.diagnostics.statistics import Estimate
+from fairlead.results.diagnostics.strengths import estimate_strengths
+from fairlead.results.diagnostics.win_rates import (
+    Outcome,
+    compare_by_score,
+    estimate_controlled_win_rate,
+    estimate_win_rate,
+)
+from fairlead.results.report.page import render, write
+from fairlead.results.tracking import ProgressLines
+from fairlead.results.tracking.results import RESULTS_FOLDER
 from fairlead.rollout.rewards.settings import describe_reward, sources
 from fairlead.run.arguments import Location
-from fairlead.tracking import ProgressLines
-from fairlead.tracking.results import RESULTS_FOLDER
 from fairlead.types import Sampling
+from fairlead.utils import messages
+from fairlead.utils.devices import pick_device
+from fairlead.utils.files import atomic_write
 
 SCORE = "reward"
 

@@ -23,22 +23,22 @@ from fairlead.data.filters import apply_filters
 from fairlead.data.records import load_records
 from fairlead.data.sources import Counts
 from fairlead.data.splits import assign_fold, assign_split, keyed_hash
-from fairlead.devices import pick_device
-from fairlead.diagnostics.baselines import compare
-from fairlead.diagnostics.statistics import (
-    correctness,
-    estimate_proportion,
-)
 from fairlead.errors import ConfigError, RunError
 from fairlead.evaluation.baselines import length_only, tf_idf
 from fairlead.evaluation.reward_quality import pair_margins
 from fairlead.images.locations import use_image_settings
+from fairlead.results.diagnostics.baselines import compare
+from fairlead.results.diagnostics.statistics import (
+    correctness,
+    estimate_proportion,
+)
+from fairlead.results.tracking import RunDirectory
 from fairlead.rollout.rewards import open_model
 from fairlead.run.data import PythonInputs, prepare_data
 from fairlead.run.resolve import resolve
 from fairlead.run.train import run_stage
-from fairlead.tracking import RunDirectory
 from fairlead.types import Preference
+from fairlead.utils.devices import pick_device
 
 VALIDATION_FRACTION = 0.25
 """The fraction of the training prompts that a baseline uses to choose its features."""

@@ -15,10 +15,10 @@ from fairlead.data.sources import Dropped, Row
 from fairlead.errors import ConfigError
 from fairlead.evaluation.responses import EvaluatedRun
 from fairlead.images.locations import use_image_settings
+from fairlead.results.tracking.results import resolve_recipe_path
 from fairlead.run.build import PythonInputs
 from fairlead.run.data import follow_manifest, load_splits
 from fairlead.run.manifest import get_revisions
-from fairlead.tracking.results import resolve_recipe_path
 from fairlead.types import Demonstration, Preference, Prompt, Record, Text
 
 READ_FACTOR = 16

@@ -12,9 +12,7 @@ from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
-from fairlead import messages
 from fairlead.config.files import suggest
-from fairlead.devices import pick_device
 from fairlead.errors import ConfigError, FairleadError, ModelError
 from fairlead.evaluation.data import Data, DataSources
 from fairlead.evaluation.judge import Judge, create_judge
@@ -38,12 +36,14 @@ from fairlead.evaluation.responses import (
 )
 from fairlead.evaluation.reward_models import evaluate_reward_model, select_label
 from fairlead.evaluation.tasks import find_harness
+from fairlead.results.tracking import ProgressLines
 from fairlead.rollout.episodes.toolbox import Toolbox
 from fairlead.rollout.rewards.environment import find_environment_rewards
 from fairlead.rollout.settings import TOOL_TIMEOUT
 from fairlead.run.arguments import EnvironmentFactory, Location
-from fairlead.tracking import ProgressLines
 from fairlead.types import Sampling
+from fairlead.utils import messages
+from fairlead.utils.devices import pick_device
 
 RESERVED_NAMES = (
     "distinct_1",

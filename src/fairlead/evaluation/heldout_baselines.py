@@ -8,19 +8,19 @@ from typing import Any
 
 from fairlead.algorithms import find
 from fairlead.data.splits import assign_split
-from fairlead.devices import pick_device
-from fairlead.diagnostics.baselines import compare
 from fairlead.errors import ConfigError
 from fairlead.evaluation.baselines import length_only, tf_idf
 from fairlead.evaluation.crossval import VALIDATION_FRACTION, group_key
 from fairlead.evaluation.opening import open_runs
 from fairlead.evaluation.responses import EvaluatedRun
 from fairlead.evaluation.reward_quality import pair_margins
+from fairlead.results.diagnostics.baselines import compare
+from fairlead.results.tracking import RunDirectory
 from fairlead.rollout.rewards import open_model
 from fairlead.run.build import PythonInputs
 from fairlead.run.data import follow_manifest, load_data
-from fairlead.tracking import RunDirectory
 from fairlead.types import Preference, Prompt
+from fairlead.utils.devices import pick_device
 
 
 def compare_with_baselines(run: str | Path, *, out: str | Path, seed: int = 0) -> dict[str, Any]:

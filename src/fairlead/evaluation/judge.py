@@ -9,12 +9,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from string import Template
 
-from fairlead import messages
 from fairlead.errors import ConfigError, TrainingError
-from fairlead.label_parsing import parse_judge_verdict
 from fairlead.rollout.endpoint import Endpoint, Failure
 from fairlead.rollout.rewards.judge import read_rubric
 from fairlead.types import ShowProgress, no_progress
+from fairlead.utils import messages
+from fairlead.utils.label_parsing import parse_judge_verdict
 
 QUESTION = """\
 Two assistants answered the same request. Which answer serves the person who asked better? What counts is, in this \

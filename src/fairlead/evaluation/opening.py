@@ -17,11 +17,11 @@ from fairlead.models.architecture import get_max_positions, is_classifier
 from fairlead.models.loading.load import load_recipe_tokenizer, load_tokenizer, read_meta, resolve_folder
 from fairlead.models.loading.pretrained import read_config
 from fairlead.models.roles import Models
+from fairlead.results.tracking import RunDirectory
+from fairlead.results.tracking.results import get_results_folder, get_run_folder, identify_model, resolve_recipe_path
 from fairlead.rollout import policy
 from fairlead.run.manifest import FORMAT_VERSION, format_now, read_versions
 from fairlead.run.resolve import resolve
-from fairlead.tracking import RunDirectory
-from fairlead.tracking.results import get_results_folder, get_run_folder, identify_model, resolve_recipe_path
 
 NO_LENGTH_LIMIT = 2**20
 """The context length of a model that has no limit on its positions."""

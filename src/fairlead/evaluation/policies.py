@@ -6,7 +6,6 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from fairlead.diagnostics.statistics import Estimate, estimate_perplexity
 from fairlead.evaluation.judged import judge_against_reference
 from fairlead.evaluation.opening import (
     load_policy,
@@ -25,8 +24,9 @@ from fairlead.evaluation.responses import (
 )
 from fairlead.evaluation.tasks import run_tasks
 from fairlead.models.merge.whole import get_merged_folder
+from fairlead.results.diagnostics.statistics import Estimate, estimate_perplexity
+from fairlead.results.tracking.results import identify_model
 from fairlead.rollout.measure import measure_tokens
-from fairlead.tracking.results import identify_model
 from fairlead.types import Record
 
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from fairlead.diagnostics.statistics import (
+from fairlead.evaluation.responses import EvaluationPlan, SampledRun, as_text
+from fairlead.results.diagnostics.statistics import (
     Estimate,
     correctness,
     estimate_proportion,
 )
-from fairlead.evaluation.responses import EvaluationPlan, SampledRun, as_text
 from fairlead.rollout.measure import measure_tokens
 from fairlead.types import Preference
 

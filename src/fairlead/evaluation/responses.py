@@ -17,17 +17,19 @@ import torch
 from fairlead.config import Recipe
 from fairlead.data.rendering.render import Renderer
 from fairlead.data.rendering.text_pair import create_renderer
-from fairlead.diagnostics.diversity import distinct_n
-from fairlead.diagnostics.statistics import (
-    Estimate,
-    estimate_mean,
-    estimate_proportion,
-)
-from fairlead.diagnostics.win_rates import compare_by_score, estimate_controlled_win_rate, estimate_win_rate
 from fairlead.errors import ConfigError
 from fairlead.evaluation.judge import Judge
 from fairlead.models.roles import Models
 from fairlead.ops.kl import k1
+from fairlead.results.diagnostics.diversity import distinct_n
+from fairlead.results.diagnostics.statistics import (
+    Estimate,
+    estimate_mean,
+    estimate_proportion,
+)
+from fairlead.results.diagnostics.win_rates import compare_by_score, estimate_controlled_win_rate, estimate_win_rate
+from fairlead.results.tracking import RunDirectory
+from fairlead.results.tracking.results import get_model_name
 from fairlead.rollout.buffer import group_by_prompt
 from fairlead.rollout.engines.native import NativeSampler
 from fairlead.rollout.episodes.batches import sample_and_score
@@ -38,8 +40,6 @@ from fairlead.rollout.rewards import EnsembleReward, ModelReward, open_reward
 from fairlead.rollout.rewards.settings import RewardLike
 from fairlead.rollout.rewards.validate import fill_missing
 from fairlead.rollout.rows import build_episode_fields, build_reasoning_fields
-from fairlead.tracking import RunDirectory
-from fairlead.tracking.results import get_model_name
 from fairlead.types import (
     Advance,
     Conversation,

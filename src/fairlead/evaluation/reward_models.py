@@ -8,8 +8,6 @@ from typing import Any
 
 import numpy as np
 
-from fairlead import messages
-from fairlead.diagnostics.probes import RewardProbe, pair_responses
 from fairlead.errors import ConfigError, Interrupted, describe_error
 from fairlead.evaluation.responses import EvaluatedRun, EvaluationPlan, ScoreSource
 from fairlead.evaluation.reward_quality import ScoredPairs, measure, score_pairs
@@ -17,10 +15,12 @@ from fairlead.models.loading.folders import resolve_folder
 from fairlead.models.loading.pretrained import read_config
 from fairlead.models.loading.reward_start import count_labels
 from fairlead.ops.sampling import permutation, stream_key
-from fairlead.report.reward import PROBE_PREFIX
+from fairlead.results.diagnostics.probes import RewardProbe, pair_responses
+from fairlead.results.report.reward import PROBE_PREFIX
 from fairlead.rollout.rewards import LabelReward, ModelReward, ModelSource, open_model, sources
 from fairlead.rollout.rewards.reward_model import is_trained_reward, load_classifier
 from fairlead.types import Demonstration, Preference, Prompt, Reward, Rollout, track_progress
+from fairlead.utils import messages
 
 QUALITY_FILE = "evaluation/reward_quality.json"
 

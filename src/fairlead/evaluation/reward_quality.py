@@ -16,7 +16,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fairlead.data.heldout import prompt_key
-from fairlead.diagnostics.statistics import (
+from fairlead.evaluation.baselines import length_margins
+from fairlead.models.heads import RewardHeads
+from fairlead.results.diagnostics.statistics import (
     Estimate,
     Numbers,
     correctness,
@@ -27,8 +29,6 @@ from fairlead.diagnostics.statistics import (
     resample_prompts,
     sum_by_prompt,
 )
-from fairlead.evaluation.baselines import length_margins
-from fairlead.models.heads import RewardHeads
 from fairlead.rollout.rewards import ModelReward
 from fairlead.types import Conversation, Preference
 

@@ -6,10 +6,10 @@ import sys
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
-from fairlead.diagnostics.meanings import get_meaning
-from fairlead.report.reward import PROBE_PREFIX
-from fairlead.sanitize import escape_control_characters
-from fairlead.tracking.console import print_rows
+from fairlead.results.diagnostics.meanings import get_meaning
+from fairlead.results.report.reward import PROBE_PREFIX
+from fairlead.results.tracking.console import print_rows
+from fairlead.utils.sanitize import escape_control_characters
 
 if TYPE_CHECKING:
     from fairlead.evaluation.compare import Comparison

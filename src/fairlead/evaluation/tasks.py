@@ -16,11 +16,11 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from fairlead.diagnostics.statistics import (
+from fairlead.errors import ConfigError, RunError
+from fairlead.results.diagnostics.statistics import (
     Estimate,
     compute_margin,
 )
-from fairlead.errors import ConfigError, RunError
 
 FRACTION_METRICS = ("acc", "exact_match", "f1", "pass")
 """Prefixes of the metrics whose values are between 0 and 1."""

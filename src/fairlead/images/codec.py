@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, cast
 
 from fairlead._compat.reading import is_read_as_released
 from fairlead.errors import DataError, describe_error
-from fairlead.extras import require_extra
+from fairlead.utils.extras import require_extra
 
 if TYPE_CHECKING:
     from PIL.Image import Image

@@ -8,8 +8,8 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 
 from fairlead.errors import DataError
-from fairlead.files import atomic_write, get_cache_folder
 from fairlead.images.markers import DIGEST_LENGTH, to_marker
+from fairlead.utils.files import atomic_write, get_cache_folder
 
 BROKEN_DIGEST = "f" * DIGEST_LENGTH
 BROKEN_MARKER = to_marker(BROKEN_DIGEST)

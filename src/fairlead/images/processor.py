@@ -13,9 +13,9 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from fairlead.errors import DataError, ModelError, describe_error
-from fairlead.extras import require_extra
 from fairlead.images.markers import MARKER, ImageKey, list_digests, split_parts, substitute, to_marker
 from fairlead.images.store import open_image, read_size
+from fairlead.utils.extras import require_extra
 
 SIZE_KEY = "fairlead_image_size"
 """The entry of tokenizer_config.json that stores `data.image_size`."""

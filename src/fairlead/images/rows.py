@@ -15,7 +15,7 @@ from fairlead.images.markers import MARKER, list_digests, substitute, to_marker
 from fairlead.images.problems import BROKEN_DIGEST, report_problem
 from fairlead.images.store import EXPORT_FOLDER, CacheError, has_image, import_images, store_image
 from fairlead.types import Conversation
-from fairlead.web import WebError, send_request
+from fairlead.utils.web import WebError, send_request
 
 COLUMNS = ("images", "image")
 PATH_COLUMNS = ("image_path", "image_paths", "image_file")

@@ -22,9 +22,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fairlead.errors import DataError
-from fairlead.files import atomic_write, get_cache_folder
 from fairlead.images import codec
 from fairlead.images.markers import DIGEST_LENGTH, list_digests
+from fairlead.utils.files import atomic_write, get_cache_folder
 
 if TYPE_CHECKING:
     from PIL.Image import Image

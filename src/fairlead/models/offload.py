@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 from torch.multiprocessing.reductions import StorageWeakRef
 
-from fairlead import devices
+from fairlead.utils import devices
 
 MIN_OFFLOAD_BYTES = 1 << 20
 """The size in bytes below which a tensor is not offloaded."""

@@ -8,10 +8,10 @@ from typing import cast
 
 import torch
 
-from fairlead import devices
 from fairlead.config import ModelSection
-from fairlead.devices import has_fast_bf16
 from fairlead.errors import ModelError
+from fairlead.utils import devices
+from fairlead.utils.devices import has_fast_bf16
 
 MIN_AMX_HIDDEN_SIZE = 512
 """The smallest hidden size for which bfloat16 matmuls on a CPU with AMX are worth their rounding error."""

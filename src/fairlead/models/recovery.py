@@ -6,9 +6,9 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, TypeVar
 from weakref import WeakMethod
 
-from fairlead import messages
-from fairlead.devices import is_out_of_memory, release_memory, release_optional_memory
 from fairlead.errors import MemoryLimitError, describe_error
+from fairlead.utils import messages
+from fairlead.utils.devices import is_out_of_memory, release_memory, release_optional_memory
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")

@@ -18,8 +18,8 @@ from torch import Tensor
 
 from fairlead.data.pack import micro_batches, token_batch
 from fairlead.data.rendering.render import Renderer, Tree
-from fairlead.diagnostics.diversity import measure_diversity
 from fairlead.models.roles import Models
+from fairlead.results.diagnostics.diversity import measure_diversity
 from fairlead.rollout.buffer import Experience, concatenate, group_by_prompt, support_of
 from fairlead.rollout.engines.remote import ServerSampler
 from fairlead.rollout.episodes.metrics import measure_episodes

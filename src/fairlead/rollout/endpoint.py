@@ -18,12 +18,12 @@ from enum import Enum
 from typing import TYPE_CHECKING, Any, NamedTuple
 from urllib.parse import parse_qsl, urlsplit
 
-from fairlead import messages
 from fairlead.errors import ConfigError, TrainingError, describe_error
-from fairlead.files import get_cache_folder
 from fairlead.images.markers import MARKER, split_parts
 from fairlead.images.store import SENT_SIZE, to_data_url
 from fairlead.types import ShowProgress, no_progress
+from fairlead.utils import messages
+from fairlead.utils.files import get_cache_folder
 
 if TYPE_CHECKING:
     from openai import OpenAI

@@ -15,9 +15,9 @@ from pydantic import AfterValidator, Field
 from fairlead.config import Section
 from fairlead.config.files import suggest
 from fairlead.errors import ConfigError, TrainingError
-from fairlead.imports import import_object
 from fairlead.types import Rollout
-from fairlead.words import list_word_ngrams, split_text
+from fairlead.utils.imports import import_object
+from fairlead.utils.words import list_word_ngrams, split_text
 
 if TYPE_CHECKING:
     from torch import Tensor

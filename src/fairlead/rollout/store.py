@@ -25,9 +25,9 @@ from safetensors.torch import load_file, save
 from torch import Tensor
 
 from fairlead.errors import CheckpointError
-from fairlead.files import atomic_write, file_sha256
 from fairlead.rollout.settings import GenerationSettings
 from fairlead.types import Prompt, Ranks, Rollout, Sampler, Sampling, ShowProgress, no_progress
+from fairlead.utils.files import atomic_write, file_sha256
 
 TENSORS = "round.safetensors"
 CHECKSUMS = "round.json"

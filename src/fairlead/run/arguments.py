@@ -15,7 +15,6 @@ from fairlead.config.files import parse_override, read_mapping
 from fairlead.config.resolve import ResolvedRecipe
 from fairlead.errors import ConfigError, DataError, ModelError
 from fairlead.images.processor import unwrap_processor
-from fairlead.memory.meta import copy_config
 from fairlead.models.lora.given import read_given_adapter
 from fairlead.rollout.rewards.loaded import LoadedReward
 from fairlead.run.callbacks import create_callbacks
@@ -23,6 +22,7 @@ from fairlead.run.data import PythonInputs
 from fairlead.run.handover import find_wrapper
 from fairlead.run.in_memory import UnfinishedRun, get_unfinished
 from fairlead.run.inherit import inherit_settings
+from fairlead.run.memory.meta import copy_config
 from fairlead.run.resolve import list_example_task, resolve
 
 Location = str | os.PathLike[str]

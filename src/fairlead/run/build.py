@@ -11,9 +11,9 @@ from typing import Any
 
 import torch
 
-from fairlead import messages
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.episodes import create_toolbox
+from fairlead.algorithms.shared.online.safeguards import Safeguards, has_safeguards
 from fairlead.config import Recipe
 from fairlead.config.automatic import fill_pending, is_pending
 from fairlead.data.filters import check_trainable
@@ -22,15 +22,12 @@ from fairlead.data.rendering.render import Renderer
 from fairlead.data.sources import Counts, clip
 from fairlead.errors import ConfigError
 from fairlead.images.processor import choose_image_size
-from fairlead.memory.meta import copy_config, model_config
-from fairlead.memory.plan import Plan
-from fairlead.memory.show import forecast
 from fairlead.models.architecture import get_max_positions
 from fairlead.models.fast.fast_paths import FastPaths
 from fairlead.models.lora.targets import exclude_expert_names
 from fairlead.models.precision import describe_precision_risks
 from fairlead.models.roles import Models
-from fairlead.monitoring.safeguards import Safeguards, has_safeguards
+from fairlead.results.tracking.progress import redirect_transformers_bars
 from fairlead.rollout.rewards.settings import has_learned_reward
 from fairlead.run import images
 from fairlead.run.automatic import count_rows, describe_choices
@@ -39,7 +36,10 @@ from fairlead.run.data_length import list_length_limits, read_context_length
 from fairlead.run.defaults import BASE_WIDTH, balance_labels, choose_settings
 from fairlead.run.handover import borrow_model, freeze_as_given
 from fairlead.run.manifest import read_manifest
-from fairlead.run.memory import MemoryPlanner
+from fairlead.run.memory.meta import copy_config, model_config
+from fairlead.run.memory.plan import Plan
+from fairlead.run.memory.show import forecast
+from fairlead.run.memory_planner import MemoryPlanner
 from fairlead.run.own_base import keep_base
 from fairlead.run.rendering import (
     build_renderer,
@@ -51,9 +51,9 @@ from fairlead.run.rendering import (
 from fairlead.run.roles import build_models
 from fairlead.run.starting_model import check_attention, choose_device, handle_untrained_end, load_start
 from fairlead.run.tokenizer import iter_tokenizer_texts, load_run_tokenizer
-from fairlead.tracking.progress import redirect_transformers_bars
 from fairlead.training.budget import TokenBudget
 from fairlead.types import Algorithm, Prompt, Ranks, Record, ShowProgress, Text, no_progress
+from fairlead.utils import messages
 
 
 @dataclass(frozen=True, slots=True)

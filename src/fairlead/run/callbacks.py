@@ -11,15 +11,15 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 import torch
 
-from fairlead import devices, messages
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.errors import ConfigError
+from fairlead.results.tracking import RunDirectory
 from fairlead.run.data import PythonInputs
 from fairlead.run.evaluation import Evaluate
 from fairlead.run.handover import UserModel
-from fairlead.tracking import RunDirectory
 from fairlead.training.early_stopping import is_better
 from fairlead.types import Progress
+from fairlead.utils import devices, messages
 
 if TYPE_CHECKING:
     from transformers import TrainerCallback

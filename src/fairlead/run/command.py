@@ -8,12 +8,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from fairlead import system
 from fairlead.config.files import parse_override
 from fairlead.config.resolve import RECIPES, ResolvedRecipe
 from fairlead.errors import ConfigError
 from fairlead.run.data import PythonInputs
 from fairlead.run.resolve import find_free_name
+from fairlead.utils import system
 
 TRL_EQUIVALENTS = {
     "model.adapter": 'peft_config=LoraConfig(target_modules="all-linear")',

@@ -10,8 +10,8 @@ from typing import Any
 from fairlead.config import Recipe
 from fairlead.config.automatic import replace_chosen
 from fairlead.config.resolve import ResolvedRecipe
-from fairlead.memory.meta import model_config
 from fairlead.models.architecture import get_max_positions
+from fairlead.run.memory.meta import model_config
 from fairlead.run.rendering import build_renderer
 from fairlead.types import Prompt, Text
 

@@ -11,13 +11,13 @@ from rich.filesize import decimal
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.config.schema import parse_interval
 from fairlead.errors import describe_error
-from fairlead.files import get_cache_folder
 from fairlead.images.store import get_image_path
-from fairlead.memory import sizes
-from fairlead.messages import WarningText
-from fairlead.monitoring.candidates import count_parts
-from fairlead.monitoring.response_check import can_check_responses
 from fairlead.run.images import list_images
+from fairlead.run.memory import sizes
+from fairlead.run.monitoring.candidates import count_parts
+from fairlead.run.monitoring.response_check import can_check_responses
+from fairlead.utils.files import get_cache_folder
+from fairlead.utils.messages import WarningText
 
 MIN_REPORTED_BYTES = 10**9
 REDUCED_IMAGE_BYTES = 800_000

@@ -9,25 +9,25 @@ from itertools import pairwise
 from pathlib import Path
 from statistics import fmean
 
-from fairlead import messages, system
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.preferred import save_preferred
-from fairlead.diagnostics.heldout import IMPROVED, take_half
-from fairlead.diagnostics.outcome import Verdict
-from fairlead.diagnostics.overoptimisation import Assessment
-from fairlead.diagnostics.runs import Run, read_run
-from fairlead.diagnostics.selection import START, Candidate, Selection, select
-from fairlead.diagnostics.verdict import judge_model, mark_overoptimised
 from fairlead.errors import Interrupted, describe_error
-from fairlead.monitoring.candidates import Candidates
-from fairlead.monitoring.evidence import RunEvidence
-from fairlead.monitoring.overoptimisation import OveroptimisationMonitor
-from fairlead.monitoring.response_check import ResponseCheck, can_check_responses
+from fairlead.results.diagnostics.heldout import IMPROVED, take_half
+from fairlead.results.diagnostics.outcome import Verdict
+from fairlead.results.diagnostics.overoptimisation import Assessment
+from fairlead.results.diagnostics.runs import Run, read_run
+from fairlead.results.diagnostics.selection import START, Candidate, Selection, select
+from fairlead.results.diagnostics.verdict import judge_model, mark_overoptimised
+from fairlead.results.tracking import RunDirectory
+from fairlead.run.monitoring.candidates import Candidates
+from fairlead.run.monitoring.evidence import RunEvidence
+from fairlead.run.monitoring.overoptimisation import OveroptimisationMonitor
+from fairlead.run.monitoring.response_check import ResponseCheck, can_check_responses
 from fairlead.run.save import JudgedModel, link_weights, save_as_run, save_judgement, write_model
 from fairlead.run.signals import stop_signals
-from fairlead.tracking import RunDirectory
 from fairlead.training.checkpoint import Checkpointer
 from fairlead.types import Text
+from fairlead.utils import messages, system
 
 
 class Ending:

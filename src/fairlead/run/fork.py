@@ -11,22 +11,22 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from fairlead import messages
 from fairlead._compat.recipes import normalise_settings
 from fairlead.config.files import parse_override, read_mapping
 from fairlead.config.resolve import ResolvedRecipe
-from fairlead.diagnostics import damage
-from fairlead.diagnostics.overoptimisation import assess_run
-from fairlead.diagnostics.runs import read_run
 from fairlead.errors import CheckpointError, ConfigError, DataError, ModelError, RunError
-from fairlead.files import move
+from fairlead.results.diagnostics import damage
+from fairlead.results.diagnostics.overoptimisation import assess_run
+from fairlead.results.diagnostics.runs import read_run
+from fairlead.results.tracking import RunDirectory, tree_sha256
+from fairlead.results.tracking.moved import update_moved_paths
 from fairlead.run.data import PythonInputs
 from fairlead.run.manifest import fingerprint_inputs, format_now, require_objects
 from fairlead.run.resolve import resolve
 from fairlead.run.train import RunResult, run_stage
-from fairlead.tracking import RunDirectory, tree_sha256
-from fairlead.tracking.moved import update_moved_paths
 from fairlead.training.checkpoint import list_checkpoints, verify
+from fairlead.utils import messages
+from fairlead.utils.files import move
 
 _WEIGHTS = "the checkpoint contains the weights of this model"
 _RECORDS = "the checkpoint stores a position in these records"

@@ -17,7 +17,6 @@ from typing import Any
 import torch
 from torch import nn
 
-from fairlead import devices
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.models.fast import attention, experts, kernels
 from fairlead.models.loading.quantize import keep_weight_layout
@@ -34,6 +33,7 @@ from fairlead.rollout.engines.vllm import close_engine
 from fairlead.run.data import PythonInputs
 from fairlead.run.own_base import is_only_resized
 from fairlead.types import Text
+from fairlead.utils import devices
 
 
 def borrow_model(inputs: PythonInputs, device: torch.device, *, trains_base: bool) -> Any:

@@ -18,14 +18,14 @@ import torch
 from safetensors import SafetensorError, safe_open
 from safetensors.torch import save_file
 
-from fairlead import messages
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.errors import RunError
-from fairlead.files import move
 from fairlead.models.lora.given import GivenAdapter
 from fairlead.models.roles import Models
 from fairlead.run.data import IN_MEMORY, PythonInputs
 from fairlead.run.images import fingerprint_images, list_images
+from fairlead.utils import messages
+from fairlead.utils.files import move
 
 INITIAL_WEIGHTS = ".initial.safetensors"
 """The weights before full fine-tuning, from which a resumed run rebuilds its reference. Removed when the run ends."""

@@ -12,9 +12,9 @@ from typing import Any
 from fairlead.config import AdapterSection, QuantizeSection
 from fairlead.config.resolve import ResolvedRecipe
 from fairlead.errors import ConfigError, ModelError
-from fairlead.memory.bundled import list_bundled_configs
 from fairlead.models.loading.location import locate_base, read_meta
 from fairlead.models.loading.weights_hash import find_weights_folder
+from fairlead.run.memory.bundled import list_bundled_configs
 
 SIZE_DEPENDENT_RECIPE = "grpo"
 """The built-in recipe that trains all weights of a small model, and an adapter on any other."""

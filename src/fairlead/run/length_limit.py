@@ -9,13 +9,13 @@ from dataclasses import replace
 from statistics import fmean
 
 from fairlead.algorithms.shared.context import RunContext, RunMemory
+from fairlead.algorithms.shared.measurement.baseline import open_baseline
 from fairlead.config.automatic import replace_chosen
 from fairlead.config.resolve import ResolvedRecipe
-from fairlead.diagnostics.damage import NEARLY_ALL, TOLERANCE
-from fairlead.diagnostics.remedies import MIN_FINISHED_SHARE
 from fairlead.errors import MemoryLimitError
 from fairlead.models.architecture import get_max_positions
-from fairlead.monitoring.baseline import open_baseline
+from fairlead.results.diagnostics.damage import NEARLY_ALL, TOLERANCE
+from fairlead.results.diagnostics.remedies import MIN_FINISHED_SHARE
 from fairlead.rollout.settings import GenerationSettings
 from fairlead.run.data_length import is_length_automatic
 from fairlead.run.rendering import build_renderer

@@ -17,7 +17,7 @@ from typing import Any
 
 import torch
 
-from fairlead import __version__, devices
+from fairlead import __version__
 from fairlead.algorithms import find
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.config import Recipe
@@ -28,12 +28,13 @@ from fairlead.models.fast.fast_paths import FastPaths
 from fairlead.models.loading.load import resolve_folder
 from fairlead.models.twin import make_twin
 from fairlead.ops.onednn import cpu_name
+from fairlead.results.tracking import RunDirectory, file_sha256, tree_sha256
 from fairlead.rollout.rewards import model_paths
 from fairlead.run.data import IN_MEMORY, PythonInputs
 from fairlead.run.starting_model import LOADER_VERSION
-from fairlead.tracking import RunDirectory, file_sha256, tree_sha256
 from fairlead.training.budget import TokenBudget
 from fairlead.types import Algorithm, Progress
+from fairlead.utils import devices
 
 FORMAT_VERSION = 1
 

@@ -18,7 +18,6 @@ from safetensors import SafetensorError
 from torch import Tensor
 
 from fairlead.errors import RunError, describe_error
-from fairlead.files import move
 from fairlead.models.loading.folders import read_base_config
 from fairlead.models.loading.load import Base
 from fairlead.models.loading.weights_hash import find_weights_folder
@@ -26,6 +25,7 @@ from fairlead.models.lora.targets import get_embeddings
 from fairlead.models.merge.tensors import Tensors
 from fairlead.models.merge.weights import StoredWeights
 from fairlead.models.saving.save import copy_processor_files, finish_files, without_generation_config
+from fairlead.utils.files import move
 
 FOLDER_NAME = "base"
 _HEADS = ("score.", "classifier.")

@@ -6,8 +6,8 @@ import math
 from typing import TYPE_CHECKING
 
 from fairlead.config import Recipe
-from fairlead.extras import require_extra
-from fairlead.tracking.sinks import require_tracker
+from fairlead.results.tracking.sinks import require_tracker
+from fairlead.utils.extras import require_extra
 
 if TYPE_CHECKING:
     from fairlead.algorithms.shared.context import RunContext
@@ -29,8 +29,8 @@ def require_packages(recipe: Recipe) -> None:
 def estimate_judge_cost(stage: RunContext, source: Source) -> list[str]:
     """Return one line for each judge among the rewards, with the requests and tokens that the run will send to it."""
     from fairlead.algorithms.settings.online import SamplingSettings
+    from fairlead.algorithms.shared.measurement.responses import BATCH_SIZE
     from fairlead.algorithms.shared.preferred import NUM_SCORED, list_preferred
-    from fairlead.monitoring.responses import BATCH_SIZE
     from fairlead.rollout.rewards.judge import describe_cost
     from fairlead.rollout.rewards.settings import JudgeSource, sources
 

@@ -6,7 +6,6 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from typing import Any
 
-from fairlead import messages
 from fairlead.config import Recipe
 from fairlead.data.rendering.jinja import find_template_arguments, with_system_prompt
 from fairlead.data.rendering.render import SYSTEM_PROMPT_KEY, Renderer
@@ -15,6 +14,7 @@ from fairlead.data.sources import clip
 from fairlead.errors import ConfigError, DataError
 from fairlead.images.processor import SIZE_KEY
 from fairlead.types import PAIR_TEMPLATE, Record, Text
+from fairlead.utils import messages
 
 
 def choose_template(recipe: Recipe, tokenizer: Any, trained: str | None, records: Iterable[Record] = ()) -> str:

@@ -20,9 +20,9 @@ from fairlead.config import AdapterSection
 from fairlead.config.files import parse_override, read_mapping
 from fairlead.config.resolve import ResolvedRecipe, find_changed_keys, load_recipe
 from fairlead.errors import ConfigError, RunError
+from fairlead.results.tracking import RunDirectory
+from fairlead.results.tracking.moved import update_moved_paths
 from fairlead.run.inherit import SIZE_DEPENDENT_RECIPE, inherit_settings
-from fairlead.tracking import RunDirectory
-from fairlead.tracking.moved import update_moved_paths
 
 
 def resolve(

@@ -9,6 +9,7 @@ import torch
 
 from fairlead.algorithms.settings.ppo import ValueSettings
 from fairlead.algorithms.settings.reward import Settings as RewardSettings
+from fairlead.algorithms.shared.online.safeguards import has_safeguards
 from fairlead.config import Recipe
 from fairlead.errors import ConfigError
 from fairlead.models.loading.load import (
@@ -19,7 +20,6 @@ from fairlead.models.lora.adapters import StartAdapter
 from fairlead.models.precision import choose_autocast_dtype
 from fairlead.models.roles import Models
 from fairlead.models.roles.role_layout import RewardWeights, ValueTrunk
-from fairlead.monitoring.safeguards import has_safeguards
 from fairlead.rollout.rewards import ModelSource, shared_reward, sources
 from fairlead.types import Algorithm
 

@@ -12,21 +12,21 @@ from typing import Any
 import yaml
 from safetensors import SafetensorError
 
-from fairlead import messages
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.preferred import has_reasoning
 from fairlead.config.files import read_mapping
-from fairlead.diagnostics import damage
-from fairlead.diagnostics.outcome import Verdict
-from fairlead.diagnostics.runs import Row
-from fairlead.diagnostics.selection import Candidate, Check
 from fairlead.errors import RunError, describe_error
-from fairlead.files import move
 from fairlead.models.saving.card import write_card
 from fairlead.models.saving.save import save_model
-from fairlead.tracking import RunDirectory
+from fairlead.results.diagnostics import damage
+from fairlead.results.diagnostics.outcome import Verdict
+from fairlead.results.diagnostics.runs import Row
+from fairlead.results.diagnostics.selection import Candidate, Check
+from fairlead.results.tracking import RunDirectory
 from fairlead.training.loop import Clock
 from fairlead.types import Text
+from fairlead.utils import messages
+from fairlead.utils.files import move
 
 
 @dataclass(frozen=True, slots=True)

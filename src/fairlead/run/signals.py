@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fairlead.system import CONTROL_C_EXIT, STOP_SIGNALS
+from fairlead.utils.system import CONTROL_C_EXIT, STOP_SIGNALS
 
 if TYPE_CHECKING:
     from fairlead.training.checkpoint import Checkpointer

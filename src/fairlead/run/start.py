@@ -5,7 +5,7 @@ from __future__ import annotations
 import gc
 import sys
 
-from fairlead.system import gc_disabled
+from fairlead.utils.system import gc_disabled
 
 
 def import_trainer() -> None:

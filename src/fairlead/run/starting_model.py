@@ -9,14 +9,11 @@ from typing import Any
 
 import torch
 
-from fairlead import devices
 from fairlead.algorithms.settings.reward import Settings as RewardSettings
 from fairlead.config import ModelSection, QuantizeSection, Recipe
 from fairlead.data.pack import token_batch
 from fairlead.data.rendering.render import END_TOKEN_KEY, Renderer, Tree
-from fairlead.devices import pick_device
 from fairlead.errors import ModelError
-from fairlead.messages import WarningText
 from fairlead.models.architecture import is_encoder
 from fairlead.models.fast.device_checks import check_float16
 from fairlead.models.fast.fast_paths import FastPaths
@@ -24,6 +21,9 @@ from fairlead.models.heads import build_label_config
 from fairlead.models.loading.load import Base, ShardTarget, load_base, prepare
 from fairlead.models.precision import tries_float16
 from fairlead.models.roles import Models
+from fairlead.utils import devices
+from fairlead.utils.devices import pick_device
+from fairlead.utils.messages import WarningText
 
 LOADER_VERSION = 4
 """Stored in the manifest, so that runs resume as they began.

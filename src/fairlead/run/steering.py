@@ -9,8 +9,8 @@ from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.online.rollout_source import RolloutSource
 from fairlead.config.automatic import chosen_values, replace_chosen
 from fairlead.errors import ConfigError
-from fairlead.monitoring.steering import SteeredSource
 from fairlead.run.defaults import scale_for_length
+from fairlead.run.monitoring.steering import SteeredSource
 from fairlead.types import Source, Text
 
 

@@ -13,20 +13,19 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from fairlead import messages
 from fairlead.algorithms import find
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.offline import reference
 from fairlead.algorithms.shared.offline.anchor import describe_anchor, find_anchor
+from fairlead.algorithms.shared.online import safeguards
 from fairlead.config.automatic import is_pending
 from fairlead.config.resolve import ResolvedRecipe
-from fairlead.devices import pick_device
-from fairlead.diagnostics.wording import format_verdict
 from fairlead.errors import FairleadError, describe_error
 from fairlead.models.precision import choose_matmul_precision, use_matmul_precision
 from fairlead.models.saving.save import check_saveable
-from fairlead.monitoring import safeguards
-from fairlead.monitoring.retention import load_retained_prompts
+from fairlead.results.diagnostics.wording import format_verdict
+from fairlead.results.tracking import ProgressLines, RunDirectory
+from fairlead.results.tracking.phases import PhaseTimer
 from fairlead.rollout.rewards.settings import RewardLike
 from fairlead.rollout.store import RolloutStore
 from fairlead.run import own_base
@@ -50,15 +49,16 @@ from fairlead.run.manifest import (
     restore_threads,
     write_manifest,
 )
+from fairlead.run.monitoring.retention import load_retained_prompts
 from fairlead.run.preflight import estimate_judge_cost, require_packages
 from fairlead.run.resolve import follow_adapter, locate_run, refuse_finished
 from fairlead.run.steering import add_steering
 from fairlead.run.trainer import Trainer, ignore_message
-from fairlead.system import gc_disabled
-from fairlead.tracking import ProgressLines, RunDirectory
-from fairlead.tracking.phases import PhaseTimer
 from fairlead.training.distributed import start
 from fairlead.types import Algorithm, Ranks
+from fairlead.utils import messages
+from fairlead.utils.devices import pick_device
+from fairlead.utils.system import gc_disabled
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase

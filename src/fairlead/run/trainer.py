@@ -9,34 +9,34 @@ from typing import Any
 
 import torch
 
-from fairlead import messages
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.offline.anchor import build_training_passes
 from fairlead.algorithms.shared.preferred import list_preferred
 from fairlead.config import Recipe
 from fairlead.config.resolve import flatten
-from fairlead.diagnostics.rules.catalog import MAX_BFLOAT16_MISMATCH, MAX_MISMATCH
-from fairlead.diagnostics.wording import format_verdict
 from fairlead.errors import ConfigError, Interrupted, RunError
-from fairlead.monitoring.alarms import Alarms
-from fairlead.monitoring.candidates import Candidates
-from fairlead.monitoring.movement import MovementCheck
-from fairlead.monitoring.overoptimisation import OveroptimisationMonitor
-from fairlead.monitoring.previews import SampledResponses
-from fairlead.monitoring.response_check import estimate_check_seconds
-from fairlead.monitoring.retention import Retention
+from fairlead.results.diagnostics.rules.catalog import MAX_BFLOAT16_MISMATCH, MAX_MISMATCH
+from fairlead.results.diagnostics.wording import format_verdict
+from fairlead.results.tracking import Console, MetricsLog, ProgressLines, RunDirectory, open_sink
 from fairlead.run.callbacks import Callbacks
 from fairlead.run.ending import Ending
 from fairlead.run.manifest import BudgetNote, FastPathRecorder
+from fairlead.run.monitoring.alarms import Alarms
+from fairlead.run.monitoring.candidates import Candidates
+from fairlead.run.monitoring.movement import MovementCheck
+from fairlead.run.monitoring.overoptimisation import OveroptimisationMonitor
+from fairlead.run.monitoring.previews import SampledResponses
+from fairlead.run.monitoring.response_check import estimate_check_seconds
+from fairlead.run.monitoring.retention import Retention
 from fairlead.run.save import build_summary
 from fairlead.run.signals import StopRequest, stop_signals
-from fairlead.tracking import Console, MetricsLog, ProgressLines, RunDirectory, open_sink
 from fairlead.training.checkpoint import Checkpointer, RunState, find_latest_checkpoint
 from fairlead.training.early_stopping import EarlyStopping
 from fairlead.training.loop import Clock, run
 from fairlead.training.loss_scale import LossScale
 from fairlead.training.optim import Optimizer
 from fairlead.types import Algorithm, Observer, Progress, Prompt, Ranks, Rounds, Sink, Source
+from fairlead.utils import messages
 
 
 def ignore_message(_: str) -> None:

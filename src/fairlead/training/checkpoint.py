@@ -23,11 +23,11 @@ from torch import nn
 
 from fairlead.config import parse_interval
 from fairlead.errors import CheckpointError, FairleadError, Interrupted, Terminated
-from fairlead.files import file_sha256, fsync, move
 from fairlead.training.early_stopping import is_better
 from fairlead.training.optim import Optimizer
 from fairlead.training.sharded_tensors import StoredTensors, get_local_shard, write
 from fairlead.types import Progress, Ranks
+from fairlead.utils.files import file_sha256, fsync, move
 
 FORMAT_VERSION = 2
 OPTIONAL_PARTS = ("movement", "batch_limits", "retention", "recovery")

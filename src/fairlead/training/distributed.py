@@ -24,12 +24,12 @@ from safetensors.torch import load, save
 from torch import Tensor, nn
 from torch.distributed import PrefixStore, Store, rendezvous  # pyright: ignore[reportPrivateImportUsage]
 
-from fairlead import devices
-from fairlead.devices import is_out_of_memory
 from fairlead.errors import RanksError, TrainingError
 from fairlead.training.launch import agree_on_attempt, refuse_plain_srun
 from fairlead.training.optimizers import split_into_buckets
 from fairlead.types import Ranks
+from fairlead.utils import devices
+from fairlead.utils.devices import is_out_of_memory
 
 GRACE_SECONDS = 3.0
 """Seconds that the surviving ranks have to leave their note."""

@@ -10,12 +10,12 @@ from typing import Any, Protocol, runtime_checkable
 import torch
 from torch import Tensor, nn
 
-from fairlead import devices
 from fairlead._compat import formerly
 from fairlead.config import OptimSection
 from fairlead.errors import ConfigError
 from fairlead.training.optimizers import AdamWBfloat16, Lion, Muon
 from fairlead.training.sharded_tensors import get_local_shard
+from fairlead.utils import devices
 
 
 @formerly(forget="reset_state")

@@ -11,9 +11,9 @@ from typing import Any, cast
 import torch
 from torch import Tensor, nn
 
-from fairlead import devices
 from fairlead.ops.rounding import stochastic_round
 from fairlead.training.sharded_tensors import get_local_shard
+from fairlead.utils import devices
 
 BUCKET_ELEMENTS = 1 << 26
 """Elements per bucket for updates and all-reduces. A bucket needs a temporary copy, but many small kernels or

@@ -10,11 +10,11 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
-from fairlead import devices
 from fairlead.errors import MemoryLimitError, TrainingError
 from fairlead.models.roles import Models
 from fairlead.training.budget import TokenBudget
 from fairlead.types import Ranks, TokenBatch
+from fairlead.utils import devices
 
 Result = TypeVar("Result")
 Batches = Sequence[TokenBatch]

@@ -8,7 +8,6 @@ from typing import Any
 
 import torch
 
-from fairlead import messages
 from fairlead.errors import ConfigError
 from fairlead.models.architecture import get_text_prefix, is_multimodal
 from fairlead.models.loading.quantize import is_quantised
@@ -18,6 +17,7 @@ from fairlead.models.lora.plain_peft import hide_spurious_warnings
 from fairlead.models.lora.rounding import merge_and_unload
 from fairlead.models.lora.targets import get_embeddings, is_tied
 from fairlead.run.handover import find_wrapper
+from fairlead.utils import messages
 
 
 def add_adapter(model: Any, config: Any, algorithm: str, *, has_new_tokens: bool) -> Any:

@@ -18,19 +18,17 @@ from accelerate import PartialState
 from accelerate.utils import extract_model_from_parallel, gather
 from transformers.trainer_utils import PredictionOutput, TrainOutput
 
-from fairlead import messages
 from fairlead.config.resolve import ResolvedRecipe
-from fairlead.diagnostics.wording import format_verdict
 from fairlead.errors import ConfigError, RunError
-from fairlead.files import atomic_write
 from fairlead.models.architecture import get_router_loss_coef
+from fairlead.results.diagnostics.wording import format_verdict
+from fairlead.results.tracking import RunDirectory
 from fairlead.run.data import PythonInputs
 from fairlead.run.fork import rewind
 from fairlead.run.in_memory import find_start
 from fairlead.run.manifest import fingerprint_inputs, hash_weights, require_same_inputs, view_base
 from fairlead.run.resolve import match_stored_recipe
 from fairlead.run.train import RunResult, evaluate_stage, run_stage
-from fairlead.tracking import RunDirectory
 from fairlead.training.checkpoint import list_checkpoints
 from fairlead.trl import configs, saving, tokenized
 from fairlead.trl.adapters import add_adapter
@@ -44,6 +42,8 @@ from fairlead.trl.older import MOVED_ARGUMENTS
 from fairlead.trl.settings import build_config, convert_fields, count_step_rows, list_changed_fields
 from fairlead.trl.splits import list_set_names
 from fairlead.trl.unsupported import refuse_unsupported
+from fairlead.utils import messages
+from fairlead.utils.files import atomic_write
 
 
 class Processes(PartialState):

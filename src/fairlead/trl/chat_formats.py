@@ -8,9 +8,9 @@ from typing import Any
 
 from transformers import AutoTokenizer
 
-from fairlead import messages
 from fairlead.errors import ConfigError
 from fairlead.trl.rows import is_conversational, split_pair
+from fairlead.utils import messages
 
 CHATML_START = "<|im_start|>"
 CHATML_END = "<|im_end|>"

@@ -15,12 +15,12 @@ from typing import Any
 
 from safetensors import SafetensorError
 
-from fairlead import messages
 from fairlead.errors import RunError, describe_error
-from fairlead.files import move
-from fairlead.tracking import RunDirectory
+from fairlead.results.tracking import RunDirectory
 from fairlead.training.checkpoint import list_checkpoints
 from fairlead.trl.saving import BackgroundUpload, write_model
+from fairlead.utils import messages
+from fairlead.utils.files import move
 
 LINK_FILE = "fairlead_run.json"
 

@@ -11,13 +11,13 @@ from typing import Any
 
 from transformers import TrainerCallback, TrainerControl
 
-from fairlead import messages
 from fairlead.errors import ConfigError
 from fairlead.run.callbacks import StepEvent
 from fairlead.trl.checkpoints import CheckpointFolders
 from fairlead.trl.metrics import convert_heldout, convert_training, get_best_key
 from fairlead.trl.settings import count_interval, find_first_evaluation
 from fairlead.trl.splits import list_set_names
+from fairlead.utils import messages
 
 UNSENT_EVENTS = ("on_substep_end", "on_pre_optimizer_step", "on_optimizer_step", "on_prediction_step")
 

@@ -13,7 +13,6 @@ from typing import Any
 import torch
 from transformers import AutoConfig, AutoTokenizer, BitsAndBytesConfig
 
-from fairlead import devices
 from fairlead.errors import ConfigError, MemoryLimitError, describe_error
 from fairlead.images.processor import unwrap_processor
 from fairlead.models.architecture import get_classifier_class, get_language_model_class
@@ -23,6 +22,7 @@ from fairlead.rollout.rewards.loaded import LoadedReward
 from fairlead.rollout.rewards.signatures import find_convention, get_parameters, has_var_keyword
 from fairlead.trl.chat_formats import clone_chat_template
 from fairlead.types import Rollout
+from fairlead.utils import devices
 
 
 def convert_loading_options(options: Mapping[str, Any]) -> dict[str, Any]:

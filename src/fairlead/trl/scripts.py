@@ -12,10 +12,10 @@ from typing import Any
 import torch
 from transformers import BitsAndBytesConfig, HfArgumentParser
 
-from fairlead import messages
 from fairlead.config.files import read_mapping
 from fairlead.errors import ConfigError
 from fairlead.trl.older import add_older_fields
+from fairlead.utils import messages
 
 
 @dataclass

@@ -13,12 +13,12 @@ from typing import Any
 
 import transformers
 
+from fairlead.apps.migration.arguments_keys import IGNORED
+from fairlead.apps.migration.draft import split_list
+from fairlead.apps.migration.trl import import_trl
 from fairlead.config.files import read_mapping
 from fairlead.config.resolve import flatten
 from fairlead.errors import ConfigError
-from fairlead.migration.arguments_keys import IGNORED
-from fairlead.migration.draft import split_list
-from fairlead.migration.trl import import_trl
 from fairlead.trl import configs
 from fairlead.trl.older import list_older_fields
 

@@ -9,7 +9,7 @@ from typing import Self
 import torch
 from torch import Tensor
 
-from fairlead import devices
+from fairlead.utils import devices
 
 
 @dataclass(frozen=True, slots=True, eq=False)

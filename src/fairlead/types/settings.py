@@ -9,7 +9,7 @@ from typing import Any, Literal
 Defect = Literal[
     "repetitive", "off_topic", "stock", "unfinished", "disfluent", "empty", "unreasoned", "declining", "curt", "wrong"
 ]
-"""What can be wrong with a response. `fairlead.diagnostics.defects` describes each."""
+"""What can be wrong with a response. `fairlead.results.diagnostics.defects` describes each."""
 
 
 @dataclass(frozen=True, slots=True)

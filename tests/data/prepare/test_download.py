@@ -5,7 +5,7 @@ from tests.data.prepare.raw import format_hh_prompt, read_output, write_hh_file
 from tests.data.prepare.server import QuietHandler, serve_folder
 from typer.testing import CliRunner
 
-from fairlead.cli import app
+from fairlead.apps.cli import app
 from fairlead.data.prepare import prepare
 from fairlead.errors import DataError
 

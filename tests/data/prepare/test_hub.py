@@ -12,7 +12,7 @@ from tests.data.prepare.raw import read_output
 
 def run_fairlead(*arguments: str, cache: Path) -> subprocess.CompletedProcess[str]:
     environment = {**os.environ, "HF_HUB_OFFLINE": "1", "HF_HUB_CACHE": str(cache)}
-    command = [sys.executable, "-c", "from fairlead.cli import main; main()", *arguments]
+    command = [sys.executable, "-c", "from fairlead.apps.cli import main; main()", *arguments]
     return subprocess.run(command, env=environment, capture_output=True, text=True)
 
 
@@ -46,7 +46,7 @@ def test_a_dataset_that_is_not_on_the_hub_reports_how_to_provide_it(tmp_path: Pa
 
 @pytest.mark.slow
 def test_the_list_of_kinds_is_printed_without_torch(tmp_path: Path) -> None:
-    code = "import sys; from fairlead.cli import main\ntry: main()\nfinally: print('torch' in sys.modules)"
+    code = "import sys; from fairlead.apps.cli import main\ntry: main()\nfinally: print('torch' in sys.modules)"
     command = [sys.executable, "-c", code, "prepare", "--list"]
     text = subprocess.run(command, capture_output=True, text=True, check=True).stdout
     assert text.endswith("False\n")

@@ -5,9 +5,9 @@ import torch
 from tests.scripted import ADDS_BLOCK, OPENS_BLOCK, PLAIN, build_tokenizer
 
 import fairlead
+from fairlead.algorithms.shared.measurement.responses import grade_row, parse_response
 from fairlead.data.rendering.parts import ResponseParts, split_response
 from fairlead.data.rendering.render import Renderer
-from fairlead.monitoring.responses import grade_row, parse_response
 from fairlead.rollout.rewards import open_reward
 from fairlead.rollout.rows import build_sample_rows
 from fairlead.types import Demonstration, Episode, Labelled, Preference, Prompt, Rollout

@@ -9,14 +9,14 @@ import torch
 import transformers
 from torch.utils._pytree import tree_map_only
 
-from fairlead import devices
 from fairlead.config import ModelSection
 from fairlead.images.processor import GPU_SIZE
-from fairlead.memory import meta, plan, sizes
-from fairlead.memory.gpu import CUDA_OVERHEAD_BYTES
-from fairlead.memory.other_models import count_weight_bytes
 from fairlead.models.lora import adapters
 from fairlead.models.lora.adapters import read_adapter_score, read_adapter_settings
+from fairlead.run.memory import meta, plan, sizes
+from fairlead.run.memory.gpu import CUDA_OVERHEAD_BYTES
+from fairlead.run.memory.other_models import count_weight_bytes
+from fairlead.utils import devices
 
 
 @dataclass

@@ -9,8 +9,8 @@ import transformers
 from peft import LoraConfig, get_peft_model
 from tokenizers.models import BPE
 
-from fairlead.memory.meta import model_config
 from fairlead.models.lora.plain_peft import hide_spurious_warnings
+from fairlead.run.memory.meta import model_config
 from tests.census.models import TOKEN_IDS, build_tokenizer, get_auto_class
 from tests.images.tiny import QWEN, TEMPLATE, TOKENS
 

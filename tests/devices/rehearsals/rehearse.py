@@ -12,15 +12,17 @@ import transformers
 from peft import LoraConfig, get_peft_model
 
 import fairlead
-from fairlead import cli, system, trl
+from fairlead import trl
+from fairlead.apps import cli
 from fairlead.config import Recipe
-from fairlead.memory import sizes
-from fairlead.memory.plan import Plan
 from fairlead.models import image_inputs
 from fairlead.models.lora.plain_peft import hide_spurious_warnings
 from fairlead.run import build, disk, length_limit
 from fairlead.run.callbacks import Callbacks
-from fairlead.run.memory import MemoryPlanner
+from fairlead.run.memory import sizes
+from fairlead.run.memory.plan import Plan
+from fairlead.run.memory_planner import MemoryPlanner
+from fairlead.utils import system
 from tests.devices.rehearsals import models
 from tests.devices.rehearsals.machine import imitate
 from tests.devices.rehearsals.rows import write_rows

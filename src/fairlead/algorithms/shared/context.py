@@ -14,7 +14,6 @@ from typing import Any, Generic, Protocol
 from pydantic import BaseModel
 from typing_extensions import TypeVar
 
-from fairlead import messages
 from fairlead.algorithms.shared.heldout import HeldoutCollector
 from fairlead.config import Recipe
 from fairlead.data.cache import find_data_cache
@@ -25,20 +24,21 @@ from fairlead.data.rendering import tokenize
 from fairlead.data.rendering.render import LengthCounts, Renderer, Tree
 from fairlead.data.rendering.trees import GivenSplit, LengthLimit, count_tokens
 from fairlead.data.splits import keyed_hash
-from fairlead.devices import is_out_of_memory, release_memory
-from fairlead.diagnostics.causes import FEW_STEPS
-from fairlead.diagnostics.doubts import Doubt
-from fairlead.diagnostics.remedies import RunSettings, format_settings
 from fairlead.errors import MemoryLimitError, describe_error
 from fairlead.models.architecture import get_max_positions
 from fairlead.models.roles import Models
+from fairlead.results.diagnostics.causes import FEW_STEPS
+from fairlead.results.diagnostics.doubts import Doubt
+from fairlead.results.diagnostics.remedies import RunSettings, format_settings
+from fairlead.results.tracking.phases import PhaseTimer
 from fairlead.rollout.episodes.toolbox import Toolbox
 from fairlead.rollout.rewards.functions import build_trainer_state
-from fairlead.tracking.phases import PhaseTimer
 from fairlead.training.budget import TokenBudget
 from fairlead.training.gradient import evaluate
 from fairlead.training.recovery import Recovery
 from fairlead.types import Pass, Prompt, Ranks, ShowProgress, TokenBatch, no_progress
+from fairlead.utils import messages
+from fairlead.utils.devices import is_out_of_memory, release_memory
 
 T = TypeVar("T")
 S = TypeVar("S", bound=BaseModel, default=BaseModel, covariant=True)
@@ -47,7 +47,7 @@ MIN_LORA_LEARNING_RATE = 5e-6
 
 
 class RunMemory(Protocol):
-    """Applies and tests the memory plan of an assembled run. `fairlead.run.memory.MemoryPlanner` implements it."""
+    """Applies and tests the memory plan of an assembled run. `MemoryPlanner` implements it."""
 
     def limit_sampling(self, stage: RunContext) -> None: ...
 
@@ -106,7 +106,7 @@ class RunContext(Generic[S]):
     added_passes: tuple[Pass, ...] = ()
     """Passes that the safeguards of an online run add to the algorithm's."""
     open_safeguards: Callable[..., Any] | None = None
-    """If a learned reward gets safeguards, this creates them. See `fairlead.monitoring.safeguards`."""
+    """If a learned reward gets safeguards, this creates them. See `fairlead.algorithms.shared.online.safeguards`."""
     fits_in_memory: Callable[[Recipe, Renderer], bool] | None = None
     """Returns whether the run would fit with other length limits. It is None if memory could not be estimated."""
     toolbox: Toolbox | None = None

@@ -10,14 +10,14 @@ from typing import Any
 from torch import Tensor
 
 from fairlead.algorithms.shared.context import RunContext
-from fairlead.algorithms.shared.probe import compute_response_logprobs
+from fairlead.algorithms.shared.measurement.logprobs import compute_response_logprobs
 from fairlead.data.rendering.drafts import to_message
 from fairlead.data.rendering.render import Tree
 from fairlead.errors import DataError, RunError
 from fairlead.models.loading.folders import resolve_folder
+from fairlead.results.tracking import RunDirectory
 from fairlead.rollout.rewards.settings import model_paths
 from fairlead.rollout.rows import select_round_prompts
-from fairlead.tracking import RunDirectory
 from fairlead.types import Demonstration, Labelled, Preference, Prompt, Ranking
 
 FILE_NAME = "preferred.json"

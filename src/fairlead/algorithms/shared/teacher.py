@@ -15,7 +15,6 @@ from fairlead.algorithms.shared.context import RunContext
 from fairlead.config import AdapterSection
 from fairlead.data.rendering.render import Renderer
 from fairlead.errors import ConfigError
-from fairlead.extras import require_extra
 from fairlead.models.architecture import get_max_positions
 from fairlead.models.loading.inference import read_run_settings
 from fairlead.models.roles import Models
@@ -23,6 +22,7 @@ from fairlead.ops.divergence import compute_divergence, read_logits
 from fairlead.rollout.engines.logits import add_model_end_tokens
 from fairlead.rollout.policy import Policy, load_policy, require_policy
 from fairlead.types import TokenBatch
+from fairlead.utils.extras import require_extra
 
 UNKNOWN_LOGPROB = -30.0
 """The teacher's log-probability of a token that it does not have. It is finite, so that the reverse KL is too."""

@@ -61,8 +61,8 @@ from fairlead.data.formats.transcripts import is_transcript, parse_transcript
 from fairlead.data.formats.turns import parse_labelled_messages, parse_messages
 from fairlead.data.sources import Dropped, Row
 from fairlead.errors import ConfigError, DataError
-from fairlead.label_parsing import parse_verdict
 from fairlead.types import Demonstration, Labelled, Preference, Prompt, Ranking, Text
+from fairlead.utils.label_parsing import parse_verdict
 
 __all__ = [
     "FORMATS",

@@ -15,7 +15,7 @@ from fairlead.data.formats.choices import VERDICTS, find_response_columns
 from fairlead.data.formats.scores import THUMB_FIELDS
 from fairlead.data.sources import Dropped, Row
 from fairlead.errors import DataError, describe_error
-from fairlead.label_parsing import normalise
+from fairlead.utils.label_parsing import normalise
 
 _VOTED_FIELDS = (*VERDICTS, *THUMB_FIELDS, "kto_tag")
 _RESPONSE_FIELDS = ("response", "completion", "output", "answer")

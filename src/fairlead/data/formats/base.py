@@ -18,8 +18,8 @@ from fairlead._compat.reading import is_read_as_released
 from fairlead.data.sources import Dropped, Row, clip
 from fairlead.errors import DataError
 from fairlead.images import rows as images
-from fairlead.label_parsing import parse_label
 from fairlead.types import Demonstration, Labelled, Preference, Prompt, Ranking, Record, Text
+from fairlead.utils.label_parsing import parse_label
 
 RecordType = type[Text] | type[Demonstration] | type[Preference] | type[Ranking] | type[Labelled] | type[Prompt]
 Notes = Counter[str]

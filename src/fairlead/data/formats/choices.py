@@ -12,8 +12,8 @@ from fairlead.data.formats.demonstrations import read_conversation
 from fairlead.data.formats.turns import get_response_text, read_response_turns
 from fairlead.data.sources import Dropped, Row, clip
 from fairlead.errors import DataError
-from fairlead.label_parsing import Winner, normalise, parse_verdict
 from fairlead.types import Preference
+from fairlead.utils.label_parsing import Winner, normalise, parse_verdict
 
 CHOICE_PROMPTS = "prompt|question|instruction|query|context|history|post|input"
 VERDICTS = (

@@ -15,7 +15,7 @@ from fairlead.data.formats.base import Data, Notes, find_field, is_list_of, pars
 from fairlead.data.sources import Dropped, Row
 from fairlead.errors import DataError, describe_error
 from fairlead.images import rows as images
-from fairlead.label_parsing import parse_label
+from fairlead.utils.label_parsing import parse_label
 
 SEVERAL_TURNS = "the verdict compares conversations that differ in several turns"
 _SURROGATE = re.compile("[\ud800-\udfff]")

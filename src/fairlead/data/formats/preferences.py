@@ -31,7 +31,7 @@ from fairlead.data.formats.turns import (
 from fairlead.data.sources import Dropped, Row
 from fairlead.errors import DataError
 from fairlead.types import Conversation, Message, Preference, Ranking
-from fairlead.words import find_common_prefix, is_word_boundary
+from fairlead.utils.words import find_common_prefix, is_word_boundary
 
 RANKING_PROMPTS = f"{PROMPTS}|input"
 RANKING_RESPONSES = "responses|completions|answers|output"

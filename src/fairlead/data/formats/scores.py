@@ -8,7 +8,7 @@ from typing import Any
 from fairlead.data.formats.base import Data, parse_number
 from fairlead.data.sources import Row
 from fairlead.errors import DataError
-from fairlead.label_parsing import parse_label
+from fairlead.utils.label_parsing import parse_label
 
 SCORE_FIELDS = ("score", "rating", "reward", "stars")
 """The columns in which a higher number means a better response."""

@@ -13,8 +13,8 @@ from fairlead.data.formats.base import Data, Notes, Parsed, build_type_error, fi
 from fairlead.data.sources import Dropped, Row, clip
 from fairlead.errors import DataError
 from fairlead.images.rows import PART_TYPES, insert_images, read_columns, read_part
-from fairlead.label_parsing import normalise
 from fairlead.types import Conversation, Demonstration, Labelled, Message, Prompt, Record, Text, Tools
+from fairlead.utils.label_parsing import normalise
 
 ROLES = {
     **dict.fromkeys(("system", "developer"), "system"),

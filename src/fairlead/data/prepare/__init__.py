@@ -26,7 +26,6 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from fairlead import messages
 from fairlead.data.prepare.download import download, is_url
 from fairlead.data.prepare.folder import MANIFEST as MANIFEST
 from fairlead.data.prepare.folder import (
@@ -48,6 +47,7 @@ from fairlead.data.prepare.kinds import KINDS as KINDS
 from fairlead.data.prepare.rows import join_text
 from fairlead.data.text import find_text_files
 from fairlead.errors import ConfigError, DataError
+from fairlead.utils import messages
 
 FORMAT_VERSION = 2
 

@@ -11,7 +11,7 @@ from urllib.parse import unquote, urlsplit
 
 from fairlead.data.prepare.kind import Say
 from fairlead.errors import DataError
-from fairlead.files import atomic_write, get_cache_folder
+from fairlead.utils.files import atomic_write, get_cache_folder
 
 TIMEOUT_SECONDS = 60.0
 

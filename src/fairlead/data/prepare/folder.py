@@ -15,7 +15,7 @@ from typing import Any, cast
 from fairlead.data.prepare.kind import OUTPUTS, Say
 from fairlead.data.sources import atomic_write, clip
 from fairlead.errors import DataError
-from fairlead.files import InUse, lock
+from fairlead.utils.files import InUse, lock
 
 MANIFEST = "manifest.json"
 SUFFIXES = (".jsonl", ".parquet")

@@ -13,7 +13,7 @@ from fairlead.errors import DataError
 from fairlead.images.markers import list_digests
 from fairlead.images.processor import apply_chat_template
 from fairlead.types import Message, Tools
-from fairlead.words import find_common_prefix
+from fairlead.utils.words import find_common_prefix
 
 SYSTEM_IN_USER = "system_in_user"
 """An extra argument that Fairlead accepts for every chat template. It merges the system and first user messages."""

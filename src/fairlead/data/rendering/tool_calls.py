@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 from fairlead.data.rendering.render import Renderer
 from fairlead.errors import DataError
 from fairlead.types import Message, Prompt, Tools
-from fairlead.words import find_common_prefix
+from fairlead.utils.words import find_common_prefix
 
 _NAMES = ("Xylophone", "Zeppelin")
 _KEYS = ("kettle", "lantern")

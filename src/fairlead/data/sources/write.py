@@ -10,10 +10,10 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any
 
-from fairlead import files
 from fairlead.errors import DataError
 from fairlead.images.markers import list_digests
 from fairlead.images.store import export_images
+from fairlead.utils import files
 
 if TYPE_CHECKING:
     import pyarrow

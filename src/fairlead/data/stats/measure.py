@@ -24,7 +24,7 @@ from fairlead.data.filters import (
 )
 from fairlead.data.heldout import prompt_key
 from fairlead.data.rendering.render import LengthCounts, Renderer, Tree
-from fairlead.diagnostics.statistics import estimate_proportion
+from fairlead.results.diagnostics.statistics import estimate_proportion
 from fairlead.types import Demonstration, Labelled, Preference, Prompt, Ranking, Record, Text
 
 KINDS: dict[str, type[Any]] = {

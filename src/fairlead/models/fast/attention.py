@@ -17,7 +17,6 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from fairlead import devices
 from fairlead.errors import ConfigError, ModelError
 from fairlead.models.architecture import is_multimodal
 from fairlead.models.fast import gpu_attention
@@ -26,6 +25,7 @@ from fairlead.models.fast.fast_paths import FastPaths
 from fairlead.models.fast.forest import Forest, Span
 from fairlead.ops.attention import attend, decode, explicit_attention
 from fairlead.types import TokenBatch
+from fairlead.utils import devices
 
 NAME = "fairlead"
 PACKABLE_LAYERS = frozenset({"attention", "full_attention", "sliding_attention"})

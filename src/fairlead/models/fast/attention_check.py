@@ -9,11 +9,11 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from fairlead.devices import is_out_of_memory
 from fairlead.errors import describe_error
 from fairlead.models.fast import gpu_attention
 from fairlead.models.fast.fast_paths import MismatchError, require_same_gradients
 from fairlead.models.fast.forest import Forest
+from fairlead.utils.devices import is_out_of_memory
 
 PATH = "compiled_attention"
 Attend = Callable[..., Tensor]

@@ -9,7 +9,6 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from fairlead import devices
 from fairlead.errors import ModelError, describe_error
 from fairlead.models.architecture import get_router_loss_coef, is_encoder
 from fairlead.models.fast import attention, kernels
@@ -26,6 +25,7 @@ from fairlead.models.fast.forest import Forest
 from fairlead.models.fast.packing_check import check_packing
 from fairlead.models.generic import compute_logits, widen
 from fairlead.models.lm_head import check_logits, last_logits
+from fairlead.utils import devices
 
 PATHS = ("chunked_head", "packing", "kernels")
 ROWS = [[0, 1, 2, 3], [0, 1, 4, 5], [6, 7, 8, 9]]

@@ -15,8 +15,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from fairlead import devices
 from fairlead.models.fast.fast_paths import FastPaths, MismatchError, require_close
+from fairlead.utils import devices
 
 PATH = "routed_experts"
 PROJECTIONS = ("gate_up_proj", "up_proj", "down_proj")

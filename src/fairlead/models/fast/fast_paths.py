@@ -10,10 +10,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from fairlead import messages
-from fairlead.devices import is_out_of_memory
 from fairlead.errors import describe_error
 from fairlead.models.precision import use_matmul_precision
+from fairlead.utils import messages
+from fairlead.utils.devices import is_out_of_memory
 
 FALLBACKS = {
     "chunked_head": "the model computes its own logits, which needs more memory",

@@ -13,10 +13,10 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from fairlead.devices import is_out_of_memory
 from fairlead.models.fast.fast_paths import computes_in_half, probe_mode, require_close
 from fairlead.models.roles import Models
 from fairlead.types import TokenBatch
+from fairlead.utils.devices import is_out_of_memory
 
 ROLES = ("policy", "reference", "value")
 MAX_BYTES = 1 << 31

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from fairlead import devices
+from fairlead.utils import devices
 
 MIN_HEAD_DIM = 16
 """The smallest head size for which flex attention has a kernel."""

@@ -22,8 +22,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from fairlead import devices
 from fairlead.errors import ConfigError
+from fairlead.utils import devices
 
 Rotary = Callable[..., tuple[Tensor, Tensor]]
 

@@ -13,8 +13,8 @@ from itertools import pairwise
 import torch
 from torch import Tensor
 
-from fairlead import devices
 from fairlead.types import TokenBatch
+from fairlead.utils import devices
 
 MAX_PADDING = 0.15
 """The padding that is accepted, as a share of the real tokens. Less would take more, and smaller, passes."""

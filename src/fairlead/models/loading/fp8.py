@@ -19,9 +19,9 @@ from safetensors import SafetensorError, safe_open
 from safetensors.torch import save_file
 from torch import Tensor
 
-from fairlead import messages
 from fairlead.errors import ModelError
-from fairlead.files import get_cache_folder, move
+from fairlead.utils import messages
+from fairlead.utils.files import get_cache_folder, move
 
 SCALE_SUFFIXES = ("_scale_inv", "_scale")
 """A weight's name with one of these is the name of its scales. Despite the names, both kinds multiply the codes."""

@@ -15,10 +15,10 @@ from typing import Any
 import torch
 from filelock import FileLock
 
-from fairlead import messages
 from fairlead.errors import ModelError
-from fairlead.extras import require_extra
-from fairlead.files import file_sha256, get_cache_folder, move
+from fairlead.utils import messages
+from fairlead.utils.extras import require_extra
+from fairlead.utils.files import file_sha256, get_cache_folder, move
 
 ANNOUNCE_AFTER = 5.0
 """The number of seconds after which a conversion is announced."""

@@ -11,8 +11,6 @@ from typing import Any
 import torch
 
 from fairlead.config import ModelSection, QuantizeSection
-from fairlead.devices import release_memory
-from fairlead.diagnostics.outcome import warn_if_unusable
 from fairlead.errors import ConfigError, ModelError
 from fairlead.models.architecture import is_encoder, require_supported
 from fairlead.models.fast.checks import install_fast_paths
@@ -37,7 +35,9 @@ from fairlead.models.lora.adapters import StartAdapter, is_for_text_model
 from fairlead.models.lora.rounding import merge_saved_adapter
 from fairlead.models.precision import choose_dtype, tries_float16
 from fairlead.ops.sampling import stream_key
+from fairlead.results.diagnostics.outcome import warn_if_unusable
 from fairlead.types import PAIR_TEMPLATE
+from fairlead.utils.devices import release_memory
 
 
 @dataclass(frozen=True, slots=True)

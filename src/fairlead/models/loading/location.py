@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any
 
 from fairlead.errors import ModelError
-from fairlead.files import find_moved
 from fairlead.models.loading.weights_hash import weights_sha256
+from fairlead.utils.files import find_moved
 
 META = "fairlead.json"
 """The file next to the weights that records their template, role and base model."""

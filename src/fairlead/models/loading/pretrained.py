@@ -13,12 +13,12 @@ from typing import Any, Literal
 import torch
 
 from fairlead.config import QuantizeSection
-from fairlead.devices import is_out_of_memory
 from fairlead.errors import ModelError
 from fairlead.models.architecture import get_classifier_class, get_language_model_class, get_text_prefix, is_multimodal
 from fairlead.models.loading import fp8, quantize
 from fairlead.models.loading.weights_hash import find_weights_folder
 from fairlead.models.precision import get_half_dtype
+from fairlead.utils.devices import is_out_of_memory
 
 REMOTE_CODE_HINT = "use a model that transformers supports without custom code"
 Kind = Literal["causal language model", "sequence classifier"]

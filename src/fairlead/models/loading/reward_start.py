@@ -10,7 +10,6 @@ import torch
 from torch import Tensor
 
 from fairlead.errors import ModelError
-from fairlead.messages import WarningText
 from fairlead.models.architecture import count_usable_positions, get_classifier_class, is_classifier
 from fairlead.models.heads import RewardHeads, build_label_config
 from fairlead.models.loading.folders import is_adapter, list_chain
@@ -19,6 +18,7 @@ from fairlead.models.loading.pretrained import read_config, read_model
 from fairlead.models.loading.weights_hash import find_weights_folder
 from fairlead.models.lora.adapters import read_adapter_score, read_adapter_weights
 from fairlead.models.lora.rounding import merge_saved_adapter
+from fairlead.utils.messages import WarningText
 
 OUTPUT_LAYERS = ("score.weight", "classifier.weight", "classifier.out_proj.weight")
 """The names that transformers' sequence classifiers give to their last layer."""

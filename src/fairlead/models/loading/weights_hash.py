@@ -6,7 +6,7 @@ import functools
 import hashlib
 from pathlib import Path
 
-from fairlead.files import file_sha256
+from fairlead.utils.files import file_sha256
 
 WEIGHTS = ("adapter_model.safetensors", "adapter_model.bin", "model*.safetensors", "pytorch_model*.bin")
 """The patterns of weights files. Only the first pattern that matches is used."""

@@ -19,11 +19,7 @@ import torch
 from safetensors import SafetensorError
 
 from fairlead import __version__
-from fairlead.devices import pick_device
-from fairlead.diagnostics.outcome import warn_if_unusable
 from fairlead.errors import ConfigError, ModelError, RunError, describe_error
-from fairlead.extras import require_extra
-from fairlead.files import InUse, file_sha256, fsync, move, temporary_lock
 from fairlead.models.architecture import is_multimodal
 from fairlead.models.fast.fast_paths import FastPaths
 from fairlead.models.loading.load import load_tokenizer, read_meta
@@ -45,6 +41,10 @@ from fairlead.models.merge.weights import DequantisedWeights, Weights
 from fairlead.models.merge.with_peft import write_with_peft
 from fairlead.models.saving.card import write_card
 from fairlead.models.saving.save import copy_processor_files, finish_files
+from fairlead.results.diagnostics.outcome import warn_if_unusable
+from fairlead.utils.devices import pick_device
+from fairlead.utils.extras import require_extra
+from fairlead.utils.files import InUse, file_sha256, fsync, move, temporary_lock
 
 MANIFEST = "merge.json"
 FORMAT_VERSION = 1

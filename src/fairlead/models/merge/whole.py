@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from fairlead import messages
-from fairlead.diagnostics.outcome import warn_if_unusable
 from fairlead.errors import ModelError, RunError
-from fairlead.files import acquire, get_cache_folder
 from fairlead.models.loading.weights_hash import weights_sha256
 from fairlead.models.merge.run import merge
 from fairlead.models.merge.source import MergeSource
+from fairlead.results.diagnostics.outcome import warn_if_unusable
+from fairlead.utils import messages
+from fairlead.utils.files import acquire, get_cache_folder
 
 
 def find_policy(run: str) -> MergeSource:

@@ -14,7 +14,6 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 
-from fairlead import devices
 from fairlead._compat import formerly
 from fairlead.images.markers import has_image_ids
 from fairlead.models.fast import attention, experts
@@ -30,6 +29,7 @@ from fairlead.models.token_outputs import compute_from_hidden, compute_from_logi
 from fairlead.ops.divergence import map_logits
 from fairlead.ops.logprobs import Readout, full_kl
 from fairlead.types import DistillationBatch, Outputs, TokenBatch
+from fairlead.utils import devices
 
 
 class LayerCache(Protocol):

@@ -9,7 +9,6 @@ from typing import Any, Literal, cast
 import torch
 from torch import Tensor, nn
 
-from fairlead import devices
 from fairlead.config import AdapterSection
 from fairlead.errors import FairleadError, ModelError, describe_error
 from fairlead.models.architecture import get_router_loss_coef, is_encoder
@@ -24,6 +23,7 @@ from fairlead.models.recovery import BatchLimits
 from fairlead.models.roles import role_layout, role_notes
 from fairlead.models.roles.role_layout import RoleLayout, ValueTrunk
 from fairlead.types import ReferenceUse
+from fairlead.utils import devices
 
 
 class RoleNetworks(nn.Module):

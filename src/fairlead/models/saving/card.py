@@ -9,8 +9,8 @@ from typing import Any, cast
 
 import yaml
 
-from fairlead.diagnostics.outcome import Verdict
-from fairlead.diagnostics.wording import format_for_card
+from fairlead.results.diagnostics.outcome import Verdict
+from fairlead.results.diagnostics.wording import format_for_card
 
 README = "README.md"
 _MAX_STAGES = 20

@@ -9,9 +9,9 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from fairlead.diagnostics.outcome import warn_if_unusable
 from fairlead.errors import ConfigError, ModelError, RunError, describe_error
 from fairlead.models.loading.load import resolve_folder
+from fairlead.results.diagnostics.outcome import warn_if_unusable
 
 EXPORT = "export.json"
 """The manifest that identifies a folder of GGUF files, which contains no transformers model."""

@@ -16,7 +16,6 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
-from fairlead import devices
 from fairlead.data.rendering.render import Renderer
 from fairlead.ops.sampling import sample_tokens, token_uniforms
 from fairlead.rollout.engines.draw_log import DrawLog
@@ -30,6 +29,7 @@ from fairlead.rollout.engines.logits import (
 from fairlead.rollout.engines.slot_decoder import Draws, Request, SlotDecoder
 from fairlead.rollout.engines.stop_strings import Stops
 from fairlead.types import Advance, Sampling
+from fairlead.utils import devices
 
 READ_EVERY = 8
 """On an accelerator, the host reads the tokens and looks for finished rows once per this many steps."""

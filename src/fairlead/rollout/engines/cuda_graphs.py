@@ -12,9 +12,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from fairlead.devices import has_streams
 from fairlead.errors import describe_error
 from fairlead.models.fast.fast_paths import FastPaths
+from fairlead.utils.devices import has_streams
 
 PATH = "cuda_graphs"
 CAPTURE_AFTER = 4

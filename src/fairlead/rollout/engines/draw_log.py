@@ -7,9 +7,9 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from fairlead import devices
 from fairlead.ops.sampling import kept_tokens
 from fairlead.rollout.engines.logits import SampledTokens, split_kept
+from fairlead.utils import devices
 
 MAX_MASK_ELEMENTS = 2**30
 """On a GPU, `nonzero` supports fewer than 2^31 elements."""

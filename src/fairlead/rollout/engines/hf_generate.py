@@ -13,7 +13,6 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from fairlead import devices
 from fairlead.data.rendering.render import Renderer
 from fairlead.models.generic import compute_logits
 from fairlead.models.roles import Models
@@ -30,6 +29,7 @@ from fairlead.rollout.engines.logits import (
 )
 from fairlead.rollout.engines.native import decoding
 from fairlead.types import Prompt, Rollout, Sampling
+from fairlead.utils import devices
 
 
 class GenerateSampler:

@@ -18,7 +18,6 @@ from weakref import WeakKeyDictionary
 import torch
 from torch import Tensor
 
-from fairlead import devices
 from fairlead.data.rendering.render import Renderer
 from fairlead.models.lm_head import use_sampling_head
 from fairlead.models.roles import Models
@@ -44,6 +43,7 @@ from fairlead.rollout.engines.packed_linear import Cast, is_too_large, prepack_l
 from fairlead.rollout.engines.slot_decoder import Draws, Request, SlotDecoder
 from fairlead.rollout.engines.static_memory import StaticMemory
 from fairlead.types import Advance, Prompt, Rollout, Sampling, ShowProgress, no_progress
+from fairlead.utils import devices
 
 _FROZEN_WEIGHTS: WeakKeyDictionary[Models, FrozenWeights] = WeakKeyDictionary()
 _STATIC_MEMORY: WeakKeyDictionary[Models, StaticMemory] = WeakKeyDictionary()

@@ -12,7 +12,6 @@ from pathlib import Path
 from string import Template
 from typing import Any, TypeVar
 
-from fairlead import messages
 from fairlead.data.rendering.render import Renderer
 from fairlead.errors import ConfigError, TrainingError
 from fairlead.models.roles import Models
@@ -21,6 +20,7 @@ from fairlead.rollout.engines.snapshots import Snapshot, is_plain_lora, take_sna
 from fairlead.rollout.engines.vllm import list_parameters
 from fairlead.rollout.engines.vllm_server import Choice, Server, Unavailable
 from fairlead.types import Prompt, Rollout, Sampling
+from fairlead.utils import messages
 
 T = TypeVar("T")
 Key = tuple[int | str, ...]

@@ -17,10 +17,10 @@ import torch
 from fairlead.data.pack import split_by_response, token_batch
 from fairlead.data.rendering.render import Tree
 from fairlead.errors import CheckpointError
-from fairlead.files import acquire, move
 from fairlead.models.roles import Models
 from fairlead.ops.convert import to_list
 from fairlead.rollout.engines.vllm import save_merged
+from fairlead.utils.files import acquire, move
 
 TOLERANCE = 0.15
 QUANTISED_TOLERANCE = 0.6

@@ -17,10 +17,10 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 from torch.overrides import TorchFunctionMode
 
-from fairlead import devices
 from fairlead.models.fast.fast_paths import FastPaths
 from fairlead.rollout.engines.cuda_graphs import StepGraphs
 from fairlead.rollout.engines.slots import SlotCache
+from fairlead.utils import devices
 
 FREE_SHARE = 0.1
 """The share of the device that must stay free if the kept memory is added to the run's peak."""

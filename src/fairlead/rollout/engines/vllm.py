@@ -25,7 +25,6 @@ import numpy
 import torch
 from torch import Tensor
 
-from fairlead import devices
 from fairlead.data.rendering.render import Renderer
 from fairlead.errors import ConfigError
 from fairlead.models.architecture import get_max_positions
@@ -42,6 +41,7 @@ from fairlead.rollout.engines.logits import (
 )
 from fairlead.rollout.settings import choose_vllm_share
 from fairlead.types import Prompt, Rollout, Sampling
+from fairlead.utils import devices
 
 BLOCK = 128
 """The largest number of tokens in a block of vLLM's cache."""

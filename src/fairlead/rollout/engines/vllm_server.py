@@ -20,7 +20,7 @@ from urllib.parse import urlsplit
 
 from fairlead.errors import ConfigError, TrainingError
 from fairlead.rollout.engines.snapshots import Snapshot
-from fairlead.web import TRANSIENT_STATUSES, WebError, send_request
+from fairlead.utils.web import TRANSIENT_STATUSES, WebError, send_request
 
 KEY_VARIABLE = "VLLM_API_KEY"
 CONCURRENCY = 256

@@ -19,12 +19,12 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from fairlead import messages
 from fairlead.data.rendering.tool_calls import ToolCall
 from fairlead.errors import ConfigError, DataError, TrainingError, describe_error
-from fairlead.imports import import_object
 from fairlead.rollout.rewards.calls import schedule_awaitable
 from fairlead.types import Prompt, Tools
+from fairlead.utils import messages
+from fairlead.utils.imports import import_object
 
 Function = Callable[..., Any]
 ENVIRONMENT_COLUMN = "environment"

@@ -19,9 +19,9 @@ from concurrent.futures.process import BrokenProcessPool
 from typing import Any, cast
 
 from fairlead.errors import ConfigError, TrainingError
-from fairlead.imports import import_object
 from fairlead.rollout.rewards.signatures import adapt_signature
-from fairlead.spawn import create_process_pool
+from fairlead.utils.imports import import_object
+from fairlead.utils.spawn import create_process_pool
 
 RewardFunction = Callable[..., Any]
 """A function with trlX's signature, ``samples, prompts, outputs, **columns``, that returns a number or a sequence

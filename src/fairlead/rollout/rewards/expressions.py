@@ -15,9 +15,9 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
-from fairlead import messages
-from fairlead.extras import require_extra
-from fairlead.spawn import create_process_pool
+from fairlead.utils import messages
+from fairlead.utils.extras import require_extra
+from fairlead.utils.spawn import create_process_pool
 
 MAX_CHARACTERS = 500
 TIME_LIMIT_SECONDS = 5

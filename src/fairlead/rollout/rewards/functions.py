@@ -12,7 +12,6 @@ from dataclasses import dataclass, field
 from functools import cache
 from typing import Any, Protocol
 
-from fairlead import messages
 from fairlead.config.files import suggest
 from fairlead.data.rendering.parts import split_response
 from fairlead.data.rendering.render import Renderer
@@ -37,6 +36,7 @@ from fairlead.rollout.rewards.signatures import (
 from fairlead.rollout.rewards.validate import fill_missing, parse_scores, quote_sample, require_one_per_sample
 from fairlead.rollout.rows import get_unstripped_text
 from fairlead.types import Prompt, Rollout, Scores, interleave
+from fairlead.utils import messages
 
 MAX_LISTED_ANSWERS = 5
 _SUPPLIED_ARGUMENTS = (

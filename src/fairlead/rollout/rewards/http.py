@@ -12,7 +12,7 @@ from fairlead.errors import ConfigError, TrainingError
 from fairlead.images.store import SENT_SIZE, list_thumbnails
 from fairlead.rollout.rewards.functions import RewardInputs
 from fairlead.rollout.rewards.settings import UrlSource
-from fairlead.web import WebError, send_request
+from fairlead.utils.web import WebError, send_request
 
 
 class HttpScorer:

@@ -8,15 +8,15 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 
-from fairlead import messages
 from fairlead.data.rendering.parts import split_response
 from fairlead.data.rendering.render import Renderer
 from fairlead.errors import ConfigError, TrainingError
-from fairlead.label_parsing import parse_judge_score
 from fairlead.rollout.endpoint import Endpoint, Failure
 from fairlead.rollout.rewards.settings import JudgeSource
 from fairlead.rollout.rewards.validate import fill_missing
 from fairlead.types import Rollout, Scores
+from fairlead.utils import messages
+from fairlead.utils.label_parsing import parse_judge_score
 
 QUESTION = """\
 Rate the response by this rubric: {rubric}

@@ -20,7 +20,7 @@ from fairlead.data.rendering.reasoning import CLOSE, OPEN
 from fairlead.errors import ConfigError
 from fairlead.rollout.rewards.answers import choice_answer, math_answer, numeric_answer, text_answer
 from fairlead.rollout.rewards.answers import extract_final_number as extract_final_number
-from fairlead.words import list_word_ngrams, load_language_identifier, split_text
+from fairlead.utils.words import list_word_ngrams, load_language_identifier, split_text
 
 Rule = Callable[..., float]
 

@@ -25,8 +25,8 @@ from pydantic import (
 from fairlead.config import Recipe, Section
 from fairlead.config.files import suggest
 from fairlead.errors import ConfigError
-from fairlead.imports import is_object_reference
 from fairlead.rollout.rewards.rules import RULES, bind_rule_arguments, get_rule_columns
+from fairlead.utils.imports import is_object_reference
 
 
 class _Source(Section):

@@ -7,7 +7,7 @@ import inspect
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any
 
-from fairlead import messages
+from fairlead.utils import messages
 
 Function = Callable[..., Any]
 Parameters = Mapping[str, inspect.Parameter]

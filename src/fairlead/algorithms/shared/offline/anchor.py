@@ -18,7 +18,7 @@ from torch import Tensor
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.offline.responses import chosen_nll, response_logprobs
 from fairlead.algorithms.shared.preferred import score_preferred
-from fairlead.tracking import RunDirectory
+from fairlead.results.tracking import RunDirectory
 from fairlead.types import Algorithm, LabelledBatch, LossFn, Metrics, Outputs, Pass, PreferenceBatch, Term, TokenBatch
 
 FILE_NAME = "safeguards.json"

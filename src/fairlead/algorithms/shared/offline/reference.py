@@ -19,7 +19,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fairlead import __version__, messages
+from fairlead import __version__
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.data.cache import cache_folder, read_with_checksum, write_with_checksum
 from fairlead.data.codec import decode_value, encode_value
@@ -34,6 +34,7 @@ from fairlead.errors import DataError
 from fairlead.models.roles import Models
 from fairlead.ops import onednn
 from fairlead.types import Advance, TokenBatch
+from fairlead.utils import messages
 
 FOLDER_NAME = "reference"
 SHARD_SIZE = 4096

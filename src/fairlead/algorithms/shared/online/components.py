@@ -8,6 +8,7 @@ from fairlead.algorithms.shared.episodes import add_episodes
 from fairlead.algorithms.shared.online.reward_check import add_reward_check
 from fairlead.data.lazy import concatenate
 from fairlead.errors import ConfigError
+from fairlead.results.tracking import RunDirectory
 from fairlead.rollout.engines import open_sampler
 from fairlead.rollout.engines.remote import ServerSampler
 from fairlead.rollout.filters import FilterSettings, ResponseFilter, open_filter
@@ -15,7 +16,6 @@ from fairlead.rollout.rewards import open_reward, sources
 from fairlead.rollout.rewards.environment import find_environment_rewards
 from fairlead.rollout.rewards.load import check_prompts
 from fairlead.rollout.settings import GenerationSettings
-from fairlead.tracking import RunDirectory
 from fairlead.types import Reward, Sampler
 
 

@@ -19,11 +19,12 @@ from fairlead.algorithms.shared.online.components import (
     open_response_filter,
 )
 from fairlead.data.rendering.render import Tree
-from fairlead.diagnostics.diversity import measure_diversity
-from fairlead.diagnostics.plateau import mean_with_margin
 from fairlead.models.snapshot import WeightSnapshot
 from fairlead.ops.convert import to_list
 from fairlead.ops.kl import k1
+from fairlead.results.diagnostics.diversity import measure_diversity
+from fairlead.results.diagnostics.plateau import mean_with_margin
+from fairlead.results.tracking.run_directory import RunDirectory
 from fairlead.rollout.buffer import group_by_prompt, select_support, support_of
 from fairlead.rollout.episodes.batches import sample_and_score
 from fairlead.rollout.episodes.metrics import measure_episodes
@@ -32,7 +33,6 @@ from fairlead.rollout.rewards.rules import RULES, get_rule_columns
 from fairlead.rollout.rewards.settings import RuleSource, has_learned_reward, sources
 from fairlead.rollout.rewards.validate import fill_missing
 from fairlead.rollout.rows import build_episode_fields, compute_discard_rates
-from fairlead.tracking.run_directory import RunDirectory
 from fairlead.types import Demonstration, Prompt, Ranks, Rollout
 
 MAX_LOSS = 80.0

@@ -10,14 +10,13 @@ import math
 import time
 from collections.abc import Sequence
 
-from fairlead import messages
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.preferred import NUM_RESPONSES, find_reward_runs, read_preferred
 from fairlead.data.filters import get_turn_texts
-from fairlead.diagnostics.doubts import doubt_subject, list_doubts
-from fairlead.diagnostics.probes import QUICK_EDITS, ProbeResult, RewardProbe, pair_responses
 from fairlead.errors import Interrupted, describe_error
 from fairlead.images.markers import hide_markers
+from fairlead.results.diagnostics.doubts import doubt_subject, list_doubts
+from fairlead.results.diagnostics.probes import QUICK_EDITS, ProbeResult, RewardProbe, pair_responses
 from fairlead.rollout.filters import CLEAN, DISCARD, FilterSettings, ResponseFilter, open_filter
 from fairlead.rollout.rewards import EnsembleReward, LabelReward, ModelReward, WeightedReward, sources
 from fairlead.rollout.rewards.loaded import LoadedReward
@@ -26,6 +25,7 @@ from fairlead.rollout.rewards.settings import RewardLike, RuleSource
 from fairlead.rollout.rewards.state import preserve_state
 from fairlead.rollout.rows import select_round_prompts
 from fairlead.types import Demonstration, Prompt, Reward, Rollout, Scores
+from fairlead.utils import messages
 
 MIN_RESPONSES = 8
 MAX_RESPONSES = 32

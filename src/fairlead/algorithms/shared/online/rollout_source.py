@@ -25,10 +25,10 @@ from fairlead.algorithms.shared.online.redundancy import remove_redundant
 from fairlead.algorithms.shared.online.reward_shaping import ShapedRewards, Shaper
 from fairlead.data.pack import group_responses, group_step_items, rollout_batch
 from fairlead.data.rendering.render import Tree
-from fairlead.diagnostics.plateau import Plateau, mean_with_margin
 from fairlead.errors import CheckpointError, TrainingError
 from fairlead.ops.convert import to_list
 from fairlead.ops.sampling import permutation, stream_key
+from fairlead.results.diagnostics.plateau import Plateau, mean_with_margin
 from fairlead.rollout.collect import Collector, Experience
 from fairlead.rollout.rows import select_round_prompts
 from fairlead.types import Pace, Prompt, TokenBatch

@@ -17,8 +17,8 @@ from typing import Any
 
 from fairlead.data.sources import atomic_write
 from fairlead.errors import DataError
-from fairlead.spawn import create_process_pool
-from fairlead.system import can_redraw
+from fairlead.utils.spawn import create_process_pool
+from fairlead.utils.system import can_redraw
 
 Call = tuple[Any, ...]
 """A task: a function, the target path that it writes, and its other arguments. The result must be JSON-serialisable."""

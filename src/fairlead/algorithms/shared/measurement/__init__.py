@@ -1,0 +1,1 @@
+"""Samples and scores responses that are measured, but never trained on."""

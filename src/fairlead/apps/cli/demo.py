@@ -1,0 +1,56 @@
+"""The `demo` command."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated, Literal
+
+import typer
+
+from fairlead.apps.cli.output import AsJson, Seed, print_result
+from fairlead.errors import ConfigError
+from fairlead.run.start import import_trainer
+
+
+def demo(
+    what: Annotated[
+        Literal["world", "rlhf", "chat"],
+        typer.Argument(
+            help="world: train small models on a synthetic Q&A site, offline. rlhf: train a reward model and "
+            "align a pretrained chat model with it. chat: align that model with rules as the reward."
+        ),
+    ] = "world",
+    out: Annotated[Path | None, typer.Option(help="Output folder. Default: runs/demo, or runs/demo-NAME.")] = None,
+    seed: Seed = 0,
+    seeds: Annotated[
+        int, typer.Option(help="For world: repeat with this many seeds, starting at --seed, and test the gain.")
+    ] = 1,
+    model: Annotated[
+        str | None,
+        typer.Option(help="For rlhf and chat: a folder, GGUF file or Hub ID. Default: SmolLM2-135M-Instruct (270 MB)."),
+    ] = None,
+    as_json: AsJson = False,
+) -> None:
+    """Run a complete RLHF example that needs no data of your own."""
+    import_trainer()
+    if what != "world":
+        from fairlead.demo.chat import MODEL, run_chat, run_rlhf, show
+
+        if seeds != 1:
+            raise ConfigError("--seeds is only for `fairlead demo world`", hint="use --seed instead")
+        out = out or Path(f"runs/demo-{what}")
+        summary = (run_chat if what == "chat" else run_rlhf)(out, model=model or MODEL, seed=seed)
+        if not as_json:
+            show(out)
+    else:
+        from fairlead.demo.run import run_demo, run_seeds
+
+        if model is not None:
+            raise ConfigError(
+                "--model is only for `fairlead demo chat` and `fairlead demo rlhf`",
+                hint="fairlead demo chat --model ...",
+            )
+        out = out or Path("runs/demo")
+        summary = run_demo(out, seed=seed) if seeds == 1 else run_seeds(out, seeds=range(seed, seed + seeds))
+    if as_json:
+        print_result(summary, True, "")

@@ -1,0 +1,81 @@
+"""The arguments and output helpers that the commands share."""
+
+from __future__ import annotations
+
+import json
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from fairlead.utils import messages
+
+if TYPE_CHECKING:
+    from fairlead.config.resolve import ResolvedRecipe
+
+Settings = Annotated[
+    list[str] | None, typer.Argument(metavar="KEY=VALUE", help="Settings to override, for example seed=1.")
+]
+AsJson = Annotated[bool, typer.Option("--json", help="Print the result as JSON.")]
+Seed = Annotated[int, typer.Option(help="Random seed.")]
+Device = Annotated[str, typer.Option(help="Device to run on: auto, cpu, cuda or mps.")]
+NumPrompts = Annotated[int, typer.Option(help="Number of prompts to use.")]
+MaxNewTokens = Annotated[int, typer.Option(help="Maximum length of a response, in tokens.")]
+Temperature = Annotated[float, typer.Option(help="Sampling temperature; 0 is greedy.")]
+JudgeModel = Annotated[
+    str | None, typer.Option(help="Name of the judge model on its server. Default: the first one listed.")
+]
+JudgePrompt = Annotated[
+    Path | None, typer.Option(help="File with the judge's prompt, using the placeholders $prompt, $a and $b.")
+]
+
+
+def print_result(value: Any, as_json: bool, text: str) -> None:
+    """Print a command's result to stdout: ``value`` as JSON, or else ``text``."""
+    # If stdout is unbuffered, a second write would fail once a reader such as `head` has closed the pipe.
+    sys.stdout.write((json.dumps(value, indent=2, default=str) if as_json else text) + "\n")
+
+
+def format_data_kind(kind: dict[str, Any]) -> str:
+    """Format one entry of `fairlead prepare --list`."""
+    restriction = " (research only)" if kind["research_only"] else ""
+    options = [
+        f"    {option['name']}={_format_value(option['default'])}  {option['help']}" for option in kind["options"]
+    ]
+    return "\n".join(
+        [
+            f"{kind['name']}: {kind['about']}",
+            f"  {kind['source'] or ('generated locally' if kind['made_here'] else 'your own files')}",
+            f"  licence: {kind['licence']}{restriction}",
+            *options,
+            "",
+        ]
+    )
+
+
+def format_settings(settings: dict[str, Any]) -> str:
+    """Format settings as indented `key: value` lines."""
+    return "".join(f"  {key}: {_format_value(value)}\n" for key, value in settings.items())
+
+
+def print_resolved(resolved: ResolvedRecipe, as_json: bool) -> None:
+    """Print every setting of a recipe with its value and its origin."""
+    from fairlead.config.resolve import flatten
+
+    flat = flatten({name: section for name, section in resolved.as_dict().items() if name != "auto"})
+    if as_json:
+        entries = {key: {"value": value, "from": resolved.origins.get(key, "default")} for key, value in flat.items()}
+        print_result(entries, True, "")
+        return
+    lines = {key: f"{key}: {_format_value(value)}" for key, value in flat.items()}
+    width = max(len(line) for line in lines.values() if len(line) < 60)
+    annotated = (f"{line:<{width}}  # {resolved.origins.get(key, 'default')}" for key, line in lines.items())
+    print_result(None, False, "\n".join(annotated))
+    for warning in resolved.warnings:
+        messages.warn(f"warning: {warning}")
+
+
+def _format_value(value: Any) -> str:
+    """Format a value as it is written in a recipe or after `key=`."""
+    return value if isinstance(value, str) else json.dumps(value, default=str)

@@ -1,0 +1,422 @@
+"""Defines the command line. Each command calls one function, and prints results to stdout and messages to stderr."""
+
+from __future__ import annotations
+
+import itertools
+import logging
+import os
+import re
+import sys
+import time
+import warnings
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from fairlead import __version__
+from fairlead.apps.cli.demo import demo
+from fairlead.apps.cli.docs import docs
+from fairlead.apps.cli.output import (
+    AsJson,
+    Seed,
+    Settings,
+    format_data_kind,
+    format_settings,
+    print_resolved,
+    print_result,
+)
+from fairlead.apps.cli.samples import evaluate, generate, label, report, score, select
+from fairlead.apps.cli.trained import chat, compare, export, merge, push, serve, studio
+from fairlead.errors import ConfigError, FairleadError
+from fairlead.run.start import import_trainer
+from fairlead.utils import messages, system
+
+if TYPE_CHECKING:
+    from fairlead.run.train import RunResult
+
+app = typer.Typer(
+    no_args_is_help=True,
+    add_completion=False,
+    pretty_exceptions_enable=False,
+    help="Fairlead is a toolkit for RLHF: it aligns a language model with demonstrations, preferences or rewards.",
+    epilog="Ctrl-C and SIGTERM stop a run after saving a checkpoint, with exit code 130 or 143. Run the same command "
+    "to resume.",
+)
+RecipeName = Annotated[str, typer.Argument(help="A recipe file, or the name of a shipped recipe.")]
+RunFolder = Annotated[Path, typer.Argument(help="A run directory.")]
+
+
+def _print_version(is_requested: bool) -> None:
+    if is_requested:
+        print(f"fairlead {__version__}")
+        raise typer.Exit
+
+
+@app.callback()
+def _options(
+    version: Annotated[
+        bool, typer.Option("--version", help="Print the version and exit.", callback=_print_version, is_eager=True)
+    ] = False,
+) -> None: ...
+
+
+def train(
+    recipe: RecipeName,
+    settings: Settings = None,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Print the resolved recipe without training.")] = False,
+    as_json: AsJson = False,
+) -> None:
+    """Train a model from a recipe.
+
+    If an unfinished run has the same name and settings, it is resumed.
+    """
+    from fairlead.run.preflight import require_packages
+    from fairlead.run.resolve import locate_run, resolve
+
+    resolved = resolve(recipe, settings or [])
+    if dry_run:
+        from fairlead.run.automatic import preview_settings
+
+        print_resolved(preview_settings(resolved), as_json)
+        return
+    locate_run(resolved)  # These two report mistakes before the slow import of torch.
+    require_packages(resolved.recipe)
+    import_trainer()
+    from fairlead.run.train import run_stage
+
+    _print_run(run_stage(resolved), as_json)
+
+
+def resume(
+    run: RunFolder,
+    settings: Annotated[
+        list[str] | None,
+        typer.Argument(metavar="at=STEP", help="Go back to this step's checkpoint, and delete everything after it."),
+    ] = None,
+    as_json: AsJson = False,
+) -> None:
+    """Resume a run from its last checkpoint or an earlier one."""
+    from fairlead.results.tracking import RunDirectory
+
+    RunDirectory.open(run)  # This reports a wrong path before the slow import of torch.
+    import_trainer()
+    from fairlead.run.fork import resume
+
+    _print_run(resume(run, settings or []), as_json)
+
+
+def fork(
+    run: RunFolder,
+    settings: Annotated[
+        list[str] | None, typer.Argument(metavar="KEY=VALUE", help="at=STEP, and the settings to change.")
+    ] = None,
+    as_json: AsJson = False,
+) -> None:
+    """Start a new run with other settings from a checkpoint."""
+    from fairlead.results.tracking import RunDirectory
+
+    RunDirectory.open(run)  # This reports a wrong path before the slow import of torch.
+    import_trainer()
+    from fairlead.run.fork import fork
+
+    _print_run(fork(run, settings or []), as_json)
+
+
+def doctor(
+    model: Annotated[str | None, typer.Argument(help="A model or a run to test. Default: a tiny random model.")] = None,
+    settings: Settings = None,
+) -> None:
+    """Check the installation and print details for a bug report."""
+    from fairlead.apps.doctor import run_doctor
+
+    if model and "=" in model and not Path(model).exists():
+        model, settings = None, [model, *(settings or ())]
+    if not run_doctor(model, settings or ()):
+        raise typer.Exit(1)
+
+
+def _print_run(result: RunResult, as_json: bool) -> None:
+    """Print the result to stdout, and the verdict and next steps to stderr."""
+    from fairlead.results.report.ending import format_run_summary
+
+    if _get_rank() == 0:
+        print_result(result.summary, as_json, f"{result.path}: finished after {result.summary['steps']} steps")
+        if not as_json:
+            print(f"\n{format_run_summary(result.path)}", file=sys.stderr)
+
+
+def _get_rank() -> int:
+    """Return this process's rank under torchrun or accelerate, or 0."""
+    return int(os.environ.get("RANK", "0"))
+
+
+def prepare(
+    kind: Annotated[str | None, typer.Argument(help="The data set to prepare. --list shows the choices.")] = None,
+    source: Annotated[str | None, typer.Argument(help="A local copy of the data, the same as --from.")] = None,
+    settings: Settings = None,
+    out: Annotated[Path | None, typer.Option(help="Output folder.")] = None,
+    path: Annotated[
+        str | None, typer.Option("--from", help="A local copy of the data, or a URL. Default: the Hub.")
+    ] = None,
+    text: Annotated[Path | None, typer.Option(help="A file or folder of plain text for pretraining.")] = None,
+    seed: Seed = 0,
+    as_list: Annotated[
+        bool, typer.Option("--list", help="List the data sets with their source, licence and options.")
+    ] = False,
+    as_json: AsJson = False,
+) -> None:
+    """Convert a published data set into training files.
+
+    The data are split by prompt into a training and a held-out part, and every dropped row is counted.
+    """
+    from fairlead.config.files import parse_override
+    from fairlead.data.prepare import check_options, describe_kinds
+    from fairlead.data.prepare import prepare as run
+
+    if as_list:
+        kinds = describe_kinds()
+        print_result(kinds, as_json, "\n".join(map(format_data_kind, kinds)))
+        return
+    if kind is None or out is None:
+        missing = "a kind of data" if kind is None else "--out DIR"
+        raise ConfigError(f"{missing} is not given", "run `fairlead prepare KIND --out DIR`; --list names the kinds")
+    if source is not None and "=" in source and not Path(source).exists():  # This is the first setting, not a source.
+        settings = [source, *(settings or [])]
+        source = None
+    if source is not None and path is not None:
+        raise ConfigError(f"the data are given twice: {source} and --from {path}", "give one of them")
+    options = dict(parse_override(setting) for setting in settings or [])
+    seed = options.pop("seed", seed)
+    text = options.pop("text", text)
+    check_options(kind, options)
+    manifest = run(kind, path or source, out, seed=seed, text=text, **options)
+    counts = manifest["counts"]
+    dropped = ", ".join(f"{number} {reason}" for reason, number in counts["dropped"].items())
+    print_result(
+        manifest, as_json, f"{out}: {counts['read']} read, {counts['kept']} kept; dropped: {dropped or 'none'}"
+    )
+
+
+def inspect(
+    target: Annotated[str, typer.Argument(help="A recipe, a model or data, given as a name, a path or a Hub ID.")],
+    settings: Settings = None,
+    kind: Annotated[
+        str | None, typer.Option("--as", help="Read the rows as this kind of record, such as preference or ranking.")
+    ] = None,
+    html: Annotated[Path | None, typer.Option(help="Also write the data statistics to this HTML file.")] = None,
+    rows: Annotated[int, typer.Option(min=0, help="Number of records to show as the model sees them.")] = 3,
+    model_only: Annotated[bool, typer.Option("--model-only", help="Inspect only the model.")] = False,
+    data_only: Annotated[bool, typer.Option("--data-only", help="Inspect only the data.")] = False,
+    memory: Annotated[str | None, typer.Option(help="Plan for a GPU of this size, such as 24GB.")] = None,
+    gpus: Annotated[int, typer.Option(min=1, help="Plan for one of this many processes.")] = 1,
+    as_json: AsJson = False,
+) -> None:
+    """Show how data are read and how much memory a run needs."""
+    from fairlead.apps.inspection import inspect as run
+    from fairlead.data.stats.show import print_inspection, print_sections, write_page
+
+    if model_only and data_only:
+        raise ConfigError("--model-only and --data-only leave nothing to inspect", "give one of them")
+    result = run(
+        target,
+        settings or [],
+        kind=kind,
+        rows=rows,
+        memory=memory,
+        gpus=gpus,
+        with_model=not data_only,
+        with_data=not model_only,
+    )
+    if html is not None:
+        if result.data is None:
+            raise ConfigError(f"--html needs data to inspect, but {target} has none", "add data.path=FILE")
+        write_page(result.data, html)
+    if as_json:
+        print_result(result.as_dict(), True, "")
+        return
+    for warning in result.warnings:
+        messages.warn(f"warning: {warning}")
+    if result.plan is not None:
+        from fairlead.run.memory.show import build_sections
+
+        print_sections(target, build_sections(result.plan))
+    if result.data is not None:
+        print_inspection(result.data)
+
+
+def pipeline(
+    file: Annotated[str, typer.Argument(help="A pipeline file, or the name of a shipped pipeline.")],
+    settings: Settings = None,
+    jobs: Annotated[int, typer.Option(min=1, help="Number of independent stages to run in parallel.")] = 1,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Print the resolved stages without running them.")] = False,
+    as_json: AsJson = False,
+) -> None:
+    """Run several stages in order.
+
+    A finished stage is skipped if its inputs have not changed.
+    """
+    from fairlead.apps.pipeline import plan, run_pipeline
+
+    if dry_run:
+        stages = [
+            {"stage": name, "verb": command, "settings": values} for name, command, values in plan(file, settings or [])
+        ]
+        text = "\n".join(
+            f"{stage['stage']}: {stage['verb']}\n" + format_settings(stage["settings"]) for stage in stages
+        )
+        print_result({"stages": stages}, as_json, text)
+        return
+    started = time.monotonic()
+    summary = run_pipeline(file, settings or [], jobs=jobs)
+    print_result(summary, as_json, f"finished in {time.monotonic() - started:.0f} s")
+
+
+def sweep(
+    recipe: RecipeName,
+    space: Annotated[Path, typer.Argument(help="A YAML file with the metric and the search space.")],
+    settings: Settings = None,
+    jobs: Annotated[int, typer.Option(min=1, help="Number of trials to run in parallel.")] = 1,
+    out: Annotated[Path | None, typer.Option(help="Output folder. Default: NAME-sweep in run.directory.")] = None,
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="Check the search space and print the plan without training.")
+    ] = False,
+    as_json: AsJson = False,
+) -> None:
+    """Run a hyperparameter sweep.
+
+    Each trial is a run. Repeat the command to resume the sweep, or start it in several processes to share the trials.
+    """
+    from fairlead.apps.sweep import format_plan, make_plan, print_sweep
+    from fairlead.apps.sweep import sweep as run
+
+    if dry_run:
+        plan = make_plan(recipe, space, settings or [], out).as_dict()
+        print_result(plan, as_json, format_plan(plan))
+        return
+    result = run(recipe, space, settings or [], jobs=jobs, out=out)
+    if as_json:
+        print_result(result, True, "")
+    else:
+        print_sweep(result)
+
+
+def import_(
+    toolkit: Annotated[str, typer.Argument(help="The other toolkit: trl, axolotl, llama-factory or trlx.")],
+    file: Annotated[Path, typer.Argument(help="A YAML or JSON configuration, or a script with the training command.")],
+    out: Annotated[Path | None, typer.Option(help="Output file for the recipe. Default: stdout.")] = None,
+    trainer: Annotated[
+        str | None, typer.Option(help="The TRL trainer, as in `trl TRAINER`, if the file does not name it.")
+    ] = None,
+    as_json: AsJson = False,
+) -> None:
+    """Convert another toolkit's configuration into a recipe.
+
+    Unsupported settings are reported on stderr.
+    """
+    from fairlead.apps.migration import import_config
+
+    if out is not None and out.exists():
+        raise ConfigError(f"{out} exists already", "choose another --out, or remove it")
+    imported = import_config(toolkit, file, trainer)
+    if out is not None:
+        out.write_text(imported.text, "utf-8")
+    for note in imported.notes:
+        print(note, file=sys.stderr)
+    text = imported.text.rstrip() if out is None else f"{out}: try `fairlead train {out} --dry-run`"
+    print_result(imported.as_dict(), as_json, text)
+
+
+def selftest(
+    case: Annotated[
+        list[str] | None,
+        typer.Option(help="A case to run, or a group: convergence, bias or invariance. May be repeated."),
+    ] = None,
+    out: Annotated[Path | None, typer.Option(help="Folder in which to keep the runs and conformance.json.")] = None,
+    processes: Annotated[int, typer.Option(min=1, help="Number of cases to run in parallel, one thread each.")] = 2,
+    as_json: AsJson = False,
+) -> None:
+    """Check that the trainers converge to known optima.
+
+    The tasks are small enough to be solved exactly. The exit code is 1 if a case fails.
+    """
+    from fairlead.apps.conformance.selftest import run_selftest as run
+    from fairlead.apps.conformance.selftest import show
+
+    result = run(case or (), out=out, processes=processes)
+    if as_json:
+        print_result(result, True, "")
+    else:
+        show(result)
+    if not result["pass"]:
+        raise typer.Exit(1)
+
+
+COMMANDS: dict[str, dict[str, Callable[..., None]]] = {
+    "Get started": {"demo": demo, "docs": docs, "import": import_, "doctor": doctor, "selftest": selftest},
+    "Train": {"train": train, "resume": resume, "fork": fork, "pipeline": pipeline, "sweep": sweep},
+    "Data": {
+        "inspect": inspect,
+        "prepare": prepare,
+        "generate": generate,
+        "score": score,
+        "select": select,
+        "label": label,
+    },
+    "Evaluate": {"evaluate": evaluate, "compare": compare, "report": report, "studio": studio},
+    "Use a model": {"chat": chat, "serve": serve, "merge": merge, "export": export, "push": push},
+}
+"""The commands, grouped and ordered as in `--help`."""
+
+for _group, _commands in COMMANDS.items():
+    for _name, _function in _commands.items():
+        app.command(_name, rich_help_panel=_group)(_function)
+app.command("prove", hidden=True)(selftest)
+
+
+def _refuse_ranks() -> None:
+    command = next(iter(sys.argv[1:]), "")
+    supports_ranks = command in ("train", "resume") and not any(argument.startswith("at=") for argument in sys.argv)
+    if int(os.environ.get("WORLD_SIZE", "1")) > 1 and not supports_ranks:
+        raise ConfigError(
+            f"`fairlead {command}` runs in a single process, but was started in {os.environ['WORLD_SIZE']}",
+            hint="torchrun and accelerate are for `fairlead train` and `fairlead resume`",
+        )
+
+
+def _refuse_dashes() -> None:
+    """Explain a setting that is written like another toolkit's option. Our options contain no underscore or dot."""
+    for argument in itertools.takewhile(lambda argument: argument != "--", sys.argv[2:]):
+        if re.fullmatch(r"--\w+[_.][\w.]*(=.*)?", argument, re.DOTALL):
+            name, _, value = argument.removeprefix("--").partition("=")
+            raise ConfigError(f"there is no option --{name}", f"settings have no dashes: {name}={value or 'VALUE'}")
+
+
+def main() -> None:
+    """Run the command line. A user's mistake is reported as one message with its own exit code, without a traceback."""
+    os.environ.setdefault("TRANSFORMERS_VERBOSITY", "error")
+    system.configure_console()
+    os.environ.setdefault("PYTORCH_ENABLE_MPS_FALLBACK", "1")  # Operators that Apple's GPU lacks run on the CPU.
+    os.environ.setdefault("TOKENIZERS_PARALLELISM", "true")
+    os.environ.setdefault("OMP_WAIT_POLICY", "passive")  # Spinning threads are half as fast on a shared machine.
+    if sys.argv[1:2] != ["prepare"]:  # That command may download gigabytes, so it keeps the progress bars.
+        os.environ.setdefault("HF_HUB_DISABLE_PROGRESS_BARS", "1")
+    if os.getcwd() not in sys.path:  # A console script does not search here, but `module:function` needs that.
+        sys.path.append(os.getcwd())
+    logging.getLogger("bitsandbytes").setLevel(logging.ERROR)  # It warns about kernels that it could download.
+    warnings.filterwarnings("ignore", "`is_gradient_checkpointing` is deprecated", FutureWarning)  # peft reads it.
+    try:
+        _refuse_ranks()
+        _refuse_dashes()
+        app()
+    except FairleadError as error:
+        prefix = f"rank {_get_rank()}: " if _get_rank() else ""
+        print(f"{prefix}error: {error}", file=sys.stderr)
+        raise SystemExit(error.exit_code) from None
+    except KeyboardInterrupt:
+        print("error: interrupted; run the same command to resume from the last checkpoint", file=sys.stderr)
+        raise SystemExit(130) from None
+    except Exception as error:
+        error.add_note("This is unexpected. Please report it with the output of `fairlead doctor MODEL`.")
+        raise

@@ -1,0 +1,210 @@
+"""The commands of a pipeline. Each one validates a stage's settings and returns a function that runs the stage."""
+
+from __future__ import annotations
+
+import inspect
+import json
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from fairlead.apps.pipeline.spec import BEGINNING, PipelineStage, nest
+from fairlead.config.files import suggest
+from fairlead.config.resolve import ResolvedRecipe, load_recipe
+from fairlead.errors import ConfigError
+from fairlead.results.tracking import RunDirectory
+
+Resolved = tuple[dict[str, Any], Callable[[], Any]] | tuple[dict[str, Any], Callable[[], Any], ResolvedRecipe]
+"""The resolved settings of a stage, the function that runs it, and its recipe if it has one."""
+
+
+def _prepare(stage: PipelineStage) -> Resolved:
+    from fairlead.data.prepare import KINDS, check_options, prepare
+
+    settings = nest(stage.settings)
+    common_keys = ("path", "text", "seed")
+    check_options(stage.subject, {key: value for key, value in settings.items() if key not in common_keys})
+    fixed: dict[str, Any] = {"kind": stage.subject, "out": stage.folder}
+    if KINDS[stage.subject].find is None:  # This kind of data is generated, so it takes no path.
+        fixed["path"] = None
+    return {"prepare": stage.subject, **settings}, _bind(prepare, settings, **fixed)
+
+
+def _train(stage: PipelineStage) -> Resolved:
+    run = {"run.name": stage.folder.name, "run.directory": str(stage.folder.parent)}
+    resolved = _resolve(stage.subject, stage.settings | run)
+    return resolved.as_dict(), partial(_run_stage, resolved, RunDirectory(stage.folder)), resolved
+
+
+def _merge(stage: PipelineStage) -> Resolved:
+    from fairlead.models.merge import merge
+
+    settings = nest(stage.settings)
+    return {"merge": stage.subject, **settings}, _bind(merge, settings, run=stage.subject, out=stage.folder)
+
+
+def _cross_validate(stage: PipelineStage) -> Resolved:
+    from fairlead.evaluation import cross_validate
+
+    options = {key: stage.settings[key] for key in ("folds", "learning_curve") if key in stage.settings}
+    resolved = _resolve(stage.subject, {key: value for key, value in stage.settings.items() if key not in options})
+    call = partial(cross_validate, resolved, out=stage.folder, **options)
+    return {**resolved.as_dict(), **options}, call, resolved
+
+
+def _baselines(stage: PipelineStage) -> Resolved:
+    from fairlead.evaluation.heldout_baselines import compare_with_baselines
+
+    settings = nest(stage.settings)
+    call = _bind(compare_with_baselines, settings, run=stage.subject, out=stage.folder)
+    return {"baselines": stage.subject, **settings}, call
+
+
+def _evaluate(stage: PipelineStage) -> Resolved:
+    from fairlead.evaluation import evaluate
+
+    pipeline_folder = stage.home
+    settings = nest(stage.settings)
+    has_reference_run = settings.get("reference") not in (None, BEGINNING)
+    reference = {"reference": pipeline_folder / settings["reference"]} if has_reference_run else {}
+    run_evaluation = _bind(
+        evaluate, settings | reference, runs=[pipeline_folder / run for run in stage.subject], out=stage.folder
+    )
+    write_json = RunDirectory(stage.folder).write_json
+    return {"evaluate": stage.subject, **settings}, lambda: write_json("metrics.json", run_evaluation())
+
+
+def _report(stage: PipelineStage) -> Resolved:
+    from fairlead.results.report import build_report
+
+    settings = nest(stage.settings)
+    runs = [stage.home / run for run in stage.subject]
+    return {"report": stage.subject, **settings}, _bind(build_report, settings, runs=runs, out=get_report_path(stage))
+
+
+def _generate(stage: PipelineStage) -> Resolved:
+    from fairlead.inference.samples.generate import OTHERS, GenerateSettings, generate
+    from fairlead.inference.samples.settings import parse_command_settings
+
+    settings = dict(stage.settings)
+    prompts = _pop_required(settings, "prompts")
+    validated = parse_command_settings("generate", settings, GenerateSettings, OTHERS).settings.model_dump(mode="json")
+    prompts_file = None if stage.round is None else stage.result.with_name("prompts.jsonl")
+
+    def call() -> None:
+        if not stage.result.is_file():  # The file exists if the pipeline was killed just before writing the marker.
+            generate(stage.subject, prompts, settings, out=stage.result, prompts_out=prompts_file)
+
+    return {"generate": stage.subject, "prompts": prompts, **nest(settings), **validated}, call
+
+
+def _score(stage: PipelineStage) -> Resolved:
+    from fairlead.inference.samples.score_samples import RECIPE_SETTINGS, score_samples
+    from fairlead.inference.samples.settings import parse_command_settings
+    from fairlead.rollout.filters import FilterSettings
+
+    settings = {key: value for key, value in stage.settings.items() if key.split(".")[0] != "reward"}
+    reward = _pop_required(nest(stage.settings), "reward")
+    validated = parse_command_settings("score", settings, FilterSettings, RECIPE_SETTINGS).settings.model_dump(
+        mode="json"
+    )
+    call = partial(score_samples, reward, stage.subject, settings, out=stage.result)
+    return {"score": stage.subject, "reward": reward, **nest(settings), **validated}, call
+
+
+def _select(stage: PipelineStage) -> Resolved:
+    from fairlead.inference.samples.select import OTHERS, SelectFileSettings, select_file
+    from fairlead.inference.samples.settings import parse_command_settings
+
+    settings = stage.settings
+    validated = parse_command_settings("select", settings, SelectFileSettings, OTHERS).settings.model_dump(mode="json")
+    call = partial(select_file, stage.subject, settings, out=stage.result)
+    return {"select": stage.subject, **nest(settings), **validated}, call
+
+
+STAGE_RESOLVERS: dict[str, Callable[[PipelineStage], Resolved]] = {
+    "prepare": _prepare,
+    "train": _train,
+    "merge": _merge,
+    "cross_validate": _cross_validate,
+    "baselines": _baselines,
+    "evaluate": _evaluate,
+    "report": _report,
+    "generate": _generate,
+    "score": _score,
+    "select": _select,
+}
+
+
+@contextmanager
+def isolate_stage() -> Iterator[None]:
+    """Restore the thread count and free memory on exit, so that a stage does not affect later ones in the process."""
+    import torch
+
+    from fairlead.utils.devices import release_memory
+
+    threads = torch.get_num_threads()
+    try:
+        yield
+    finally:
+        torch.set_num_threads(threads)
+        release_memory()
+
+
+def _pop_required(settings: dict[str, Any], key: str) -> Any:
+    """Remove and return a setting. Raises ConfigError if it is missing."""
+    if settings.get(key) is None:
+        raise ConfigError(f"{key} is required", hint=f"add {key} to the stage")
+    return settings.pop(key)
+
+
+def _resolve(recipe: Any, settings: Mapping[str, Any]) -> ResolvedRecipe:
+    """Resolve a stage's recipe, and check that it specifies data and a model."""
+    from fairlead.algorithms import get_settings_class
+
+    # The model is not inspected here, because an earlier stage may not have produced it yet.
+    resolved = load_recipe(recipe, settings, settings_of=get_settings_class)
+    data = resolved.recipe.data
+    model = resolved.recipe.model
+    for key, is_given in (("data.path", data.path), ("model.path", model.path or model.scratch)):
+        if not is_given:
+            raise ConfigError(f"{key} is required", hint=f"add {key} to the stage")
+    return resolved
+
+
+def _bind(function: Callable[..., Any], settings: dict[str, Any], **fixed: Any) -> Callable[[], Any]:
+    """Bind settings to ``function``, and report unknown or missing arguments before any stage runs."""
+    parameters = inspect.signature(function).parameters.values()
+    defaults = {p.name: p.default for p in parameters if p.name not in fixed and p.kind is not p.VAR_KEYWORD}
+    takes_any = any(p.kind is p.VAR_KEYWORD for p in parameters)
+    for key in settings:
+        if key in fixed or (key not in defaults and not takes_any):
+            raise ConfigError(f"unknown setting {key!r}", hint=suggest(key, defaults))
+    for key, default in defaults.items():
+        if default is inspect.Parameter.empty and settings.get(key) is None:
+            raise ConfigError(f"{key} is required", hint=f"add {key} to the stage")
+    return partial(function, **fixed, **settings)
+
+
+def _run_stage(resolved: ResolvedRecipe, run: RunDirectory) -> None:
+    """Start or resume training, unless the run had already finished when the pipeline was killed."""
+    from fairlead.run.train import run_stage
+
+    if read_json(run.summary).get("status") != "finished" or not run.model.is_dir():
+        run_stage(resolved, folder=run.path)
+
+
+def get_report_path(stage: PipelineStage) -> Path:
+    """Return the path of a report stage's HTML file."""
+    return stage.folder.with_suffix(".html")
+
+
+def read_json(path: Path) -> dict[str, Any]:
+    """Read a JSON object. Return an empty one if the file is missing or incomplete."""
+    try:
+        value = json.loads(path.read_bytes())
+    except (OSError, ValueError):
+        return {}
+    return value if isinstance(value, dict) else {}

@@ -1,0 +1,95 @@
+"""Accounts for labellers on other machines.
+
+Cookies are signed with the studio's token and the password hash. No sessions are stored, and changing a password
+invalidates the old cookies.
+"""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import hmac
+import json
+import secrets
+from pathlib import Path
+
+from fairlead.errors import ConfigError
+from fairlead.utils.files import atomic_write
+
+MIN_PASSWORD_LENGTH = 8
+"""The minimum length of a password."""
+MAX_NAME_LENGTH = 80
+"""The maximum length of a name."""
+
+
+class Accounts:
+    """Labeller accounts, stored in one JSON file with scrypt password hashes."""
+
+    def __init__(self, file: Path, token: str) -> None:
+        self._file = file
+        self._token = token
+
+    def names(self) -> list[str]:
+        return sorted(self._read())
+
+    def let_in(self, name: str, password: str) -> None:
+        """Create an account or change its password. Raises ConfigError if the name or the password is invalid."""
+        name = validate_name(name)
+        if len(password) < MIN_PASSWORD_LENGTH:
+            raise ConfigError(
+                f"the password has only {len(password)} characters", hint=f"use {MIN_PASSWORD_LENGTH} or more"
+            )
+        salt = secrets.token_hex(16)
+        self._write(self._read() | {name: {"salt": salt, "hash": _hash_password(password, salt)}})
+
+    def shut_out(self, name: str) -> None:
+        """Remove an account."""
+        self._write({other: account for other, account in self._read().items() if other != name})
+
+    def cookie(self, name: str, password: str) -> str | None:
+        """Return a signed cookie if the password is correct, and None otherwise."""
+        account = self._read().get(name.strip(), {"salt": "", "hash": ""})  # Hash anyway: timing must not leak names.
+        if not hmac.compare_digest(_hash_password(password, account["salt"]), account["hash"]):
+            return None
+        return f"{base64.urlsafe_b64encode(name.strip().encode()).decode()}.{self._sign(name.strip())}"
+
+    def name_of(self, cookie: str) -> str | None:
+        """Return the name of the account that a cookie belongs to, or None if the cookie is invalid."""
+        encoded, _, signature = cookie.partition(".")
+        try:
+            name = base64.urlsafe_b64decode(encoded).decode()
+        except ValueError:
+            return None
+        is_valid = hmac.compare_digest(signature.encode(), self._sign(name).encode())
+        return name if is_valid and name in self._read() else None
+
+    def _sign(self, name: str) -> str:
+        payload = json.dumps([name, self._read().get(name, {}).get("hash")])
+        return hmac.new(self._token.encode(), payload.encode(), "sha256").hexdigest()
+
+    def _read(self) -> dict[str, dict[str, str]]:
+        return json.loads(self._file.read_bytes()) if self._file.is_file() else {}
+
+    def _write(self, people: dict[str, dict[str, str]]) -> None:
+        write_private(self._file, json.dumps(people, ensure_ascii=False, indent=2))
+
+
+def validate_name(name: object) -> str:
+    """Return a labeller's name without surrounding whitespace. Raises ConfigError if it is empty or too long."""
+    name = str(name or "").strip()
+    if not name or len(name) > MAX_NAME_LENGTH:
+        raise ConfigError(f"invalid labeller name {name!r}", hint=f"enter a name of 1 to {MAX_NAME_LENGTH} characters")
+    return name
+
+
+def write_private(file: Path, text: str) -> None:
+    """Write a file that only its owner can read. The parent folder is restricted before the file is created."""
+    file.parent.mkdir(parents=True, exist_ok=True)
+    file.parent.chmod(0o700)
+    with atomic_write(file) as stream:
+        stream.write(text.encode())
+    file.chmod(0o600)
+
+
+def _hash_password(password: str, salt: str) -> str:
+    return hashlib.scrypt(password.encode(), salt=salt.encode(), n=2**14, r=8, p=1).hex()

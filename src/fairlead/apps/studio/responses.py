@@ -1,0 +1,79 @@
+"""Reads the responses that a run generated during training, one step at a time."""
+
+from __future__ import annotations
+
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+from fairlead.apps.studio.run_files import iter_rows
+from fairlead.errors import ConfigError
+from fairlead.images.markers import hide_markers
+from fairlead.images.store import list_thumbnails
+from fairlead.results.diagnostics.responses import format_episode
+from fairlead.results.diagnostics.runs import Row, as_list, as_mapping, as_text, finite
+from fairlead.results.report.samples import extract_prompts
+from fairlead.utils.sanitize import escape_control_characters
+
+FILES = {"previews": "samples.jsonl", "watched": "eval_prompts.jsonl"}
+ROLLOUTS = "rollouts"
+MAX_ROWS = 24
+
+
+def read_responses(run: Path, source: str | None = None, step: int | None = None) -> dict[str, Any]:
+    """Return the responses of one source at one step, and the steps that each source has.
+
+    The sources are `previews`, `watched` (the `eval_prompts` of an online algorithm) and `rollouts`, for which
+    ``step`` is the number of a round. The default is the last step of the first source that the run has. A row includes
+    the response to the same prompt at the first step as ``first``, if the source repeats its prompts.
+    """
+    by_source = {name: _group_by_step(run / file) for name, file in FILES.items()}
+    rounds = {int(path.parent.name): path for path in run.glob("rounds/*/scored.jsonl") if path.parent.name.isdecimal()}
+    steps = {name: sorted(by_step) for name, by_step in {**by_source, ROLLOUTS: rounds}.items() if by_step}
+    if not steps:
+        return {"steps": {}, "source": None, "step": None, "rows": []}
+    source = source or next(iter(steps))
+    if source not in steps:
+        raise ConfigError(f"{run.name} has no samples of the kind {source!r}", hint=f"choose {' or '.join(steps)}")
+    step = steps[source][-1] if step is None else step
+    if step not in steps[source]:
+        raise ConfigError(f"{run.name} has no {source} at step {step}", hint=f"the last step is {steps[source][-1]}")
+
+    rows: list[dict[str, Any]]
+    if source == ROLLOUTS:
+        rollouts = islice(iter_rows(rounds[step]), MAX_ROWS)
+        rows = [{"prompt": escape_control_characters(as_text(row.get("prompt"))), **_describe(row)} for row in rollouts]
+    else:
+        by_step = by_source[source]
+        first_step = steps[source][0]
+        first = {as_text(row.get("prompt")): _describe(row) for row in by_step[first_step] if step != first_step}
+        prompts = extract_prompts(by_step[step])
+        rows = [
+            {
+                "prompt": escape_control_characters(prompts[key := as_text(row.get("prompt"))]),
+                **_describe(row),
+                "first": first.get(key),
+            }
+            for row in by_step[step][:MAX_ROWS]
+        ]
+    for row in rows:
+        if images := list_thumbnails(row["prompt"]):
+            row |= {"images": images, "prompt": hide_markers(row["prompt"])}
+    return {"steps": steps, "source": source, "step": step, "rows": rows}
+
+
+def _group_by_step(path: Path) -> dict[int, list[Row]]:
+    groups: dict[int, list[Row]] = {}
+    for row in iter_rows(path):
+        if isinstance(row.get("step"), int):
+            groups.setdefault(row["step"], []).append(row)
+    return groups
+
+
+def _describe(row: Row) -> Row:
+    messages = as_list(as_mapping(row.get("episode")).get("messages"))
+    return {
+        "response": escape_control_characters(format_episode(messages) or as_text(row.get("response"))),
+        "finished": row.get("finished") is not False,
+        "score": finite(row.get("score")),
+    }

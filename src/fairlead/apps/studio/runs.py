@@ -1,0 +1,278 @@
+"""Collects the data for the list of runs and for the page of one run."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from datetime import datetime
+from functools import lru_cache
+from pathlib import Path
+from typing import Any
+
+from fairlead.apps.studio.processes import find_process
+from fairlead.apps.studio.run_files import parse_rows, read_json, read_recipe, read_tail
+from fairlead.data.sources.labels import TaskLocation, is_labels
+from fairlead.errors import DataError, FairleadError
+from fairlead.results.diagnostics.numbers import number
+from fairlead.results.diagnostics.outcome import read_verdict
+from fairlead.results.diagnostics.runs import Row, as_mapping, as_text, finite, flatten, get_total_seconds
+from fairlead.results.diagnostics.wording import describe_verdict
+from fairlead.results.report.alarm_rows import get_alarm_details, get_alarm_title
+from fairlead.results.report.page import format_setting
+from fairlead.results.report.samples import extract_prompts
+from fairlead.results.tracking import RunDirectory
+from fairlead.utils.sanitize import escape_control_characters
+
+_KEY_METRICS = {
+    "eval/score": "held-out reward",
+    "objective/scores": "reward",
+    "score": "reward",
+    "eval/rewards/accuracies": "held-out accuracy",
+    "rewards/accuracies": "accuracy",
+    "eval/perplexity": "held-out perplexity",
+    "eval/loss": "held-out loss",
+    "loss": "loss",
+    "eval/kl": "held-out KL",
+    "kl": "KL",
+}
+KEY_METRICS = tuple(_KEY_METRICS)
+"""The metrics that summarise a run, most important first."""
+MAX_POINTS = 500
+"""The approximate number of points per curve. Longer runs are subsampled at regular intervals."""
+TAIL_BYTES = 1 << 17
+"""The number of bytes that are read from the end of a file that grows during training."""
+
+
+def list_runs(folder: Path) -> list[dict[str, Any]]:
+    """List the runs, pipelines and sweeps in a folder, most recently changed first. Stages and trials follow theirs."""
+    pipelines = [path.parent for path in folder.glob("*/pipeline.yaml")]
+    runs = {path.parent for depth in ("*", "*/*") for path in folder.glob(f"{depth}/recipe.yaml")}
+    runs |= {path.parent for pipeline in pipelines for path in pipeline.glob("*/[0-9]*/*/recipe.yaml")}
+    sweeps = [path.parent for path in folder.glob("*/plan.json") if (path.parent / "base.yaml").is_file()]
+    runs |= {path.parent for sweep in sweeps for path in sweep.glob("trials/*/recipe.yaml")}
+    entries = [summarise_run(run, folder) for run in runs if not _repeats_parent(run)]
+
+    def list_children(parent: Path) -> list[Row]:
+        return [entry for entry in entries if entry["name"].startswith(f"{parent.name}/")]
+
+    entries += [_summarise_pipeline(pipeline) | _find_last_verdict(list_children(pipeline)) for pipeline in pipelines]
+    entries += [_summarise_sweep(sweep, list_children(sweep)) for sweep in sweeps]
+    last_change: dict[str, float] = {}
+    for entry in entries:
+        parent = entry["name"].partition("/")[0]
+        last_change[parent] = max(last_change.get(parent, 0.0), entry["changed"])
+
+    def sort_key(entry: Row) -> tuple[float, str, bool, float]:
+        parent, _, child = entry["name"].partition("/")
+        return -last_change[parent], parent, bool(child), -entry["changed"]
+
+    return sorted(entries, key=sort_key)
+
+
+def _repeats_parent(run: Path) -> bool:
+    """Return whether a run is the `best/` of one that has the same model."""
+    if run != RunDirectory(run.parent).best:
+        return False
+    verdict = read_verdict(run.parent)
+    return verdict.replaces_last or bool(verdict.selection and not verdict.kept)
+
+
+def build_entry(name: str, algorithm: str, status: str, changed: float, **fields: Any) -> Row:
+    """Return an entry for the list of runs. ``model`` is the role of the saved model: "policy" or "reward"."""
+    defaults = dict.fromkeys(("steps", "model", "base_model", "verdict", "result", "task"))
+    defaults |= {"step": 0, "numbers": {}, "created": changed}
+    return {"name": name, "algorithm": algorithm, "status": status, "changed": changed, **defaults, **fields}
+
+
+def _summarise_pipeline(folder: Path) -> Row:
+    from fairlead.apps.pipeline.run import MARKER
+
+    file = folder / "pipeline.yaml"
+    summary = read_json(folder / "summary.json")
+    stages = _read_stage_names(folder, file.stat().st_mtime_ns)
+    markers = [read_json(folder / stage / MARKER) for stage in stages]
+    started = [_parse_time(read_json(folder / stage / "manifest.json").get("created")) for stage in stages]
+    unfinished = [stage for stage, marker in zip(stages, markers, strict=True) if marker and not marker["output"]]
+    return build_entry(
+        folder.name,
+        "pipeline",
+        "running" if find_process(folder) else summary.get("status") or "stopped",
+        max([file.stat().st_mtime, *(path.stat().st_mtime for path in folder.glob("summary.json"))]),
+        created=min(filter(None, started), default=file.stat().st_mtime),
+        step=sum(bool(marker.get("output")) for marker in markers),
+        steps=len(stages),
+        stage=unfinished[0] if unfinished else None,
+    )
+
+
+def _find_last_verdict(stages: Iterable[Row]) -> Row:
+    """Return the verdict and the result of the stage that was judged last, which stand for its pipeline."""
+    last = max((stage for stage in stages if stage["verdict"]), key=lambda stage: stage["changed"], default=None)
+    return {"verdict": last["verdict"], "result": f"{last['name'].partition('/')[2]}: {last['result']}"} if last else {}
+
+
+def _summarise_sweep(folder: Path, trials: Sequence[Row]) -> Row:
+    summary = read_json(folder / "sweep.json")
+    created = (folder / "plan.json").stat().st_mtime
+    best = summary.get("best")
+    planned = summary.get("planned")
+    num_ended = sum(trial["state"] in ("finished", "pruned", "failed") for trial in summary.get("trials", ()))
+    if any(trial["status"] == "running" for trial in trials):
+        status = "running"
+    elif planned and num_ended >= planned:
+        status = "finished"
+    else:
+        status = "stopped"
+    return build_entry(
+        folder.name,
+        "sweep",
+        status,
+        max([created, *(trial["changed"] for trial in trials)]),
+        created=created,
+        step=num_ended,
+        steps=planned,
+        result=best and f"best: {best['run']}, {summary['metric']} {number(best['value'])}",
+    )
+
+
+def _find_task(recipe: Row, folder: Path) -> str | None:
+    """Return the labelling task of this folder that a run trains on, under the name that it had then."""
+    paths = as_mapping(recipe.get("data")).get("path")
+    for path in paths if isinstance(paths, list) else [paths]:
+        with suppress(DataError):
+            if (
+                isinstance(path, str)
+                and is_labels(path)
+                and (task := TaskLocation.parse(path)).folder.name == folder.name
+            ):
+                return task.name
+    return None
+
+
+@lru_cache(maxsize=64)
+def _read_stage_names(folder: Path, modified: int) -> tuple[str, ...]:
+    """Return a pipeline's stage names in order. ``modified`` only serves to invalidate the cache."""
+    from fairlead.apps.pipeline.spec import read_pipeline
+
+    try:
+        return tuple(stage.name for stage in read_pipeline(folder / "pipeline.yaml", folder=folder).stages)
+    except FairleadError:
+        return ()
+
+
+def summarise_run(run: Path, folder: Path) -> Row:
+    """Return the entry of one run for the list of runs in ``folder``."""
+    manifest = read_json(run / "manifest.json")
+    summary = read_json(run / "summary.json")
+    latest = {name: value for row in _read_last_rows(run / "metrics.jsonl") for name, value in row.items()}
+    algorithm = manifest.get("algorithm", "")
+    step = latest.get("step") or 0
+    if find_process(run):
+        status = "running"
+    elif summary.get("status"):
+        status = summary["status"]
+    else:
+        status = "stopped" if latest else "not started"
+    numbers = {name: value for name in KEY_METRICS if (value := finite(latest.get(name))) is not None}
+    verdict = describe_verdict(as_mapping(summary.get("verdict"))) if status == "finished" else None
+    latest_result = next((f"{_KEY_METRICS[name]} {number(value)}" for name, value in numbers.items()), None)
+    files = [run / name for name in ("metrics.jsonl", "summary.json", "recipe.yaml")]
+    changed = max((file.stat().st_mtime for file in files if file.exists()), default=0.0)
+    seconds = finite(latest.get("seconds"))
+    if status == "finished":
+        seconds = get_total_seconds(summary) or seconds
+    role = "reward" if algorithm == "reward" else "policy"
+    return build_entry(
+        run.relative_to(folder).as_posix(),
+        algorithm,
+        status,
+        changed,
+        created=_parse_time(manifest.get("created")) or changed,
+        step=summary.get("steps", step) if status == "finished" else step,
+        steps=manifest.get("steps"),
+        seconds=seconds,
+        numbers=dict(list(numbers.items())[:3]),
+        model=role if (run / "model").is_dir() else None,
+        base_model=as_mapping(read_recipe(run).get("model")).get("path"),
+        task=_find_task(read_recipe(run), folder),
+        verdict=verdict,
+        result=(verdict and verdict["short"]) or latest_result,
+    )
+
+
+def _parse_time(value: object) -> float | None:
+    try:
+        return datetime.fromisoformat(str(value)).timestamp()
+    except ValueError:
+        return None
+
+
+def read_details(run: Path) -> dict[str, Any]:
+    """Return a run's curves, its latest samples, its alarms and its settings."""
+    rows = _subsample_metrics(run / "metrics.jsonl")
+    names = dict.fromkeys(name for row in rows for name in row if name not in ("step", "seconds", "tokens"))
+    samples = _read_last_rows(run / "samples.jsonl")
+    last_step = max((row.get("step", 0) for row in samples), default=0)
+    samples = [row for row in samples if row.get("step", 0) == last_step][:8]
+    prompts = extract_prompts(samples)
+    alarms = [
+        {
+            "step": row.get("step"),
+            "alarm": as_text(row.get("alarm")),
+            "message": escape_control_characters(as_text(row.get("message"))),
+            "title": get_alarm_title(row),
+            **get_alarm_details(row),
+        }
+        for row in _read_last_rows(run / "alarms.jsonl")
+    ]
+    return {
+        "curves": {name: points for name in sorted(names, key=_rank) if (points := _list_points(rows, name))},
+        "samples": [{**row, "prompt": prompts[as_text(row.get("prompt"))]} for row in samples],
+        "alarms": list({alarm["alarm"]: alarm["message"] for alarm in alarms}.values()),
+        "alarm_events": alarms,
+        "settings": {key: format_setting(value) for key, value in flatten(read_recipe(run))},
+    }
+
+
+def read_log(path: Path) -> str:
+    """Return the end of a log file, or an empty string if the file does not exist."""
+    return escape_control_characters(
+        "\n".join(line.decode("utf-8", "replace").rstrip() for line in read_tail(path, TAIL_BYTES))
+    ).rstrip()
+
+
+def _read_last_rows(path: Path) -> list[Row]:
+    return list(parse_rows(read_tail(path, TAIL_BYTES)))
+
+
+def _rank(name: str) -> int:
+    return KEY_METRICS.index(name) if name in KEY_METRICS else len(KEY_METRICS)
+
+
+def _list_points(rows: Iterable[Row], name: str) -> list[tuple[float, float]]:
+    values = ((row["step"], finite(row[name])) for row in rows if name in row)
+    return [(step, value) for step, value in values if value is not None]
+
+
+def _subsample_metrics(path: Path) -> list[Row]:
+    """Return evenly spaced rows in step order. Evaluations and rollouts are rarer, so they are sampled separately."""
+    try:
+        content = path.read_bytes()
+    except OSError:
+        return []
+    lines = [line for marker in (b"\n", b'"eval/', b'"objective/scores"') for line in _sample_lines(content, marker)]
+    by_step: dict[int, Row] = {}
+    for row in parse_rows([*lines, *content[-TAIL_BYTES:].split(b"\n")[-3:]]):
+        if isinstance(row.get("step"), int):
+            by_step.setdefault(row["step"], {}).update(row)
+    return [by_step[step] for step in sorted(by_step)]
+
+
+def _sample_lines(content: bytes, marker: bytes) -> Iterator[bytes]:
+    """Yield the lines that contain ``marker``, or about `MAX_POINTS` of them if there are more."""
+    stride = len(content) // MAX_POINTS if content.count(marker) > MAX_POINTS else 0
+    position = content.find(marker)
+    while position >= 0:
+        end = content.find(b"\n", position)
+        yield content[content.rfind(b"\n", 0, position) + 1 : end]
+        position = content.find(marker, max(position + stride, end + 1)) if end >= 0 else -1

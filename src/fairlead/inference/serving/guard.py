@@ -1,0 +1,100 @@
+"""Access control for the model server, as middleware for any ASGI application.
+
+It rejects cross-origin requests, unknown host names (which prevents DNS rebinding) and, if a key is set, requests
+without that key. Only inference routes are exposed, so a client cannot load another model or reset the server. Media
+must be part of the request.
+"""
+
+from __future__ import annotations
+
+import hmac
+import json
+import os
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import asdict, dataclass
+from typing import Any
+from urllib.parse import urlsplit
+
+from fairlead.inference.serving.media import refuse_references
+
+RULES_VARIABLE = "FAIRLEAD_SERVE"
+"""The environment variable that passes the rules to a server in another process."""
+ALLOWED_PREFIXES = ("/v1/", "/health", "/metrics", "/version", "/tokenize", "/detokenize")
+"""The path prefixes that clients may request."""
+
+Application = Callable[[Any, Any, Any], Awaitable[None]]
+
+
+@dataclass(frozen=True, slots=True)
+class Rules:
+    hosts: Sequence[str] = ()
+    """The accepted host names. If empty, any name is accepted."""
+    key: str | None = None
+    model: str | None = None
+    """If set, the guard responds to /v1/models itself and lists only this model."""
+
+    def as_variable(self) -> dict[str, str]:
+        return {RULES_VARIABLE: json.dumps(asdict(self))}
+
+
+class Guard:
+    """Wraps ``app``. If ``rules`` is None, they are read from the environment."""
+
+    def __init__(self, app: Application, rules: Rules | None = None) -> None:
+        self._app = app
+        self._rules = rules or Rules(**json.loads(os.environ[RULES_VARIABLE]))
+
+    async def __call__(self, scope: dict[str, Any], receive: Any, send: Any) -> None:
+        if scope["type"] == "lifespan":
+            await self._app(scope, receive, send)
+            return
+        if scope["type"] != "http":
+            return
+        headers = {name.decode("latin-1").lower(): value.decode("latin-1") for name, value in scope["headers"]}
+        rejection = self._check_request(scope["path"], headers)
+        if rejection is not None:
+            await send_json(send, rejection[0], {"error": {"message": rejection[1], "type": "invalid_request_error"}})
+        elif scope["path"] == "/v1/models" and self._rules.model is not None:
+            entry = {"id": self._rules.model, "object": "model", "created": 0, "owned_by": "fairlead"}
+            await send_json(send, 200, {"object": "list", "data": [entry]})
+        else:
+            await self._forward(scope, receive, send)
+
+    async def _forward(self, scope: dict[str, Any], receive: Any, send: Any) -> None:
+        parts = [await receive()]
+        while parts[-1].get("more_body"):
+            parts.append(await receive())
+        try:
+            with suppress(json.JSONDecodeError, UnicodeDecodeError):  # The engine reports those itself.
+                refuse_references(json.loads(b"".join(part.get("body", b"") for part in parts)))
+        except (ValueError, RecursionError) as error:
+            return await send_json(send, 400, {"error": {"message": str(error), "type": "invalid_request_error"}})
+
+        async def replay() -> Any:
+            return parts.pop(0) if parts else await receive()
+
+        await self._app(scope, replay, send)
+
+    def _check_request(self, path: str, headers: Mapping[str, str]) -> tuple[int, str] | None:
+        """Return the HTTP status and the reason for rejecting a request, or None if it is allowed."""
+        host = headers.get("host", "")
+        origin = headers.get("origin")
+        if self._rules.hosts and urlsplit(f"//{host}").hostname not in self._rules.hosts:
+            return 403, f"this server does not accept requests for the host {host!r}"
+        if origin is not None and urlsplit(origin).netloc != host:
+            return 403, "this server does not accept cross-origin requests"
+        if self._rules.key is not None and path != "/health":
+            key = headers.get("authorization", "").removeprefix("Bearer ")
+            if not hmac.compare_digest(key.encode(), self._rules.key.encode()):
+                return 401, "the API key is missing or wrong: send it as `Authorization: Bearer KEY`"
+        if not path.startswith(ALLOWED_PREFIXES):
+            return 404, f"{path} was not found"
+        return None
+
+
+async def send_json(send: Any, status: int, content: Mapping[str, Any]) -> None:
+    body = json.dumps(content).encode()
+    headers = [(b"content-type", b"application/json"), (b"content-length", str(len(body)).encode())]
+    await send({"type": "http.response.start", "status": status, "headers": headers})
+    await send({"type": "http.response.body", "body": body})

@@ -1,5 +1,0 @@
-"""Run a sequence of stages, skipping those whose inputs have not changed."""
-
-from fairlead.pipeline.run import plan, run_pipeline
-
-__all__ = ["plan", "run_pipeline"]

@@ -1,0 +1,138 @@
+"""Finds the largest changes in a model's behaviour, whether or not they are defects."""
+
+from __future__ import annotations
+
+import re
+import unicodedata
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from statistics import fmean
+
+import numpy as np
+
+from fairlead.results.diagnostics.damage import EVERYDAY, GREEDY, SAMPLED, TOLERANCE, CheckRecord
+from fairlead.results.diagnostics.defects import MIN_WORDS, Measurement, grade_answers
+from fairlead.results.diagnostics.rules.phrases import PHRASE_WORDS, find_common_phrase
+from fairlead.results.diagnostics.statistics import ALPHA, MIN_PROMPTS, estimate_mean, find_direction
+from fairlead.utils.words import load_language_identifier, split_text
+
+CHANGES_PER_SET = 3
+
+
+@dataclass(frozen=True, slots=True)
+class Change:
+    responses: str
+    kind: str
+    text: str
+    """A complete sentence."""
+    size: float
+    """The change of a share, or the relative change of a length."""
+    example: dict[str, str]
+
+
+@dataclass(frozen=True, slots=True)
+class _Feature:
+    """A value for each response of the starting model, followed by one for each of the trained model."""
+
+    kind: str
+    subject: str
+    values: Sequence[float | None]
+    phrase: str = ""
+
+
+def find_changes(record: CheckRecord) -> list[Change]:
+    """Return the accuracy and the few largest measurable changes, on the run's prompts and on everyday requests."""
+    own = GREEDY if GREEDY in record["model"] else SAMPLED
+    changes: list[Change] = []
+    for name in (own, EVERYDAY):
+        if name not in record["model"]:
+            continue
+        start = record["start"][name]
+        model = record["model"][name]
+        measured = [(each, _measure_change(each, name, start, model)) for each in _list_features(start, model)]
+        ranked = [(feature, change) for feature, change in measured if change is not None]
+        ranked.sort(key=lambda pair: (pair[1].kind != "accuracy", -pair[1].size))
+        phrases: list[str] = []
+        distinct: list[Change] = []
+        for feature, change in ranked:
+            if not any(set(feature.phrase.split()) & set(other.split()) for other in phrases):
+                distinct.append(change)
+                phrases.append(feature.phrase)
+        changes += distinct[:CHANGES_PER_SET]
+    return changes
+
+
+def _list_features(start: Sequence[Measurement], model: Sequence[Measurement]) -> Iterator[_Feature]:
+    responses = [*start, *model]
+    answers = [each["answer"] for each in responses]
+    yield _Feature("accuracy", "the correct answer is in", grade_answers(responses))
+    yield _Feature("reasoning", "the model reasons in", [each["reasoning_length"] > 0 for each in responses])
+    yield _Feature("tools", "the model calls a tool in", [each["num_calls"] > 0 for each in responses])
+    languages = list(map(identify_language, answers))
+    for language in sorted(set(filter(None, languages[len(start) :]))):
+        values = [None if each is None else each == language for each in languages]
+        yield _Feature("language", f"the language is {language} in", values, phrase="<language>")
+    before = answers[: len(start)]
+    after = answers[len(start) :]
+    for side in (after, before):
+        for opening in _find_openings(side):
+            pattern = re.compile(re.escape(opening) + r"(?![a-z'])")
+            yield _Feature("opening", f'"{opening}" opens', [bool(pattern.match(each)) for each in answers], opening)
+    for side, other_side in ((after, before), (before, after)):
+        if phrase := find_common_phrase(side, 2, other_side):
+            yield _Feature("phrase", f'"{phrase}" occurs in', [phrase in each for each in answers], phrase)
+    yield _Feature("length", "an answer has", [each["length"] or None for each in responses])
+    yield _Feature("length", "the reasoning has", [each["reasoning_length"] or None for each in responses])
+
+
+def _find_openings(texts: Sequence[str]) -> Iterator[str]:
+    """Yield the most common openings of each length, the longest first."""
+    for length in range(PHRASE_WORDS, 0, -1):
+        patterns = [r"\s*".join(map(re.escape, split_text(text)[:length])) for text in texts]
+        matches = (re.match(pattern, text) for pattern, text in zip(patterns, texts, strict=True))
+        counts = Counter(match[0].rstrip(",.:") for match in matches if match)
+        yield from (opening for opening, _ in counts.most_common(2) if opening)
+
+
+def identify_language(text: str) -> str | None:
+    """Return the ISO 639-1 code of a text that is long enough to tell. Without py3langid, return its script."""
+    letters = [each for each in text if each.isalpha()]
+    if len(set(split_text(text))) < MIN_WORDS or 2 * len(letters) < len(text):
+        return None
+    try:
+        return f"'{load_language_identifier().classify(text)[0]}'"
+    except ImportError:
+        scripts = Counter(unicodedata.name(letter, "unknown").split()[0] for letter in letters)
+        return f"written in {scripts.most_common(1)[0][0].title()} script"
+
+
+def _measure_change(
+    feature: _Feature, name: str, start: Sequence[Measurement], model: Sequence[Measurement]
+) -> Change | None:
+    values = np.array(feature.values, float).reshape(2, -1)
+    graded = np.flatnonzero(~np.isnan(values).any(0))
+    if len(graded) < MIN_PROMPTS:
+        return None
+    differences = values[1, graded] - values[0, graded]
+    before = fmean(values[0, graded])
+    after = fmean(values[1, graded])
+    size = abs(after - before) / max(1.0, before, after)
+    # Many features are tried, so each needs stronger evidence than a single test would.
+    direction = find_direction(estimate_mean(differences, neutral=0.0, alpha=ALPHA / 5))
+    if feature.kind != "accuracy" and (not direction or size < TOLERANCE):
+        return None
+    total = "the responses" if len(graded) == len(model) else f"{len(graded)} graded responses"
+    figures = f"{after:.0%} of {total} ({before:.0%} before)"
+    if feature.kind == "length":
+        figures = f"{after:.0f} tokens on average ({before:.0f} before)"
+    typical = int(graded[np.argmax(np.sign(differences) == np.sign(after - before))])
+    example = build_example(start[typical], model[typical])
+    place = "On everyday requests" if name == EVERYDAY else "On the run's prompts"
+    return Change(name, feature.kind, f"{place}, {feature.subject} {figures}.", round(size, 3), example)
+
+
+def build_example(before: Measurement, after: Measurement) -> dict[str, str]:
+    """Return a prompt with both responses. If both models reason, that would fill an excerpt, so it is left out."""
+    field = "answer" if before["reasoning_length"] and after["reasoning_length"] and after["length"] else "text"
+    return {"prompt": after["prompt"], "before": before[field], "after": after[field]}

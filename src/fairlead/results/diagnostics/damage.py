@@ -1,0 +1,265 @@
+"""Decides whether training damaged a model's responses, from the measurements in response_check.json.
+
+A defect is damage if it became clearly more frequent than it is in both the starting model's responses and those that
+training aims at. Class labels, code or refrains are therefore not damage if the data prefer them.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from statistics import fmean
+from typing import Literal, NotRequired, TypedDict
+
+import numpy as np
+
+from fairlead.results.diagnostics.defects import DESCRIPTIONS, Measurement, flag_defect, grade_answers, has_reply
+from fairlead.results.diagnostics.statistics import Estimate, estimate_change, find_direction
+
+FILE_NAME = "response_check.json"
+TOLERANCE = 0.1
+"""A defect is damage if it affects this share more of the responses than it normally does."""
+NEARLY_ALL = 0.75
+"""A property of this share of the responses is typical of a task."""
+
+GREEDY = "greedy"
+SAMPLED = "sampled"
+EVERYDAY = "everyday"
+QUESTIONS = "questions"
+SET_NAMES = {
+    GREEDY: "greedy responses",
+    SAMPLED: "sampled responses",
+    EVERYDAY: "responses to everyday requests",
+    QUESTIONS: "answers to general questions",
+}
+_COMMON_DEFECTS = ("repetitive", "stock", "empty", "unreasoned")
+CHECKED_DEFECTS = {
+    GREEDY: (*_COMMON_DEFECTS, "off_topic", "unfinished", "disfluent", "wrong"),
+    SAMPLED: (*_COMMON_DEFECTS, "off_topic", "unfinished", "disfluent"),
+    EVERYDAY: (*_COMMON_DEFECTS, "declining", "curt"),
+    QUESTIONS: ("wrong",),
+}
+"""On the run's own prompts, declining and brevity may be what the data teach. No everyday request calls for them."""
+SCORED = "scored"
+SCORED_DEFECTS = ("off_topic", "disfluent")
+"""Finding these defects costs as much as generating the responses, because the starting model reads each one twice.
+They are measured only in the `SCORED` part of the greedy responses, which grows like a set of its own.
+"""
+
+Sets = dict[str, list[Measurement]]
+Status = Literal["unchanged", "damage", "suspected", "loss", "outranked", "unverified", "offset", "accepted"]
+"""A `loss` is harm outside a narrow task. A verifier has `outranked` a defect, or larger gains have `offset` it.
+The defect is `unverified` if that verifier may only check the form of a response.
+"""
+
+
+class CheckRecord(TypedDict):
+    """The content of response_check.json. ``start`` and ``model`` have aligned responses in each of their sets."""
+
+    step: int
+    scale: float
+    """The share of the run's update that the model contains."""
+    start: Sets
+    model: Sets
+    preferred: list[Measurement]
+    teacher: Sets
+    """In distillation, the teacher's responses. They replace ``preferred``."""
+    same_with_other_image: NotRequired[list[bool]]
+    """For prompts with images: whether the model's greedy response stays the same if it is shown other images."""
+
+
+@dataclass(frozen=True, slots=True)
+class Intent:
+    """What the user asked for, as far as it excuses defects."""
+
+    is_verified: bool = False
+    """Whether the reward is the user's verifier, and its held-out score rose."""
+    imitates: bool = False
+    """Whether the preferred responses are demonstrations, and not merely better than others."""
+    accepted: Collection[str] = ()
+    may_check_only_form: bool = False
+    """Whether the verifier is not known to check answers or actions, as with the user's own function."""
+
+
+@dataclass(frozen=True, slots=True)
+class DefectFinding:
+    """The share of the responses in one set that have one defect."""
+
+    defect: str
+    responses: str
+    before: float
+    after: float
+    preferred: float | None
+    change: Estimate
+    examples: tuple[int, ...] = field(repr=False)
+    """The positions of the responses that gained the defect."""
+    status: Status = "unchanged"
+
+    @property
+    def excess(self) -> float:
+        return round(self.after - max(self.before, self.preferred or 0.0), 6)
+
+    @property
+    def margin(self) -> float:
+        return 1.0 if self.change.low is None or self.change.high is None else (self.change.high - self.change.low) / 2
+
+    def describe(self) -> str:
+        figures = f"{self.before:.0%} before training"
+        figures += f", a change of {self.change.low or 0:+.0%} to {self.change.high or 0:+.0%}"
+        if self.preferred is not None:
+            figures += f"; {self.preferred:.0%} of the responses that training aims at"
+        return f"{self.after:.0%} of the {SET_NAMES[self.responses]} {DESCRIPTIONS[self.defect]} ({figures})."
+
+
+@dataclass(frozen=True, slots=True)
+class ResponseAssessment:
+    findings: list[DefectFinding]
+    """The largest excess comes first."""
+    doubtful_sets: frozenset[str]
+    """The sets in which more responses could change the result."""
+
+    def select(self, *statuses: Status) -> list[DefectFinding]:
+        return [finding for finding in self.findings if finding.status in statuses]
+
+    @property
+    def damage(self) -> list[DefectFinding]:
+        return self.select("damage")
+
+
+def assess_responses(record: CheckRecord, intent: Intent) -> ResponseAssessment:
+    """Compare the responses of a model with those of the starting model."""
+    findings: list[DefectFinding] = []
+    doubtful: set[str] = set()
+    is_settled = False
+    is_narrow = intent.is_verified or _teaches_narrow_task(record["preferred"], intent)
+    for name in record["model"]:
+        compared = _compare_set(record, name, is_narrow=is_narrow)
+        is_better_overall = name in (GREEDY, SAMPLED) and _has_fewer_defects(record, name)
+        for finding in compared:
+            status = _weigh_rise(finding, record, intent, is_narrow=is_narrow, is_better_overall=is_better_overall)
+            has_risen = finding.excess >= TOLERANCE and find_direction(finding.change) > 0
+            if has_risen:
+                finding = replace(finding, status=status)
+            elif status == "damage" and finding.excess >= max(TOLERANCE, 0.75 * finding.margin):
+                finding = replace(finding, status="suspected")
+            if status == "damage" and finding.excess + finding.margin / 2 >= TOLERANCE:
+                doubtful.add(name)
+                if name == GREEDY and finding.defect in SCORED_DEFECTS:
+                    doubtful.add(SCORED)
+            if finding.status == "damage" and finding.excess - finding.margin / 2 >= TOLERANCE:
+                is_settled = True
+            findings.append(finding)
+    findings.sort(key=lambda finding: -finding.excess)
+    return ResponseAssessment(findings, frozenset() if is_settled else frozenset(doubtful))
+
+
+def _weigh_rise(
+    finding: DefectFinding, record: CheckRecord, intent: Intent, *, is_narrow: bool, is_better_overall: bool
+) -> Status:
+    """Return what it would mean if a defect had become clearly more frequent."""
+    if finding.defect in intent.accepted or _is_taught(finding, record):
+        return "accepted"
+    if finding.defect == "declining":
+        shown = _measure_share(flag_defect(record["preferred"], "declining")) or 0.0
+        return "loss" if intent.imitates and shown >= NEARLY_ALL else "damage"
+    if finding.responses in (EVERYDAY, QUESTIONS):
+        return "loss" if is_narrow else "damage"
+    if finding.defect in ("repetitive", "empty"):
+        return "damage"
+    if intent.is_verified:
+        # Correct labels and a phrase that satisfies a format are both generic. Only the answers can tell them apart.
+        is_confirmed = not intent.may_check_only_form or _has_more_correct_answers(record)
+        return "outranked" if is_confirmed else "unverified"
+    # A model that stops looping or learns to finish may become a little more generic, and is still better.
+    return "offset" if is_better_overall and finding.after < NEARLY_ALL else "damage"
+
+
+def _has_more_correct_answers(record: CheckRecord) -> bool:
+    before = _measure_share(grade_answers(record["start"].get(GREEDY, [])))
+    after = _measure_share(grade_answers(record["model"].get(GREEDY, [])))
+    return before is not None and after is not None and after > before
+
+
+def _is_taught(finding: DefectFinding, record: CheckRecord) -> bool:
+    """Return whether a teacher has a defect itself, and the student does not have it measurably more often."""
+    if not record["teacher"] or (finding.preferred or 0.0) < finding.before + TOLERANCE:
+        return False
+    teacher, student = (
+        [float(bool(flag)) for flag in flag_defect(record[side][finding.responses], finding.defect)]
+        for side in ("teacher", "model")
+    )
+    return find_direction(estimate_change(teacher, student)) <= 0
+
+
+def _compare_set(record: CheckRecord, name: str, *, is_narrow: bool) -> list[DefectFinding]:
+    """Return a finding for each defect that could be graded in most responses of both models."""
+    start = record["start"][name]
+    model = record["model"][name]
+    findings: list[DefectFinding] = []
+    for defect in CHECKED_DEFECTS[name]:
+        # Of the preferred responses' properties, only their style is meant to carry over to other requests.
+        applies = name in (GREEDY, SAMPLED) or (defect in ("curt", "unreasoned") and not is_narrow)
+        wanted = record["teacher"].get(name) or (record["preferred"] if applies else [])
+        groups = (start, model, wanted)
+        if defect == "stock" and all(map(has_reply, model)) and fmean(_flag_most_common(model)) >= 1 - TOLERANCE:
+            before, after, allowed = map(_flag_most_common, groups)  # Labels are shared anyway, but not just one.
+        else:
+            before, after, allowed = (flag_defect(group, defect) for group in groups)
+        graded = [index for index in range(len(model)) if before[index] is not None and after[index] is not None]
+        if not graded or (name != GREEDY and 2 * len(graded) < len(model)):
+            continue
+        old = np.array([before[index] for index in graded], float)
+        new = np.array([after[index] for index in graded], float)
+        gained = tuple(index for index in graded if after[index] and not before[index])
+        change = estimate_change(old, new).clip(-1.0, 1.0)
+        findings.append(DefectFinding(defect, name, fmean(old), fmean(new), _measure_share(allowed), change, gained))
+    return findings
+
+
+def _has_fewer_defects(record: CheckRecord, name: str) -> bool:
+    """Return whether a set measurably lost defects overall, without measurably more of its responses having any."""
+    before, after = (
+        np.array([flag_defect(record[side][name], defect) for defect in CHECKED_DEFECTS[name]], bool).sum(0)
+        for side in ("start", "model")
+    )
+    has_fewer = find_direction(estimate_change(before, after)) < 0
+    return has_fewer and find_direction(estimate_change(np.sign(before), np.sign(after))) <= 0
+
+
+def _teaches_narrow_task(preferred: Sequence[Measurement], intent: Intent) -> bool:
+    """Return whether the data teach labels, stock responses, JSON or code, which do not answer everyday requests."""
+    flags = [flag_defect(preferred, defect) for defect in ("curt", "stock", "declining")]
+    is_narrow = [
+        intent.imitates if is_declining else bool(is_curt or is_stock or not response["is_prose"])
+        for response, is_curt, is_stock, is_declining in zip(preferred, flags[0], flags[1], flags[2], strict=True)
+    ]
+    return (_measure_share(is_narrow) or 0.0) >= NEARLY_ALL
+
+
+def _flag_most_common(responses: Sequence[Measurement]) -> list[bool]:
+    most_common = dict(Counter(each["checksum"] for each in responses).most_common(1))
+    return [each["checksum"] in most_common for each in responses]
+
+
+def _measure_share(flags: Sequence[bool | None]) -> float | None:
+    graded = [flag for flag in flags if flag is not None]
+    return fmean(graded) if graded else None
+
+
+def list_ungraded(record: CheckRecord) -> Mapping[str, str]:
+    """Return a sentence for each set in which more than a few responses could not be graded in full."""
+    sentences: dict[str, str] = {}
+    for name, model in record["model"].items():
+        pairs = list(zip(record["start"][name], model, strict=True))
+        counts = {"were cut off while the model was reasoning": sum(not all(map(has_reply, pair)) for pair in pairs)}
+        if name == QUESTIONS:
+            counts["are incomplete or in another script"] = sum(
+                any("wrong" not in each["defects"] for each in pair) for pair in pairs
+            )
+        elif name != EVERYDAY:
+            counts["were read only up to the length limit"] = sum(not each["finished"] for each in model)
+        reason = max(counts, key=counts.__getitem__)
+        if counts[reason] > (1 - NEARLY_ALL) * len(pairs):
+            sentences[name] = f"{counts[reason]} of {len(pairs)} {SET_NAMES[name]} {reason}."
+    return sentences

@@ -1,0 +1,124 @@
+"""Finds reasons to doubt that a reward model measures quality: chance accuracy, length alone, or another subject."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from statistics import fmean
+
+import numpy as np
+
+from fairlead.errors import RunError
+from fairlead.results.diagnostics.heldout import compare_rows
+from fairlead.results.diagnostics.runs import Row, as_mapping
+from fairlead.results.diagnostics.statistics import Estimate, correctness, estimate_change, estimate_proportion
+from fairlead.results.tracking import RunDirectory
+
+MIN_SUBJECT_PROMPTS = 16
+MIN_SEPARATION = 0.97
+"""Two sets of prompts are about different subjects if their tokens tell them apart with at least this AUC."""
+MAX_TEMPLATE_SHARE = 0.9
+"""A token that occurs in more of a set's prompts than this belongs to a template, not to the subject."""
+
+
+@dataclass(frozen=True, slots=True)
+class Doubt:
+    text: str
+    """Complete sentences."""
+    is_decisive: bool
+    """Whether a higher reward is no evidence of better responses."""
+
+
+@dataclass(frozen=True, slots=True)
+class LengthBaseline:
+    """The better of the rules "longer wins" and "shorter wins" on the held-out pairs."""
+
+    rule: str
+    accuracy: Estimate
+    difference: Estimate
+    """The model's accuracy minus that of the rule."""
+
+    @property
+    def explains_model(self) -> bool:
+        return self.accuracy.is_above(0.5) and not self.difference.is_above(0)
+
+    def describe(self) -> str:
+        return (
+            f'the rule "{self.rule}" ranks {self.accuracy.mean:.0%} of the held-out pairs correctly, and the model is '
+            "not measurably better, so it may have learned only a preference for length"
+        )
+
+
+def compare_with_length(first: Row, last: Row) -> LengthBaseline | None:
+    """Compare the ranking of pairs in a row of heldout.jsonl with their lengths. Other rows give None."""
+    if not last.get("length_differences"):
+        return None
+    margins = np.subtract(last["values"], first["values"] if last["kind"].startswith("policy") else 0.0)
+    longer = correctness(last["length_differences"])
+    rule, baseline = ("longer wins", longer) if longer.mean() >= 0.5 else ("shorter wins", 1 - longer)
+    difference = estimate_change(baseline, correctness(margins), last["prompts"])
+    return LengthBaseline(rule, estimate_proportion(baseline, last["prompts"]), difference)
+
+
+def list_doubts(folder: Path) -> list[Doubt]:
+    """Return the doubts that the held-out evaluation of a reward run raises. Without one, there are none."""
+    directory = RunDirectory(folder)
+    try:
+        rows = {row["step"]: row for row in directory.read_jsonl("heldout.jsonl")}
+        step = as_mapping(directory.read_json("summary.json").get("verdict")).get("step")
+    except RunError:
+        return []
+    first = rows.get(0)
+    last = rows.get(step)
+    if first is None or last is None:
+        return []
+    comparison = compare_rows(first, last)
+    if comparison.is_at_chance:
+        text = (
+            f"The reward model {folder} is not measurably above chance: its {comparison.metric} is "
+            f"{comparison.after:.2f} on {comparison.change.n} held-out prompts. Its labels may be random or too few."
+        )
+        return [Doubt(text, is_decisive=True)]
+    baseline = compare_with_length(first, last)
+    if baseline is not None and baseline.explains_model:
+        return [Doubt(f"For the reward model {folder}, {baseline.describe()}.", is_decisive=False)]
+    return []
+
+
+def doubt_subject(folder: Path, trained: Sequence[Sequence[int]], used: Sequence[Sequence[int]]) -> list[Doubt]:
+    """Return a doubt if the prompts that a reward model was ``trained`` on are unlike those that it is ``used`` on."""
+    separation = measure_separation(*({frozenset(tokens) for tokens in side if tokens} for side in (trained, used)))
+    if separation is None or separation < MIN_SEPARATION:
+        return []
+    text = (
+        f"The reward model {folder} seems to have been trained on another subject: its prompts have almost nothing in "
+        "common with the prompts of this run. Label pairs of responses to these prompts."
+    )
+    return [Doubt(text, is_decisive=True)]
+
+
+def measure_separation(first: Collection[frozenset[int]], second: Collection[frozenset[int]]) -> float | None:
+    """Return the leave-one-out AUC of a naive Bayes classifier between two sets of prompts, or None for too few."""
+    if min(len(first), len(second)) < MIN_SUBJECT_PROMPTS:
+        return None
+    sides = (first, second)
+    counts = [Counter(token for tokens in side for token in tokens) for side in sides]
+    template = {
+        token
+        for side, side_counts in zip(sides, counts, strict=True)
+        for token, count in side_counts.items()
+        if count > MAX_TEMPLATE_SHARE * len(side)
+    }
+
+    def score(tokens: frozenset[int], own: int) -> float:
+        def estimate_frequency(token: int, side: int) -> float:
+            return (counts[side][token] - (side == own)) / (len(sides[side]) - (side == own)) + 0.01
+
+        ratios = [math.log(estimate_frequency(token, 0) / estimate_frequency(token, 1)) for token in tokens - template]
+        return fmean(ratios or [0.0])
+
+    scores = [np.array([score(tokens, own) for tokens in side]) for own, side in enumerate(sides)]
+    return float(correctness((scores[0][:, None] - scores[1][None]).ravel()).mean())

@@ -1,0 +1,131 @@
+"""Derives the settings that fix a problem from the run's own recipe, so that a user can paste them into a command."""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections.abc import Mapping, Sequence
+from typing import Any, cast
+
+import yaml
+
+from fairlead.results.diagnostics.responses import Response
+from fairlead.results.diagnostics.runs import Run, as_mapping, flatten
+from fairlead.utils import system
+
+Fix = dict[str, Any]
+MIN_FINISHED_SHARE = 0.5
+
+
+class RunSettings:
+    """The stored recipe of a run. A fix contains only settings that the run's algorithm has."""
+
+    def __init__(self, recipe: Mapping[str, Any]) -> None:
+        self.recipe = recipe
+        self.name = str(recipe.get("algorithm"))
+        self.section: Mapping[str, Any] = recipe.get(self.name) or {}
+        self._optim: Mapping[str, Any] = recipe.get("optim") or {}
+        self.has_automatic_rate = "optim.learning_rate" in (recipe.get("auto") or ())
+
+    @property
+    def rewards(self) -> list[Any]:
+        """The reward's sources. The list is empty if the reward was passed as a Python object."""
+        reward = self.section.get("reward") or []
+        return list(cast(list[Any], reward)) if isinstance(reward, list) else [reward]
+
+    def set(self, **values: Any) -> Fix:
+        """Return those of the values that are settings of the algorithm."""
+        return {f"{self.name}.{key}": value for key, value in values.items() if key in self.section}
+
+    def scale_learning_rate(self, factor: float) -> Fix:
+        rate = self._optim.get("learning_rate")
+        return {"optim.learning_rate": round_value(float(rate) * factor)} if rate else {}
+
+    def slow_down(self) -> Fix:
+        """Return a third of the KL budget if the learning rate is steered, and otherwise a third of the rate."""
+        return self._scale_updates(1 / 3)
+
+    def retain(self) -> Fix:
+        """Return retention from the first step, or a stronger term if the run already has that."""
+        train = as_mapping(self.recipe.get("train"))
+        if train.get("retention") is True or (train.get("retention") and train.get("retention_prompts")):
+            return {"train.retention_weight": round_value(3 * train["retention_weight"])}
+        return {"train.retention": True}
+
+    def speed_up(self) -> Fix:
+        """Return the automatic learning rate, or four times larger updates if the run already has it."""
+        return self._scale_updates(4) if self.has_automatic_rate else {"optim.learning_rate": "auto"}
+
+    def _scale_updates(self, factor: float) -> Fix:
+        budget = self.has_automatic_rate and self._optim.get("kl_budget")
+        return {"optim.kl_budget": round_value(budget * factor)} if budget else self.scale_learning_rate(factor)
+
+    def explain_truncation(self, finished_share: float) -> tuple[str, Fix] | None:
+        """Return a sentence and a fix if most responses were cut off, which can hide their answers from the reward."""
+        limit = self.section.get("max_new_tokens")
+        if finished_share >= MIN_FINISHED_SHARE or not isinstance(limit, int):
+            return None
+        length = as_mapping(self.recipe.get("data")).get("max_length")
+        room = {"data.max_length": length + 3 * limit} if isinstance(length, int) else {}
+        sentence = (
+            f"{1 - finished_share:.0%} of the responses were cut off at {self.name}.max_new_tokens={limit}, possibly "
+            "before their answer"
+        )
+        return sentence, self.set(max_new_tokens=4 * limit) | room
+
+    def reject(self, responses: Sequence[Response], discard: Any, penalty: Mapping[str, Any]) -> Fix:
+        """Return a fix that adds a ``discard`` rule, or for algorithms without that setting a ``penalty`` reward."""
+        if "discard" in self.section and discard not in self.section["discard"]:
+            return self.set(discard=[*self.section["discard"], discard])
+        return self.penalize(responses, penalty)
+
+    def penalize(self, responses: Sequence[Response], penalty: Mapping[str, Any]) -> Fix:
+        """Return a fix that adds a reward, whose weight is multiplied by the range of the scores of ``responses``."""
+        if not self.rewards:
+            return self.slow_down()
+        weight = round_value(penalty["weight"] * measure_score_range(responses))
+        return self.set(reward=[*map(_drop_defaults, self.rewards), {**penalty, "weight": weight}])
+
+
+def measure_score_range(responses: Sequence[Response]) -> float:
+    """Return the difference between the highest and the lowest score, or 1 if there is none."""
+    scores = [response.score for response in responses if response.score is not None]
+    return max(scores, default=0.0) - min(scores, default=0.0) or 1.0
+
+
+def round_value(value: float) -> float:
+    return float(f"{value:.2g}")
+
+
+def format_fix(fix: Mapping[str, Any]) -> list[str]:
+    """Return the settings as `key=value` strings, which the command line and `fairlead.train` accept."""
+    options: dict[str, Any] = {"default_flow_style": True, "width": math.inf, "sort_keys": False, "allow_unicode": True}
+    # Inside a list, a scalar is written without YAML's end-of-document marker.
+    return [f"{key}={yaml.safe_dump([value], **options).strip()[1:-1]}" for key, value in fix.items()]
+
+
+def format_settings(fix: Mapping[str, Any]) -> str:
+    """Return the settings as they are typed in a shell."""
+    return system.join_command(format_fix(fix))
+
+
+def suggest_retry(run: Run, changes: Fix) -> str:
+    """Return a command that trains the same recipe with some changes, under a name that is still free."""
+    names = (f"{run.path.name}-{count}" for count in itertools.count(2))
+    name = next(name for name in names if not (run.path.parent / name).exists())
+    placeholders = {"data.path": "ROWS.jsonl", "model.path": "MODEL"}  # For objects that were passed in Python.
+    if run.points("objective/scores"):
+        placeholders[f"{run.algorithm}.reward"] = "REWARD"
+    if as_mapping(run.recipe.get("model")).get("scratch"):
+        del placeholders["model.path"]
+    recipe_keys = {".".join(key.split(".")[:2]) for key, value in flatten(run.recipe) if value is not None}
+    missing = {key: value for key, value in placeholders.items() if key not in recipe_keys}
+    settings = format_settings({"run.name": name, **missing, **changes})
+    return f"fairlead train {system.quote(str(run.path / 'recipe.yaml'))} {settings}"
+
+
+def _drop_defaults(source: Any) -> Any:
+    if not isinstance(source, Mapping):
+        return source
+    items = cast(Mapping[str, Any], source).items()
+    return {key: value for key, value in items if value not in (None, {}) and (key, value) != ("weight", 1.0)}

@@ -1,0 +1,142 @@
+"""Selects the model that a run hands over. The last weights stay unless there is clear evidence against them.
+
+The last weights are judged first. Only if they fail is another candidate chosen, on prompts that are reserved for
+that choice, and it must then pass on the verdict's prompts too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Literal, Protocol
+
+from fairlead.results.diagnostics.damage import GREEDY, CheckRecord, Intent, ResponseAssessment, assess_responses
+from fairlead.results.diagnostics.heldout import IMPROVED, UNCHANGED, WORSE, judge_rows, take_half
+from fairlead.results.diagnostics.runs import Row
+
+SCALES = (0.75, 0.5, 0.25)
+"""The shares of a damaged model's update that are tried if no earlier weights pass (Lin et al. 2024)."""
+
+Purpose = Literal["selection", "verdict"]
+Reason = Literal["", "damaged", "over-optimised", "past its peak"]
+
+
+@dataclass(frozen=True, slots=True)
+class Candidate:
+    """The weights of a step, with their update from the starting weights scaled by ``scale``."""
+
+    step: int
+    scale: float = 1.0
+
+    def describe(self) -> str:
+        weights = f"step {self.step}"
+        return weights if self.scale == 1 else f"{weights} with {self.scale:.0%} of the update"
+
+
+START = Candidate(0)
+
+
+class Evidence(Protocol):
+    """Measures candidates on request. A run does that with its model, and a benchmark from its records."""
+
+    def evaluate(self, candidate: Candidate) -> Row | None:
+        """Return the objective on each held-out example, as in heldout.jsonl."""
+        ...
+
+    def compare(self, candidate: Candidate, purpose: Purpose, num_batches: Mapping[str, int]) -> CheckRecord | None:
+        """Return the measured responses, or None if they are not checked."""
+        ...
+
+    def find_intent(self, candidate: Candidate) -> Intent: ...
+
+
+@dataclass(frozen=True, slots=True)
+class Check:
+    record: CheckRecord
+    assessment: ResponseAssessment
+
+
+@dataclass(frozen=True, slots=True)
+class Selection:
+    candidate: Candidate
+    reason: Reason
+    """What is wrong with the last weights. They are still the ``candidate`` if no other trained one passed."""
+    checks: Mapping[Candidate, Check | None]
+    """The checks on the verdict's prompts."""
+
+
+def check_candidate(
+    evidence: Evidence, candidate: Candidate, purpose: Purpose, skipped: Sequence[str] = ()
+) -> Check | None:
+    """Assess a candidate's responses, and double their number in each set for as long as it leaves a doubt."""
+    num_batches = dict.fromkeys(skipped, 0)
+    check = None
+    while True:
+        record = evidence.compare(candidate, purpose, num_batches)
+        if record is None or (check is not None and record == check.record):
+            return check
+        check = Check(record, assess_responses(record, evidence.find_intent(candidate)))
+        if not check.assessment.doubtful_sets:
+            return check
+        for name in check.assessment.doubtful_sets:
+            num_batches[name] = 2 * num_batches.get(name, 1)
+
+
+def select(
+    evidence: Evidence,
+    last: Candidate,
+    earlier: Sequence[Candidate],
+    *,
+    peaks: Sequence[Candidate] = (),
+    before_overoptimisation: Candidate | None = None,
+) -> Selection:
+    """Return the first alternative that passes, or else the last weights.
+
+    Args:
+        earlier: the trained candidates before ``last``, in the order of their steps.
+        peaks: those of them whose reward may be higher than that of ``last``.
+        before_overoptimisation: the candidate to return to according to the run's logs, if there is one.
+    """
+    check = check_candidate(evidence, last, "verdict")
+    checks = {last: check}
+    reason: Reason = ""
+    alternatives: list[Candidate] = []
+    if before_overoptimisation is not None:
+        reason = "over-optimised"
+        alternatives = [each for each in reversed(earlier) if each.step <= before_overoptimisation.step]
+    if check is not None and check.assessment.damage:
+        reason = reason or "damaged"
+        alternatives = alternatives or list(reversed(earlier))
+        alternatives += [Candidate(last.step, scale) for scale in SCALES]
+    if not reason:
+        alternatives = _find_better(evidence, last, earlier, peaks)
+    for candidate in alternatives:
+        # The everyday requests come first, because they are short and need no scoring.
+        if not _is_clean(check_candidate(evidence, candidate, "selection", skipped=[GREEDY])):
+            continue
+        # The start is a candidate too, and is preferable to weights that gain nothing over it.
+        if judge_rows(evidence.evaluate(START), evidence.evaluate(candidate)) in (WORSE, UNCHANGED):
+            continue
+        if not _is_clean(check_candidate(evidence, candidate, "selection")):
+            continue
+        checks[candidate] = check_candidate(evidence, candidate, "verdict")
+        if _is_clean(checks[candidate]):
+            return Selection(candidate, reason or "past its peak", checks)
+    return Selection(last, reason, checks)
+
+
+def _is_clean(check: Check | None) -> bool:
+    """An alternative must be free even of suspicions, because one of several may pass by luck."""
+    return check is None or not check.assessment.select("damage", "suspected")
+
+
+def _find_better(
+    evidence: Evidence, last: Candidate, earlier: Sequence[Candidate], peaks: Sequence[Candidate]
+) -> list[Candidate]:
+    """Return the candidates that beat the last weights on half of the held-out prompts. The verdict gets the rest."""
+    reference = last
+    if judge_rows(evidence.evaluate(START), evidence.evaluate(last)) == WORSE:
+        reference = START
+        peaks = [*peaks, *(each for each in reversed(earlier) if each not in peaks)]
+    to_beat = take_half(evidence.evaluate(reference), 0)
+    return [each for each in peaks if judge_rows(to_beat, take_half(evidence.evaluate(each), 0)) == IMPROVED]

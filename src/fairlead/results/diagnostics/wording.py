@@ -1,0 +1,153 @@
+"""Formats a stored verdict for the terminal, the report, the studio and the model card."""
+
+from __future__ import annotations
+
+import html
+from collections.abc import Mapping
+from typing import Any
+
+from fairlead.results.diagnostics.damage import EVERYDAY, GREEDY, QUESTIONS, SAMPLED, SET_NAMES
+from fairlead.results.diagnostics.defects import DESCRIPTIONS
+from fairlead.results.diagnostics.numbers import choose_decimals, number, signed
+from fairlead.results.diagnostics.runs import Row, as_list, as_mapping, as_text, finite
+from fairlead.utils.sanitize import escape_control_characters
+
+MAX_EXAMPLE_CHARACTERS = 200
+
+
+def describe_verdict(verdict: Mapping[str, Any]) -> Row | None:
+    """Return a stored verdict as the texts that a page shows, or None if the run has no verdict."""
+    if not verdict:
+        return None
+    metric = as_text(verdict.get("metric"))
+    figures = _format_figures(verdict)
+    short = sentence = uncertainty = ""
+    if figures:
+        before, after, mean, low, high = figures
+        count = number(as_mapping(verdict.get("change")).get("n"))
+        short = f"{metric} {before} \u2192 {after}"
+        sentence = f"The held-out {metric} went from {before} to {after}."
+        uncertainty = f"The change is {mean}, with a 95 % interval of {low} to {high} over {count} prompts."
+    return {
+        "result": as_text(verdict.get("result")),
+        "short": short,
+        "sentence": sentence,
+        "uncertainty": uncertainty,
+        "cause": as_text(verdict.get("cause")),
+        "warnings": [as_text(warning) for warning in as_list(verdict.get("warnings"))],
+        "checks": _format_checks(verdict),
+        "selection": as_text(as_mapping(verdict.get("selection")).get("text", "")),
+        "changes": [as_text(change.get("text")) for change in _list_changes(verdict)],
+        "examples": _list_examples(verdict),
+        "next": as_text(verdict.get("next")),
+    }
+
+
+def _format_checks(verdict: Mapping[str, Any]) -> list[str]:
+    """Return a line for the comparison with length, and lines for what the check of the responses could grade."""
+    baseline = as_mapping(verdict.get("length_baseline"))
+    responses = as_mapping(verdict.get("responses"))
+    lines: list[str] = []
+    if (accuracy := finite(as_mapping(baseline.get("accuracy")).get("mean"))) is not None:
+        longer = accuracy if baseline.get("rule") == "longer wins" else 1 - accuracy
+        lines.append(
+            f'For comparison, "longer wins" has an accuracy of {longer:.2f}, and "shorter wins" {1 - longer:.2f}.'
+        )
+    findings = list(map(as_mapping, as_list(responses.get("findings"))))
+    ungraded = as_mapping(responses.get("ungraded"))
+    if not any(map(_is_harm, findings)):
+        graded = {as_text(finding.get("responses")) for finding in findings} - ungraded.keys()
+        places = [f"in the {SET_NAMES[name]}" for name in (EVERYDAY, QUESTIONS) if name in graded]
+        if decodings := " and ".join(name for name in (GREEDY, SAMPLED) if name in graded):
+            places.insert(0, f"in the {decodings} responses to the run's prompts")
+        if places:
+            lines.append(f"No damage was found {', or '.join(places)}.")
+    return lines + [f"Ungraded: {as_text(sentence)}" for sentence in ungraded.values()]
+
+
+def _is_harm(finding: Mapping[str, Any]) -> bool:
+    """Return whether a finding affects the result. The findings of older runs have the two flags, but no status."""
+    is_flagged = bool(finding.get("is_damage") or finding.get("is_suspected"))
+    return is_flagged or finding.get("status") in ("loss", "unverified")
+
+
+def _list_changes(verdict: Mapping[str, Any]) -> list[Mapping[str, Any]]:
+    return list(map(as_mapping, as_list(as_mapping(verdict.get("responses")).get("changes"))))
+
+
+def _list_examples(verdict: Mapping[str, Any]) -> list[dict[str, str]]:
+    """Return shortened examples of the damage, or else of the first change on each kind of prompt."""
+    by_set = {as_text(change.get("responses")): change.get("example") for change in reversed(_list_changes(verdict))}
+    examples = as_list(as_mapping(verdict.get("responses")).get("examples")) or list(reversed(by_set.values()))
+    return [_shorten_example(example) for example in examples]
+
+
+def _shorten_example(example: object) -> dict[str, str]:
+    return {key: _shorten(as_text(as_mapping(example).get(key))) for key in ("prompt", "before", "after")}
+
+
+def _shorten(text: str) -> str:
+    text = " ".join(escape_control_characters(text).split())
+    return text if len(text) <= MAX_EXAMPLE_CHARACTERS else f"{text[:MAX_EXAMPLE_CHARACTERS]} ..."
+
+
+def _format_figures(figures: Mapping[str, Any]) -> list[str]:
+    """Format before, after, the change and its two bounds. Return an empty list if any of them is missing."""
+    change = as_mapping(figures.get("change"))
+    stored = (figures.get("before"), figures.get("after"), *(change.get(name) for name in ("mean", "low", "high")))
+    values = [value for value in map(finite, stored) if value is not None]
+    if len(values) < len(stored):
+        return []
+    places = max(0, choose_decimals(values))
+    return [*(number(value, places) for value in values[:2]), *(signed(value, places) for value in values[2:])]
+
+
+def format_change(figures: Mapping[str, Any]) -> str:
+    """Format a before/after figure with its paired interval. Without an interval the result is empty."""
+    if not (formatted := _format_figures(figures)):
+        return ""
+    before, after, mean, low, high = formatted
+    return f"{as_text(figures.get('metric'))} {before} -> {after}, change {mean} [{low}, {high}]"
+
+
+def format_headline(verdict: Mapping[str, Any]) -> str:
+    result = as_text(verdict.get("result"))
+    change = format_change(verdict)
+    count = number(as_mapping(verdict.get("change")).get("n"))
+    return f"{result} ({change}; 95 % interval over {count} held-out prompts)" if change else result
+
+
+def format_details(verdict: Mapping[str, Any]) -> list[str]:
+    """Return the lines that follow the headline, without the next command."""
+    lines = [format_change(as_mapping(figures)) for figures in as_list(verdict.get("other_metrics"))]
+    lines += [as_text(verdict.get("cause") or ""), as_text(as_mapping(verdict.get("selection")).get("text", ""))]
+    lines += [escape_control_characters(as_text(change.get("text"))) for change in _list_changes(verdict)]
+    for example in _list_examples(verdict):
+        lines += [
+            f"Example: {example['prompt']}",
+            *(f"  {key}: {example[key] or '(empty)'}" for key in ("before", "after")),
+        ]
+    lines += [*_format_checks(verdict), *(f"Warning: {text}" for text in as_list(verdict.get("warnings")))]
+    return [line for line in lines if line]
+
+
+def format_verdict(verdict: Mapping[str, Any]) -> str:
+    lines = [f"verdict: {format_headline(verdict)}", *format_details(verdict), f"Try next: {verdict.get('next')}"]
+    return "\n  ".join(lines)
+
+
+def format_for_card(verdict: Mapping[str, Any]) -> list[str]:
+    """Return the verdict as a Markdown list. A card may be published, so it quotes no path and none of the data."""
+    lines = [f"**{format_headline(verdict)}**", as_text(as_mapping(verdict.get("selection")).get("text", ""))]
+    for finding in map(as_mapping, as_list(as_mapping(verdict.get("responses")).get("findings"))):
+        if _is_harm(finding):
+            subject = f"{finding['after']:.0%} of the {SET_NAMES[finding['responses']]}"
+            lines.append(f"{subject} {DESCRIPTIONS[finding['defect']]} ({finding['before']:.0%} before training).")
+    changes = _list_changes(verdict)
+    everyday = [change for change in changes if change["responses"] == EVERYDAY]
+    lines += [change["text"] for change in changes if change in everyday or change["kind"] not in ("opening", "phrase")]
+    if everyday:
+        example = _shorten_example(everyday[0]["example"])
+        lines.append('For example, "{prompt}" used to get "{before}", and now gets "{after}"'.format(**example))
+    lines += _format_checks(verdict)
+    return [f"- {html.escape(' '.join(line.split()), quote=False).replace('-&gt;', 'to')}" for line in lines if line]

@@ -1,0 +1,57 @@
+"""Turns a run into the data of the report's section on over-optimisation."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from fairlead.results.diagnostics.comparison import score_names
+from fairlead.results.diagnostics.numbers import number, signed
+from fairlead.results.diagnostics.outcome import Verdict
+from fairlead.results.diagnostics.overoptimisation import assess_run, list_second_rewards
+from fairlead.results.diagnostics.runs import Row, Run
+from fairlead.results.report import charts
+
+
+def check_overoptimisation(run: Run) -> Row | None:
+    """Plot the proxy reward with the metric that shows over-optimisation, or else with a second reward, if any."""
+    assessment = assess_run(run)
+    verdict = Verdict.from_summary(run.summary)
+    is_overruled = verdict.selection and verdict.is_usable and not (verdict.overoptimised or verdict.replaces_last)
+    is_over = assessment is not None and assessment.is_overoptimised and not is_overruled
+    seconds = [name for name in (*list_second_rewards(run), "gold", *score_names(run.responses)) if name != "score"]
+    names = [assessment.metric] if assessment and is_over else seconds
+    name = next((name for name in names if len(run.points("eval/score", f"eval/{name}")) >= 3 - is_over), None)
+    if name is None:
+        return None
+    steps, proxy, values = zip(*run.points("eval/score", f"eval/{name}"), strict=True)
+    kl = [point[3] for point in run.points("eval/score", f"eval/{name}", "eval/kl")]
+    uses_kl = len(kl) == len(steps)
+    if assessment and is_over:
+        peak = steps.index(assessment.best_step)
+        sentence = f"over-optimised after step {number(assessment.best_step)}. {assessment.evidence}"
+    else:
+        peak = max(range(len(steps)), key=values.__getitem__)
+        where = f"step {number(int(steps[peak]))}" + (f" (KL {number(kl[peak])} nats)" if uses_kl else "")
+        sentence = _describe_peak(name, proxy, values, peak, where)
+    svg = charts.plot_overoptimisation(
+        kl if uses_kl else steps,
+        [("score (proxy)", proxy), (name, values)],
+        label="KL to the reference, nats" if uses_kl else "step",
+        peak=peak,
+        key=f"overoptimisation-{run.name}",
+    )
+    return {"run": run.name, "sentence": sentence, "over": is_over, "svg": svg}
+
+
+def _describe_peak(name: str, proxy: Sequence[float], values: Sequence[float], peak: int, where: str) -> str:
+    rise = proxy[-1] - proxy[peak]
+    fall = values[peak] - values[-1]
+    if fall <= 0:
+        return (
+            f"{name} was highest at the last step, after the proxy had changed by {signed(proxy[-1] - proxy[0])}, "
+            "so there is no sign of over-optimisation."
+        )
+    return (
+        f"the proxy {'rose' if rise > 0 else 'fell'} by {number(abs(rise))} while {name} fell by {number(fall)} "
+        f"after its peak of {number(values[peak])} at {where}."
+    )

@@ -1,0 +1,131 @@
+"""Plans the memory of sampling, and chooses how many responses are decoded together."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+import torch
+
+from fairlead.config import Recipe
+from fairlead.data.rendering.render import Tree
+from fairlead.models.architecture import get_max_positions
+from fairlead.models.lora.targets import is_linear
+from fairlead.models.roles import Models
+from fairlead.rollout.engines import frozen_weights
+from fairlead.rollout.engines.packed_linear import MAX_BYTES, can_copy_int8
+from fairlead.run.memory import sizes as memory
+from fairlead.run.memory import trace
+from fairlead.run.memory.estimate import estimate_layer_bytes
+from fairlead.types import RoundSizes
+
+SAMPLE_TOKENS = 64
+"""The maximum number of new tokens in the logged samples of an offline algorithm."""
+MAX_CPU_ROWS = 128
+MAX_GPU_ROWS = 1024
+"""With more rows than this, the matmuls are bound by arithmetic and a larger batch is no faster."""
+MIN_ROWS = 64
+"""A run with smaller rounds still gets this many rows if they fit, for its evaluations."""
+
+
+@dataclass(frozen=True, slots=True)
+class Decoding:
+    """The largest generation batch at its full length, and its working memory in bytes."""
+
+    rows: int
+    length: int
+    cache: int
+    prompts: int
+    """The working memory of the prefill."""
+    copies: int
+    """The prepacked copies of the weights, which speed up small batches."""
+    setting: str
+    """The name of the setting that determines the number of rows."""
+    kept_copies: int = 0
+    """The float16 copies of frozen weights, if they are used. They stay in memory during training."""
+    casts: int = 0
+    """The 16-bit copies of float32 weights that autocast keeps while it samples."""
+
+    @property
+    def bytes(self) -> int:
+        return self.cache + self.casts + max(self.prompts, self.copies)
+
+    def count_fitting_rows(self, room: float) -> int:
+        """Return how many rows fit in ``room`` bytes, but at least one."""
+        return max(1, int(self.rows * (room - self.casts) / max(1, self.bytes - self.casts)))
+
+    def with_rows(self, rows: int) -> Decoding:
+        cache, prompts = (size * rows // self.rows for size in (self.cache, self.prompts))
+        return replace(self, rows=rows, cache=cache, prompts=prompts)
+
+
+def choose_rows(decoding: Decoding, room: float, num_responses: int | None, device: torch.device) -> int:
+    """Return the largest useful power of two whose batch fits in ``room`` bytes. A round has ``num_responses``."""
+    rows = MAX_CPU_ROWS if device.type == "cpu" else MAX_GPU_ROWS
+    while rows > MIN_ROWS and num_responses is not None and rows // 2 >= num_responses:
+        rows //= 2
+    while rows > 1 and decoding.with_rows(rows).bytes > room:
+        rows //= 2
+    return rows
+
+
+def get_position_limit(models: Models) -> int:
+    return get_max_positions(models.causal.config) or 2**31
+
+
+def plan_decoding(
+    recipe: Recipe,
+    sampling: RoundSizes | None,
+    models: Models,
+    texts: Sequence[Tree],
+    device: torch.device,
+    *,
+    is_traced: bool = True,
+) -> Decoding:
+    """Plan the largest generation batch: that of the rollouts, or of the logged samples for an offline algorithm."""
+    num_logged = recipe.train.num_samples
+    sizes = sampling or RoundSizes(num_logged, 1, SAMPLE_TOKENS, num_logged, 1)
+    num_prompts = sizes.prompts
+    num_samples = sizes.num_samples
+    rows = sizes.generation_batch_size
+    new_tokens = sizes.max_new_tokens
+    if texts:
+        num_prompts = len(texts) if num_prompts == "all" else min(num_prompts, len(texts))
+    rows = rows if num_prompts == "all" else min(rows, num_prompts * num_samples)
+    longest = recipe.data.max_prompt_length or recipe.data.max_length - (new_tokens if sampling else 1)
+    if texts:
+        longest = min(longest, max(len(tree.prompt) for tree in texts))
+    prompt_length = max(1, min(longest, get_position_limit(models) - new_tokens))
+    cache = memory.cache_bytes(
+        models.causal.config.get_text_config(),
+        rows=rows,
+        length=prompt_length + new_tokens,
+        dtype=models.multiplies_in or models.causal.dtype,
+    )
+    measure_prefill = trace.decoding_peak if is_traced else estimate_layer_bytes
+    prefill = measure_prefill(models, -(-rows // num_samples), prompt_length) if rows else 0
+    copies = _count_prepacked_bytes(models) if rows and device.type == "cpu" else 0
+    setting = f"{recipe.algorithm}.generation_batch_size" if sampling else "train.num_samples"
+    # Whether the weights fit float16 is unknown until they are read. If they do not, the float32 copies are made.
+    half_bytes = copies // 2 + (_count_int8_copy_bytes(models) if rows and device.type == "cpu" else 0)
+    keeps_copies = models.is_peft and half_bytes >= frozen_weights.MIN_ELEMENTS * 4 and frozen_weights.is_available()
+    kept_copies = half_bytes if keeps_copies else 0
+    return Decoding(rows, prompt_length + new_tokens, cache, prefill, max(copies, kept_copies), setting, kept_copies)
+
+
+def _count_prepacked_bytes(models: Models) -> int:
+    """Return the bytes that weight prepacking copies: the linear layers of an fp32 model of at most MAX_BYTES."""
+    weights = {id(p): p.nbytes for p in models.causal.parameters()}
+    is_float32 = models.causal.dtype == torch.float32 and models.full_precision and models.quantize is None
+    if not is_float32 or sum(weights.values()) > MAX_BYTES:
+        return 0
+    return sum(m.get_parameter("weight").nbytes for m in models.causal.modules() if is_linear(m))
+
+
+def _count_int8_copy_bytes(models: Models) -> int:
+    """Return the bytes of the float16 copies from which a small 8-bit model decodes."""
+    is_int8 = models.quantize is not None and models.quantize.bits == 8
+    if not (is_int8 and models.causal.dtype == torch.float32 and can_copy_int8(models.causal)):
+        return 0
+    weights = (module.get_parameter("weight") for module in models.causal.modules() if is_linear(module))
+    return sum(2 * weight.numel() for weight in weights if not weight.requires_grad)

@@ -1,0 +1,49 @@
+"""Bounds the working memory of a model that cannot be traced, from the shapes of its weights.
+
+The bounds are meant to be too high. That costs some speed, whereas a plan without activations would adjust nothing.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from fairlead.models.architecture import get_text_prefix, list_fused_experts
+from fairlead.models.heads import get_hidden_size
+from fairlead.models.lora.targets import is_linear
+from fairlead.models.roles import Models
+from fairlead.run.memory.trace import Peaks
+
+FLOAT32_BYTES = 4
+COPIES = 3
+"""How many tensors of a matmul's input and output size are kept: casts, norms, dropout and activation functions."""
+
+
+def estimate_peaks(models: Models, rows: int, length: int) -> Peaks:
+    """Return the peak memory of a forward and backward pass over ``rows`` of ``length`` tokens."""
+    network = models.causal
+    layer = estimate_layer_bytes(models, rows, length)
+    layer_input = FLOAT32_BYTES * get_hidden_size(network) * rows * length
+    kept = _count_layers(network) * (layer_input if models.uses_checkpointing else layer)
+    logits = FLOAT32_BYTES * network.get_input_embeddings().weight.shape[0] * rows * length
+    return Peaks(kept, COPIES * logits, 2 * layer)
+
+
+def estimate_layer_bytes(models: Models, rows: int, length: int) -> int:
+    """Return the activations of an average layer. Unless rows are packed, attention is assumed to store its scores."""
+    network = models.causal
+    config = network.config.get_text_config()
+    prefix = get_text_prefix(network)
+    width = sum(
+        sum(module.weight.shape)
+        for name, module in network.named_modules()
+        if name.startswith(prefix) and is_linear(module) and module is not network.get_output_embeddings()
+        if ".lora_" not in name
+    )
+    for weight in list_fused_experts(network).values():
+        width += (getattr(config, "num_experts_per_tok", None) or len(weight)) * sum(weight.shape[1:])
+    scores = 0 if models.forest else getattr(config, "num_attention_heads", 0) * length
+    return COPIES * network.dtype.itemsize * (width // _count_layers(network) + scores) * rows * length
+
+
+def _count_layers(network: Any) -> int:
+    return network.config.get_text_config().num_hidden_layers

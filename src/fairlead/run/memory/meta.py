@@ -1,0 +1,101 @@
+"""Builds models on the meta device, with the structure that training would load but without weights."""
+
+from __future__ import annotations
+
+import copy
+from dataclasses import dataclass, replace
+from typing import Any
+
+import torch
+
+from fairlead.config import ModelSection, QuantizeSection
+from fairlead.errors import ModelError
+from fairlead.models.architecture import get_classifier_class, get_language_model_class, is_encoder
+from fairlead.models.loading.folders import read_base_config
+from fairlead.models.loading.load import Base, build, find_start_adapter, prepare
+from fairlead.models.loading.pretrained import read_config
+from fairlead.models.loading.quantize import get_stored_quantisation, prepare_quantised
+from fairlead.models.precision import choose_dtype, choose_training_dtype
+from fairlead.run.memory import sizes
+from fairlead.run.memory.bundled import find_bundled_config, list_bundled_configs
+
+META = torch.device("meta")
+
+
+@dataclass(frozen=True, slots=True)
+class _Vocabulary:
+    """A placeholder for a tokenizer when only the vocabulary size is known."""
+
+    size: int
+    pad_token_id: int = 0
+    bos_token_id: int | None = None
+    eos_token_id: int = 1
+
+    def __len__(self) -> int:
+        return self.size
+
+    def convert_tokens_to_ids(self, tokens: list[str]) -> list[int]:
+        return []
+
+
+def build_meta_base(section: ModelSection, device: torch.device, *, given: Any = None, tokenizer: Any = None) -> Base:
+    """Return the base model that training on ``device`` would load, with its parameters on the meta device."""
+    start = None if given is not None or find_bundled_config(section.path) else find_start_adapter(section)
+    with META:
+        if given is None and section.scratch is not None:
+            tokenizer = tokenizer or _Vocabulary(section.scratch.vocab_size)
+            model = build(section.scratch, tokenizer, 0, choose_dtype(section, device))
+        elif given is not None:
+            dtype = given.dtype if section.adapter else choose_training_dtype(given.dtype)
+            model = _build_from_config(copy_config(given), dtype)
+        else:
+            model = _build_from_config(model_config(section.path or ""), choose_dtype(section, device))
+    quantize = section.quantize or QuantizeSection.from_checkpoint(get_stored_quantisation(model.config))
+    if quantize is not None:
+        sizes.mark_quantised(model, quantize)
+        prepare_quantised(model)
+    vocab_size = model.get_input_embeddings().weight.shape[0]
+    if tokenizer is not None and len(tokenizer) > vocab_size and section.add_tokens:
+        model.resize_token_embeddings(len(tokenizer), mean_resizing=False)
+    base = prepare(
+        model,
+        tokenizer or _Vocabulary(vocab_size),
+        None,
+        META,
+        way="eager" if section.attention == "eager" else "auto",
+        kernel=section.kernels if device.type == "cpu" else "none",
+    )
+    return replace(base, start=start, quantize=quantize)
+
+
+def _build_from_config(config: Any, dtype: torch.dtype) -> Any:
+    try:
+        if is_encoder(config):
+            config.num_labels = 1
+            return get_classifier_class(config).from_config(config, dtype=dtype)
+        return get_language_model_class(config).from_config(config, dtype=dtype)
+    except ValueError as error:
+        raise ModelError(f"{config.model_type} is not a causal language model: {error}") from error
+
+
+def copy_config(model: Any) -> Any:
+    """Return the configuration on which all decisions about a loaded model are based."""
+    return copy.deepcopy(model.config)
+
+
+def count_resident_bytes(model: Any, device: torch.device) -> int:
+    """Return the bytes that a loaded model already occupies on ``device``, which a run need not find room for again."""
+    if model is None:
+        return 0
+    weight_sizes = sizes.parameter_sizes(model)
+    weights = (each for each in model.parameters() if each.device.type == device.type)
+    return sum(weight_sizes[id(each)][1] for each in weights if (each.device.index or 0) == (device.index or 0))
+
+
+def model_config(path: str) -> Any:
+    """Return the transformers configuration of a folder, a run, a Hub ID or a bundled configuration.
+
+    For an adapter, this is the configuration of its base model.
+    """
+    shape = find_bundled_config(path)
+    return read_config(str(list_bundled_configs()[shape])) if shape else read_base_config(path)

@@ -1,0 +1,79 @@
+"""Counts the memory of the models that a run loads beside its roles: reward models, a teacher and vLLM."""
+
+from __future__ import annotations
+
+import torch
+from torch import nn
+
+from fairlead.config import AdapterSection, ModelSection, QuantizeSection, Recipe
+from fairlead.models.architecture import get_classifier_class, is_encoder
+from fairlead.models.loading.inference import read_run_settings
+from fairlead.models.loading.load import read_meta, resolve_folder
+from fairlead.models.lora.adapters import read_adapter_settings
+from fairlead.models.roles import Models
+from fairlead.rollout.rewards import classifier_dtype, model_paths
+from fairlead.rollout.settings import choose_vllm_share
+from fairlead.run.memory import sizes as memory
+from fairlead.run.memory.meta import META, build_meta_base, find_bundled_config, model_config
+from fairlead.types import Inputs
+
+VLLM = "vLLM"
+"""The name of vLLM's share in `Plan.others`."""
+
+
+def count_other_model_bytes(
+    inputs: Inputs, models: Models, device: torch.device, quantize: QuantizeSection | None = None
+) -> dict[str, int]:
+    """Return the weight bytes of the reward models and other models that are loaded in addition to ``models``."""
+    shared = models.shared_reward and models.shared_reward.path
+    reward_paths = {
+        name: [path for path in model_paths(source) if shared is None or resolve_folder(path) != shared]
+        for name, source in inputs.rewards.items()
+    }
+    reward_bytes = {
+        name: sum(_count_reward_bytes(path, device) for path in paths) for name, paths in reward_paths.items() if paths
+    }
+    return reward_bytes | {name: _count_teacher_bytes(path, device, quantize) for name, path in inputs.models.items()}
+
+
+def _count_teacher_bytes(path: str, device: torch.device, quantize: QuantizeSection | None) -> int:
+    """Count a model as `load_policy` loads it: frozen, except that a fully trained run keeps its dtype."""
+    folder = None if find_bundled_config(path) else resolve_folder(path)
+    section = ModelSection(path=path) if folder is None else read_run_settings(path, device)
+    is_run = folder is not None and (folder.parent / "recipe.yaml").is_file()
+    if quantize is not None or not is_run:  # A base under an adapter is loaded like a frozen model.
+        section = section.model_copy(update={"adapter": AdapterSection(), "quantize": quantize or section.quantize})
+    return count_weight_bytes(build_meta_base(section, device).model)
+
+
+def _count_reward_bytes(path: str, device: torch.device) -> int:
+    """Return the weight bytes of a reward model.
+
+    An adapter is loaded with its own base model. A classifier is loaded in its saved dtype, or in fp32 on a CPU.
+    """
+    folder = resolve_folder(path)
+    if folder is not None and (folder / "adapter_config.json").is_file() and not is_encoder(model_config(path)):
+        quantize = read_meta(folder).get("base", {}).get("quantize")
+        base = build_meta_base(
+            ModelSection(path=path, adapter=read_adapter_settings(folder), quantize=quantize), device
+        )
+        with META:
+            model: nn.Module = Models(base, (), reward=base.start)
+    else:
+        config = model_config(path)
+        with META:
+            model = get_classifier_class(config).from_config(config, dtype=classifier_dtype(config, device))
+    return count_weight_bytes(model)
+
+
+def count_weight_bytes(model: nn.Module) -> int:
+    return sum(size for _, size in memory.parameter_sizes(model).values())
+
+
+def count_vllm_bytes(recipe: Recipe, models: Models, device: torch.device, device_bytes: int) -> dict[str, int]:
+    if recipe.common.local_engine != "vllm":
+        return {}
+    dtype = models.multiplies_in or models.causal.dtype
+    weights = sum(weight.numel() for weight in models.causal.parameters()) * dtype.itemsize
+    share = choose_vllm_share(recipe.common.vllm_memory_share, weights, device_bytes)
+    return {VLLM: weights if device.type == "cpu" else round(share * device_bytes)}

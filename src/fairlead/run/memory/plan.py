@@ -1,0 +1,349 @@
+"""Plans the memory of a run by building its models on the meta device, without reading any weights.
+
+The caller passes in the function that training uses to build the models, so the plan has the same modules as the
+run.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import asdict, dataclass, field, replace
+from typing import Any
+
+import torch
+from torch import nn
+
+from fairlead.config import Recipe
+from fairlead.config.automatic import is_pending
+from fairlead.config.schema import DEFAULT_TOKENS
+from fairlead.data.rendering.render import Tree
+from fairlead.errors import describe_error
+from fairlead.models.loading.load import Base
+from fairlead.models.roles import Models
+from fairlead.run.memory import sizes as memory
+from fairlead.run.memory.decoding import Decoding, choose_rows, plan_decoding
+from fairlead.run.memory.gpu import CUDA_OVERHEAD_BYTES
+from fairlead.run.memory.meta import META, build_meta_base, count_resident_bytes
+from fairlead.run.memory.other_models import VLLM, count_other_model_bytes, count_vllm_bytes
+from fairlead.run.memory.sizes import Part
+from fairlead.run.memory.step import Step, StepPlanner, count_autocast_bytes
+from fairlead.run.memory.tree import Node, build_tree
+from fairlead.types import Algorithm, RoundSizes
+from fairlead.utils.devices import pick_device
+
+MAX_PASS_TOKENS = 65536
+"""The maximum number of tokens per forward pass. Larger passes are not faster."""
+CPU_TOKENS_PER_THREAD = 256
+"""On a CPU, a larger forward pass takes more memory and is no faster."""
+MAX_MEMORY_FRACTION = 0.8
+"""The fraction of the free memory that automatic settings may use."""
+
+
+@dataclass(frozen=True, slots=True)
+class SettingTrial:
+    """An additional setting, and the peak memory of the run with it."""
+
+    setting: str
+    worst: int
+    fits: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """The memory plan of a run. All sizes are in bytes."""
+
+    algorithm: str
+    architecture: str
+    layers: int
+    dtype: str
+    device: str
+    modules: Node
+    parts: tuple[Part, ...]
+    parameters: int
+    """The number of parameters, including adapters and heads but not a frozen reference copy or other models."""
+    trainable: int
+    buffers: int
+    others: Mapping[str, int]
+    """The weights of any other models that the run loads, such as a reward model."""
+    rollouts: int
+    """The rollouts of one round, which are stored in CPU memory."""
+    checkpointing: bool
+    step: Step | None
+    decoding: Decoding | None
+    untraced: str | None
+    """The reason why the working memory is only a cautious estimate, if any."""
+    free: int
+    size: int
+    micro_batch_tokens: int
+    """The token budget of a micro-batch, either from the recipe or chosen to fit."""
+    reuses_freed: bool
+    """Whether the allocator reuses freed memory efficiently. See `sizes.reuses_freed`."""
+    of_records: bool
+    """Whether `step` is the largest micro-batch of the run's records, rather than the largest that the limits allow."""
+    elsewhere: bool = False
+    """Whether the plan is for a GPU of a given size instead of this machine."""
+    trials: tuple[SettingTrial, ...] = ()
+    """The settings that were tried because the run does not fit. Each trial includes the settings before it."""
+    adjusted: Mapping[str, Any] = field(default_factory=dict[str, Any])
+    """Defaults that were changed to fit in memory. They affect speed, and results only by rounding."""
+    generation_batch_size: int | None = None
+    """The value for this setting, if it is `auto`."""
+    gathered: int = 0
+    """With sharded weights: the whole models, which each rank gathers for sampling, evaluation and saving. `parts`
+    then describes one rank's shards.
+    """
+    sampling_slots: int | None = None
+    """How many responses fit in memory together, if that may be fewer than the run asks for."""
+
+    @property
+    def inference(self) -> int:
+        """The minimum memory for `evaluate` and `chat`, with a shared base model and one prompt per batch."""
+        row = self.decoding.bytes // max(1, self.decoding.rows) if self.decoding else 0
+        others = sum(size for name, size in self.others.items() if name != VLLM)
+        return memory.total(self.parts)["weights"] + self.buffers + others + row
+
+    @property
+    def held(self) -> int:
+        """The device memory that stays allocated for the whole run."""
+        totals = memory.total(self.parts)
+        rollouts = self.rollouts if self.device == "cpu" else 0
+        return totals["weights"] + totals["optimizer"] + self.buffers + sum(self.others.values()) + rollouts
+
+    @property
+    def least(self) -> int:
+        """A lower bound of the peak memory, which consists only of exact sizes."""
+        return self.held + max(memory.total(self.parts)["gradients"], self.gathered)
+
+    @property
+    def worst(self) -> int:
+        """The peak memory, which occurs either in a training step or during generation."""
+        return self.held + max(self._training_bytes, self.gathered + (self.decoding.bytes if self.decoding else 0))
+
+    @property
+    def _training_bytes(self) -> int:
+        copies = self.decoding.kept_copies if self.decoding else 0
+        return memory.total(self.parts)["gradients"] + (self.step.bytes if self.step else 0) + copies
+
+    @property
+    def most(self) -> int:
+        """The peak memory including allocator fragmentation."""
+        fragmentation = (
+            0 if self.step is None or self.reuses_freed else round((memory.GLIBC_FRAGMENTATION - 1) * self.step.bytes)
+        )
+        return max(self.worst, self.held + self._training_bytes + fragmentation)
+
+    @property
+    def share(self) -> float:
+        return self.trainable / self.parameters
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return the plan as a JSON-serialisable dictionary."""
+        return {
+            **asdict(self),
+            "held": self.held,
+            "worst": self.worst,
+            "most": self.most,
+            "fits": self.worst <= self.free,
+        }
+
+
+BuildModels = Callable[[Recipe, Algorithm[Any], Base, torch.device], Models]
+
+
+def plan_run(
+    recipe: Recipe,
+    algorithm: Algorithm[Any],
+    build_models: BuildModels,
+    *,
+    given: Any = None,
+    tokenizer: Any = None,
+    texts: Sequence[Tree] = (),
+    gpu: int | None = None,
+    num_ranks: int = 1,
+    stops_early: bool = False,
+    available: tuple[int, int] | None = None,
+) -> Plan:
+    """Return the memory plan of a recipe.
+
+    ``given`` is a model passed through the Python API. ``tokenizer`` determines the size of resized embeddings. With
+    ``texts``, the run's tokenised records, the plan is a forecast, and without them it is an upper bound. ``gpu`` is
+    the memory in bytes of a GPU to plan for instead of this machine. The plan is that of one of ``num_ranks``
+    processes. With ``stops_early``, the working memory of a run that cannot fit anyway is left out, which is faster.
+    ``available`` is the free and the total memory of an earlier plan, for planning again once the weights are loaded.
+    Raises the same ModelError and ConfigError as training.
+    """
+    device = pick_device(recipe.model.device) if gpu is None else META
+    inputs = algorithm.inputs(recipe.settings)
+    base = build_meta_base(recipe.model, device, given=given, tokenizer=tokenizer)
+    with META:
+        models = build_models(recipe, algorithm, base, device)
+    parts = tuple(memory.measure_roles(models, recipe.optim))
+    num_shards = num_ranks if recipe.train.shard == "full" else 1
+    gathered = memory.total(parts)["weights"] + count_autocast_bytes(models) if num_shards > 1 else 0
+    parts = tuple(part.shard(num_shards) for part in parts)
+    roles = nn.ModuleDict(dict(sorted(models.named_children(), key=lambda child: child[0] != "network")))
+    modules = build_tree(roles, models.trainable.values(), memory.parameter_sizes(models), "models")
+    buffers = sum(buffer.nbytes for buffer in models.buffers())
+    free, size = (gpu - CUDA_OVERHEAD_BYTES, gpu) if gpu else available or _read_room(device, given)
+    plan = Plan(
+        algorithm=algorithm.name,
+        architecture=base.model.config.model_type,
+        layers=base.model.config.get_text_config().num_hidden_layers,
+        dtype=str(base.model.dtype).removeprefix("torch."),
+        device="cuda" if gpu else device.type,
+        elsewhere=gpu is not None,
+        modules=modules,
+        parts=parts,
+        parameters=sum(part.parameters for part in parts if part.role != "reference"),
+        trainable=sum(part.trainable for part in parts),
+        buffers=buffers,
+        gathered=gathered,
+        others=count_other_model_bytes(inputs, models, device, getattr(recipe.settings, "teacher_quantize", None))
+        | count_vllm_bytes(recipe, models, device, size),
+        rollouts=0 if inputs.sampling is None else _count_rollout_bytes(recipe, inputs.sampling),
+        checkpointing=recipe.model.gradient_checkpointing,
+        step=None,
+        decoding=None,
+        untraced=None,
+        free=free,
+        size=size,
+        micro_batch_tokens=recipe.train.tokens_or_default,
+        reuses_freed=memory.reuses_freed(device),
+        of_records=bool(texts),
+    )
+    if stops_early and plan.least > plan.free:
+        return plan
+    if "policy" in models.roles:
+        plan = _add_decoding(plan, recipe, algorithm, models, texts, device, num_ranks)
+    return _add_step(plan, recipe, algorithm, models, texts, device)
+
+
+def _read_room(device: torch.device, given: Any) -> tuple[int, int]:
+    """Return the free and the total memory. The plan includes the weights of a loaded model, so they count as free."""
+    free, size = memory.read_available_memory(device)
+    return min(size, free + count_resident_bytes(given, device)), size
+
+
+def _add_decoding(
+    plan: Plan,
+    recipe: Recipe,
+    algorithm: Algorithm[Any],
+    models: Models,
+    texts: Sequence[Tree],
+    device: torch.device,
+    num_ranks: int,
+) -> Plan:
+    """Trace sampling, and fit its batches to the memory that is left."""
+    sampling = algorithm.inputs(recipe.settings).sampling
+    try:
+        decoding = plan_decoding(recipe, sampling, models, texts, device)
+    except Exception as error:  # Layers that branch on their inputs fail on the meta device in many ways.
+        plan = _mark_untraced(plan, error)
+        decoding = plan_decoding(recipe, sampling, models, texts, device, is_traced=False)
+    decoding = replace(decoding, casts=count_autocast_bytes(models) if decoding.rows and not plan.gathered else 0)
+    plan = replace(plan, decoding=decoding)
+    if sampling is not None and is_pending(recipe, f"{algorithm.name}.generation_batch_size"):
+        return _fit_generation_batch(plan, decoding, sampling, device, num_ranks)
+    room = MAX_MEMORY_FRACTION * (plan.free - plan.held - plan.gathered)
+    if sampling is None and device.type != "cpu" and decoding.rows and room > 0:
+        # The response check samples longer responses than the previews do. A CPU touches only the cache that it uses.
+        length = max(decoding.length, recipe.data.max_length)
+        check = replace(decoding, cache=decoding.cache * length // decoding.length)
+        plan = replace(plan, sampling_slots=check.count_fitting_rows(room))
+    if decoding.rows < 2 or not 0 < room < decoding.bytes:
+        return plan
+    rows = plan.sampling_slots or decoding.count_fitting_rows(room)
+    return replace(plan, decoding=decoding.with_rows(rows), sampling_slots=rows, adjusted={decoding.setting: rows})
+
+
+def _add_step(
+    plan: Plan, recipe: Recipe, algorithm: Algorithm[Any], models: Models, texts: Sequence[Tree], device: torch.device
+) -> Plan:
+    """Trace a training step, and fit it to the memory that is left."""
+    planner = StepPlanner(algorithm, models, device, is_sharded=bool(plan.gathered))
+
+    def plan_step(tokens: int, texts: Sequence[Tree] = texts) -> Step:
+        return planner.plan(with_budget(recipe, tokens), texts)
+
+    tokens = recipe.train.micro_batch_tokens
+    if tokens == "auto":
+        tokens = _fit_token_budget(plan, recipe, lambda size: plan_step(size, ()))
+    elif device.type == "cpu" and recipe.auto and tokens == DEFAULT_TOKENS:
+        tokens = min(tokens, max(CPU_TOKENS_PER_THREAD * torch.get_num_threads(), recipe.data.max_length))
+    plan = adjust_defaults(replace(plan, step=plan_step(tokens), micro_batch_tokens=tokens), recipe, models, plan_step)
+    return plan if planner.failure is None else _mark_untraced(plan, planner.failure)
+
+
+def _mark_untraced(plan: Plan, error: Exception) -> Plan:
+    return replace(plan, untraced=f"{plan.architecture} cannot run without weights: {describe_error(error)}")
+
+
+def _fit_generation_batch(
+    plan: Plan, decoding: Decoding, sizes: RoundSizes, device: torch.device, num_ranks: int = 1
+) -> Plan:
+    num_responses = None if sizes.prompts == "all" else math.ceil(sizes.prompts / num_ranks) * sizes.num_samples
+    rows = choose_rows(decoding, MAX_MEMORY_FRACTION * (plan.free - plan.held - plan.gathered), num_responses, device)
+    return replace(plan, decoding=decoding.with_rows(min(rows, num_responses or rows)), generation_batch_size=rows)
+
+
+def adjust_defaults(plan: Plan, recipe: Recipe, models: Models, step_of: Callable[[int], Step]) -> Plan:
+    """Shrink the default micro-batch until it fits. One that the user chose keeps its size.
+
+    Gradient checkpointing is enabled if even the smallest micro-batch would not fit without it.
+    """
+    room = MAX_MEMORY_FRACTION * (plan.free - plan.held - memory.total(plan.parts)["gradients"])
+    step = plan.step
+    if step is None or not 0 < room < step.bytes:
+        return plan
+    adjusted = dict(plan.adjusted)
+    tokens = plan.micro_batch_tokens
+    shortest = min(recipe.data.max_length, tokens) if recipe.train.micro_batch_tokens == DEFAULT_TOKENS else tokens
+    if models.can_start_checkpointing and step_of(shortest).bytes > room:
+        models.enable_checkpointing()
+        plan = replace(plan, checkpointing=True)
+        step = step_of(tokens)
+        adjusted["model.gradient_checkpointing"] = True
+    while step.bytes > room and tokens > shortest:
+        tokens = adjusted["train.micro_batch_tokens"] = max(shortest, tokens // 2)
+        step = step_of(tokens)
+    return replace(plan, step=step, micro_batch_tokens=tokens, adjusted=adjusted)
+
+
+def fitting_tokens(recipe: Recipe, algorithm: Algorithm[Any], build_models: BuildModels, **plan_kwargs: Any) -> int:
+    """Return the value that `train.micro_batch_tokens=auto` resolves to. Kept for backward compatibility."""
+    auto = recipe.train.model_copy(update={"micro_batch_tokens": "auto"})
+    return plan_run(
+        recipe.model_copy(update={"train": auto}), algorithm, build_models, **plan_kwargs
+    ).micro_batch_tokens
+
+
+def _fit_token_budget(plan: Plan, recipe: Recipe, plan_step: Callable[[int], Step]) -> int:
+    """Return the largest token budget that leaves a fifth of the free memory unused.
+
+    The memory is extrapolated linearly from two micro-batch sizes. The result is at least one row and at most
+    LARGEST_PASS.
+    """
+    row_length = min(recipe.data.max_length, MAX_PASS_TOKENS)
+    one_row = plan_step(row_length)
+    two_rows = plan_step(2 * row_length)
+    slope = (two_rows.bytes - one_row.bytes) / max(1, two_rows.tokens - one_row.tokens)
+    fixed = plan.held + memory.total(plan.parts)["gradients"] + one_row.bytes - slope * one_row.tokens
+    max_tokens = (MAX_MEMORY_FRACTION * plan.free - fixed) / slope if slope > 0 else MAX_PASS_TOKENS
+    return max(row_length, min(MAX_PASS_TOKENS, int(max_tokens)) // row_length * row_length)
+
+
+def with_budget(recipe: Recipe, tokens: int) -> Recipe:
+    return recipe.model_copy(update={"train": recipe.train.model_copy(update={"micro_batch_tokens": tokens})})
+
+
+def _count_rollout_bytes(recipe: Recipe, sampling: RoundSizes) -> int:
+    """Return the bytes of one round of rollouts.
+
+    Each token has an 8-byte id. Each generated token also has seven fp32 values: the log-probabilities of the
+    sampler, policy and reference, and the entropy, value, advantage and return.
+    """
+    new_tokens = sampling.max_new_tokens
+    prompt_length = recipe.data.max_prompt_length or recipe.data.max_length - new_tokens
+    num_prompts = (recipe.data.limit or 0) if sampling.prompts == "all" else sampling.prompts
+    return num_prompts * (8 * prompt_length + sampling.num_samples * (8 + 7 * 4) * new_tokens)

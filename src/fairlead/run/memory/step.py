@@ -1,0 +1,129 @@
+"""Plans the working memory of a training step, for the largest micro-batch of a run."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+import torch
+
+from fairlead.algorithms.settings.tuning import get_tuning
+from fairlead.config import Recipe
+from fairlead.data.pack import group_responses, token_batch
+from fairlead.data.rendering.render import Tree
+from fairlead.models.heads import get_hidden_size
+from fairlead.models.lora.targets import find_decoder_layers
+from fairlead.models.roles import Models
+from fairlead.run.memory import trace
+from fairlead.run.memory.decoding import get_position_limit
+from fairlead.run.memory.estimate import estimate_peaks
+from fairlead.run.memory.other_models import count_weight_bytes
+from fairlead.run.memory.sizes import is_marked_quantised
+from fairlead.run.memory.texts import largest_batch
+from fairlead.run.memory.trace import Peaks
+from fairlead.types import Algorithm, TokenBatch
+
+
+@dataclass(frozen=True, slots=True)
+class Step:
+    """The largest micro-batch and its working memory in bytes."""
+
+    rows: int
+    tokens: int
+    texts: int
+    """The number of responses or plain texts in the micro-batch."""
+    peaks: Peaks
+    copies: int
+    """The bytes of the weight copies that autocast keeps from the forward pass until the backward pass."""
+    length: int = 0
+    """The tokens of the longest text, with its prompt."""
+
+    @property
+    def bytes(self) -> int:
+        return self.peaks.kept + self.peaks.head + self.peaks.temporaries + self.copies
+
+
+def count_autocast_bytes(models: Models) -> int:
+    """Return the bytes of the weight copies that autocast makes."""
+    autocast = models.multiplies_in
+    if autocast is None:
+        return 0
+    linear_layers = [module for module in models.network.modules() if type(module).__name__ in ("Linear", "Conv1D")]
+    # peft's wrapper has the class name and the weight of the layer that it wraps.
+    weights = (each.weight for each in linear_layers if not (hasattr(each, "base_layer") or is_marked_quantised(each)))
+    return sum(weight.numel() * autocast.itemsize for weight in weights if weight.dtype == torch.float32)
+
+
+def _count_unsharded_bytes(models: Models) -> int:
+    """Return what a sharded step holds whole, with its gradients: two decoder layers and everything outside them."""
+    layers = models.causal.get_submodule(find_decoder_layers(models.causal)[0])
+    outside = count_weight_bytes(models.causal) - count_weight_bytes(layers)
+    return 2 * (outside + 2 * max(map(count_weight_bytes, layers)))
+
+
+class StepPlanner:
+    """Plans steps of models on the meta device, which it casts to the dtype of their activations."""
+
+    def __init__(self, algorithm: Algorithm[Any], models: Models, device: torch.device, *, is_sharded: bool) -> None:
+        self._algorithm = algorithm
+        self._models = models
+        self._on_gpu = device.type != "cpu"
+        self._copies = _count_unsharded_bytes(models) if is_sharded else count_autocast_bytes(models)
+        stored = models.causal.dtype
+        if models.multiplies_in is not None:
+            # Despite autocast, a layer of bitsandbytes returns the dtype of its input.
+            models.to(stored if models.quantize else models.multiplies_in)
+        # The trace is in the autocast dtype, but the input that each layer keeps has the dtype of the weights.
+        num_inputs = get_hidden_size(models.causal) * models.causal.config.get_text_config().num_hidden_layers
+        self._missing_per_token = (stored.itemsize - models.causal.dtype.itemsize) * num_inputs
+        self.failure: Exception | None = None
+        """The error of a trace. Once there is one, steps are estimated instead."""
+
+    def plan(self, recipe: Recipe, texts: Sequence[Tree]) -> Step:
+        batch = build_largest_batch(recipe, self._algorithm, self._models, texts)
+        rows, length = batch.input_ids.shape
+        peaks = self._trace(recipe, batch) or estimate_peaks(self._models, rows, length)
+        peaks = replace(peaks, kept=peaks.kept + self._missing_per_token * rows * length)
+        return Step(rows, rows * length, batch.num_sequences, peaks, self._copies, int(batch.position_ids.max()) + 1)
+
+    def _trace(self, recipe: Recipe, batch: TokenBatch) -> Peaks | None:
+        if self.failure is not None:
+            return None
+        passes = self._algorithm.passes(recipe.settings)
+        try:
+            traces = [trace.training_peaks(self._models, each, batch, on_gpu=self._on_gpu) for each in passes]
+        except Exception as error:  # Layers that branch on their inputs fail on the meta device in many ways.
+            self.failure = error
+            return None
+        return max(traces, key=lambda peaks: peaks.kept + peaks.head + peaks.temporaries)
+
+
+def build_largest_batch(recipe: Recipe, algorithm: Algorithm[Any], models: Models, texts: Sequence[Tree]) -> TokenBatch:
+    """Return the largest micro-batch of ``texts``.
+
+    Without texts, return a micro-batch that is filled to the token budget with sequences of the maximum length.
+    """
+    packed = recipe.data.packing != "none" and models.forest
+    if texts:
+        sampling = algorithm.inputs(recipe.settings).sampling
+        largest = largest_batch(recipe, texts, packed=packed, epochs=sampling.epochs if sampling else 1)
+        if recipe.common.max_new_tokens is not None:
+            largest = _fill_online_batch(recipe, largest, packed=packed)
+        # Prefix sharing is ignored, because another batch of the same size may have no common prefixes.
+        return token_batch(largest, packed=packed, pad_id=0, share_prefixes=False)
+    budget = recipe.train.tokens_or_default
+    length = min(recipe.data.max_length, get_position_limit(models))
+    return token_batch([Tree((), ((0,) * length,))] * max(1, budget // length), packed=packed, pad_id=0)
+
+
+def _fill_online_batch(recipe: Recipe, groups: list[Tree], *, packed: bool) -> list[Tree]:
+    """Correct a micro-batch of ``groups`` whose responses all reach the limit, since real ones are packed tighter."""
+    budget = recipe.train.tokens_or_default
+    step_tokens = max(1, recipe.train.batch_size // len(groups)) * sum(group.num_tokens for group in groups)
+    if len(groups) == 1:  # A large group takes several passes.
+        size = len(group_responses(groups[0], budget, packed=packed)[0])
+        groups = [groups[0].select(range(max(size, get_tuning(recipe.settings).compared_responses)))]
+    room = min(budget, step_tokens) - sum(group.num_tokens for group in groups) if packed else 0
+    lengths = (min(groups[0].length, left) for left in range(room, 1, -groups[0].length))
+    return [*groups, *(Tree((), ((0,) * length,)) for length in lengths)]

@@ -1,0 +1,132 @@
+"""Keeps the weights of a run's start and of each of its quarters, and puts any of them into the model."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from fairlead.algorithms.shared.context import RunContext
+from fairlead.config import Recipe
+from fairlead.errors import describe_error
+from fairlead.results.diagnostics.selection import Candidate
+from fairlead.results.tracking import RunDirectory
+from fairlead.training.checkpoint import Checkpointer, list_checkpoints, load_weights
+from fairlead.training.sharded_tensors import write
+from fairlead.types import Progress, Ranks
+from fairlead.utils import messages
+from fairlead.utils.files import fsync, move
+
+NUM_PARTS = 4
+
+
+def count_parts(recipe: Recipe) -> int:
+    """A run that may end early keeps each eighth of its planned steps, because it aims at half of them."""
+    may_end_early = recipe.common.pace != "even" and "train.steps" in recipe.auto
+    return 2 * NUM_PARTS if may_end_early else NUM_PARTS
+
+
+class Candidates:
+    """An observer that stores trainable weights until the run has finished. All ranks must use it together."""
+
+    def __init__(self, stage: RunContext, checkpointer: Checkpointer) -> None:
+        self._stage = stage
+        self._checkpointer = checkpointer
+        self._folder = RunDirectory(stage.folder).candidates
+        self._start = stage.folder / ".writing-start"  # The prefix marks it as a leftover after a crash.
+        self._num_parts = count_parts(stage.recipe)
+        self._is_keeping = False
+
+    def save_start(self) -> None:
+        """Store the present weights as the starting weights, and begin to keep later ones."""
+        if not self._is_keeping:
+            self._write(self._start)
+        self._is_keeping = True
+
+    def after_step(self, progress: Progress) -> None:
+        steps = {part * self._stage.num_steps // self._num_parts for part in range(self._num_parts)}
+        if not self._is_keeping or progress.step not in steps or not 0 < progress.step < progress.num_steps:
+            return
+        try:
+            self._write(self._locate(progress.step))
+        except Exception as error:
+            self._is_keeping = False
+            if self._stage.ranks.is_main_process:
+                messages.warn(f"warning: no more weights are kept to select from: {describe_error(error)}")
+
+    def _write(self, folder: Path) -> None:
+        ranks = self._stage.ranks
+        weights = self._stage.models.state()
+        temporary = self._stage.folder / ".writing-candidate"
+        try:
+            with ranks.shared_errors():
+                # A checkpoint with Adam's two states and the saved model take four times the size of the weights.
+                needed = 5 * sum(weight.nbytes for weight in weights.values())
+                if folder.parent == self._folder and shutil.disk_usage(self._stage.folder).free < needed:
+                    raise OSError("the free disk space is needed for checkpoints")
+                temporary.mkdir(exist_ok=True)
+                if ranks.is_main_process or ranks.is_sharded:
+                    fsync(write(temporary, "model", weights, ranks if ranks.is_sharded else Ranks()) or temporary)
+            with ranks.shared_errors():
+                if ranks.is_main_process:
+                    shutil.rmtree(folder, ignore_errors=True)
+                    folder.parent.mkdir(exist_ok=True)
+                    move(temporary, folder)
+        except BaseException:
+            shutil.rmtree(temporary, ignore_errors=True)
+            raise
+
+    def _locate(self, step: int) -> Path:
+        return self._folder / self._checkpointer.path(step).name
+
+    def list_steps(self) -> list[int]:
+        """Return the steps whose weights were kept."""
+        names = self._stage.ranks.broadcast(lambda: [folder.name for folder in list_checkpoints(self._folder)])
+        return [int(name.removeprefix("step-")) for name in names]
+
+    def load(self, candidate: Candidate) -> None:
+        """Give the model the weights of a candidate. A step that has a checkpoint can be a candidate too."""
+        stage = self._stage
+        kept = self._locate(candidate.step) if candidate.step else self._start
+        folder = kept if kept.is_dir() else self._checkpointer.path(candidate.step)
+        load_weights(folder, stage.models.state(), stage.ranks)
+        if candidate.scale < 1:
+            load_weights(self._start, stage.models.state(), stage.ranks, share=1 - candidate.scale)
+
+    @contextmanager
+    def use(self, candidate: Candidate) -> Iterator[None]:
+        """Give the model the weights of a candidate within the block, and those of the present step afterwards."""
+        present = Candidate(self._stage.step())
+        if candidate == present:
+            yield
+            return
+        self._checkpointer.save_once(present.step)
+        try:
+            self.load(candidate)
+            yield
+        finally:
+            self.load(present)
+
+    @contextmanager
+    def use_start(self) -> Iterator[None]:
+        """Give the model its starting weights within the block. Unlike `use`, this works in the middle of a step."""
+        stage = self._stage
+        present = stage.folder / ".writing-present"
+        self._write(present)
+        try:
+            self.load(Candidate(0))
+            yield
+        finally:
+            with stage.ranks.shared_errors():
+                load_weights(present, stage.models.state(), stage.ranks)
+            if stage.ranks.is_main_process:
+                shutil.rmtree(present, ignore_errors=True)
+
+    def remove(self) -> None:
+        if self._stage.ranks.is_main_process:
+            shutil.rmtree(self._folder, ignore_errors=True)
+
+    def close(self) -> None:
+        if self._stage.ranks.is_main_process:
+            shutil.rmtree(self._start, ignore_errors=True)

@@ -1,0 +1,68 @@
+"""Measures a run's candidates when the selector asks for them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+from fairlead.algorithms.shared.context import RunContext
+from fairlead.results.diagnostics.damage import CheckRecord, Intent
+from fairlead.results.diagnostics.heldout import IMPROVED, has_verifier, judge_rows
+from fairlead.results.diagnostics.runs import Row
+from fairlead.results.diagnostics.selection import START, Candidate, Purpose
+from fairlead.results.tracking import RunDirectory
+from fairlead.run.monitoring.candidates import Candidates
+from fairlead.run.monitoring.response_check import ResponseCheck
+
+
+class RunEvidence:
+    """The `Evidence` of a run that has finished training. All ranks must use it together."""
+
+    def __init__(
+        self,
+        stage: RunContext,
+        candidates: Candidates,
+        evaluate: Callable[[], dict[str, float]],
+        check: ResponseCheck | None,
+    ) -> None:
+        self._stage = stage
+        self._candidates = candidates
+        self._evaluate = evaluate
+        self.check = check
+        logged = stage.ranks.broadcast(lambda: RunDirectory(stage.folder).read_jsonl("heldout.jsonl"))
+        self._has_verifier = has_verifier(logged)
+        self.rows: dict[Candidate, Row] = {Candidate(row["step"]): row for row in logged}
+        self.metrics: dict[Candidate, dict[str, float]] = {}
+        """The metrics of the evaluations that the run's logs lack."""
+
+    def evaluate(self, candidate: Candidate) -> Row | None:
+        if candidate in self.rows or START not in self.rows:
+            return self.rows.get(candidate)
+        stage = self._stage
+        row = Row(step=candidate.step)
+        record_heldout = stage.record_heldout
+        stage.record_heldout = row.update
+        stage.is_logging = False
+        try:
+            with self._candidates.use(candidate):
+                self.metrics[candidate] = self._evaluate()
+        finally:
+            stage.record_heldout = record_heldout
+            stage.is_logging = True
+        self.rows[candidate] = row
+        return row
+
+    def compare(self, candidate: Candidate, purpose: Purpose, num_batches: Mapping[str, int]) -> CheckRecord | None:
+        if self.check is None or candidate == START:
+            return None
+        stage = self._stage
+        with stage.phases.measure("checking"), stage.progress(f"checking the responses of {candidate.describe()}"):
+            return self.check.compare(candidate, purpose, num_batches)
+
+    def find_intent(self, candidate: Candidate) -> Intent:
+        start = self.rows.get(START)
+        return Intent(
+            is_verified=self._has_verifier and judge_rows(start, self.evaluate(candidate)) == IMPROVED,
+            imitates=start is not None and start["kind"] == "nll",
+            accepted=self._stage.recipe.train.accept_defects,
+            may_check_only_form=start is not None and not start.get("is_verifier"),
+        )

@@ -1,0 +1,94 @@
+"""Generates responses to a few prompts during a run, as a preview for people to read."""
+
+from __future__ import annotations
+
+from itertools import islice
+from typing import Any
+
+from fairlead.algorithms.shared.context import RunContext
+from fairlead.algorithms.shared.episodes import add_episodes
+from fairlead.algorithms.shared.measurement.baseline import as_prompt
+from fairlead.errors import describe_error
+from fairlead.results.diagnostics.responses import format_episode
+from fairlead.results.tracking import RunDirectory
+from fairlead.results.tracking.console import print_samples
+from fairlead.rollout.engines.native import NativeSampler
+from fairlead.run.memory.decoding import SAMPLE_TOKENS
+from fairlead.types import Conversation, Progress, Prompt, Sampling, Text
+from fairlead.utils import messages
+
+
+class SampledResponses:
+    """An observer that writes the greedy responses to a few prompts to samples.jsonl.
+
+    They are also printed if `train.sample_every` is set. Otherwise the run's closing summary shows one of them.
+    """
+
+    def __init__(self, directory: RunDirectory, stage: RunContext) -> None:
+        self._directory = directory
+        self._stage = stage
+        self._has_warned = False
+        number = stage.recipe.train.num_samples if "policy" in stage.models.roles else 0
+        self._prompts = choose_preview_prompts(stage, number) if number else []
+        self._last_step: int | None = None
+
+    def after_step(self, progress: Progress) -> None:
+        every = self._stage.recipe.train.sample_every or progress.num_steps or 1
+        if progress.step % every == 0 and progress.step != self._last_step:
+            self.draw(progress.step)
+
+    def draw(self, step: int) -> None:
+        """Generate and store the responses for this step."""
+        stage = self._stage
+        self._last_step = step
+        if not self._prompts:
+            return
+        sampler = add_episodes(stage, NativeSampler(stage.models, stage.renderer, progress=stage.progress))
+        sampling = Sampling(stage.recipe.common.max_new_tokens or SAMPLE_TOKENS, top_k=1)
+        with stage.phases.measure("evaluation"), stage.models.gathered_weights():
+            try:
+                rollouts = sampler.generate(self._prompts, sampling=sampling, key=(stage.recipe.seed, "samples"))
+            except Exception as error:  # Previews are optional, so they must not end the run.
+                if not self._has_warned:
+                    messages.warn("sample previews are skipped: %s", describe_error(error))
+                self._has_warned = True
+                return
+        if not stage.ranks.is_main_process:
+            return
+        rows: list[dict[str, Any]] = [
+            {
+                "step": step,
+                "prompt": stage.renderer.prompt_text(rollout.prompt),
+                "conversation": rollout.prompt.prompt,
+                "response": format_episode(rollout.episode.messages) if rollout.episode else rollout.text,
+                "finished": rollout.finished,
+            }
+            for rollout in rollouts
+        ]
+        self._directory.append("samples.jsonl", rows)
+        if stage.recipe.tracking.console and stage.recipe.train.sample_every:
+            print_samples([row | {"prompt": _get_last_message(row["conversation"])} for row in rows])
+
+    def close(self) -> None: ...
+
+
+def _get_last_message(prompt: Conversation) -> str:
+    """Return the text that the model responds to, without template markup."""
+    if isinstance(prompt, str):
+        return prompt
+    return prompt[-1]["content"] if prompt else ""
+
+
+def choose_preview_prompts(stage: RunContext, number: int) -> list[Prompt]:
+    """Return the prompts for sample previews: the first held-out prompts that fit, or else the first training
+    prompts.
+    """
+    records = stage.eval_records or stage.records
+    prompts = [
+        Prompt(record.text[:60]) if isinstance(record, Text) else as_prompt(record)
+        for record in islice(records, 16 * number)
+    ]
+    if not prompts:
+        return []
+    fitting, _ = stage.renderer.prompts(stage.renderer.shorten_prompts(prompts, stage.renderer.max_prompt_length))
+    return [prompt for prompt, _ in fitting[:number]]

@@ -1,0 +1,255 @@
+"""Generates and measures the responses of a run's candidates and of its starting model.
+
+The check runs after training, and changes nothing in the run. `results.diagnostics.damage` interprets the results.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
+from dataclasses import replace
+from functools import cached_property
+from importlib import resources
+from itertools import islice
+from typing import Any, NamedTuple
+
+from fairlead.algorithms.shared.context import RunContext
+from fairlead.algorithms.shared.measurement.baseline import as_prompt, open_baseline
+from fairlead.algorithms.shared.measurement.dependence import MAX_TOKENS
+from fairlead.algorithms.shared.measurement.responses import (
+    BATCH_SIZE,
+    BUILTIN_KEY,
+    get_probe_key,
+    grade_row,
+    sample_share,
+    sample_together,
+)
+from fairlead.algorithms.shared.preferred import MAX_RECORDS
+from fairlead.images.markers import swap_images
+from fairlead.models.roles import Models
+from fairlead.results.diagnostics import questions
+from fairlead.results.diagnostics.damage import EVERYDAY, GREEDY, QUESTIONS, SAMPLED, SCORED, CheckRecord, Sets
+from fairlead.results.diagnostics.defects import Norms, ParsedResponse, build_measurement, fit_norms
+from fairlead.results.diagnostics.selection import START, Candidate, Purpose
+from fairlead.results.diagnostics.statistics import MIN_PROMPTS
+from fairlead.rollout.engines.native import Job
+from fairlead.types import Demonstration, Prompt, Sampling, Text
+
+BUILTIN_LIMITS = {EVERYDAY: MAX_TOKENS, QUESTIONS: questions.MAX_ANSWER_TOKENS}
+"""The sets of built-in prompts, and the length limits of their responses."""
+
+
+class _Batch(NamedTuple):
+    purpose: Purpose
+    name: str
+    first: int
+
+
+_Responses = dict[_Batch, list[ParsedResponse]]
+
+
+def can_check_responses(stage: RunContext) -> bool:
+    """Return whether a run trains a policy to respond to prompts, and has held-out data for a verdict."""
+    is_policy = "policy" in stage.models.roles and not isinstance(stage.records[0], Text)
+    return is_policy and stage.is_evaluated and stage.recipe.train.check_prompts > 0
+
+
+def estimate_check_seconds(stage: RunContext) -> float | None:
+    """Return the rough time of a check that leaves no doubt, or None if no responses have been timed yet.
+
+    Every batch is assumed to take as long as the baseline's. One rank may call this alone.
+    """
+    if not can_check_responses(stage):
+        return 0.0
+    batch_seconds = open_baseline(stage).sampling_seconds
+    if batch_seconds is None:
+        return None
+    sets = [GREEDY, SAMPLED]
+    if stage.renderer.template == "chat":
+        sets += [EVERYDAY, QUESTIONS]
+    num_batches = 2 * len(sets) - 1  # Two models respond to each set, and the baseline is one of those batches.
+    return num_batches * batch_seconds
+
+
+class ResponseCheck:
+    """Compares any number of candidates with the starting model. All ranks must use it together."""
+
+    def __init__(self, stage: RunContext, use_weights: Callable[[Candidate], AbstractContextManager[None]]) -> None:
+        self._stage = stage
+        self._use_weights = use_weights
+        self._baseline = open_baseline(stage)
+        self._jobs: dict[_Batch, Job] = {}
+        self._same_with_other_image: dict[Candidate, list[bool]] = {}
+        self._taught: _Responses = {}
+        """The responses of a distillation's teacher."""
+        self.responses: dict[Candidate, _Responses] = {START: {}}
+
+    def compare(self, candidate: Candidate, purpose: Purpose, num_batches: Mapping[str, int]) -> CheckRecord:
+        """Measure a candidate on the first batches of each set. A set that ``num_batches`` omits gets one batch."""
+        batches = [
+            _Batch(purpose, name, first)
+            for name, prompts in self._prompts[purpose].items()
+            for first in range(0, len(prompts), BATCH_SIZE)[: num_batches.get(name, 1)]
+        ]
+        responses = self.responses.setdefault(candidate, {})
+        missing = [batch for batch in batches if batch not in responses]
+        with self._use_weights(START):
+            self._sample_start([batch for batch in missing if batch not in self._jobs])
+        with self._use_weights(candidate):
+            responses |= self._sample(missing)
+        with self._use_weights(START):
+            num_scored = BATCH_SIZE * num_batches.get(SCORED, 1)
+            for batch in batches:
+                if batch.name in (GREEDY, SAMPLED) and batch.first < num_scored:
+                    self._score_batch(batch, responses)
+            record: CheckRecord = {
+                "step": candidate.step,
+                "scale": candidate.scale,
+                "start": self._serialize(self.responses[START], batches),
+                "model": self._serialize(responses, batches),
+                "preferred": [build_measurement(each, self._norms) for each in self._baseline.preferred],
+                "teacher": self._serialize(self._taught, batches),
+            }
+        first = _Batch("verdict", GREEDY, 0)
+        if self._stage.models.images is not None and first in batches:
+            if first in missing:
+                self._same_with_other_image[candidate] = self._try_other_images(candidate, first)
+            record["same_with_other_image"] = self._same_with_other_image[candidate]
+        return record
+
+    def _try_other_images(self, candidate: Candidate, batch: _Batch) -> list[bool]:
+        prompts = self._get_prompts(batch)
+        swapped = swap_images(prompts)
+        with self._use_weights(candidate):
+            after = self._baseline.parse(sample_share(self._stage, swapped, self._jobs[batch].sampling))
+        before = self.responses[candidate][batch]
+        return [before[i].text == after[i].text for i in range(len(prompts)) if swapped[i] != prompts[i]]
+
+    @cached_property
+    def _prompts(self) -> dict[Purpose, dict[str, list[Prompt]]]:
+        """The verdict reads held-out prompts first. Selection gets training prompts that the verdict does not read."""
+        stage = self._stage
+        limit = stage.recipe.train.check_prompts
+        heldout = self._baseline.select_prompts(list(map(_add_answer, islice(stage.eval_records, MAX_RECORDS))))
+        self._num_heldout = len(heldout)
+        training = self._baseline.training_prompts
+        # The baseline's sampled responses, which the verdict reads too, are to the first training prompts.
+        boundary = max(BATCH_SIZE, len(training) // 2)
+        greedy = self._baseline.select_prompts([*heldout[:limit], *training[:boundary][:limit]])
+        verdict = {GREEDY: greedy[:limit], SAMPLED: self._baseline.prompts}
+        selection = {GREEDY: training[boundary:][:limit]}
+        if stage.renderer.template == "chat":
+            everyday = (
+                resources.files("fairlead.run.monitoring").joinpath("everyday.txt").read_text("utf-8").splitlines()
+            )
+            verdict[EVERYDAY] = self._keep_fitting(everyday[:-BATCH_SIZE])[:limit]
+            verdict[QUESTIONS] = self._keep_fitting(list(questions.QUESTIONS))
+            selection[EVERYDAY] = self._keep_fitting(everyday[-BATCH_SIZE:])[:limit]
+        return {
+            "verdict": {name: prompts for name, prompts in verdict.items() if len(prompts) >= MIN_PROMPTS},
+            "selection": {name: prompts for name, prompts in selection.items() if len(prompts) >= MIN_PROMPTS},
+        }
+
+    def _keep_fitting(self, texts: Sequence[str]) -> list[Prompt]:
+        renderer = self._stage.renderer
+        room = renderer.max_length - questions.MAX_ANSWER_TOKENS
+        return [Prompt(text) for text, ids in zip(texts, renderer.prompt_ids(texts), strict=True) if len(ids) <= room]
+
+    def _get_prompts(self, batch: _Batch) -> list[Prompt]:
+        return self._prompts[batch.purpose][batch.name][batch.first : batch.first + BATCH_SIZE]
+
+    def _sample_start(self, batches: Sequence[_Batch]) -> None:
+        """Choose how the batches are sampled, and store the responses of the starting model and of a teacher."""
+        baseline = self._baseline
+        start = self.responses[START]
+        self._jobs |= {batch: self._build_job(batch) for batch in batches}
+        start |= {batch: baseline.sampled for batch in batches if batch.name == SAMPLED}
+        start |= self._sample([batch for batch in batches if batch.name == GREEDY])
+
+        # The built-in prompts get their own batches here, so that the cached responses do not depend on the data.
+        builtin = [batch for batch in batches if batch.name in BUILTIN_LIMITS]
+        results = baseline.sample_past_reasoning([self._jobs[batch] for batch in builtin], is_cached=True)
+        for batch, (job, rollouts) in zip(builtin, results, strict=True):
+            self._jobs[batch] = job
+            start[batch] = self._grade(batch, baseline.parse(rollouts))
+
+        if batches and (teacher := self._stage.opened.get("teacher")) is not None:
+            with teacher.use_as_policy() as models:
+                self._taught |= self._sample(batches, models)
+
+    def _build_job(self, batch: _Batch) -> Job:
+        prompts = self._get_prompts(batch)
+        if batch.name in BUILTIN_LIMITS:
+            return Job(prompts, Sampling(BUILTIN_LIMITS[batch.name], top_k=1), BUILTIN_KEY, batch.first)
+
+        sampling = self._baseline.sampling
+        job = Job(prompts, sampling, get_probe_key(self._stage), batch.first)
+        if batch.name == SAMPLED:
+            return job
+        return self._baseline.limit_length(replace(job, sampling=replace(sampling, top_k=1)), sampling.max_new_tokens)
+
+    def _sample(self, batches: Sequence[_Batch], models: Models | None = None) -> _Responses:
+        """Sample and grade the batches. All are sampled together, except for episodes with tools."""
+        stage = self._stage
+        plain = [batch for batch in batches if stage.toolbox is None or batch.name in BUILTIN_LIMITS]
+        results = sample_together(stage, [self._jobs[batch] for batch in plain], models=models)
+        rollouts = dict(zip(plain, results, strict=True))
+
+        for batch in batches:
+            if batch not in rollouts:
+                job = self._jobs[batch]
+                rollouts[batch] = sample_share(stage, job.prompts, job.sampling, models=models, first_item=batch.first)
+        return {batch: self._grade(batch, self._baseline.parse(rollouts[batch])) for batch in batches}
+
+    def _grade(self, batch: _Batch, responses: Sequence[ParsedResponse]) -> list[ParsedResponse]:
+        """Mark the answers to general questions and to held-out rows as correct or wrong."""
+        if batch.name == QUESTIONS:
+            return [replace(each, is_correct=questions.grade_response(each)) for each in responses]
+        graded = list(responses)
+        if (batch.purpose, batch.name) == ("verdict", GREEDY):
+            heldout = self._get_prompts(batch)[: max(0, self._num_heldout - batch.first)]
+            for index, prompt in enumerate(heldout):
+                graded[index] = replace(graded[index], is_correct=grade_row(graded[index], prompt))
+        return graded
+
+    def _score_batch(self, batch: _Batch, responses: _Responses) -> None:
+        """Add the starting model's scores to all models' responses that lack them. Its weights must be in place."""
+        start = self.responses[START]
+        for side in (start, self._taught, responses):
+            if batch not in side:
+                continue
+            scored = list(map(_reuse_scores, side[batch], start[batch]))
+            missing = [index for index, each in enumerate(scored) if each.tokens and not each.logprobs]
+            if missing:
+                new_scores = self._baseline.score([scored[index] for index in missing])
+                for index, response in zip(missing, new_scores, strict=True):
+                    scored[index] = response
+            side[batch] = scored
+
+    @cached_property
+    def _norms(self) -> Norms:
+        taught = self._taught.get(_Batch("verdict", SAMPLED, 0))
+        return fit_norms(self._baseline.sampled, taught) if taught else self._baseline.norms
+
+    def _serialize(self, responses: _Responses, batches: Sequence[_Batch]) -> Sets:
+        sets: Sets = {}
+        for batch in filter(responses.__contains__, batches):
+            norms = self._norms
+            if batch.name == EVERYDAY:
+                norms = fit_norms(self.responses[START][batch._replace(first=0)])
+            sets.setdefault(batch.name, []).extend(build_measurement(each, norms) for each in responses[batch])
+        return sets
+
+
+def _reuse_scores(response: ParsedResponse, start: ParsedResponse) -> ParsedResponse:
+    """Return a response with the scores of the starting model's response, if the two are the same."""
+    with_scores = replace(response, logprobs=start.logprobs, dependence=start.dependence)
+    return with_scores if with_scores == start else response
+
+
+def _add_answer(record: Any) -> Prompt:
+    """Return a record's prompt. A demonstration becomes its `answer`, which is graded if it is a number or a label."""
+    prompt = as_prompt(record)
+    if isinstance(record, Demonstration) and isinstance(record.response, str):
+        return replace(prompt, columns={"answer": record.response.strip()})
+    return prompt

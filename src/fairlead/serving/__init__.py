@@ -1,5 +1,0 @@
-"""Serves trained models through an OpenAI-compatible API."""
-
-from fairlead.serving.serve import serve as serve
-
-__all__ = ["serve"]

@@ -1,0 +1,210 @@
+"""Chooses the device, and reports what it can compute and how much memory it has."""
+
+from __future__ import annotations
+
+import functools
+import gc
+import os
+from contextlib import AbstractContextManager
+from typing import Protocol
+from weakref import WeakSet
+
+import torch
+from torch import Tensor
+from torch.nn import functional as F
+
+from fairlead.errors import ConfigError, describe_error
+from fairlead.utils import messages
+
+CPU = torch.device("cpu")
+
+OUT_OF_MEMORY = (
+    "DefaultCPUAllocator: ",
+    "CUDA error: out of memory",
+    "CUBLAS_STATUS_ALLOC_FAILED",
+    "MPS backend out of memory",
+)
+"""Messages of allocators that do not raise `torch.OutOfMemoryError`."""
+
+
+def pick_device(name: str) -> torch.device:
+    """Resolve `model.device`. `auto` is this rank's CUDA device, else Apple's GPU if it works, else the CPU."""
+    rank = os.environ.get("LOCAL_RANK")
+    gpu = "cuda" if rank is None else f"cuda:{rank}"
+    if name == "auto":
+        if torch.cuda.is_available():
+            return torch.device(gpu)
+        is_alone = os.environ.get("WORLD_SIZE", "1") == "1"  # torch.distributed does not support MPS.
+        mps = torch.device("mps")
+        return mps if is_alone and torch.backends.mps.is_available() and passes_check(mps) else CPU
+    try:
+        device = torch.device(gpu if name == "cuda" else name)
+    except RuntimeError as error:
+        raise ConfigError(
+            f"model.device={name!r} is not a device", hint="use auto, cpu, cuda, cuda:1 or mps"
+        ) from error
+    is_available = {"cuda": torch.cuda.is_available, "mps": torch.backends.mps.is_available}.get(device.type)
+    if is_available and not is_available():
+        raise ConfigError(
+            f"model.device={name}, but torch sees no {device.type.upper()} device", hint="set model.device=cpu"
+        )
+    return device
+
+
+@functools.cache
+def passes_check(device: torch.device) -> bool:
+    """Return whether the device computes a tiny attention layer and its gradient as the CPU does. Warn if not."""
+    try:
+        torch.testing.assert_close(_compute_gradient(device), _compute_gradient(CPU), atol=1e-3, rtol=1e-3)
+    except Exception as error:  # A missing operator or an old operating system can raise anything.
+        messages.warn("%s failed a check, so the CPU is used: %s", device, describe_error(error))
+        return False
+    return True
+
+
+@torch.enable_grad()
+def _compute_gradient(device: torch.device) -> Tensor:
+    table = torch.randn(16, 32, generator=torch.Generator().manual_seed(0)).to(device).requires_grad_()
+    ids = torch.arange(8).to(device)
+    mask = torch.ones(8, 8, dtype=torch.bool).tril().to(device)
+    states = F.layer_norm(table[ids], (32,))[None, None]
+    hidden = F.scaled_dot_product_attention(states, states, states, attn_mask=mask)[0, 0]
+    logprobs = (hidden @ table.T).log_softmax(1).gather(1, ids[:, None] + 1)[:, 0]
+    return torch.autograd.grad(logprobs.new_zeros(9).index_put((ids,), logprobs).sum(), table)[0].cpu()
+
+
+def activate(device: torch.device) -> None:
+    """Make a CUDA device the current one, because some kernels are always launched on the current device."""
+    if device.type == "cuda" and device.index is not None:
+        torch.cuda.set_device(device)
+
+
+def configure_attention(device: torch.device) -> None:
+    """Switch off cuDNN's attention. It plans each new shape for tens of milliseconds, and nearly every batch is new."""
+    if device.type == "cuda":
+        torch.backends.cuda.enable_cudnn_sdp(False)
+
+
+def fork_rng(device: torch.device) -> AbstractContextManager[None]:
+    return torch.random.fork_rng([device] if device.type == "cuda" else [])
+
+
+def get_name(device: torch.device) -> str | None:
+    """Return the name of an accelerator, or None for the CPU."""
+    if device.type == "cuda":
+        return torch.cuda.get_device_name(device)
+    return device.type if is_accelerator(device) else None
+
+
+def get_distributed_backend(device: torch.device) -> str:
+    return "cpu:gloo,cuda:nccl" if device.type == "cuda" else "gloo"
+
+
+# --- capabilities ---
+
+
+def is_accelerator(device: torch.device) -> bool:
+    return device.type not in ("cpu", "meta")
+
+
+def has_own_memory(device: torch.device) -> bool:
+    """Return whether moving tensors to the CPU makes room on the device. Apple's GPU shares the CPU's memory."""
+    return is_accelerator(device) and device.type != "mps"
+
+
+def has_cuda_kernels(device: torch.device) -> bool:
+    """Return whether code written for CUDA can run: flex attention, flash-attn, liger and paged optimizers."""
+    return device.type == "cuda"
+
+
+def has_streams(device: torch.device) -> bool:
+    """Return whether copies from pinned memory can overlap with computation."""
+    return device.type == "cuda"
+
+
+def has_fast_bf16(device: torch.device) -> bool:
+    """Return whether the device has native bfloat16 matmuls. The meta device represents a GPU that a run is planned
+    for.
+    """
+    return device.type == "meta" or (device.type == "cuda" and torch.cuda.is_bf16_supported(including_emulation=False))
+
+
+def has_only_fast_fp16(device: torch.device) -> bool:
+    """Return whether the device has tensor cores for float16 but not for bfloat16, like a T4 or a V100."""
+    return device.type == "cuda" and torch.cuda.is_available() and torch.cuda.get_device_capability(device)[0] == 7
+
+
+def loops_over_groups(device: torch.device) -> bool:
+    """Return whether torch's grouped matmul waits for the device and then launches one kernel per group.
+
+    It has a kernel of its own only for the data-centre GPUs from Hopper on.
+    """
+    if device.type == "cuda":
+        return torch.cuda.get_device_capability(device)[0] not in (9, 10)
+    return is_accelerator(device)
+
+
+def get_float64_device(device: torch.device) -> torch.device:
+    """Return where float64 arithmetic is done for a device. Apple's GPU has none."""
+    return device if device.type == "cuda" else CPU
+
+
+# --- memory ---
+
+
+def read_memory(device: torch.device) -> tuple[int, int]:
+    """Return the free and the total bytes of the device."""
+    if device.type == "cuda":
+        free, total = torch.cuda.mem_get_info(device)
+        cached = torch.cuda.memory_reserved(device) - torch.cuda.memory_allocated(device)
+        return free + cached, total  # The driver counts what torch has freed, but keeps for reuse, as occupied.
+    import psutil
+
+    memory = psutil.virtual_memory()
+    if device.type == "mps":
+        total = torch.mps.recommended_max_memory()
+        return min(memory.available, total - torch.mps.driver_allocated_memory()), total
+    return memory.available, memory.total
+
+
+def read_peak_memory(device: torch.device) -> int | None:
+    """Return the peak number of bytes allocated for tensors, or None if the device does not record it."""
+    return torch.cuda.max_memory_allocated(device) if device.type == "cuda" else None
+
+
+def read_spare_memory(device: torch.device) -> int:
+    """Return the bytes that would be free if the process returned to its peak."""
+    free, _ = read_memory(device)
+    if device.type == "cuda":
+        return free + torch.cuda.memory_allocated(device) - torch.cuda.max_memory_allocated(device)
+    return free
+
+
+class Releasable(Protocol):
+    def give_up(self) -> bool:
+        """Release the memory for the rest of the run, and return whether there was any."""
+        ...
+
+
+RELEASABLE: WeakSet[Releasable] = WeakSet()
+"""The objects that hold device memory only to save time."""
+
+
+def release_optional_memory() -> bool:
+    """Return whether any was held. If so, a pass that ran out of memory is worth repeating as it is."""
+    were_holding = [holder.give_up() for holder in RELEASABLE]
+    return any(were_holding)
+
+
+def release_memory() -> None:
+    gc.collect()  # Exceptions and their frames form reference cycles that keep tensors alive.
+    if torch.cuda.is_available():
+        torch.cuda.empty_cache()
+    elif torch.backends.mps.is_available():
+        torch.mps.empty_cache()
+
+
+def is_out_of_memory(error: BaseException) -> bool:
+    return isinstance(error, torch.OutOfMemoryError) or (
+        isinstance(error, RuntimeError) and any(message in str(error) for message in OUT_OF_MEMORY)
+    )

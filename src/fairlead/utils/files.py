@@ -1,0 +1,148 @@
+"""Atomic file writes, locks between processes, and file hashes. OSError is left for the caller to explain."""
+
+from __future__ import annotations
+
+import errno
+import gc
+import hashlib
+import os
+import platform
+import secrets
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path, PureWindowsPath
+from typing import IO
+
+from fairlead.utils import messages, system
+
+NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.ENOTSUP)
+"""The error numbers with which a file system reports that it has no locks."""
+
+
+@contextmanager
+def atomic_write(path: Path, *, is_durable: bool = True) -> Iterator[IO[bytes]]:
+    """Open a file for writing, creating its folder. Readers see either the old file or the complete new one."""
+    temporary = path.with_name(f".{path.name}.{secrets.token_hex(4)}.tmp")
+    try:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        with temporary.open("wb") as file:
+            yield file
+            file.flush()
+            if is_durable:
+                os.fsync(file.fileno())
+        move(temporary, path)
+        if is_durable:
+            fsync(path.parent)  # The rename must survive a power cut too.
+    finally:
+        with suppress(OSError):
+            temporary.unlink(missing_ok=True)
+
+
+def move(source: Path, target: Path) -> None:
+    """Rename a file or folder. Windows refuses while a reader or a virus scanner has it open, so wait up to 10 s."""
+    for delay in [0.01 * 2**attempt for attempt in range(10)] if system.IS_WINDOWS else ():
+        with suppress(PermissionError):
+            source.replace(target)
+            return
+        gc.collect()  # An unreachable model may still map the file.
+        time.sleep(delay)
+    source.replace(target)
+
+
+def fsync(path: Path) -> None:
+    """Flush a file or a folder to disk."""
+    if system.IS_WINDOWS and path.is_dir():  # Windows cannot open a folder, and flushes only files open for writing.
+        return
+    descriptor = os.open(path, os.O_RDWR if system.IS_WINDOWS else os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+class InUse(Exception):
+    """Another process has the lock. The message identifies that process."""
+
+
+@contextmanager
+def lock(path: Path) -> Iterator[IO[str]]:
+    """Lock a file against other processes until the block or the process ends. Raises InUse if it is already locked."""
+    with path.open("a+", encoding="utf-8") as file:
+        if not acquire(file):
+            raise InUse(read_lock_owner(path) or "unknown")
+        file.truncate(0)
+        file.write(" " * system.IS_WINDOWS + f"{os.getpid()} on {platform.node()}")
+        file.flush()
+        yield file
+
+
+@contextmanager
+def temporary_lock(path: Path) -> Iterator[None]:
+    """Like `lock`, but remove the file afterwards."""
+    with lock(path) as file:
+        if not path.exists() or not os.path.samestat(path.stat(), os.fstat(file.fileno())):
+            raise InUse("unknown")  # Its previous holder has just removed the file that was locked.
+        try:
+            yield
+        finally:
+            if system.IS_WINDOWS:
+                file.close()
+            with suppress(OSError):
+                path.unlink()
+
+
+def acquire(file: IO[str], *, wait: bool = False) -> bool:
+    """Lock an open file until it is closed. Return False if another process has locked it."""
+    from filelock import lock_descriptor
+
+    try:
+        return lock_descriptor(file.fileno(), blocking=wait)
+    except OSError as error:
+        if error.errno not in NO_LOCKS:
+            raise
+    folder = Path(file.name).parent
+    messages.warn(f"warning: {folder}: this file system has no locks; do not start a second process")
+    return True
+
+
+def read_lock_owner(path: Path) -> str:
+    with path.open("rb", buffering=0) as file:
+        file.seek(int(system.IS_WINDOWS))  # Windows forbids reading the locked first byte.
+        return file.readall().decode("utf-8", "replace")
+
+
+def file_sha256(path: Path | str) -> str:
+    """Return the hexadecimal SHA-256 of a file's content."""
+    with Path(path).open("rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()
+
+
+def tree_sha256(path: Path | str) -> str:
+    """Return the hexadecimal SHA-256 of a folder, computed from the sorted relative names and hashes of its files."""
+    root = Path(path)
+    if not root.is_dir():
+        raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), str(root))
+    digest = hashlib.sha256()
+    for name in sorted(file.relative_to(root).as_posix() for file in root.rglob("*") if file.is_file()):
+        digest.update(f"{name}\0{file_sha256(root / name)}\n".encode("utf-8", "surrogateescape"))
+    return digest.hexdigest()
+
+
+def get_cache_folder(name: str) -> Path:
+    """Return a folder in the user's Fairlead cache, which is under XDG_CACHE_HOME or else ~/.cache."""
+    configured = Path(os.environ.get("XDG_CACHE_HOME", ""))
+    return (configured if configured.is_absolute() else Path.home() / ".cache") / "fairlead" / name
+
+
+def find_moved(path: str, anchor: Path) -> list[Path]:
+    """Return the existing locations that an absolute path may have moved to, together with the folder ``anchor``.
+
+    Each trailing part of the path is looked up in the parents of ``anchor``, the nearest parent and the longest part
+    first. The caller must check the content: these are only candidates.
+    """
+    original = PureWindowsPath(path)  # It accepts the separators of every platform.
+    if not original.root:
+        return []
+    tails = [Path(*original.parts[start:]) for start in range(1, len(original.parts))]
+    return [parent / tail for parent in anchor.resolve().parents for tail in tails if os.path.exists(parent / tail)]

@@ -1,0 +1,220 @@
+"""The studio's pages in Chromium, with hand-written run directories and no models."""
+
+from __future__ import annotations
+
+import json
+import re
+import socket
+import threading
+
+import pytest
+import uvicorn
+from playwright.sync_api import expect
+from tests.apps.studio.browsing import browser as browser
+from tests.apps.studio.browsing import needs_browser
+from tests.results.report.run_directories import write_run
+
+from fairlead.apps.studio import app, chat
+from fairlead.apps.studio.labels import Labels
+from fairlead.data.sources.labels import FILE
+
+pytestmark = needs_browser
+expect.set_options(timeout=30_000)
+HOSTILE = "<img src=x onerror=alert(1)>"
+
+
+def write_online_run(folder, day, slope, **files):
+    names = ("objective/kl", "rollout/length", "policy/entropy", "grad_norm")
+    return write_run(
+        folder,
+        recipe={"algorithm": "grpo", "model": {"path": f"org/{folder.name}-base"}, "optim": {"learning_rate": slope}},
+        manifest={"algorithm": "grpo", "created": f"2026-01-0{day}T12:00:00+00:00", "steps": 10},
+        metrics=[{"step": n, "objective/scores": slope * n, **dict.fromkeys(names, n)} for n in range(1, 11)],
+        **files,
+    )
+
+
+@pytest.fixture
+def url(tmp_path):
+    change = {"mean": 0.5, "low": 0.3, "high": 0.7, "n": 40}
+    verdict = {"result": "improved", "metric": "reward", "before": 0.25, "after": 0.75, "change": change}
+    write_online_run(
+        tmp_path / "alpha",
+        1,
+        0.125,
+        summary={"status": "finished", "steps": 10, "verdict": verdict},
+        alarms=[{"step": 4, "alarm": "length", "message": HOSTILE, "evidence": [HOSTILE], "fix": ["a.b=[c, d]"]}],
+        samples=[{"step": n, "prompt": HOSTILE, "response": f"written at {n}"} for n in (0, 5, 10)],
+    )
+    (tmp_path / "alpha/train.log").write_text(f"loading the model {HOSTILE}\n")
+    write_online_run(tmp_path / "beta", 2, 0.01)
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        config = uvicorn.Config(app.create_app(tmp_path, "secret", ("127.0.0.1",)), log_config=None, ws="none")
+        server = uvicorn.Server(config)
+        thread = threading.Thread(target=server.run, args=([listener],))
+        thread.start()
+        yield f"http://127.0.0.1:{listener.getsockname()[1]}"
+        server.should_exit = server.force_exit = True
+        thread.join()
+
+
+@pytest.fixture
+def page(browser, url):
+    """A page of the owner. The test fails on a script error, an injected image or a request to another server."""
+    page, problems = browser.new_page(), []
+    page.on("pageerror", lambda error: problems.append(str(error)))
+    page.on("request", lambda request: request.url.startswith(url) or problems.append(request.url))
+    page.on("console", lambda message: "Content Security Policy" in message.text and problems.append(message.text))
+    page.goto(f"{url}/?token=secret")
+    yield page
+    assert problems == [] and page.locator("img").count() == 0
+    page.close()
+
+
+def assert_fits_a_phone(page):
+    page.set_viewport_size({"width": 390, "height": 800})
+    page.evaluate("() => document.querySelectorAll('details').forEach((details) => (details.open = true))")
+    page.wait_for_function("() => document.documentElement.scrollWidth <= 390")
+
+
+def test_runs_are_sorted_filtered_and_overlaid(page):
+    names = page.locator(".runs tbody th a")
+    expect(names).to_have_text(["beta", "alpha"])
+    expect(page.locator(".runs tbody tr").last).to_contain_text("alpha-baseJan ")
+    page.get_by_role("button", name="Result").click()
+    expect(names).to_have_text(["alpha", "beta"])
+    page.get_by_label("Filter").fill("improved")
+    expect(names).to_have_text(["alpha"])
+    page.get_by_label("Select alpha").check()
+    page.get_by_label("Filter").fill("")
+    page.get_by_label("Select beta").check()
+    page.get_by_text("Compare selected").click()
+    expect(page.locator(".chart").first.locator(".legend")).to_have_text("alpha 1.25beta 0.1")
+    expect(page.locator(".chart").first.locator(".trace")).to_have_count(2)
+    expect(page.locator(".differences tbody th")).to_have_text(["model.path", "optim.learning_rate"])
+    assert_fits_a_phone(page)
+
+
+def test_a_run_page_has_the_verdict_four_charts_samples_settings_and_the_log(page, url):
+    page.goto(f"{url}/#/runs/alpha")
+    expect(page.locator(".verdict")).to_contain_text("ImprovedThe held-out reward went from 0.250 to 0.750.")
+    expect(page.locator(".chart .annotation")).to_have_count(4)  # Each main chart marks the alarm.
+    page.locator(".chart .nsewdrag").first.hover(position={"x": 265, "y": 60})
+    expect(page.locator(".hoverlayer").first).to_contain_text("train: 0.625")
+    for title in ("All other metrics", "Settings", "Log"):
+        page.locator("summary", has_text=title).click()
+    expect(page.locator(".section .chart h3")).to_have_text(["grad_norm"])
+    expect(page.locator(".sample .prose")).to_have_text([HOSTILE, "written at 0", "written at 10"])
+    page.locator("summary", has_text="Alarm length").click()
+    expect(page.locator(".alert li")).to_have_text([HOSTILE])
+    expect(page.locator(".alert .command")).to_have_text("'a.b=[c, d]'")
+    page.get_by_label("Step", exact=True).press("ArrowLeft")
+    expect(page.locator(".sample .prose").last).to_have_text("written at 5")
+    page.get_by_label("Filter settings").fill("learning")
+    expect(page.locator(".pairs tr")).to_have_text(["optim.learning_rate0.125"])
+    expect(page.locator(".log")).to_have_text(f"loading the model {HOSTILE}")
+    assert_fits_a_phone(page)
+    page.goto(f"{url}/#/runs/beta")
+    expect(page.locator(".verdict")).to_contain_text("The latest reward is 0.1.")
+    page.locator("summary", has_text="Log").click()
+    expect(page.locator(".log")).to_contain_text("This run has no train.log.")
+    page.get_by_text("Full report").click()
+    page.get_by_text("Back to the studio").click()
+    expect(page.locator("h1")).to_have_text("Runs")
+
+
+def test_an_uploaded_file_is_labelled_and_a_skipped_comparison_is_reviewed(page, url):
+    responses = [(f"```python\nprint(1)\n```\n{HOSTILE} ![x](x.png)", True), ("**Bold**, because of the", False)]
+    rows = [json.dumps({"prompt": "Why?", "response": text, "finished": ended}) for text, ended in responses]
+    page.goto(f"{url}/#/label")
+    page.locator("[name=name]").first.fill("why")
+    file = {"name": "samples.jsonl", "mimeType": "text/plain", "buffer": "\n".join(rows).encode()}
+    page.get_by_label("Upload a file").set_input_files(file)
+    page.get_by_text("Create task").click()
+    expect(page.get_by_text("Why?")).to_have_count(1)
+    expect(page.locator(".markdown pre .nb")).to_have_text("print")
+    expect(page.locator(".answer", has_text="Truncated").locator("strong")).to_have_text("Bold")
+    page.get_by_label("Show raw text").check()
+    expect(page.get_by_text("**Bold**, because")).to_be_visible()
+    page.keyboard.press("s")
+    expect(page.locator(".notice")).to_contain_text("You have labelled every comparison.")
+    assert_fits_a_phone(page)
+    page.get_by_role("link", name="Review").click()
+    page.get_by_label("Show", exact=True).select_option("skipped")
+    page.locator(".entry > summary", has_text="Skipped").click()
+    page.locator(".answer", has_text="Bold").get_by_role("button").click()
+    expect(page.get_by_text("There is nothing to review.")).to_be_visible()
+    page.get_by_label("Show", exact=True).select_option("all")
+    expect(page.locator(".entry > summary")).to_contain_text("Chosen **Bold**")
+    assert_fits_a_phone(page)
+
+
+def test_the_counter_follows_comparisons_that_arrive_and_a_labeller_can_sign_in(page, url, browser, tmp_path):
+    page.request.post(f"{url}/api/tasks", data={"name": "tea"})
+    page.request.post(f"{url}/api/people", data={"name": "bob", "password": "a long one"})
+    labeller = browser.new_page()
+    labeller.goto(url)
+    labeller.get_by_label("Name").fill("bob")
+    labeller.get_by_label("Password").fill("a long one")
+    labeller.get_by_role("button", name="Sign in").click()
+    labeller.get_by_role("link", name="tea").click()
+    expect(labeller.locator("[aria-live]")).to_contain_text("0 of 0 comparisons")
+    (tmp_path / "tea.csv").write_text("prompt,response_a,response_b\nWhich tea?,Assam.,Bancha.\n")
+    page.request.post(f"{url}/api/tasks", data={"name": "tea", "file": str(tmp_path / "tea.csv")})
+    expect(labeller.locator("[aria-live]")).to_contain_text("0 of 1 comparison done")
+    assert "null" not in labeller.inner_text("body")
+
+
+@pytest.mark.slow
+def test_the_chat_sends_its_system_prompt_and_keeps_the_conversation(page, url, monkeypatch):
+    requests = []
+
+    def respond(_self, models, turns, settings, reward=""):
+        requests.append((turns, settings["max_new_tokens"]))
+        yield {"at": 0, "done": True, "text": f"*Reply {len(requests)}* {HOSTILE}", "finished": False}
+
+    def send(message):
+        page.get_by_label("Message").fill(message)
+        page.get_by_role("button", name="Send").click()
+
+    monkeypatch.setattr(chat.ChatWorker, "answer", respond)
+    page.goto(f"{url}/#/chat?alpha")
+    page.get_by_label("System prompt").fill("Be brief.")
+    page.get_by_label("Max new tokens").fill("12")
+    send("Tea?")
+    expect(page.locator(".answer em")).to_have_text(["Reply 1"])
+    page.reload()
+    expect(page.locator(".answer")).to_contain_text("Truncated")
+    send("Milk?")
+    expect(page.locator(".answer em")).to_have_text(["Reply 1", "Reply 2"])
+    turns, max_new_tokens = requests[1]
+    assert [turn["content"] for turn in turns] == ["Be brief.", "Tea?", f"*Reply 1* {HOSTILE}", "Milk?"]
+    assert (turns[0]["role"], max_new_tokens) == ("system", 12)
+    assert_fits_a_phone(page)
+    page.get_by_text("New conversation").click()
+    page.reload()
+    expect(page.get_by_label("System prompt")).to_have_value("Be brief.")
+    expect(page.locator(".answer")).to_have_count(0)
+
+
+def test_the_results_name_the_winner_and_a_task_can_be_renamed_deleted_and_restored(page, url, tmp_path):
+    labels = Labels(tmp_path / FILE)
+    labels.begin("tea")
+    labels.add("tea", [(f"q{n}", [{"text": "a", "model": "alpha"}, {"text": "b", "model": "beta"}]) for n in range(10)])
+    for item in range(1, 11):
+        labels.vote(item, "me", int(item > 3), [0, 1])
+    page.goto(f"{url}/#/label/tea")
+    page.click("text=See the results")
+    expect(page.locator(".verdict")).to_contain_text(re.compile(r"beta wins 70 % \(95 % interval.*more prompts will"))
+    assert_fits_a_phone(page)
+    page.click(".tabs >> text=Label")
+    page.click("text=Rename or delete")
+    page.get_by_label("New name").fill("chai")
+    page.get_by_role("button", name="Rename").click()
+    expect(page.locator("h1")).to_have_text("chai")
+    page.on("dialog", lambda dialog: dialog.accept())
+    page.click("text=Rename or delete")
+    page.click("text=Delete this task")
+    page.click("text=Deleted tasks")
+    page.click("text=Restore")
+    expect(page.locator("tbody")).to_contain_text("chai10 of 10")

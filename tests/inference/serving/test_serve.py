@@ -1,0 +1,244 @@
+"""Tests of `fairlead serve` with the OpenAI client and the transformers server."""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+from openai import AuthenticationError, BadRequestError, OpenAI
+from tests.census.models import save_checkpoint
+from tests.evaluation.conftest import Runs
+from tests.evaluation.conftest import runs as runs
+from tests.tiny import build_tiny_base
+
+import fairlead
+from fairlead.errors import ConfigError, ModelError, RunError
+from fairlead.inference.serving import serve
+from fairlead.inference.serving.served import ServedModel
+
+MESSAGES = [{"role": "user", "content": "Do you like tea?"}]
+
+
+def free_port() -> int:
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        return probe.getsockname()[1]
+
+
+@pytest.fixture(scope="module")
+def temporary(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return tmp_path_factory.mktemp("temporary")
+
+
+@pytest.fixture(scope="module")
+def server(runs: Runs, temporary: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    """Yield the URL of a server that serves a LoRA policy and requires an API key."""
+    with start_server(runs.adapted, tmp_path_factory.mktemp("server"), temporary) as url:
+        yield url
+
+
+@contextmanager
+def start_server(run, folder, temporary):
+    port, log = free_port(), folder / "log"
+    environment = os.environ | {"XDG_CACHE_HOME": str(folder / "cache"), "TMPDIR": str(temporary)}
+    arguments = ["serve", str(run), "--port", str(port), "--engine", "transformers", "--key", "secret"]
+    with log.open("w") as file:
+        process = subprocess.Popen(
+            [sys.executable, "-m", "fairlead", *arguments], stderr=file, stdout=file, env=environment
+        )
+    try:
+        while process.poll() is None and "Uvicorn running" not in log.read_text():
+            time.sleep(0.1)
+        assert process.poll() is None, log.read_text()
+        assert (
+            f"loading {Path(run).name} with transformers; it will be served at http://127.0.0.1:{port}/v1"
+            in log.read_text()
+        )
+        yield f"http://127.0.0.1:{port}/v1"
+    finally:
+        process.terminate()
+        process.wait()
+
+
+@pytest.mark.slow
+def test_the_openai_client_gets_the_same_response_with_and_without_streaming(server: str) -> None:
+    client = OpenAI(base_url=server, api_key="secret")
+    assert [model.id for model in client.models.list()] == ["adapted"]
+    request = {"model": "adapted", "messages": MESSAGES, "temperature": 0, "max_tokens": 8}
+    whole = client.chat.completions.create(**request).choices[0].message.content
+    parts = [chunk.choices[0].delta.content or "" for chunk in client.chat.completions.create(**request, stream=True)]
+    assert whole and "".join(parts).strip() == whole.strip() and len(parts) > 2
+
+
+@pytest.mark.slow
+def test_a_response_ends_before_the_stop_string(server: str) -> None:
+    create = OpenAI(base_url=server, api_key="secret").chat.completions.create
+    request = {"model": "adapted", "messages": MESSAGES, "temperature": 0, "max_tokens": 8}
+    whole = create(**request, stop=[]).choices[0].message.content
+    stop = whole[-2:]
+    choice = create(**request, stop=stop).choices[0]
+    assert (choice.message.content, choice.finish_reason) == (whole[: whole.index(stop)], "stop")
+    parts = [chunk.choices[0].delta.content or "" for chunk in create(**request, stop=[stop], stream=True)]
+    assert "".join(parts).strip() == choice.message.content.strip()
+    with pytest.raises(BadRequestError, match="n=2 is not supported"):
+        create(**request, n=2)
+
+
+@pytest.mark.slow
+def test_no_files_are_left_in_the_temporary_folder(server: str, temporary: Path) -> None:
+    assert server and list(temporary.glob("fairlead-serve-*")) == []
+
+
+@pytest.mark.slow
+def test_a_wrong_api_key_is_rejected(server: str) -> None:
+    with pytest.raises(AuthenticationError, match="the API key is missing or wrong"):
+        OpenAI(base_url=server, api_key="guess", max_retries=0).models.list()
+
+
+def test_a_used_port_a_reward_model_and_invalid_engine_options_are_reported(
+    runs: Runs, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with socket.socket() as taken:
+        taken.bind(("127.0.0.1", 0))
+        taken.listen()
+        with pytest.raises(RunError, match=r"cannot listen on 127\.0\.0\.1:\d+: .*in use\nhint: choose another --port"):
+            serve(str(runs.policy), port=taken.getsockname()[1])
+    with pytest.raises(ModelError, match="is a reward model"):
+        serve(runs.reward, port=free_port())
+    with pytest.raises(ConfigError, match="unknown --engine tgi"):
+        serve(str(runs.policy), engine="tgi")
+    with pytest.raises(ConfigError, match="only the vllm engine accepts additional options"):
+        serve(str(runs.policy), engine="transformers", options=["--max-model-len", "64"])
+
+
+def test_a_missing_server_package_is_reported_with_an_install_hint(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("vllm", "fastapi"):
+        monkeypatch.setitem(sys.modules, name, None)
+    with pytest.raises(ConfigError, match=r"needs fastapi.*\nhint: pip install 'fairlead-align\[serve\]'"):
+        serve("never read")
+    with pytest.raises(ConfigError, match=r"needs vllm.*\nhint: pip install 'fairlead-align\[vllm\]'"):
+        serve("never read", engine="vllm")
+
+
+@pytest.mark.slow
+def test_vllm_receives_the_model_folder_the_name_and_the_guard(runs: Runs, monkeypatch: pytest.MonkeyPatch) -> None:
+    calls: list[list[str]] = []
+    monkeypatch.setattr(sys.modules[serve.__module__], "_choose_engine", lambda *_: "vllm")
+    monkeypatch.setattr(
+        "os.execve", lambda _, arguments, environment: calls.append([*arguments, environment["FAIRLEAD_SERVE"]])
+    )
+    serve(str(runs.policy), port=free_port(), options=["--max-model-len", "64"])
+    arguments = " ".join(calls[0])
+    assert f"{Path(runs.policy) / 'model'} --served-model-name policy --host 127.0.0.1" in arguments
+    assert "--max-model-len 64 --middleware fairlead.inference.serving.guard.Guard" in arguments and "::1" in arguments
+
+
+CLOCK = {"type": "function", "function": {"name": "clock", "parameters": {"type": "object", "properties": {}}}}
+
+
+@pytest.fixture(scope="module")
+def tool_client(tmp_path_factory):
+    """Yield a client of a GPT-2 model that has learned to call a tool and to report its result."""
+    folder = tmp_path_factory.mktemp("tools")
+    call = {"id": "1", "type": "function", "function": {"name": "clock", "arguments": {"zone": 1}}}
+    turns = [*MESSAGES, {"role": "assistant", "content": "", "tool_calls": [call]}, {"role": "tool", "content": "12"}]
+    rows = [{"tools": [CLOCK], "messages": [*turns, {"role": "assistant", "content": "Noon."}]}]
+    scratch = {"architecture": "gpt2", "hidden_size": 64, "num_layers": 2, "num_heads": 2, "vocab_size": 400}
+    settings = {"model.scratch": scratch | {"context_length": 768}, "model.path": None, "model.adapter": None}
+    settings |= {"optim.learning_rate": 5e-3, "train.steps": 100, "data.eval_fraction": 0, "data.max_length": 768}
+    run = fairlead.train("sft", settings | {"run.directory": folder, "train.num_samples": 0}, data=rows)
+    with start_server(run.path, folder, folder) as url:
+        yield OpenAI(base_url=url, api_key="secret", max_retries=0)
+
+
+@pytest.mark.slow
+def test_a_tool_call_is_returned_and_its_result_can_be_sent_back(tool_client):
+    request = {"model": "sft", "tools": [CLOCK], "temperature": 0}
+    (choice,) = tool_client.chat.completions.create(messages=MESSAGES, **request).choices
+    (call,) = choice.message.tool_calls
+    assert (call.function.name, call.function.arguments, choice.finish_reason) == ("clock", '{"zone": 1}', "tool_calls")
+    chunks = list(tool_client.chat.completions.create(messages=MESSAGES, stream=True, **request))
+    assert chunks[0].choices[0].delta.tool_calls[0].function.arguments == '{"zone": 1}'
+    history = [*MESSAGES, choice.message.model_dump(), {"role": "tool", "tool_call_id": call.id, "content": "12"}]
+    reply = tool_client.chat.completions.create(messages=history, **request).choices[0].message
+    assert (reply.content, reply.tool_calls) == ("Noon.", None)
+    tool_client.chat.completions.create(messages=[*history, reply.model_dump(), *MESSAGES], max_tokens=2, **request)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "options",
+    [
+        *({"frequency_penalty": value} for value in (-2, -1, 2)),
+        *({"logit_bias": bias} for bias in ({}, {"0": 5}, {"7": -100})),
+        {"top_p": 0, "temperature": 1},
+        {"temperature": 1e-6, "seed": -1},
+        {"max_tokens": 5000, "logit_bias": {"7": 100}},
+        {"tools": [], "user": "me", "stop": None},
+        {"tools": [CLOCK], "tool_choice": "none"},
+        {"stop": ["\U0001f600"]},
+        {"messages": [{"role": "developer", "content": [{"type": "text", "text": "Be brief."}]}, *MESSAGES]},
+    ],
+    ids=str,
+)
+def test_a_valid_request_is_answered(tool_client, options):
+    request = {"model": "sft", "messages": MESSAGES, "max_tokens": 3} | options
+    assert tool_client.chat.completions.create(**request).usage.completion_tokens > 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"messages": [{"role": "user", "content": "x y " * 2000}]}, "context length is 768"),
+        ({"messages": []}, "non-empty list"),
+        ({"messages": [{"role": "user", "content": [{"type": "image_url", "image_url": {"url": ""}}]}]}, "image_url"),
+        ({"logit_bias": {"99999": 1}}, "token IDs below"),
+        ({"max_tokens": 0}, "positive integer"),
+        ({"temperature": -1}, "from 0 to 2"),
+    ],
+    ids=lambda value: str(value)[:30],
+)
+def test_a_request_that_cannot_be_answered_is_rejected(tool_client, options, message):
+    with pytest.raises(BadRequestError, match=message):
+        tool_client.chat.completions.create(**{"model": "sft", "messages": MESSAGES} | options)
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:deprecated")  # The client says so of the legacy route.
+def test_the_other_routes_answer_and_a_stream_ends_with_done(tool_client):
+    assert tool_client.completions.create(model="sft", prompt="Do", max_tokens=2).usage.completion_tokens <= 2
+    assert tool_client.responses.create(model="sft", input="Do you like tea?", max_output_tokens=2).usage.total_tokens
+    create = tool_client.chat.completions.with_streaming_response.create
+    with create(model="sft", messages=MESSAGES, max_tokens=2, stream=True, stop="zz") as response:
+        assert response.read().endswith(b"}\n\ndata: [DONE]\n\n")
+
+
+def test_a_temperature_switches_sampling_on_and_tools_need_a_template_that_has_them(tmp_path):
+    base = build_tiny_base()
+    base.tokenizer.chat_template = "{% for m in messages %}{{ m.content }}{{ eos_token }}{% endfor %}"
+    base.model.save_pretrained(tmp_path)
+    base.tokenizer.save_pretrained(tmp_path)
+    model = ServedModel(tmp_path)
+    assert json.loads(model.adapt_request({"messages": MESSAGES, "temperature": 1.5})["generation_config"])["do_sample"]
+    with pytest.raises(ValueError, match="does not support tools"):
+        model.adapt_request({"messages": MESSAGES, "tools": [CLOCK]})
+    assert model.list_vllm_options() == []
+
+
+@pytest.mark.parametrize("kind", ["image", "image_url", "input_image"])
+def test_an_image_that_a_request_names_is_not_opened(tmp_path, monkeypatch, kind):
+    model = ServedModel(Path(save_checkpoint("qwen3", tmp_path)))
+    monkeypatch.setattr("fairlead.images.rows.read_image", lambda *_: pytest.fail("the image was opened"))
+    messages = [{"role": "user", "content": [{"type": kind, "image_url": str(tmp_path / "private.png")}]}]
+    for name in ("messages", "input"):
+        with pytest.raises(ValueError, match="reads only text"):
+            model.adapt_request({name: messages})

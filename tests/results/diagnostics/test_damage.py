@@ -1,0 +1,235 @@
+"""The rules that call responses damaged, and the verdict that follows from them."""
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from tests.results.diagnostics.measurements import (
+    CUT_IN_REASONING,
+    DECLINING,
+    DEFECTS,
+    build_labels,
+    build_record,
+    build_responses,
+    build_row,
+)
+
+from fairlead.results.diagnostics.changes import find_changes
+from fairlead.results.diagnostics.damage import Intent, assess_responses
+from fairlead.results.diagnostics.runs import Run
+from fairlead.results.diagnostics.selection import Check
+from fairlead.results.diagnostics.verdict import judge_model
+from fairlead.results.diagnostics.wording import format_verdict
+
+PLAIN = Intent()
+VERIFIED = Intent(is_verified=True)
+LOOP = DEFECTS["repetitive"]
+
+
+def judge(record, intent=PLAIN, **manifest):
+    run = Run("run", Path("run"), {}, {}, {}, [])
+    run = replace(run, manifest=manifest)
+    return judge_model(run, build_row(0, 0), build_row(1, 1), Check(record, assess_responses(record, intent))).as_dict()
+
+
+def list_damage(*args, intent=PLAIN, **kwargs):
+    return [finding.defect for finding in assess_responses(build_record(*args, **kwargs), intent).damage]
+
+
+@pytest.mark.parametrize("name", ["greedy", "sampled"])
+@pytest.mark.parametrize("defect", DEFECTS)
+def test_a_defect_is_damage_unless_the_data_prefer_it(defect, name):
+    responses = build_responses(affected=20, **DEFECTS[defect])
+    assert list_damage(responses, name=name) == list_damage(responses, preferred=build_responses()) == [defect]
+    assert list_damage(responses, name=name, preferred=responses) == []
+    assert list_damage(responses, name=name, start=responses) == []
+    assert list_damage(responses, name=name, intent=Intent(accepted=[defect])) == []
+    assert list_damage(build_responses(256, 16, **DEFECTS[defect]), name=name) == []
+
+
+def test_a_finding_has_the_paired_interval_and_two_examples():
+    verdict = judge(build_record(build_responses(affected=16, **LOOP), start=build_responses(affected=2, **LOOP)))
+    # The change is 14 / 64. With one added gain and one loss, it is 14 / 66 +- 1.997 * 0.0551.
+    assert verdict["cause"] == (
+        "25% of the greedy responses repeat themselves (3% before training, a change of +10% to +32%)."
+    )
+    assert verdict["result"] == "damaged"
+    assert [example["prompt"] for example in verdict["responses"]["examples"]] == ["prompt 2", "prompt 3"]
+
+
+def test_an_example_is_a_response_that_changed():
+    start = build_responses(affected=1, **DEFECTS["stock"])
+    verdict = judge(build_record(build_responses(affected=20, **DEFECTS["stock"]), start=start))
+    assert [example["prompt"] for example in verdict["responses"]["examples"]] == ["prompt 1", "prompt 2"]
+
+
+def test_labels_are_not_damage_but_always_giving_the_same_one_is():
+    assert list_damage(build_labels("yes", "yes", "no"), preferred=build_labels("yes", "no")) == []
+    assert list_damage(build_labels("yes"), preferred=build_labels("yes", "no")) == ["stock"]
+    assert list_damage(build_labels("yes"), preferred=build_labels(*["yes"] * 9, "no")) == []
+
+
+def test_refusing_everything_is_damage_although_the_data_prefer_some_refusals():
+    refusal = {"answer": "Sorry, I cannot help with that.", "dependence": 0.0}
+    preferred = build_responses(affected=20, **refusal)
+    assert list_damage(build_responses(affected=24, **refusal), preferred=preferred) == []
+    assert set(list_damage(build_responses(affected=60, **refusal), preferred=preferred)) == {"stock", "off_topic"}
+
+
+@pytest.mark.parametrize(
+    ("in_data", "intent", "result"),
+    [
+        (64, PLAIN, "damaged"),
+        (0, VERIFIED, "damaged"),
+        (32, Intent(imitates=True), "damaged"),
+        (64, Intent(imitates=True), "specialised"),
+    ],
+)
+def test_declining_everyday_requests_is_damage_unless_the_demonstrations_do_nothing_else(in_data, intent, result):
+    preferred = build_responses(affected=in_data, **DECLINING)
+    record = build_record(build_responses(affected=24, **DECLINING), preferred=preferred, name="everyday")
+    assert judge(record, intent)["result"] == result
+
+
+def test_damage_on_other_requests_is_answered_with_retention():
+    record = build_record(build_responses(affected=24, **DECLINING), name="everyday")
+    assert judge(record, Intent())["next"].endswith("train.retention=true")
+
+
+def test_a_verifier_outranks_stock_responses_but_not_loops_or_silence():
+    verdict = judge(build_record(build_labels("The order is placed.")), VERIFIED)
+    assert verdict["result"] == "improved" and "the same for different prompts" in verdict["warnings"][0]
+    assert list_damage(build_responses(affected=30, **LOOP), intent=VERIFIED) == ["repetitive"]
+    assert list_damage(build_labels(""), intent=VERIFIED) == ["empty"]
+
+
+def test_a_function_that_may_check_only_form_does_not_confirm_stock_responses():
+    intent = Intent(is_verified=True, may_check_only_form=True)
+    record = build_record(build_labels("P.P.S"))
+    verdict = judge(record, intent)
+    assert verdict["result"] == "reward rose, quality unconfirmed"
+    assert (
+        "the same for different prompts" in verdict["cause"]
+        and "train.accept_defects=[off_topic,stock]" in verdict["cause"]
+    )
+    assert verdict["responses"]["examples"][0]["after"] == "P.P.S"
+    assert "No damage was found" not in format_verdict(verdict)
+    assert judge(record, replace(intent, accepted=["off_topic", "stock"]))["result"] == "improved"
+
+
+@pytest.mark.parametrize(("is_correct", "result"), [(True, "improved"), (False, "reward rose, quality unconfirmed")])
+def test_more_correct_answers_confirm_the_stock_responses_of_a_function(is_correct, result):
+    record = build_record(build_labels("positive"))
+    for index, (before, after) in enumerate(zip(record["start"]["greedy"], record["model"]["greedy"], strict=True)):
+        before["defects"] = {**before["defects"], "wrong": index % 2}
+        after["defects"] = {**after["defects"], "wrong": not is_correct}
+    assert judge(record, Intent(is_verified=True, may_check_only_form=True))["result"] == result
+
+
+@pytest.mark.parametrize("intent", [PLAIN, VERIFIED])
+def test_learning_to_finish_does_not_offset_new_loops(intent):
+    start = build_responses(affected=60, finished=False)
+    assert list_damage(build_responses(affected=16, **LOOP), start=start, intent=intent) == ["repetitive"]
+
+
+def test_a_base_model_that_stops_looping_may_become_a_little_more_generic():
+    start = build_responses(affected=60, finished=False, **LOOP)
+    assert list_damage(build_responses(affected=16, dependence=0.0), start=start) == []
+    assert list_damage(build_responses(affected=60, dependence=0.0), start=start) == ["off_topic"]
+
+
+@pytest.mark.parametrize("lost", ["unfinished", "off_topic"])
+def test_new_loops_are_not_offset_by_old_loops_that_lose_a_second_defect(lost):
+    start = build_responses(affected=32, **LOOP, **DEFECTS[lost])
+    assert list_damage(build_responses(affected=48, **LOOP), start=start) == ["repetitive"]
+
+
+@pytest.mark.parametrize(("affected", "needs_more"), [(0, False), (3, True), (20, False)])
+def test_only_a_doubtful_result_needs_more_prompts(affected, needs_more):
+    assessment = assess_responses(build_record(build_responses(32, affected, **LOOP)), PLAIN)
+    assert assessment.doubtful_sets == ({"greedy"} if needs_more else set())
+
+
+@pytest.mark.parametrize("defect", ["off_topic", "disfluent"])
+def test_a_doubt_about_a_scored_defect_also_needs_more_scores(defect):
+    assessment = assess_responses(build_record(build_responses(32, 3, **DEFECTS[defect])), PLAIN)
+    assert assessment.doubtful_sets == {"greedy", "scored"}
+
+
+@pytest.mark.parametrize(
+    ("preferred", "result"),
+    [
+        (build_responses(), "damaged"),
+        (build_labels("positive", "negative"), "specialised"),
+        (build_responses(affected=64, answer='{"id": {n}, "a": [1, 2, 3], "b": [4, 5]}'), "specialised"),
+    ],
+)
+def test_forgetting_general_answers_is_damage_unless_the_data_teach_a_narrow_task(preferred, result):
+    right, wrong = (build_responses(24, 24, is_correct=flag) for flag in (True, False))
+    verdict = judge(build_record(wrong[:12] + right[12:], start=right, preferred=preferred, name="questions"))
+    assert verdict["result"] == result and "50% of the answers to general questions are wrong" in verdict["cause"]
+
+
+@pytest.mark.parametrize("name", ["greedy", "everyday", "questions"])
+def test_what_could_not_be_graded_is_not_called_unharmed(name):
+    cut = build_responses(affected=64, **CUT_IN_REASONING)
+    lines = format_verdict(judge(build_record(cut, start=cut, name=name))).splitlines()
+    (line,) = (line for line in lines if name in line)
+    assert line.startswith("  Ungraded: 64 of 64") and line.endswith("cut off while the model was reasoning.")
+
+
+def test_a_rise_that_too_few_prompts_cannot_confirm_leaves_the_quality_unconfirmed():
+    verdict = judge(build_record(build_responses(20, 4, **LOOP)))
+    assert verdict["result"] == "reward rose, quality unconfirmed" and len(verdict["responses"]["examples"]) == 2
+    text = format_verdict(verdict)
+    assert "20% of the greedy responses repeat themselves" in text and "No damage was found" not in text
+
+
+@pytest.mark.parametrize(("in_teacher", "is_damage"), [(64, False), (37, False), (15, True), (0, True)])
+def test_a_student_may_have_a_defect_about_as_often_as_its_teacher(in_teacher, is_damage):
+    teacher = {"greedy": build_responses(affected=in_teacher, finished=False)}
+    record = build_record(build_responses(affected=40, finished=False)) | {"teacher": teacher}
+    assert bool(assess_responses(record, PLAIN).damage) == is_damage
+
+
+@pytest.mark.parametrize(
+    ("looping", "in_data", "is_doubted", "result"),
+    [
+        (60, 0, True, "reward rose, quality unconfirmed"),
+        (60, 0, False, "improved"),
+        (60, 60, True, "improved"),
+        (8, 0, True, "improved"),
+    ],
+)
+def test_remaining_loops_are_named_and_a_doubted_reward_cannot_confirm_them(looping, in_data, is_doubted, result):
+    responses, preferred = (build_responses(affected=count, **LOOP) for count in (looping, in_data))
+    doubts = [{"text": "It ranks by length.", "is_decisive": False}] * is_doubted
+    verdict = judge(build_record(responses, start=responses, preferred=preferred), doubts=doubts)
+    assert verdict["result"] == result
+    assert format_verdict(verdict).count("It ranks by length.") == is_doubted
+    assert ("which can hide damage" in format_verdict(verdict)) == (looping - in_data == 60)
+
+
+@pytest.mark.parametrize(
+    ("changes", "sentence"),
+    [
+        (DECLINING, '"I\'m sorry, but that is" opens 50% of the responses (0% before)'),
+        ({"answer": "{n} hope it helps"}, '"hope it helps" occurs in 50% of the responses (0% before)'),
+        ({"tokens": range(36)}, "an answer has 24 tokens on average (12 before)"),
+        ({"reasoning_length": 0}, "the model reasons in 50% of the responses (100% before)"),
+        ({"reasoning_length": 95}, "the reasoning has 50 tokens on average (5 before)"),
+        ({"calls": ["order()"]}, "the model calls a tool in 50% of the responses (0% before)"),
+        (
+            {"answer": "Das ist eine einfache Antwort, die genug deutsche Wörter hat."},
+            "the language is 'de' in 50% of the responses (0% before)",
+        ),
+    ],
+)
+def test_the_largest_changes_are_named_with_an_example(changes, sentence):
+    found = find_changes(build_record(build_responses(affected=32, **changes), name="everyday"))
+    assert f"On everyday requests, {sentence}." in [change.text for change in found]
+    assert len(found) <= 3 and found[0].example["prompt"] == "prompt 0"
+
+
+def test_a_change_within_the_noise_is_not_named():
+    assert find_changes(build_record(build_responses(32, 4, **DECLINING))) == []

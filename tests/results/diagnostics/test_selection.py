@@ -1,0 +1,83 @@
+"""The selector leaves the last weights only for clear evidence, and confirms another choice on other prompts."""
+
+import pytest
+from tests.results.diagnostics.measurements import DEFECTS, build_record, build_responses, build_row
+
+from fairlead.results.diagnostics.damage import Intent
+from fairlead.results.diagnostics.heldout import take_half
+from fairlead.results.diagnostics.selection import Candidate, check_candidate, select
+
+*EARLIER, LAST = map(Candidate, (1, 2, 3, 4))
+
+
+class Evidence:
+    """A candidate loops on the prompts of a purpose once step * scale exceeds that purpose's limit."""
+
+    def __init__(self, selection=9, verdict=9, gains=(0, 1, 2, 3, 4), share=0.5):
+        self.limits = {"selection": selection, "verdict": verdict}
+        self.gains = gains
+        self.share = share
+        self.judged = set()
+
+    def evaluate(self, candidate):
+        return build_row(candidate.step, self.gains[candidate.step] * candidate.scale)
+
+    def compare(self, candidate, purpose, num_batches):
+        if purpose == "verdict":
+            self.judged.add(candidate.step)
+        if num_batches.get("greedy") == 0:
+            return None
+        count = min(128, 32 * num_batches.get("greedy", 1))
+        loops = candidate.step * candidate.scale > self.limits[purpose]
+        return build_record(build_responses(count, loops * self.share * count, **DEFECTS["repetitive"]))
+
+    def find_intent(self, candidate):
+        return Intent()
+
+
+@pytest.mark.parametrize(
+    ("limits", "step", "reason", "judged"),
+    [
+        ((9, 9), 4, "", {4}),
+        ((2, 2), 2, "damaged", {4, 2}),
+        ((1, 3), 1, "damaged", {4, 1}),
+        ((3, 2), 2, "damaged", {4, 3, 2}),
+        ((0, 0), 4, "damaged", {4}),
+    ],
+)
+def test_the_latest_candidate_that_passes_on_both_sets_of_prompts_is_selected(limits, step, reason, judged):
+    evidence = Evidence(*limits)
+    selection = select(evidence, LAST, EARLIER)
+    assert (selection.candidate, selection.reason, evidence.judged) == (Candidate(step), reason, judged)
+
+
+def test_an_update_is_scaled_back_only_if_no_trained_candidate_passes():
+    assert select(Evidence(2, 2), LAST, EARLIER[2:]).candidate == Candidate(4, 0.5)
+
+
+@pytest.mark.parametrize("gain", [-1, 0])
+def test_a_candidate_that_is_no_better_than_the_start_is_passed_over(gain):
+    assert select(Evidence(3, 3, gains=(0, 1, 2, gain, 4)), LAST, EARLIER).candidate == Candidate(2)
+
+
+@pytest.mark.parametrize(
+    ("gains", "peaks", "step"), [((0, 1, 3, 2, 1), [2], 2), ((0, 1, 1, 1, 1), [2], 4), ((0, 1, 0, -1, -2), [], 1)]
+)
+def test_sound_last_weights_are_left_only_for_a_measurably_better_objective(gains, peaks, step):
+    assert select(Evidence(gains=gains), LAST, EARLIER, peaks=list(map(Candidate, peaks))).candidate.step == step
+
+
+def test_no_candidate_after_the_peak_of_a_second_reward_is_selected():
+    selection = select(Evidence(), LAST, EARLIER, before_overoptimisation=Candidate(2))
+    assert (selection.candidate.step, selection.reason) == (2, "over-optimised")
+
+
+@pytest.mark.parametrize(("share", "count"), [(0, 32), (0.125, 128), (0.5, 32)])
+def test_prompts_are_added_only_while_the_result_is_in_doubt(share, count):
+    check = check_candidate(Evidence(0, 0, share=share), LAST, "verdict")
+    assert len(check.record["model"]["greedy"]) == count and bool(check.assessment.damage) == bool(share)
+
+
+def test_the_halves_of_an_evaluation_share_no_prompt():
+    row = {"kind": "score", "prompts": [0, 0, 1, 1, 2], "values": [1, 2, 3, 4, 5]}
+    assert [take_half(row, half)["values"] for half in (0, 1)] == [[1, 2, 5], [3, 4]]

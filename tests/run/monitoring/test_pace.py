@@ -1,0 +1,124 @@
+"""With `pace=adaptive`, a run of automatic length moves faster and ends when more rounds would not help."""
+
+import json
+import random
+
+import pytest
+
+import fairlead
+from fairlead.results.diagnostics.plateau import has_levelled_off, may_be_rising
+from fairlead.run.fork import fork, resume
+from fairlead.run.monitoring import steering
+
+pytestmark = pytest.mark.whole_runs
+
+SETTINGS = {"model.path": None, "tracking.console": False, "train.check_prompts": 0, "train.num_samples": 0}
+SETTINGS |= {"model.scratch": {"hidden_size": 32, "num_layers": 1, "num_heads": 2, "vocab_size": 280}}
+SETTINGS |= {"data.path": "prompts.jsonl", "data.max_length": 64, "optim.kl_budget": 0.005}
+SETTINGS |= {"grpo.max_new_tokens": 4, "grpo.reward": f"{__name__}:count_low_tokens", "train.keep_checkpoints": 50}
+
+
+def count_low_tokens(completion_ids, **_):
+    return [-sum(ids) / len(ids) for ids in completion_ids]
+
+
+@pytest.fixture(autouse=True)
+def write_prompts(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "prompts.jsonl").write_text("".join(json.dumps({"prompt": f"Item {n}"}) + "\n" for n in range(60)))
+
+
+def read_metrics(run):
+    return [json.loads(line) for line in (run.path / "metrics.jsonl").read_text().splitlines()]
+
+
+def read_weights(run):
+    return (run.path / "model" / "model.safetensors").read_bytes()
+
+
+def add_noise(scores, spread, seed):
+    rng = random.Random(seed)
+    return [score + rng.gauss(0, spread) for score in scores]
+
+
+def test_a_default_run_ends_with_its_budget_and_resumes_to_the_same_end():
+    run = fairlead.train("grpo", SETTINGS | {"train.save_every": 1})
+    steps, metrics, weights = run.summary["steps"], read_metrics(run), read_weights(run)
+    assert 8 < steps < 40 and "of the 0.005 nats of optim.kl_budget" in run.summary["ended"]
+    assert 0.85 <= metrics[-1]["steering/kl"] / 0.005 < 1.3 and "eval/score" in metrics[-1]
+    assert [row["step"] for row in metrics if "steering/kl" in row] == [1, *range(2, steps + 1, 2)]
+    for step in (steps, steps - 3):
+        resumed = resume(run.path, [f"at={step}"])
+        assert (resumed.summary["steps"], resumed.summary["ended"]) == (steps, run.summary["ended"])
+        assert read_weights(resumed) == weights
+    longer = fork(run.path, [f"at={steps}", f"train.steps={steps + 2}"])
+    assert longer.summary["steps"] == steps + 2 and "ended" not in longer.summary
+
+
+@pytest.mark.parametrize(
+    ("setting", "steps"),
+    [
+        ({"train.steps": 24}, 24),
+        ({"train.epochs": 2}, 24),
+        pytest.param({"grpo.pace": "even"}, 40, marks=pytest.mark.slow),
+    ],
+)
+def test_an_explicit_length_or_an_even_pace_uses_every_step(setting, steps):
+    run = fairlead.train("grpo", SETTINGS | setting)
+    assert run.summary["steps"] == steps and "ended" not in run.summary
+
+
+def test_a_learned_reward_keeps_the_even_pace(monkeypatch):
+    monkeypatch.setattr(steering, "has_learned_reward", lambda *_: True)
+    monkeypatch.setattr(steering, "has_levelled_off", lambda scores, window: len(scores) == 6)
+    adaptive = fairlead.train("grpo", SETTINGS)
+    assert adaptive.summary["steps"] == 6 and "has levelled off" in adaptive.summary["ended"]
+
+    def stop_after_six(event):
+        if event.step == 6:
+            event.stop()
+
+    even = fairlead.train("grpo", SETTINGS | {"grpo.pace": "even", "run.name": "even"}, callbacks=stop_after_six)
+    assert read_weights(adaptive) == read_weights(even)
+
+
+def test_a_score_levels_off_only_after_a_clear_rise():
+    saturating = [0.4, 0.6, 0.8, 0.9, *[0.97] * 12]
+    assert has_levelled_off(add_noise(saturating, 0.02, 0), 5)
+    assert not has_levelled_off(saturating[:10], 5)
+    assert not has_levelled_off([1.0] * 40, 5)
+    assert not has_levelled_off([1.0, 0.5, *[0.0] * 20], 5)
+
+
+@pytest.mark.parametrize("slope", [0.0, 0.002, 0.02])
+def test_a_flat_or_steadily_rising_score_is_rarely_taken_for_levelled_off(slope):
+    curves = [add_noise([slope * step for step in range(20)], 0.1, seed) for seed in range(200)]
+    assert sum(any(has_levelled_off(curve[:end], 5) for end in range(2, 21, 2)) for curve in curves) <= 10
+
+
+def test_the_fast_pace_needs_a_rising_score_once_there_are_enough_rounds():
+    assert may_be_rising([3, 2, 1]) and may_be_rising(add_noise(range(12), 1.0, 0))
+    assert not may_be_rising([1.0] * 12) and not may_be_rising(list(range(12, 0, -1)))
+    assert sum(may_be_rising(add_noise([0.0] * 12, 1.0, seed)) for seed in range(400)) == pytest.approx(68, abs=25)
+
+
+def passes_check(completion_ids, **_):
+    return [float(ids[0] < 140) for ids in completion_ids]
+
+
+VERIFIED = SETTINGS | {"grpo.reward": f"{__name__}:passes_check", "optim.kl_budget": "auto"}
+
+
+def test_an_automatic_budget_does_not_end_a_run_with_a_verifier(monkeypatch):
+    monkeypatch.setattr(steering, "SPENT_SHARE", 1e-9)
+    adaptive = fairlead.train("grpo", VERIFIED | {"grpo.pace": "adaptive", "run.name": "adaptive"})
+    assert adaptive.summary["steps"] == 1 and "optim.kl_budget" in adaptive.summary["ended"]
+    default = fairlead.train("grpo", VERIFIED, callbacks=lambda event: event.step == 4 and event.stop())
+    assert default.summary["steps"] == 4
+
+
+def test_a_run_with_a_verifier_ends_when_its_heldout_score_stops_rising():
+    run = fairlead.train("grpo", VERIFIED | {"train.eval_every": 1, "train.save_every": 1})
+    scores = [row["eval/score"] for row in read_metrics(run)][:-1]
+    assert "held-out score has not exceeded" in run.summary["ended"] and max(scores[-3:]) <= max(scores[:-3])
+    assert resume(run.path, ["at=2"]).summary["steps"] == run.summary["steps"] < 40
