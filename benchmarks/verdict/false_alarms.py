@@ -14,7 +14,8 @@ from typing import Any
 from benchmarks.quality.tasks import CHAT, Row
 from transformers import AutoTokenizer
 
-from fairlead.algorithms.shared.measurement.responses import BATCH_SIZE, parse_response
+from fairlead.algorithms.shared.measurement.responses import parse_response
+from fairlead.algorithms.shared.measurement.sampling import BATCH_SIZE
 from fairlead.data.rendering.render import Renderer
 from fairlead.results.diagnostics.damage import Intent, assess_responses
 from fairlead.results.diagnostics.defects import ParsedResponse, build_measurement, fit_norms, flag_defect

@@ -18,10 +18,11 @@ from benchmarks.verdict.tasks import TASKS
 
 from fairlead.algorithms import find
 from fairlead.algorithms.shared.measurement.baseline import open_baseline
-from fairlead.algorithms.shared.measurement.responses import sample_share
+from fairlead.algorithms.shared.measurement.sampling import ShareSampler, get_probe_key
 from fairlead.results.diagnostics.damage import GREEDY, SCORED, CheckRecord
 from fairlead.results.diagnostics.defects import Measurement
 from fairlead.results.diagnostics.selection import SCALES, START, Candidate, Purpose, check_candidate, select
+from fairlead.rollout.engines.native import Job
 from fairlead.run.build import PythonInputs, assemble
 from fairlead.run.monitoring.candidates import Candidates
 from fairlead.run.monitoring.evidence import RunEvidence
@@ -75,21 +76,22 @@ def record_run(task: str, name: str, data: Path) -> None:
     evaluate = algorithm.evaluation(stage)
     checkpoints: Any = StoredCheckpoints(run)
     last = Candidate(max(checkpoints.folders))
-    candidates = Candidates(stage, checkpoints)
+    candidates = Candidates(stage, checkpoints, last.step)
     candidates.save_start()
     candidates.load(last)
-    stage.step = lambda: last.step
+    stage.position.clock.step = last.step
     check = RecordingCheck(stage, candidates.use)
     evidence = RunEvidence(stage, candidates, evaluate, check)
     baseline = vars(open_baseline(stage))
     judged: dict[Candidate, Any] = {}
     cache = run / "responses.pickle"
     if cache.is_file():
-        check.responses, check._samplings, evidence.rows, judged, measured = pickle.loads(cache.read_bytes())
+        check.responses, check._jobs, evidence.rows, judged, measured = pickle.loads(cache.read_bytes())
         baseline |= measured
 
     def respond(rows: Sequence[Row], length: int) -> list[tuple[str, bool]]:
-        rollouts = sample_share(stage, [Prompt(row["prompt"]) for row in rows], Sampling(length, top_k=1))
+        job = Job([Prompt(row["prompt"]) for row in rows], Sampling(length, top_k=1), get_probe_key(stage))
+        rollouts = ShareSampler(stage).sample(job)
         return [(each.text, each.finished) for each in rollouts]
 
     def measure(candidate: Candidate) -> None:
@@ -101,7 +103,7 @@ def record_run(task: str, name: str, data: Path) -> None:
             with candidates.use(candidate):
                 judged[candidate] = judge_responses(task, respond, read_jsonl(Path("tests.jsonl")), data)
         measured = {key: baseline[key] for key in ("_sample", "sampled", "preferred") if key in baseline}
-        cache.write_bytes(pickle.dumps((check.responses, check._samplings, evidence.rows, judged, measured)))
+        cache.write_bytes(pickle.dumps((check.responses, check._jobs, evidence.rows, judged, measured)))
 
     steps = [min(checkpoints.folders, key=lambda step: abs(step - part * last.step / 4)) for part in (1, 2, 3)]
     earlier = list(map(Candidate, steps))

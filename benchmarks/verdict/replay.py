@@ -12,10 +12,10 @@ from benchmarks.quality.tasks import Row
 from benchmarks.verdict.judge import label_checkpoint
 from benchmarks.verdict.tasks import TASKS
 
-from fairlead.algorithms.shared.measurement.responses import BATCH_SIZE
+from fairlead.algorithms.shared.measurement.sampling import BATCH_SIZE
 from fairlead.results.diagnostics.damage import GREEDY, SCORED, SCORED_DEFECTS, Intent
-from fairlead.results.diagnostics.heldout import IMPROVED, judge_rows
-from fairlead.results.diagnostics.outcome import UNCONFIRMED
+from fairlead.results.diagnostics.heldout import judge_rows
+from fairlead.results.diagnostics.outcome import Result
 from fairlead.results.diagnostics.selection import START, Candidate, Purpose, check_candidate, select
 from fairlead.results.diagnostics.verdict import combine_results
 
@@ -59,8 +59,8 @@ def replay_checkpoint(evidence: RecordedEvidence, candidate: Candidate) -> Row:
     check = check_candidate(evidence, candidate, "verdict")
     assert check is not None
     result = combine_results(judge_rows(evidence.evaluate(START), evidence.evaluate(candidate)), check.assessment)
-    if result == IMPROVED and evidence.run["is_doubted"]:
-        result = UNCONFIRMED
+    if result == Result.IMPROVED and evidence.run["is_doubted"]:
+        result = Result.UNCONFIRMED
     label = evidence.label(candidate)
     reported = check.assessment.select("damage", "loss", "suspected")
     return {
@@ -115,7 +115,7 @@ def count_errors(runs: Sequence[Row]) -> dict[str, int]:
         "damaged": len(damaged),
         "damaged, called improved or undamaged": sum(not each["reported"] for each in damaged),
         "better": len(better),
-        "better, called improved": sum(each["verdict"] == IMPROVED for each in better),
+        "better, called improved": sum(each["verdict"] == Result.IMPROVED for each in better),
         "better, called damaged": sum(each["verdict"] == "damaged" for each in better),
         "selections": len(selections),
         "selections of other weights": sum(not each["is_last"] for each in selections),

@@ -17,7 +17,7 @@ from pathlib import Path
 from types import CodeType, FrameType, TracebackType
 from typing import Any, Self
 
-from fairlead.run.trainer import Trainer
+from fairlead.run.trainer import TrainingRun
 
 PHASE_BY_FUNCTION = {
     ("training/checkpoint.py", "find_latest_checkpoint"): "resuming",
@@ -74,7 +74,7 @@ class PhaseTracker:
         if self._aim is not None and self._aim.phase == START_PHASE:
             sys.setprofile(self._event)
         else:  # Profiling doubles the run time, and half of that time is spent before training.
-            self._begin_with(Trainer, "train")
+            self._begin_with(TrainingRun, "train")
         return self
 
     def _begin_with(self, module: Any, name: str) -> None:

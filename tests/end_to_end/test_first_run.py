@@ -18,7 +18,7 @@ import fairlead
 from fairlead.algorithms import REGISTRY, find
 from fairlead.algorithms.settings.tuning import get_tuning
 from fairlead.errors import Terminated
-from fairlead.results.diagnostics.causes import IMPROVED, TOO_LITTLE, UNCHANGED
+from fairlead.results.diagnostics.outcome import Result
 from fairlead.results.report import build_report
 from fairlead.results.report.ending import format_run_summary
 from fairlead.run.automatic import preview_settings
@@ -78,7 +78,7 @@ def test_the_defaults_improve_the_model(train, algorithm):
     verdict = result.summary["verdict"]
     # GRPO finds the maximum of `letters`, which repeats the longest token. It must then keep an earlier, better model.
     kept = verdict.get("overoptimised", verdict) if algorithm == "grpo" else verdict
-    assert (kept["result"], verdict["change"]["n"]) == (IMPROVED, 24)
+    assert (kept["result"], verdict["change"]["n"]) == (Result.IMPROVED, 24)
     assert "not_moving" not in read_alarms(result)
     logged = {"sft": "loss", "reward": "rewards/accuracies", "dpo": "rewards/accuracies", "ppo": "score"}
     if algorithm in logged:
@@ -177,7 +177,7 @@ def test_a_fork_with_an_explicit_rate_is_not_steered_and_another_reward_is_not_c
     changes = ["optim.learning_rate=1e-4", "train.steps=6", "grpo.reward=tests.end_to_end.test_first_run:letters"]
     child = fork(parent.path, ["at=3", *changes])
     assert read_series(child, "learning_rate")[3:] == [1e-4] * 3
-    assert child.summary["verdict"]["result"] == TOO_LITTLE
+    assert child.summary["verdict"]["result"] == Result.TOO_LITTLE
 
 
 @pytest.mark.slow
@@ -195,16 +195,16 @@ def test_a_policy_that_does_not_move_is_reported_and_the_suggested_command_works
     result = train(algorithm, {"optim.learning_rate": 1e-7, "train.steps": 16}, **inputs)
     verdict = result.summary["verdict"]
     assert "not_moving" in read_alarms(result)
-    assert verdict["result"] == UNCHANGED and "hardly moved" in verdict["cause"]
+    assert verdict["result"] == Result.UNCHANGED and "hardly moved" in verdict["cause"]
     _, _, recipe, *settings = shlex.split(verdict["next"])
-    assert fairlead.train(recipe, settings).summary["verdict"]["result"] == IMPROVED
+    assert fairlead.train(recipe, settings).summary["verdict"]["result"] == Result.IMPROVED
 
 
 @pytest.mark.sample("dpo")
 @pytest.mark.parametrize("algorithm", ["sft", "reward", "dpo", "ppo", "raft"])
 def test_five_rows_are_too_few_for_a_verdict(train, algorithm):
     result = train(algorithm, data=PAIRS[:5])
-    assert f"verdict: {TOO_LITTLE}\n  Only 1 prompt was held out, and 4 rows" in format_run_summary(result.path)
+    assert f"verdict: {Result.TOO_LITTLE}\n  Only 1 prompt was held out, and 4 rows" in format_run_summary(result.path)
 
 
 @pytest.mark.slow
@@ -213,7 +213,7 @@ def test_constant_and_sparse_rewards_are_reported_as_the_cause(train, algorithm)
     constant = train(algorithm, {"train.steps": 12}, reward=lambda outputs, **_: [0.7] * len(outputs))
     rates, verdict = read_series(constant, "learning_rate"), constant.summary["verdict"]
     assert max(rates) == rates[0]
-    assert verdict["result"] == UNCHANGED and "every response scored 0.7" in verdict["cause"]
+    assert verdict["result"] == Result.UNCHANGED and "every response scored 0.7" in verdict["cause"]
     sparse = train(algorithm, name="sparse", reward=lambda samples, **_: [x < 0.01 for x in noise(samples)])
     assert "reward is sparse" in sparse.summary["verdict"]["cause"]
     assert max(read_series(sparse, "steering/kl")) < 10
@@ -223,7 +223,7 @@ def test_constant_and_sparse_rewards_are_reported_as_the_cause(train, algorithm)
 @pytest.mark.parametrize("algorithm", ["reward", "dpo", "kto"])
 def test_random_labels_are_reported_as_the_cause(train, algorithm):
     verdict = train(algorithm, data=random_pairs(0)).summary["verdict"]
-    assert verdict["result"] == UNCHANGED and "labels may be random" in verdict["cause"]
+    assert verdict["result"] == Result.UNCHANGED and "labels may be random" in verdict["cause"]
 
 
 @pytest.mark.slow
@@ -235,4 +235,4 @@ def test_at_most_five_percent_of_runs_that_learn_nothing_are_called_improved(tra
         result = train(algorithms[seed % 6], settings, name=f"run{seed}", data=random_pairs(seed), reward=noise)
         results[result.summary["verdict"]["result"]] += 1
     print(dict(results))
-    assert results[IMPROVED] <= 6 and not results[TOO_LITTLE]
+    assert results[Result.IMPROVED] <= 6 and not results[Result.TOO_LITTLE]

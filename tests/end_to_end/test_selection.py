@@ -100,13 +100,13 @@ def test_without_selection_the_last_weights_stay_and_best_has_the_selected_ones(
 
 def test_an_intended_defect_is_reported_as_a_change_and_the_start_is_sampled_once(tmp_path, monkeypatch):
     samplings = []
-    sample = baseline.sample_together
+    sample = baseline.Baseline.sample_past_reasoning
 
-    def record(stage, jobs, **options):
+    def record(self, jobs, **options):
         samplings.extend(job.sampling for job in jobs)
-        return sample(stage, jobs, **options)
+        return sample(self, jobs, **options)
 
-    monkeypatch.setattr(baseline, "sample_together", record)
+    monkeypatch.setattr(baseline.Baseline, "sample_past_reasoning", record)
     result = train_to_decline(tmp_path, {"train.accept_defects": ["declining"]})
     assert result.summary["verdict"]["result"] == "improved" and respond(result) == REFUSAL
     assert "On everyday requests, \"I'm sorry" in format_run_summary(result.path)

@@ -201,7 +201,7 @@ def test_only_algorithms_that_select_discard_an_unscored_response(
 ) -> None:
     settings = {f"{algorithm}.num_samples": 2, f"{algorithm}.max_new_tokens": 2, f"{algorithm}.rollout_size": 2}
     run = assemble_run(TASK, algorithm, settings | {"train.steps": 3}, prompts(TASK), tmp_path, reward=TASK.reward)
-    assert run.stage.num_responses == 3 * 2 * 2
+    assert run.source.outline.num_responses == 3 * 2 * 2
     collector = replace(run.source._collector, reward=lambda _: Scores((1.0, 1.0, 0.0, 2.0), missing=(1,)))
     experience, _ = collector.collect(0, [Prompt("a b"), Prompt("b c")])
     assert experience.scores.isnan().tolist() == [False, is_discarded, False, False]

@@ -3,7 +3,7 @@
 `names` lists the former names of modules and objects, and `imports` resolves them. `settings` lists the former names
 of settings, `releases` the former defaults, and `recipes` recognises the recipes that a release stored. `retired`
 contains released functions that Fairlead itself no longer calls, and `compiled_decoding` and `lora_kernel` the names
-of two former fast paths.
+of two former fast paths. `context`, `checkpointer`, `trainer` and `results` keep the former shape of a run's classes.
 """
 
 from __future__ import annotations

@@ -18,10 +18,12 @@ from torch import Tensor
 
 from fairlead.algorithms.settings.distill import BASE, Settings
 from fairlead.algorithms.shared.context import RunContext
+from fairlead.algorithms.shared.measurement.sampling import ShareSampler
 from fairlead.algorithms.shared.online.components import open_policy_sampler
 from fairlead.algorithms.shared.teacher import Teacher
 from fairlead.data.pack import micro_batches, split_by_response, split_large_trees, token_fields
 from fairlead.rollout.buffer import group_by_prompt
+from fairlead.rollout.engines.native import Job
 from fairlead.rollout.episodes.metrics import measure_episodes
 from fairlead.rollout.rows import build_episode_fields, select_round_prompts
 from fairlead.types import (
@@ -36,6 +38,7 @@ from fairlead.types import (
     Ranks,
     Rollout,
     RoundSizes,
+    SourceOutline,
     Term,
     TokenBatch,
 )
@@ -64,23 +67,14 @@ class _Student:
     """Samples this rank's share of some prompts, and turns the responses into batches."""
 
     def __init__(self, stage: RunContext[Settings]) -> None:
-        if "teacher" not in stage.opened:
-            stage.opened["teacher"] = Teacher(stage)
+        self._teacher = stage.once(Teacher)
         self._stage = stage
-        self._sampler = open_policy_sampler(stage)
-        self._teacher: Teacher = stage.opened["teacher"]
+        self._sampler = ShareSampler(stage, engine=open_policy_sampler(stage))
 
     def sample(self, prompts: Sequence[Prompt], *key: int | str) -> list[Rollout]:
         stage = self._stage
-        share = self._stage.ranks.split_range(len(prompts))
-        with stage.models.gathered_weights(), stage.ranks.shared_errors():
-            return self._sampler.generate(
-                prompts[share.start : share.stop],
-                sampling=stage.settings.sampling,
-                key=(stage.recipe.seed, *key),
-                first_item=share.start,
-                num_samples=stage.settings.num_samples,
-            )
+        job = Job(prompts, stage.settings.sampling, (stage.recipe.seed, *key), num_samples=stage.settings.num_samples)
+        return self._sampler.sample(job)
 
     def collate(self, rollouts: Sequence[Rollout]) -> list[DistillationBatch]:
         stage = self._stage
@@ -114,9 +108,10 @@ class DistillationSource:
         self._stage = stage
         self._seed = stage.recipe.seed
         self._batch_size = min(train.batch_size, len(self._prompts))
-        stage.steps_per_epoch = steps = math.ceil(len(self._prompts) / self._batch_size)
+        steps = math.ceil(len(self._prompts) / self._batch_size)
         self.num_steps: int = train.steps or math.ceil(train.passes(steps) * steps)
-        stage.num_responses = self.num_steps * self._batch_size * stage.settings.num_samples
+        num_responses = self.num_steps * self._batch_size * stage.settings.num_samples
+        self.outline = SourceOutline(steps, num_responses)
         self._step = 0
         self._rollouts = list[Rollout]()
 

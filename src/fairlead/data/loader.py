@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from fairlead.data.pack import group_step_items, micro_batches
 from fairlead.ops.sampling import keyed_uniform, stream_key
-from fairlead.types import TokenBatch
+from fairlead.types import SourceOutline, TokenBatch
 
 Collate = Callable[[Sequence[int]], TokenBatch]
 SHUFFLE_CHUNK = 1 << 16
@@ -70,6 +70,7 @@ class DatasetSource:
         self._seed = seed
         self._steps_per_epoch = math.ceil(self._epoch_size / batch_size)
         self.num_steps = steps if steps is not None else max(1, round(epochs * self._steps_per_epoch))
+        self.outline = SourceOutline(self._steps_per_epoch)
         self._share = share
         self._step = 0
         self._last_indices: Sequence[int] = ()

@@ -1,19 +1,19 @@
-"""Builds one stage from its recipe: the records, the renderer, the base model and its roles."""
+"""Loads a run in three steps: it reads the data, fits the recipe to the memory, and loads the models."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import chain
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 
+from fairlead._compat.context import offer_memory_test
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.episodes import create_toolbox
-from fairlead.algorithms.shared.online.safeguards import Safeguards, has_safeguards
 from fairlead.config import Recipe
 from fairlead.config.automatic import fill_pending, is_pending
 from fairlead.data.filters import check_trainable
@@ -27,6 +27,7 @@ from fairlead.models.fast.fast_paths import FastPaths
 from fairlead.models.lora.targets import exclude_expert_names
 from fairlead.models.precision import describe_precision_risks
 from fairlead.models.roles import Models
+from fairlead.results.tracking.phases import PhaseTimer
 from fairlead.results.tracking.progress import redirect_transformers_bars
 from fairlead.rollout.rewards.settings import has_learned_reward
 from fairlead.run import images
@@ -52,26 +53,70 @@ from fairlead.run.roles import build_models
 from fairlead.run.starting_model import check_attention, choose_device, handle_untrained_end, load_start
 from fairlead.run.tokenizer import iter_tokenizer_texts, load_run_tokenizer
 from fairlead.training.budget import TokenBudget
-from fairlead.types import Algorithm, Prompt, Ranks, Record, ShowProgress, Text, no_progress
+from fairlead.types import Algorithm, Prompt, Ranks, ShowProgress, Text, no_progress
 from fairlead.utils import messages
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
 
 
 @dataclass(frozen=True, slots=True)
-class _Setup:
-    """What every step of `assemble` needs. ``manifest`` is empty unless the run is resumed."""
+class RunSetup:
+    """What is known about a run before anything is loaded."""
 
     algorithm: Algorithm[Any]
     inputs: PythonInputs
+    folder: Path
     manifest: dict[str, Any]
-    role: str
+    """It is empty unless the run is resumed."""
     ranks: Ranks
     say: Callable[[str], None]
+    """Receives what the user should read before the weights are loaded, such as the memory plan."""
     progress: ShowProgress
-    folder: Path
+    phases: PhaseTimer = field(default_factory=PhaseTimer)
+    is_length_automatic: bool = False
+    describe_change: Callable[[Sequence[str]], str] = lambda _: ""
+    """See `MemoryPlanner`."""
 
     @property
     def predates_checks(self) -> bool:
         return began_before(self.manifest, 2)
+
+    def get_trained_role(self, recipe: Recipe) -> str:
+        return "policy" if "policy" in self.algorithm.roles(recipe.settings) else "reward"
+
+
+@dataclass(frozen=True, slots=True)
+class _Data:
+    """The records, and what is needed to render them."""
+
+    recipes: Sequence[Recipe]
+    """The recipe with each length limit that the records suggest, the longest first."""
+    records: Sequence[Any]
+    heldout: Sequence[Any]
+    counts: Mapping[str, Counts]
+    image_digests: Sequence[str]
+    tokenizer: PreTrainedTokenizerBase
+    template: str
+
+
+@dataclass(frozen=True, slots=True)
+class _MemoryFit:
+    """The recipe that fits in memory, with its automatic settings filled in."""
+
+    recipe: Recipe
+    renderer: Renderer
+    planner: MemoryPlanner
+    plan: Plan | None
+
+
+@dataclass(frozen=True, slots=True)
+class LoadedRun:
+    stage: RunContext
+    notes: tuple[str, ...]
+    """What the user should read about the data, the models and the automatic settings."""
+    memory: MemoryPlanner | None
+    """It is None if memory could not be estimated."""
 
 
 def assemble(
@@ -82,77 +127,112 @@ def assemble(
     say: Callable[[str], None] = lambda _: None,
     ranks: Ranks | None = None,
     progress: ShowProgress = no_progress,
-    *,
-    is_length_automatic: bool = False,
-    describe_change: Callable[[Sequence[str]], str] = lambda _: "",
 ) -> tuple[RunContext, tuple[str, ...]]:
-    """Load the records and the models of a stage. Return its context and the notes that the user should read.
+    """Return the context and the notes of `load_run`, for a run that keeps the length limits of its recipe."""
+    setup = RunSetup(algorithm, given, folder, read_manifest(folder), ranks or Ranks(), say, progress)
+    loaded = load_run(recipe, setup)
+    return loaded.stage, loaded.notes
 
-    The records are loaded first, so that a mistake in them is reported without waiting for the weights. ``say``
-    receives the template and the memory plan before the weights are loaded. For ``describe_change``, see
-    `MemoryPlanner`.
-    """
-    record = algorithm.record(recipe.settings)
-    role = "policy" if "policy" in algorithm.roles(recipe.settings) else "reward"
+
+def load_run(recipe: Recipe, setup: RunSetup) -> LoadedRun:
+    """Load the records and the models. The weights come last, so that any other mistake is reported without them."""
+    inputs = setup.inputs
+    toolbox = create_toolbox(recipe, inputs.objects)
+    data = _read_data(recipe, setup, has_tools=toolbox is not None)
+
+    device = choose_device(recipe.model, setup.manifest)
+    paths = FastPaths(setup.manifest.get("fast_paths"))
+    paths.notify = lambda notice: setup.say(messages.WarningText(notice))
+    fit = _plan_memory(data, setup, paths)
+
+    with fit.planner.explain_failure(fit.recipe, fit.renderer):
+        models, renderer, model_notes = _load_models(fit.recipe, setup, paths, device, fit.renderer, data.template)
+        if data.image_digests:
+            images.enable_images(models, renderer, data.image_digests[0])
+
+    is_causal_reward_model = setup.get_trained_role(recipe) == "reward" and not models.is_encoder
+    stage = RunContext(
+        recipe=fit.recipe,
+        models=models,
+        renderer=renderer,
+        records=data.records,
+        eval_records=data.heldout,
+        folder=setup.folder,
+        budget=TokenBudget(fit.plan.micro_batch_tokens if fit.plan else fit.recipe.train.tokens_or_default),
+        objects=inputs.objects,
+        ranks=setup.ranks,
+        toolbox=toolbox,
+        given_splits=inputs.splits,
+        closes_responses=is_causal_reward_model and not setup.predates_checks and not inputs.splits,
+        counts={split: _serialize_counts(counts) for split, counts in data.counts.items()},
+        phases=setup.phases,
+        progress=setup.progress,
+    )
+    fit.planner.apply(stage)
+    _restore_batch_sizes(stage, setup.manifest)
+    memory = fit.planner if all(setup.ranks.gather(fit.plan is not None)) else None
+    if memory is not None:
+        offer_memory_test(stage, memory.fits)
+    _distribute(fit.recipe, models, setup.ranks)
+
+    notes = (*_describe_data(data, fit.recipe, setup), *model_notes, *models.notes, *describe_choices(fit.recipe))
+    return LoadedRun(stage, notes, memory)
+
+
+def _read_data(recipe: Recipe, setup: RunSetup, *, has_tools: bool) -> _Data:
+    inputs = setup.inputs
+    manifest = setup.manifest
+    record = setup.algorithm.record(recipe.settings)
     if recipe.data.packing == "wrapped" and record is not Text:
         raise ConfigError(
-            f"data.packing=wrapped splits records at any token, so it is only for plain text, not for {algorithm.name}",
+            "data.packing=wrapped splits records at any token, so it is only for plain text, not for "
+            f"{setup.algorithm.name}",
             hint="set data.packing=best-fit",
         )
-    toolbox = create_toolbox(recipe, given.objects)
-    manifest = read_manifest(folder)
-    ranks = ranks or Ranks()
-    setup = _Setup(algorithm, given, manifest, role, ranks, say, progress, folder)
-    with progress("preparing data"):
-        recipe, records, heldout, counts = load_splits(recipe, record, follow_manifest(given, manifest), progress)
-        tokenizer, trained = load_run_tokenizer(recipe, given, iter_tokenizer_texts(records), role)
+
+    with setup.progress("preparing data"):
+        recipe, records, heldout, counts = load_splits(
+            recipe, record, follow_manifest(inputs, manifest), setup.progress
+        )
+        role = setup.get_trained_role(recipe)
+        tokenizer, trained_template = load_run_tokenizer(recipe, inputs, iter_tokenizer_texts(records), role)
+    chooses_length = setup.is_length_automatic and "data.max_length" not in recipe.auto
+
     first_image = next((count.first_image for count in counts.values() if count.first_image), "")
-    digests = images.list_images(chain(records, heldout)) if first_image or given.splits else []
-    chooses_length = is_length_automatic and "data.max_length" not in recipe.auto
+    digests = images.list_images(chain(records, heldout)) if first_image or inputs.splits else []
     if digests:
-        images.refuse_unsupported(recipe, has_tools=toolbox is not None)
-        say(images.fix_resolution(recipe, tokenizer, manifest, digests, first_image))
+        images.refuse_unsupported(recipe, has_tools=has_tools)
+        setup.say(images.fix_resolution(recipe, tokenizer, manifest, digests, first_image))
         counts["train"].warnings += images.warn_of_coordinates(records, choose_image_size(tokenizer))
         if chooses_length:
-            recipe = images.make_room(recipe, tokenizer, _read_config(recipe, given), chain(records, heldout))
-    template = manifest.get("template") or choose_template(recipe, tokenizer, trained, () if manifest else records)
-    for line in describe_template(recipe, tokenizer, trained, template):
-        say(line)
-    device = choose_device(recipe.model, manifest)
-    paths = FastPaths(manifest.get("fast_paths"))
-    paths.notify = lambda notice: say(messages.WarningText(notice))
-    planner = MemoryPlanner(_bind_forecast(setup, tokenizer), algorithm, records, paths, describe_change)
-    limits = [recipe]
+            recipe = images.make_room(recipe, tokenizer, _read_config(recipe, inputs), chain(records, heldout))
+
+    # A resumed run keeps its template and its length limit.
+    template = manifest.get("template")
+    if not template:
+        template = choose_template(recipe, tokenizer, trained_template, () if manifest else records)
+    for line in describe_template(recipe, tokenizer, trained_template, template):
+        setup.say(line)
+    recipes = [recipe]
     if chooses_length and not manifest:
-        limits = list_length_limits(recipe, tokenizer, template, records, read_context_length(recipe, given.model))
-    _check_rendering(recipe, setup, build_renderer(limits[0], tokenizer, template), records)
-    recipe, renderer, plan = _plan_memory(limits, setup, planner, tokenizer, template, records, len(heldout))
-    with planner.explain_failure(recipe, renderer):
-        models, renderer, model_notes = _load_models(recipe, setup, paths, device, renderer, template)
-        if digests:
-            images.enable_images(models, renderer, digests[0])
-    budget = TokenBudget(plan.micro_batch_tokens if plan else recipe.train.tokens_or_default)
-    rows = {split: _serialize_counts(count) for split, count in counts.items()}
-    stage = RunContext(
-        recipe, models, renderer, records, heldout, folder, budget, given.objects, rows, ranks=ranks, progress=progress
-    )
-    stage.toolbox = toolbox
-    stage.given_splits = given.splits
-    if has_safeguards(recipe, given.objects):
-        stage.open_safeguards = Safeguards
-    _apply_plan(stage, setup, planner, plan)
-    _distribute(recipe, models, ranks)
-    stage.closes_responses = role == "reward" and not (models.is_encoder or setup.predates_checks or given.splits)
-    data_notes = (summarise_counts(count, record) for count in counts.values())
-    if given.splits:
-        data_notes = ()
-    elif given.data is None and recipe.data.path is None:
-        data_notes = ("no data is given, so the environment creates the problems",)
-    warnings = map(messages.WarningText, counts["train"].warnings)
-    return stage, (*data_notes, *warnings, *model_notes, *models.notes, *describe_choices(recipe))
+        recipes = list_length_limits(recipe, tokenizer, template, records, read_context_length(recipe, inputs.model))
+
+    _check_rendering(recipe, setup, build_renderer(recipes[0], tokenizer, template), records)
+    return _Data(recipes, records, heldout, counts, digests, tokenizer, template)
 
 
-def _check_rendering(recipe: Recipe, setup: _Setup, renderer: Renderer, records: Sequence[Any]) -> None:
+def _describe_data(data: _Data, recipe: Recipe, setup: RunSetup) -> list[str]:
+    warnings: list[str] = list(map(messages.WarningText, data.counts["train"].warnings))
+    if setup.inputs.splits:
+        return warnings
+    if setup.inputs.data is None and recipe.data.path is None:
+        return ["no data is given, so the environment creates the problems", *warnings]
+
+    record = setup.algorithm.record(recipe.settings)
+    return [summarise_counts(counts, record) for counts in data.counts.values()] + warnings
+
+
+def _check_rendering(recipe: Recipe, setup: RunSetup, renderer: Renderer, records: Sequence[Any]) -> None:
     """Report what the template adds or ignores, and refuse records that cannot be trained on."""
     if renderer.system_prompt and recipe.data.system_prompt is None:
         text = clip(renderer.system_prompt)
@@ -168,7 +248,7 @@ def _check_rendering(recipe: Recipe, setup: _Setup, renderer: Renderer, records:
 
 
 def _choose_pending_settings(
-    recipe: Recipe, setup: _Setup, renderer: Renderer, records: Sequence[Any], num_heldout: int
+    recipe: Recipe, setup: RunSetup, renderer: Renderer, records: Sequence[Any], num_heldout: int
 ) -> Recipe:
     if not any(is_pending(recipe, key) for key in recipe.auto):
         return recipe
@@ -183,81 +263,81 @@ def _choose_pending_settings(
     )
 
 
-def _bind_forecast(setup: _Setup, tokenizer: Any) -> Callable[..., tuple[list[str], Plan | None]]:
-    return partial(
+def _plan_memory(data: _Data, setup: RunSetup, paths: FastPaths) -> _MemoryFit:
+    """Complete and plan the first of the data's recipes that fits, or else the last one."""
+    forecast_run = partial(
         forecast,
         algorithm=setup.algorithm,
         build_models=partial(build_models, objects=setup.inputs.objects),
         given=setup.inputs.model,
-        tokenizer=tokenizer,
+        tokenizer=data.tokenizer,
         num_ranks=setup.ranks.size,
     )
-
-
-def _plan_memory(
-    limits: Sequence[Recipe],
-    setup: _Setup,
-    planner: MemoryPlanner,
-    tokenizer: Any,
-    template: str,
-    records: Sequence[Record],
-    num_heldout: int,
-) -> tuple[Recipe, Renderer, Plan | None]:
-    """Complete and plan the first of the recipes ``limits`` that fits, or else the last one."""
+    planner = MemoryPlanner(forecast_run, setup.algorithm, data.records, paths, setup.describe_change)
 
     def complete(recipe: Recipe) -> tuple[Recipe, Renderer]:
-        renderer = build_renderer(recipe, tokenizer, template)
-        return _choose_pending_settings(recipe, setup, renderer, records, num_heldout), renderer
+        renderer = build_renderer(recipe, data.tokenizer, data.template)
+        return _choose_pending_settings(recipe, setup, renderer, data.records, len(data.heldout)), renderer
 
+    longest, *shorter_recipes = data.recipes
     with setup.progress("planning memory"):
-        recipe, renderer = complete(limits[0])
-        for shorter in limits[1:]:
+        recipe, renderer = complete(longest)
+        for shorter in shorter_recipes:
             _, plan = planner.forecast(recipe, renderer)
-            if not any(setup.ranks.gather(plan is not None and plan.least <= plan.free < plan.worst)):
+            would_shortening_help = plan is not None and plan.least <= plan.free < plan.worst
+            if not any(setup.ranks.gather(would_shortening_help)):
                 break
             recipe, renderer = complete(shorter)
         lines, plan = planner.forecast(recipe, renderer)
     for line in lines:
         setup.say(line)
-    if recipe.data.max_length < (needed := limits[0].data.max_length):
+
+    needed = longest.data.max_length
+    if recipe.data.max_length < needed:
         warning = f"warning: the records need data.max_length={needed}, but memory allows only {recipe.data.max_length}"
         setup.say(messages.WarningText(warning))
-        if not isinstance(records[0], Prompt):
-            check_trainable(renderer, records)
+        if not isinstance(data.records[0], Prompt):
+            check_trainable(renderer, data.records)
     if not setup.manifest:
         planner.require_room(recipe, renderer)
-    return _choose_generation_batch(recipe, setup, plan), renderer, plan
+    return _MemoryFit(_choose_generation_batch(recipe, setup, plan), renderer, planner, plan)
 
 
 def _load_models(
-    recipe: Recipe, setup: _Setup, paths: FastPaths, device: torch.device, renderer: Renderer, template: str
+    recipe: Recipe, setup: RunSetup, paths: FastPaths, device: torch.device, renderer: Renderer, template: str
 ) -> tuple[Models, Renderer, tuple[str, ...]]:
     """Return the models, the renderer, whose end token may have been replaced, and notes on the base model."""
     in_shards = recipe.train.shard == "full" and setup.ranks.size > 1
     is_legacy = setup.predates_checks
+    role = setup.get_trained_role(recipe)
+
     with setup.progress("loading the model"), redirect_transformers_bars(setup.progress):
         model = setup.inputs.model
         follows_given = model is not None and not began_before(setup.manifest, 4)
         if model is not None and not in_shards:
             model = borrow_model(setup.inputs, device, trains_base=follows_given and recipe.model.adapter is None)
-        base = load_start(recipe, model, renderer, setup.role, paths, device, in_shards=in_shards, is_legacy=is_legacy)
+        base = load_start(recipe, model, renderer, role, paths, device, in_shards=in_shards, is_legacy=is_legacy)
     if setup.inputs.start_adapter is not None:
         base = replace(base, start=setup.inputs.start_adapter)
+
+    # The weights can change what the adapter trains, but the stored recipe stays as it is.
     trained_recipe = recipe
     end_notes = ()
-    if setup.role == "policy" and setup.algorithm.record(recipe.settings) is not Text and not is_legacy:
+    if role == "policy" and setup.algorithm.record(recipe.settings) is not Text and not is_legacy:
         trained_recipe, end_notes = handle_untrained_end(recipe, base, renderer)
         if end_notes:
             renderer = build_renderer(recipe, renderer.tokenizer, template)
     if began_before(setup.manifest, 3) and (adapter := trained_recipe.model.adapter) is not None:
         section = trained_recipe.model.model_copy(update={"adapter": exclude_expert_names(base.model, adapter)})
         trained_recipe = trained_recipe.model_copy(update={"model": section})
+
     limit = get_max_positions(base.model.config)
     if limit is not None and renderer.max_length > limit:
         raise ConfigError(
             f"data.max_length={recipe.data.max_length}, but the model supports at most {limit} tokens",
             hint=f"set data.max_length={limit} or less",
         )
+
     with setup.progress("preparing the model"), redirect_transformers_bars(setup.progress):
         origin = base.origin
         if recipe.model.adapter is not None and (origin is None or recipe.model.add_tokens) and setup.folder.is_dir():
@@ -270,12 +350,13 @@ def _load_models(
             others = f" and {len(frozen) - 1} other weights" if len(frozen) > 1 else ""
             end_notes = (*end_notes, f"frozen, as in the given model: {frozen[-1]}{others}")
         check_attention(models)
+
     if is_legacy:
         models.router_loss_coef = 0.0
     return models, renderer, (*base.notes, *end_notes, *describe_precision_risks(recipe.model, base.model.dtype))
 
 
-def _choose_generation_batch(recipe: Recipe, setup: _Setup, plan: Plan | None) -> Recipe:
+def _choose_generation_batch(recipe: Recipe, setup: RunSetup, plan: Plan | None) -> Recipe:
     """Fill in `generation_batch_size=auto` with the largest value that fits on every rank."""
     key = f"{setup.algorithm.name}.generation_batch_size"
     if not is_pending(recipe, key):
@@ -286,15 +367,11 @@ def _choose_generation_batch(recipe: Recipe, setup: _Setup, plan: Plan | None) -
     return fill_pending(recipe, {key: min(setup.ranks.gather(rows))})
 
 
-def _apply_plan(stage: RunContext, setup: _Setup, planner: MemoryPlanner, plan: Plan | None) -> None:
+def _restore_batch_sizes(stage: RunContext, manifest: Mapping[str, Any]) -> None:
     """A resumed run keeps the batch sizes that it began with, because rounding depends on them."""
-    planner.apply(stage)
-    if all(setup.ranks.gather(plan is not None)):
-        stage.memory = planner
-        stage.fits_in_memory = planner.fits
-    stage.budget.tokens = setup.manifest.get("micro_batch_tokens") or stage.budget.tokens
-    stage.recovery.load_state_dict(setup.manifest.get("recovery", {}))
-    stage.models.batch_limits.sizes |= setup.manifest.get("batch_limits", {})
+    stage.budget.tokens = manifest.get("micro_batch_tokens") or stage.budget.tokens
+    stage.recovery.load_state_dict(manifest.get("recovery", {}))
+    stage.models.batch_limits.sizes |= manifest.get("batch_limits", {})
 
 
 def _read_width(recipe: Recipe, inputs: PythonInputs) -> int:

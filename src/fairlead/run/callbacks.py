@@ -85,7 +85,13 @@ class _TrainingArguments:
 
 
 class Callbacks:
-    """The observer that calls the user's callbacks. Ranks may have different ones, and any rank can stop the run."""
+    """The observer that calls the user's callbacks. Ranks may have different ones, and any rank can stop the run.
+
+    Args:
+        on_begin: is called when the run has loaded its checkpoint, and ``model`` has those weights.
+        request_save: asks for a checkpoint of the present step.
+        best_metric: the metric for `state.best_metric`, with a leading minus if lower is better.
+    """
 
     def __init__(
         self,
@@ -93,19 +99,19 @@ class Callbacks:
         stage: RunContext,
         model: UserModel | None = None,
         on_begin: Callable[[], None] = lambda: None,
+        *,
+        request_save: Callable[[], None] = lambda: None,
+        best_metric: str | None = None,
     ) -> None:
-        """``on_begin`` is called when the run has loaded its checkpoint, and ``model`` has those weights."""
         self._callbacks = callbacks
         self._user_model = model or UserModel(stage, PythonInputs())
         self._model: Any = None
         self._on_begin = on_begin
-        self.request_save: Callable[[], None] = lambda: None
-        """Asks for a checkpoint of the present step."""
+        self._request_save = request_save
         self._stage = stage
         self._is_active = any(stage.ranks.gather(bool(callbacks)))
         self.has_stopped = False
-        self.best_metric: str | None = None
-        """The metric for `state.best_metric`, with a leading minus if lower is better."""
+        self._best_metric = best_metric
         self.was_evaluated = False
         """Whether the latest step had an evaluation."""
 
@@ -172,8 +178,8 @@ class Callbacks:
 
     def _add_to_history(self, step: int, metrics: Mapping[str, float]) -> None:
         state = self._stage.get_trainer_state()
-        name = self.best_metric or ""
-        position = {"step": step, "epoch": step / self._stage.steps_per_epoch}
+        name = self._best_metric or ""
+        position = {"step": step, "epoch": step / self._stage.position.outline.steps_per_epoch}
         state.log_history.append({**metrics, **_rename_heldout(metrics), **position})
         value = metrics.get(name.removeprefix("-"))
         if value is not None and (state.best_metric is None or is_better(name, value, state.best_metric)):
@@ -188,13 +194,15 @@ class Callbacks:
 
         stage = self._stage
         control = TrainerControl()
-        args = _TrainingArguments(str(stage.folder), stage.recipe.seed, stage.models.device, stage.steps_per_epoch)
+        args = _TrainingArguments(
+            str(stage.folder), stage.recipe.seed, stage.models.device, stage.position.outline.steps_per_epoch
+        )
         kwargs |= {"model": self._model, "processing_class": stage.models.tokenizer}
         for method in filter(None, (getattr(callback, event, None) for callback in self._callbacks)):
             control = method(args, stage.get_trainer_state(), control, **kwargs) or control
         self.has_stopped |= control.should_training_stop
         if control.should_save:
-            self.request_save()
+            self._request_save()
 
     @contextmanager
     def _lend_model(self) -> Iterator[None]:

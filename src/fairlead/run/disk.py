@@ -38,7 +38,8 @@ def count_run_bytes(stage: RunContext, weights: int, optimizer: int, model: int)
     train = stage.recipe.train
     checkpoint = weights + optimizer
     unit, interval = parse_interval(train.save_every)
-    num_saves = stage.num_steps if unit == "seconds" else math.ceil(stage.num_steps / (interval or math.inf)) + 1
+    num_steps = stage.position.num_steps
+    num_saves = num_steps if unit == "seconds" else math.ceil(num_steps / (interval or math.inf)) + 1
     num_checkpoints = min(train.keep_checkpoints + 1, num_saves)
     if stage.is_evaluated:  # The best one is kept too, and so is the last one before over-optimisation.
         num_checkpoints += 1 if stage.recipe.common.rollout_size is None else 2

@@ -7,9 +7,13 @@ from dataclasses import replace
 from typing import Any
 
 from fairlead.algorithms.shared.context import RunContext
+from fairlead.algorithms.shared.heldout import HeldoutRecorder
+from fairlead.config import Recipe
 from fairlead.data.rendering.trees import GivenSplit
+from fairlead.errors import ConfigError
+from fairlead.results.tracking import RunDirectory
 from fairlead.run.data import PythonInputs
-from fairlead.types import Algorithm
+from fairlead.types import Algorithm, Source
 
 Evaluate = Callable[[], dict[str, float]]
 
@@ -36,6 +40,15 @@ def build_evaluation(algorithm: Algorithm[Any], stage: RunContext, inputs: Pytho
     return evaluate
 
 
+def evaluate_and_log(stage: RunContext, evaluate: Evaluate) -> dict[str, float]:
+    """Evaluate the present step, and append the value of each example to heldout.jsonl."""
+    with stage.heldout.collect(is_logging=True) as rows:
+        metrics = evaluate()
+    if rows and stage.ranks.is_main_process:
+        RunDirectory(stage.folder).append("heldout.jsonl", [{"step": stage.step(), **row} for row in rows])
+    return metrics
+
+
 def _replace_heldout(stage: RunContext, split: GivenSplit) -> RunContext:
     """Return a stage with other held-out records, which records nothing for the verdict."""
     return replace(
@@ -43,5 +56,37 @@ def _replace_heldout(stage: RunContext, split: GivenSplit) -> RunContext:
         eval_records=split.records,
         given_splits={**stage.given_splits, "eval": split},
         counts={},
-        step=lambda: stage.step(),  # The trainer replaces this function later.
+        heldout=HeldoutRecorder(),
     )
+
+
+def schedule_evaluation(
+    recipe: Recipe, source: Source, evaluate: Evaluate, *, is_resumed: bool
+) -> Callable[[int], dict[str, float]]:
+    """Return a function that evaluates at the steps where an evaluation is due, and returns no metrics at others.
+
+    A resumed run skips step 0, because its checkpoint was written after that evaluation.
+    """
+    every = recipe.train.eval_every
+
+    def evaluate_if_due(step: int) -> dict[str, float]:
+        if step == 0:
+            is_due = not is_resumed
+        else:
+            is_last = step == source.num_steps  # This is read each time, because a source may end early.
+            is_due = is_last or (every is not None and step % every == 0)
+        metrics = evaluate() if is_due else {}
+        if step == 0 and metrics:
+            _require_metric(recipe.train.best_metric or "", metrics)
+        return metrics
+
+    return evaluate_if_due
+
+
+def _require_metric(best_metric: str, metrics: dict[str, float]) -> None:
+    name = best_metric.removeprefix("-")
+    if name.startswith("eval/") and name not in metrics:
+        raise ConfigError(
+            f"the best checkpoint cannot be selected by {name}, which the evaluation does not report",
+            hint=f"set train.best_metric (metric_for_best_model in TRL) to one of {', '.join(sorted(metrics))}",
+        )

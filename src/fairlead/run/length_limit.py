@@ -5,10 +5,9 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 from contextlib import nullcontext, suppress
-from dataclasses import replace
 from statistics import fmean
 
-from fairlead.algorithms.shared.context import RunContext, RunMemory
+from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.measurement.baseline import open_baseline
 from fairlead.config.automatic import replace_chosen
 from fairlead.config.resolve import ResolvedRecipe
@@ -18,30 +17,31 @@ from fairlead.results.diagnostics.damage import NEARLY_ALL, TOLERANCE
 from fairlead.results.diagnostics.remedies import MIN_FINISHED_SHARE
 from fairlead.rollout.settings import GenerationSettings
 from fairlead.run.data_length import is_length_automatic
+from fairlead.run.memory_planner import MemoryPlanner
 from fairlead.run.rendering import build_renderer
 
 MAX_NEW_TOKENS = 8192
 
 
-def raise_length_limit(stage: RunContext, resolved: ResolvedRecipe) -> RunContext:
+def raise_length_limit(stage: RunContext, resolved: ResolvedRecipe, memory: MemoryPlanner) -> RunContext:
     """Return the stage with a limit at which most of the starting model's responses end, or else as it is.
 
     The limit doubles for as long as that helps and fits in memory. Prompts keep the room that they had.
     """
     key = f"{resolved.section}.max_new_tokens"
     is_automatic = is_length_automatic(resolved) and not resolved.is_chosen(key)
-    memory = stage.memory
-    if not is_automatic or not isinstance(stage.settings, GenerationSettings) or memory is None:
+    if not is_automatic or not isinstance(stage.settings, GenerationSettings):
         return stage
     shares = [_measure_endings(stage)[0]]
     if shares[0] >= MIN_FINISHED_SHARE:
         return stage
+
     limits = stage.models.batch_limits
     initial_sizes = limits.state_dict()
     helpful: list[RunContext] = []
     # If not even one response fits, a lower limit must do. Other ranks would have ended with that error already.
     with suppress(MemoryLimitError) if stage.ranks.size == 1 else nullcontext():
-        for longer in _double_limit(stage, key):
+        for longer in _double_limit(stage, key, memory):
             memory.limit_sampling(longer)
             share, is_reasoning = _measure_endings(longer)
             if share >= MIN_FINISHED_SHARE or (is_reasoning and share > shares[-1]):
@@ -51,6 +51,7 @@ def raise_length_limit(stage: RunContext, resolved: ResolvedRecipe) -> RunContex
             if share >= NEARLY_ALL or (has_doubled_twice and not is_reasoning and share - shares[-2] < TOLERANCE):
                 break  # A base model may never end.
     limits.load_state_dict(initial_sizes)
+
     chosen = next((longer for longer in reversed(helpful) if _adopt_plan(longer, memory)), stage)
     if chosen is not stage:
         chosen.notes.append(
@@ -61,34 +62,36 @@ def raise_length_limit(stage: RunContext, resolved: ResolvedRecipe) -> RunContex
     return chosen
 
 
-def _adopt_plan(stage: RunContext, memory: RunMemory) -> bool:
+def _adopt_plan(stage: RunContext, memory: MemoryPlanner) -> bool:
     """Apply the plan for a higher limit and try it. If it does not fit after all, undo it and return False."""
     models = stage.models
     tokens = stage.budget.tokens
     sizes = models.batch_limits.state_dict()
     was_offloading = models.offloads_activations
+
     memory.apply(stage)
     with suppress(MemoryLimitError):
         memory.try_largest_batch(stage)
         return True
+
     stage.budget.tokens = tokens  # Checkpointing stays on, since memory has proved to be scarcer than forecast.
     models.batch_limits.load_state_dict(sizes)
     models.offloads_activations = was_offloading
     return False
 
 
-def _double_limit(stage: RunContext, key: str) -> Iterator[RunContext]:
+def _double_limit(stage: RunContext, key: str, memory: MemoryPlanner) -> Iterator[RunContext]:
     """Yield the stage with ever higher limits, for as long as they fit in the model's context and in memory."""
     limit = stage.recipe.settings.max_new_tokens
     prompt_room = stage.recipe.data.max_length - limit
     positions = get_max_positions(stage.models.causal.config) or math.inf
-    while stage.fits_in_memory is not None and 2 * limit <= min(MAX_NEW_TOKENS, positions - prompt_room):
+    while 2 * limit <= min(MAX_NEW_TOKENS, positions - prompt_room):
         limit *= 2
         recipe = replace_chosen(stage.recipe, {key: limit, "data.max_length": prompt_room + limit})
         renderer = build_renderer(recipe, stage.renderer.tokenizer, stage.renderer.template)
-        if not all(stage.ranks.gather(stage.fits_in_memory(recipe, renderer))):
+        if not all(stage.ranks.gather(memory.fits(recipe, renderer))):
             return
-        yield replace(stage, recipe=recipe, renderer=renderer, opened={})
+        yield stage.with_limits(recipe, renderer)
 
 
 def _measure_endings(stage: RunContext) -> tuple[float, bool]:

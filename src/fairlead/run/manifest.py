@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
-import json
 import platform
 import warnings
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -41,8 +40,8 @@ FORMAT_VERSION = 1
 
 def read_manifest(folder: Path) -> dict[str, Any]:
     """Return the manifest of an unfinished run, which resumes with the same template and micro-batch size."""
-    path = folder / "manifest.json"
-    return json.loads(path.read_text("utf-8")) if path.is_file() else {}
+    directory = RunDirectory(folder)
+    return directory.read_json("manifest.json") if directory.manifest.is_file() else {}
 
 
 def fingerprint_inputs(

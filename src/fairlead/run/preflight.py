@@ -29,7 +29,7 @@ def require_packages(recipe: Recipe) -> None:
 def estimate_judge_cost(stage: RunContext, source: Source) -> list[str]:
     """Return one line for each judge among the rewards, with the requests and tokens that the run will send to it."""
     from fairlead.algorithms.settings.online import SamplingSettings
-    from fairlead.algorithms.shared.measurement.responses import BATCH_SIZE
+    from fairlead.algorithms.shared.measurement.sampling import BATCH_SIZE
     from fairlead.algorithms.shared.preferred import NUM_SCORED, list_preferred
     from fairlead.rollout.rewards.judge import describe_cost
     from fairlead.rollout.rewards.settings import JudgeSource, sources
@@ -39,11 +39,13 @@ def estimate_judge_cost(stage: RunContext, source: Source) -> list[str]:
     judges = [reward for reward in rewards if isinstance(reward, JudgeSource)]
     if not judges or not isinstance(settings, SamplingSettings):
         return []
+
     num_evaluations = 1 + math.ceil(source.num_steps / (stage.recipe.train.eval_every or source.num_steps))
     num_prompts = len(settings.eval_prompts) or min(len(stage.eval_records), settings.num_eval_prompts)
-    num_responses = stage.num_responses + num_evaluations * num_prompts * settings.eval_samples
+    num_responses = stage.position.outline.num_responses + num_evaluations * num_prompts * settings.eval_samples
     if stage.recipe.train.safeguards:
         num_responses += BATCH_SIZE + min(NUM_SCORED, len(list_preferred(stage)))
+
     lengths = [len(ids) for ids in stage.renderer.prompt_ids(stage.records[:64])]
     mean_length = sum(lengths) // len(lengths) + settings.max_new_tokens
     return [describe_cost(judge, num_responses, mean_length) for judge in judges]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection
+from dataclasses import replace
 
 from fairlead.algorithms.settings.tuning import KL_BUDGET
 from fairlead.algorithms.shared.context import RunContext
@@ -10,35 +11,64 @@ from fairlead.algorithms.shared.online.rollout_source import RolloutSource
 from fairlead.config.automatic import chosen_values, replace_chosen
 from fairlead.errors import ConfigError
 from fairlead.run.defaults import scale_for_length
-from fairlead.run.monitoring.steering import SteeredSource
-from fairlead.types import Source, Text
+from fairlead.run.monitoring.steering.offline import OfflineSteering
+from fairlead.run.monitoring.steering.online import OnlineSteering
+from fairlead.run.monitoring.steering.probe import Probe, sample_offline_probe, sample_online_probe
+from fairlead.types import Source
 
 
-def add_steering(source: Source, stage: RunContext, fresh: Collection[str] = ()) -> Source:
-    """Steer an automatic learning rate by KL: always in online runs, and in offline runs that have a budget.
-
-    ``fresh`` are the automatic settings that were chosen just now. Those of a stored run already suit its responses.
-    """
-    automatic = chosen_values(stage.recipe)
+def is_steered(source: Source, stage: RunContext) -> bool:
+    """Return whether the learning rate is automatic, in a run that is online or has a KL budget."""
     budget = stage.recipe.optim.kl_budget
-    if "optim.learning_rate" not in automatic or (budget is None and not isinstance(source, RolloutSource)):
-        return source
-    if "policy" not in stage.models.roles or isinstance(stage.records[0], Text):
+    if "optim.learning_rate" not in chosen_values(stage.recipe):
+        return False
+    if budget is None and not isinstance(source, RolloutSource):
+        return False
+    if not stage.trains_responses:
         raise ConfigError(
             f"optim.kl_budget={budget} limits how much a model's responses to prompts change, which does not apply to "
             f"{stage.recipe.algorithm}",
             hint="remove optim.kl_budget",
         )
-    is_strict = budget is not None and "optim.kl_budget" not in automatic
-    steered = SteeredSource(source, stage, budget or KL_BUDGET, is_strict=is_strict)
-    if {"optim.learning_rate", "optim.kl_budget"} & {*fresh}:
-        length = steered.measure_length()
-        values = {key: value for key, value in scale_for_length(stage.recipe, length).items() if key in fresh}
-        if changes := [f"{key}={value}" for key, value in values.items() if value != automatic[key]]:
-            stage.recipe = replace_chosen(stage.recipe, values)
-            steered.budget = values.get("optim.kl_budget", steered.budget)
-            stage.notes.append(f"automatic settings for responses of {length:.0f} tokens: {' '.join(changes)}")
+    return True
+
+
+def adapt_to_length(source: Source, stage: RunContext, new_keys: Collection[str]) -> tuple[RunContext, Probe | None]:
+    """Return the context with a rate and a budget that suit its responses, and the probe that measured their length.
+
+    ``new_keys`` are the automatic settings that were chosen just now. Those of a stored run are adapted already.
+    """
+    if not is_steered(source, stage) or {"optim.learning_rate", "optim.kl_budget"}.isdisjoint(new_keys):
+        return stage, None
+
+    with stage.phases.measure("steering"):
+        if isinstance(source, RolloutSource):
+            probe = sample_online_probe(stage, source.sampling)
+        else:
+            probe = sample_offline_probe(stage)
+
+    previous = chosen_values(stage.recipe)
+    scaled = scale_for_length(stage.recipe, probe.mean_length)
+    changes = {key: value for key, value in scaled.items() if key in new_keys and value != previous[key]}
+    if not changes:
+        return stage, probe
+
+    settings = " ".join(f"{key}={value}" for key, value in changes.items())
+    stage.notes.append(f"automatic settings for responses of {probe.mean_length:.0f} tokens: {settings}")
+    return replace(stage, recipe=replace_chosen(stage.recipe, changes)), probe
+
+
+def add_steering(source: Source, stage: RunContext, probe: Probe | None = None) -> Source:
+    """Return a source that adapts the learning rate of a steered run, or else ``source``."""
+    if not is_steered(source, stage):
+        return source
+
+    budget = stage.recipe.optim.kl_budget or KL_BUDGET
     stage.notes.append(
-        f"the learning rate adapts to move the model by up to {steered.budget:g} nats per response (optim.kl_budget)"
+        f"the learning rate adapts to move the model by up to {budget:g} nats per response (optim.kl_budget)"
     )
-    return steered
+    if not isinstance(source, RolloutSource):
+        return OfflineSteering(source, stage, budget, probe=probe)
+
+    is_users_budget = stage.recipe.optim.kl_budget is not None and "optim.kl_budget" not in chosen_values(stage.recipe)
+    return OnlineSteering(source, stage, budget, is_strict=is_users_budget, probe=probe)

@@ -16,7 +16,6 @@ import torch
 from fairlead.algorithms import find
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.offline import reference
-from fairlead.algorithms.shared.offline.anchor import describe_anchor, find_anchor
 from fairlead.algorithms.shared.online import safeguards
 from fairlead.config.automatic import is_pending
 from fairlead.config.resolve import ResolvedRecipe
@@ -30,8 +29,8 @@ from fairlead.rollout.rewards.settings import RewardLike
 from fairlead.rollout.store import RolloutStore
 from fairlead.run import own_base
 from fairlead.run.arguments import EnvironmentFactory, Location, read_arguments
-from fairlead.run.build import PythonInputs, assemble
-from fairlead.run.callbacks import Callback, Callbacks
+from fairlead.run.build import LoadedRun, PythonInputs, RunSetup, assemble, load_run
+from fairlead.run.callbacks import Callback
 from fairlead.run.command import describe_restart
 from fairlead.run.data import describe_unpinned, require_prepared
 from fairlead.run.data_length import is_length_automatic
@@ -45,15 +44,16 @@ from fairlead.run.manifest import (
     describe_upgrade,
     fingerprint_inputs,
     get_revisions,
+    read_manifest,
     require_same_inputs,
     restore_threads,
     write_manifest,
 )
 from fairlead.run.monitoring.retention import load_retained_prompts
-from fairlead.run.preflight import estimate_judge_cost, require_packages
+from fairlead.run.preflight import require_packages
 from fairlead.run.resolve import follow_adapter, locate_run, refuse_finished
-from fairlead.run.steering import add_steering
-from fairlead.run.trainer import Trainer, ignore_message
+from fairlead.run.trainer import TrainingRun, ignore_message
+from fairlead.run.training_plan import TrainingPlan, plan_training
 from fairlead.training.distributed import start
 from fairlead.types import Algorithm, Ranks
 from fairlead.utils import messages
@@ -62,6 +62,9 @@ from fairlead.utils.system import gc_disabled
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
+
+Hashes = dict[str, dict[str, str]]
+"""What identifies each input of a run, as in the manifest's `inputs`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,9 +143,11 @@ def run_stage(resolved: ResolvedRecipe, given: PythonInputs | None = None, *, fo
     require_packages(recipe)  # The starting model may have added quantisation.
     if recipe.threads is not None:
         torch.set_num_threads(recipe.threads)
+
     with start(pick_device(recipe.model.device), recipe.train.timeout_seconds) as ranks:
         if not ranks.is_main_process:
             return _build_and_train(directory, resolved, inputs, algorithm, ranks)
+
         if not directory.recipe.is_file():
             RunDirectory.create(path, resolved.as_yaml())
         with directory.lock(), messages.recording_to(directory.log):
@@ -166,84 +171,128 @@ def _build_and_train(
     ranks: Ranks,
     on_begin: Callable[[], None] = lambda: None,
 ) -> RunResult:
-    recipe = resolved.recipe
-    phases = PhaseTimer()
-    report = messages.log if ranks.is_main_process else ignore_message
+    """Build the run step by step, and train it. Each step returns a value that the later ones only read."""
     torch.set_num_threads(ranks.broadcast(torch.get_num_threads))
-    _report_default_paths(resolved, inputs, report)
-    progress = ProgressLines(quiet=not (ranks.is_main_process and recipe.tracking.console))
-    manifest = dict[str, Any]()
-    hashes = dict[str, dict[str, str]]()
-    if ranks.is_main_process:
-        manifest = directory.read_json("manifest.json") if directory.manifest.is_file() else {}
-        with progress("hashing data and model"):
-            hashes = fingerprint_inputs(recipe, inputs, manifest.get("inputs", {}))
-        require_same_inputs(directory, hashes)
-    inputs = replace(inputs, revisions=ranks.broadcast(lambda: get_revisions(hashes)))
+    progress = ProgressLines(quiet=not (ranks.is_main_process and resolved.recipe.tracking.console))
+    setup, hashes = _set_up(directory, resolved, inputs, algorithm, ranks, progress)
     with gc_disabled():
-        stage, assembly_notes = assemble(
-            recipe,
-            algorithm,
-            inputs,
-            directory.path,
-            report,
-            ranks,
-            progress,
-            is_length_automatic=is_length_automatic(resolved),
-            describe_change=partial(describe_restart, resolved, inputs, directory.path),
-        )
-    phases.add({"loading": phases.seconds})
-    stage.phases = phases
-    precision = ranks.broadcast(lambda: _choose_precision(stage, manifest))
-    warnings = [*resolved.warnings, *describe_unpinned(recipe, inputs)]
-    notes = [*map(messages.WarningText, warnings), *describe_inherited(resolved), *assembly_notes]
-    if upgrade := describe_upgrade(manifest):
-        notes += upgrade
-        RolloutStore(directory.rounds).drop_unfinished_chunks()
-    if precision == "medium":
-        notes.append("matmuls round their inputs to bfloat16 (model.matmul_precision=medium)")
-    for note in notes:
-        report(note)
-    with use_matmul_precision(precision), stage.toolbox or contextlib.nullcontext(), contextlib.ExitStack() as stack:
-        if not ranks.broadcast(lambda: bool(manifest)):
-            stage = _fit_new_run(stage, resolved)
-        if stage.memory is not None:
-            stack.enter_context(stage.memory.explain_failure(stage.recipe, stage.renderer))
-        retained = load_retained_prompts(stage)
-        pending_keys = [key for key in recipe.auto if is_pending(recipe, key)]
-        source = add_steering(algorithm.source(stage), stage, pending_keys)
-        stage.num_steps = source.num_steps
-        evaluate = build_evaluation(algorithm, stage, inputs)
-        stage.note_pace(source.num_steps)
-        if anchor := find_anchor(algorithm, stage):
-            stage.notes.append(describe_anchor(anchor))
-        stage.notes += estimate_judge_cost(stage, source)
-        for note in stage.notes:
-            report(note)
-        if ranks.is_main_process:
-            hashes |= fingerprint_rows(stage, inputs)
-            check_saveable(stage.models, directory.path)
-            for line in describe_disk(stage):
-                report(line)
-            if stage.recipe.auto != recipe.auto:  # This comes first: a run with a manifest chooses no limits.
-                directory.write_text("recipe.yaml", replace(resolved, recipe=stage.recipe).as_yaml())
-            write_manifest(directory, stage, algorithm, hashes, (*notes, *stage.notes), steps=source.num_steps)
+        loaded = load_run(resolved.recipe, setup)
+    setup.phases.add({"loading": setup.phases.seconds})
 
-        user_model = stack.enter_context(_follow_run(stage, inputs, hashes))
-        callbacks = Callbacks(inputs.callbacks, stage, user_model, on_begin)
-        evaluate = callbacks.add_metrics(evaluate, inputs.compute_metrics)
-        trainer = Trainer(directory, stage, algorithm, source, evaluate, callbacks, retained, inputs.first_best_step)
-        summary = trainer.train(progress)
+    precision = ranks.broadcast(lambda: _choose_precision(loaded.stage, setup.manifest))
+    notes = _list_notes(resolved, setup, loaded, precision)
+    for note in notes:
+        setup.say(note)
+
+    toolbox = loaded.stage.toolbox or contextlib.nullcontext()
+    with use_matmul_precision(precision), toolbox, _fit_to_device(loaded, resolved, setup) as stage:
+        retained = load_retained_prompts(stage)
+        new_keys = [key for key in resolved.recipe.auto if is_pending(resolved.recipe, key)]
+        plan = plan_training(stage, algorithm, setup.inputs, new_keys)
+        if ranks.is_main_process:
+            _record_plan(plan, resolved, setup, hashes, notes)
+
+        with _follow_run(plan.stage, setup.inputs, hashes) as user_model:
+            summary = TrainingRun(plan, setup.inputs, retained, user_model, on_begin).train(progress)
+
     if ranks.is_main_process:
         shutil.rmtree(directory.path / reference.FOLDER_NAME, ignore_errors=True)
     model, tokenizer = user_model.hand_over()
     return RunResult(directory.path, summary, model, tokenizer)
 
 
+def _set_up(
+    directory: RunDirectory,
+    resolved: ResolvedRecipe,
+    inputs: PythonInputs,
+    algorithm: Algorithm[Any],
+    ranks: Ranks,
+    progress: ProgressLines,
+) -> tuple[RunSetup, Hashes]:
+    """Identify the run's inputs, which must not have changed if it is resumed. Only the main rank gets their hashes."""
+    phases = PhaseTimer()
+    report = messages.log if ranks.is_main_process else ignore_message
+    _report_default_paths(resolved, inputs, report)
+
+    hashes: Hashes = {}
+    manifest = read_manifest(directory.path)
+    if ranks.is_main_process:
+        with progress("hashing data and model"):
+            hashes = fingerprint_inputs(resolved.recipe, inputs, manifest.get("inputs", {}))
+        require_same_inputs(directory, hashes)
+        if describe_upgrade(manifest):  # A round must not mix the samples of two versions.
+            RolloutStore(directory.rounds).drop_unfinished_chunks()
+    inputs = replace(inputs, revisions=ranks.broadcast(lambda: get_revisions(hashes)))
+
+    setup = RunSetup(
+        algorithm,
+        inputs,
+        directory.path,
+        manifest,
+        ranks,
+        report,
+        progress,
+        phases,
+        is_length_automatic=is_length_automatic(resolved),
+        describe_change=partial(describe_restart, resolved, inputs, directory.path),
+    )
+    return setup, hashes
+
+
+def _list_notes(resolved: ResolvedRecipe, setup: RunSetup, loaded: LoadedRun, precision: str) -> list[str]:
+    warnings = [*resolved.warnings, *describe_unpinned(resolved.recipe, setup.inputs)]
+    notes = [*map(messages.WarningText, warnings), *describe_inherited(resolved), *loaded.notes]
+    notes += describe_upgrade(setup.manifest)
+    if precision == "medium":
+        notes.append("matmuls round their inputs to bfloat16 (model.matmul_precision=medium)")
+    return notes
+
+
 @contextlib.contextmanager
-def _follow_run(
-    stage: RunContext, inputs: PythonInputs, hashes: Mapping[str, Mapping[str, str]]
-) -> Iterator[UserModel]:
+def _fit_to_device(loaded: LoadedRun, resolved: ResolvedRecipe, setup: RunSetup) -> Iterator[RunContext]:
+    """Test a new run's memory plan, and yield the context with its final length limits.
+
+    A lack of memory within the block is reported with a command that fits.
+    """
+    stage = loaded.stage
+    memory = loaded.memory
+    if memory is None:
+        yield stage
+        return
+
+    is_resumed = setup.ranks.broadcast(lambda: bool(setup.manifest))
+    if not is_resumed:
+        with memory.explain_failure(stage.recipe, stage.renderer):
+            with stage.phases.measure("loading"):
+                memory.try_largest_batch(stage)
+            stage = raise_length_limit(stage, resolved, memory)
+
+    with memory.explain_failure(stage.recipe, stage.renderer):
+        yield stage
+
+
+def _record_plan(
+    plan: TrainingPlan, resolved: ResolvedRecipe, setup: RunSetup, hashes: Hashes, earlier_notes: Sequence[str]
+) -> None:
+    """Report the plan, check that its results can be saved, and write the final recipe and the manifest."""
+    stage = plan.stage
+    directory = RunDirectory(stage.folder)
+    for note in stage.notes:
+        setup.say(note)
+
+    hashes = hashes | fingerprint_rows(stage, setup.inputs)
+    check_saveable(stage.models, directory.path)
+    for line in describe_disk(stage):
+        setup.say(line)
+
+    # The recipe comes first, because a run that has a manifest no longer chooses its limits.
+    if stage.recipe.auto != resolved.recipe.auto:
+        directory.write_text("recipe.yaml", replace(resolved, recipe=stage.recipe).as_yaml())
+    write_manifest(directory, stage, plan.algorithm, hashes, (*earlier_notes, *stage.notes), steps=plan.num_steps)
+
+
+@contextlib.contextmanager
+def _follow_run(stage: RunContext, inputs: PythonInputs, hashes: Hashes) -> Iterator[UserModel]:
     """Yield the user's model. However the block ends, that model has the weights that have been trained so far."""
     user_model = UserModel(stage, inputs)
     if inputs.model is not None and stage.ranks.size == 1:
@@ -260,16 +309,6 @@ def _follow_run(
         raise
     if inputs.model is not None:
         mark_finished(inputs.model, stage.folder)
-
-
-def _fit_new_run(stage: RunContext, resolved: ResolvedRecipe) -> RunContext:
-    """Test the memory plan on the device, and return the stage with its final length limits."""
-    if stage.memory is None:
-        return stage
-    with stage.memory.explain_failure(stage.recipe, stage.renderer):
-        with stage.phases.measure("loading"):
-            stage.memory.try_largest_batch(stage)
-        return raise_length_limit(stage, resolved)
 
 
 def _report_default_paths(resolved: ResolvedRecipe, inputs: PythonInputs, report: Callable[[str], None]) -> None:
@@ -292,9 +331,8 @@ def evaluate_stage(resolved: ResolvedRecipe, inputs: PythonInputs, folder: Path)
     algorithm = find(recipe.algorithm)
     with start(pick_device(recipe.model.device), recipe.train.timeout_seconds) as ranks:
         stage, _ = assemble(recipe, algorithm, inputs, folder, ranks=ranks)
-        stage.is_logging = False
         try:
-            with stage.toolbox or contextlib.nullcontext():
+            with stage.toolbox or contextlib.nullcontext(), stage.heldout.collect(is_logging=False):
                 evaluate = build_evaluation(algorithm, stage, inputs)
                 if inputs.resets_model:
                     take_adapter_weights(stage.models, inputs.peft_model)

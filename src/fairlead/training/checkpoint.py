@@ -12,7 +12,7 @@ import json
 import os
 import shutil
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -21,9 +21,9 @@ from typing import Any, Protocol, TypeVar
 import torch
 from torch import nn
 
+from fairlead._compat.checkpointer import keep_best_tracking
 from fairlead.config import parse_interval
 from fairlead.errors import CheckpointError, FairleadError, Interrupted, Terminated
-from fairlead.training.early_stopping import is_better
 from fairlead.training.optim import Optimizer
 from fairlead.training.sharded_tensors import StoredTensors, get_local_shard, write
 from fairlead.types import Progress, Ranks
@@ -242,12 +242,14 @@ def load_weights(
         local.copy_(stored if share == 1 else local.float().lerp(stored.to(local.device, torch.float32), share))
 
 
+@keep_best_tracking
 class Checkpointer:
-    """An observer that saves checkpoints: at an interval, at a new best value, on a stop request and at the end.
+    """An observer that saves checkpoints: at an interval, on request and at the end. It must be the last observer.
 
-    It must be the last observer. ``best`` names the metric to monitor; see `is_better` for its direction.
-    ``pinned_step`` returns one more step, the same on all ranks, whose checkpoint is saved and is not pruned.
-    Steps before ``first_best_step`` are never the best. All ranks call ``on_saved`` after a step has been saved.
+    Args:
+        keep: how many of the latest checkpoints are kept.
+        list_pinned: returns further steps, the same on all ranks, that are saved and kept.
+        on_saved: is called on all ranks after a step has been saved.
     """
 
     def __init__(
@@ -257,24 +259,20 @@ class Checkpointer:
         *,
         every: str | int,
         keep: int,
-        best: str | None,
-        pinned_step: Callable[[], int | None] = lambda: None,
-        first_best_step: int = 0,
+        list_pinned: Callable[[], Collection[int]] = tuple,
         on_saved: Callable[[], None] = lambda: None,
     ) -> None:
-        self._first_best_step = first_best_step
-        self._on_saved = on_saved
-        self._is_requested = False
         self._folder = checkpoints
         self._state = state
         self._keep = keep
-        self._pinned_step = pinned_step
+        self._list_pinned = list_pinned
+        self._on_saved = on_saved
         self._unit, self._interval = parse_interval(every)
+
         self._last_time = time.monotonic()
         self._saved_step: int | None = None
-        self._best_metric = best
-        self.best_step: int | None = None
-        self.best_value: float | None = None
+        self._is_requested = False
+        self._is_step_unsaved = False
         self.stop_reason: str | None = None
         """Set by a signal handler to save a checkpoint and stop after the current step."""
 
@@ -309,18 +307,16 @@ class Checkpointer:
             load_weights(self.path(current_step), state.parameters, state.ranks)
 
     def after_step(self, progress: Progress) -> None:
-        improved = self._update_best(progress)
+        self._is_step_unsaved = True
         is_last = progress.step == progress.num_steps
-        is_due = {
-            "never": False,
-            "steps": progress.step % max(1, int(self._interval)) == 0,
-            "seconds": time.monotonic() - self._last_time >= self._interval,
-        }[self._unit] or self._is_requested
+
+        # Each rank has its own clock and signals. The main rank's clock counts, and any rank's signal.
+        requests = self._state.ranks.gather((self._is_due(progress.step), self.stop_reason))
         self._is_requested = False
-        requests = self._state.ranks.gather((is_due, self.stop_reason))  # Each rank has its own clock and signals.
         due = requests[0][0]
         stop = next((reason for _, reason in requests if reason), None)
-        if is_last or due or improved or stop or progress.step == self._pinned_step():
+
+        if is_last or due or stop or progress.step in self._list_pinned():
             self._state.save(self.path(progress.step), progress.step)
             self._last_time = time.monotonic()
             self._saved_step = progress.step
@@ -328,6 +324,8 @@ class Checkpointer:
                 self._prune()
             if progress.step:
                 self._on_saved()
+        self._is_step_unsaved = False
+
         if stop and not is_last:
             error_type = Terminated if stop == "SIGTERM" else Interrupted
             raise error_type(
@@ -335,29 +333,21 @@ class Checkpointer:
                 hint="run the same command to resume",
             )
 
+    def _is_due(self, step: int) -> bool:
+        if self._is_requested:
+            return True
+        if self._unit == "steps":
+            return step % max(1, int(self._interval)) == 0
+        return self._unit == "seconds" and time.monotonic() - self._last_time >= self._interval
+
     def close(self) -> None:
-        self._prune()  # An earlier process may have been killed between its last save and pruning.
-
-    def state_dict(self) -> dict[str, Any]:
-        return {"best_step": self.best_step, "best_value": self.best_value}
-
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        self.best_step = state["best_step"]
-        self.best_value = state["best_value"]
-
-    def _update_best(self, progress: Progress) -> bool:
-        metric = self._best_metric or ""
-        value = progress.metrics.get(metric.removeprefix("-"))
-        if value is None or value != value or progress.step < self._first_best_step:
-            return False
-        if self.best_value is not None and not is_better(metric, value, self.best_value):
-            return False
-        self.best_step = progress.step
-        self.best_value = value
-        return True
+        # An earlier process may have been killed between its last save and pruning. But if a newly pinned step could
+        # not be saved, the resumed run still needs the one that was pinned before it.
+        if not self._is_step_unsaved:
+            self._prune()
 
     def _prune(self) -> None:
-        kept = [self.path(step) for step in (self.best_step, self._pinned_step()) if step is not None]
+        kept = [self.path(step) for step in self._list_pinned()]
         for folder in list_checkpoints(self._folder)[: -self._keep]:
             if folder not in kept:
                 shutil.rmtree(folder, ignore_errors=True)

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
         Rounds,
         RoundSizes,
         Source,
+        SourceOutline,
         Term,
     )
     from fairlead.types.batches import (
@@ -116,6 +117,7 @@ __all__ = [
     "ShowProgress",
     "Sink",
     "Source",
+    "SourceOutline",
     "Support",
     "Term",
     "Text",

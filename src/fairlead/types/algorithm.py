@@ -85,6 +85,18 @@ class Source(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
+class SourceOutline:
+    """What a run needs to know about its source in advance. A source may have one as its attribute ``outline``."""
+
+    steps_per_epoch: float = 1.0
+    """The optimizer steps in one pass over the training records."""
+    num_responses: int = 0
+    """How many responses an online run will sample for training."""
+    added_passes: tuple[Pass, ...] = ()
+    """Passes over the batches that the source mixes into the algorithm's own."""
+
+
+@dataclass(frozen=True, slots=True)
 class Pace:
     """A source's adjustments to one optimizer step."""
 

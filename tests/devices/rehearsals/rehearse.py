@@ -115,8 +115,9 @@ def set_up(job, patch, num_rows):
 
 
 def read_plan(stage):
-    assert stage.memory is not None, stage.models.fast_paths.as_dict()["memory_trace"]
-    return Report(stage.recipe, stage.memory.forecast(stage.recipe, stage.renderer)[1], stage.models.uses_checkpointing)
+    assert stage.fits_in_memory is not None, stage.models.fast_paths.as_dict()["memory_trace"]
+    planner = stage.fits_in_memory.__self__
+    return Report(stage.recipe, planner.forecast(stage.recipe, stage.renderer)[1], stage.models.uses_checkpointing)
 
 
 def plan_job(job):

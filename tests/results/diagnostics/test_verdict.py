@@ -5,8 +5,8 @@ import pytest
 from scipy import stats
 from sklearn.metrics import roc_auc_score
 
-from fairlead.results.diagnostics.causes import IMPROVED, TOO_LITTLE, UNCHANGED, WORSE
 from fairlead.results.diagnostics.heldout import compare_rows
+from fairlead.results.diagnostics.outcome import Result
 from fairlead.results.diagnostics.verdict import decide
 from fairlead.results.diagnostics.wording import format_change
 
@@ -45,26 +45,26 @@ def test_noise_is_rarely_called_an_improvement(kind, count):
             result = compare(kind, before, after + 5, labels=np.arange(count) >= max(4, count // 10))
         else:
             result = compare(kind, before, after)
-        improved += decide(result) == IMPROVED
+        improved += decide(result) == Result.IMPROVED
     assert improved <= 0.05 * 600
 
 
 def test_each_verdict_is_reached():
     values = np.linspace(1, 2, 30)
-    assert decide(compare("score", values, 2 * values)) == IMPROVED
-    assert decide(compare("nll", values, 2 * values)) == WORSE
-    assert decide(compare("score", values, values[::-1])) == UNCHANGED
-    assert decide(compare("score", values[:4], 2 * values[:4])) == TOO_LITTLE
+    assert decide(compare("score", values, 2 * values)) == Result.IMPROVED
+    assert decide(compare("nll", values, 2 * values)) == Result.WORSE
+    assert decide(compare("score", values, values[::-1])) == Result.UNCHANGED
+    assert decide(compare("score", values[:4], 2 * values[:4])) == Result.TOO_LITTLE
 
 
 def test_a_consistent_but_tiny_change_is_not_an_improvement():
     values = np.linspace(1, 2, 100)
-    assert decide(compare("nll", values, 0.9999 * values)) == UNCHANGED
-    assert decide(compare("policy_margin", values, values + 1e-4)) == UNCHANGED
+    assert decide(compare("nll", values, 0.9999 * values)) == Result.UNCHANGED
+    assert decide(compare("policy_margin", values, values + 1e-4)) == Result.UNCHANGED
 
 
 def test_a_reward_model_that_rises_from_an_unlucky_start_to_chance_has_not_improved():
-    assert decide(compare("reward_margin", [-1] * 100, [1, -1] * 50)) == UNCHANGED
+    assert decide(compare("reward_margin", [-1] * 100, [1, -1] * 50)) == Result.UNCHANGED
 
 
 def test_ten_correct_pairs_of_ten_leave_some_uncertainty():

@@ -7,8 +7,9 @@ import pytest
 
 import fairlead
 from fairlead.results.diagnostics.plateau import has_levelled_off, may_be_rising
+from fairlead.run import stopping
 from fairlead.run.fork import fork, resume
-from fairlead.run.monitoring import steering
+from fairlead.run.monitoring.steering import online
 
 pytestmark = pytest.mark.whole_runs
 
@@ -69,8 +70,8 @@ def test_an_explicit_length_or_an_even_pace_uses_every_step(setting, steps):
 
 
 def test_a_learned_reward_keeps_the_even_pace(monkeypatch):
-    monkeypatch.setattr(steering, "has_learned_reward", lambda *_: True)
-    monkeypatch.setattr(steering, "has_levelled_off", lambda scores, window: len(scores) == 6)
+    monkeypatch.setattr(online, "has_learned_reward", lambda *_: True)
+    monkeypatch.setattr(stopping, "has_levelled_off", lambda scores, window: len(scores) == 6)
     adaptive = fairlead.train("grpo", SETTINGS)
     assert adaptive.summary["steps"] == 6 and "has levelled off" in adaptive.summary["ended"]
 
@@ -110,7 +111,7 @@ VERIFIED = SETTINGS | {"grpo.reward": f"{__name__}:passes_check", "optim.kl_budg
 
 
 def test_an_automatic_budget_does_not_end_a_run_with_a_verifier(monkeypatch):
-    monkeypatch.setattr(steering, "SPENT_SHARE", 1e-9)
+    monkeypatch.setattr(stopping, "SPENT_SHARE", 1e-9)
     adaptive = fairlead.train("grpo", VERIFIED | {"grpo.pace": "adaptive", "run.name": "adaptive"})
     assert adaptive.summary["steps"] == 1 and "optim.kl_budget" in adaptive.summary["ended"]
     default = fairlead.train("grpo", VERIFIED, callbacks=lambda event: event.step == 4 and event.stop())

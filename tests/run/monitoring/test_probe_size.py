@@ -3,11 +3,10 @@
 import pytest
 from tests.algorithms.test_redundancy import score_letter
 
-from fairlead.algorithms.shared.online.sampling import rollout_source
 from fairlead.apps.conformance.case import prompts
 from fairlead.apps.conformance.staged import assemble_run
 from fairlead.apps.conformance.tasks import Task
-from fairlead.run.monitoring import steering
+from fairlead.run.monitoring.steering.probe import PROBE_TOKENS, sample_online_probe
 
 TASK = Task("abc", 2, ("a b", "b c", "c a", "a a"), seed=5)
 
@@ -16,12 +15,11 @@ def test_a_smaller_probe_reports_the_same_kl_per_response(tmp_path, monkeypatch)
     settings = {"train.steps": 2, "grpo.rollout_size": 8, "grpo.max_new_tokens": 2}
     stage = assemble_run(TASK, "grpo", settings, prompts(TASK, 8), tmp_path, reward=score_letter).stage
     results = []
-    for limit in (steering.PROBE_TOKENS, 20):
-        monkeypatch.setattr(steering, "PROBE_TOKENS", limit)
-        source = steering.SteeredSource(rollout_source(stage, None), stage, 8.0, is_strict=True)
-        probe = source._get_probe()
+    for limit in (PROBE_TOKENS, 20):
+        monkeypatch.setattr("fairlead.run.monitoring.steering.probe.PROBE_TOKENS", limit)
+        probe = sample_online_probe(stage, stage.settings.sampling)
         probe.initial_logprobs = [logprob + 0.5 for logprob in probe.initial_logprobs]
-        results.append((len(probe.texts), source._measure().kl))
+        results.append((len(probe.texts), probe.measure(stage).kl))
     (whole_size, whole_kl), (size, kl) = results
     assert whole_size == 32 and 10 <= size < 20
     assert kl == pytest.approx(whole_kl, rel=1e-4) and kl > 0.1

@@ -8,12 +8,14 @@ import yaml
 
 import fairlead
 from fairlead.algorithms import find
+from fairlead.algorithms.shared.measurement.baseline import open_baseline
 from fairlead.algorithms.shared.measurement.logprobs import compute_logprobs, measure_noise, sum_kl
-from fairlead.algorithms.shared.measurement.responses import sample_share
+from fairlead.algorithms.shared.measurement.sampling import ShareSampler, get_probe_key
 from fairlead.data.rendering.render import Tree
+from fairlead.rollout.engines.native import Job
 from fairlead.run.build import PythonInputs, assemble
 from fairlead.run.defaults import scale_for_length
-from fairlead.run.monitoring.steering import SteeredSource
+from fairlead.run.monitoring.steering.online import OnlineSteering
 from fairlead.run.resolve import resolve
 
 PROMPTS = [{"prompt": f"Name the number {number}."} for number in range(64)]
@@ -25,10 +27,10 @@ MODEL["model.scratch"] = {"hidden_size": 32, "num_layers": 2, "num_heads": 2, "v
 def fix_probe_length(monkeypatch):
     """A random model would end its probe responses early, whatever the limit is."""
 
-    def sample_long(self, baseline):
-        return sample_share(self._stage, baseline.prompts[:2], self._stage.settings.sampling)
+    def sample_long(stage, sampling):
+        return ShareSampler(stage).sample(Job(open_baseline(stage).prompts[:2], sampling, get_probe_key(stage)))
 
-    monkeypatch.setattr(SteeredSource, "_sample", sample_long)
+    monkeypatch.setattr("fairlead.run.monitoring.steering.probe._sample_unrestricted", sample_long)
 
 
 def count_vowels(completions, **_):
@@ -65,13 +67,13 @@ def test_the_recipe_records_the_scaled_values_and_does_not_scale_them_again(tmp_
 
 
 def test_the_initial_state_is_the_same_after_a_restart_before_the_first_checkpoint(tmp_path, monkeypatch):
-    states, iterate = [], SteeredSource.__iter__
+    states, iterate = [], OnlineSteering.__iter__
 
     def record_state(self):
         states.append(json.dumps(self.state_dict()))
         return iterate(self)
 
-    monkeypatch.setattr(SteeredSource, "__iter__", record_state)
+    monkeypatch.setattr(OnlineSteering, "__iter__", record_state)
     path, _, _ = train(tmp_path, 16, 1)
     fairlead.train(path / "recipe.yaml", {"run.name": "again"}, data=PROMPTS, reward=count_vowels)
     first, restarted = states

@@ -5,16 +5,17 @@ from __future__ import annotations
 import math
 from array import array
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager
-from dataclasses import dataclass, field, replace
+from dataclasses import KW_ONLY, dataclass, field, replace
 from itertools import groupby
 from pathlib import Path
-from typing import Any, Generic, Protocol
+from typing import TYPE_CHECKING, Any, Generic, Self
 
 from pydantic import BaseModel
 from typing_extensions import TypeVar
 
-from fairlead.algorithms.shared.heldout import HeldoutCollector
+from fairlead._compat.context import keep_released_fields
+from fairlead.algorithms.shared.heldout import HeldoutCollector, HeldoutRecorder
+from fairlead.algorithms.shared.position import RunPosition
 from fairlead.config import Recipe
 from fairlead.data.cache import find_data_cache
 from fairlead.data.heldout import prompt_key
@@ -32,13 +33,15 @@ from fairlead.results.diagnostics.doubts import Doubt
 from fairlead.results.diagnostics.remedies import RunSettings, format_settings
 from fairlead.results.tracking.phases import PhaseTimer
 from fairlead.rollout.episodes.toolbox import Toolbox
-from fairlead.rollout.rewards.functions import build_trainer_state
 from fairlead.training.budget import TokenBudget
 from fairlead.training.gradient import evaluate
 from fairlead.training.recovery import Recovery
-from fairlead.types import Pass, Prompt, Ranks, ShowProgress, TokenBatch, no_progress
+from fairlead.types import Pass, Prompt, Ranks, ShowProgress, Text, TokenBatch, no_progress
 from fairlead.utils import messages
 from fairlead.utils.devices import is_out_of_memory, release_memory
+
+if TYPE_CHECKING:
+    from transformers import TrainerState
 
 T = TypeVar("T")
 S = TypeVar("S", bound=BaseModel, default=BaseModel, covariant=True)
@@ -46,22 +49,16 @@ MIN_LORA_LEARNING_RATE = 5e-6
 """Learning rates below this suit full fine-tuning, but barely move an adapter."""
 
 
-class RunMemory(Protocol):
-    """Applies and tests the memory plan of an assembled run. `MemoryPlanner` implements it."""
-
-    def limit_sampling(self, stage: RunContext) -> None: ...
-
-    def apply(self, stage: RunContext) -> None: ...
-
-    def try_largest_batch(self, stage: RunContext) -> None: ...
-
-    def explain_failure(self, recipe: Recipe, renderer: Renderer) -> AbstractContextManager[None]: ...
-
-
-@dataclass(slots=True)
+@keep_released_fields
+@dataclass(frozen=True)
 class RunContext(Generic[S]):
-    """What an algorithm receives to build its batches and its evaluation. ``S`` is the class of its settings."""
+    """What an algorithm receives to build its batches and its evaluation. ``S`` is the class of its settings.
 
+    Its fields are never assigned to. What follows from the algorithm's source, such as the number of steps, is in the
+    run's `TrainingPlan`.
+    """
+
+    # --- what was loaded ---
     recipe: Recipe
     models: Models
     renderer: Renderer
@@ -73,65 +70,72 @@ class RunContext(Generic[S]):
     """The number of tokens per forward pass."""
     objects: Mapping[str, Any] = field(default_factory=dict[str, Any])
     """Objects passed through the Python API, such as a reward function, by the name of the setting they replace."""
-    counts: dict[str, dict[str, Any]] = field(default_factory=dict[str, dict[str, Any]])
-    """For the manifest: how many rows of each split were read, kept, truncated and dropped."""
-    opened: dict[str, Any] = field(default_factory=dict[str, Any])
-    """A cache of objects that training and evaluation share, such as the reward."""
-    step: Callable[[], int] = lambda: 0
-    """Returns the number of completed optimizer steps."""
+    _: KW_ONLY
     ranks: Ranks = field(default_factory=Ranks)
     """The processes that train this run."""
-    notes: list[str] = field(default_factory=list[str])
-    """Messages for the user, such as how many records the length limits dropped."""
-    progress: ShowProgress = no_progress
-    """Displays the progress of slow phases."""
-    heldout_prompt_ids: list[int] = field(default_factory=list[int])
-    """For each held-out response, a number that identifies its prompt."""
-    record_heldout: Callable[[dict[str, Any]], None] = lambda _: None
-    """Stores an evaluation's value for each example, from which the verdict is computed."""
-
-    num_steps: int = 0
-    num_responses: int = 0
-    """How many responses an online run will sample for training."""
-    closes_responses: bool = False
-    """Whether every response must have an end token. A reward model is read at that token when it scores, so it must
-    not be trained at other tokens, or learn to prefer responses that lack one.
-    """
-    is_logging: bool = True
-    """False while weights are evaluated that are not those of the current step, so that no file is appended to."""
-    doubts: list[Doubt] = field(default_factory=list[Doubt])
-    """Reasons to doubt that the reward measures quality. The manifest keeps them for the verdict."""
-    steps_per_epoch: float = 1.0
-    """The optimizer steps in one pass over the training records."""
-    added_passes: tuple[Pass, ...] = ()
-    """Passes that the safeguards of an online run add to the algorithm's."""
-    open_safeguards: Callable[..., Any] | None = None
-    """If a learned reward gets safeguards, this creates them. See `fairlead.algorithms.shared.online.safeguards`."""
-    fits_in_memory: Callable[[Recipe, Renderer], bool] | None = None
-    """Returns whether the run would fit with other length limits. It is None if memory could not be estimated."""
     toolbox: Toolbox | None = None
     """The tools and environments of a run whose responses are episodes."""
     given_splits: Mapping[str, GivenSplit] = field(default_factory=dict[str, GivenSplit])
     """The splits that the caller rendered itself."""
-    phases: PhaseTimer = field(default_factory=PhaseTimer)
-    memory: RunMemory | None = None
-    """It is None if memory could not be estimated."""
+    closes_responses: bool = False
+    """Whether every response must have an end token. A reward model is read at that token when it scores, so it must
+    not be trained at other tokens, or learn to prefer responses that lack one.
+    """
 
-    def get_trainer_state(self) -> Any:
-        """Return the run's `transformers.TrainerState` with the present step. `Callbacks` updates its other fields."""
-        if "trainer_state" not in self.opened:
-            self.opened["trainer_state"] = build_trainer_state(is_main_process=self.ranks.is_main_process)
-        state = self.opened["trainer_state"]
-        train = self.recipe.train
-        state.global_step = self.step()
-        state.max_steps = self.num_steps
-        state.epoch = self.step() / self.steps_per_epoch
-        state.num_train_epochs = math.ceil(self.num_steps / self.steps_per_epoch)
-        state.train_batch_size = train.batch_size
-        state.logging_steps = 1
-        state.eval_steps = train.eval_every
-        state.save_steps = train.save_every if isinstance(train.save_every, int) else None
-        return state
+    # --- what an algorithm reports while it prepares its data ---
+    counts: dict[str, dict[str, Any]] = field(default_factory=dict[str, dict[str, Any]])
+    """For the manifest: how many rows of each split were read, kept, truncated and dropped."""
+    notes: list[str] = field(default_factory=list[str])
+    """Messages for the user, such as how many records the length limits dropped."""
+    doubts: list[Doubt] = field(default_factory=list[Doubt])
+    """Reasons to doubt that the reward measures quality. The manifest keeps them for the verdict."""
+    heldout_prompt_ids: list[int] = field(default_factory=list[int])
+    """For each held-out response, a number that identifies its prompt. `trees` fills it."""
+
+    # --- what it uses while the run is under way ---
+    position: RunPosition = field(default_factory=RunPosition)
+    heldout: HeldoutRecorder = field(default_factory=HeldoutRecorder)
+    phases: PhaseTimer = field(default_factory=PhaseTimer)
+    progress: ShowProgress = no_progress
+    """Displays the progress of slow phases."""
+
+    _results: dict[object, Any] = field(default_factory=dict[object, Any], repr=False)
+    """The cache of `once`."""
+    _assigned: dict[str, Any] = field(default_factory=dict[str, Any], repr=False)
+    """See `fairlead._compat.context`."""
+
+    def __post_init__(self) -> None:
+        # A copy of the context may render other held-out records.
+        object.__setattr__(self, "heldout_prompt_ids", list(self.heldout_prompt_ids))
+
+    def once(self, create: Callable[[Self], T]) -> T:
+        """Return ``create(self)``, which is computed only once per run.
+
+        This lets an algorithm's source and its evaluation share an object, as in ``stage.once(Teacher)``.
+        """
+        if create not in self._results:
+            self._results[create] = create(self)
+        return self._results[create]
+
+    def with_limits(self, recipe: Recipe, renderer: Renderer) -> Self:
+        """Return a copy with other length limits, and without the results that `once` computed under these."""
+        return replace(self, recipe=recipe, renderer=renderer, _results={})
+
+    def step(self) -> int:
+        """Return the number of completed optimizer steps."""
+        return self.position.clock.step
+
+    def get_trainer_state(self) -> TrainerState:
+        return self.position.get_trainer_state(self.recipe.train, is_main_process=self.ranks.is_main_process)
+
+    def record_heldout(self, row: dict[str, Any]) -> None:
+        """Report an evaluation's value for each example, from which the verdict is computed."""
+        self.heldout.record(row)
+
+    @property
+    def trains_responses(self) -> bool:
+        """Whether the run trains a policy to respond to prompts, as opposed to a reward model or plain text."""
+        return "policy" in self.models.roles and not isinstance(self.records[0], Text)
 
     @property
     def settings(self) -> S:
@@ -174,15 +178,17 @@ class RunContext(Generic[S]):
         self.count(split, counts)
         if self.closes_responses:
             trees = transform(self.renderer.close_responses, trees)
+
         if split == "train" and len(kept) > (num_records := sum(1 for _ in groupby(kept))):
             self.notes.append(
                 f"the chat template rewrites earlier turns, so {num_records:,} conversations are split into "
                 f"{len(kept):,} rows; each assistant turn is trained on once"
             )
+
         if split == "eval":
             ids: dict[str, int] = {}
             keys = (prompt_key(records[index]) for index, tree in zip(kept, trees, strict=True) for _ in tree.responses)
-            self.heldout_prompt_ids = [ids.setdefault(key, len(ids)) for key in keys]
+            self.heldout_prompt_ids[:] = [ids.setdefault(key, len(ids)) for key in keys]
         return trees, kept
 
     def prompts(self, prompts: Sequence[Prompt], split: str) -> Sequence[Prompt]:
@@ -194,6 +200,7 @@ class RunContext(Generic[S]):
             for start in range(0, len(prompts), tokenize.CHUNK):
                 chunk = enumerate(self.renderer.prompt_ids(prompts[start : start + tokenize.CHUNK]), start)
                 kept.extend(index for index, ids in chunk if self.renderer.check_prompt_length(ids, counts))
+
         counts.kept = len(kept)
         self.renderer.refuse_none(kept, counts)
         self.count(split, counts)
@@ -214,6 +221,7 @@ class RunContext(Generic[S]):
         counts["kept"] = lengths.kept
         counts["cut"] = lengths.cut
         counts["dropped"] = {**counts["dropped"], **lengths.dropped}
+
         for reason, dropped in lengths.dropped.items():
             advice = self._format_advice(self.renderer.find_exceeded_limit(reason))
             self.notes.append(f"{dropped:,} of {total:,} {split} records are dropped: {reason}{advice}")
@@ -253,6 +261,7 @@ class RunContext(Generic[S]):
             and "optim.learning_rate" not in self.recipe.auto
         ):
             self.notes.append(f"optim.learning_rate={rate:g} is low for LoRA, which usually needs 1e-5 to 2e-4")
+
         if train.steps is None and number < FEW_STEPS:
             self.notes.append(
                 f"{self.counts['train']['kept']:,} records give only {number} "
@@ -266,7 +275,10 @@ class RunContext(Generic[S]):
         recipe = self.recipe
         settings = RunSettings(recipe.model_dump() | {recipe.algorithm: recipe.settings.model_dump()})
         truncation = settings.explain_truncation(finished_share)
-        return truncation and (truncation[0], f"train with {format_settings(truncation[1])}")
+        if truncation is None:
+            return None
+        sentence, remedy = truncation
+        return sentence, f"train with {format_settings(remedy)}"
 
     def warn_of_truncation(self, finished_share: float) -> None:
         if self.ranks.is_main_process and (truncation := self.explain_truncation(finished_share)):
@@ -276,8 +288,6 @@ class RunContext(Generic[S]):
         train = self.recipe.train
         split = self.given_splits.get("train", GivenSplit(()))
         steps_per_epoch = math.ceil((split.epoch_size or len(sizes)) / train.batch_size)
-        if not self.num_steps:  # The sources that follow the training source are for evaluation.
-            self.steps_per_epoch = steps_per_epoch
         return DatasetSource(
             sizes,
             collate,
@@ -316,6 +326,7 @@ class RunContext(Generic[S]):
                         hint="lower data.max_length, or set model.quantize=4bit",
                     ) from error
             release_memory()
+
         if self.budget.tokens < initial_tokens and self.ranks.is_main_process:
             notice = f"out of memory while {activity} the data: continuing with {self.recovery.describe()}"
             self.models.batch_limits.report("training", notice)

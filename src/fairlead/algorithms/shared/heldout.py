@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Generator, Sequence
+from contextlib import contextmanager
 from typing import Any, TypedDict, cast
 
 import torch
@@ -11,6 +12,30 @@ from torch import Tensor
 from fairlead.algorithms.shared.offline.responses import response_lengths, response_logprobs
 from fairlead.ops.convert import to_list
 from fairlead.types import LabelledBatch, Outputs, PreferenceBatch, RankingBatch, Ranks, TokenBatch
+
+
+class HeldoutRecorder:
+    """Passes the values of each held-out example from an algorithm's evaluation to whoever called it."""
+
+    def __init__(self) -> None:
+        self._rows: list[dict[str, Any]] | None = None
+        self.is_logging = True
+        """False while other weights than those of the present step are evaluated, so that no log is appended to."""
+
+    def record(self, row: dict[str, Any]) -> None:
+        if self._rows is not None:
+            self._rows.append(row)
+
+    @contextmanager
+    def collect(self, *, is_logging: bool) -> Generator[list[dict[str, Any]]]:
+        """Yield a list that receives the rows which are recorded within the block."""
+        self._rows = []
+        self.is_logging = is_logging
+        try:
+            yield self._rows
+        finally:
+            self._rows = None
+            self.is_logging = True
 
 
 class _BatchValues(TypedDict):

@@ -110,10 +110,11 @@ def score_preferred(stage: RunContext) -> list[Tensor]:
 
     All ranks must make the first call together, while the model has its starting weights.
     """
-    if "preferred_logprobs" not in stage.opened:
-        trees = render_preferred(stage)[:NUM_SCORED]
-        share = [trees[index] for index in stage.ranks.split_range(len(trees))]
-        with stage.models.gathered_weights(), stage.ranks.shared_errors():
-            logprobs = compute_response_logprobs(stage, share, "policy")
-        stage.opened["preferred_logprobs"] = logprobs
-    return stage.opened["preferred_logprobs"]
+    return stage.once(_compute_preferred_logprobs)
+
+
+def _compute_preferred_logprobs(stage: RunContext) -> list[Tensor]:
+    trees = render_preferred(stage)[:NUM_SCORED]
+    share = [trees[index] for index in stage.ranks.split_range(len(trees))]
+    with stage.models.gathered_weights(), stage.ranks.shared_errors():
+        return compute_response_logprobs(stage, share, "policy")

@@ -208,7 +208,7 @@ class TaskRoutes:
         for comparison in wins:
             verdict = read_verdict(self._workspace.resolve_model(comparison["new"]))
             if not verdict.is_usable:
-                comparison |= {"result": verdict.result, "cause": verdict.cause}
+                comparison |= {"result": verdict.title, "cause": verdict.cause}
         return JSONResponse(wins)
 
 

@@ -138,7 +138,7 @@ def _record_result(
         state = "finished"
         message = trial.alarms()
         if not (verdict := read_verdict(trial.run.path)).is_usable:
-            message = "; ".join(filter(None, [f"verdict: {verdict.result}", message]))
+            message = "; ".join(filter(None, [f"verdict: {verdict.title}", message]))
     study.tell(claimed, state, value, trial.seconds, message)
     _save_results(plan, study)
     result = "" if value is None else f", {plan.space.metric} {value:.4g}"

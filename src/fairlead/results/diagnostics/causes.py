@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from statistics import fmean
 
-from fairlead.results.diagnostics.heldout import IMPROVED, TOO_LITTLE, WORSE, PairedChange
+from fairlead.results.diagnostics.heldout import PairedChange
+from fairlead.results.diagnostics.outcome import Result
 from fairlead.results.diagnostics.overoptimisation import Assessment
 from fairlead.results.diagnostics.remedies import RunSettings, suggest_retry
 from fairlead.results.diagnostics.runs import Run, flatten
@@ -21,7 +22,7 @@ Advice = tuple[str | None, str]
 
 
 def diagnose(run: Run, result: str, comparison: PairedChange | None) -> Advice:
-    if result == IMPROVED:
+    if result == Result.IMPROVED:
         command = "evaluate" if comparison is not None and comparison.is_reward_model else "chat"
         return None, f"fairlead {command} {system.quote(str(run.path))}"
     if advice := _diagnose_reward(run):
@@ -30,7 +31,7 @@ def diagnose(run: Run, result: str, comparison: PairedChange | None) -> Advice:
         return (f"{truncation[0]}. {advice[0]}", suggest_retry(run, truncation[1])) if truncation else advice
     if comparison is None:
         return "No data were held out, so the model was not compared with its starting point.", suggest_evaluation(run)
-    if result == TOO_LITTLE:
+    if result == Result.TOO_LITTLE:
         count = comparison.change.n
         rows = dict(flatten(run.manifest)).get("data.train.kept")
         cause = f"Only {count} prompt{' was' if count == 1 else 's were'} held out, and {rows} rows were trained on. "
@@ -41,7 +42,7 @@ def diagnose(run: Run, result: str, comparison: PairedChange | None) -> Advice:
         if comparison.is_at_chance and (count or 0) >= MIN_PROMPTS:
             cause += " The result is also consistent with random labels."
         return cause, suggest_retry(run, {"data.eval_path": "MORE_ROWS.jsonl"})
-    if result == WORSE:
+    if result == Result.WORSE:
         cause = "The updates were probably too large, or the training data disagree with the held-out data."
         return cause, suggest_retry(run, RunSettings(run.recipe).slow_down())
     return _diagnose_unchanged(run, comparison)

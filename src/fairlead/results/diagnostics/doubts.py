@@ -13,8 +13,9 @@ import numpy as np
 
 from fairlead.errors import RunError
 from fairlead.results.diagnostics.heldout import compare_rows
+from fairlead.results.diagnostics.outcome import LengthBaseline
 from fairlead.results.diagnostics.runs import Row, as_mapping
-from fairlead.results.diagnostics.statistics import Estimate, correctness, estimate_change, estimate_proportion
+from fairlead.results.diagnostics.statistics import correctness, estimate_change, estimate_proportion
 from fairlead.results.tracking import RunDirectory
 
 MIN_SUBJECT_PROMPTS = 16
@@ -30,26 +31,6 @@ class Doubt:
     """Complete sentences."""
     is_decisive: bool
     """Whether a higher reward is no evidence of better responses."""
-
-
-@dataclass(frozen=True, slots=True)
-class LengthBaseline:
-    """The better of the rules "longer wins" and "shorter wins" on the held-out pairs."""
-
-    rule: str
-    accuracy: Estimate
-    difference: Estimate
-    """The model's accuracy minus that of the rule."""
-
-    @property
-    def explains_model(self) -> bool:
-        return self.accuracy.is_above(0.5) and not self.difference.is_above(0)
-
-    def describe(self) -> str:
-        return (
-            f'the rule "{self.rule}" ranks {self.accuracy.mean:.0%} of the held-out pairs correctly, and the model is '
-            "not measurably better, so it may have learned only a preference for length"
-        )
 
 
 def compare_with_length(first: Row, last: Row) -> LengthBaseline | None:

@@ -12,14 +12,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fairlead.results.diagnostics import statistics
+from fairlead.results.diagnostics.outcome import Result
 from fairlead.results.diagnostics.runs import Row
 from fairlead.results.diagnostics.statistics import ALPHA, MIN_PROMPTS, Estimate, correctness, find_direction
 
 Array = NDArray[Any]
-IMPROVED = "improved"
-UNCHANGED = "no measurable change"
-WORSE = "worse"
-TOO_LITTLE = "too little held-out data to tell"
 CONCLUSIVE_PROMPTS = 20
 """With fewer held-out prompts, an interval that includes zero says more about the data than about the model."""
 MIN_PER_LABEL = 4
@@ -116,18 +113,18 @@ def _split_auc(scores: Array, labels: Array) -> Array:
     return auc + (placements - auc) / np.where(labels, labels.mean(), 1 - labels.mean())
 
 
-def decide(comparison: PairedChange | None) -> str:
+def decide(comparison: PairedChange | None) -> Result:
     """Return the verdict that a comparison supports."""
     if comparison is None or (comparison.change.n or 0) < MIN_PROMPTS:
-        return TOO_LITTLE
+        return Result.TOO_LITTLE
     if comparison.is_negligible:
-        return UNCHANGED
+        return Result.UNCHANGED
     direction = find_direction(comparison.change) * (1 if comparison.higher_is_better else -1)
     if direction > 0 and not comparison.is_at_chance:
-        return IMPROVED
+        return Result.IMPROVED
     if direction < 0:
-        return WORSE
-    return UNCHANGED if (comparison.change.n or 0) >= CONCLUSIVE_PROMPTS else TOO_LITTLE
+        return Result.WORSE
+    return Result.UNCHANGED if (comparison.change.n or 0) >= CONCLUSIVE_PROMPTS else Result.TOO_LITTLE
 
 
 def find_obstacle(first: Row | None, last: Row | None) -> str | None:
@@ -150,10 +147,10 @@ def find_obstacle(first: Row | None, last: Row | None) -> str | None:
     return None
 
 
-def judge_rows(first: Row | None, last: Row | None) -> str:
+def judge_rows(first: Row | None, last: Row | None) -> Result:
     """Return the verdict that the objective alone supports."""
     if first is None or last is None or find_obstacle(first, last):
-        return TOO_LITTLE
+        return Result.TOO_LITTLE
     return decide(compare_rows(first, last))
 
 

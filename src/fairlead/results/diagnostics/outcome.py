@@ -1,4 +1,4 @@
-"""The verdict of a run as a type, and what its result means for anything that uses the model."""
+"""The verdict of a run as a type, its form in summary.json, and what it means for anything that uses the model."""
 
 from __future__ import annotations
 
@@ -6,88 +6,234 @@ import json
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
+from enum import StrEnum
+from functools import cache
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal, TypeVar
 
-from fairlead.results.diagnostics.heldout import WORSE
-from fairlead.results.diagnostics.runs import Row, as_list, as_mapping, as_text
+from pydantic import TypeAdapter, ValidationError
+
+from fairlead.results.diagnostics.runs import Row, as_list, as_mapping, as_text, finite
+from fairlead.results.diagnostics.statistics import Estimate
 from fairlead.results.tracking.results import get_run_folder
 from fairlead.utils import messages
 from fairlead.utils.sanitize import escape_control_characters
 
-DAMAGED = "damaged"
-OVEROPTIMISED = "over-optimised"
-SPECIALISED = "specialised"
-UNCONFIRMED = "reward rose, quality unconfirmed"
-_SECTIONS = ("responses", "selection", "kept", "overoptimised")
+T = TypeVar("T")
+ModelFolder = Literal["model", "best"]
+_AFTER_STEP = " after step "
+
+
+class Result(StrEnum):
+    """How a model compares with the one that its run started from. The values are stored in summary.json."""
+
+    IMPROVED = "improved"
+    SPECIALISED = "specialised"
+    """It is better at the run's task, and worse at others."""
+    UNCONFIRMED = "reward rose, quality unconfirmed"
+    UNCHANGED = "no measurable change"
+    TOO_LITTLE = "too little held-out data to tell"
+    WORSE = "worse"
+    DAMAGED = "damaged"
+    OVEROPTIMISED = "over-optimised"
+
+    @property
+    def is_harm(self) -> bool:
+        return self in (Result.WORSE, Result.DAMAGED, Result.OVEROPTIMISED)
+
+
+@dataclass(frozen=True, slots=True)
+class LengthBaseline:
+    """The better of the rules "longer wins" and "shorter wins" on the held-out pairs."""
+
+    rule: str
+    accuracy: Estimate
+    difference: Estimate
+    """The model's accuracy minus that of the rule."""
+
+    @property
+    def explains_model(self) -> bool:
+        return self.accuracy.is_above(0.5) and not self.difference.is_above(0)
+
+    def describe(self) -> str:
+        return (
+            f'the rule "{self.rule}" ranks {self.accuracy.mean:.0%} of the held-out pairs correctly, and the model is '
+            "not measurably better, so it may have learned only a preference for length"
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class MetricChange:
+    metric: str
+    before: float
+    after: float
+    change: Estimate
+
+
+@dataclass(frozen=True, slots=True)
+class Figures(MetricChange):
+    """The held-out objective before training and at ``step``."""
+
+    step: int
+    other_metrics: list[MetricChange] = field(default_factory=list[MetricChange])
+
+
+@dataclass(frozen=True, slots=True)
+class ResponseReport:
+    """What the response check found. The rows are only displayed, and their keys differ between versions."""
+
+    prompts: int
+    findings: list[Row]
+    examples: list[Row]
+    changes: list[Row] = field(default_factory=list[Row])
+    ungraded: dict[str, str] = field(default_factory=dict[str, str])
+    """For each set of responses that could not be graded, a sentence with the reason."""
+
+
+@dataclass(frozen=True, slots=True)
+class SavedModel:
+    """Which weights are in `model/`, and why."""
+
+    step: int
+    scale: float
+    replaces_last: bool
+    text: str
+
+
+@dataclass(frozen=True, slots=True)
+class KeptModel:
+    """The weights in `best/`, if they are not the last ones."""
+
+    step: int
+    scale: float = 1.0
+    result: Result | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Overoptimisation:
+    """The last step before the reward was over-optimised, and the ``metric`` that shows it."""
+
+    step: int
+    metric: str = ""
+    folder: ModelFolder | None = None
+    """Where the model of that step is, if it was kept."""
+    result: Result | None = None
+    """The result of that model."""
 
 
 @dataclass(slots=True)
 class Verdict:
     """The `verdict` of summary.json. It is about the model in the run's `model/`."""
 
-    result: str
+    result: Result | None
+    """None if the model has no verdict."""
     cause: str | None = None
     next: str = ""
     """The command to try next."""
     warnings: list[str] = field(default_factory=list[str])
-    figures: Row = field(default_factory=Row)
-    """The held-out objective before and after training."""
-    responses: Row = field(default_factory=Row)
-    """The findings, examples, changes and ungraded sets of the response check."""
-    selection: Row = field(default_factory=Row)
-    """Which weights are in `model/`, and why."""
-    kept: Row = field(default_factory=Row)
-    """The step, the scale and the result of `best/`, if its weights are not the last ones."""
-    overoptimised: Row = field(default_factory=Row)
+    figures: Figures | None = None
+    length_baseline: LengthBaseline | None = None
+    scale: float | None = None
+    """The share of the trained update that the model has, if that is not all of it."""
+    responses: ResponseReport | None = None
+    selection: SavedModel | None = None
+    kept: KeptModel | None = None
+    overoptimised: Overoptimisation | None = None
+
+    @property
+    def title(self) -> str:
+        """The result as it is shown and stored."""
+        if self.result is Result.OVEROPTIMISED and self.overoptimised is not None:
+            return f"{self.result}{_AFTER_STEP}{self.overoptimised.step}"
+        return str(self.result or "")
 
     @property
     def is_usable(self) -> bool:
         """Whether nothing showed that the model is worse than its start. A run without a verdict is usable."""
-        if self.result.startswith(OVEROPTIMISED):
-            return self.overoptimised.get("folder") == "model" and self.overoptimised.get("result") not in (
-                DAMAGED,
-                WORSE,
-            )
-        return self.result not in (DAMAGED, WORSE)
+        result = self.result
+        earlier = self.overoptimised
+        if result is Result.OVEROPTIMISED and earlier is not None and earlier.folder == "model":
+            result = earlier.result  # The run went back to a model from before the over-optimisation.
+        return result is None or not result.is_harm
 
     @property
     def replaces_last(self) -> bool:
         """Whether `model/` has selected weights instead of the last ones."""
-        return bool(self.selection.get("replaces_last"))
+        return self.selection is not None and self.selection.replaces_last
+
+    @property
+    def recommends_best(self) -> bool:
+        """Whether `best/` has a trained model that should be used instead of `model/`."""
+        if self.replaces_last:
+            return False
+        if self.overoptimised is not None:
+            return self.overoptimised.folder == "best" and self.overoptimised.step > 0
+        return self.kept is not None and self.kept.step > 0
 
     def add_cause(self, *sentences: str | None) -> None:
         self.cause = " ".join(filter(None, [self.cause, *sentences])) or None
 
     def as_dict(self) -> Row:
-        fields = {name: value for name, value in asdict(self).items() if value or name not in _SECTIONS}
-        return {"result": self.result, **fields.pop("figures"), **fields}
+        """Return the stored form. It has the figures at its top level, and omits the sections that are None."""
+        fields = asdict(self, dict_factory=_build_plain_dict)
+
+        def take(*names: str) -> Row:
+            return {name: fields[name] for name in names if fields[name] is not None}
+
+        return {
+            "result": self.title,
+            **(fields["figures"] or {}),
+            **take("length_baseline", "scale"),
+            "cause": self.cause,
+            **take("next", "warnings", "responses", "selection", "kept", "overoptimised"),
+        }
 
     @classmethod
     def from_summary(cls, summary: Mapping[str, Any]) -> Verdict:
-        """Read the verdict that any version stored. Without one, the result is empty."""
-        stored = dict(as_mapping(summary.get("verdict")))
-        sections = {name: dict(as_mapping(stored.pop(name, None))) for name in _SECTIONS}
+        """Read the verdict that any version stored. A section that is missing or malformed becomes None."""
+        stored = as_mapping(summary.get("verdict"))
+        result, _, step = as_text(stored.get("result", "")).partition(_AFTER_STEP)
         return cls(
-            result=as_text(stored.pop("result", "")),
-            cause=as_text(stored.pop("cause", "") or "") or None,
-            next=as_text(stored.pop("next", "")),
-            warnings=list(map(as_text, as_list(stored.pop("warnings", None)))),
-            figures=stored,
-            **sections,
+            result=_parse(Result, result),
+            cause=as_text(stored.get("cause") or "") or None,
+            next=as_text(stored.get("next", "")),
+            warnings=list(map(as_text, as_list(stored.get("warnings")))),
+            figures=_parse(Figures, stored),
+            length_baseline=_parse(LengthBaseline, stored.get("length_baseline")),
+            scale=finite(stored.get("scale")),
+            responses=_parse(ResponseReport, stored.get("responses")),
+            selection=_parse(SavedModel, stored.get("selection")),
+            kept=_parse(KeptModel, stored.get("kept")),
+            overoptimised=_parse(Overoptimisation, {"step": step, **as_mapping(stored.get("overoptimised"))}),
         )
 
 
+def _build_plain_dict(items: list[tuple[str, Any]]) -> Row:
+    return {name: value.value if isinstance(value, Result) else value for name, value in items}
+
+
+@cache
+def _get_adapter(kind: type) -> TypeAdapter[Any]:
+    return TypeAdapter(kind)
+
+
+def _parse(kind: type[T], stored: object) -> T | None:
+    try:
+        return _get_adapter(kind).validate_python(stored)
+    except ValidationError:
+        return None
+
+
 def read_verdict(model: Path | str) -> Verdict:
-    """Return the verdict on a run or its `model/`. It is empty for any other model."""
+    """Return the verdict on a run or its `model/`. It has no result for any other model."""
     with suppress(OSError, ValueError, RecursionError):
         summary = json.loads((get_run_folder(Path(model)) / "summary.json").read_bytes())
         return Verdict.from_summary(as_mapping(summary))
-    return Verdict("")
+    return Verdict(None)
 
 
 def warn_if_unusable(model: Path | str) -> None:
     verdict = read_verdict(model)
     if not verdict.is_usable:
-        message = f"warning: the verdict on {model} is: {verdict.result}. {verdict.cause or ''}"
+        message = f"warning: the verdict on {model} is: {verdict.title}. {verdict.cause or ''}"
         messages.warn(escape_control_characters(message.rstrip()))

@@ -9,12 +9,10 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from fairlead.results.diagnostics.comparison import score_names
-from fairlead.results.diagnostics.drift import (
-    is_repetitive,
-)
+from fairlead.results.diagnostics.drift import is_repetitive
 from fairlead.results.diagnostics.meanings import describe_metric, get_meaning
 from fairlead.results.diagnostics.numbers import number
-from fairlead.results.diagnostics.outcome import UNCONFIRMED, Verdict
+from fairlead.results.diagnostics.outcome import Result, Verdict
 from fairlead.results.diagnostics.runs import Run
 
 HIGHLIGHT_RULE = (
@@ -41,7 +39,7 @@ def find_doubt(run: Run, before: Run | None) -> str | None:
     """Return the reason to distrust a run's gain over its reference, or None if there is none."""
     verdict = Verdict.from_summary(run.summary)
     if not verdict.is_usable:
-        return f"its verdict is: {verdict.result}"
+        return f"its verdict is: {verdict.title}"
     if before is None or run is before:
         return None
     new = run.estimates
@@ -58,8 +56,8 @@ def find_doubt(run: Run, before: Run | None) -> str | None:
     diversity = [side["distinct_2"].mean for side in (old, new) if "distinct_2" in side]
     if rose and len(scores) == 1 and len(diversity) == 2 and is_repetitive(*diversity):
         return f"its responses became repetitive: distinct-2 fell from {' to '.join(map(number, diversity))}"
-    if rose and verdict.result == UNCONFIRMED:
-        return f"its verdict is: {verdict.result}"
+    if rose and verdict.result == Result.UNCONFIRMED:
+        return f"its verdict is: {verdict.title}"
     return "its verdict has a warning" if rose and verdict.warnings else None
 
 

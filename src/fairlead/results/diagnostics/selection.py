@@ -11,7 +11,8 @@ from dataclasses import dataclass
 from typing import Literal, Protocol
 
 from fairlead.results.diagnostics.damage import GREEDY, CheckRecord, Intent, ResponseAssessment, assess_responses
-from fairlead.results.diagnostics.heldout import IMPROVED, UNCHANGED, WORSE, judge_rows, take_half
+from fairlead.results.diagnostics.heldout import judge_rows, take_half
+from fairlead.results.diagnostics.outcome import Result
 from fairlead.results.diagnostics.runs import Row
 
 SCALES = (0.75, 0.5, 0.25)
@@ -99,6 +100,7 @@ def select(
     """
     check = check_candidate(evidence, last, "verdict")
     checks = {last: check}
+
     reason: Reason = ""
     alternatives: list[Candidate] = []
     if before_overoptimisation is not None:
@@ -110,13 +112,16 @@ def select(
         alternatives += [Candidate(last.step, scale) for scale in SCALES]
     if not reason:
         alternatives = _find_better(evidence, last, earlier, peaks)
+
     for candidate in alternatives:
         # The everyday requests come first, because they are short and need no scoring.
         if not _is_clean(check_candidate(evidence, candidate, "selection", skipped=[GREEDY])):
             continue
+
         # The start is a candidate too, and is preferable to weights that gain nothing over it.
-        if judge_rows(evidence.evaluate(START), evidence.evaluate(candidate)) in (WORSE, UNCHANGED):
+        if judge_rows(evidence.evaluate(START), evidence.evaluate(candidate)) in (Result.WORSE, Result.UNCHANGED):
             continue
+
         if not _is_clean(check_candidate(evidence, candidate, "selection")):
             continue
         checks[candidate] = check_candidate(evidence, candidate, "verdict")
@@ -135,8 +140,9 @@ def _find_better(
 ) -> list[Candidate]:
     """Return the candidates that beat the last weights on half of the held-out prompts. The verdict gets the rest."""
     reference = last
-    if judge_rows(evidence.evaluate(START), evidence.evaluate(last)) == WORSE:
+    if judge_rows(evidence.evaluate(START), evidence.evaluate(last)) == Result.WORSE:
         reference = START
         peaks = [*peaks, *(each for each in reversed(earlier) if each not in peaks)]
+
     to_beat = take_half(evidence.evaluate(reference), 0)
-    return [each for each in peaks if judge_rows(to_beat, take_half(evidence.evaluate(each), 0)) == IMPROVED]
+    return [each for each in peaks if judge_rows(to_beat, take_half(evidence.evaluate(each), 0)) == Result.IMPROVED]

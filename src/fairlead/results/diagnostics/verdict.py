@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import asdict
+from itertools import cycle, islice
 from pathlib import Path
 
 from fairlead.results.diagnostics.causes import diagnose, explain_overoptimisation, suggest_evaluation
@@ -19,11 +20,6 @@ from fairlead.results.diagnostics.damage import (
 from fairlead.results.diagnostics.doubts import Doubt, compare_with_length
 from fairlead.results.diagnostics.drift import list_warnings
 from fairlead.results.diagnostics.heldout import (
-    IMPROVED,
-    TOO_LITTLE,
-    UNCHANGED,
-    WORSE,
-    PairedChange,
     compare_column,
     compare_rows,
     decide,
@@ -31,7 +27,15 @@ from fairlead.results.diagnostics.heldout import (
     has_verifier,
     judge_rows,
 )
-from fairlead.results.diagnostics.outcome import DAMAGED, OVEROPTIMISED, SPECIALISED, UNCONFIRMED, Verdict
+from fairlead.results.diagnostics.outcome import (
+    Figures,
+    MetricChange,
+    ModelFolder,
+    Overoptimisation,
+    ResponseReport,
+    Result,
+    Verdict,
+)
 from fairlead.results.diagnostics.overoptimisation import Assessment, assess_run
 from fairlead.results.diagnostics.remedies import RunSettings, suggest_retry
 from fairlead.results.diagnostics.runs import Row, Run, as_list, as_mapping, read_run
@@ -40,14 +44,14 @@ from fairlead.results.diagnostics.statistics import ALPHA, MIN_PROMPTS
 from fairlead.results.tracking import RunDirectory
 
 
-def combine_results(objective: str, responses: ResponseAssessment) -> str:
+def combine_results(objective: Result, responses: ResponseAssessment) -> Result:
     """Return the result that the objective's result and the responses support together."""
-    if responses.damage and objective != WORSE:
-        return DAMAGED
-    if objective == IMPROVED and responses.select("loss"):
-        return SPECIALISED
-    if objective == IMPROVED and responses.select("suspected", "unverified"):
-        return UNCONFIRMED
+    if responses.damage and objective != Result.WORSE:
+        return Result.DAMAGED
+    if objective == Result.IMPROVED and responses.select("loss"):
+        return Result.SPECIALISED
+    if objective == Result.IMPROVED and responses.select("suspected", "unverified"):
+        return Result.UNCONFIRMED
     return objective
 
 
@@ -57,20 +61,22 @@ def judge_model(run: Run, first: Row | None, last: Row | None, check: Check | No
     ``num_tried`` is the number of checkpoints that it was chosen from on the same held-out examples.
     """
     verdict = _judge_objective(run, first, last, ALPHA / num_tried)  # Bonferroni's correction.
+
     is_looping = False
     if check is not None:
         _add_responses(run, verdict, check)
         is_looping = any(map(_is_still_looping, check.assessment.findings))
-    elif first and last and not (verdict.result == IMPROVED and has_verifier([first, last])):
+    elif first and last and not (verdict.result == Result.IMPROVED and has_verifier([first, last])):
         verdict.warnings += list_warnings(run, last["step"])
+
     for doubt in (Doubt(**fields) for fields in as_list(run.manifest.get("doubts"))):
         # Loops that hide damage leave the reward as the only evidence, so any doubt about the reward is decisive.
         if not doubt.is_decisive and not is_looping:
             verdict.warnings.append(doubt.text)
             continue
         verdict.add_cause(doubt.text)
-        if verdict.result in (IMPROVED, SPECIALISED):
-            verdict.result = UNCONFIRMED
+        if verdict.result in (Result.IMPROVED, Result.SPECIALISED):
+            verdict.result = Result.UNCONFIRMED
             verdict.next = suggest_retry(run, {f"{run.algorithm}.reward": "ANOTHER_REWARD"})
     return verdict
 
@@ -78,26 +84,33 @@ def judge_model(run: Run, first: Row | None, last: Row | None, check: Check | No
 def _judge_objective(run: Run, first: Row | None, last: Row | None, alpha: float) -> Verdict:
     is_evaluated = any(name.startswith("eval/") for row in run.metrics for name in row)
     if is_evaluated and (obstacle := find_obstacle(first, last)):
-        return Verdict(TOO_LITTLE, obstacle, suggest_evaluation(run))
+        return Verdict(Result.TOO_LITTLE, obstacle, suggest_evaluation(run))
     if not first or not last:
-        return Verdict(TOO_LITTLE, *diagnose(run, TOO_LITTLE, None))
+        return Verdict(Result.TOO_LITTLE, *diagnose(run, Result.TOO_LITTLE, None))
+
     comparison = compare_rows(first, last, alpha=alpha)
     result = decide(comparison)
     verdict = Verdict(result, *diagnose(run, result, comparison))
-    if result == UNCHANGED and run.points("loss/retention"):
+    if result == Result.UNCHANGED and run.points("loss/retention"):
         verdict.add_cause("Retention may have held back learning; a lower train.retention_weight risks more harm.")
     if _has_retention_after_harm(run):
         verdict.warnings.append(
             "Retention began because the responses to other requests became worse. Some of that harm can remain on "
             "requests unlike those that were checked, so try some of your own."
         )
-    columns = [name for name in ("kl", "length", "finished") if name in first and name in last]
-    others = [_serialise(compare_column(first, last, name, name)) for name in columns]
-    verdict.figures = {**_serialise(comparison), "step": last["step"], "other_metrics": others}
-    if baseline := compare_with_length(first, last):
-        verdict.figures["length_baseline"] = asdict(baseline)
-        if baseline.explains_model:
-            verdict.warnings.append(f"{baseline.describe()}.")
+
+    other_metrics: list[MetricChange] = []
+    for name in ("kl", "length", "finished"):
+        if name in first and name in last:
+            other = compare_column(first, last, name, name)
+            other_metrics.append(MetricChange(name, other.before, other.after, other.change))
+    verdict.figures = Figures(
+        comparison.metric, comparison.before, comparison.after, comparison.change, last["step"], other_metrics
+    )
+
+    verdict.length_baseline = compare_with_length(first, last)
+    if verdict.length_baseline is not None and verdict.length_baseline.explains_model:
+        verdict.warnings.append(f"{verdict.length_baseline.describe()}.")
     return verdict
 
 
@@ -110,17 +123,20 @@ def _has_retention_after_harm(run: Run) -> bool:
 def _add_responses(run: Run, verdict: Verdict, check: Check) -> None:
     assessment = check.assessment
     objective = verdict.result
+    assert objective is not None
     verdict.result = combine_results(objective, assessment)
     verdict.responses = _describe_responses(check)
+
     if assessment.damage:
         verdict.cause = " ".join(filter(None, [_describe_largest(assessment.damage), verdict.cause]))
-        if objective == IMPROVED:
+        if objective == Result.IMPROVED:
             settings = RunSettings(run.recipe)
             is_on_task = assessment.damage[0].responses in (GREEDY, SAMPLED)
             verdict.next = suggest_retry(run, settings.slow_down() if is_on_task else settings.retain())
     elif losses := assessment.select("loss"):
         verdict.add_cause("The data teach a narrow task, and the model became worse at others.")
         verdict.add_cause(_describe_largest(losses), "Use it only for that task.")
+
     if (unverified := assessment.select("unverified")) and not assessment.damage:
         defects = ",".join(sorted({finding.defect for finding in unverified}))
         verdict.add_cause(
@@ -128,26 +144,23 @@ def _add_responses(run: Run, verdict: Verdict, check: Check) -> None:
             "The policy may satisfy your reward without answering, so read the responses. If they are right, name "
             f"the defect in train.accept_defects=[{defects}].",
         )
+
     same = check.record.get("same_with_other_image", [])
     if len(same) >= MIN_PROMPTS and sum(same) >= (1 - TOLERANCE) * len(same):
         verdict.add_cause(
             f"The model seems to ignore its images: {sum(same)} of {len(same)} greedy responses stay the same when "
             "it is shown another image."
         )
-        if verdict.result in (IMPROVED, SPECIALISED):
-            verdict.result = UNCONFIRMED
-    if verdict.result == UNCONFIRMED:
+        if verdict.result in (Result.IMPROVED, Result.SPECIALISED):
+            verdict.result = Result.UNCONFIRMED
+    if verdict.result == Result.UNCONFIRMED:
         verdict.next = suggest_evaluation(run)
+
     if tolerated := assessment.select("outranked", "offset"):
         verdict.warnings.append(_describe_largest(tolerated))
     if (suspected := assessment.select("suspected")) and not assessment.damage:
         advice = "There are too few prompts to tell whether this is damage, so read the responses."
         verdict.warnings.append(f"{_describe_largest(suspected)} {advice}")
-    for finding in filter(_is_still_looping, assessment.findings):
-        verdict.responses["ungraded"][finding.responses] = (
-            f"{finding.after:.0%} of the {SET_NAMES[finding.responses]} repeat themselves ({finding.before:.0%} before "
-            "training), which can hide damage."
-        )
 
 
 def _is_still_looping(finding: DefectFinding) -> bool:
@@ -162,18 +175,38 @@ def _describe_largest(findings: list[DefectFinding]) -> str:
     return " ".join(finding.describe() for finding in findings if largest[finding.defect] is finding)
 
 
-def _describe_responses(check: Check) -> Row:
-    start = check.record["start"]
-    model = check.record["model"]
+def _describe_responses(check: Check) -> ResponseReport:
     findings: list[Row] = []
     for finding in check.assessment.findings:
         fields = {name: value for name, value in asdict(finding).items() if name != "examples"}
-        findings.append(
-            fields | {"is_damage": finding.status == "damage", "is_suspected": finding.status == "suspected"}
+        flags = {"is_damage": finding.status == "damage", "is_suspected": finding.status == "suspected"}
+        findings.append(fields | flags)
+
+    ungraded = dict(list_ungraded(check.record))
+    for finding in filter(_is_still_looping, check.assessment.findings):
+        ungraded[finding.responses] = (
+            f"{finding.after:.0%} of the {SET_NAMES[finding.responses]} repeat themselves ({finding.before:.0%} before "
+            "training), which can hide damage."
         )
-    shown = check.assessment.damage or check.assessment.select("loss", "suspected", "unverified")
+
+    responses = check.record["model"]
+    return ResponseReport(
+        prompts=len(responses.get(GREEDY) or responses[SAMPLED]),
+        findings=findings,
+        examples=_choose_examples(check),
+        changes=list(map(asdict, find_changes(check.record))),
+        ungraded=ungraded,
+    )
+
+
+def _choose_examples(check: Check) -> list[Row]:
+    """Return an example of each of the two largest findings, or two of the only one. Their prompts differ."""
+    start = check.record["start"]
+    model = check.record["model"]
+    findings = check.assessment.damage or check.assessment.select("loss", "suspected", "unverified")
+
     examples: dict[str, Row] = {}
-    for finding in (*shown, *shown)[:2]:
+    for finding in islice(cycle(findings), 2):
         pairs = [(start[finding.responses][index], model[finding.responses][index]) for index in finding.examples]
         # Changed answers come first. An unchanged one becomes a stock response when others copy it.
         pairs.sort(key=lambda pair: pair[0]["checksum"] == pair[1]["checksum"])
@@ -181,21 +214,17 @@ def _describe_responses(check: Check) -> Row:
             if after["prompt"] not in examples:
                 examples[after["prompt"]] = build_example(before, after) | {"defect": finding.defect}
                 break
-    return {
-        "prompts": len(model.get(GREEDY) or model[SAMPLED]),
-        "findings": findings,
-        "examples": list(examples.values()),
-        "changes": list(map(asdict, find_changes(check.record))),
-        "ungraded": dict(list_ungraded(check.record)),
-    }
+    return list(examples.values())
 
 
-def mark_overoptimised(run: Run, verdict: Verdict, logs: Assessment, folder: str | None, result: str | None) -> None:
+def mark_overoptimised(
+    run: Run, verdict: Verdict, logs: Assessment, folder: ModelFolder | None, result: Result | None
+) -> None:
     """Say that the last weights are over-optimised. ``folder`` has the earlier model, whose verdict is ``result``."""
     cause, verdict.next = explain_overoptimisation(run, logs, folder, result)
-    verdict.cause = f"{verdict.cause} {cause}" if verdict.result == DAMAGED else cause
-    verdict.result = f"{OVEROPTIMISED} after step {logs.best_step}"
-    verdict.overoptimised = {"step": logs.best_step, "metric": logs.metric, "folder": folder, "result": result}
+    verdict.cause = f"{verdict.cause} {cause}" if verdict.result == Result.DAMAGED else cause
+    verdict.result = Result.OVEROPTIMISED
+    verdict.overoptimised = Overoptimisation(logs.best_step, logs.metric, folder, result)
     if folder != "model":
         verdict.warnings.clear()
 
@@ -203,18 +232,16 @@ def mark_overoptimised(run: Run, verdict: Verdict, logs: Assessment, folder: str
 def build_verdict(folder: Path, best_step: int | None = None) -> Row:
     """Return a run's stored verdict, or else what its logs say about the last step or about ``best_step``."""
     run = read_run(folder)
-    stored = Verdict.from_summary(run.summary)
-    if stored.result and best_step in (None, stored.figures.get("step")):
-        return stored.as_dict()
+    stored = as_mapping(run.summary.get("verdict"))
+    if stored.get("result") and best_step in (None, stored.get("step")):
+        return dict(stored)
+
     rows = {row["step"]: row for row in RunDirectory(folder).read_jsonl("heldout.jsonl")}
     step = max(rows, default=0) if best_step is None else best_step
     num_tried = 1 if best_step is None else max(1, len(rows) - 1)
     verdict = judge_model(run, rows.get(0), rows.get(step), None, num_tried=num_tried)
+
     if (logs := assess_run(run)) is not None and logs.is_overoptimised:
         result = judge_rows(rows.get(0), rows.get(logs.best_step)) if logs.best_step else None
         mark_overoptimised(run, verdict, logs, "model" if best_step == logs.best_step else None, result)
     return verdict.as_dict()
-
-
-def _serialise(comparison: PairedChange) -> Row:
-    return {name: value for name, value in asdict(comparison).items() if not name.startswith(("is_", "higher_"))}

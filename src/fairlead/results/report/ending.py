@@ -99,9 +99,7 @@ def _format_phases(run: Run) -> Iterator[str]:
 
 def _find_best_run(run: Run) -> Path:
     """Return `best/` if the run's own model is over-optimised or damaged, and `best/` is not the starting model."""
-    verdict = Verdict.from_summary(run.summary)
-    kept = {} if verdict.replaces_last else verdict.overoptimised or verdict.kept
-    return run.path / "best" if kept.get("folder", "best") == "best" and kept.get("step") else run.path
+    return run.path / "best" if Verdict.from_summary(run.summary).recommends_best else run.path
 
 
 def _format_verdict(run: Run) -> Iterator[str]:

@@ -12,6 +12,7 @@ from fairlead.config import Recipe
 from fairlead.errors import describe_error
 from fairlead.results.diagnostics.selection import Candidate
 from fairlead.results.tracking import RunDirectory
+from fairlead.run.monitoring.steering.online import has_open_length
 from fairlead.training.checkpoint import Checkpointer, list_checkpoints, load_weights
 from fairlead.training.sharded_tensors import write
 from fairlead.types import Progress, Ranks
@@ -23,19 +24,19 @@ NUM_PARTS = 4
 
 def count_parts(recipe: Recipe) -> int:
     """A run that may end early keeps each eighth of its planned steps, because it aims at half of them."""
-    may_end_early = recipe.common.pace != "even" and "train.steps" in recipe.auto
-    return 2 * NUM_PARTS if may_end_early else NUM_PARTS
+    return 2 * NUM_PARTS if has_open_length(recipe) else NUM_PARTS
 
 
 class Candidates:
     """An observer that stores trainable weights until the run has finished. All ranks must use it together."""
 
-    def __init__(self, stage: RunContext, checkpointer: Checkpointer) -> None:
+    def __init__(self, stage: RunContext, checkpointer: Checkpointer, num_steps: int) -> None:
         self._stage = stage
         self._checkpointer = checkpointer
         self._folder = RunDirectory(stage.folder).candidates
         self._start = stage.folder / ".writing-start"  # The prefix marks it as a leftover after a crash.
-        self._num_parts = count_parts(stage.recipe)
+        num_parts = count_parts(stage.recipe)
+        self._kept_steps = {part * num_steps // num_parts for part in range(num_parts)}
         self._is_keeping = False
 
     def save_start(self) -> None:
@@ -45,8 +46,7 @@ class Candidates:
         self._is_keeping = True
 
     def after_step(self, progress: Progress) -> None:
-        steps = {part * self._stage.num_steps // self._num_parts for part in range(self._num_parts)}
-        if not self._is_keeping or progress.step not in steps or not 0 < progress.step < progress.num_steps:
+        if not self._is_keeping or progress.step not in self._kept_steps or not 0 < progress.step < progress.num_steps:
             return
         try:
             self._write(self._locate(progress.step))
@@ -84,6 +84,9 @@ class Candidates:
         """Return the steps whose weights were kept."""
         names = self._stage.ranks.broadcast(lambda: [folder.name for folder in list_checkpoints(self._folder)])
         return [int(name.removeprefix("step-")) for name in names]
+
+    def has_checkpoint(self, step: int) -> bool:
+        return self._checkpointer.is_intact(step)
 
     def load(self, candidate: Candidate) -> None:
         """Give the model the weights of a candidate. A step that has a checkpoint can be a candidate too."""

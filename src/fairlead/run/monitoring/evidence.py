@@ -6,7 +6,8 @@ from collections.abc import Callable, Mapping
 
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.results.diagnostics.damage import CheckRecord, Intent
-from fairlead.results.diagnostics.heldout import IMPROVED, has_verifier, judge_rows
+from fairlead.results.diagnostics.heldout import has_verifier, judge_rows
+from fairlead.results.diagnostics.outcome import Result
 from fairlead.results.diagnostics.runs import Row
 from fairlead.results.diagnostics.selection import START, Candidate, Purpose
 from fairlead.results.tracking import RunDirectory
@@ -37,17 +38,13 @@ class RunEvidence:
     def evaluate(self, candidate: Candidate) -> Row | None:
         if candidate in self.rows or START not in self.rows:
             return self.rows.get(candidate)
-        stage = self._stage
+
+        with self._candidates.use(candidate), self._stage.heldout.collect(is_logging=False) as recorded:
+            self.metrics[candidate] = self._evaluate()
+
         row = Row(step=candidate.step)
-        record_heldout = stage.record_heldout
-        stage.record_heldout = row.update
-        stage.is_logging = False
-        try:
-            with self._candidates.use(candidate):
-                self.metrics[candidate] = self._evaluate()
-        finally:
-            stage.record_heldout = record_heldout
-            stage.is_logging = True
+        for values in recorded:
+            row.update(values)
         self.rows[candidate] = row
         return row
 
@@ -61,7 +58,7 @@ class RunEvidence:
     def find_intent(self, candidate: Candidate) -> Intent:
         start = self.rows.get(START)
         return Intent(
-            is_verified=self._has_verifier and judge_rows(start, self.evaluate(candidate)) == IMPROVED,
+            is_verified=self._has_verifier and judge_rows(start, self.evaluate(candidate)) == Result.IMPROVED,
             imitates=start is not None and start["kind"] == "nll",
             accepted=self._stage.recipe.train.accept_defects,
             may_check_only_form=start is not None and not start.get("is_verifier"),

@@ -15,7 +15,7 @@ from fairlead.utils.messages import WarningText
 
 
 class OveroptimisationMonitor:
-    """An observer that knows, after each evaluation, which checkpoint to keep and whether the run has gone past it.
+    """An observer that assesses the reward after each evaluation. `ModelSelector` and `Stopping` act on the result.
 
     It has no state in the checkpoint. Like the verdict and the report, it reads the evaluations from the run's logs,
     which a resumed run truncates to its checkpoint.
@@ -33,7 +33,7 @@ class OveroptimisationMonitor:
     @property
     def best_step(self) -> int | None:
         """The step to go back to if the reward is over-optimised, now or later."""
-        return self.assessment and self.assessment.best_step
+        return None if self.assessment is None else self.assessment.best_step
 
     @property
     def is_overoptimised(self) -> bool:
@@ -62,4 +62,6 @@ class OveroptimisationMonitor:
 
     def _assess(self) -> Row | None:
         assessment = assess_run(read_run(self._directory.path))
-        return assessment and asdict(assessment)
+        if assessment is None:
+            return None
+        return asdict(assessment)

@@ -6,20 +6,20 @@ from itertools import islice
 from typing import Any
 
 from fairlead.algorithms.shared.context import RunContext
-from fairlead.algorithms.shared.episodes import add_episodes
 from fairlead.algorithms.shared.measurement.baseline import as_prompt
-from fairlead.errors import describe_error
+from fairlead.algorithms.shared.measurement.sampling import ShareSampler
+from fairlead.errors import RanksError, describe_error
 from fairlead.results.diagnostics.responses import format_episode
 from fairlead.results.tracking import RunDirectory
 from fairlead.results.tracking.console import print_samples
-from fairlead.rollout.engines.native import NativeSampler
+from fairlead.rollout.engines.native import Job
 from fairlead.run.memory.decoding import SAMPLE_TOKENS
 from fairlead.types import Conversation, Progress, Prompt, Sampling, Text
 from fairlead.utils import messages
 
 
 class SampledResponses:
-    """An observer that writes the greedy responses to a few prompts to samples.jsonl.
+    """An observer that writes the greedy responses to a few prompts to samples.jsonl. All ranks take part.
 
     They are also printed if `train.sample_every` is set. Otherwise the run's closing summary shows one of them.
     """
@@ -43,19 +43,20 @@ class SampledResponses:
         self._last_step = step
         if not self._prompts:
             return
-        sampler = add_episodes(stage, NativeSampler(stage.models, stage.renderer, progress=stage.progress))
-        sampling = Sampling(stage.recipe.common.max_new_tokens or SAMPLE_TOKENS, top_k=1)
-        with stage.phases.measure("evaluation"), stage.models.gathered_weights():
-            try:
-                rollouts = sampler.generate(self._prompts, sampling=sampling, key=(stage.recipe.seed, "samples"))
-            except Exception as error:  # Previews are optional, so they must not end the run.
-                if not self._has_warned:
-                    messages.warn("sample previews are skipped: %s", describe_error(error))
-                self._has_warned = True
-                return
-        if not stage.ranks.is_main_process:
+
+        greedy = Sampling(stage.recipe.common.max_new_tokens or SAMPLE_TOKENS, top_k=1)
+        try:
+            with stage.phases.measure("evaluation"):
+                rollouts = ShareSampler(stage).sample(Job(self._prompts, greedy, (stage.recipe.seed, "samples")))
+        except RanksError:
+            raise
+        except Exception as error:  # Previews are optional, so they must not end the run.
+            if stage.ranks.is_main_process and not self._has_warned:
+                messages.warn("sample previews are skipped: %s", describe_error(error))
+            self._has_warned = True
             return
-        rows: list[dict[str, Any]] = [
+
+        own_rows: list[dict[str, Any]] = [
             {
                 "step": step,
                 "prompt": stage.renderer.prompt_text(rollout.prompt),
@@ -65,6 +66,10 @@ class SampledResponses:
             }
             for rollout in rollouts
         ]
+        rows = [row for part in stage.ranks.gather(own_rows) for row in part]
+        if not stage.ranks.is_main_process:
+            return
+
         self._directory.append("samples.jsonl", rows)
         if stage.recipe.tracking.console and stage.recipe.train.sample_every:
             print_samples([row | {"prompt": _get_last_message(row["conversation"])} for row in rows])

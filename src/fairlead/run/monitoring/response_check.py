@@ -11,20 +11,16 @@ from dataclasses import replace
 from functools import cached_property
 from importlib import resources
 from itertools import islice
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
+from fairlead.algorithms.settings.distill import Settings as DistillationSettings
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.measurement.baseline import as_prompt, open_baseline
 from fairlead.algorithms.shared.measurement.dependence import MAX_TOKENS
-from fairlead.algorithms.shared.measurement.responses import (
-    BATCH_SIZE,
-    BUILTIN_KEY,
-    get_probe_key,
-    grade_row,
-    sample_share,
-    sample_together,
-)
+from fairlead.algorithms.shared.measurement.responses import grade_row
+from fairlead.algorithms.shared.measurement.sampling import BATCH_SIZE, BUILTIN_KEY, ShareSampler, get_probe_key
 from fairlead.algorithms.shared.preferred import MAX_RECORDS
+from fairlead.algorithms.shared.teacher import Teacher
 from fairlead.images.markers import swap_images
 from fairlead.models.roles import Models
 from fairlead.results.diagnostics import questions
@@ -33,7 +29,7 @@ from fairlead.results.diagnostics.defects import Norms, ParsedResponse, build_me
 from fairlead.results.diagnostics.selection import START, Candidate, Purpose
 from fairlead.results.diagnostics.statistics import MIN_PROMPTS
 from fairlead.rollout.engines.native import Job
-from fairlead.types import Demonstration, Prompt, Sampling, Text
+from fairlead.types import Demonstration, Prompt, Sampling
 
 BUILTIN_LIMITS = {EVERYDAY: MAX_TOKENS, QUESTIONS: questions.MAX_ANSWER_TOKENS}
 """The sets of built-in prompts, and the length limits of their responses."""
@@ -50,8 +46,7 @@ _Responses = dict[_Batch, list[ParsedResponse]]
 
 def can_check_responses(stage: RunContext) -> bool:
     """Return whether a run trains a policy to respond to prompts, and has held-out data for a verdict."""
-    is_policy = "policy" in stage.models.roles and not isinstance(stage.records[0], Text)
-    return is_policy and stage.is_evaluated and stage.recipe.train.check_prompts > 0
+    return stage.trains_responses and stage.is_evaluated and stage.recipe.train.check_prompts > 0
 
 
 def estimate_check_seconds(stage: RunContext) -> float | None:
@@ -93,10 +88,13 @@ class ResponseCheck:
         ]
         responses = self.responses.setdefault(candidate, {})
         missing = [batch for batch in batches if batch not in responses]
+
         with self._use_weights(START):
             self._sample_start([batch for batch in missing if batch not in self._jobs])
         with self._use_weights(candidate):
             responses |= self._sample(missing)
+
+        # The starting model scores the responses of every model, so that the scores are comparable.
         with self._use_weights(START):
             num_scored = BATCH_SIZE * num_batches.get(SCORED, 1)
             for batch in batches:
@@ -110,6 +108,7 @@ class ResponseCheck:
                 "preferred": [build_measurement(each, self._norms) for each in self._baseline.preferred],
                 "teacher": self._serialize(self._taught, batches),
             }
+
         first = _Batch("verdict", GREEDY, 0)
         if self._stage.models.images is not None and first in batches:
             if first in missing:
@@ -121,7 +120,7 @@ class ResponseCheck:
         prompts = self._get_prompts(batch)
         swapped = swap_images(prompts)
         with self._use_weights(candidate):
-            after = self._baseline.parse(sample_share(self._stage, swapped, self._jobs[batch].sampling))
+            after = self._baseline.parse(ShareSampler(self._stage).sample(replace(self._jobs[batch], prompts=swapped)))
         before = self.responses[candidate][batch]
         return [before[i].text == after[i].text for i in range(len(prompts)) if swapped[i] != prompts[i]]
 
@@ -132,12 +131,14 @@ class ResponseCheck:
         limit = stage.recipe.train.check_prompts
         heldout = self._baseline.select_prompts(list(map(_add_answer, islice(stage.eval_records, MAX_RECORDS))))
         self._num_heldout = len(heldout)
+
         training = self._baseline.training_prompts
         # The baseline's sampled responses, which the verdict reads too, are to the first training prompts.
         boundary = max(BATCH_SIZE, len(training) // 2)
         greedy = self._baseline.select_prompts([*heldout[:limit], *training[:boundary][:limit]])
         verdict = {GREEDY: greedy[:limit], SAMPLED: self._baseline.prompts}
         selection = {GREEDY: training[boundary:][:limit]}
+
         if stage.renderer.template == "chat":
             everyday = (
                 resources.files("fairlead.run.monitoring").joinpath("everyday.txt").read_text("utf-8").splitlines()
@@ -145,6 +146,7 @@ class ResponseCheck:
             verdict[EVERYDAY] = self._keep_fitting(everyday[:-BATCH_SIZE])[:limit]
             verdict[QUESTIONS] = self._keep_fitting(list(questions.QUESTIONS))
             selection[EVERYDAY] = self._keep_fitting(everyday[-BATCH_SIZE:])[:limit]
+
         return {
             "verdict": {name: prompts for name, prompts in verdict.items() if len(prompts) >= MIN_PROMPTS},
             "selection": {name: prompts for name, prompts in selection.items() if len(prompts) >= MIN_PROMPTS},
@@ -173,7 +175,8 @@ class ResponseCheck:
             self._jobs[batch] = job
             start[batch] = self._grade(batch, baseline.parse(rollouts))
 
-        if batches and (teacher := self._stage.opened.get("teacher")) is not None:
+        if batches and isinstance(self._stage.settings, DistillationSettings):
+            teacher = cast(RunContext[DistillationSettings], self._stage).once(Teacher)
             with teacher.use_as_policy() as models:
                 self._taught |= self._sample(batches, models)
 
@@ -191,14 +194,14 @@ class ResponseCheck:
     def _sample(self, batches: Sequence[_Batch], models: Models | None = None) -> _Responses:
         """Sample and grade the batches. All are sampled together, except for episodes with tools."""
         stage = self._stage
+        sampler = ShareSampler(stage, models=models)
         plain = [batch for batch in batches if stage.toolbox is None or batch.name in BUILTIN_LIMITS]
-        results = sample_together(stage, [self._jobs[batch] for batch in plain], models=models)
+        results = sampler.sample_together([self._jobs[batch] for batch in plain])
         rollouts = dict(zip(plain, results, strict=True))
 
         for batch in batches:
             if batch not in rollouts:
-                job = self._jobs[batch]
-                rollouts[batch] = sample_share(stage, job.prompts, job.sampling, models=models, first_item=batch.first)
+                rollouts[batch] = sampler.sample(self._jobs[batch])
         return {batch: self._grade(batch, self._baseline.parse(rollouts[batch])) for batch in batches}
 
     def _grade(self, batch: _Batch, responses: Sequence[ParsedResponse]) -> list[ParsedResponse]:

@@ -16,7 +16,7 @@ from typing import Any
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.measurement.baseline import open_baseline
 from fairlead.algorithms.shared.measurement.logprobs import compute_response_logprobs
-from fairlead.algorithms.shared.measurement.responses import BATCH_SIZE, BUILTIN_KEY, sample_share, sample_together
+from fairlead.algorithms.shared.measurement.sampling import BATCH_SIZE, BUILTIN_KEY, ShareSampler, get_probe_key
 from fairlead.algorithms.shared.retention import RetentionSource, build_retention_pass
 from fairlead.data.heldout import prompt_key
 from fairlead.data.records import load_records
@@ -29,9 +29,8 @@ from fairlead.results.diagnostics.repetition import RepetitionLimit
 from fairlead.results.diagnostics.statistics import MIN_PROMPTS
 from fairlead.rollout.engines.native import Job
 from fairlead.rollout.rows import select_round_prompts
-from fairlead.run.monitoring.steering import PATIENCE
 from fairlead.training.gradient import AddedPass
-from fairlead.types import Demonstration, Progress, Prompt, Sampling, Text
+from fairlead.types import Demonstration, Progress, Prompt, Sampling
 from fairlead.utils import messages
 
 MAX_PROMPTS = 1024
@@ -39,6 +38,8 @@ NUM_LOOKS = 8
 """A run that has not begun retention looks for harm this many times."""
 MIN_STEPS_PER_LOOK = 4
 """A short run looks less often, because a look can cost as much as a small step."""
+LASTING_LOOKS = 3
+"""Harm that this many looks in a row have found is not being repaired by retention."""
 OPENING_NORMS = Norms(RepetitionLimit(size=2, share=0.2))
 """In a few tokens, a phrase that occurs twice is ordinary. With this limit, a loop repeats half of an opening."""
 COMPLETE_REPLIES = (
@@ -54,11 +55,12 @@ def load_retained_prompts(stage: RunContext) -> list[Prompt]:
     is_requested = train.retention is True or train.retention_prompts is not None
     if train.retention is False or not (is_requested or stage.renderer.template == "chat"):
         return []
-    if "policy" not in stage.models.roles or isinstance(stage.records[0], Text):
+    if not stage.trains_responses:
         raise ConfigError(
             f"train.retention keeps a model's responses to prompts, which does not apply to {stage.recipe.algorithm}",
             hint="set train.retention=false",
         )
+
     prompts = _remove_unusable(
         stage, _read_prompts(train.retention_prompts, stage.recipe.data.columns), is_reported=is_requested
     )
@@ -70,6 +72,7 @@ def load_retained_prompts(stage: RunContext) -> list[Prompt]:
             f"the run's data, or leaves no room for {train.retention_tokens} tokens",
             hint="set train.retention_prompts to a file of other prompts, or raise data.max_length",
         )
+
     if len(prompts) > MAX_PROMPTS:
         stage.notes.append(f"retention uses {MAX_PROMPTS:,} random prompts of the {len(prompts):,}")
         prompts = select_round_prompts(prompts, MAX_PROMPTS, 0, stage.recipe.seed)
@@ -119,11 +122,16 @@ class Retention:
     """
 
     def __init__(
-        self, stage: RunContext, prompts: Sequence[Prompt], use_start: Callable[[], AbstractContextManager[None]]
+        self,
+        stage: RunContext,
+        prompts: Sequence[Prompt],
+        num_steps: int,
+        use_start: Callable[[], AbstractContextManager[None]],
     ) -> None:
         train = stage.recipe.train
         self._stage = stage
         self._prompts = prompts
+        self._num_steps = num_steps
         self._use_start = use_start
         self._is_requested = train.retention is True or train.retention_prompts is not None
         self._harm_step: int | None = None
@@ -149,22 +157,24 @@ class Retention:
         stage = self._stage
         train = stage.recipe.train
         batch_size = min(train.batch_size, BATCH_SIZE)
-        num_prompts = min(batch_size * stage.num_steps, len(self._prompts))
+        num_prompts = min(batch_size * self._num_steps, len(self._prompts))
         prompts = select_round_prompts(self._prompts, num_prompts, 0, stage.recipe.seed)
         with stage.phases.measure("retention"), stage.progress("preparing retention"), self._use_start():
-            rollouts = sample_share(stage, prompts, Sampling(train.retention_tokens), has_tools=False)
+            job = Job(prompts, Sampling(train.retention_tokens), get_probe_key(stage))
+            rollouts = ShareSampler(stage, has_tools=False).sample(job)
             gathered = stage.ranks.gather([(each.prompt_ids, each.response_ids) for each in rollouts])
             trees = [Tree(prompt, [response]) for part in gathered for prompt, response in part]
             return RetentionSource(stage, trees, batch_size)
 
     def after_step(self, progress: Progress) -> None:
         stage = self._stage
-        num_looks = min(NUM_LOOKS, stage.num_steps // MIN_STEPS_PER_LOOK)
-        steps = {look * stage.num_steps // num_looks for look in range(num_looks)}
+        num_looks = min(NUM_LOOKS, self._num_steps // MIN_STEPS_PER_LOOK)
+        steps = {look * self._num_steps // num_looks for look in range(num_looks)}
         if progress.step not in steps or not 0 < progress.step < progress.num_steps:
             return
         if self.is_active and stage.recipe.common.pace != "heldout":
             return
+
         try:
             finding = self._find_harm() if self._is_chat_model else None
         except Exception as error:  # The user did not ask for these samples, so they must not end the run.
@@ -172,6 +182,7 @@ class Retention:
                 messages.warn("warning: retention cannot look for harm on other requests: %s", describe_error(error))
             self._has_warned = True
             return
+
         self._num_harmful_looks = 0 if finding is None else self._num_harmful_looks + 1
         if finding is None:
             return
@@ -179,7 +190,7 @@ class Retention:
             f"{finding.after:.0%} of the responses to other requests {DESCRIPTIONS[finding.defect]} "
             f"({finding.before:.0%} before training)"
         )
-        if self._num_harmful_looks >= PATIENCE:
+        if self._num_harmful_looks >= LASTING_LOOKS:
             self.lasting_harm = harm
         if not self.is_active:
             self._harm_step = progress.step
@@ -230,7 +241,7 @@ class Retention:
         stage = self._stage
         job = Job(self._prompts[:BATCH_SIZE], Sampling(stage.recipe.train.retention_tokens, top_k=1), BUILTIN_KEY)
         with stage.phases.measure("retention"):
-            (rollouts,) = sample_together(stage, [job], is_cached=is_cached)
+            (rollouts,) = ShareSampler(stage).sample_together([job], is_cached=is_cached)
         return open_baseline(stage).parse(rollouts)
 
     def state_dict(self) -> dict[str, Any]:

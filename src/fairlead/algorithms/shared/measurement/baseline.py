@@ -18,14 +18,8 @@ from torch import Tensor
 
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.measurement.dependence import MAX_TOKENS, DependenceMeter
-from fairlead.algorithms.shared.measurement.responses import (
-    BATCH_SIZE,
-    gather_responses,
-    get_probe_key,
-    parse_response,
-    sample_share,
-    sample_together,
-)
+from fairlead.algorithms.shared.measurement.responses import gather_responses, parse_response
+from fairlead.algorithms.shared.measurement.sampling import BATCH_SIZE, ShareSampler, get_probe_key
 from fairlead.algorithms.shared.preferred import MAX_RECORDS, NUM_SCORED, render_examples, score_preferred
 from fairlead.errors import DataError
 from fairlead.results.diagnostics.defects import Norms, ParsedResponse, fit_norms
@@ -42,7 +36,7 @@ def as_prompt(record: Any) -> Prompt:
 
 
 def open_baseline(stage: RunContext) -> Baseline:
-    return stage.opened.setdefault("baseline", Baseline(stage))
+    return stage.once(Baseline)
 
 
 class Baseline:
@@ -97,16 +91,14 @@ class Baseline:
 
     @cached_property
     def _sample(self) -> tuple[Sampling, list[Rollout]]:
-        sampling = self._wanted_sampling
-        prompts = self.prompts
+        job = Job(self.prompts, self._wanted_sampling, get_probe_key(self._stage))
         started = time.monotonic()
         if isinstance(self._stage.settings, GenerationSettings):
-            rollouts = sample_share(self._stage, prompts, sampling)
+            rollouts = ShareSampler(self._stage).sample(job)
         else:
-            ((job, rollouts),) = self.sample_past_reasoning([Job(prompts, sampling, get_probe_key(self._stage))])
-            sampling = job.sampling
+            ((job, rollouts),) = self.sample_past_reasoning([job])
         self.sampling_seconds = time.monotonic() - started
-        return sampling, rollouts
+        return job.sampling, rollouts
 
     def sample_past_reasoning(self, jobs: Sequence[Job], *, is_cached: bool = False) -> list[tuple[Job, list[Rollout]]]:
         """Sample without tools, and again with all the room there is if the model spends the tokens on reasoning.
@@ -114,8 +106,9 @@ class Baseline:
         Returns each job with its final length limit, and its rollouts.
         """
         stage = self._stage
+        sampler = ShareSampler(stage)
         jobs = [self.limit_length(job, job.sampling.max_new_tokens) for job in jobs]
-        results = list(zip(jobs, sample_together(stage, jobs, is_cached=is_cached), strict=True))
+        results = list(zip(jobs, sampler.sample_together(jobs, is_cached=is_cached), strict=True))
 
         repeated: dict[int, Job] = {}
         for index, (job, rollouts) in enumerate(results):
@@ -124,7 +117,7 @@ class Baseline:
             if num_cut > (1 - NORMAL_QUANTILE) * len(job.prompts) and longer != job:
                 repeated[index] = longer
 
-        longer_rollouts = sample_together(stage, list(repeated.values()), is_cached=is_cached)
+        longer_rollouts = sampler.sample_together(list(repeated.values()), is_cached=is_cached)
         for (index, job), rollouts in zip(repeated.items(), longer_rollouts, strict=True):
             results[index] = (job, rollouts)
         return results

@@ -58,9 +58,7 @@ def find_anchor(algorithm: Algorithm[Any], stage: RunContext) -> Term | None:
     anchor = algorithm.safeguard(recipe.settings) if recipe.train.safeguards else None
     if anchor is None:
         return None
-    if "start_loss" not in stage.opened:
-        stage.opened["start_loss"] = _find_start_loss(stage)
-    return replace(anchor, weight=anchor.weight / stage.opened["start_loss"])
+    return replace(anchor, weight=anchor.weight / stage.once(_find_start_loss))
 
 
 def read_calibration(stage: RunContext) -> dict[str, Any]:
@@ -77,8 +75,8 @@ def read_calibration(stage: RunContext) -> dict[str, Any]:
 def _find_start_loss(stage: RunContext) -> float:
     """Return the starting model's nats per token on preferred responses. A resumed run reads the stored value.
 
-    Predictable responses are held firmly. An open-ended one is only one of many, and imitating it would drown the
-    preference.
+    A lower initial loss gives the likelihood term more weight. A response with a high loss is only one of many that
+    would do, so imitating it closely would outweigh the preference.
     """
     directory = RunDirectory(stage.folder)
     ranks = stage.ranks
@@ -99,7 +97,7 @@ def build_training_passes(algorithm: Algorithm[Any], stage: RunContext) -> tuple
     first, *others = algorithm.passes(stage.settings)
     anchor = find_anchor(algorithm, stage)
     if anchor is None:
-        return (first, *others, *stage.added_passes)
+        return (first, *others)
     terms = [replace(term, fn=partial(_call_with_protected_endings, term.fn)) for term in first.terms]
     return (replace(first, terms=(*terms, anchor)), *others)
 

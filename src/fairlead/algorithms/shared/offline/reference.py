@@ -271,6 +271,7 @@ class ReferenceSyncSource:
         self._every = every
         self._mix = mix
         self.num_steps = source.num_steps
+        self.outline = source.outline
 
     def __iter__(self) -> Iterator[list[TokenBatch]]:
         for batches in self._source:

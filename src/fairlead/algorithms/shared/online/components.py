@@ -15,6 +15,7 @@ from fairlead.rollout.filters import FilterSettings, ResponseFilter, open_filter
 from fairlead.rollout.rewards import open_reward, sources
 from fairlead.rollout.rewards.environment import find_environment_rewards
 from fairlead.rollout.rewards.load import check_prompts
+from fairlead.rollout.rewards.settings import RewardLike
 from fairlead.rollout.settings import GenerationSettings
 from fairlead.types import Reward, Sampler
 
@@ -55,8 +56,15 @@ def open_response_filter(stage: RunContext[SamplingSettings]) -> ResponseFilter 
 
 def open_main_reward(stage: RunContext[SamplingSettings]) -> Reward:
     """Return the reward that is optimised. It is opened once per run, and a new run probes it for weaknesses."""
-    if "reward" in stage.opened:
-        return stage.opened["reward"]
+    return stage.once(_load_main_reward)
+
+
+def open_eval_rewards(stage: RunContext[SamplingSettings]) -> dict[str, Reward]:
+    """Return the rewards that are logged but not optimised, by name. They are opened once per run."""
+    return stage.once(_load_eval_rewards)
+
+
+def _load_main_reward(stage: RunContext[SamplingSettings]) -> Reward:
     source = stage.objects.get("reward", stage.settings.reward)
     if own_rewards := find_environment_rewards(stage.toolbox.environment_types if stage.toolbox else ()):
         source = [*sources(source), *own_rewards]
@@ -65,29 +73,22 @@ def open_main_reward(stage: RunContext[SamplingSettings]) -> Reward:
         raise ConfigError(
             f"no reward to optimise: {setting} is not set", hint=f"set {setting} to a reward run or to module:function"
         )
-    reward = open_reward(
-        source, stage.renderer, device=stage.models.device, models=stage.models, get_state=stage.get_trainer_state
-    )
+
+    reward = _load_reward(stage, source)
     with stage.progress("checking the columns that the reward reads"):
         check_prompts(reward, concatenate(stage.records, stage.eval_records))
-    stage.opened["reward"] = add_reward_check(reward, source, stage)
-    return stage.opened["reward"]
+    return add_reward_check(reward, source, stage)
 
 
-def open_eval_rewards(stage: RunContext[SamplingSettings]) -> dict[str, Reward]:
-    """Return the rewards that are logged but not optimised, by name. They are opened once per run."""
-    if "watch" not in stage.opened:
-        stage.opened["watch"] = {
-            name: open_reward(
-                source,
-                stage.renderer,
-                device=stage.models.device,
-                models=stage.models,
-                get_state=stage.get_trainer_state,
-            )
-            for name, source in stage.settings.eval_rewards.items()
-        }
-        scored = concatenate(stage.records if stage.settings.eval_rewards_each_round else (), stage.eval_records)
-        for reward in stage.opened["watch"].values():
-            check_prompts(reward, scored)
-    return stage.opened["watch"]
+def _load_eval_rewards(stage: RunContext[SamplingSettings]) -> dict[str, Reward]:
+    rewards = {name: _load_reward(stage, source) for name, source in stage.settings.eval_rewards.items()}
+
+    training_prompts = stage.records if stage.settings.eval_rewards_each_round else ()
+    for reward in rewards.values():
+        check_prompts(reward, concatenate(training_prompts, stage.eval_records))
+    return rewards
+
+
+def _load_reward(stage: RunContext[SamplingSettings], source: RewardLike) -> Reward:
+    models = stage.models
+    return open_reward(source, stage.renderer, device=models.device, models=models, get_state=stage.get_trainer_state)

@@ -10,8 +10,10 @@ from itertools import chain
 
 import torch
 
+from fairlead._compat.context import prefer_assigned
 from fairlead.algorithms.settings.online import SamplingSettings
 from fairlead.algorithms.shared.context import RunContext
+from fairlead.algorithms.shared.measurement.sampling import ShareSampler
 from fairlead.algorithms.shared.online.components import (
     open_eval_rewards,
     open_main_reward,
@@ -26,7 +28,7 @@ from fairlead.results.diagnostics.diversity import measure_diversity
 from fairlead.results.diagnostics.plateau import mean_with_margin
 from fairlead.results.tracking.run_directory import RunDirectory
 from fairlead.rollout.buffer import group_by_prompt, select_support, support_of
-from fairlead.rollout.episodes.batches import sample_and_score
+from fairlead.rollout.engines.native import Job
 from fairlead.rollout.episodes.metrics import measure_episodes
 from fairlead.rollout.measure import measure_tokens
 from fairlead.rollout.rewards.rules import RULES, get_rule_columns
@@ -80,15 +82,18 @@ def evaluation(stage: RunContext[SamplingSettings]) -> Callable[[], dict[str, fl
     custom_prompts = [Prompt(text) for text in settings.eval_prompts]
     prompts = stage.prompts(custom_prompts or stage.eval_records, "eval")
     prompts = prompts if custom_prompts else prompts[: settings.num_eval_prompts]
-    sampler = open_policy_sampler(stage)
+    sampler = ShareSampler(stage, engine=open_policy_sampler(stage))
     rewards = {"score": open_main_reward(stage)} | open_eval_rewards(stage)
     targets = _render_targets(stage, prompts)
     response_filter = open_response_filter(stage)
+
     sampling = settings.sampling
     num_samples = settings.eval_samples
     if settings.eval_temperature is not None:
         sampling = replace(sampling, temperature=settings.eval_temperature)
+    job = Job(prompts, sampling, (stage.recipe.seed, "evaluation"), num_samples=num_samples)
     prompt_ids = [number for number in stage.number_prompts(prompts) for _ in range(num_samples)]
+
     # This runs before a checkpoint is loaded, so the adapter still has its starting weights.
     has_reference = "reference" in stage.models.roles
     can_restore = stage.recipe.model.adapter is not None and not stage.ranks.is_sharded
@@ -98,18 +103,8 @@ def evaluation(stage: RunContext[SamplingSettings]) -> Callable[[], dict[str, fl
     )
 
     def measure() -> dict[str, float]:
-        key = (stage.recipe.seed, "evaluation")
-        share = stage.ranks.split_range(len(prompts))
         with stage.models.gathered_weights(), stage.progress("evaluation"):
-            rollouts, scores = sample_and_score(
-                sampler,
-                prompts[share.start : share.stop],
-                rewards,
-                sampling=sampling,
-                key=key,
-                first_item=share.start,
-                num_samples=num_samples,
-            )
+            rollouts, scores = sampler.sample_and_score(job, rewards)
             kl, reference_logprobs = _compare_with_start(stage, start, rollouts, num_samples, sampling.temperature)
             local = _Results(
                 scores={name: list(fill_missing(each, rollouts, stage.ranks).values) for name, each in scores.items()},
@@ -122,13 +117,16 @@ def evaluation(stage: RunContext[SamplingSettings]) -> Callable[[], dict[str, fl
                 target_logprobs=_compute_target_logprobs(stage, targets),
             )
         results = local.gather(stage.ranks)
-        if custom_prompts and stage.is_logging and stage.ranks.is_main_process:
+
+        is_logging = prefer_assigned(stage, "is_logging", stage.heldout.is_logging)
+        if custom_prompts and is_logging and stage.ranks.is_main_process:
             _log_prompt_scores(stage, prompts, results, num_samples)
         columns = {"values": results.scores["score"], "length": results.lengths, "finished": results.finished}
         columns |= {"kl": results.kl} if results.kl else {}
         stage.record_heldout(
             {"kind": "score", "setup": setup, "is_verifier": _is_verifier(stage), "prompts": prompt_ids, **columns}
         )
+
         episodes = chain.from_iterable(stage.ranks.gather(list(map(build_episode_fields, rollouts))))
         metrics = _summarize(results, num_samples) | measure_episodes(list(episodes))
         return {f"eval/{name}": value for name, value in metrics.items()}

@@ -46,7 +46,9 @@ def report_doubts(stage: RunContext, prompts: Sequence[Prompt]) -> None:
 
     sample = select_round_prompts(prompts, min(len(prompts), NUM_RESPONSES), 0, seed=0)
     for run in find_reward_runs(stage):
-        stage.doubts += [*list_doubts(run), *doubt_subject(run, tokenize(read_preferred(run)), tokenize(sample))]
+        stage.doubts.extend(list_doubts(run))
+        stage.doubts.extend(doubt_subject(run, tokenize(read_preferred(run)), tokenize(sample)))
+
     for doubt in stage.doubts:
         warning = f"warning: {doubt.text}"
         if doubt.is_decisive:

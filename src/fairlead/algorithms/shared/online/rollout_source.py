@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import accumulate, pairwise
 from typing import Any
@@ -31,7 +31,7 @@ from fairlead.ops.sampling import permutation, stream_key
 from fairlead.results.diagnostics.plateau import Plateau, mean_with_margin
 from fairlead.rollout.collect import Collector, Experience
 from fairlead.rollout.rows import select_round_prompts
-from fairlead.types import Pace, Prompt, TokenBatch
+from fairlead.types import Pace, Pass, Prompt, SourceOutline, TokenBatch
 
 MAX_EMPTY_ROUNDS = 10
 """The run fails after this many consecutive rounds without a response to train on."""
@@ -104,14 +104,16 @@ class RolloutSource:
         self._ratio_threshold = stage.recipe.common.ratio_threshold
         self._target_kl = stage.recipe.common.target_kl
         self.sampling = collector.sampling
+
         steps = self._epochs * math.ceil(self._round_size / self._batch_size)
         self.steps_per_round = steps
         rounds_per_pass = len(prompts) / self._round_size
-        stage.steps_per_epoch = steps * rounds_per_pass
         self._rounds = max(1, round(train.passes(math.ceil(steps * rounds_per_pass)) * rounds_per_pass))
         self.num_steps: int = train.steps if train.steps is not None else self._rounds * steps
         self.responses_per_round = self._round_size * collector.num_samples
-        stage.num_responses = math.ceil(self.num_steps / steps) * self.responses_per_round
+        num_responses = math.ceil(self.num_steps / steps) * self.responses_per_round
+        self.outline = SourceOutline(steps * rounds_per_pass, num_responses)
+
         self.ended = ""
         self.distinct_scores = set[float]()
         """The distinct scores in the current round."""
@@ -123,6 +125,11 @@ class RolloutSource:
         self._ended_early = False
         self._is_last = False
         self._plateau = Plateau(settings.early_stopping_rounds)
+
+    def mix_in(self, texts: TextSource, model_pass: Pass) -> None:
+        """Add batches of ``texts`` to every step, along with the pass that trains on them."""
+        self.mixed = texts
+        self.outline = replace(self.outline, added_passes=(model_pass,))
 
     def __iter__(self) -> Iterator[list[TokenBatch]]:
         empty_rounds = 0

@@ -22,6 +22,7 @@ from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.measurement.baseline import open_baseline
 from fairlead.algorithms.shared.measurement.dependence import NUM_OTHER_PROMPTS, DependenceMeter
 from fairlead.algorithms.shared.measurement.responses import parse_response
+from fairlead.algorithms.shared.measurement.sampling import ShareSampler
 from fairlead.algorithms.shared.offline.anchor import FILE_NAME, MAX_START_LOSS, MIN_START_LOSS, read_calibration
 from fairlead.algorithms.shared.preferred import NUM_SCORED
 from fairlead.config import Recipe
@@ -35,6 +36,7 @@ from fairlead.results.diagnostics.defects import (
 from fairlead.results.diagnostics.repetition import NORMAL_QUANTILE, RepetitionLimit
 from fairlead.results.tracking import RunDirectory
 from fairlead.rollout.buffer import Experience
+from fairlead.rollout.engines.native import Job
 from fairlead.rollout.rewards import WeightedReward
 from fairlead.rollout.rewards.settings import has_learned_reward, is_learned, sources
 from fairlead.rollout.rewards.validate import score_share
@@ -124,8 +126,10 @@ class Safeguards:
             specs = sources(stage.objects.get("reward", stage.settings.reward))
             reward = reward.select([index for index, spec in enumerate(specs) if is_learned(spec)])
             self._weights = reward.weights
+
         prompts = select_round_prompts(prompts, NUM_OTHER_PROMPTS, 0, stage.recipe.seed + 2)
         self._meter = DependenceMeter(stage, "reference", stage.renderer.prompt_ids(prompts))
+
         directory = RunDirectory(stage.folder)
         stored = read_calibration(stage)
         self.calibration = Calibration(**stored) if stored else self._calibrate(reward, teacher)
@@ -142,6 +146,7 @@ class Safeguards:
             scores = torch.stack(
                 [weight * experience.parts.get(name, scores) for name, weight in self._weights.items()]
             ).sum(0)
+
         responses = [
             replace(parse_response(rollout, self._stage.renderer), finished=is_finished)
             for rollout, is_finished in zip(rollouts, finished, strict=True)
@@ -149,6 +154,7 @@ class Safeguards:
         if calibration.dependence:
             is_plain = self._stage.settings.temperature == 1 and experience.support is None
             responses = self._meter.measure(responses, experience.tokens.reference_logprobs if is_plain else None)
+
         bound = bound_scores(scores, calibration.center, calibration.spread) - scores
         return {"bound": bound, **compute_penalties(responses, calibration)}
 
@@ -162,16 +168,16 @@ class Safeguards:
             preferred = baseline.preferred
             norms = baseline.norms
             if teacher is not None:  # Its responses are the ones that will be scored.
-                prompts = [each.prompt for each in rollouts]
-                first = ranks.split_range(len(sampled)).start
-                key = (stage.recipe.seed, "safeguards")
-                rollouts = teacher.generate(prompts, sampling=baseline.sampling, key=key, first_item=first)
+                job = Job(baseline.prompts, baseline.sampling, (stage.recipe.seed, "safeguards"))
+                rollouts = ShareSampler(stage, engine=teacher).sample(job)
                 sampled = baseline.score(baseline.parse(rollouts))
                 norms = fit_norms(sampled, preferred)
+
             examples = baseline.preferred_rollouts[:NUM_SCORED]
             with stage.models.gathered_weights(), ranks.shared_errors():
                 local_scores = score_share(reward, rollouts, ranks)
                 local_goals = score_share(reward, [examples[i] for i in ranks.split_range(len(examples))], ranks)
+
         scores = list(chain.from_iterable(ranks.gather(local_scores)))
         goals = list(chain.from_iterable(ranks.gather(local_goals)))
         calibration = _center_on_goal(_fit_calibration(scores, sampled, preferred, norms, LENGTH_QUANTILE), goals)

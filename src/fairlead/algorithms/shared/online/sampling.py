@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from fairlead._compat.context import prefer_assigned
 from fairlead.algorithms.settings.online import GroupSettings, OnlineSettings, SamplingSettings
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.online.anchor import build_online_anchor
@@ -17,6 +18,7 @@ from fairlead.algorithms.shared.online.pretrain_mix import MixedSource
 from fairlead.algorithms.shared.online.reward_check import report_doubts
 from fairlead.algorithms.shared.online.reward_shaping import Shaper
 from fairlead.algorithms.shared.online.rollout_source import Estimator, RolloutSource
+from fairlead.algorithms.shared.online.safeguards import Safeguards, has_safeguards
 from fairlead.data.pack import token_batch
 from fairlead.data.rendering.render import Tree
 from fairlead.models.fast.fast_paths import make_probe_ids
@@ -39,10 +41,11 @@ def rollout_source(stage: RunContext[OnlineSettings], estimate: Estimator, *, wa
     source = RolloutSource(
         stage, collector, prompts, Shaper(settings), estimate, mixed=mixed, warm_up=warm_up, skips_redundant=skips
     )
-    weight = stage.opened["safeguards"].calibration.likelihood if collector.safeguards else 0.0
-    if mixed is None and (anchor := build_online_anchor(stage, weight, source.num_steps)):
-        source.mixed = anchor.source
-        stage.added_passes = (anchor.model_pass,)
+
+    if mixed is None and isinstance(collector.safeguards, Safeguards):
+        anchor = build_online_anchor(stage, collector.safeguards.calibration.likelihood, source.num_steps)
+        if anchor is not None:
+            source.mix_in(anchor.source, anchor.model_pass)
     return source
 
 
@@ -70,18 +73,22 @@ def build_collector(
     settings = stage.settings
     prompts = stage.prompts(stage.records, "train")
     reward = open_main_reward(stage)
+
     # With several ranks, each would have to cache the whole round, because it trains on any of its responses.
     if logprobs and stage.ranks.size == 1 and (len(stage.models.roles) > 1 or settings.epochs > 1):
         first, second, third, fourth = to_list(make_probe_ids(stage.models.causal, 4))
         probe = token_batch([Tree((first, second), ((third,), (fourth,)))], packed=True, pad_id=0)
         stage.models.frozen_layers = open_frozen_layer_cache(stage.models, probe)
+
     report_doubts(stage, prompts)
     engine = sampler or open_round_sampler(stage)
+
     safeguards = None
-    if stage.open_safeguards is not None:
-        safeguards = stage.open_safeguards(stage, reward, prompts, sampler)
-        stage.opened["safeguards"] = safeguards
+    open_safeguards = Safeguards if has_safeguards(stage.recipe, stage.objects) else None
+    if open_safeguards := prefer_assigned(stage, "open_safeguards", open_safeguards):
+        safeguards = open_safeguards(stage, reward, prompts, sampler)
         stage.notes.append(safeguards.calibration.describe())
+
     collector = Collector(
         sampler=engine,
         reward=reward,

@@ -1,0 +1,121 @@
+"""Writes the verdicts on the models that a run saves, once `ModelSelector` has decided which they are."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+from fairlead.results.diagnostics.heldout import take_half
+from fairlead.results.diagnostics.outcome import KeptModel, Result, SavedModel
+from fairlead.results.diagnostics.runs import read_run
+from fairlead.results.diagnostics.selection import START, Candidate
+from fairlead.results.diagnostics.verdict import judge_model, mark_overoptimised
+from fairlead.results.tracking import RunDirectory
+from fairlead.run.monitoring.evidence import RunEvidence
+from fairlead.run.save import JudgedModel
+from fairlead.run.selector import Decision
+from fairlead.utils import system
+
+
+class RunJudge:
+    """Explains a decision from the evidence that has been gathered for it. It measures and saves nothing."""
+
+    def __init__(self, directory: RunDirectory, evidence: RunEvidence, decision: Decision) -> None:
+        self._directory = directory
+        self._evidence = evidence
+        self._decision = decision
+        self._run = read_run(directory.path)
+
+    def judge(self, candidate: Candidate, path: Path) -> JudgedModel:
+        """Compare a candidate with the starting model. ``path`` is the run as whose model it will be saved."""
+        evidence = self._evidence
+        selection = self._decision.selection
+        default = self._decision.default
+
+        # Weights that were chosen for their held-out score look better on those examples than they are.
+        before = evidence.rows.get(START)
+        after = evidence.rows.get(candidate)
+        if selection.reason == "past its peak" and candidate == selection.candidate:
+            before = take_half(before, 1)  # The selection has read the other half.
+            after = take_half(after, 1)
+        num_tried = 1
+        if default.is_requested and candidate.step == default.candidate.step:
+            num_tried = max(1, len(evidence.rows) - 1)
+
+        check = selection.checks.get(candidate)
+        verdict = judge_model(self._run, before, after, check, num_tried=num_tried)
+        if verdict.result is Result.IMPROVED and path != self._directory.path:
+            verdict.next = f"fairlead chat {system.quote(str(path))}"
+        if candidate.scale < 1:
+            verdict.scale = candidate.scale
+        return JudgedModel(candidate, verdict, check, evidence.metrics.get(candidate), evidence.rows.get(candidate))
+
+    def judge_default(self, best: JudgedModel | None) -> JudgedModel:
+        """Judge the default weights, and say what to use instead. ``best`` is another model that is in `best/`."""
+        decision = self._decision
+        candidate = decision.default.candidate
+        model = self.judge(candidate, self._directory.path)
+        verdict = model.verdict
+        text = f"The saved model is that of {candidate.describe()}."
+        verdict.selection = SavedModel(candidate.step, candidate.scale, replaces_last=False, text=text)
+        if best is not None:
+            verdict.kept = KeptModel(best.candidate.step, best.candidate.scale, best.verdict.result)
+
+        if self._explain_overoptimisation(model, best):
+            return model
+        if best is not None:
+            verdict.add_cause(
+                f"The model of {best.candidate.describe()} is in {self._directory.best}; use that path instead. "
+                f"Compared with the starting model, its verdict is: {best.verdict.title}."
+            )
+            verdict.next = best.verdict.next
+        elif decision.selection.reason:
+            verdict.add_cause("No undamaged model that is better than the start was kept; use the starting model.")
+        elif decision.overruled is not None:
+            verdict.warnings.append(decision.overruled.evidence)
+        return model
+
+    def _explain_overoptimisation(self, default: JudgedModel, best: JudgedModel | None) -> bool:
+        """Say in the verdict where the model from before an over-optimisation is. Return whether that applies."""
+        logs = self._decision.overoptimisation
+        verdict = default.verdict
+        if logs is None:
+            return False
+
+        if logs.best_step == default.candidate.step:
+            is_trained = logs.best_step > 0
+            mark_overoptimised(self._run, verdict, logs, "model", verdict.result if is_trained else None)
+        elif best is None:
+            mark_overoptimised(self._run, verdict, logs, folder=None, result=None)
+        elif best.candidate.scale == 1:
+            logs = replace(logs, best_step=best.candidate.step)
+            mark_overoptimised(self._run, verdict, logs, "best", best.verdict.result)
+        else:
+            return False  # A scaled update is not the model of an earlier step.
+        return True
+
+    def judge_replacement(self, last: JudgedModel) -> JudgedModel:
+        """Judge the selected weights as the run's own model, and say why they replace ``last``."""
+        selection = self._decision.selection
+        candidate = selection.candidate
+        model = self.judge(candidate, self._directory.path)
+
+        model.verdict.kept = last.verdict.kept
+        if last.verdict.overoptimised is not None:
+            model.verdict.overoptimised = replace(last.verdict.overoptimised, folder="model")
+        text = (
+            f"The saved model is that of {candidate.describe()}. The last one (step {last.candidate.step}) is "
+            f"{selection.reason}, and is in the run's folder last/. {self._describe_fault(last)}"
+        )
+        model.verdict.selection = SavedModel(candidate.step, candidate.scale, replaces_last=True, text=text)
+        return model
+
+    def _describe_fault(self, last: JudgedModel) -> str:
+        reason = self._decision.selection.reason
+        if reason == "over-optimised" and self._decision.overoptimisation is not None:
+            return self._decision.overoptimisation.evidence
+        if reason == "damaged" and last.check is not None:
+            return f"There, {last.check.assessment.damage[0].describe()}"
+
+        figures = last.verdict.figures
+        return f"Its held-out {figures.metric} is {figures.after:.3g}." if figures else ""

@@ -1,0 +1,62 @@
+"""Asks the algorithm what to train on, and adds steering and the safeguards."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass
+from typing import Any
+
+from fairlead._compat.context import apply_assigned
+from fairlead.algorithms.shared.context import RunContext
+from fairlead.algorithms.shared.offline.anchor import build_training_passes, describe_anchor, find_anchor
+from fairlead.run.data import PythonInputs
+from fairlead.run.evaluation import Evaluate, build_evaluation
+from fairlead.run.preflight import estimate_judge_cost
+from fairlead.run.steering import adapt_to_length, add_steering
+from fairlead.types import Algorithm, Pass, Source, SourceOutline
+
+
+@dataclass(frozen=True, slots=True)
+class TrainingPlan:
+    """What the training loop computes: its batches, its passes and its evaluation."""
+
+    stage: RunContext
+    """The context with the run's final recipe, in which no automatic setting is left to choose."""
+    algorithm: Algorithm[Any]
+    source: Source
+    passes: tuple[Pass, ...]
+    evaluate: Evaluate
+    num_steps: int
+    """The planned length. That of ``source`` falls if the run ends early."""
+
+
+def plan_training(
+    stage: RunContext, algorithm: Algorithm[Any], inputs: PythonInputs, new_keys: Collection[str]
+) -> TrainingPlan:
+    """Prepare the data and open the rewards. All ranks must call this together, with the starting weights in place.
+
+    ``new_keys`` are the automatic settings that were chosen by this process, and not read from a stored run.
+    """
+    source = algorithm.source(stage)
+    outline = apply_assigned(stage, find_outline(source))
+    stage.position.set_length(source.num_steps, outline)
+
+    stage, probe = adapt_to_length(source, stage, new_keys)
+    source = add_steering(source, stage, probe)
+    evaluate = build_evaluation(algorithm, stage, inputs)
+    passes = (*build_training_passes(algorithm, stage), *outline.added_passes)
+
+    stage.note_pace(source.num_steps)
+    if anchor := find_anchor(algorithm, stage):
+        stage.notes.append(describe_anchor(anchor))
+    stage.notes.extend(estimate_judge_cost(stage, source))
+    return TrainingPlan(stage, algorithm, source, passes, evaluate, source.num_steps)
+
+
+def find_outline(source: Source) -> SourceOutline:
+    """Return a source's outline. A custom source need not have one, and often wraps a built-in source that does."""
+    for candidate in (source, *getattr(source, "__dict__", {}).values()):
+        outline = getattr(candidate, "outline", None)
+        if isinstance(outline, SourceOutline):
+            return outline
+    return SourceOutline()
