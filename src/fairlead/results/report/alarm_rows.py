@@ -23,7 +23,9 @@ def get_alarm_details(row: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _as_lines(value: Any) -> list[str]:
-    return [_as_text(line) for line in cast(list[Any], value)] if isinstance(value, list) else []
+    if not isinstance(value, list):
+        return []
+    return [_as_text(line) for line in cast(list[Any], value)]
 
 
 def _as_text(value: Any) -> str:

@@ -10,9 +10,9 @@ from pathlib import Path, PurePath
 from typing import Any
 
 from fairlead.errors import RunError
-from fairlead.results.diagnostics.comparison import compare
+from fairlead.results.diagnostics.comparison import RunComparison, compare
 from fairlead.results.diagnostics.ranking import HIGHLIGHT_RULE, find_doubt, select_best_run
-from fairlead.results.diagnostics.runs import Run, as_list, as_mapping, read_runs
+from fairlead.results.diagnostics.runs import Row, Run, as_list, as_mapping, read_runs
 from fairlead.results.diagnostics.wording import describe_verdict, format_details
 from fairlead.results.report import headline, views
 from fairlead.results.report.overoptimisation_view import check_overoptimisation
@@ -21,6 +21,13 @@ from fairlead.results.report.reward import reward_view
 from fairlead.results.report.table import build_comparison_tables
 
 _PathLike = str | os.PathLike[str]
+
+_MAX_NAMES_IN_TITLE = 4
+
+# The runs share a budget of points per metric, so each curve has fewer points in a report on many runs.
+_POINTS_PER_METRIC = 4000
+_MIN_POINTS_PER_CURVE = 60
+_MAX_POINTS_PER_CURVE = 400
 
 
 def build_report(
@@ -46,79 +53,122 @@ def build_report(
     """
     paths = [Path(runs)] if isinstance(runs, str | os.PathLike) else [Path(run) for run in runs]
     loaded = read_runs(paths)
-    context = _build_context(loaded, title or _choose_title(paths, loaded), before) | {"studio_url": studio_url}
-    return write(Path(out), render("fairlead.results.report", "template.html", context))
+
+    context = _build_context(loaded, title or _choose_title(paths, loaded), before)
+    context["studio_url"] = studio_url
+    page = render("fairlead.results.report", "template.html", context)
+    return write(Path(out), page)
 
 
 def _build_context(runs: list[Run], title: str, before: str | None) -> dict[str, Any]:
+    """Return the variables of `template.html`."""
     baselines = _find_baselines(runs, before)
-    compared = _list_evaluated(runs, baselines)
-    doubts = {run.name: reason for run in compared if (reason := find_doubt(run, baselines.get(run.name)))}
-    best = select_best_run(compared, baselines, doubts)
-    comparisons = [compare(baseline, run) for run in runs if (baseline := baselines.get(run.name))]
-    if best:  # The run in the headline comes first.
-        comparisons.sort(key=lambda c: c.run != best[0].name)
-    gauges = [gauge for run in runs if (gauge := check_overoptimisation(run))]
-    trained = [run for run in runs if run.is_trained]
-    max_points = max(60, min(400, 4000 // len(runs)))
+    evaluated = _list_evaluated(runs, baselines)
+    evaluated_names = {run.name for run in evaluated}
+    reference_origins = {baseline.origin for baseline in baselines.values() if baseline}
+    doubts = _collect_doubts(evaluated, baselines)
+
+    best = select_best_run(evaluated, baselines, doubts)
+    comparisons = _compare_with_baselines(runs, baselines)
+    leader = runs[-1]
+    metric_charts: list[Row] = []
+    if best:
+        leader, metric = best
+        comparisons.sort(key=lambda comparison: comparison.run != leader.name)  # The run in the headline comes first.
+        metric_charts = views.metric_charts(evaluated, metric)
+
+    overoptimisation_views = [view for view in map(check_overoptimisation, runs) if view]
     setups = views.group_by_evaluation_settings(runs)
-    references = {baseline.origin for baseline in baselines.values() if baseline}
-    alone = [
-        view
-        for run in runs
-        if not baselines.get(run.name) and run.origin not in references and (view := views.standalone_view(run))
-    ]
-    summary = headline.headline(trained or runs, baselines, compared, best, comparisons, doubts)
+    uncompared = [run for run in runs if not baselines.get(run.name) and run.origin not in reference_origins]
+    standalone_views = [view for view in map(views.standalone_view, uncompared) if view]
+
+    headline_runs = [run for run in runs if run.is_trained] or runs
+    summary = headline.headline(headline_runs, baselines, evaluated, best, comparisons, doubts)
     figures = headline.key_figures(runs, best, comparisons)
-    trusted = [run for run in compared if run.name not in doubts and run.origin not in references]
+    warnings = headline.collect_warnings(runs, overoptimisation_views, setups)
+    figure_labels = [label for _, _, label in figures]
+    warning_texts = [text for text, _ in warnings]
+    glossary = headline.build_glossary(" ".join([summary, *figure_labels, *warning_texts]), best)
+
     # Without a trusted run, nothing is highlighted: the reference does not win by default.
-    metric_tables = build_comparison_tables(compared, doubts if trusted else [run.name for run in compared])
-    remarks = headline.collect_warnings(runs, gauges, setups)
+    has_trusted_run = any(run.name not in doubts and run.origin not in reference_origins for run in evaluated)
+    tables = build_comparison_tables(evaluated, doubts if has_trusted_run else evaluated_names)
+
+    max_points = max(_MIN_POINTS_PER_CURVE, min(_MAX_POINTS_PER_CURVE, _POINTS_PER_METRIC // len(runs)))
     return {
         "title": title,
-        "facts_line": headline.list_facts(trained or runs),
+        "facts_line": headline.list_facts(headline_runs),
         "headline": summary,
-        "verdicts": [
-            (run.name, describe_verdict(verdict), format_details(verdict))
-            for run in runs
-            if (verdict := as_mapping(run.summary.get("verdict")))
-        ],
-        "terms": headline.build_glossary(
-            " ".join([summary, *(f[2] for f in figures), *(text for text, _ in remarks)]), best
-        ),
+        "verdicts": _list_verdicts(runs),
+        "terms": glossary,
         "figures": figures,
-        "remarks": remarks,
-        "tables": metric_tables,
-        "is_marked": any(cell["is_best"] for table in metric_tables for row in table["rows"] for cell in row["cells"]),
+        "remarks": warnings,
+        "tables": tables,
+        "is_marked": any(_has_highlighted_cell(table) for table in tables),
         "differences": [note for run in runs for note in as_list(run.evaluation.get("notes"))],
         "references": {baseline.name for baseline in baselines.values() if baseline},
         "numbers": {run.name: index for index, run in enumerate(runs)},
         "doubts": doubts,
         "rule": HIGHLIGHT_RULE,
-        "metric_charts": views.metric_charts(compared, best[1]) if best else [],
+        "metric_charts": metric_charts,
         "setups": setups,
-        "unevaluated": [run.name for run in runs if run.name not in {other.name for other in compared}],
-        "changes": [views.change_view(c, i) for i, c in enumerate(comparisons)],
-        "alone": alone,
-        "drawn_alone": {view["run"] for view in alone if view["drawn"]},
-        "gauges": gauges,
-        "rewards": [view for run in runs if (view := reward_view(run))],
-        "runs": [views.run_view(run, i, max_points) for i, run in enumerate(runs)],
-        "leader": best[0].name if best else runs[-1].name,
+        "unevaluated": [run.name for run in runs if run.name not in evaluated_names],
+        "changes": [views.change_view(comparison, index) for index, comparison in enumerate(comparisons)],
+        "alone": standalone_views,
+        "drawn_alone": {view["run"] for view in standalone_views if view["drawn"]},
+        "gauges": overoptimisation_views,
+        "rewards": [view for view in map(reward_view, runs) if view],
+        "runs": [views.run_view(run, index, max_points) for index, run in enumerate(runs)],
+        "leader": leader.name,
         "alarms": views.group_alarms(runs),
         "notes": [(run.name, note) for run in runs for note in run.notes],
     }
 
 
+def _collect_doubts(runs: list[Run], baselines: Mapping[str, Run | None]) -> dict[str, str]:
+    """Map the name of each run whose gain cannot be trusted to the reason."""
+    doubts: dict[str, str] = {}
+    for run in runs:
+        reason = find_doubt(run, baselines.get(run.name))
+        if reason:
+            doubts[run.name] = reason
+    return doubts
+
+
+def _compare_with_baselines(runs: list[Run], baselines: Mapping[str, Run | None]) -> list[RunComparison]:
+    comparisons: list[RunComparison] = []
+    for run in runs:
+        baseline = baselines.get(run.name)
+        if baseline:
+            comparisons.append(compare(baseline, run))
+    return comparisons
+
+
+def _list_verdicts(runs: list[Run]) -> list[tuple[str, object, object]]:
+    """Return (run name, description, details) for each run that has a verdict."""
+    verdicts: list[tuple[str, object, object]] = []
+    for run in runs:
+        verdict = as_mapping(run.summary.get("verdict"))
+        if verdict:
+            verdicts.append((run.name, describe_verdict(verdict), format_details(verdict)))
+    return verdicts
+
+
+def _has_highlighted_cell(table: Row) -> bool:
+    return any(cell["is_best"] for row in table["rows"] for cell in row["cells"])
+
+
 def _find_baselines(runs: list[Run], before: str | None) -> dict[str, Run | None]:
     """Map the name of each evaluated run to its baseline: the reference stored with its evaluation, or another run."""
     stored = [run.before for run in runs if run.before]
-    chosen = None if before is None else _require_named(runs, stored, before)
+    chosen = None if before is None else _require_run(runs, stored, before)
     common = chosen or _find_common_reference(runs)
+
     baselines: dict[str, Run | None] = {}
     for run in runs:
         reference = run.before
         if reference and (chosen is None or chosen.origin == reference.origin):
+            # A reference that is also one of the report's runs is shown under the name of that run.
             name = next((other.name for other in runs if other.origin == reference.origin), reference.name)
             baselines[run.name] = replace(reference, name=name)
         elif run.responses and common and common.responses and common.origin != run.origin:
@@ -131,26 +181,38 @@ def _list_evaluated(runs: list[Run], baselines: Mapping[str, Run | None]) -> lis
     evaluated = [run for run in runs if run.estimates]
     origins = {run.origin for run in evaluated}
     references = {before.origin: before for before in baselines.values() if before and before.origin not in origins}
-    return [*(before for before in references.values() if before.estimates), *evaluated]
+    evaluated_references = [reference for reference in references.values() if reference.estimates]
+    return evaluated_references + evaluated
 
 
 def _choose_title(paths: Sequence[Path], runs: list[Run]) -> str:
     if len(paths) == 1:
         return Path(paths[0]).resolve().name
-    return ", ".join(run.name for run in runs) if len(runs) <= 4 else f"{len(runs)} runs"
+    if len(runs) <= _MAX_NAMES_IN_TITLE:
+        return ", ".join(run.name for run in runs)
+    return f"{len(runs)} runs"
 
 
-def _find(runs: list[Run], name: object) -> Run | None:
+def _find_run(runs: list[Run], name: object) -> Run | None:
     """Find a run by its name, or else by the name of its folder."""
-    named = [run for run in runs if run.name == name]
+    for run in runs:
+        if run.name == name:
+            return run
+
     folder = PurePath(str(name or "")).name
-    return next(iter(named + [run for run in runs if run.path.resolve().name == folder]), None)
+    for run in runs:
+        if run.path.resolve().name == folder:
+            return run
+    return None
 
 
-def _require_named(runs: list[Run], stored: list[Run], before: str) -> Run:
+def _require_run(runs: list[Run], stored: list[Run], before: str) -> Run:
     """Return the run or stored reference with the given name. Raises RunError if there is none."""
-    if match := _find([*[run for run in runs if run.responses], *stored, *runs], before):
+    runs_with_responses = [run for run in runs if run.responses]
+    match = _find_run([*runs_with_responses, *stored, *runs], before)
+    if match:
         return match
+
     names = ", ".join(dict.fromkeys(run.name for run in [*runs, *stored]))
     raise RunError(f"cannot compare with {before!r}: no run has that name", hint=f"choose one of: {names}")
 
@@ -158,6 +220,12 @@ def _require_named(runs: list[Run], stored: list[Run], before: str) -> Run:
 def _find_common_reference(runs: list[Run]) -> Run | None:
     """Return the run that is most often named as the reference, or else the first run that has responses."""
     candidates = [run for run in runs if run.responses]
-    references = [_find(candidates, run.evaluation.get("reference")) for run in candidates]
-    most_common = Counter(run.name for run in references if run).most_common(1)
-    return _find(candidates, most_common[0][0]) if most_common else next(iter(candidates), None)
+    if not candidates:
+        return None
+
+    references = [_find_run(candidates, run.evaluation.get("reference")) for run in candidates]
+    counts = Counter(run.name for run in references if run)
+    if not counts:
+        return candidates[0]
+    name, _ = counts.most_common(1)[0]
+    return _find_run(candidates, name)

@@ -21,6 +21,11 @@ from fairlead.utils.sanitize import escape_control_characters
 MAX_RESPONSE_CHARACTERS = 300
 """The maximum number of characters that are shown of a response."""
 
+_FALLBACK_TERMINAL_SIZE = (100, 24)
+_MAX_LINE_WIDTH = 120
+_MIN_TEXT_WIDTH = 40
+_MIN_PHASE_SHARE = 0.01
+
 
 def format_run_summary(folder: Path, width: int | None = None) -> str:
     """Summarise a finished run: its model, its verdict, a response before and after, and the next commands.
@@ -28,16 +33,14 @@ def format_run_summary(folder: Path, width: int | None = None) -> str:
     ``width`` defaults to the width of the terminal.
     """
     run = read_run(folder)
-    parts = [
-        "\n".join(part)
-        for part in (
-            _format_model(run),
-            _format_verdict(run),
-            _format_samples(run, _resolve_width(width)),
-            _format_next_commands(run),
-        )
-    ]
-    return "\n\n".join(part for part in parts if part)
+    sections = (
+        _format_model(run),
+        _format_verdict(run),
+        _format_samples(run, _resolve_width(width)),
+        _format_next_commands(run),
+    )
+    paragraphs = ["\n".join(lines) for lines in sections]
+    return "\n\n".join(paragraph for paragraph in paragraphs if paragraph)
 
 
 def format_evaluation_summary(folders: Sequence[Path], width: int | None = None) -> str:
@@ -45,32 +48,48 @@ def format_evaluation_summary(folders: Sequence[Path], width: int | None = None)
     runs = [run for run in map(read_run, folders) if run.responses]
     if not runs:
         return ""
-    run = runs[0]
-    prompt = as_text(run.responses[0].get("prompt"))
-    rows = [(run.name, _format_response(run.responses[0]))]
-    if run.before and (changes := compare(run.before, run).changes):
-        different = [c for c in changes if c.before.get("response") != c.after.get("response")] or changes
-        change = different[len(different) // 2]  # The median gain.
-        prompt = change.prompt
-        rows = [(run.before.name, _format_response(change.before)), (run.name, _format_response(change.after))]
+
+    prompt, responses = _choose_example(runs[0])
+    rows = [("prompt", hide_markers(prompt)), *responses]
     for other in runs[1:]:
-        same = [row for row in other.responses if as_text(row.get("prompt")) == prompt]
-        rows += [(other.name, _format_response(row)) for row in same[:1]]
-    rows = [("prompt", hide_markers(prompt)), *rows]
-    command = f"fairlead report {' '.join(system.quote(str(run.path)) for run in runs)}"
-    return "\n".join([*_align_rows(rows, _resolve_width(width)), "", f"all responses: {command}"])
+        matches = [row for row in other.responses if as_text(row.get("prompt")) == prompt]
+        if matches:
+            rows.append((other.name, _format_response(matches[0])))
+
+    paths = " ".join(system.quote(str(run.path)) for run in runs)
+    lines = _align_rows(rows, _resolve_width(width))
+    return "\n".join([*lines, "", f"all responses: fairlead report {paths}"])
+
+
+def _choose_example(run: Run) -> tuple[str, list[tuple[str, str]]]:
+    """Return a prompt of the evaluation, and (model name, response) for the reference, if any, and for the run."""
+    reference = run.before
+    changes = compare(reference, run).changes if reference else ()
+    if not reference or not changes:
+        first = run.responses[0]
+        return as_text(first.get("prompt")), [(run.name, _format_response(first))]
+
+    different = [change for change in changes if change.before.get("response") != change.after.get("response")]
+    candidates = different or changes
+    median = candidates[len(candidates) // 2]  # This prompt has the median gain.
+    responses = [(reference.name, _format_response(median.before)), (run.name, _format_response(median.after))]
+    return median.prompt, responses
 
 
 def _resolve_width(width: int | None) -> int:
-    return min(width or shutil.get_terminal_size((100, 24)).columns, 120)
+    width = width or shutil.get_terminal_size(_FALLBACK_TERMINAL_SIZE).columns
+    return min(width, _MAX_LINE_WIDTH)
 
 
 def _align_rows(rows: Sequence[tuple[str, str]], width: int) -> Iterator[str]:
     """Yield the lines of (label, text) rows, with the texts wrapped and aligned."""
     indent = max(len(label) for label, _ in rows) + 2
+    text_width = max(width - indent, _MIN_TEXT_WIDTH)
     for label, text in rows:
-        lines = textwrap.wrap(" ".join(escape_control_characters(text).split()) or "(empty)", max(width - indent, 40))
-        yield from (f"{'' if index else label:<{indent}}{line}" for index, line in enumerate(lines))
+        single_line = " ".join(escape_control_characters(text).split())
+        for index, line in enumerate(textwrap.wrap(single_line or "(empty)", text_width)):
+            prefix = label if index == 0 else ""
+            yield prefix.ljust(indent) + line
 
 
 def _format_model(run: Run) -> Iterator[str]:
@@ -78,8 +97,10 @@ def _format_model(run: Run) -> Iterator[str]:
     seconds = get_total_seconds(run.summary) or end["seconds"]
     yield f"{run.path}: {number(end['steps'])} steps in {duration(seconds)}"
     yield from _format_phases(run)
+
     yield f"model: {run.path / 'model'}"
-    if (best := _find_best_run(run)) != run.path:
+    best = _find_best_run(run)
+    if best != run.path:
         yield f"recommended model: {best / 'model'}"
     if Verdict.from_summary(run.summary).replaces_last:
         yield f"last weights: {run.path / 'last' / 'model'}"
@@ -87,12 +108,14 @@ def _format_model(run: Run) -> Iterator[str]:
 
 def _format_phases(run: Run) -> Iterator[str]:
     """Yield the phases that took at least a hundredth of the time, the longest first."""
-    shares = {
-        name.removeprefix(PREFIX): finite(as_mapping(estimate).get("mean")) or 0.0
-        for name, estimate in as_mapping(run.summary.get("metrics")).items()
-        if name.startswith(PREFIX)
-    }
-    if phases := [phase for phase in sorted(shares, key=lambda each: -shares[each]) if shares[phase] >= 0.01]:
+    shares: dict[str, float] = {}
+    for name, estimate in as_mapping(run.summary.get("metrics")).items():
+        if name.startswith(PREFIX):
+            shares[name.removeprefix(PREFIX)] = finite(as_mapping(estimate).get("mean")) or 0.0
+
+    phases = [phase for phase, share in shares.items() if share >= _MIN_PHASE_SHARE]
+    phases.sort(key=lambda phase: -shares[phase])
+    if phases:
         listed = ", ".join(f"{phase} {shares[phase]:.0%}" for phase in phases)
         yield f"time: {listed}"
 
@@ -103,27 +126,43 @@ def _find_best_run(run: Run) -> Path:
 
 
 def _format_verdict(run: Run) -> Iterator[str]:
-    if verdict := as_mapping(run.summary.get("verdict")):
+    verdict = as_mapping(run.summary.get("verdict"))
+    if verdict:
         yield escape_control_characters(format_verdict(verdict))
 
 
 def _format_samples(run: Run, width: int) -> Iterator[str]:
-    """Yield one prompt with its responses at the first and the last step, preferring a prompt whose response
-    changed.
+    """Yield one prompt with its responses at the first and the last step.
+
+    A prompt whose response changed is preferred.
     """
     if Verdict.from_summary(run.summary).replaces_last:  # The last preview is not from the saved model.
         return
-    steps = sorted({int(step) for row in run.samples if (step := finite(row.get("step"))) is not None})
-    by_step = {step: {as_text(r.get("prompt")): r for r in run.samples if r.get("step") == step} for step in steps}
-    first, last = (by_step[steps[0]], by_step[steps[-1]]) if steps else ({}, {})
-    prompts = extract_prompts(list(last.values()))
-    both = [prompt for prompt in last if prompt in first] if len(steps) > 1 else []
-    changed = [prompt for prompt in both if first[prompt].get("response") != last[prompt].get("response")]
-    for prompt in (changed or both or [*last])[:1]:
-        rows = [("prompt", hide_markers(prompts[prompt]))]
-        rows += [(_label_step(steps[0]), _format_response(first[prompt]))] if prompt in both else []
-        rows += [(_label_step(steps[-1]), _format_response(last[prompt]))]
-        yield from _align_rows(rows, width)
+
+    logged_steps = [finite(row.get("step")) for row in run.samples]
+    steps = sorted({int(step) for step in logged_steps if step is not None})
+    if not steps:
+        return
+    first = _index_samples_by_prompt(run, steps[0]) if len(steps) > 1 else {}
+    last = _index_samples_by_prompt(run, steps[-1])
+    if not last:
+        return
+
+    shared = [prompt for prompt in last if prompt in first]
+    changed = [prompt for prompt in shared if first[prompt].get("response") != last[prompt].get("response")]
+    candidates = changed or shared or list(last)
+    prompt = candidates[0]
+
+    display_text = extract_prompts(list(last.values()))
+    rows = [("prompt", hide_markers(display_text[prompt]))]
+    if prompt in first:
+        rows.append((_label_step(steps[0]), _format_response(first[prompt])))
+    rows.append((_label_step(steps[-1]), _format_response(last[prompt])))
+    yield from _align_rows(rows, width)
+
+
+def _index_samples_by_prompt(run: Run, step: int) -> dict[str, Row]:
+    return {as_text(row.get("prompt")): row for row in run.samples if row.get("step") == step}
 
 
 def _label_step(step: int) -> str:
@@ -132,30 +171,37 @@ def _label_step(step: int) -> str:
 
 def _format_response(row: Row) -> str:
     text = as_text(row.get("response"))
-    return text[:MAX_RESPONSE_CHARACTERS] + (
-        " ..." if len(text) > MAX_RESPONSE_CHARACTERS or row.get("finished") is False else ""
-    )
+    if len(text) > MAX_RESPONSE_CHARACTERS or row.get("finished") is False:
+        return f"{text[:MAX_RESPONSE_CHARACTERS]} ..."
+    return text
 
 
 def _format_next_commands(run: Run) -> Iterator[str]:
     """Yield the commands that a user is likely to run next."""
     path = system.quote(str(_find_best_run(run)))
-    has_own_data = bool(as_mapping(as_mapping(run.manifest.get("data")).get("eval")).get("kept"))
+    eval_data = as_mapping(as_mapping(run.manifest.get("data")).get("eval"))
+    has_eval_data = bool(eval_data.get("kept"))
+
     if run.algorithm.startswith("reward"):
-        option = "" if has_own_data else " --pairs FILE"
+        option = "" if has_eval_data else " --pairs FILE"
         commands = [(f"fairlead evaluate {path}{option}", "measure its accuracy, and probe what it rewards")]
     else:
-        option = "" if has_own_data else " --prompts FILE"
+        option = "" if has_eval_data else " --prompts FILE"
         commands = [
             (f"fairlead chat {path}", "chat with the model"),
             (f"fairlead evaluate {path}{option}", "compare its responses with the starting model's"),
         ]
+
     report = f"fairlead report {system.quote(str(run.path))}"
     commands.append((report, "write an HTML report with curves and responses"))
     if (run.path / "model" / "adapter_config.json").is_file():
         merged = system.quote(str(run.path.with_name(f"{run.path.name}-merged")))
         commands.append((f"fairlead merge {path} --out {merged}", "merge the adapter into the base model"))
-    commands = [entry for entry in commands if entry[0] != as_mapping(run.summary.get("verdict")).get("next")]
+
+    verdict_command = as_mapping(run.summary.get("verdict")).get("next")
+    commands = [(command, description) for command, description in commands if command != verdict_command]
+
     width = max(len(command) for command, _ in commands)
     yield "next:"
-    yield from (f"  {command:<{width}}  {description}" for command, description in commands)
+    for command, description in commands:
+        yield f"  {command:<{width}}  {description}"

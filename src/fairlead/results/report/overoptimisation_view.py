@@ -18,21 +18,30 @@ def check_overoptimisation(run: Run) -> Row | None:
     verdict = Verdict.from_summary(run.summary)
     is_overruled = verdict.selection and verdict.is_usable and not (verdict.overoptimised or verdict.replaces_last)
     is_over = assessment is not None and assessment.is_overoptimised and not is_overruled
-    seconds = [name for name in (*list_second_rewards(run), "gold", *score_names(run.responses)) if name != "score"]
-    names = [assessment.metric] if assessment and is_over else seconds
-    name = next((name for name in names if len(run.points("eval/score", f"eval/{name}")) >= 3 - is_over), None)
+
+    if assessment and is_over:
+        name = _find_plottable_metric(run, [assessment.metric], min_points=2)
+    else:
+        rewards = [*list_second_rewards(run), "gold", *score_names(run.responses)]
+        second_rewards = [reward for reward in rewards if reward != "score"]
+        name = _find_plottable_metric(run, second_rewards, min_points=3)
     if name is None:
         return None
+
     steps, proxy, values = zip(*run.points("eval/score", f"eval/{name}"), strict=True)
-    kl = [point[3] for point in run.points("eval/score", f"eval/{name}", "eval/kl")]
-    uses_kl = len(kl) == len(steps)
+    kl = [point[-1] for point in run.points("eval/score", f"eval/{name}", "eval/kl")]
+    uses_kl = len(kl) == len(steps)  # The KL can be the x axis only if every point has one.
+
     if assessment and is_over:
         peak = steps.index(assessment.best_step)
         sentence = f"over-optimised after step {number(assessment.best_step)}. {assessment.evidence}"
     else:
-        peak = max(range(len(steps)), key=values.__getitem__)
-        where = f"step {number(int(steps[peak]))}" + (f" (KL {number(kl[peak])} nats)" if uses_kl else "")
+        peak = values.index(max(values))
+        where = f"step {number(int(steps[peak]))}"
+        if uses_kl:
+            where += f" (KL {number(kl[peak])} nats)"
         sentence = _describe_peak(name, proxy, values, peak, where)
+
     svg = charts.plot_overoptimisation(
         kl if uses_kl else steps,
         [("score (proxy)", proxy), (name, values)],
@@ -41,6 +50,14 @@ def check_overoptimisation(run: Run) -> Row | None:
         key=f"overoptimisation-{run.name}",
     )
     return {"run": run.name, "sentence": sentence, "over": is_over, "svg": svg}
+
+
+def _find_plottable_metric(run: Run, names: Sequence[str], *, min_points: int) -> str | None:
+    """Return the first metric that was evaluated together with the proxy reward at least ``min_points`` times."""
+    for name in names:
+        if len(run.points("eval/score", f"eval/{name}")) >= min_points:
+            return name
+    return None
 
 
 def _describe_peak(name: str, proxy: Sequence[float], values: Sequence[float], peak: int, where: str) -> str:

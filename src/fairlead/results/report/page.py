@@ -37,6 +37,7 @@ def render(package: str, template: str, values: Mapping[str, Any]) -> str:
         "thumbnails": list_thumbnails,
         "hide_markers": hide_markers,
     }
+
     style = Markup(_read_resource("fairlead.results.report", "style.css"))
     return environment.from_string(_read_resource(package, template)).render(style=style, **values)
 

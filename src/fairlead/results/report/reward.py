@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any
+
+from markupsafe import Markup
 
 from fairlead.results.diagnostics.numbers import choose_decimals, interval, number
 from fairlead.results.diagnostics.runs import Row, Run, as_list, as_mapping, finite, parse_estimates
@@ -25,77 +28,105 @@ def reward_view(run: Run) -> Row | None:
     probes = _parse_probes(run)
     if not quality and not probes:
         return None
+
+    tables: list[Row] = []
+    for key, title in _TABLES.items():
+        rows = _parse_groups(quality.get(key))
+        if rows:
+            tables.append({"title": title, "rows": rows})
+
     calibration = as_mapping(quality.get("calibration"))
-    points = [
-        (x, e)
-        for row in _as_rows(calibration.get("curve"))
-        if (x := finite(row.get("confidence"))) is not None and (e := _parse_accuracy(row)) is not None
-    ]
-    tables = [
-        {"title": title, "rows": rows} for key, title in _TABLES.items() if (rows := _parse_groups(quality.get(key)))
-    ]
     return {
         "run": run.name,
         "sentence": _summarise(run, calibration),
-        "reliability": charts.plot_reliability(
-            points, label="confidence (sigmoid of the score difference)", key=f"reliability-{run.name}"
-        )
-        if points
-        else None,
+        "reliability": _plot_calibration(calibration, f"reliability-{run.name}"),
         "histogram": _plot_scores(as_mapping(quality.get("scores")), f"scores-{run.name}"),
-        "metrics": {
-            name: e
-            for name, e in run.estimates.items()
-            if ("accuracy" in name or name.startswith("reward/")) and not name.startswith(PROBE_PREFIX)
-        },
+        "metrics": {name: estimate for name, estimate in run.estimates.items() if _is_quality_metric(name)},
         "tables": tables,
         "probes": probes,
     }
 
 
+def _is_quality_metric(name: str) -> bool:
+    if name.startswith(PROBE_PREFIX):
+        return False
+    return "accuracy" in name or name.startswith("reward/")
+
+
 def _parse_probes(run: Run) -> list[Row]:
     stored = as_mapping(run.evaluation.get("metrics"))
-    return [
-        {key: str(stored[name].get(key) or "") for key in ("edit", "outcome", "finding", "advice")}
-        | {"name": name.removeprefix(PROBE_PREFIX), "effect": estimate}
-        for name, estimate in run.estimates.items()
-        if name.startswith(PROBE_PREFIX)
-    ]
+    probes: list[Row] = []
+    for name, estimate in run.estimates.items():
+        if name.startswith(PROBE_PREFIX):
+            texts = {key: str(stored[name].get(key) or "") for key in ("edit", "outcome", "finding", "advice")}
+            probes.append({**texts, "name": name.removeprefix(PROBE_PREFIX), "effect": estimate})
+    return probes
 
 
-def _summarise(run: Run, calibration: Any) -> str:
+def _summarise(run: Run, calibration: Mapping[str, Any]) -> str:
     """Describe the calibration and the length bias in one sentence."""
     parts: list[str] = []
-    if ece := run.estimates.get("reward/ece"):
+    ece = run.estimates.get("reward/ece")
+    if ece:
         text = f"expected calibration error {_format_estimate(ece)} over {number(calibration.get('bins'))} bins"
-        if (chance := finite(calibration.get("ece_if_calibrated"))) is not None:
+        chance = finite(calibration.get("ece_if_calibrated"))
+        if chance is not None:
             text += f", while a perfectly calibrated model would get {number(chance, 3)} by chance"
         parts.append(text)
-    sides = [run.estimates.get(f"reward/accuracy_longer_{side}") for side in _SIDES]
-    accuracies = [
-        f"{_format_estimate(e)} when the {side} response is longer" for side, e in zip(_SIDES, sides, strict=True) if e
-    ]
+
+    accuracies: list[str] = []
+    for side in _SIDES:
+        accuracy = run.estimates.get(f"reward/accuracy_longer_{side}")
+        if accuracy:
+            accuracies.append(f"{_format_estimate(accuracy)} when the {side} response is longer")
     if accuracies:
         parts.append(f"accuracy {' and '.join(accuracies)}")
     return "; ".join(parts)
 
 
-def _plot_scores(scores: Any, key: str) -> Any:
-    edges, *sides = (_as_numbers(scores.get(name)) for name in ("edges", *_SIDES))
-    if len(edges) < 2 or edges != sorted(edges) or any(len(side) != len(edges) - 1 for side in sides):
+def _plot_calibration(calibration: Mapping[str, Any], key: str) -> Markup | None:
+    """Draw the reliability diagram, or return None if the calibration curve has no valid point."""
+    points: list[tuple[float, Estimate]] = []
+    for row in _as_rows(calibration.get("curve")):
+        confidence = finite(row.get("confidence"))
+        if confidence is None:
+            continue
+        accuracy = _parse_accuracy(row)
+        if accuracy is not None:
+            points.append((confidence, accuracy))
+
+    if not points:
         return None
-    return charts.histogram(edges, list(zip(_SIDES, sides, strict=True)), label="score", key=key)
+    return charts.plot_reliability(points, label="confidence (sigmoid of the score difference)", key=key)
+
+
+def _plot_scores(scores: Mapping[str, Any], key: str) -> Markup | None:
+    """Draw the histograms of the chosen and rejected scores, or return None if the stored bins are invalid."""
+    edges = _as_numbers(scores.get("edges"))
+    sides = [(side, _as_numbers(scores.get(side))) for side in _SIDES]
+    num_bins = len(edges) - 1
+    if num_bins < 1 or edges != sorted(edges) or any(len(counts) != num_bins for _, counts in sides):
+        return None
+    return charts.histogram(edges, sides, label="score", key=key)
 
 
 def _parse_groups(rows: object) -> list[tuple[str, Estimate]]:
     """Return (label, accuracy) for each group of pairs."""
     groups: list[tuple[str, Estimate]] = []
     for row in _as_rows(rows):
-        if e := _parse_accuracy(row):
-            ends = [number(row.get(name)) for name in ("from", "to")]
-            extent = " to ".join(dict.fromkeys(ends))
-            groups.append((str(row.get("source") or "not named") if "source" in row else extent, e))
+        accuracy = _parse_accuracy(row)
+        if accuracy:
+            groups.append((_label_group(row), accuracy))
     return groups
+
+
+def _label_group(row: Row) -> str:
+    """Return the name of a group's source, or else the range of values that it covers."""
+    if "source" in row:
+        return str(row["source"] or "not named")
+    start = number(row.get("from"))
+    end = number(row.get("to"))
+    return start if start == end else f"{start} to {end}"
 
 
 def _parse_accuracy(row: Row) -> Estimate | None:
@@ -107,10 +138,13 @@ def _as_rows(value: object) -> list[Row]:
 
 
 def _as_numbers(value: object) -> list[float]:
+    """Return the items of a list as floats, or an empty list if any of them is not a finite number."""
     items = [finite(item) for item in as_list(value)]
-    return [item for item in items if item is not None] if None not in items else []
+    if None in items:
+        return []
+    return [item for item in items if item is not None]
 
 
-def _format_estimate(e: Estimate) -> str:
-    places = choose_decimals([e.mean])
-    return f"{number(e.mean, places)} {interval(e, places)}".rstrip()
+def _format_estimate(estimate: Estimate) -> str:
+    places = choose_decimals([estimate.mean])
+    return f"{number(estimate.mean, places)} {interval(estimate, places)}".rstrip()

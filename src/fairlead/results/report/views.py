@@ -25,13 +25,23 @@ def group_by_evaluation_settings(runs: list[Run]) -> list[Row]:
     setups: dict[str, list[str]] = {}
     for run in runs:
         if run.estimates and not run.evaluation.get("pairs"):
-            units = {"prompts": "{} prompt{}", "draws": "{} response{} per prompt"}
-            sizes = [(text, run.evaluation[key]) for key, text in units.items() if key in run.evaluation]
-            counts = [text.format(number(size), "" if size == 1 else "s") for text, size in sizes]
-            sampling = flatten(as_mapping(run.evaluation.get("sampling")))
-            description = ", ".join([*counts, *(f"{key} {format_setting(value)}" for key, value in sampling if value)])
-            setups.setdefault(description, []).append(run.name)
+            setups.setdefault(_describe_evaluation_settings(run), []).append(run.name)
     return [{"words": description, "runs": names} for description, names in setups.items()]
+
+
+def _describe_evaluation_settings(run: Run) -> str:
+    """Return a description such as "64 prompts, 1 response per prompt, temperature 0.7"."""
+    phrases: list[str] = []
+    templates = {"prompts": "{count} prompt{plural}", "draws": "{count} response{plural} per prompt"}
+    for key, template in templates.items():
+        if key in run.evaluation:
+            count = run.evaluation[key]
+            phrases.append(template.format(count=number(count), plural="" if count == 1 else "s"))
+
+    for key, value in flatten(as_mapping(run.evaluation.get("sampling"))):
+        if value:
+            phrases.append(f"{key} {format_setting(value)}")
+    return ", ".join(phrases)
 
 
 def metric_charts(runs: list[Run], metric: str) -> list[Row]:
@@ -39,12 +49,14 @@ def metric_charts(runs: list[Run], metric: str) -> list[Row]:
     measured = [run for run in runs if metric in run.estimates]
     measured.sort(key=lambda run: -get_direction(run, metric) * run.estimates[metric].mean)
     with_kl = [run for run in measured if "kl" in run.estimates]
+
     figures: list[Row] = []
     if len(measured) > 1:
         rows = [(run.name, run.estimates[metric]) for run in measured[:_MAX_RANKED]]
         subject = "each run" if len(rows) == len(measured) else f"the best {len(rows)} of {len(measured)} runs"
         svg = charts.plot_intervals(rows, label=metric, key="intervals")
         figures.append({"svg": svg, "caption": f"{metric} of {subject} with its 95 % interval."})
+
     if len(with_kl) > 1:
         points = [(run.name, run.estimates["kl"].mean, run.estimates[metric]) for run in with_kl]
         svg = charts.plot_frontier(points, label=metric, key="frontier")
@@ -53,13 +65,14 @@ def metric_charts(runs: list[Run], metric: str) -> list[Row]:
 
 
 def change_view(comparison: RunComparison, index: int) -> Row:
-    values = [c.change for c in comparison.changes if c.change is not None]
+    """Return the template data that shows how a run's responses changed compared with its baseline."""
+    values = [prompt.change for prompt in comparison.changes if prompt.change is not None]
     label = f"change in {comparison.metric} compared with {comparison.reference}"
     return {
         "comparison": comparison,
-        "better": comparison.count(lambda x: x > 0),
-        "worse": comparison.count(lambda x: x < 0),
-        "equal": comparison.count(lambda x: x == 0),
+        "better": comparison.count(lambda change: change > 0),
+        "worse": comparison.count(lambda change: change < 0),
+        "equal": comparison.count(lambda change: change == 0),
         "groups": comparison.excerpt(_PROMPTS_PER_GROUP),
         "places": max(choose_decimals(values), 0),
         "svg": charts.plot_changes(values, key=f"changes-{index}", label=label) if len(values) > 1 else None,
@@ -72,8 +85,9 @@ def standalone_view(run: Run) -> Row | None:
     samples = None if rows else _pair_samples(run.samples)
     if not rows and samples is None:
         return None
-    hidden = max(0, len(rows) - _MAX_SAMPLES)
-    return {"run": run.name, "rows": rows[:_MAX_SAMPLES], "num_hidden": hidden, "drawn": samples}
+
+    num_hidden = max(0, len(rows) - _MAX_SAMPLES)
+    return {"run": run.name, "rows": rows[:_MAX_SAMPLES], "num_hidden": num_hidden, "drawn": samples}
 
 
 def group_alarms(runs: list[Run]) -> list[Row]:
@@ -97,10 +111,15 @@ def group_alarms(runs: list[Run]) -> list[Row]:
 
 
 def run_view(run: Run, index: int, max_points: int) -> Row:
+    """Return the template data of a run's own section, with its curves, samples and settings."""
     manifest = run.manifest
     parameters = as_mapping(manifest.get("parameters"))
     total = finite(parameters.get("total"))
     trainable = finite(parameters.get("trainable"))
+    trainable_percent = None
+    if total and trainable is not None:
+        trainable_percent = 100 * trainable / total
+
     panels, constant = charts.group_metrics(run.metrics, leave_out=("step", "seconds", "tokens"))
     return {
         "run": run,
@@ -108,25 +127,33 @@ def run_view(run: Run, index: int, max_points: int) -> Row:
         "end": run.end,
         "groups": _draw_chart_groups(panels, f"run-{index}", max_points),
         "rare": constant,
-        "samples": [
-            table | {"title": title, "file": file}
-            for title, file, rows in (
-                ("Samples generated during training", "samples.jsonl", run.samples),
-                ("Watched prompts with their mean scores", "eval_prompts.jsonl", run.watched),
-            )
-            if (table := _pair_samples(rows)) is not None
-        ],
+        "samples": _build_sample_tables(run),
         "results": parse_estimates(run.summary.get("metrics")),
         "settings": flatten(run.recipe),
-        "data": {k: v for k, v in as_mapping(manifest.get("data")).items() if isinstance(v, dict)},
+        "data": {
+            split: counts for split, counts in as_mapping(manifest.get("data")).items() if isinstance(counts, dict)
+        },
         "parameters": flatten(parameters),
-        "trainable_share": 100 * trainable / total if total and trainable is not None else None,
+        "trainable_share": trainable_percent,
         "facts": [
-            (title, flatten(as_mapping(manifest.get(key))))
-            for title, key in (("Versions", "versions"), ("Hardware", "hardware"))
+            ("Versions", flatten(as_mapping(manifest.get("versions")))),
+            ("Hardware", flatten(as_mapping(manifest.get("hardware")))),
         ],
         "inputs": flatten(as_mapping(manifest.get("inputs"))),
     }
+
+
+def _build_sample_tables(run: Run) -> list[Row]:
+    sources = (
+        ("Samples generated during training", "samples.jsonl", run.samples),
+        ("Watched prompts with their mean scores", "eval_prompts.jsonl", run.watched),
+    )
+    tables: list[Row] = []
+    for title, file, rows in sources:
+        table = _pair_samples(rows)
+        if table is not None:
+            tables.append(table | {"title": title, "file": file})
+    return tables
 
 
 def _draw_chart_groups(panels: dict[str, list[Series]], key: str, max_points: int) -> list[Row]:
@@ -141,9 +168,11 @@ def _draw_chart_groups(panels: dict[str, list[Series]], key: str, max_points: in
             heading = "Held out"
         else:
             heading = "Training"
+
         svg = charts.plot_curves(series, key=f"{key}-{title}", max_points=max_points)
         title = f"eval/{title}" if held_out else title
         groups.setdefault(heading, []).append({"title": title, "series": series, "svg": svg})
+
     for group in groups.values():
         group.sort(key=lambda panel: panel["title"].removeprefix("eval/") != "loss")
     return [{"heading": heading, "panels": groups[heading]} for heading in sorted(groups, key=_rank_group)]
@@ -156,17 +185,28 @@ def _rank_group(heading: str) -> int:
 
 def _pair_samples(samples: list[Row]) -> Row | None:
     """Pair each prompt's responses at the first and the last step."""
-    steps = [step for row in samples if (step := finite(row.get("step"))) is not None]
-    if not steps:
+    samples_by_step: dict[float, list[Row]] = {}
+    for row in samples:
+        step = finite(row.get("step"))
+        if step is not None:
+            samples_by_step.setdefault(step, []).append(row)
+    if not samples_by_step:
         return None
-    sides: list[dict[str, Row]] = []
-    for step in dict.fromkeys((min(steps), max(steps))):
-        rows = (row for row in samples if finite(row.get("step")) == step)
-        sides.append({as_text(row.get("prompt")): row for row in rows})
-    prompts = list(dict.fromkeys(prompt for side in sides for prompt in side))
-    display_text = extract_prompts([row for side in sides for row in side.values()])
+
+    steps = sorted({min(samples_by_step), max(samples_by_step)})
+    columns: list[dict[str, Row]] = []
+    for step in steps:
+        columns.append({as_text(row.get("prompt")): row for row in samples_by_step[step]})
+
+    prompts = list(dict.fromkeys(prompt for column in columns for prompt in column))
+    display_text = extract_prompts([row for column in columns for row in column.values()])
+    rows: list[tuple[str, list[Row | None]]] = []
+    for prompt in prompts[:_MAX_SAMPLES]:
+        responses = [column.get(prompt) for column in columns]
+        rows.append((display_text[prompt], responses))
+
     return {
-        "steps": [int(step) for step in dict.fromkeys((min(steps), max(steps)))],
-        "rows": [(display_text[p], [side.get(p) for side in sides]) for p in prompts[:_MAX_SAMPLES]],
+        "steps": [int(step) for step in steps],
+        "rows": rows,
         "num_hidden": max(0, len(prompts) - _MAX_SAMPLES),
     }
