@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
@@ -26,6 +27,7 @@ MAX_GPU_ROWS = 1024
 """With more rows than this, the matmuls are bound by arithmetic and a larger batch is no faster."""
 MIN_ROWS = 64
 """A run with smaller rounds still gets this many rows if they fit, for its evaluations."""
+_UNLIMITED_POSITIONS = 2**31
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,15 +54,23 @@ class Decoding:
 
     def count_fitting_rows(self, room: float) -> int:
         """Return how many rows fit in ``room`` bytes, but at least one."""
-        return max(1, int(self.rows * (room - self.casts) / max(1, self.bytes - self.casts)))
+        # The autocast copies have the same size for any number of rows.
+        room_for_rows = room - self.casts
+        batch_bytes = max(1, self.bytes - self.casts)
+        return max(1, int(self.rows * room_for_rows / batch_bytes))
 
     def with_rows(self, rows: int) -> Decoding:
-        cache, prompts = (size * rows // self.rows for size in (self.cache, self.prompts))
+        """Return a copy whose KV cache and prefill are scaled to a batch of ``rows``."""
+        cache = self.cache * rows // self.rows
+        prompts = self.prompts * rows // self.rows
         return replace(self, rows=rows, cache=cache, prompts=prompts)
 
 
 def choose_rows(decoding: Decoding, room: float, num_responses: int | None, device: torch.device) -> int:
-    """Return the largest useful power of two whose batch fits in ``room`` bytes. A round has ``num_responses``."""
+    """Return the largest useful power of two whose batch fits in ``room`` bytes.
+
+    ``num_responses`` is the number of responses in a round, or None if it is unknown.
+    """
     rows = MAX_CPU_ROWS if device.type == "cpu" else MAX_GPU_ROWS
     while rows > MIN_ROWS and num_responses is not None and rows // 2 >= num_responses:
         rows //= 2
@@ -70,7 +80,7 @@ def choose_rows(decoding: Decoding, room: float, num_responses: int | None, devi
 
 
 def get_position_limit(models: Models) -> int:
-    return get_max_positions(models.causal.config) or 2**31
+    return get_max_positions(models.causal.config) or _UNLIMITED_POSITIONS
 
 
 def plan_decoding(
@@ -85,41 +95,65 @@ def plan_decoding(
     """Plan the largest generation batch: that of the rollouts, or of the logged samples for an offline algorithm."""
     num_logged = recipe.train.num_samples
     sizes = sampling or RoundSizes(num_logged, 1, SAMPLE_TOKENS, num_logged, 1)
-    num_prompts = sizes.prompts
-    num_samples = sizes.num_samples
-    rows = sizes.generation_batch_size
+    rows = _count_batch_rows(sizes, texts)
     new_tokens = sizes.max_new_tokens
+
+    reserved_tokens = new_tokens if sampling else 1
+    longest_prompt = recipe.data.max_prompt_length or recipe.data.max_length - reserved_tokens
     if texts:
-        num_prompts = len(texts) if num_prompts == "all" else min(num_prompts, len(texts))
-    rows = rows if num_prompts == "all" else min(rows, num_prompts * num_samples)
-    longest = recipe.data.max_prompt_length or recipe.data.max_length - (new_tokens if sampling else 1)
-    if texts:
-        longest = min(longest, max(len(tree.prompt) for tree in texts))
-    prompt_length = max(1, min(longest, get_position_limit(models) - new_tokens))
+        longest_prompt = min(longest_prompt, max(len(tree.prompt) for tree in texts))
+    prompt_length = max(1, min(longest_prompt, get_position_limit(models) - new_tokens))
+
     cache = memory.cache_bytes(
         models.causal.config.get_text_config(),
         rows=rows,
         length=prompt_length + new_tokens,
         dtype=models.multiplies_in or models.causal.dtype,
     )
-    measure_prefill = trace.decoding_peak if is_traced else estimate_layer_bytes
-    prefill = measure_prefill(models, -(-rows // num_samples), prompt_length) if rows else 0
-    copies = _count_prepacked_bytes(models) if rows and device.type == "cpu" else 0
-    setting = f"{recipe.algorithm}.generation_batch_size" if sampling else "train.num_samples"
+
+    prefill = 0
+    if rows:
+        measure_prefill = trace.decoding_peak if is_traced else estimate_layer_bytes
+        num_prompts = math.ceil(rows / sizes.num_samples)
+        prefill = measure_prefill(models, num_prompts, prompt_length)
+
     # Whether the weights fit float16 is unknown until they are read. If they do not, the float32 copies are made.
-    half_bytes = copies // 2 + (_count_int8_copy_bytes(models) if rows and device.type == "cpu" else 0)
-    keeps_copies = models.is_peft and half_bytes >= frozen_weights.MIN_ELEMENTS * 4 and frozen_weights.is_available()
-    kept_copies = half_bytes if keeps_copies else 0
-    return Decoding(rows, prompt_length + new_tokens, cache, prefill, max(copies, kept_copies), setting, kept_copies)
+    float32_bytes = 0
+    float16_bytes = 0
+    if rows and device.type == "cpu":
+        float32_bytes = _count_prepacked_bytes(models)
+        float16_bytes = float32_bytes // 2 + _count_int8_copy_bytes(models)
+    keeps_copies = models.is_peft and float16_bytes >= frozen_weights.MIN_ELEMENTS * 4 and frozen_weights.is_available()
+    kept_copies = float16_bytes if keeps_copies else 0
+
+    return Decoding(
+        rows=rows,
+        length=prompt_length + new_tokens,
+        cache=cache,
+        prompts=prefill,
+        copies=max(float32_bytes, kept_copies),
+        setting=f"{recipe.algorithm}.generation_batch_size" if sampling else "train.num_samples",
+        kept_copies=kept_copies,
+    )
+
+
+def _count_batch_rows(sizes: RoundSizes, texts: Sequence[Tree]) -> int:
+    """Return the generation batch size, limited to the number of responses in a round if that is known."""
+    num_prompts = sizes.prompts
+    if texts:
+        num_prompts = len(texts) if num_prompts == "all" else min(num_prompts, len(texts))
+    if num_prompts == "all":
+        return sizes.generation_batch_size
+    return min(sizes.generation_batch_size, num_prompts * sizes.num_samples)
 
 
 def _count_prepacked_bytes(models: Models) -> int:
     """Return the bytes that weight prepacking copies: the linear layers of an fp32 model of at most MAX_BYTES."""
-    weights = {id(p): p.nbytes for p in models.causal.parameters()}
+    weights = {id(parameter): parameter.nbytes for parameter in models.causal.parameters()}
     is_float32 = models.causal.dtype == torch.float32 and models.full_precision and models.quantize is None
     if not is_float32 or sum(weights.values()) > MAX_BYTES:
         return 0
-    return sum(m.get_parameter("weight").nbytes for m in models.causal.modules() if is_linear(m))
+    return sum(module.get_parameter("weight").nbytes for module in models.causal.modules() if is_linear(module))
 
 
 def _count_int8_copy_bytes(models: Models) -> int:
@@ -128,4 +162,4 @@ def _count_int8_copy_bytes(models: Models) -> int:
     if not (is_int8 and models.causal.dtype == torch.float32 and can_copy_int8(models.causal)):
         return 0
     weights = (module.get_parameter("weight") for module in models.causal.modules() if is_linear(module))
-    return sum(2 * weight.numel() for weight in weights if not weight.requires_grad)
+    return sum(torch.float16.itemsize * weight.numel() for weight in weights if not weight.requires_grad)

@@ -25,7 +25,7 @@ def estimate_peaks(models: Models, rows: int, length: int) -> Peaks:
     layer_input = FLOAT32_BYTES * get_hidden_size(network) * rows * length
     kept = _count_layers(network) * (layer_input if models.uses_checkpointing else layer)
     logits = FLOAT32_BYTES * network.get_input_embeddings().weight.shape[0] * rows * length
-    return Peaks(kept, COPIES * logits, 2 * layer)
+    return Peaks(kept=kept, head=COPIES * logits, temporaries=2 * layer)
 
 
 def estimate_layer_bytes(models: Models, rows: int, length: int) -> int:
@@ -33,16 +33,20 @@ def estimate_layer_bytes(models: Models, rows: int, length: int) -> int:
     network = models.causal
     config = network.config.get_text_config()
     prefix = get_text_prefix(network)
-    width = sum(
-        sum(module.weight.shape)
-        for name, module in network.named_modules()
-        if name.startswith(prefix) and is_linear(module) and module is not network.get_output_embeddings()
-        if ".lora_" not in name
-    )
+
+    # The width of a matmul is its number of input and output values per token.
+    total_width = 0
+    for name, module in network.named_modules():
+        is_text_linear = name.startswith(prefix) and is_linear(module)
+        if is_text_linear and module is not network.get_output_embeddings() and ".lora_" not in name:
+            total_width += sum(module.weight.shape)
     for weight in list_fused_experts(network).values():
-        width += (getattr(config, "num_experts_per_tok", None) or len(weight)) * sum(weight.shape[1:])
-    scores = 0 if models.forest else getattr(config, "num_attention_heads", 0) * length
-    return COPIES * network.dtype.itemsize * (width // _count_layers(network) + scores) * rows * length
+        num_active_experts = getattr(config, "num_experts_per_tok", None) or len(weight)
+        total_width += num_active_experts * sum(weight.shape[1:])
+
+    attention_scores = 0 if models.forest else getattr(config, "num_attention_heads", 0) * length
+    values_per_token = total_width // _count_layers(network) + attention_scores
+    return COPIES * network.dtype.itemsize * values_per_token * rows * length
 
 
 def _count_layers(network: Any) -> int:

@@ -16,11 +16,13 @@ def parse_memory(text: str) -> int:
 
     Raises ConfigError if the text is not a size, or if the size does not exceed what CUDA itself uses.
     """
-    match = re.fullmatch(r"(\d+(?:\.\d+)?)\s*([a-z]*)", text.strip().lower())
-    if match is None or match[2] not in UNITS:
-        problem = "has no unit" if match is not None and not match[2] else "is not a memory size"
+    match = re.fullmatch(r"(?P<amount>\d+(?:\.\d+)?)\s*(?P<unit>[a-z]*)", text.strip().lower())
+    if match is None or match["unit"] not in UNITS:
+        lacks_unit = match is not None and not match["unit"]
+        problem = "has no unit" if lacks_unit else "is not a memory size"
         raise ConfigError(f"{text!r} {problem}", hint="use a size such as 24GB, 24GiB or 24g")
-    num_bytes = round(float(match[1]) * UNITS[match[2]])
+
+    num_bytes = round(float(match["amount"]) * UNITS[match["unit"]])
     if num_bytes <= CUDA_OVERHEAD_BYTES:
         raise ConfigError(
             f"{text!r} is too small for any run: CUDA itself uses {CUDA_OVERHEAD_BYTES / 1e9:g} GB",

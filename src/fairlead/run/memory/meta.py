@@ -40,7 +40,10 @@ class _Vocabulary:
 
 def build_meta_base(section: ModelSection, device: torch.device, *, given: Any = None, tokenizer: Any = None) -> Base:
     """Return the base model that training on ``device`` would load, with its parameters on the meta device."""
-    start = None if given is not None or find_bundled_config(section.path) else find_start_adapter(section)
+    start_adapter = None
+    if given is None and not find_bundled_config(section.path):
+        start_adapter = find_start_adapter(section)
+
     with META:
         if given is None and section.scratch is not None:
             tokenizer = tokenizer or _Vocabulary(section.scratch.vocab_size)
@@ -50,13 +53,16 @@ def build_meta_base(section: ModelSection, device: torch.device, *, given: Any =
             model = _build_from_config(copy_config(given), dtype)
         else:
             model = _build_from_config(model_config(section.path or ""), choose_dtype(section, device))
+
     quantize = section.quantize or QuantizeSection.from_checkpoint(get_stored_quantisation(model.config))
     if quantize is not None:
         sizes.mark_quantised(model, quantize)
         prepare_quantised(model)
+
     vocab_size = model.get_input_embeddings().weight.shape[0]
     if tokenizer is not None and len(tokenizer) > vocab_size and section.add_tokens:
         model.resize_token_embeddings(len(tokenizer), mean_resizing=False)
+
     base = prepare(
         model,
         tokenizer or _Vocabulary(vocab_size),
@@ -65,7 +71,7 @@ def build_meta_base(section: ModelSection, device: torch.device, *, given: Any =
         way="eager" if section.attention == "eager" else "auto",
         kernel=section.kernels if device.type == "cpu" else "none",
     )
-    return replace(base, start=start, quantize=quantize)
+    return replace(base, start=start_adapter, quantize=quantize)
 
 
 def _build_from_config(config: Any, dtype: torch.dtype) -> Any:
@@ -87,9 +93,14 @@ def count_resident_bytes(model: Any, device: torch.device) -> int:
     """Return the bytes that a loaded model already occupies on ``device``, which a run need not find room for again."""
     if model is None:
         return 0
+
     weight_sizes = sizes.parameter_sizes(model)
-    weights = (each for each in model.parameters() if each.device.type == device.type)
-    return sum(weight_sizes[id(each)][1] for each in weights if (each.device.index or 0) == (device.index or 0))
+    resident_bytes = 0
+    for parameter in model.parameters():
+        if parameter.device.type == device.type and (parameter.device.index or 0) == (device.index or 0):
+            _, num_bytes = weight_sizes[id(parameter)]
+            resident_bytes += num_bytes
+    return resident_bytes
 
 
 def model_config(path: str) -> Any:
@@ -97,5 +108,7 @@ def model_config(path: str) -> Any:
 
     For an adapter, this is the configuration of its base model.
     """
-    shape = find_bundled_config(path)
-    return read_config(str(list_bundled_configs()[shape])) if shape else read_base_config(path)
+    bundled_name = find_bundled_config(path)
+    if bundled_name:
+        return read_config(str(list_bundled_configs()[bundled_name]))
+    return read_base_config(path)

@@ -1,4 +1,4 @@
-"""Counts the memory of the models that a run loads beside its roles: reward models, a teacher and vLLM."""
+"""Counts the memory of the models that a run loads in addition to its roles: reward models, a teacher and vLLM."""
 
 from __future__ import annotations
 
@@ -25,22 +25,32 @@ def count_other_model_bytes(
     inputs: Inputs, models: Models, device: torch.device, quantize: QuantizeSection | None = None
 ) -> dict[str, int]:
     """Return the weight bytes of the reward models and other models that are loaded in addition to ``models``."""
-    shared = models.shared_reward and models.shared_reward.path
-    reward_paths = {
-        name: [path for path in model_paths(source) if shared is None or resolve_folder(path) != shared]
-        for name, source in inputs.rewards.items()
-    }
-    reward_bytes = {
-        name: sum(_count_reward_bytes(path, device) for path in paths) for name, paths in reward_paths.items() if paths
-    }
-    return reward_bytes | {name: _count_teacher_bytes(path, device, quantize) for name, path in inputs.models.items()}
+    shared_path = models.shared_reward.path if models.shared_reward else None
+    bytes_by_name: dict[str, int] = {}
+    for name, source in inputs.rewards.items():
+        # A reward model that shares the base model is already counted as one of the roles.
+        paths = [path for path in model_paths(source) if shared_path is None or resolve_folder(path) != shared_path]
+        if paths:
+            bytes_by_name[name] = sum(_count_reward_bytes(path, device) for path in paths)
+
+    for name, path in inputs.models.items():
+        bytes_by_name[name] = _count_teacher_bytes(path, device, quantize)
+    return bytes_by_name
 
 
 def _count_teacher_bytes(path: str, device: torch.device, quantize: QuantizeSection | None) -> int:
-    """Count a model as `load_policy` loads it: frozen, except that a fully trained run keeps its dtype."""
+    """Return the weight bytes of a model as `load_policy` loads it.
+
+    It is loaded as a frozen model, except that a fully trained run keeps its dtype.
+    """
     folder = None if find_bundled_config(path) else resolve_folder(path)
-    section = ModelSection(path=path) if folder is None else read_run_settings(path, device)
-    is_run = folder is not None and (folder.parent / "recipe.yaml").is_file()
+    if folder is None:
+        section = ModelSection(path=path)
+        is_run = False
+    else:
+        section = read_run_settings(path, device)
+        is_run = (folder.parent / "recipe.yaml").is_file()
+
     if quantize is not None or not is_run:  # A base under an adapter is loaded like a frozen model.
         section = section.model_copy(update={"adapter": AdapterSection(), "quantize": quantize or section.quantize})
     return count_weight_bytes(build_meta_base(section, device).model)
@@ -54,9 +64,8 @@ def _count_reward_bytes(path: str, device: torch.device) -> int:
     folder = resolve_folder(path)
     if folder is not None and (folder / "adapter_config.json").is_file() and not is_encoder(model_config(path)):
         quantize = read_meta(folder).get("base", {}).get("quantize")
-        base = build_meta_base(
-            ModelSection(path=path, adapter=read_adapter_settings(folder), quantize=quantize), device
-        )
+        section = ModelSection(path=path, adapter=read_adapter_settings(folder), quantize=quantize)
+        base = build_meta_base(section, device)
         with META:
             model: nn.Module = Models(base, (), reward=base.start)
     else:
@@ -71,8 +80,10 @@ def count_weight_bytes(model: nn.Module) -> int:
 
 
 def count_vllm_bytes(recipe: Recipe, models: Models, device: torch.device, device_bytes: int) -> dict[str, int]:
+    """Return vLLM's entry for `Plan.others`, or an empty dictionary if the run does not use vLLM locally."""
     if recipe.common.local_engine != "vllm":
         return {}
+
     dtype = models.multiplies_in or models.causal.dtype
     weights = sum(weight.numel() for weight in models.causal.parameters()) * dtype.itemsize
     share = choose_vllm_share(recipe.common.vllm_memory_share, weights, device_bytes)

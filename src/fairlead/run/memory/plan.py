@@ -14,6 +14,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from fairlead._compat import formerly
 from fairlead.config import Recipe
 from fairlead.config.automatic import is_pending
 from fairlead.config.schema import DEFAULT_TOKENS
@@ -39,6 +40,9 @@ CPU_TOKENS_PER_THREAD = 256
 MAX_MEMORY_FRACTION = 0.8
 """The fraction of the free memory that automatic settings may use."""
 
+_TOKEN_ID_BYTES = 8
+_FLOATS_PER_GENERATED_TOKEN = 7
+
 
 @dataclass(frozen=True, slots=True)
 class SettingTrial:
@@ -46,9 +50,11 @@ class SettingTrial:
 
     setting: str
     worst: int
+    """The peak memory in bytes."""
     fits: bool
 
 
+@formerly(held="static_bytes", least="min_peak_bytes", worst="peak_bytes", most="fragmented_peak_bytes")
 @dataclass(frozen=True, slots=True)
 class Plan:
     """The memory plan of a run. All sizes are in bytes."""
@@ -75,6 +81,7 @@ class Plan:
     """The reason why the working memory is only a cautious estimate, if any."""
     free: int
     size: int
+    """The total memory of the device."""
     micro_batch_tokens: int
     """The token budget of a micro-batch, either from the recipe or chosen to fit."""
     reuses_freed: bool
@@ -88,10 +95,11 @@ class Plan:
     adjusted: Mapping[str, Any] = field(default_factory=dict[str, Any])
     """Defaults that were changed to fit in memory. They affect speed, and results only by rounding."""
     generation_batch_size: int | None = None
-    """The value for this setting, if it is `auto`."""
+    """The generation batch size that was chosen, if the recipe sets it to `auto`."""
     gathered: int = 0
-    """With sharded weights: the whole models, which each rank gathers for sampling, evaluation and saving. `parts`
-    then describes one rank's shards.
+    """The size of the whole models that each rank gathers for sampling, evaluation and saving.
+
+    It is zero unless the weights are sharded, in which case `parts` describes one rank's shards.
     """
     sampling_slots: int | None = None
     """How many responses fit in memory together, if that may be fewer than the run asks for."""
@@ -104,47 +112,50 @@ class Plan:
         return memory.total(self.parts)["weights"] + self.buffers + others + row
 
     @property
-    def held(self) -> int:
+    def static_bytes(self) -> int:
         """The device memory that stays allocated for the whole run."""
         totals = memory.total(self.parts)
         rollouts = self.rollouts if self.device == "cpu" else 0
         return totals["weights"] + totals["optimizer"] + self.buffers + sum(self.others.values()) + rollouts
 
     @property
-    def least(self) -> int:
+    def min_peak_bytes(self) -> int:
         """A lower bound of the peak memory, which consists only of exact sizes."""
-        return self.held + max(memory.total(self.parts)["gradients"], self.gathered)
+        return self.static_bytes + max(memory.total(self.parts)["gradients"], self.gathered)
 
     @property
-    def worst(self) -> int:
+    def peak_bytes(self) -> int:
         """The peak memory, which occurs either in a training step or during generation."""
-        return self.held + max(self._training_bytes, self.gathered + (self.decoding.bytes if self.decoding else 0))
+        decoding_bytes = self.decoding.bytes if self.decoding else 0
+        return self.static_bytes + max(self._training_bytes, self.gathered + decoding_bytes)
 
     @property
     def _training_bytes(self) -> int:
         copies = self.decoding.kept_copies if self.decoding else 0
-        return memory.total(self.parts)["gradients"] + (self.step.bytes if self.step else 0) + copies
+        step_bytes = self.step.bytes if self.step else 0
+        return memory.total(self.parts)["gradients"] + step_bytes + copies
 
     @property
-    def most(self) -> int:
+    def fragmented_peak_bytes(self) -> int:
         """The peak memory including allocator fragmentation."""
-        fragmentation = (
-            0 if self.step is None or self.reuses_freed else round((memory.GLIBC_FRAGMENTATION - 1) * self.step.bytes)
-        )
-        return max(self.worst, self.held + self._training_bytes + fragmentation)
+        fragmentation = 0
+        if self.step is not None and not self.reuses_freed:
+            fragmentation = round((memory.GLIBC_FRAGMENTATION - 1) * self.step.bytes)
+        return max(self.peak_bytes, self.static_bytes + self._training_bytes + fragmentation)
 
     @property
     def share(self) -> float:
+        """The fraction of the parameters that are trainable."""
         return self.trainable / self.parameters
 
     def as_dict(self) -> dict[str, Any]:
         """Return the plan as a JSON-serialisable dictionary."""
         return {
             **asdict(self),
-            "held": self.held,
-            "worst": self.worst,
-            "most": self.most,
-            "fits": self.worst <= self.free,
+            "held": self.static_bytes,
+            "worst": self.peak_bytes,
+            "most": self.fragmented_peak_bytes,
+            "fits": self.peak_bytes <= self.free,
         }
 
 
@@ -166,11 +177,18 @@ def plan_run(
 ) -> Plan:
     """Return the memory plan of a recipe.
 
-    ``given`` is a model passed through the Python API. ``tokenizer`` determines the size of resized embeddings. With
-    ``texts``, the run's tokenised records, the plan is a forecast, and without them it is an upper bound. ``gpu`` is
-    the memory in bytes of a GPU to plan for instead of this machine. The plan is that of one of ``num_ranks``
-    processes. With ``stops_early``, the working memory of a run that cannot fit anyway is left out, which is faster.
-    ``available`` is the free and the total memory of an earlier plan, for planning again once the weights are loaded.
+    Args:
+        recipe: The resolved recipe.
+        algorithm: The algorithm that the recipe names.
+        build_models: The function that training uses to build the models.
+        given: A model that was passed through the Python API.
+        tokenizer: The tokenizer, which determines the size of resized embeddings.
+        texts: The run's tokenised records. With them the plan is a forecast, and without them it is an upper bound.
+        gpu: The memory in bytes of a GPU to plan for instead of this machine.
+        num_ranks: The number of processes. The plan is for one of them.
+        stops_early: Whether to leave out the working memory of a run that cannot fit anyway, which is faster.
+        available: The free and the total memory of an earlier plan, for planning again once the weights are loaded.
+
     Raises the same ModelError and ConfigError as training.
     """
     device = pick_device(recipe.model.device) if gpu is None else META
@@ -178,14 +196,28 @@ def plan_run(
     base = build_meta_base(recipe.model, device, given=given, tokenizer=tokenizer)
     with META:
         models = build_models(recipe, algorithm, base, device)
+
     parts = tuple(memory.measure_roles(models, recipe.optim))
     num_shards = num_ranks if recipe.train.shard == "full" else 1
-    gathered = memory.total(parts)["weights"] + count_autocast_bytes(models) if num_shards > 1 else 0
+    gathered = 0
+    if num_shards > 1:
+        gathered = memory.total(parts)["weights"] + count_autocast_bytes(models)
     parts = tuple(part.shard(num_shards) for part in parts)
-    roles = nn.ModuleDict(dict(sorted(models.named_children(), key=lambda child: child[0] != "network")))
+
+    network_first = sorted(models.named_children(), key=lambda child: child[0] != "network")
+    roles = nn.ModuleDict(dict(network_first))
     modules = build_tree(roles, models.trainable.values(), memory.parameter_sizes(models), "models")
     buffers = sum(buffer.nbytes for buffer in models.buffers())
-    free, size = (gpu - CUDA_OVERHEAD_BYTES, gpu) if gpu else available or _read_room(device, given)
+
+    if gpu:
+        free, size = gpu - CUDA_OVERHEAD_BYTES, gpu
+    else:
+        free, size = available or _read_device_memory(device, given)
+
+    teacher_quantize = getattr(recipe.settings, "teacher_quantize", None)
+    others = count_other_model_bytes(inputs, models, device, teacher_quantize)
+    others |= count_vllm_bytes(recipe, models, device, size)
+
     plan = Plan(
         algorithm=algorithm.name,
         architecture=base.model.config.model_type,
@@ -199,8 +231,7 @@ def plan_run(
         trainable=sum(part.trainable for part in parts),
         buffers=buffers,
         gathered=gathered,
-        others=count_other_model_bytes(inputs, models, device, getattr(recipe.settings, "teacher_quantize", None))
-        | count_vllm_bytes(recipe, models, device, size),
+        others=others,
         rollouts=0 if inputs.sampling is None else _count_rollout_bytes(recipe, inputs.sampling),
         checkpointing=recipe.model.gradient_checkpointing,
         step=None,
@@ -212,14 +243,15 @@ def plan_run(
         reuses_freed=memory.reuses_freed(device),
         of_records=bool(texts),
     )
-    if stops_early and plan.least > plan.free:
+
+    if stops_early and plan.min_peak_bytes > plan.free:
         return plan
     if "policy" in models.roles:
         plan = _add_decoding(plan, recipe, algorithm, models, texts, device, num_ranks)
     return _add_step(plan, recipe, algorithm, models, texts, device)
 
 
-def _read_room(device: torch.device, given: Any) -> tuple[int, int]:
+def _read_device_memory(device: torch.device, given: Any) -> tuple[int, int]:
     """Return the free and the total memory. The plan includes the weights of a loaded model, so they count as free."""
     free, size = memory.read_available_memory(device)
     return min(size, free + count_resident_bytes(given, device)), size
@@ -241,20 +273,29 @@ def _add_decoding(
     except Exception as error:  # Layers that branch on their inputs fail on the meta device in many ways.
         plan = _mark_untraced(plan, error)
         decoding = plan_decoding(recipe, sampling, models, texts, device, is_traced=False)
-    decoding = replace(decoding, casts=count_autocast_bytes(models) if decoding.rows and not plan.gathered else 0)
+
+    if decoding.rows and not plan.gathered:
+        decoding = replace(decoding, casts=count_autocast_bytes(models))
     plan = replace(plan, decoding=decoding)
     if sampling is not None and is_pending(recipe, f"{algorithm.name}.generation_batch_size"):
         return _fit_generation_batch(plan, decoding, sampling, device, num_ranks)
-    room = MAX_MEMORY_FRACTION * (plan.free - plan.held - plan.gathered)
+
+    room = _compute_decoding_budget(plan)
     if sampling is None and device.type != "cpu" and decoding.rows and room > 0:
         # The response check samples longer responses than the previews do. A CPU touches only the cache that it uses.
         length = max(decoding.length, recipe.data.max_length)
-        check = replace(decoding, cache=decoding.cache * length // decoding.length)
-        plan = replace(plan, sampling_slots=check.count_fitting_rows(room))
+        response_check = replace(decoding, cache=decoding.cache * length // decoding.length)
+        plan = replace(plan, sampling_slots=response_check.count_fitting_rows(room))
+
     if decoding.rows < 2 or not 0 < room < decoding.bytes:
         return plan
     rows = plan.sampling_slots or decoding.count_fitting_rows(room)
     return replace(plan, decoding=decoding.with_rows(rows), sampling_slots=rows, adjusted={decoding.setting: rows})
+
+
+def _compute_decoding_budget(plan: Plan) -> float:
+    """Return the bytes that a generation batch may use."""
+    return MAX_MEMORY_FRACTION * (plan.free - plan.static_bytes - plan.gathered)
 
 
 def _add_step(
@@ -271,8 +312,12 @@ def _add_step(
         tokens = _fit_token_budget(plan, recipe, lambda size: plan_step(size, ()))
     elif device.type == "cpu" and recipe.auto and tokens == DEFAULT_TOKENS:
         tokens = min(tokens, max(CPU_TOKENS_PER_THREAD * torch.get_num_threads(), recipe.data.max_length))
-    plan = adjust_defaults(replace(plan, step=plan_step(tokens), micro_batch_tokens=tokens), recipe, models, plan_step)
-    return plan if planner.failure is None else _mark_untraced(plan, planner.failure)
+
+    plan = replace(plan, step=plan_step(tokens), micro_batch_tokens=tokens)
+    plan = adjust_defaults(plan, recipe, models, plan_step)
+    if planner.failure is not None:
+        plan = _mark_untraced(plan, planner.failure)
+    return plan
 
 
 def _mark_untraced(plan: Plan, error: Exception) -> Plan:
@@ -282,9 +327,14 @@ def _mark_untraced(plan: Plan, error: Exception) -> Plan:
 def _fit_generation_batch(
     plan: Plan, decoding: Decoding, sizes: RoundSizes, device: torch.device, num_ranks: int = 1
 ) -> Plan:
-    num_responses = None if sizes.prompts == "all" else math.ceil(sizes.prompts / num_ranks) * sizes.num_samples
-    rows = choose_rows(decoding, MAX_MEMORY_FRACTION * (plan.free - plan.held - plan.gathered), num_responses, device)
-    return replace(plan, decoding=decoding.with_rows(min(rows, num_responses or rows)), generation_batch_size=rows)
+    """Choose the value of `generation_batch_size=auto`."""
+    num_responses = None
+    if sizes.prompts != "all":
+        num_responses = math.ceil(sizes.prompts / num_ranks) * sizes.num_samples
+
+    batch_size = choose_rows(decoding, _compute_decoding_budget(plan), num_responses, device)
+    rows = min(batch_size, num_responses or batch_size)
+    return replace(plan, decoding=decoding.with_rows(rows), generation_batch_size=batch_size)
 
 
 def adjust_defaults(plan: Plan, recipe: Recipe, models: Models, step_of: Callable[[int], Step]) -> Plan:
@@ -292,20 +342,26 @@ def adjust_defaults(plan: Plan, recipe: Recipe, models: Models, step_of: Callabl
 
     Gradient checkpointing is enabled if even the smallest micro-batch would not fit without it.
     """
-    room = MAX_MEMORY_FRACTION * (plan.free - plan.held - memory.total(plan.parts)["gradients"])
+    room = MAX_MEMORY_FRACTION * (plan.free - plan.static_bytes - memory.total(plan.parts)["gradients"])
     step = plan.step
     if step is None or not 0 < room < step.bytes:
         return plan
+
     adjusted = dict(plan.adjusted)
     tokens = plan.micro_batch_tokens
-    shortest = min(recipe.data.max_length, tokens) if recipe.train.micro_batch_tokens == DEFAULT_TOKENS else tokens
-    if models.can_start_checkpointing and step_of(shortest).bytes > room:
+    min_tokens = tokens
+    if recipe.train.micro_batch_tokens == DEFAULT_TOKENS:
+        min_tokens = min(recipe.data.max_length, tokens)
+
+    if models.can_start_checkpointing and step_of(min_tokens).bytes > room:
         models.enable_checkpointing()
         plan = replace(plan, checkpointing=True)
         step = step_of(tokens)
         adjusted["model.gradient_checkpointing"] = True
-    while step.bytes > room and tokens > shortest:
-        tokens = adjusted["train.micro_batch_tokens"] = max(shortest, tokens // 2)
+
+    while step.bytes > room and tokens > min_tokens:
+        tokens = max(min_tokens, tokens // 2)
+        adjusted["train.micro_batch_tokens"] = tokens
         step = step_of(tokens)
     return replace(plan, step=step, micro_batch_tokens=tokens, adjusted=adjusted)
 
@@ -313,28 +369,36 @@ def adjust_defaults(plan: Plan, recipe: Recipe, models: Models, step_of: Callabl
 def fitting_tokens(recipe: Recipe, algorithm: Algorithm[Any], build_models: BuildModels, **plan_kwargs: Any) -> int:
     """Return the value that `train.micro_batch_tokens=auto` resolves to. Kept for backward compatibility."""
     auto = recipe.train.model_copy(update={"micro_batch_tokens": "auto"})
-    return plan_run(
-        recipe.model_copy(update={"train": auto}), algorithm, build_models, **plan_kwargs
-    ).micro_batch_tokens
+    plan = plan_run(recipe.model_copy(update={"train": auto}), algorithm, build_models, **plan_kwargs)
+    return plan.micro_batch_tokens
 
 
 def _fit_token_budget(plan: Plan, recipe: Recipe, plan_step: Callable[[int], Step]) -> int:
     """Return the largest token budget that leaves a fifth of the free memory unused.
 
     The memory is extrapolated linearly from two micro-batch sizes. The result is at least one row and at most
-    LARGEST_PASS.
+    MAX_PASS_TOKENS.
     """
     row_length = min(recipe.data.max_length, MAX_PASS_TOKENS)
     one_row = plan_step(row_length)
     two_rows = plan_step(2 * row_length)
-    slope = (two_rows.bytes - one_row.bytes) / max(1, two_rows.tokens - one_row.tokens)
-    fixed = plan.held + memory.total(plan.parts)["gradients"] + one_row.bytes - slope * one_row.tokens
-    max_tokens = (MAX_MEMORY_FRACTION * plan.free - fixed) / slope if slope > 0 else MAX_PASS_TOKENS
-    return max(row_length, min(MAX_PASS_TOKENS, int(max_tokens)) // row_length * row_length)
+
+    bytes_per_token = (two_rows.bytes - one_row.bytes) / max(1, two_rows.tokens - one_row.tokens)
+    one_row_peak = plan.static_bytes + memory.total(plan.parts)["gradients"] + one_row.bytes
+    fixed_bytes = one_row_peak - bytes_per_token * one_row.tokens
+
+    max_tokens = MAX_PASS_TOKENS
+    if bytes_per_token > 0:
+        room = MAX_MEMORY_FRACTION * plan.free - fixed_bytes
+        max_tokens = min(max_tokens, int(room / bytes_per_token))
+    num_rows = max(1, max_tokens // row_length)
+    return num_rows * row_length
 
 
 def with_budget(recipe: Recipe, tokens: int) -> Recipe:
-    return recipe.model_copy(update={"train": recipe.train.model_copy(update={"micro_batch_tokens": tokens})})
+    """Return a copy of the recipe with `train.micro_batch_tokens` set to ``tokens``."""
+    train = recipe.train.model_copy(update={"micro_batch_tokens": tokens})
+    return recipe.model_copy(update={"train": train})
 
 
 def _count_rollout_bytes(recipe: Recipe, sampling: RoundSizes) -> int:
@@ -346,4 +410,7 @@ def _count_rollout_bytes(recipe: Recipe, sampling: RoundSizes) -> int:
     new_tokens = sampling.max_new_tokens
     prompt_length = recipe.data.max_prompt_length or recipe.data.max_length - new_tokens
     num_prompts = (recipe.data.limit or 0) if sampling.prompts == "all" else sampling.prompts
-    return num_prompts * (8 * prompt_length + sampling.num_samples * (8 + 7 * 4) * new_tokens)
+
+    prompt_bytes = _TOKEN_ID_BYTES * prompt_length
+    response_bytes = (_TOKEN_ID_BYTES + _FLOATS_PER_GENERATED_TOKEN * torch.float32.itemsize) * new_tokens
+    return num_prompts * (prompt_bytes + sampling.num_samples * response_bytes)

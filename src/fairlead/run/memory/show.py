@@ -31,10 +31,14 @@ def summary(plan: Plan) -> list[str]:
     base = plan.parts[0]
     trained_roles = ", ".join(part.role for part in plan.parts if part.trainable)
     device = f"a {format_bytes(plan.size)} GPU with bfloat16" if plan.elsewhere else plan.device
-    peak = f"{'at most' if _is_upper_bound(plan) else 'about'} {format_bytes(plan.worst)}"
+    qualifier = "at most" if _is_upper_bound(plan) else "about"
+    peak = f"{qualifier} {format_bytes(plan.peak_bytes)}"
+    weights = format_bytes(base.weights)
+    if plan.gathered:
+        weights += " on each rank"
+
     messages = [
-        f"model: {plan.architecture}, {plan.layers} layers, {base.parameters:,} parameters "
-        f"({format_bytes(base.weights)}{' on each rank' if plan.gathered else ''})",
+        f"model: {plan.architecture}, {plan.layers} layers, {base.parameters:,} parameters ({weights})",
         f"trainable: {plan.trainable:,} of {plan.parameters:,} parameters ({plan.share:.4%}; {trained_roles})",
         f"memory: {peak} at the peak, {format_bytes(plan.free)} free on {device}",
     ]
@@ -43,21 +47,27 @@ def summary(plan: Plan) -> list[str]:
         messages.append(f"to fit in memory, the run uses {settings}")
     if plan.untraced:
         messages.append(f"the activations are a cautious estimate: {plan.untraced}")
-    if plan.worst > plan.free:
-        part, num_bytes, advice = largest_part(plan)
-        warning = (
-            f"warning: this run will not fit: it needs {format_bytes(plan.worst - plan.free)} more than is "
-            "free. The largest "
-            f"part is {part} ({format_bytes(num_bytes)}){'' if plan.trials else f'; {advice}'}"
-        )
-        messages.append(WarningText(warning))
+
+    if plan.peak_bytes > plan.free:
+        messages.append(WarningText(_describe_shortfall(plan)))
     elif _is_fragmentation_a_risk(plan):
+        fragmented_peak = format_bytes(plan.fragmented_peak_bytes)
         messages.append(
-            "memory is tight: fragmentation in glibc's allocator can raise the peak to "
-            f"{format_bytes(plan.most)}; to avoid "
-            "it, install tcmalloc and set LD_PRELOAD=libtcmalloc_minimal.so.4"
+            f"memory is tight: fragmentation in glibc's allocator can raise the peak to {fragmented_peak}; "
+            "to avoid it, install tcmalloc and set LD_PRELOAD=libtcmalloc_minimal.so.4"
         )
     return messages
+
+
+def _describe_shortfall(plan: Plan) -> str:
+    part, num_bytes, advice = largest_part(plan)
+    warning = (
+        f"warning: this run will not fit: it needs {format_bytes(plan.peak_bytes - plan.free)} more than is free. "
+        f"The largest part is {part} ({format_bytes(num_bytes)})"
+    )
+    if plan.trials:  # The settings that were tried have their own section.
+        return warning
+    return f"{warning}; {advice}"
 
 
 def _is_upper_bound(plan: Plan) -> bool:
@@ -66,9 +76,11 @@ def _is_upper_bound(plan: Plan) -> bool:
 
 def _is_fragmentation_a_risk(plan: Plan) -> bool:
     """Return whether fragmentation could exhaust the free memory, or is large and could come close to doing so."""
-    return plan.most > plan.free or (
-        plan.most > MAX_MEMORY_FRACTION * plan.free and plan.most - plan.worst > MIN_REPORTED_FRAGMENTATION
-    )
+    if plan.fragmented_peak_bytes > plan.free:
+        return True
+    is_near_limit = plan.fragmented_peak_bytes > MAX_MEMORY_FRACTION * plan.free
+    fragmentation = plan.fragmented_peak_bytes - plan.peak_bytes
+    return is_near_limit and fragmentation > MIN_REPORTED_FRAGMENTATION
 
 
 def largest_part(plan: Plan) -> tuple[str, int, str]:
@@ -76,7 +88,6 @@ def largest_part(plan: Plan) -> tuple[str, int, str]:
     totals = total(plan.parts)
     step = plan.step
     decoding = plan.decoding
-    recompute = "" if plan.checkpointing else "set model.gradient_checkpointing=true, or "
     parts: dict[str, tuple[int, str]] = {
         "the weights": (totals["weights"], "set model.adapter=lora and model.quantize=4bit, or use a smaller model"),
         "the optimizer state": (totals["optimizer"], "set model.adapter=lora, or optim.name=adamw-8bit"),
@@ -88,14 +99,18 @@ def largest_part(plan: Plan) -> tuple[str, int, str]:
         "vLLM's copy of the model": (plan.others.get(VLLM, 0), f"set {plan.algorithm}.engine=native"),
         "the gathered weights": (plan.gathered, "set train.shard=none and model.adapter=lora"),
     }
-    if decoding is not None and plan.held + plan.gathered + decoding.bytes >= plan.worst:
-        fewer = f"lower {decoding.setting} ({decoding.rows:,})"
-        parts["the KV cache"] = decoding.cache, fewer
-        parts["the prompt prefill"] = decoding.prompts, fewer
+
+    if decoding is not None and plan.static_bytes + plan.gathered + decoding.bytes >= plan.peak_bytes:
+        advice = f"lower {decoding.setting} ({decoding.rows:,})"
+        parts["the KV cache"] = decoding.cache, advice
+        parts["the prompt prefill"] = decoding.prompts, advice
     elif step is not None:
-        shorter = "lower train.micro_batch_tokens" if step.texts > 1 else "lower data.max_length"
         parts["the gradients"] = totals["gradients"], "set model.adapter=lora"
-        parts["the activations"] = step.bytes, f"{recompute}{shorter}"
+        advice = "lower train.micro_batch_tokens" if step.texts > 1 else "lower data.max_length"
+        if not plan.checkpointing:
+            advice = f"set model.gradient_checkpointing=true, or {advice}"
+        parts["the activations"] = step.bytes, advice
+
     name = max(parts, key=lambda name: parts[name][0])
     return name, *parts[name]
 
@@ -105,7 +120,8 @@ def announce(
 ) -> tuple[list[str], int]:
     """Return the summary from `forecast`, and the token budget of a micro-batch."""
     lines, plan = forecast(recipe, algorithm, build_models, FastPaths(), **plan_kwargs)
-    return lines, plan.micro_batch_tokens if plan else recipe.train.tokens_or_default
+    tokens = plan.micro_batch_tokens if plan else recipe.train.tokens_or_default
+    return lines, tokens
 
 
 def forecast(
@@ -120,17 +136,13 @@ def forecast(
 ) -> tuple[list[str], Plan | None]:
     """Return the summary for the start of a run on ``records``, and the plan if one can be made."""
     try:
-        plan = plan_run(
-            recipe,
-            algorithm,
-            build_models,
-            texts=tokenize_sample(renderer, records, algorithm.inputs(recipe.settings).sampling),
-            **plan_kwargs,
-        )
+        texts = tokenize_sample(renderer, records, algorithm.inputs(recipe.settings).sampling)
+        plan = plan_run(recipe, algorithm, build_models, texts=texts, **plan_kwargs)
     except Exception as error:  # Models can fail in many ways on the meta device, and that must not stop the run.
         reason = str(error).splitlines()[0] if str(error) else type(error).__name__
         paths.disable("memory_trace", reason, quiet=True)
         return [f"memory could not be estimated: {reason}"], None
+
     if plan.untraced:
         paths.disable("memory_trace", plan.untraced, quiet=True)
     paths.enable("memory_trace")
@@ -156,8 +168,10 @@ def build_sections(plan: Plan) -> Iterator[TextSection]:
 def format_bytes(number: int) -> str:
     """Format a number of bytes with three significant digits, such as "4.35 GB"."""
     for unit, name in ((10**9, "GB"), (10**6, "MB"), (10**3, "kB")):
+        if number >= 1000 * unit:  # The format ".3g" would switch to scientific notation.
+            return f"{number / unit:,.0f} {name}"
         if number >= unit:
-            return f"{number / unit:.3g} {name}" if number < 1000 * unit else f"{number / unit:,.0f} {name}"
+            return f"{number / unit:.3g} {name}"
     return f"{number} B"
 
 
@@ -166,7 +180,7 @@ def _describe_trials(plan: Plan) -> TextSection:
     settings = " ".join(trial.setting for trial in plan.trials)
     outcome = f"the run fits with {settings}" if last.fits else "the run still does not fit: use a smaller model"
     rows = [
-        ("unchanged", format_bytes(plan.worst)),
+        ("unchanged", format_bytes(plan.peak_bytes)),
         *((f"+ {trial.setting}", format_bytes(trial.worst)) for trial in plan.trials),
     ]
     return TextSection(f"Settings tried to fit in {format_bytes(plan.free)}", [outcome], ("", "peak memory"), rows)
@@ -181,18 +195,15 @@ def _format_module(branches: str, node: Node) -> tuple[str, ...]:
 
 def _describe_roles(plan: Plan) -> TextSection:
     fields = sorted({field for part in plan.parts for field in part.states})
-    rows = [
-        (
-            part.role,
-            f"{part.parameters:,}",
-            format_bytes(part.weights),
-            format_bytes(part.gradients),
-            *(format_bytes(part.states.get(field, 0)) for field in fields),
-        )
-        for part in plan.parts
-    ]
-    blank = [""] * (1 + len(fields))
-    rows += [(f"other model: {name}", "", format_bytes(num_bytes), *blank) for name, num_bytes in plan.others.items()]
+    rows: list[tuple[str, ...]] = []
+    for part in plan.parts:
+        state_sizes = [part.states.get(field, 0) for field in fields]
+        sizes = [format_bytes(size) for size in (part.weights, part.gradients, *state_sizes)]
+        rows.append((part.role, f"{part.parameters:,}", *sizes))
+
+    blank = [""] * (1 + len(fields))  # The remaining rows have no gradients and no optimizer state.
+    for name, num_bytes in plan.others.items():
+        rows.append((f"other model: {name}", "", format_bytes(num_bytes), *blank))
     if plan.gathered:
         rows.append(("gathered for sampling and evaluation", "", format_bytes(plan.gathered), *blank))
     if plan.buffers:
@@ -204,44 +215,44 @@ def _describe_working_memory(plan: Plan) -> TextSection:
     rows: list[tuple[str, str, str]] = []
     gradients = total(plan.parts)["gradients"]
     totals: list[str] = []
-    if step := plan.step:
-        per_token = step.peaks.kept / step.tokens / plan.layers
+
+    step = plan.step
+    if step:
+        peaks = step.peaks
+        per_token = peaks.kept / step.tokens / plan.layers
         checkpointing = ", with checkpointing" if plan.checkpointing else ""
         rows += [
-            (
-                "activations",
-                format_bytes(step.peaks.kept),
-                f"{per_token:,.0f} bytes per token per layer{checkpointing}",
-            ),
-            (
-                "log-probabilities",
-                format_bytes(step.peaks.head),
-                "logits are computed in chunks; the first chunks are kept",
-            ),
-            ("temporaries", format_bytes(step.peaks.temporaries), "during the backward pass"),
+            ("activations", format_bytes(peaks.kept), f"{per_token:,.0f} bytes per token per layer{checkpointing}"),
+            ("log-probabilities", format_bytes(peaks.head), "logits are computed in chunks; the first chunks are kept"),
+            ("temporaries", format_bytes(peaks.temporaries), "during the backward pass"),
         ]
         if step.copies:
             rows.append(("autocast copies", format_bytes(step.copies), "copies of the weights in the autocast dtype"))
+
         if _is_upper_bound(plan):
             totals.append("upper bound: assumes that records of data.max_length fill train.micro_batch_tokens")
         totals.append(
             f"training on {step.tokens:,} tokens in {step.rows:,} row{'s' if step.rows > 1 else ''}: "
-            f"{format_bytes(plan.held)} static + {format_bytes(gradients)} gradients + "
+            f"{format_bytes(plan.static_bytes)} static + {format_bytes(gradients)} gradients + "
             f"{format_bytes(step.bytes)} working = "
-            f"{format_bytes(plan.held + gradients + step.bytes)}"
+            f"{format_bytes(plan.static_bytes + gradients + step.bytes)}"
         )
-    if decoding := plan.decoding:
+
+    decoding = plan.decoding
+    if decoding:
         rows += [
             ("KV cache", format_bytes(decoding.cache), f"exact: {decoding.rows:,} rows of {decoding.length:,} tokens"),
             ("prefill", format_bytes(decoding.prompts), "processing the prompts before the first new token"),
         ]
         if decoding.copies:
             rows.append(("packed weights", format_bytes(decoding.copies), "copies for fast decoding of small batches"))
+
         totals += [
-            f"decoding: {format_bytes(plan.held)} static + {format_bytes(decoding.bytes)} working = "
-            f"{format_bytes(plan.held + decoding.bytes)}",
+            f"decoding: {format_bytes(plan.static_bytes)} static + {format_bytes(decoding.bytes)} working = "
+            f"{format_bytes(plan.static_bytes + decoding.bytes)}",
             f"evaluate and chat, with one prompt of this length at a time: {format_bytes(plan.inference)}",
         ]
+
     if plan.rollouts:
         rows.append(("rollouts", format_bytes(plan.rollouts), "exact: one round, in CPU memory"))
     return TextSection("Working memory", totals, ("", "size", ""), rows)

@@ -23,14 +23,17 @@ from fairlead.training.optimizers import uses_muon
 from fairlead.utils import devices
 
 HEADS = "heads."
-_MARK = "quantised_bytes"
+_QUANTISED_BYTES_ATTRIBUTE = "quantised_bytes"
 """The attribute that stores the quantised size of a layer on the meta device."""
 BLOCK = 64
+"""The number of weights per scale in 4-bit quantisation."""
 OUTER_BLOCK = 256
-"""In 4-bit quantisation, the weights per scale, and the scales per second-level scale with double quantisation."""
+"""The number of scales per second-level scale in double quantisation."""
 BLOCK_8BIT = 256
+"""The number of state values per scale in 8-bit optimizers."""
 SMALLEST_8BIT = 4096
-"""In 8-bit optimizers, the state values per scale, and the smallest tensor whose state is stored in 8 bits."""
+"""The number of values in the smallest tensor whose optimizer state is stored in 8 bits."""
+_FLOAT32_BYTES = 4
 
 LAYERS_WITHOUT_KEYS = ("linear_attention", "mamba", "conv")
 """These `layer_types` have a state whose size does not depend on the length of the text."""
@@ -72,10 +75,13 @@ def measure_roles(models: Models, optim: OptimSection) -> list[Part]:
     trainable = {id(p) for p in models.trainable.values()}
     embeddings = models.embeddings()
     heads = models.output_heads()
+
     by_role: dict[str, list[nn.Parameter]] = {}
-    for name, parameter in sorted(models.named_parameters(), key=lambda item: not item[0].startswith("network.")):
+    network_first = sorted(models.named_parameters(), key=lambda item: not item[0].startswith("network."))
+    for name, parameter in network_first:
         by_role.setdefault(_get_role(name, models), []).append(parameter)
-    result: list[Part] = []
+
+    parts: list[Part] = []
     for role, parameters in by_role.items():
         states: dict[str, int] = {}
         trained = [p for p in parameters if id(p) in trainable]
@@ -89,17 +95,17 @@ def measure_roles(models: Models, optim: OptimSection) -> list[Part]:
             )
             for field, size in parameter_state.items():
                 states[field] = states.get(field, 0) + size
-        result.append(
-            Part(
-                role,
-                sum(sizes[id(p)][0] for p in parameters),
-                sum(p.numel() for p in trained),
-                sum(sizes[id(p)][1] for p in parameters),
-                sum(p.nbytes for p in trained),
-                states,
-            )
+
+        part = Part(
+            role=role,
+            parameters=sum(sizes[id(p)][0] for p in parameters),
+            trainable=sum(p.numel() for p in trained),
+            weights=sum(sizes[id(p)][1] for p in parameters),
+            gradients=sum(p.nbytes for p in trained),
+            states=states,
         )
-    return result
+        parts.append(part)
+    return parts
 
 
 def _get_role(name: str, models: Models) -> str:
@@ -121,11 +127,12 @@ def parameter_sizes(models: nn.Module) -> dict[int, tuple[int, int]]:
     for module in models.modules():
         for parameter in module.parameters(recurse=False):
             sizes.setdefault(id(parameter), (parameter.numel(), parameter.nbytes))
+
         layer: Any = module
         if hasattr(module, "base_layer"):  # peft's wrappers have the same class names as the layers that they wrap.
             continue
         if is_marked_quantised(module):
-            sizes[id(layer.weight)] = layer.weight.numel(), getattr(module, _MARK)
+            sizes[id(layer.weight)] = layer.weight.numel(), getattr(module, _QUANTISED_BYTES_ATTRIBUTE)
         elif type(module).__name__ in ("Linear4bit", "Linear8bitLt") and not layer.weight.is_floating_point():
             sizes[id(layer.weight)] = (
                 layer.in_features * layer.out_features,
@@ -142,11 +149,11 @@ def mark_quantised(model: Any, section: QuantizeSection) -> None:
             rows, columns = module.get_parameter("weight").shape
             if type(module).__name__ == "Conv1D":  # GPT-2 stores its weight matrices transposed.
                 rows, columns = columns, rows
-            setattr(module, _MARK, quantised_bytes(rows, columns, section))
+            setattr(module, _QUANTISED_BYTES_ATTRIBUTE, quantised_bytes(rows, columns, section))
 
 
 def is_marked_quantised(module: nn.Module) -> bool:
-    return hasattr(module, _MARK)
+    return hasattr(module, _QUANTISED_BYTES_ATTRIBUTE)
 
 
 def _count_scale_bytes(layer: Any) -> int:
@@ -154,8 +161,11 @@ def _count_scale_bytes(layer: Any) -> int:
     state = getattr(layer.weight, "quant_state", None)
     if state is None:
         return (layer.weight.SCB if layer.weight.SCB is not None else layer.state.SCB).nbytes
-    inner = [] if state.state2 is None else [state.state2.absmax, state.state2.code, state.offset]
-    return sum(tensor.nbytes for tensor in (state.absmax, state.code, *inner))
+
+    tensors = [state.absmax, state.code]
+    if state.state2 is not None:  # With double quantisation, the scales have scales of their own.
+        tensors += [state.state2.absmax, state.state2.code, state.offset]
+    return sum(tensor.nbytes for tensor in tensors)
 
 
 def quantised_bytes(rows: int, columns: int, section: QuantizeSection) -> int:
@@ -168,13 +178,19 @@ def quantised_bytes(rows: int, columns: int, section: QuantizeSection) -> int:
     """
     num_weights = rows * columns
     if section.bits == 8:
-        return num_weights + 4 * rows
-    blocks = math.ceil(num_weights / BLOCK)
-    codes = 16 * 4
-    packed = math.ceil(num_weights / 2)
-    if not section.double_quant:
-        return packed + 4 * blocks + codes
-    return packed + blocks + 4 * math.ceil(blocks / OUTER_BLOCK) + 4 + codes + 256 * 4
+        return num_weights + _FLOAT32_BYTES * rows
+
+    weight_bytes = math.ceil(num_weights / 2)
+    code_bytes = _FLOAT32_BYTES * 16
+    num_scales = math.ceil(num_weights / BLOCK)
+    if section.double_quant:
+        outer_scale_bytes = _FLOAT32_BYTES * math.ceil(num_scales / OUTER_BLOCK)
+        outer_code_bytes = _FLOAT32_BYTES * 256
+        mean_bytes = _FLOAT32_BYTES
+        scale_bytes = num_scales + outer_scale_bytes + outer_code_bytes + mean_bytes
+    else:
+        scale_bytes = _FLOAT32_BYTES * num_scales
+    return weight_bytes + code_bytes + scale_bytes
 
 
 def state_bytes(
@@ -194,36 +210,44 @@ def state_bytes(
     numel = math.prod(shape)
     if name == "sgd":
         return {}
+
     if name.endswith("-8bit"):
-        fields = {"adamw-8bit": "12", "lion-8bit": "1"}[name]
+        moments = {"adamw-8bit": (1, 2), "lion-8bit": (1,)}[name]
         if numel < SMALLEST_8BIT or is_embedding:
-            return {f"state{field}": 4 * numel for field in fields}
-        scales = 4 * math.ceil(numel / BLOCK_8BIT)
-        return {f"state{field}": numel for field in fields} | {f"absmax{field}": scales for field in fields}
+            return {f"state{moment}": _FLOAT32_BYTES * numel for moment in moments}
+        scale_bytes = _FLOAT32_BYTES * math.ceil(numel / BLOCK_8BIT)
+        states = {f"state{moment}": numel for moment in moments}
+        scales = {f"absmax{moment}": scale_bytes for moment in moments}
+        return states | scales
+
     if name == "lion" or (name == "muon" and uses_muon(shape) and not (is_embedding or is_head)):
         return {"exp_avg": numel * dtype.itemsize}
+
     if name.startswith("adafactor") and len(shape) > 1:  # For a matrix, it stores only row and column means.
         rows = numel // shape[-1]
         columns = numel // shape[-2]
-        return {"row_var": rows * dtype.itemsize, "col_var": columns * dtype.itemsize, "step": 4}
+        return {"row_var": rows * dtype.itemsize, "col_var": columns * dtype.itemsize, "step": _FLOAT32_BYTES}
     if name.startswith("adafactor"):
-        return {"variance": numel * dtype.itemsize, "step": 4}
+        return {"variance": numel * dtype.itemsize, "step": _FLOAT32_BYTES}
+
     if optim.state_dtype == "bfloat16":
         return {"exp_avg": 2 * numel, "exp_avg_sq": 2 * numel}
-    return {"exp_avg": numel * dtype.itemsize, "exp_avg_sq": numel * dtype.itemsize, "step": 4}
+    return {"exp_avg": numel * dtype.itemsize, "exp_avg_sq": numel * dtype.itemsize, "step": _FLOAT32_BYTES}
 
 
 def cache_bytes(config: Any, *, rows: int, length: int, dtype: torch.dtype) -> int:
     """Return the bytes of the KV cache for ``rows`` sequences of ``length`` tokens."""
-    layers = config.per_layer_config if getattr(config, "is_heterogeneous", False) else None
-    kinds = getattr(config, "layer_types", None) or ["attention"] * config.num_hidden_layers
-    kinds = kinds[: len(kinds) - (getattr(config, "num_kv_shared_layers", None) or 0)]
-    per_token = sum(
-        _count_cached_values(config if layers is None else layers[index])
-        for index, kind in enumerate(kinds)
-        if kind not in LAYERS_WITHOUT_KEYS
-    )
-    return per_token * rows * length * dtype.itemsize
+    layer_configs = config.per_layer_config if getattr(config, "is_heterogeneous", False) else None
+    layer_types = getattr(config, "layer_types", None) or ["attention"] * config.num_hidden_layers
+    num_shared_layers = getattr(config, "num_kv_shared_layers", None) or 0
+    unshared_types = layer_types[: len(layer_types) - num_shared_layers]
+
+    values_per_token = 0
+    for index, layer_type in enumerate(unshared_types):
+        if layer_type not in LAYERS_WITHOUT_KEYS:
+            layer_config = config if layer_configs is None else layer_configs[index]
+            values_per_token += _count_cached_values(layer_config)
+    return values_per_token * rows * length * dtype.itemsize
 
 
 def _count_cached_values(config: Any) -> int:
@@ -231,9 +255,11 @@ def _count_cached_values(config: Any) -> int:
     heads = getattr(config, "num_attention_heads", None)
     if not heads:
         return 0
+
     key_width = getattr(config, "qk_head_dim", None) or getattr(config, "head_dim", None) or config.hidden_size // heads
     value_width = max(getattr(config, "v_head_dim", None) or 0, key_width)  # Narrower values are padded.
-    return (getattr(config, "num_key_value_heads", None) or heads) * (key_width + value_width)
+    key_value_heads = getattr(config, "num_key_value_heads", None) or heads
+    return key_value_heads * (key_width + value_width)
 
 
 def total(parts: Iterable[Part]) -> dict[str, int]:

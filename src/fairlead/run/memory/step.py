@@ -49,17 +49,26 @@ def count_autocast_bytes(models: Models) -> int:
     autocast = models.multiplies_in
     if autocast is None:
         return 0
-    linear_layers = [module for module in models.network.modules() if type(module).__name__ in ("Linear", "Conv1D")]
-    # peft's wrapper has the class name and the weight of the layer that it wraps.
-    weights = (each.weight for each in linear_layers if not (hasattr(each, "base_layer") or is_marked_quantised(each)))
-    return sum(weight.numel() * autocast.itemsize for weight in weights if weight.dtype == torch.float32)
+
+    num_bytes = 0
+    for module in models.network.modules():
+        if type(module).__name__ not in ("Linear", "Conv1D"):
+            continue
+        # peft's wrapper has the class name and the weight of the layer that it wraps.
+        if hasattr(module, "base_layer") or is_marked_quantised(module):
+            continue
+        if module.weight.dtype == torch.float32:
+            num_bytes += module.weight.numel() * autocast.itemsize
+    return num_bytes
 
 
 def _count_unsharded_bytes(models: Models) -> int:
-    """Return what a sharded step holds whole, with its gradients: two decoder layers and everything outside them."""
+    """Return the bytes that are unsharded during a step: two decoder layers and all weights outside the layers."""
     layers = models.causal.get_submodule(find_decoder_layers(models.causal)[0])
-    outside = count_weight_bytes(models.causal) - count_weight_bytes(layers)
-    return 2 * (outside + 2 * max(map(count_weight_bytes, layers)))
+    outside_layers = count_weight_bytes(models.causal) - count_weight_bytes(layers)
+    largest_layer = max(map(count_weight_bytes, layers))
+    weight_bytes = outside_layers + 2 * largest_layer
+    return 2 * weight_bytes  # The gradients are as large as the weights.
 
 
 class StepPlanner:
@@ -70,26 +79,38 @@ class StepPlanner:
         self._models = models
         self._on_gpu = device.type != "cpu"
         self._copies = _count_unsharded_bytes(models) if is_sharded else count_autocast_bytes(models)
-        stored = models.causal.dtype
+
+        weight_dtype = models.causal.dtype
         if models.multiplies_in is not None:
             # Despite autocast, a layer of bitsandbytes returns the dtype of its input.
-            models.to(stored if models.quantize else models.multiplies_in)
+            models.to(weight_dtype if models.quantize else models.multiplies_in)
+
         # The trace is in the autocast dtype, but the input that each layer keeps has the dtype of the weights.
         num_inputs = get_hidden_size(models.causal) * models.causal.config.get_text_config().num_hidden_layers
-        self._missing_per_token = (stored.itemsize - models.causal.dtype.itemsize) * num_inputs
+        self._untraced_bytes_per_token = (weight_dtype.itemsize - models.causal.dtype.itemsize) * num_inputs
+
         self.failure: Exception | None = None
-        """The error of a trace. Once there is one, steps are estimated instead."""
+        """The error that a trace raised, if any. After an error, steps are estimated instead of traced."""
 
     def plan(self, recipe: Recipe, texts: Sequence[Tree]) -> Step:
+        """Return the largest micro-batch of ``texts`` and its working memory."""
         batch = build_largest_batch(recipe, self._algorithm, self._models, texts)
         rows, length = batch.input_ids.shape
         peaks = self._trace(recipe, batch) or estimate_peaks(self._models, rows, length)
-        peaks = replace(peaks, kept=peaks.kept + self._missing_per_token * rows * length)
-        return Step(rows, rows * length, batch.num_sequences, peaks, self._copies, int(batch.position_ids.max()) + 1)
+        peaks = replace(peaks, kept=peaks.kept + self._untraced_bytes_per_token * rows * length)
+        return Step(
+            rows=rows,
+            tokens=rows * length,
+            texts=batch.num_sequences,
+            peaks=peaks,
+            copies=self._copies,
+            length=int(batch.position_ids.max()) + 1,
+        )
 
     def _trace(self, recipe: Recipe, batch: TokenBatch) -> Peaks | None:
         if self.failure is not None:
             return None
+
         passes = self._algorithm.passes(recipe.settings)
         try:
             traces = [trace.training_peaks(self._models, each, batch, on_gpu=self._on_gpu) for each in passes]
@@ -112,18 +133,36 @@ def build_largest_batch(recipe: Recipe, algorithm: Algorithm[Any], models: Model
             largest = _fill_online_batch(recipe, largest, packed=packed)
         # Prefix sharing is ignored, because another batch of the same size may have no common prefixes.
         return token_batch(largest, packed=packed, pad_id=0, share_prefixes=False)
-    budget = recipe.train.tokens_or_default
+
     length = min(recipe.data.max_length, get_position_limit(models))
-    return token_batch([Tree((), ((0,) * length,))] * max(1, budget // length), packed=packed, pad_id=0)
+    num_texts = max(1, recipe.train.tokens_or_default // length)
+    return token_batch([_build_dummy_text(length)] * num_texts, packed=packed, pad_id=0)
 
 
 def _fill_online_batch(recipe: Recipe, groups: list[Tree], *, packed: bool) -> list[Tree]:
-    """Correct a micro-batch of ``groups`` whose responses all reach the limit, since real ones are packed tighter."""
+    """Resize the planned micro-batch of an online algorithm to the size that training can reach.
+
+    All responses in ``groups`` have the maximum length. Real responses can be shorter and are then packed more
+    tightly, so the rest of a packed micro-batch is filled with dummy texts.
+    """
     budget = recipe.train.tokens_or_default
-    step_tokens = max(1, recipe.train.batch_size // len(groups)) * sum(group.num_tokens for group in groups)
+    num_micro_batches = max(1, recipe.train.batch_size // len(groups))
+    step_tokens = num_micro_batches * sum(group.num_tokens for group in groups)
+
     if len(groups) == 1:  # A large group takes several passes.
-        size = len(group_responses(groups[0], budget, packed=packed)[0])
-        groups = [groups[0].select(range(max(size, get_tuning(recipe.settings).compared_responses)))]
-    room = min(budget, step_tokens) - sum(group.num_tokens for group in groups) if packed else 0
-    lengths = (min(groups[0].length, left) for left in range(room, 1, -groups[0].length))
-    return [*groups, *(Tree((), ((0,) * length,)) for length in lengths)]
+        first_pass = group_responses(groups[0], budget, packed=packed)[0]
+        num_responses = max(len(first_pass), get_tuning(recipe.settings).compared_responses)
+        groups = [groups[0].select(range(num_responses))]
+
+    batch = list(groups)
+    if packed:
+        unused_tokens = min(budget, step_tokens) - sum(group.num_tokens for group in groups)
+        text_length = groups[0].length
+        for remaining in range(unused_tokens, 1, -text_length):
+            batch.append(_build_dummy_text(min(text_length, remaining)))
+    return batch
+
+
+def _build_dummy_text(length: int) -> Tree:
+    response = (0,) * length
+    return Tree((), (response,))

@@ -22,10 +22,13 @@ EPOCHS = 10
 
 
 def select_sample(records: Sequence[Any]) -> list[Any]:
+    """Return the records to measure: all of a small data set, or else evenly spaced ones and the longest ones."""
     if len(records) <= MAX_MEASURED_RECORDS:
         return list(records)
+
     interval = math.ceil(len(records) / (MAX_MEASURED_RECORDS - NUM_LONGEST_RECORDS))
-    return [*records[::interval], *heapq.nlargest(NUM_LONGEST_RECORDS, records, key=lambda record: len(repr(record)))]
+    longest = heapq.nlargest(NUM_LONGEST_RECORDS, records, key=lambda record: len(repr(record)))
+    return [*records[::interval], *longest]
 
 
 def tokenize_sample(renderer: Renderer, records: Sequence[Any], sampling: RoundSizes | None) -> list[Tree]:
@@ -35,10 +38,16 @@ def tokenize_sample(renderer: Renderer, records: Sequence[Any], sampling: RoundS
     """
     if not records or isinstance(records[0], Text):
         return []
+
     sample = select_sample(records)
     if not isinstance(sample[0], Prompt):
         return renderer.limited(sample)[0]
-    responses = ((0,) * sampling.max_new_tokens,) * sampling.num_samples if sampling else ((0,),)
+
+    if sampling:
+        longest_response = (0,) * sampling.max_new_tokens
+        responses = (longest_response,) * sampling.num_samples
+    else:
+        responses = ((0,),)
     return [Tree(ids, responses) for _, ids in renderer.prompts(sample)[0]]
 
 
@@ -53,22 +62,23 @@ def largest_batch(recipe: Recipe, texts: Sequence[Tree], *, packed: bool, epochs
     sizes = [tree.num_tokens for tree in texts]
     steps_per_epoch = math.ceil(len(texts) / train.batch_size)
     steps = train.steps or math.ceil(train.passes(steps_per_epoch) * epochs * steps_per_epoch)
-    groups: list[list[int]] = []
+
+    micro_batches: list[list[Tree]] = []
     for step_index in range(min(steps, EPOCHS * steps_per_epoch)):
         epoch, position = divmod(step_index, steps_per_epoch)
         order = permutation(stream_key(recipe.seed, "order", epoch), len(texts))
         indices = order[position * train.batch_size : (position + 1) * train.batch_size]
         step_sizes = [sizes[i] for i in indices]
-        micro_batches = group_step_items(step_sizes, budget, packed=packed, share=lambda sizes: list(range(len(sizes))))
-        groups += [[indices[i] for i in group] for group in micro_batches]
-    return [
-        texts[i] for i in max(groups, key=lambda group: count_batch_tokens([texts[i] for i in group], packed=packed))
-    ]
+        groups = group_step_items(step_sizes, budget, packed=packed, share=lambda sizes: list(range(len(sizes))))
+        for group in groups:
+            micro_batches.append([texts[indices[i]] for i in group])
+
+    return max(micro_batches, key=lambda micro_batch: count_batch_tokens(micro_batch, packed=packed))
 
 
 def count_batch_tokens(texts: Sequence[Tree], *, packed: bool) -> int:
     """Return the number of tokens in a micro-batch, including padding."""
     if packed:
         return sum(tree.num_tokens for tree in texts)
-    rows = [tree.num_tokens for tree in split_responses(texts)]
-    return len(rows) * max(rows)
+    row_lengths = [tree.num_tokens for tree in split_responses(texts)]
+    return len(row_lengths) * max(row_lengths)

@@ -32,6 +32,7 @@ from fairlead.types import Pass, TokenBatch
 
 CHUNKS = 8
 """The number of logit chunks to trace. The first chunks are kept for the backward pass, and the rest are identical."""
+_OUTPUTS_FROM_LOGITS = frozenset({"logprobs", "entropy", "divergence"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,16 +55,25 @@ def training_peaks(models: Models, each: Pass, batch: TokenBatch, *, on_gpu: boo
         counts = [min(2, len(group)) for group in groups]
         with _skip_layers(network, groups, counts):
             baseline = astuple(_trace_pass(models, each, batch))
+
         peaks = np.array(baseline)
         for index, group in enumerate(groups):
-            if num_remaining := len(group) - counts[index]:
-                with _skip_layers(network, groups, [count + (i == index) for i, count in enumerate(counts)]):
-                    per_layer = np.array(astuple(_trace_pass(models, each, batch))) - baseline
-                # With few layers, the embedding gradient can dominate, so temporaries may appear to decrease.
-                peaks += num_remaining * np.maximum(per_layer, 0)
-    if on_gpu and each.needs & {"logprobs", "entropy", "divergence"}:
-        peaks[1] += _count_gpu_chunk_bytes(models, batch)
-    return Peaks(*peaks.tolist())
+            num_remaining = len(group) - counts[index]
+            if not num_remaining:
+                continue
+
+            # Tracing one more layer of the group shows how much each of its remaining layers adds.
+            extended_counts = list(counts)
+            extended_counts[index] += 1
+            with _skip_layers(network, groups, extended_counts):
+                per_layer = np.array(astuple(_trace_pass(models, each, batch))) - baseline
+            # With few layers, the embedding gradient can dominate, so temporaries may appear to decrease.
+            peaks += num_remaining * np.maximum(per_layer, 0)
+
+    kept, head, temporaries = peaks.tolist()
+    if on_gpu and each.needs & _OUTPUTS_FROM_LOGITS:
+        head += _count_gpu_chunk_bytes(models, batch)
+    return Peaks(kept, head, temporaries)
 
 
 def _count_gpu_chunk_bytes(models: Models, batch: TokenBatch) -> int:
@@ -71,8 +81,10 @@ def _count_gpu_chunk_bytes(models: Models, batch: TokenBatch) -> int:
 
     This is added separately because the meta device uses the CPU's chunk size.
     """
-    vocabulary = models.causal.get_output_embeddings().weight.shape[0]
-    return 6 * vocabulary * min(rows_per_chunk(vocabulary, on_gpu=True), int(batch.loss_mask.sum()))
+    vocab_size = models.causal.get_output_embeddings().weight.shape[0]
+    rows = min(rows_per_chunk(vocab_size, on_gpu=True), int(batch.loss_mask.sum()))
+    bytes_per_logit = torch.bfloat16.itemsize + torch.float32.itemsize
+    return bytes_per_logit * vocab_size * rows
 
 
 def _trace_pass(models: Models, forward_pass: Pass, batch: TokenBatch) -> Peaks:
@@ -88,19 +100,24 @@ def _trace_pass(models: Models, forward_pass: Pass, batch: TokenBatch) -> Peaks:
             network = models.active_network()
             hidden = models.run_backbone(network, _move_to_meta(models, batch))
             kept = tracker.now
+
             tracker.peak = kept
             loss = _compute_dummy_loss(models, network, hidden, forward_pass, batch)
-            head = tracker.peak
+            forward_peak = tracker.peak
+
             fused.backward(loss)
     finally:
         for hook in hooks:
             hook.remove()
-    return Peaks(kept, head - kept, tracker.peak - head)
+    return Peaks(kept=kept, head=forward_peak - kept, temporaries=tracker.peak - forward_peak)
 
 
 @contextmanager
 def _use_meta_device() -> Iterator[None]:
-    """peft switches off autocast on the device of adapted experts, which torch refuses for this one."""
+    """Create tensors on the meta device, and redirect autocast from that device to the CPU.
+
+    peft switches off autocast on the device of adapted experts, but torch does not accept the meta device there.
+    """
 
     class Autocast(torch.autocast):
         def __init__(self, device_type: str, *args: Any, **kwargs: Any) -> None:
@@ -116,9 +133,13 @@ def _group_identical_layers(network: Any) -> list[list[nn.Module]]:
     follows_trained = False  # A frozen layer keeps activations only if a gradient has to pass through it.
     for layer in _get_layers(network):
         weights = [(name, each.shape, each.requires_grad) for name, each in layer.named_parameters()]
-        flags = [item for module in layer.modules() for item in vars(module).items() if isinstance(item[1], bool)]
+        flags: list[tuple[str, bool]] = []
+        for module in layer.modules():
+            flags += [(name, value) for name, value in vars(module).items() if isinstance(value, bool)]
         follows_trained |= any(is_trained for *_, is_trained in weights)
-        groups.setdefault(repr((weights, flags, follows_trained)), []).append(layer)
+
+        signature = repr((weights, flags, follows_trained))
+        groups.setdefault(signature, []).append(layer)
     return list(groups.values())
 
 
@@ -132,14 +153,18 @@ def _skip_layers(network: Any, groups: Sequence[Sequence[nn.Module]], counts: Se
 
     The others repeat the preceding output. They stay in place, because hybrid models choose masks by a layer's index.
     """
-    skipped = {layer for group, count in zip(groups, counts, strict=True) for layer in group[max(1, count - 1) : -1]}
-    pending: list[Any] = []
+    skipped: set[nn.Module] = set()
+    for group, count in zip(groups, counts, strict=True):
+        num_leading = max(1, count - 1)
+        skipped.update(group[num_leading:-1])
+
+    pending_outputs: list[Any] = []
     with ExitStack() as stack:
         for layer, following in itertools.pairwise(_get_layers(network)):
             if layer in skipped:
-                stack.enter_context(patch.object(layer, "forward", lambda *_, **__: pending.pop()))
+                stack.enter_context(patch.object(layer, "forward", lambda *_, **__: pending_outputs.pop()))
             if following in skipped:
-                stack.enter_context(layer.register_forward_hook(lambda _, __, output: pending.append(output)))
+                stack.enter_context(layer.register_forward_hook(lambda _, __, output: pending_outputs.append(output)))
         yield
 
 
@@ -166,9 +191,11 @@ def decoding_peak(models: Models, rows: int, length: int) -> int:
         network = models.active_network()
         groups = _group_identical_layers(network)
         ids = torch.zeros(rows, length, dtype=torch.long)
-        attention_mask = (
-            torch.ones(rows, 1, length, length, dtype=torch.bool) if models.forest else torch.ones_like(ids)
-        )
+        if models.forest:
+            attention_mask = torch.ones(rows, 1, length, length, dtype=torch.bool)
+        else:
+            attention_mask = torch.ones_like(ids)
+
         with _skip_layers(network, groups, [2] * len(groups)):
             hidden = network.get_decoder()(
                 input_ids=ids, position_ids=torch.zeros_like(ids), attention_mask=attention_mask, use_cache=False
@@ -181,13 +208,19 @@ def _compute_dummy_loss(models: Models, network: Any, hidden: Tensor, forward_pa
     """Return a dummy loss that sums every output that the pass needs, per token or per sequence."""
     if models.is_encoder:  # An encoder's head reads only one token per row.
         return hidden.sum()
+
     flat = hidden.flatten(0, 1)
     summands = list[Tensor]()
-    counted = (
-        flat[torch.zeros(int(batch.loss_mask.sum()), dtype=torch.long)] if forward_pass.needs - {"scores"} else flat
-    )
-    if forward_pass.needs & {"logprobs", "entropy", "divergence"}:
-        traced = counted[: CHUNKS * rows_per_chunk(network.get_output_embeddings().weight.shape[0])]
+
+    # Only the shapes matter on the meta device, so all indices and targets are zero.
+    counted = flat
+    if forward_pass.needs - {"scores"}:
+        num_loss_tokens = int(batch.loss_mask.sum())
+        counted = flat[torch.zeros(num_loss_tokens, dtype=torch.long)]
+
+    if forward_pass.needs & _OUTPUTS_FROM_LOGITS:
+        vocab_size = network.get_output_embeddings().weight.shape[0]
+        traced = counted[: CHUNKS * rows_per_chunk(vocab_size)]
         targets = torch.zeros(traced.shape[0], dtype=torch.long)
         logprobs, entropy = head_logprobs(network, traced, targets, with_entropy="entropy" in forward_pass.needs)
         summands += [logprobs.sum(), entropy.sum()]
@@ -210,11 +243,13 @@ class _FusedAttentionMode(TorchFunctionMode):
         kwargs = kwargs or {}
         if func is not F.scaled_dot_product_attention:
             return func(*args, **kwargs)
+
         query, key, value = args[:3]
         if kwargs.get("enable_gqa"):
             groups = query.shape[1] // key.shape[1]
             key = key.repeat_interleave(groups, 1)
             value = value.repeat_interleave(groups, 1)
+
         flash = torch.ops.aten._scaled_dot_product_flash_attention_for_cpu
         width = value.shape[-1]
         if width < query.shape[-1]:  # Latent attention has narrower values, which this kernel does not support.
@@ -249,11 +284,13 @@ class _MemoryTracker(TorchDispatchMode):
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if func is torch.ops.aten._local_scalar_dense.default and args[0].is_meta and args[0].dtype == torch.bool:
             return False  # Models ask whether they may take a shortcut, such as leaving out a mask without padding.
+
         if func is torch.ops.aten._grouped_mm.default:  # Its meta kernel, which experts use, accepts only bfloat16.
             left, right, *others = args
             result = func(left.bfloat16(), right.bfloat16(), *others, **(kwargs or {})).to(left.dtype)
         else:
             result = func(*args, **(kwargs or {}))
+
         tree_map_only(Tensor, self._track, result)
         return result
 

@@ -50,9 +50,13 @@ def iter_tree_lines(node: Node) -> Iterator[tuple[str, Node]]:
 def _build_node(
     module: nn.Module, name: str, trainable: set[int], sizes: Mapping[int, tuple[int, int]], seen: set[int]
 ) -> Node:
+    """Return the node of a module, and add the ids of the parameters that it counts to ``seen``."""
+    kind = type(module).__name__
     direct = list(module.named_parameters(recurse=False))
+    shapes = tuple(_format_shape(parameter_name, parameter) for parameter_name, parameter in direct)
     if all(id(p) in seen for p in module.parameters()):
-        return Node(name, type(module).__name__, tuple(_format_shape(*item) for item in direct), 0, 0, 0, tied=True)
+        return Node(name, kind, shapes, parameters=0, trainable=0, bytes=0, tied=True)
+
     unseen = [p for _, p in direct if id(p) not in seen]
     seen.update(id(p) for p in unseen)
     children = [
@@ -60,15 +64,20 @@ def _build_node(
         for child_name, child in module.named_children()
         if next(child.parameters(), None) is not None
     ]
+
+    own_parameters = sum(sizes[id(p)][0] for p in unseen)
+    own_trainable = sum(sizes[id(p)][0] for p in unseen if id(p) in trainable)
+    own_bytes = sum(sizes[id(p)][1] for p in unseen)
     node = Node(
-        name,
-        type(module).__name__,
-        tuple(_format_shape(*item) for item in direct),
-        sum(sizes[id(p)][0] for p in unseen) + sum(child.parameters for child in children),
-        sum(sizes[id(p)][0] for p in unseen if id(p) in trainable) + sum(child.trainable for child in children),
-        sum(sizes[id(p)][1] for p in unseen) + sum(child.bytes for child in children),
-        tuple(_collapse(children)),
+        name=name,
+        kind=kind,
+        shapes=shapes,
+        parameters=own_parameters + sum(child.parameters for child in children),
+        trainable=own_trainable + sum(child.trainable for child in children),
+        bytes=own_bytes + sum(child.bytes for child in children),
+        children=tuple(_collapse(children)),
     )
+
     if not direct and len(node.children) == 1 and name:
         only_child = node.children[0]
         return replace(only_child, name=f"{name}.{only_child.name}")
@@ -88,18 +97,23 @@ def _collapse(nodes: list[Node]) -> Iterator[Node]:
         end = start + 1
         while first.name.isdigit() and end < len(nodes) and replace(nodes[end], name=first.name) == first:
             end += 1
+
         count = end - start
-        yield first if count == 1 else _multiply(replace(first, name=f"{first.name}-{nodes[end - 1].name}"), count)
+        if count == 1:
+            yield first
+        else:
+            range_name = f"{first.name}-{nodes[end - 1].name}"
+            yield _multiply_counts(replace(first, name=range_name), count)
         start = end
 
 
-def _multiply(node: Node, count: int) -> Node:
+def _multiply_counts(node: Node, count: int) -> Node:
     return replace(
         node,
         parameters=node.parameters * count,
         trainable=node.trainable * count,
         bytes=node.bytes * count,
-        children=tuple(_multiply(child, count) for child in node.children),
+        children=tuple(_multiply_counts(child, count) for child in node.children),
     )
 
 
