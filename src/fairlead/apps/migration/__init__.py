@@ -48,10 +48,12 @@ def import_config(toolkit: str, file: str | Path, trainer: str | None = None) ->
         raise ConfigError(f"cannot import configurations of {toolkit!r}", hint=suggest(toolkit, TOOLKITS))
     if trainer is not None and toolkit != "trl":
         raise ConfigError(f"--trainer applies only to trl, not to {toolkit}", "remove the option")
+
     path = Path(file)
     settings, script = read_configuration(path)
     check_toolkit(toolkit, settings, path)
+
     imported = TOOLKITS[toolkit](SourceConfig(settings, path, trainer, script))
     check_known(toolkit, settings, imported, path)
-    resolve(imported.recipe)
+    resolve(imported.recipe)  # This raises ConfigError if the recipe is invalid.
     return imported

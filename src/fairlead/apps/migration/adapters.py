@@ -37,23 +37,30 @@ class Lora:
 
 def take_lora(draft: RecipeDraft, lora: Lora, algorithm: str) -> None:
     """Convert the LoRA settings, writing out the toolkit's defaults."""
-    rank = draft.settle(lora.rank[0], "model.adapter.rank", lora.rank[1], lora.library)
-    draft.settle("lora_alpha", "model.adapter.alpha", 2 * rank if lora.alpha is None else lora.alpha, lora.library)
-    explicit_dropout = draft.seen_number("lora_dropout")
-    dropout = draft.number("lora_dropout", lora.dropout)
+    rank_key, default_rank = lora.rank
+    rank = draft.copy_or_default(rank_key, "model.adapter.rank", default_rank, lora.library)
+    default_alpha = 2 * rank if lora.alpha is None else lora.alpha
+    draft.copy_or_default("lora_alpha", "model.adapter.alpha", default_alpha, lora.library)
+
+    explicit_dropout = draft.peek_number("lora_dropout")
+    dropout = draft.take_number("lora_dropout", lora.dropout)
     if algorithm in ALGORITHMS_WITH_DROPOUT and dropout:
         draft.put("model.adapter.dropout", dropout, "lora_dropout" if explicit_dropout else f"{lora.library}'s default")
     elif explicit_dropout and algorithm in ("grpo", "rloo", "ppo"):
-        draft.leave("lora_dropout", "online algorithms train without dropout")
-    if targets := draft.take(lora.targets):
+        draft.note_unsupported("lora_dropout", "online algorithms train without dropout")
+
+    targets = draft.take(lora.targets)
+    if targets:
         draft.put("model.adapter.target_modules", convert_target_modules(targets), lora.targets)
     elif not lora.learns_all and not draft.has("model.adapter.target_modules"):
         draft.put("model.adapter.target_modules", ATTENTION, "peft's default")
-        draft.differs(
+        draft.note_difference(
             lora.targets,
             "not set, so the recipe uses peft's default for Llama, Qwen, Mistral and Gemma; all-linear learns more",
         )
-    if saved := draft.take(lora.saved):
+
+    saved = draft.take(lora.saved)
+    if saved:
         draft.put("model.adapter.modules_to_save", split_list(saved), lora.saved)
     draft.apply(VARIANT_RULES)
 

@@ -17,6 +17,9 @@ from fairlead.apps.migration.arguments_keys import (
 from fairlead.apps.migration.draft import Conversion, RecipeDraft, split_list
 
 TRACKERS = ("wandb", "tensorboard", "trackio", "mlflow", "swanlab")
+_SHARDING_SECTIONS = ("deepspeed", "fsdp", "fsdp_config", "accelerate_config", "fsdp_version")
+_SHARDING_WORDS = ("zero2", "zero3", "z2", "z3", "stage", "fsdp", "zero_2", "zero_3", "full_shard")
+"""Words that indicate sharding in a key or a value, such as the file name `ds_z3_config.json`."""
 IN_STEPS = "set train.save_every and train.eval_every in steps; train.save_every also accepts a time such as 10min"
 
 
@@ -34,47 +37,55 @@ class Dialect:
 
 def take_arguments(draft: RecipeDraft, dialect: Dialect, algorithm: str) -> None:
     """Convert all training arguments except the batch size, whose unit depends on the algorithm."""
-    steps = draft.number("max_steps", -1)
-    (epochs, default) = dialect.epochs
+    steps = draft.take_number("max_steps", -1)
+    epochs_key, default_epochs = dialect.epochs
     if steps > 0:
         draft.put("train.steps", int(steps), "max_steps")
-        draft.take(epochs)
+        draft.take(epochs_key)
     else:
-        draft.settle(epochs, "train.epochs", default, dialect.library)
+        draft.copy_or_default(epochs_key, "train.epochs", default_epochs, dialect.library)
+
     if algorithm == "sft":
         draft.apply({"neftune_noise_alpha": Conversion("sft.neftune_alpha", silent=(0,))})
     draft.apply({"neftune_noise_alpha": Conversion(note="NEFTune is supported only with algorithm=sft", silent=(0,))})
+
     _convert_optimizer(draft, dialect)
     _convert_schedule(draft, dialect)
     _convert_precision(draft)
     _convert_intervals(draft)
     _convert_sharding(draft)
     take_trackers(draft, "report_to")
+
     if draft.given.get("push_to_hub"):
         draft.take("hub_model_id")
     draft.apply(ARGUMENTS)
     draft.apply(IGNORED)
-    draft.mention(UNSUPPORTED, "no equivalent setting")
+    draft.note_non_defaults(UNSUPPORTED, "no equivalent setting")
 
 
 def take_batch_size(draft: RecipeDraft, dialect: Dialect) -> tuple[int, str]:
     """Return the number of rows per optimizer step and its origin. Assumes one device if their number is unknown."""
-    rows = draft.number(dialect.batch[0], dialect.batch[1])
-    accumulated = draft.number("gradient_accumulation_steps", 1)
-    devices = draft.number("num_processes")
-    if not devices:
-        draft.differs(
-            dialect.batch[0],
-            f"with {accumulated} accumulation steps this is {rows * accumulated} per device; multiply "
-            "train.batch_size by the number of devices",
-        )
-    factors = [dialect.batch[0], "gradient_accumulation_steps", *(["num_processes"] if devices else [])]
-    return int(rows * accumulated * (devices or 1)), " x ".join(factors)
+    batch_key, default_rows = dialect.batch
+    rows = draft.take_number(batch_key, default_rows)
+    accumulation_steps = draft.take_number("gradient_accumulation_steps", 1)
+    num_devices = draft.take_number("num_processes")
+
+    rows_per_device = rows * accumulation_steps
+    origin = f"{batch_key} x gradient_accumulation_steps"
+    if num_devices:
+        return int(rows_per_device * num_devices), f"{origin} x num_processes"
+
+    draft.note_difference(
+        batch_key,
+        f"with {accumulation_steps} accumulation steps this is {rows_per_device} per device; multiply "
+        "train.batch_size by the number of devices",
+    )
+    return int(rows_per_device), origin
 
 
 def note_packing(draft: RecipeDraft, key: str) -> None:
     """Add a note that, with packing, the source toolkit counts batches in packed rows instead of samples."""
-    draft.differs(
+    draft.note_difference(
         key,
         "the original batch size counts packed rows, but train.batch_size counts samples; multiply it by the number "
         "of samples per row (`fairlead inspect` shows their lengths)",
@@ -87,69 +98,80 @@ def take_trackers(draft: RecipeDraft, key: str) -> None:
     supported = [name for name in names if name in TRACKERS]
     if supported:
         draft.put("tracking.report_to", supported, key)
-    if [name for name in names if name not in (*supported, "none", "all", "false")]:
-        draft.leave(key, f"the supported trackers are {', '.join(TRACKERS)}")
+    if any(name not in (*TRACKERS, "none", "all", "false") for name in names):
+        draft.note_unsupported(key, f"the supported trackers are {', '.join(TRACKERS)}")
 
 
 def _convert_optimizer(draft: RecipeDraft, dialect: Dialect) -> None:
-    name = draft.word(dialect.optimizer, "adamw_torch")
+    name = draft.take_name(dialect.optimizer, "adamw_torch")
     if name in OPTIMIZERS and OPTIMIZERS[name] != "adamw":
         draft.put("optim.name", OPTIMIZERS[name], dialect.optimizer)
     elif name not in OPTIMIZERS:
-        draft.leave(
+        draft.note_unsupported(
             dialect.optimizer, "this optimizer is not supported; the recipe uses adamw with the same learning rate"
         )
-    betas = [draft.number("adam_beta1", 0.9), draft.number("adam_beta2", 0.999)]
+
+    betas = [draft.take_number("adam_beta1", 0.9), draft.take_number("adam_beta2", 0.999)]
     if OPTIMIZERS.get(name) not in ("sgd", "adafactor-unscaled"):
         explicit_keys = [key for key in ("adam_beta1", "adam_beta2") if key in draft.given]
         draft.put("optim.betas", betas, ", ".join(explicit_keys) or f"{dialect.library}'s default")
-    norm = draft.number("max_grad_norm", 1)
+
+    norm = draft.take_number("max_grad_norm", 1)
     if norm != 1:
         draft.put("optim.max_grad_norm", norm or None, "max_grad_norm")
 
 
 def _convert_schedule(draft: RecipeDraft, dialect: Dialect) -> None:
     key, default = dialect.schedule
-    name = draft.word(key, default)
+    name = draft.take_name(key, default)
     schedule = SCHEDULES.get(name, NEAREST.get(name, "cosine"))
     draft.put("optim.schedule", schedule, key if key in draft.given else f"{dialect.library}'s default")
     draft.put("optim.timing", "transformers", f"{dialect.library}'s default")
-    rate = draft.seen_number("learning_rate")
-    options = draft.under("lr_scheduler_kwargs.")
+
+    rate = draft.peek_number("learning_rate")
+    options = draft.take_section("lr_scheduler_kwargs.")
     draft.take("lr_scheduler_kwargs")
-    for option in options:
-        draft.take(f"lr_scheduler_kwargs.{option}")
 
     defaults = SCHEDULE_DEFAULTS.get(name, {})
     options = defaults | options
     min_ratio = options.pop("min_lr_rate", None)
     for option in ("min_lr", "lr_end"):
-        if (end := options.pop(option, None)) is not None and rate:
-            min_ratio = end / rate
+        final_rate = options.pop(option, None)
+        if final_rate is not None and rate:
+            min_ratio = final_rate / rate
     if min_ratio:
         draft.put("optim.min_learning_rate_ratio", float(f"{min_ratio:.6g}"), "lr_scheduler_kwargs")
+
+    changed = [f"{option}={value}" for option, value in options.items() if value != defaults.get(option)]
     if name not in SCHEDULES:
-        draft.leave(key, f"only plain constant, linear and cosine schedules are supported; the recipe uses {schedule}")
-    elif changed := [f"{option}={value}" for option, value in options.items() if value != defaults.get(option)]:
-        draft.leave(key, f"lr_scheduler_kwargs has {', '.join(changed)}, but only one plain decay is supported")
+        draft.note_unsupported(
+            key, f"only plain constant, linear and cosine schedules are supported; the recipe uses {schedule}"
+        )
+    elif changed:
+        draft.note_unsupported(
+            key, f"lr_scheduler_kwargs has {', '.join(changed)}, but only one plain decay is supported"
+        )
     elif name == "cosine_warmup_with_min_lr":
-        draft.differs(key, "each rate comes one step later, as with cosine_with_min_lr")
-    _convert_warmup(draft, dialect, has_none=name == "constant")
+        draft.note_difference(key, "each rate comes one step later, as with cosine_with_min_lr")
+
+    _convert_warmup(draft, dialect, is_constant=name == "constant")
 
 
-def _convert_warmup(draft: RecipeDraft, dialect: Dialect, *, has_none: bool) -> None:
+def _convert_warmup(draft: RecipeDraft, dialect: Dialect, *, is_constant: bool) -> None:
     """Convert the warm-up. Like transformers, treat a `warmup_steps` value below 1 as a ratio."""
-    steps = draft.number("warmup_steps", 0)
-    ratio = draft.number("warmup_ratio")
-    if has_none:
+    steps = draft.take_number("warmup_steps", 0)
+    ratio = draft.take_number("warmup_ratio")
+    key = "warmup_steps" if steps else "warmup_ratio"
+
+    if is_constant:
         if steps or ratio:
-            draft.leave("warmup_steps" if steps else "warmup_ratio", "transformers' constant schedule has no warm-up")
+            draft.note_unsupported(key, "transformers' constant schedule has no warm-up")
     elif steps >= 1:
-        draft.put("optim.warmup_steps", int(steps), "warmup_steps")
+        draft.put("optim.warmup_steps", int(steps), key)
     elif steps or ratio:
-        draft.put("optim.warmup_ratio", steps or ratio, "warmup_steps" if steps else "warmup_ratio")
-    elif ratio is None and "warmup_steps" not in draft.given:
-        draft.fill({"optim.warmup_ratio": dialect.warmup_ratio} if dialect.warmup_ratio else {}, dialect.library)
+        draft.put("optim.warmup_ratio", steps or ratio, key)
+    elif ratio is None and "warmup_steps" not in draft.given and dialect.warmup_ratio:
+        draft.fill_defaults({"optim.warmup_ratio": dialect.warmup_ratio}, dialect.library)
 
 
 def _convert_precision(draft: RecipeDraft) -> None:
@@ -163,49 +185,51 @@ def _convert_precision(draft: RecipeDraft) -> None:
 
 
 def _convert_intervals(draft: RecipeDraft) -> None:
-    logging_steps = draft.number("logging_steps", 1)
+    logging_steps = draft.take_number("logging_steps", 1)
     if logging_steps > 1:
         draft.put("train.log_every", int(logging_steps), "logging_steps")
-    eval_key = next((key for key in ("eval_strategy", "evaluation_strategy") if key in draft.given), "eval_strategy")
-    for strategy, steps, target_key in (
-        ("save_strategy", "save_steps", "train.save_every"),
-        (eval_key, "eval_steps", "train.eval_every"),
-    ):
-        when = draft.take(strategy)
-        number = draft.number(steps)
-        if when is False:
-            if target_key == "train.save_every":
-                draft.put(target_key, "never", strategy)
-        elif when in ("epoch", "best"):
-            draft.leave(strategy, IN_STEPS)
-        elif number is not None and 0 < number < 1:
-            draft.leave(steps, IN_STEPS)
-        elif number and (when or target_key == "train.save_every"):
-            draft.put(target_key, int(number), steps)
+
+    eval_key = draft.find_present_key("eval_strategy", "evaluation_strategy") or "eval_strategy"
+    _convert_interval(draft, "save_strategy", "save_steps", "train.save_every")
+    _convert_interval(draft, eval_key, "eval_steps", "train.eval_every")
+
+
+def _convert_interval(draft: RecipeDraft, strategy_key: str, steps_key: str, target_key: str) -> None:
+    strategy = draft.take(strategy_key)
+    steps = draft.take_number(steps_key)
+    is_saving = target_key == "train.save_every"
+
+    if strategy is False:  # `read_configuration` converts the strategy "no" to False.
+        if is_saving:
+            draft.put(target_key, "never", strategy_key)
+    elif strategy in ("epoch", "best"):
+        draft.note_unsupported(strategy_key, IN_STEPS)
+    elif steps is not None and 0 < steps < 1:
+        draft.note_unsupported(steps_key, IN_STEPS)
+    elif steps and (strategy or is_saving):
+        draft.put(target_key, int(steps), steps_key)
 
 
 def _convert_sharding(draft: RecipeDraft) -> None:
     """Map DeepSpeed ZeRO and FSDP settings, including accelerate's presets, to `train.shard`."""
-    sections = ("deepspeed", "fsdp", "fsdp_config", "accelerate_config", "fsdp_version")
-    options = {key: value for key, value in draft.left.items() if key.partition(".")[0] in sections}
+    options = {key: value for key, value in draft.left.items() if key.partition(".")[0] in _SHARDING_SECTIONS}
     for key in options:
         draft.take(key)
     enabled = {key: value for key, value in options.items() if value not in (None, False, "", [], {})}
-    text = json.dumps(enabled, default=str).lower()
-    shards = any(
-        name in text for name in ("zero2", "zero3", "z2", "z3", "stage", "fsdp", "zero_2", "zero_3", "full_shard")
-    )
     if not enabled:
         return
+
+    text = json.dumps(enabled, default=str).lower()
+    is_sharded = any(word in text for word in _SHARDING_WORDS)
     section = next(iter(enabled)).partition(".")[0]
     if draft.has("model.adapter"):
-        draft.leave(
+        draft.note_unsupported(
             section, "sharding is not used with adapters; each process that torchrun starts loads the base model"
         )
-    elif shards:
+    elif is_sharded:
         draft.put("train.shard", "full", section)
-        draft.differs(section, "FSDP2 shards the weights, gradients and optimizer states; launch with torchrun")
+        draft.note_difference(section, "FSDP2 shards the weights, gradients and optimizer states; launch with torchrun")
     else:
-        draft.leave(
+        draft.note_unsupported(
             section, "launch several processes with torchrun or accelerate; train.shard=full shards the weights"
         )

@@ -8,7 +8,13 @@ from fairlead.apps.migration import arguments_keys
 from fairlead.apps.migration.draft import Conversion, choice, convert_layer_range, ignore_keys
 
 METHODS = {
-    **{"dpo": "dpo", "ipo": "dpo", "kto": "kto", "orpo": "orpo", "simpo": "simpo", "grpo": "grpo", "gdpo": "grpo"},
+    "dpo": "dpo",
+    "ipo": "dpo",
+    "kto": "kto",
+    "orpo": "orpo",
+    "simpo": "simpo",
+    "grpo": "grpo",
+    "gdpo": "grpo",
     **dict.fromkeys((None, False, ""), "sft"),
 }
 """Maps the values of `rl` to Fairlead's algorithms."""
@@ -17,14 +23,25 @@ TYPES = """
     alpaca alpaca_chat sharegpt chat_template chatml llama3 messages completion pretrain gpteacher input_output zephyr
     bradley_terry
 """
+"""The values of a data set's `type` that need no note."""
 FIELDS = {
-    **{"field_instruction": "instruction", "field_input": "input", "field_output": "output", "field_system": "system"},
-    **{"field_prompt": "prompt", "field_chosen": "chosen", "field_rejected": "rejected", "field": "text"},
-    **{"field_completion": "completion", "field_label": "label", "field_messages": "messages", "field_tools": "tools"},
+    "field_instruction": "instruction",
+    "field_input": "input",
+    "field_output": "output",
+    "field_system": "system",
+    "field_prompt": "prompt",
+    "field_chosen": "chosen",
+    "field_rejected": "rejected",
+    "field": "text",
+    "field_completion": "completion",
+    "field_label": "label",
+    "field_messages": "messages",
+    "field_tools": "tools",
     "text_column": "text",
 }
 """Maps the data set options that name a column to Fairlead's fields."""
 READ = ("path", "name", "type", "data_files", "ds_type", "split", "trust_remote_code", *FIELDS)
+"""The data set options that the `axolotl` module accepts."""
 
 RULES = {
     "base_model": Conversion("model.path"),
@@ -78,10 +95,25 @@ IGNORED = ignore_keys(
     """
 )
 UNSUPPORTED: dict[str, Any] = {
-    **{"loraplus_lr_ratio": None, "relora": None, "lisa_n_layers": None, "embedding_lr": None, "use_pose": None},
-    **{"sequence_parallel_degree": 1, "context_parallel_size": 1, "tensor_parallel_size": 1, "torch_compile": "auto"},
-    **{"use_mlflow": None, "use_comet": None, "qat": None, "fp8": None, "use_eaft": None, "lr_groups": None},
-    **{"s2_attention": None, "bnb_config_kwargs": None, "min_sample_len": None, "eval_sequence_len": None},
+    "loraplus_lr_ratio": None,
+    "relora": None,
+    "lisa_n_layers": None,
+    "embedding_lr": None,
+    "use_pose": None,
+    "sequence_parallel_degree": 1,
+    "context_parallel_size": 1,
+    "tensor_parallel_size": 1,
+    "torch_compile": "auto",
+    "use_mlflow": None,
+    "use_comet": None,
+    "qat": None,
+    "fp8": None,
+    "use_eaft": None,
+    "lr_groups": None,
+    "s2_attention": None,
+    "bnb_config_kwargs": None,
+    "min_sample_len": None,
+    "eval_sequence_len": None,
 }
 HANDLED = ignore_keys(
     """

@@ -13,8 +13,17 @@ from fairlead.errors import ConfigError
 
 FILE = "dataset_info.json"
 COLUMNS = {
-    **{"prompt": "instruction", "query": "input", "response": "output", "kto_tag": "label", "messages": "messages"},
-    **{name: name for name in ("history", "system", "tools", "chosen", "rejected", "images")},
+    "prompt": "instruction",
+    "query": "input",
+    "response": "output",
+    "kto_tag": "label",
+    "messages": "messages",
+    "history": "history",
+    "system": "system",
+    "tools": "tools",
+    "chosen": "chosen",
+    "rejected": "rejected",
+    "images": "images",
 }
 """Maps LLaMA-Factory's column roles to Fairlead's fields."""
 SPEAKERS = ignore_keys(
@@ -28,7 +37,9 @@ MAX_PARENT_FOLDERS = 4
 def find_info(folder: Path, directory: str) -> Path | None:
     """Search the configuration's folder, the working directory and the parent folders for `dataset_info.json`."""
     parents = folder.absolute().parents[:MAX_PARENT_FOLDERS]
-    for candidate in (folder / directory, folder, Path(directory), *(parent / directory for parent in parents)):
+    candidates = [folder / directory, folder, Path(directory)]
+    candidates += [parent / directory for parent in parents]
+    for candidate in candidates:
         if (candidate / FILE).is_file():
             return candidate / FILE
     return None
@@ -54,30 +65,41 @@ def find_source(
     """
     entry = info.get(name)
     if not isinstance(entry, dict):
-        draft.leave(f"dataset: {name}", f"it is not listed in {path}; set data.path to its file, folder or Hub ID")
+        draft.note_unsupported(
+            f"dataset: {name}", f"it is not listed in {path}; set data.path to its file, folder or Hub ID"
+        )
         return None
-    if hub := entry.get("hf_hub_url"):
-        location = f"{hub}:{entry['subset']}" if entry.get("subset") else str(hub)
-    elif file := entry.get("file_name"):
-        location = str(path.parent / str(file))
+
+    hub_id = entry.get("hf_hub_url")
+    if hub_id:
+        location = f"{hub_id}:{entry['subset']}" if entry.get("subset") else str(hub_id)
+    elif entry.get("file_name"):
+        location = str(path.parent / str(entry["file_name"]))
     else:
-        draft.leave(f"dataset: {name}", "it is not a file or a Hugging Face Hub ID; download it and set data.path")
+        draft.note_unsupported(
+            f"dataset: {name}", "it is not a file or a Hugging Face Hub ID; download it and set data.path"
+        )
         return None
+
     tags = [str(tag) for tag in (entry.get("tags") or {}).values() if tag not in SPEAKERS]
     unsupported = [key for key in ("folder", "num_samples", "videos", "audios") if entry.get(key)]
     if tags:
-        draft.leave(f"dataset: {name}: tags", f"the tags {', '.join(tags)} are not recognised; rename them in the data")
+        draft.note_unsupported(
+            f"dataset: {name}: tags", f"the tags {', '.join(tags)} are not recognised; rename them in the data"
+        )
     if unsupported:
-        draft.leave(f"dataset: {name}: {', '.join(unsupported)}", "the whole source is read, and only its text is used")
-    columns = {COLUMNS[key]: str(column) for key, column in (entry.get("columns") or {}).items() if key in COLUMNS}
+        draft.note_unsupported(
+            f"dataset: {name}: {', '.join(unsupported)}", "the whole source is read, and only its text is used"
+        )
+
+    return DataSource(location, _convert_columns(entry.get("columns") or {}, is_text=is_text))
+
+
+def _convert_columns(columns_by_role: Mapping[str, Any], *, is_text: bool) -> dict[str, str]:
+    """Map Fairlead's fields to their columns, omitting the columns that have a default name."""
+    columns = {COLUMNS[role]: str(column) for role, column in columns_by_role.items() if role in COLUMNS}
     if is_text:
         columns = {"text": columns.get("instruction", "instruction")}
-    default_columns = {"messages": ("messages", "conversations")}
-    return DataSource(
-        location,
-        {
-            field: column_name
-            for field, column_name in columns.items()
-            if column_name not in default_columns.get(field, (field,))
-        },
-    )
+    if columns.get("messages") == "conversations":
+        del columns["messages"]
+    return {field: column for field, column in columns.items() if column != field}

@@ -9,9 +9,22 @@ from fairlead.config.files import suggest
 from fairlead.errors import ConfigError
 
 DPO_LOSSES = {
-    **{name: name for name in ("sigmoid", "hinge", "ipo", "robust", "aot", "aot_unpaired", "apo_zero", "apo_down")},
-    **{"discopop": "discopop", "sft": "sft", "exo_pair": "exo", "nca_pair": "nca", "bco_pair": "bco"},
-    **{"sppo_hard": "sppo", "sigmoid_norm": "sigmoid", "aot_pair": "aot"},
+    "sigmoid": "sigmoid",
+    "hinge": "hinge",
+    "ipo": "ipo",
+    "robust": "robust",
+    "aot": "aot",
+    "aot_unpaired": "aot_unpaired",
+    "apo_zero": "apo_zero",
+    "apo_down": "apo_down",
+    "discopop": "discopop",
+    "sft": "sft",
+    "exo_pair": "exo",
+    "nca_pair": "nca",
+    "bco_pair": "bco",
+    "sppo_hard": "sppo",
+    "sigmoid_norm": "sigmoid",
+    "aot_pair": "aot",
 }
 BY_LENGTH = ("ipo", "sigmoid_norm")
 """The losses for which TRL averages log-probabilities over tokens. The others use the sum."""
@@ -28,17 +41,28 @@ def put_dpo_losses(
         if name not in DPO_LOSSES:
             hint = "use the kto algorithm instead" if "kto" in name else suggest(name, DPO_LOSSES)
             raise ConfigError(f"{key}={name!r} is not a supported DPO loss", hint)
-    mixed = {DPO_LOSSES[name]: weight for name, weight in zip(names, weights or [1] * len(names), strict=False)}
+
+    weights = weights or [1] * len(names)
+    loss_weights = {DPO_LOSSES[name]: weight for name, weight in zip(names, weights, strict=False)}
     if sft:
-        mixed["sft"] = sft
-    draft.put("dpo.loss", next(iter(mixed)) if list(mixed.values()) == [1] else mixed, key)
-    if normalised := [name for name in names if name in BY_LENGTH]:
+        loss_weights["sft"] = sft
+    if list(loss_weights.values()) == [1]:
+        (only_loss,) = loss_weights
+        draft.put("dpo.loss", only_loss, key)
+    else:
+        draft.put("dpo.loss", loss_weights, key)
+
+    normalised = [name for name in names if name in BY_LENGTH]
+    if normalised:
         draft.put("dpo.length", "mean", f"{key}={normalised[0]}")
         if set(names) - {*BY_LENGTH, "sft"}:
-            draft.differs(
+            draft.note_difference(
                 key, f"all losses average log-probabilities over tokens; TRL does this only for {normalised[0]}"
             )
+
     if smoothing and {"robust", "exo_pair"} & set(names):
         draft.put("dpo.label_smoothing", smoothing, "label_smoothing")
     elif smoothing:
-        draft.leave("label_smoothing", "TRL's sigmoid loss ignores it; set dpo.label_smoothing for conservative DPO")
+        draft.note_unsupported(
+            "label_smoothing", "TRL's sigmoid loss ignores it; set dpo.label_smoothing for conservative DPO"
+        )

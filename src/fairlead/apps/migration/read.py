@@ -14,9 +14,16 @@ from fairlead.config.files import parse_yaml, read_mapping
 from fairlead.errors import ConfigError
 
 _LAUNCHER = r"(?:trl|accelerate|python[\d.]*|torchrun|deepspeed|llamafactory-cli)"
+# A launch command, such as `trl sft` or `CUDA_VISIBLE_DEVICES=0 nohup /usr/bin/python3 sft.py`.
 _COMMAND = re.compile(rf"^\s*(?:\w+=\S*\s+)*(?:(?:nohup|exec|time|uv run|poetry run)\s+)*(?:\S*/)?{_LAUNCHER}\s")
+# A line that only sets a variable, such as `export MODEL="gpt2"`, but not `SEED=1 trl sft`.
 _ASSIGNMENT = re.compile(r"^\s*(?:export\s+)?(\w+)=(\"[^\"]*\"|'[^']*'|\S*)\s*$")
 _BOOLEANS = {"yes": True, "on": True, "true": True, "no": False, "off": False, "false": False}
+# A comment line, such as `# Train`, but not `seed: 1  # Fixed`.
+_COMMENT_LINE = re.compile(r"(?m)^\s*#.*")
+# The script_index of `-m`, but not `-1`.
+_SHORT_OPTION = re.compile(r"-[A-Za-z]")
+# Fully matches `-3`, `.5` or `2e-4`.
 _NUMBER = re.compile(r"[-+]?(?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d+)?")
 
 
@@ -31,15 +38,18 @@ def read_configuration(path: Path) -> tuple[dict[str, Any], str]:
             f"{path} is a program, and only configurations and launch commands can be imported",
             "a TRL script runs on Fairlead if you replace `from trl import` with `from fairlead.trl import`",
         )
+
     try:
         text = path.read_text("utf-8-sig")
     except (UnicodeDecodeError, OSError):
         return read_mapping(path)[0], ""  # This raises a ConfigError that explains the problem.
-    if not re.sub(r"(?m)^\s*#.*", "", text).strip():
+    if not _COMMENT_LINE.sub("", text).strip():
         raise ConfigError(f"{path} is empty", "give a YAML or JSON configuration file")
+
     if text.lstrip().startswith("{"):
         return _coerce_values(_parse_json(text, path)), ""
-    if commands := _find_commands(text):
+    commands = _find_commands(text)
+    if commands:
         return _parse_command(commands, path)
     return _coerce_values(read_mapping(path)[0]), ""
 
@@ -60,11 +70,13 @@ def _coerce_values(value: Any) -> Any:
         return [_coerce_values(item) for item in cast(list[Any], value)]
     if not isinstance(value, str):
         return value
+
     text = value.strip()
     if text.lower() in _BOOLEANS:
         return _BOOLEANS[text.lower()]
     if _NUMBER.fullmatch(text):
-        return float(text) if re.search(r"[.eE]", text) else int(text)
+        is_float = "." in text or "e" in text.lower()
+        return float(text) if is_float else int(text)
     if text.startswith(("{", "[")) and text.endswith(("}", "]")):
         try:
             return _coerce_values(parse_yaml(text, text))
@@ -80,9 +92,12 @@ def _find_commands(text: str) -> list[str]:
     """Find the launch commands in a script, joining continued lines and substituting the variables set above them."""
     variables: dict[str, str] = {}
     commands: list[str] = []
-    for line in re.sub(r"\\\r?\n", " ", text).splitlines():
-        if assigned := _ASSIGNMENT.match(line):
-            variables[assigned[1]] = Template(assigned[2].strip("\"'")).safe_substitute(variables)
+    joined = re.sub(r"\\\r?\n", " ", text)  # A backslash at the end of a line continues it.
+    for line in joined.splitlines():
+        assignment = _ASSIGNMENT.match(line)
+        if assignment:
+            name, value = assignment.groups()
+            variables[name] = Template(value.strip("\"'")).safe_substitute(variables)
         elif _COMMAND.match(line) and " --" in line:
             commands.append(Template(line).safe_substitute(variables))
     return commands
@@ -95,12 +110,14 @@ def _parse_command(commands: list[str], path: Path) -> tuple[dict[str, Any], str
         tokens = shlex.split(commands[0], comments=True)
     except ValueError as error:
         raise ConfigError(f"{path}: cannot parse the command: {error}", "check that its quotes are closed") from error
-    while "=" in tokens[0]:
+
+    while "=" in tokens[0]:  # Environment variables may precede the command.
         tokens.pop(0)
-    start = next((i for i, token in enumerate(tokens) if _is_script(tokens, i, token)), 0)
-    launcher = _parse_options(tokens[:start])
-    script = tokens[start].removesuffix(".py") if start else ""
-    settings = _parse_options(tokens[start + 1 :])
+    script_index = _find_script_index(tokens)
+    launcher = _parse_options(tokens[:script_index])
+    script = tokens[script_index].removesuffix(".py") if script_index else ""
+    settings = _parse_options(tokens[script_index + 1 :])
+
     if "config_file" in launcher:
         settings.setdefault("accelerate_config", launcher["config_file"])
     devices = launcher.get("num_processes", launcher.get("nproc_per_node", launcher.get("num_gpus")))
@@ -108,12 +125,20 @@ def _parse_command(commands: list[str], path: Path) -> tuple[dict[str, Any], str
         settings.setdefault("num_processes", devices)
     if "config" in settings:
         settings = _read_config_option(path, str(settings.pop("config"))) | settings
-    return settings, re.split(r"[/.]", script)[-1]
+
+    script_name = re.split(r"[/.]", script)[-1]  # Both scripts/sft and trl.scripts.sft give sft.
+    return settings, script_name
 
 
-def _is_script(tokens: list[str], index: int, token: str) -> bool:
-    before = tokens[index - 1] if index else ""
-    return token.endswith(".py") or before == "-m" or (before.endswith("trl") and not token.startswith("-"))
+def _find_script_index(tokens: list[str]) -> int:
+    """Return the position of the script, module or TRL subcommand, or 0 if there is none."""
+    previous = ""
+    for index, token in enumerate(tokens):
+        is_subcommand = previous.endswith("trl") and not token.startswith("-")
+        if token.endswith(".py") or previous == "-m" or is_subcommand:
+            return index
+        previous = token
+    return 0
 
 
 def _read_config_option(path: Path, name: str) -> dict[str, Any]:
@@ -133,12 +158,23 @@ def _parse_options(tokens: list[str]) -> dict[str, Any]:
             name, equals, value = token[2:].partition("=")
             key = name.replace("-", "_")
             values[key] = [value] if equals else []
-        elif re.match(r"-[A-Za-z]", token):
+        elif _SHORT_OPTION.match(token):
             key = ""  # A short option such as -m ends the values of the previous option.
         elif key:
             values[key].append(token)
-    options = {key: arguments[0] if len(arguments) == 1 else arguments or True for key, arguments in values.items()}
-    negated = {key.removeprefix("no_"): False for key, value in options.items() if key[:3] == "no_" and value is True}
-    return _coerce_values(
-        {key: value for key, value in options.items() if key.removeprefix("no_") not in negated} | negated
-    )
+
+    options: dict[str, Any] = {}
+    negated: dict[str, bool] = {}
+    for key, arguments in values.items():
+        if len(arguments) == 1:
+            options[key] = arguments[0]
+        elif arguments:
+            options[key] = arguments
+        elif key.startswith("no_"):
+            negated[key.removeprefix("no_")] = False
+        else:
+            options[key] = True
+
+    # `--no_key` overrides `--key`, whichever comes first.
+    options = {key: value for key, value in options.items() if key.removeprefix("no_") not in negated}
+    return _coerce_values(options | negated)

@@ -27,13 +27,15 @@ def check_toolkit(toolkit: str, settings: Mapping[str, Any], path: Path) -> None
     keys = {key.partition(".")[0] for key in settings}
     if isinstance(settings.get("algorithm"), str):
         raise ConfigError(f"{path} is already a Fairlead recipe", f"run `fairlead train {path}`")
-    counts = {name: len(keys.intersection(marks.split())) for name, marks in TYPICAL_SETTINGS.items()}
+
+    counts = {name: len(keys.intersection(typical.split())) for name, typical in TYPICAL_SETTINGS.items()}
     likely = max(counts, key=lambda name: counts[name])
     if counts[likely] > counts[toolkit]:
         raise ConfigError(
             f"{path} looks like a configuration for {TITLES[likely]}, not for {TITLES[toolkit]}",
             f"run `fairlead import {likely} {path}`",
         )
+
     if toolkit in ("axolotl", "llama-factory") and not counts[toolkit]:
         examples = ", ".join(TYPICAL_SETTINGS[toolkit].split()[:3])
         raise ConfigError(
@@ -44,7 +46,8 @@ def check_toolkit(toolkit: str, settings: Mapping[str, Any], path: Path) -> None
 
 def check_known(toolkit: str, settings: Mapping[str, Any], imported: Imported, path: Path) -> None:
     """Raise ConfigError if more than half of the file's settings are unknown to the toolkit."""
-    unknown = {note.what.partition("=")[0].partition(".")[0] for note in imported.notes if note.kind == "not known"}
+    unknown_keys = [note.what.partition("=")[0] for note in imported.notes if note.kind == "not known"]
+    unknown = {key.partition(".")[0] for key in unknown_keys}  # A whole section counts as one setting.
     if 2 * len(unknown) > len(settings):
         raise ConfigError(
             f"{path} is not a configuration for {TITLES[toolkit]}: unknown settings {', '.join(sorted(unknown)[:5])}",

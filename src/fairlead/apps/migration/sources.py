@@ -18,9 +18,12 @@ def put_sources(draft: RecipeDraft, sources: list[DataSource], key: str) -> None
     """Write the paths and columns of ``sources`` to the recipe. ``key`` is the source toolkit's setting for them."""
     paths = [source.path for source in sources]
     draft.put("data.path", paths[0] if len(paths) == 1 else paths, key)
+
     columns = sources[0].columns
     if any(source.columns != columns for source in sources):
-        draft.leave(f"{key}: columns", "data.columns applies to all sources; use the same column names in every file")
+        draft.note_unsupported(
+            f"{key}: columns", "data.columns applies to all sources; use the same column names in every file"
+        )
         return
     for name, column in columns.items():
         draft.put(f"data.columns.{name}", column, key)

@@ -31,7 +31,9 @@ from fairlead.data.sources.splits import detect_split
 from fairlead.errors import ConfigError
 
 TRL = Dialect("TRL")
-LORA = Lora("TRL", ("lora_r", 16), 32, 0.05, "lora_target_modules", "lora_modules_to_save")
+LORA = Lora(
+    "TRL", rank=("lora_r", 16), alpha=32, dropout=0.05, targets="lora_target_modules", saved="lora_modules_to_save"
+)
 NOT_IMPORTED = {
     "cpo": "cpo",
     "bco": "bco",
@@ -42,9 +44,18 @@ NOT_IMPORTED = {
 }
 """Maps TRL's other trainers to Fairlead's recipes."""
 LORA_DEFAULTS = {
-    **{"lora_r": 16, "lora_alpha": 32, "lora_dropout": 0.05, "lora_target_modules": None, "use_dora": False},
-    **{"lora_modules_to_save": None, "use_rslora": False, "load_in_4bit": False, "load_in_8bit": False},
-    **{"bnb_4bit_quant_type": "nf4", "use_bnb_nested_quant": False, "lora_target_parameters": None},
+    "lora_r": 16,
+    "lora_alpha": 32,
+    "lora_dropout": 0.05,
+    "lora_target_modules": None,
+    "use_dora": False,
+    "lora_modules_to_save": None,
+    "use_rslora": False,
+    "load_in_4bit": False,
+    "load_in_8bit": False,
+    "bnb_4bit_quant_type": "nf4",
+    "use_bnb_nested_quant": False,
+    "lora_target_parameters": None,
 }
 
 
@@ -61,40 +72,46 @@ def import_trl(
     algorithm = _choose_algorithm(draft, trainer)
     _convert_model(draft, algorithm)
     _convert_data(draft, trainer)
-    draft.settle("learning_rate", "optim.learning_rate", LEARNING_RATES.get(trainer, 1e-6), "TRL")
+    draft.copy_or_default("learning_rate", "optim.learning_rate", LEARNING_RATES.get(trainer, 1e-6), "TRL")
+
     if trainer in ("grpo", "rloo"):
         take_rounds(draft, trainer, TRL)
     else:
         size, origin = take_batch_size(draft, TRL)
         draft.put("train.batch_size", size, origin)
         _convert_max_length(draft, trainer)
-        {"sft": _convert_sft, "dpo": _convert_dpo, "kto": _convert_kto, "orpo": _convert_orpo}.get(
-            trainer, lambda _: None
-        )(draft)
+        if trainer in _CONVERTERS:
+            _CONVERTERS[trainer](draft)
         draft.apply(TRAINERS[trainer])
     if trainer != "dpo":
         draft.apply(FIXED_REFERENCE)
+
     take_arguments(draft, TRL, algorithm)
     draft.apply(COMMON)
-    draft.mention(dict.fromkeys(KNOWN), f"TRL's {trainer} trainer has no such setting")
+    draft.note_non_defaults(dict.fromkeys(KNOWN), f"TRL's {trainer} trainer has no such setting")
     return draft.finish(format_header("trl", name), SKIP_REASONS, KNOWN)
 
 
 def _detect_trainer(draft: RecipeDraft, requested: str | None, script: str) -> str:
+    stated = requested or script.lower()
     for name, recipe in NOT_IMPORTED.items():
-        if f"{requested or script.lower()}_".startswith(f"{name}_"):
+        if stated == name or stated.startswith(f"{name}_"):
             raise ConfigError(
                 f"the settings of TRL's {name} trainer cannot be imported",
                 f"Fairlead has this algorithm: fairlead train {recipe} model.path=MODEL data.path=DATA",
             )
+
     if requested is not None:
         if requested not in TRAINERS:
             raise ConfigError(
                 f"--trainer {requested} is not a TRL trainer that can be imported", suggest(requested, TRAINERS)
             )
         return requested
-    if script and (script_trainer := script.lower().partition("_")[0]) in TRAINERS:
+
+    script_trainer = script.lower().partition("_")[0]
+    if script_trainer in TRAINERS:
         return script_trainer
+
     possible = _find_matching_trainers(draft)
     if len(possible) == 1:
         return possible[0]
@@ -107,48 +124,54 @@ def _detect_trainer(draft: RecipeDraft, requested: str | None, script: str) -> s
 
 def _find_matching_trainers(draft: RecipeDraft) -> list[str]:
     """Return the trainers that accept all trainer-specific settings, or else those that alone accept one."""
-    keys = {key.partition(".")[0] for key in draft.given}
-    trainers_by_key = {
-        key: SHARED.get(key) or {name for name, rules in TRAINERS.items() if key in rules}
-        for key in {*SHARED, *(key for rules in TRAINERS.values() for key in rules)} & keys
-    }
-    losses = set(split_list(draft.given.get("loss_type") or []))
-    trainers_by_key |= {
-        loss: {name for name, trainer_losses in LOSSES.items() if loss in trainer_losses} for loss in losses
-    }
-    trainers_by_key = {key: names for key, names in trainers_by_key.items() if names}
-    if not trainers_by_key:
+    trainers_by_key: dict[str, set[str]] = {}
+    for dotted_key in draft.given:
+        key = dotted_key.partition(".")[0]
+        trainers_by_key[key] = SHARED.get(key) or {name for name, rules in TRAINERS.items() if key in rules}
+    for loss in split_list(draft.given.get("loss_type") or []):
+        trainers_by_key[loss] = {name for name, losses in LOSSES.items() if loss in losses}
+
+    candidate_sets = [trainers for trainers in trainers_by_key.values() if trainers]
+    if not candidate_sets:
         return []
-    return sorted(set.intersection(*trainers_by_key.values())) or sorted(
-        {name for names in trainers_by_key.values() if len(names) == 1 for name in names}
-    )
+
+    matching = set.intersection(*candidate_sets)
+    if not matching:
+        for trainers in candidate_sets:
+            if len(trainers) == 1:
+                matching |= trainers
+    return sorted(matching)
 
 
 def _choose_algorithm(draft: RecipeDraft, trainer: str) -> str:
     """Choose the algorithm. SFT with a custom `dataset_text_field` corresponds to Fairlead's `pretrain`."""
     column = draft.take("dataset_text_field")
-    algorithm = "pretrain" if trainer == "sft" and column not in (None, "text") else trainer
-    draft.put("algorithm", algorithm, "dataset_text_field" if algorithm == "pretrain" else "the trainer")
-    if algorithm == "pretrain":
-        draft.put("data.columns.text", column, "dataset_text_field")
-        draft.differs(
-            "dataset_text_field", "the column is trained on as plain text; use algorithm=sft for conversations"
-        )
-    return algorithm
+    if trainer != "sft" or column in (None, "text"):
+        draft.put("algorithm", trainer, "the trainer")
+        return trainer
+
+    draft.put("algorithm", "pretrain", "dataset_text_field")
+    draft.put("data.columns.text", column, "dataset_text_field")
+    draft.note_difference(
+        "dataset_text_field", "the column is trained on as plain text; use algorithm=sft for conversations"
+    )
+    return "pretrain"
 
 
 # --- model and data ------------------------------------------------------------------------------------------------
 
 
 def _convert_model(draft: RecipeDraft, algorithm: str) -> None:
-    dtype_key = next((key for key in ("dtype", "torch_dtype") if draft.given.get(key)), "dtype")
-    if (dtype := draft.take(dtype_key)) in ("bfloat16", "float16"):
+    dtype_key = draft.find_enabled_key("dtype", "torch_dtype") or "dtype"
+    dtype = draft.take(dtype_key)
+    if dtype in ("bfloat16", "float16"):
         draft.put("model.dtype", dtype, dtype_key)
     elif dtype == "auto":
-        draft.leave(
+        draft.note_unsupported(
             dtype_key, "trained weights are kept in float32; set model.dtype=bfloat16 to train them in bfloat16"
         )
     draft.take("torch_dtype")
+
     draft.apply({"model_name_or_path": COMMON["model_name_or_path"]})
     if draft.take("use_peft"):
         take_lora(draft, LORA, algorithm)
@@ -159,7 +182,8 @@ def _convert_model(draft: RecipeDraft, algorithm: str) -> None:
                 quantise(draft, bits, key, kind=kind, is_double=is_double)
         draft.apply({"lora_target_parameters": Conversion("model.adapter.target_parameters")})
     else:
-        draft.mention(LORA_DEFAULTS, "TRL uses them only with use_peft=true, so all weights are trained")
+        draft.note_non_defaults(LORA_DEFAULTS, "TRL uses them only with use_peft=true, so all weights are trained")
+
     _convert_checkpointing(draft)
 
 
@@ -167,40 +191,42 @@ def _convert_checkpointing(draft: RecipeDraft) -> None:
     """Convert gradient checkpointing, which TRL enables by default and accepts under two names."""
     newer = draft.take("activation_checkpointing")
     older = draft.take("gradient_checkpointing")
-    if (newer if older is None else older) is not False:
-        origin = next(
-            (key for key in ("gradient_checkpointing", "activation_checkpointing") if draft.given.get(key)), ""
-        )
+    is_enabled = newer if older is None else older
+    if is_enabled is not False:
+        origin = draft.find_enabled_key("gradient_checkpointing", "activation_checkpointing")
         draft.put("model.gradient_checkpointing", True, origin or "TRL's default")
 
 
 def _convert_data(draft: RecipeDraft, trainer: str) -> None:
     names = draft.take("dataset_name")
     subset = draft.take("dataset_config")
-    mixture = draft.entries("datasets") or draft.entries("dataset_mixture.datasets")
-    for source, fraction in draft.under("dataset_mixer.").items():
-        draft.take(f"dataset_mixer.{source}")
+    path = f"{names}:{subset}" if subset else names
+    mixture = draft.take_datasets("datasets") or draft.take_datasets("dataset_mixture.datasets")
+    for source, fraction in draft.take_section("dataset_mixer.").items():
         mixture.append({"path": source, "weight": fraction})
+
     if mixture:
         _convert_mixture(draft, mixture)
     elif names:
-        draft.put("data.path", f"{names}:{subset}" if subset else names, "dataset_name")
+        draft.put("data.path", path, "dataset_name")
     else:
-        draft.wanted("data.path", "set it to the trainer's train_dataset: a file, a folder or a Hub ID")
+        draft.note_required("data.path", "set it to the trainer's train_dataset: a file, a folder or a Hub ID")
+
     for key, expected in (("dataset_train_split", "train"), ("dataset_test_split", "test")):
-        split = draft.take(key, expected)
-        if detect_split(str(split)) != expected and not (
-            expected == "test" and detect_split(str(split)) == "validation"
-        ):
-            draft.leave(key, f"splits are selected by name; this one must have {expected!r} in its name")
+        split = detect_split(str(draft.take(key, expected)))
+        if split == "validation":
+            split = "test"
+        if split != expected:
+            draft.note_unsupported(key, f"splits are selected by name; this one must have {expected!r} in its name")
+
     eval_strategy = draft.given.get("eval_strategy", draft.given.get("evaluation_strategy"))
-    fraction = draft.number("test_split_size") or draft.number("dataset_mixture.test_split_size")
+    fraction = draft.take_number("test_split_size") or draft.take_number("dataset_mixture.test_split_size")
     if fraction and fraction < 1:
         draft.put("data.eval_fraction", fraction, "test_split_size")
     elif eval_strategy and PurePath(str(names)).suffix:  # A single file has no evaluation split.
         draft.put("data.eval_fraction", 0.05, "eval_strategy")
     elif eval_strategy and names:
-        draft.put("data.eval_path", f"{names}:{subset}" if subset else names, "dataset_test_split")
+        draft.put("data.eval_path", path, "dataset_test_split")
 
 
 def _convert_mixture(draft: RecipeDraft, sources: list[dict[str, Any]]) -> None:
@@ -217,26 +243,33 @@ def _convert_mixture(draft: RecipeDraft, sources: list[dict[str, Any]]) -> None:
             source_paths = [f"{path}:{name}" if name else path]
         paths += source_paths
         weights += [source.get("weight") or 1] * len(source_paths)
+
         unsupported = [key for key in ("data_dir", "fraction") if source.get(key) is not None]
         if detect_split(str(source.get("split") or "train")) != "train":
             unsupported.append("split")
         if unsupported:
-            draft.leave(f"datasets: {path}: {', '.join(unsupported)}", "use data.weights to subsample a source")
+            draft.note_unsupported(
+                f"datasets: {path}: {', '.join(unsupported)}", "use data.weights to subsample a source"
+            )
+
     draft.put("data.path", paths[0] if len(paths) == 1 else paths, "datasets")
     if len(paths) > 1 and set(weights) != {1}:
         draft.put("data.weights", weights, "datasets: weight")
 
 
 def _convert_max_length(draft: RecipeDraft, trainer: str) -> None:
-    key = next((key for key in ("max_length", "max_seq_length") if key in draft.given), "max_length")
+    key = draft.find_present_key("max_length", "max_seq_length") or "max_length"
     if key in draft.given and draft.given[key] is None:
         draft.take(key)
-        draft.wanted("data.max_length", f"{key} is null, so TRL did not truncate; set the length of the longest row")
+        draft.note_required(
+            "data.max_length", f"{key} is null, so TRL did not truncate; set the length of the longest row"
+        )
         return
-    draft.settle(key, "data.max_length", 1024, "TRL")
+
+    draft.copy_or_default(key, "data.max_length", 1024, "TRL")
     draft.take("max_length")
     if trainer == "reward":
-        draft.differs(key, "longer responses are truncated and counted; TRL drops the pair")
+        draft.note_difference(key, "longer responses are truncated and counted; TRL drops the pair")
 
 
 # --- trainers ------------------------------------------------------------------------------------------------------
@@ -244,14 +277,16 @@ def _convert_max_length(draft: RecipeDraft, trainer: str) -> None:
 
 def _convert_sft(draft: RecipeDraft) -> None:
     draft.apply({"loss_type": Conversion("sft.loss", convert=choice(LOSSES["sft"]), silent=("nll", "chunked_nll"))})
+
     strategy = draft.take("packing_strategy", "bfd")
     if draft.take("packing"):
         note_packing(draft, "packing")
         if strategy == "wrapped" and draft.has("data.columns.text"):
             draft.put("data.packing", "wrapped", "packing_strategy")
+
     is_explicit = draft.given.get("assistant_only_loss") or draft.given.get("completion_only_loss") is not None
     if not is_explicit and not draft.has("data.columns.text"):
-        draft.differs(
+        draft.note_difference(
             "completion_only_loss",
             "the loss covers the last response, as TRL's does for prompt-completion rows; for `messages` rows TRL "
             "trains on every token, which is data.loss_on=all",
@@ -259,29 +294,35 @@ def _convert_sft(draft: RecipeDraft) -> None:
 
 
 def _convert_dpo(draft: RecipeDraft) -> None:
-    draft.settle("beta", "dpo.beta", 0.1, "TRL")
+    draft.copy_or_default("beta", "dpo.beta", 0.1, "TRL")
     losses = split_list(draft.take("loss_type") or "sigmoid")
-    weights = draft.weights("loss_weights")
-    smoothing = draft.number("label_smoothing", 0)
-    ratio = draft.number("rpo_alpha", 0)
-    put_dpo_losses(draft, "loss_type", losses, weights, smoothing, sft=ratio)
-    coefficient = draft.number("f_alpha_divergence_coef", 0.5)
+    weights = draft.take_weights("loss_weights")
+    smoothing = draft.take_number("label_smoothing", 0)
+    sft_weight = draft.take_number("rpo_alpha", 0)
+    put_dpo_losses(draft, "loss_type", losses, weights, smoothing, sft=sft_weight)
+
+    coefficient = draft.take_number("f_alpha_divergence_coef", 0.5)
     if draft.given.get("f_divergence_type") == "alpha_divergence":
         draft.put("dpo.divergence_alpha", round(1 - coefficient, 6), "1 - f_alpha_divergence_coef")
-    syncs_reference = draft.take(REFERENCE_SYNC_KEYS[0])
-    mixup_alpha = draft.number(REFERENCE_SYNC_KEYS[1], 0.6)
-    steps = draft.number(REFERENCE_SYNC_KEYS[2], 512)
+
+    sync_key, mixup_key, steps_key = REFERENCE_SYNC_KEYS
+    syncs_reference = draft.take(sync_key)
+    mixup_alpha = draft.take_number(mixup_key, 0.6)
+    steps = draft.take_number(steps_key, 512)
     if syncs_reference:
-        draft.put("dpo.ref_model_sync_steps", int(steps), REFERENCE_SYNC_KEYS[2])
-        draft.put("dpo.ref_model_mixup_alpha", mixup_alpha, REFERENCE_SYNC_KEYS[1])
+        draft.put("dpo.ref_model_sync_steps", int(steps), steps_key)
+        draft.put("dpo.ref_model_mixup_alpha", mixup_alpha, mixup_key)
 
 
 def _convert_orpo(draft: RecipeDraft) -> None:
-    draft.settle("beta", "orpo.weight", 0.1, "TRL")
+    draft.copy_or_default("beta", "orpo.weight", 0.1, "TRL")
     draft.put("orpo.sft_on_prompt", True, "TRL's default")
     draft.apply({"max_prompt_length": DPO["max_prompt_length"]})
 
 
 def _convert_kto(draft: RecipeDraft) -> None:
-    draft.settle("beta", "kto.beta", 0.1, "TRL")
+    draft.copy_or_default("beta", "kto.beta", 0.1, "TRL")
     draft.apply({"loss_type": Conversion("kto.loss", convert=choice(LOSSES["kto"]), silent=("kto",))})
+
+
+_CONVERTERS = {"sft": _convert_sft, "dpo": _convert_dpo, "kto": _convert_kto, "orpo": _convert_orpo}

@@ -49,8 +49,13 @@ COMMON = {
     "optimizer.name": Conversion(
         "optim.name",
         convert=choice(
-            {"adam": "adam", "adamw": "adamw", "sgd": "sgd"}
-            | {"adam_8bit_bnb": "adamw-8bit", "adamw_8bit_bnb": "adamw-8bit"}
+            {
+                "adam": "adam",
+                "adamw": "adamw",
+                "sgd": "sgd",
+                "adam_8bit_bnb": "adamw-8bit",
+                "adamw_8bit_bnb": "adamw-8bit",
+            }
         ),
     ),
     "optimizer.kwargs.lr": Conversion("optim.learning_rate"),
@@ -107,12 +112,14 @@ SAMPLING = {
 }
 """The rules for `method.gen_kwargs` and `method.gen_experience_kwargs`."""
 
-RFT_SAMPLING = {
-    name: replace(
-        rule, key=rule.key.replace("ppo.", "rft."), note="" if rule.key else rule.note.replace("ppo.", "rft.")
-    )
-    for name, rule in SAMPLING.items()
-}
+
+def _adapt_to_rft(rule: Conversion) -> Conversion:
+    if rule.key:
+        return replace(rule, key=rule.key.replace("ppo.", "rft."), note="")
+    return replace(rule, note=rule.note.replace("ppo.", "rft."))
+
+
+RFT_SAMPLING = {name: _adapt_to_rft(rule) for name, rule in SAMPLING.items()}
 """The same rules for RFT, without the notes about log-probabilities, which RFT does not use."""
 
 PEFT = {
