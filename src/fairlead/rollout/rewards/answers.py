@@ -18,6 +18,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import Field
 
+from fairlead.rollout.rewards.choices import find_choice, read_leading_label
 from fairlead.rollout.rewards.expressions import can_parse, match_latex, parse_expression
 from fairlead.rollout.rewards.numbers import (
     HEDGE,
@@ -35,14 +36,47 @@ from fairlead.rollout.rewards.stated import (
     offers_another_number,
 )
 
+# A unit or an ordinal suffix, as in `5\text{ apples}`, `5 km` or `5th`.
 _UNIT = re.compile(
     r"\\(?:text\w*|mathrm|mbox)\{[^{}\d]*\}|(?<=\d)(?: ?(?:[kcm][mgl]|ft|lbs?|mph|st|nd|rd|th)| [mgsLh])\b\S*"
 )
+# Anything that makes a number only a part of an expression, as in `5!`, `|5|`, `5x` or `sin 5`, but not `5 apples`.
 _SYMBOLIC = re.compile(
     r"\d ?!|\||\d\(|\d(?![eE][-+]\d)[A-Za-z]+\b|(?<![\w\u00b0'/])[A-Za-z](?![\w'.]| [A-Za-z]{2})"
     r"|\b(?:sin|cos|tan|log|ln|exp|pi)\b"
 )
-"""A factorial, an absolute value, a variable or a function, which makes a number only a part of an expression."""
+# A text that ends by offering two numbers, such as `It is 5 or 6.`.
+_ENDS_WITH_ALTERNATIVE = re.compile(rf"\d[^\d.]{{0,20}}(?:\. )?{HEDGE},? (?:[a-z] ?= ?)?-?[\d.,/]+\D*$")
+# A negative number in accounting notation: `(7)` or `7-`.
+_ACCOUNTING_NEGATIVE = re.compile(r"\( ?\d[\d,.']* ?%?\)%?|\d[\d,.' ]*-")
+# The operator in `5!` or `|-5|`.
+_FACTORIAL_OR_ABSOLUTE = re.compile(r"\d!|\|")
+
+# A LaTeX command, a power, a root or pi, as in `\sqrt{2}` or `2^5`.
+_MATH_NOTATION = re.compile(r"\\[a-z]|[\^\u221a\u03c0]")
+# Evidence of a formula, which need not be closed: `$x$`, `\(` or `\[`.
+_FORMULA_DELIMITER = re.compile(r"\$.*\$|\\[(\[]")
+# A complete formula, with one group for each kind of delimiter: `$x$`, `\(x\)` or `\[x\]`.
+_FORMULA = re.compile(r"(?<!\\)\$+([^$]+)\$+|\\\((.+?)\\\)|\\\[(.+?)\\\]", re.DOTALL)
+# The end of one formula and the start of the next: `$ or $` or `\), \(`.
+_BETWEEN_FORMULAS = re.compile(rf"(?:\$|\\\))((?:,|\s|(?:\. )?{HEDGE}|and)+)(?:\$|\\\()")
+# The relation in `x < 1` or `x \geq 1`, but not `\left(`.
+_INEQUALITY = re.compile(r"[<>]|\\[lg]eq?\b")
+# The words between the items of a list: `, and `, ` or maybe ` or `\text{ or }`.
+_CONJUNCTION = re.compile(rf"[,.]?\s*(?:\\text\{{\s*(?:or|and)\s*\}}|(?:{HEDGE}\s*)+|\band\b)\s*")
+
+# Three letters in a row or one character of a script such as Chinese: `Rome` or `京`, but not `AB-`.
+_WORD = re.compile(r"[^\W\d]{3}|[^\x00-\u2e7f]")
+# Symbols that matter even between words, as in `width*height` or `[red, blue]`, but not `well-known`.
+_SYMBOLS_AMONG_WORDS = re.compile(r"\S ?[*^=] ?\S|\[.*,.*\]|\w-$|\)/")
+# Symbols that matter in a text without words, as in `a-b` or `f(x)`.
+_SYMBOLS = re.compile(r"[-/\\*()\[\]{}<>]")
+# Matches the start of `["a", "b"]` or `['a']`, but not `[1, 2]`.
+_LIST_OF_STRINGS = re.compile(r"\s*\[\s*[\"']")
+
+_ALTERNATIVE_WINDOW = 200
+"""The number of characters at the end of a response that are searched for two alternative numbers."""
+_MAX_QUOTED_LENGTH = 80
 MAX_UNIT_WORDS = 3
 """If more words follow the number after "Answer:", the line is the start of a solution and not its result."""
 
@@ -52,7 +86,10 @@ class UnreadableAnswer(ValueError):
 
     def __init__(self, problem: str, cell: Any, hint: str = "") -> None:
         text = repr(cell)
-        super().__init__(f"the answer column {problem}: {text if len(text) <= 80 else f'...{text[-77:]}'}")
+        if len(text) > _MAX_QUOTED_LENGTH:
+            num_kept = _MAX_QUOTED_LENGTH - len("...")
+            text = f"...{text[-num_kept:]}"
+        super().__init__(f"the answer column {problem}: {text}")
         self.hint = hint
 
 
@@ -71,47 +108,70 @@ def numeric_answer(
     expected = _read_numeric_cell(answer, decimal)
     if expected is None:
         return _match_expression(text, _read_constant_cell(answer), tolerance)
+
     actual = find_final_number(text, decimal)
+    if actual is None:
+        return 0.0
+
     # A float cell such as 1 / 3 is exact only to its last bit.
     rounding = Fraction(math.ulp(answer)) if isinstance(answer, float) and not answer.is_integer() else 0
-    return float(actual is not None and actual.matches(expected, Fraction(str(tolerance)) + rounding))
+    return float(actual.matches(expected, Fraction(str(tolerance)) + rounding))
 
 
 def math_answer(text: str, answer: Any) -> float:
     """Return 1 if the response's final answer is equivalent to the column's LaTeX expression, set or interval."""
     answer = _unwrap_cell(answer)
     with suppress(UnreadableAnswer):
-        if (number := _read_numeric_cell(answer, None, allows_words=False)) is not None:
-            is_formula = bool(re.search(r"\$.*\$|\\[(\[]", text)) or len(text.split()) == 1
-            if not text.strip() or (
-                find_final_number(text) and not (is_formula and _is_symbolic(_extract_latex(text)))
-            ):
+        number = _read_numeric_cell(answer, None, allows_words=False)
+        if number is not None:
+            if not text.strip() or _answers_with_plain_number(text):
                 return numeric_answer(text, answer)
             return _match_expression(text, str(number.value)) if can_parse() else 0.0
+
     expected = _extract_latex(answer) if isinstance(answer, str) else ""
     if parse_expression(expected) is None:
         raise UnreadableAnswer("contains no mathematical expression", answer)
     return _match_expression(text, expected)
 
 
+def _answers_with_plain_number(text: str) -> bool:
+    """Return whether a response has a final number that is not part of a symbolic formula."""
+    if find_final_number(text) is None:
+        return False
+    is_formula = bool(_FORMULA_DELIMITER.search(text)) or len(text.split()) == 1
+    return not (is_formula and _is_symbolic(_extract_latex(text)))
+
+
 def find_final_number(text: str, decimal: str | None = None) -> Number | None:
     """Return the number that a response gives as its answer: the marked one, the stated one, or else the last one."""
-    if (marked := find_marked_answer(text, is_numeric=True)) is not None:
-        return None if _is_symbolic(marked) else read_only_number(normalize_notation(marked), decimal)
-    text = normalize_notation(text)
-    if (phrase := find_phrase(text)) and (leading := read_leading_number(phrase["rest"].strip(), decimal)):
-        if offers_another_number(leading[1]):
+    marked = find_marked_answer(text, is_numeric=True)
+    if marked is not None:
+        if _is_symbolic(marked):
             return None
-        if phrase["verb"] or phrase["copula"] or len(leading[1].split()) <= MAX_UNIT_WORDS:
-            return leading[0]
-    if re.search(rf"\d[^\d.]{{0,20}}(?:\. )?{HEDGE},? (?:[a-z] ?= ?)?-?[\d.,/]+\D*$", text[-200:]):
+        return read_only_number(normalize_notation(marked), decimal)
+
+    text = normalize_notation(text)
+    phrase = find_phrase(text)
+    if phrase is not None:
+        leading = read_leading_number(phrase["rest"].strip(), decimal)
+        if leading is not None:
+            number, rest = leading
+            if offers_another_number(rest):
+                return None
+            if phrase["verb"] or phrase["copula"] or len(rest.split()) <= MAX_UNIT_WORDS:
+                return number
+
+    if _ENDS_WITH_ALTERNATIVE.search(text[-_ALTERNATIVE_WINDOW:]):
         return None
-    return next(reversed(read_numbers(text, decimal)), None)
+    numbers = read_numbers(text, decimal)
+    return numbers[-1] if numbers else None
 
 
 def _is_symbolic(latex: str) -> bool:
     """Return whether the value of a formula, or of the right side of an equation, is more than a number and a unit."""
-    return bool(_SYMBOLIC.search(normalize_notation(_UNIT.sub("", latex)).rpartition("=")[2]))
+    without_units = normalize_notation(_UNIT.sub("", latex))
+    right_side = without_units.rpartition("=")[2]
+    return bool(_SYMBOLIC.search(right_side))
 
 
 def extract_final_number(text: str) -> Decimal | None:
@@ -129,14 +189,23 @@ def _read_numeric_cell(cell: Any, decimal: str | None, *, allows_words: bool = T
     if isinstance(cell, int | float | Decimal) and not isinstance(cell, bool) and abs(cell) < math.inf:
         return Number(Fraction(str(cell)))
     if not isinstance(cell, str):
-        raise UnreadableAnswer("has several values" if cell and isinstance(cell, list) else "contains no number", cell)
-    stated = find_marked_answer(cell, is_numeric=True) or (phrase["rest"] if (phrase := find_phrase(cell)) else cell)
+        problem = "has several values" if cell and isinstance(cell, list) else "contains no number"
+        raise UnreadableAnswer(problem, cell)
+
+    stated = find_marked_answer(cell, is_numeric=True)
+    if not stated:
+        phrase = find_phrase(cell)
+        stated = phrase["rest"] if phrase else cell
     stated = normalize_notation(stated)
-    if re.fullmatch(r"\( ?\d[\d,.']* ?%?\)%?|\d[\d,.' ]*-", stated.strip()):
+
+    if _ACCOUNTING_NEGATIVE.fullmatch(stated.strip()):
         raise UnreadableAnswer("may be a negative number in accounting notation", cell, "write it as -7 or as 7")
-    if re.search(r"\d!|\|", stated):
+    if _FACTORIAL_OR_ABSOLUTE.search(stated):
         return None
-    number = read_only_number(stated, decimal) if allows_words or not re.search("[A-Za-z]", stated) else None
+    if not allows_words and re.search("[A-Za-z]", stated):
+        return None
+
+    number = read_only_number(stated, decimal)
     if number is not None and number.is_ambiguous:
         hint = "if the comma is a decimal mark, use {rule: numeric_answer, arguments: {decimal: ','}}"
         raise UnreadableAnswer("could be a decimal or a list", cell, hint)
@@ -145,9 +214,11 @@ def _read_numeric_cell(cell: Any, decimal: str | None, *, allows_words: bool = T
 
 def _read_constant_cell(cell: str) -> str:
     """Return the LaTeX of a cell such as `\\sqrt{2}`."""
-    is_expression = re.search(r"\\[a-z]|[\^\u221a\u03c0]", latex := _extract_latex(cell))
+    latex = _extract_latex(cell)
+    is_expression = _MATH_NOTATION.search(latex) is not None
     if is_expression and getattr(parse_expression(latex), "is_number", False):
         return latex
+
     if not is_expression and not any(character.isnumeric() for character in cell):
         raise UnreadableAnswer("contains no number", cell, "for words use rule:text_answer or rule:choice_answer")
     hint = "put the result after ####; for expressions, lists and intervals, use rule:math_answer"
@@ -156,22 +227,23 @@ def _read_constant_cell(cell: str) -> str:
 
 def _extract_latex(text: str) -> str:
     """Return the stated answer, or else the last formula, or else the text, without its delimiters."""
-    marked = find_marked_answer(text)
-    text = marked or find_stated_answer(text) or text
-    text = re.sub(
-        rf"(?:\$|\\\))((?:,|\s|(?:\. )?{HEDGE}|and)+)(?:\$|\\\()", r"\1", text
-    )  # Adjacent formulas are one list.
-    formulas = re.findall(r"(?<!\\)\$+([^$]+)\$+|\\\((.+?)\\\)|\\\[(.+?)\\\]", text, re.DOTALL)
+    text = find_marked_answer(text) or find_stated_answer(text) or text
+    text = _BETWEEN_FORMULAS.sub(r"\1", text)  # Adjacent formulas are one list.
+    formulas = _FORMULA.findall(text)
     latex = "".join(formulas[-1]) if formulas else text.strip().rstrip(".").strip("*` ")
-    if not re.search(r"[<>]|\\[lg]eq?\b", latex):  # Between inequalities, "and" and "or" differ.
-        latex = re.sub(rf"[,.]?\s*(?:\\text\{{\s*(?:or|and)\s*\}}|(?:{HEDGE}\s*)+|\band\b)\s*", ", ", latex)
-    return re.sub(r"\u221a(\d+|\w)", r"\\sqrt{\1}", latex).replace("\u03c0", r"\pi ").replace("\u2212", "-")
+
+    if not _INEQUALITY.search(latex):  # Between inequalities, "and" and "or" differ.
+        latex = _CONJUNCTION.sub(", ", latex)
+    latex = re.sub(r"\u221a(\d+|\w)", r"\\sqrt{\1}", latex)  # `√12` -> `\sqrt{12}`
+    return latex.replace("\N{GREEK SMALL LETTER PI}", r"\pi ").replace("\N{MINUS SIGN}", "-")
 
 
 def _match_expression(text: str, latex: str, tolerance: float = 0.0) -> float:
     expected: Any = parse_expression(latex)
-    if tolerance and expected.is_real and (number := find_final_number(text)) is not None:
-        return float(bool(abs(expected - number.value) <= tolerance))
+    if tolerance and expected.is_real:
+        number = find_final_number(text)
+        if number is not None:
+            return float(bool(abs(expected - number.value) <= tolerance))
     return float(bool(text) and match_latex(latex, _extract_latex(text)))
 
 
@@ -186,22 +258,34 @@ def text_answer(text: str, answer: Any, *, normalize: bool = True) -> float:
     aliases = [alias.strip() for alias in _list_aliases(answer) if alias.strip()]
     if not aliases:
         raise UnreadableAnswer("contains no text", answer)
-    responses = [each.strip() for each in (text, *iter_without_remarks(find_stated_answer(text) or ""))]
+
+    stated = find_stated_answer(text) or ""
+    responses = [response.strip() for response in (text, *iter_without_remarks(stated))]
     are_same = _are_same_text if normalize else str.__eq__
     return float(any(are_same(response, alias) for response in responses for alias in aliases))
 
 
 def _are_same_text(response: str, alias: str) -> bool:
-    """Punctuation is ignored between words. In a formula or a code, such as `x*y` or `AB-`, every symbol counts."""
-    texts = [
-        re.sub(r"\\text(?:bf)?\{([^{}]*)\}", r"\1", unicodedata.normalize("NFKC", each)) for each in (response, alias)
-    ]
-    texts = [each.rstrip(".").strip("*_`\"' ").rstrip(".") or each for each in texts]
-    has_words = re.search(r"[^\W\d]{3}|[^\x00-\u2e7f]", texts[1])
-    symbols = r"\S ?[*^=] ?\S|\[.*,.*\]|\w-$|\)/" if has_words else r"[-/\\*()\[\]{}<>]"
-    if any(re.search(symbols, each) for each in texts):
-        return len({"".join(each.casefold().split()) for each in texts}) == 1
-    return len({_normalize_text(each) or each for each in texts}) == 1
+    """Return whether two texts are equal apart from their formatting.
+
+    Punctuation is ignored between words. In a formula or a code, such as `x*y` or `AB-`, every symbol counts.
+    """
+    response = _strip_markup(response)
+    alias = _strip_markup(alias)
+
+    symbols = _SYMBOLS_AMONG_WORDS if _WORD.search(alias) else _SYMBOLS
+    if symbols.search(response) or symbols.search(alias):
+        return "".join(response.casefold().split()) == "".join(alias.casefold().split())
+
+    # A text of only punctuation is compared as it is, because normalising it leaves nothing.
+    return (_normalize_text(response) or response) == (_normalize_text(alias) or alias)
+
+
+def _strip_markup(text: str) -> str:
+    """Remove LaTeX text commands, and also surrounding emphasis, quotes and full stops if any text remains."""
+    text = unicodedata.normalize("NFKC", text)
+    text = re.sub(r"\\text(?:bf)?\{([^{}]*)\}", r"\1", text)  # `\textbf{Paris}` -> `Paris`
+    return text.rstrip(".").strip("*_`\"' ").rstrip(".") or text
 
 
 def _list_aliases(cell: Any) -> list[str]:
@@ -210,7 +294,7 @@ def _list_aliases(cell: Any) -> list[str]:
         return [alias for key in ("text", "value", "aliases") for alias in _list_aliases(cell.get(key))]
     if isinstance(cell, list | tuple):
         return [alias for item in cell for alias in _list_aliases(item)]
-    if isinstance(cell, str) and re.match(r"\s*\[\s*[\"']", cell):
+    if isinstance(cell, str) and _LIST_OF_STRINGS.match(cell):
         try:
             return _list_aliases(json.loads(cell))
         except ValueError:
@@ -221,17 +305,25 @@ def _list_aliases(cell: Any) -> list[str]:
 
 
 def _normalize_text(text: str) -> str:
-    """Keep the punctuation that changes a meaning, as in `3.5`, `-3` and `C#`."""
-    text = re.sub(r"(?<=[^\W\d])[.'\u2019](?=[^\W\d])", "", text.casefold())
+    """Remove differences in case, punctuation and spacing, and a leading English article."""
+    text = re.sub(r"(?<=[^\W\d])[.'\u2019](?=[^\W\d])", "", text.casefold())  # `u.s.a` -> `usa`
+    text = re.sub(r"[\W_]", _replace_punctuation, text)  # `well-known` -> `well known`
+    text = " ".join(text.split())
+    return re.sub(r"^(?:a|an|the) ", "", text)  # `the moon` -> `moon`
 
-    def replace(match: re.Match[str]) -> str:
-        is_punctuation = unicodedata.category(match[0]).startswith(("P", "Cf")) or match[0] == "`"
-        before = text[max(0, match.start() - 1) : match.start()]
-        after = text[match.end() : match.end() + 1]
-        is_numeric = after.isdigit() and (before.isdigit() or (match[0] in "-." and not before.isalpha()))
-        return " " if is_punctuation and match[0] not in "#%&" and not is_numeric else match[0]
 
-    return re.sub(r"^(?:a|an|the) ", "", " ".join(re.sub(r"[\W_]", replace, text).split()))
+def _replace_punctuation(match: re.Match[str]) -> str:
+    """Replace a punctuation mark with a space, unless it changes the meaning, as in `3.5`, `-3` and `C#`."""
+    character = match[0]
+    is_punctuation = unicodedata.category(character).startswith(("P", "Cf")) or character == "`"
+    if not is_punctuation or character in "#%&":
+        return character
+
+    before = match.string[max(0, match.start() - 1) : match.start()]
+    after = match.string[match.end() : match.end() + 1]
+    is_inside_number = before.isdigit() and after.isdigit()
+    starts_number = character in "-." and not before.isalpha() and after.isdigit()
+    return character if is_inside_number or starts_number else " "
 
 
 # --- multiple choice -------------------------------------------------------------------------------------------------
@@ -250,46 +342,12 @@ def choice_answer(
     """
     cell = str(_unwrap_cell(answer)).strip()
     labels = labels.upper()
-    expected = _read_leading_label(cell, labels)
-    if re.fullmatch(r"[0-9]{1,3}(\.0)?", cell) and first_index is not None:
+    expected = read_leading_label(cell, labels)
+    if first_index is not None and re.fullmatch(r"[0-9]{1,3}(\.0)?", cell):  # An index, such as `2` or `2.0`.
         index = int(float(cell)) - first_index
         expected = labels[index] if 0 <= index < len(labels) else None
+
     if expected is None:
         hint = "set the rule's labels" if not cell.isdigit() else "set first_index to the number of the first option"
         raise UnreadableAnswer(f"is not one of the labels {', '.join(labels)}", answer, hint)
-    return float(_find_choice(text, labels) == expected)
-
-
-def _read_leading_label(text: str, labels: str) -> str | None:
-    """Return the label in `B`, `(b)`, `**B**` or `B. Paris`, but not in `A dog`, `B or C` or `B, C`."""
-    text = re.sub(r"\\text\w*|(?i:^\W*(?:option|choice) )", "", unicodedata.normalize("NFKC", text))
-    match = re.match(r"[\s*_`$\"'({\[]*(\w)[*_`$\"'}]*(?:[)\]]|[.:\u3002](?![A-Za-z0-9])|[ \t]*(?:\n|$))(.*)", text)
-    if match is None or match[1].upper() not in labels or re.match(r"\W*(?:or|and)?\W*\b[A-Z]\W*$", match[2]):
-        return None
-    return match[1].upper()
-
-
-def _offers_several_labels(text: str, labels: str) -> bool:
-    """Return whether a label is followed by another one as an alternative, as in "(A) Oslo or (B) Rome"."""
-    text = re.split(r"\b(?:because|since|not|neither)\b", text[:500])[0]
-    other = rf"(?!\1)[{labels}](?![\w'])(?! (?!or\b|and\b)[a-z])"
-    joints = rf"[^.\n]*?(?:\.\s+)?(?:{HEDGE}\W*)+(?i:option )?|[ ,;/&*(){{}}\[\]]+(?:and\W+)?|\)[^.\n()]*\("
-    return bool(re.match(rf"\W*(?i:option |choice )?([{labels}])\b(?:\.(?= \w+ {HEDGE}))?(?:{joints}){other}", text))
-
-
-def _find_choice(text: str, labels: str) -> str | None:
-    stated = find_stated_answer(text)
-    phrase = find_phrase(text)
-    if stated and phrase and not re.search(rf"\b[{labels}]\b", stated) and not find_marked_answer(phrase["rest"]):
-        stated = phrase["rest"].strip() if text.rfind(stated) < phrase.start() else stated  # The box was only a step.
-    text = unicodedata.normalize("NFKC", stated or text)
-    if _offers_several_labels(re.sub(r"\\text\w*", "", text), labels):
-        return None
-    listed = {label for line in text.splitlines() if (label := _read_leading_label(line, labels))}
-    if len(listed) == 1 and (leading := _read_leading_label(text, labels)):
-        return leading
-    sentence = re.split(r"(?<=[.!?])\s|\b(?:because|since|not)\b", text)[0] if stated else text
-    # "A" and "I" are also words, so they count only if no other word follows.
-    mentioned = r"(?<![A-Za-z0-9'])(?![AI] (?!or\b|and\b|is\b)[a-z]|I')([A-Z0-9])(?![A-Za-z0-9])"
-    found = {label for label in re.findall(mentioned, sentence) if label in labels}
-    return found.pop() if len(found) == 1 and not re.search(r"\bnot\b|n't", sentence) else None
+    return float(find_choice(text, labels) == expected)

@@ -23,6 +23,8 @@ from fairlead.rollout.rewards.signatures import adapt_signature
 from fairlead.utils.imports import import_object
 from fairlead.utils.spawn import create_process_pool
 
+_INTERRUPT_INTERVAL_SECONDS = 0.1
+
 RewardFunction = Callable[..., Any]
 """A function with trlX's signature, ``samples, prompts, outputs, **columns``, that returns a number or a sequence
 per sample.
@@ -30,7 +32,10 @@ per sample.
 
 
 class TimedOut(BaseException):
-    """The result of a call that exceeded its time limit. It also interrupts the call, past any `except Exception`."""
+    """The result of a call that exceeded its time limit.
+
+    It is also raised to interrupt the call, and derives from BaseException so that `except Exception` cannot catch it.
+    """
 
 
 def load_function(source: str) -> RewardFunction:
@@ -54,7 +59,8 @@ def import_function(source: str) -> RewardFunction:
 
 def call_all(function: RewardFunction, calls: Sequence[Mapping[str, Any]], timeout: float | None = None) -> list[Any]:
     """Return the result of each call, or a `TimedOut`. Results that are awaitable are awaited concurrently."""
-    results = [_call_in_time(functools.partial(function, **call), timeout) for call in calls]
+    results = [_call_with_timeout(functools.partial(function, **call), timeout) for call in calls]
+
     futures = {index: schedule_awaitable(result) for index, result in enumerate(results) if inspect.isawaitable(result)}
     try:
         done, _ = wait(futures.values(), timeout, return_when="FIRST_EXCEPTION")
@@ -67,6 +73,7 @@ def call_all(function: RewardFunction, calls: Sequence[Mapping[str, Any]], timeo
 
 
 def schedule_awaitable(result: Awaitable[Any]) -> Future[Any]:
+    """Start an awaitable on this process's shared event loop, and return a future for its result."""
     return asyncio.run_coroutine_threadsafe(_await(result), _start_event_loop(os.getpid()))
 
 
@@ -85,7 +92,7 @@ def _start_event_loop(process_id: int) -> asyncio.AbstractEventLoop:
     return loop
 
 
-def _call_in_time(call: Callable[[], Any], timeout: float | None) -> Any:
+def _call_with_timeout(call: Callable[[], Any], timeout: float | None) -> Any:
     if timeout is None:
         return call()
     can_interrupt = hasattr(signal, "setitimer") and threading.current_thread() is threading.main_thread()
@@ -111,21 +118,22 @@ def _call_with_watchdog(call: Callable[[], Any], timeout: float) -> Any:
             raise TimedOut
 
     def watch() -> None:
-        while not finished.wait(max(deadline - time.monotonic(), 0.0) or 0.1):
+        while not finished.wait(max(deadline - time.monotonic(), 0.0) or _INTERRUPT_INTERVAL_SECONDS):
             signal.pthread_kill(caller, signal.SIGVTALRM)
 
-    handler = signal.signal(signal.SIGVTALRM, interrupt)
+    previous_handler = signal.signal(signal.SIGVTALRM, interrupt)
     watchdog = threading.Thread(target=watch, daemon=True)
     try:
         watchdog.start()
-        signal.setitimer(signal.ITIMER_VIRTUAL, min(timeout, 0.1), 0.1)
+        first_delay = min(timeout, _INTERRUPT_INTERVAL_SECONDS)
+        signal.setitimer(signal.ITIMER_VIRTUAL, first_delay, _INTERRUPT_INTERVAL_SECONDS)
         return call()
     finally:
         is_running = False
         signal.setitimer(signal.ITIMER_VIRTUAL, 0)
         finished.set()
         watchdog.join()
-        signal.signal(signal.SIGVTALRM, handler if callable(handler) else signal.SIG_IGN)
+        signal.signal(signal.SIGVTALRM, previous_handler if callable(previous_handler) else signal.SIG_IGN)
 
 
 def _call_in_thread(call: Callable[[], Any], timeout: float) -> Any:
@@ -148,7 +156,7 @@ class Workers:
     def __init__(
         self, source: str, number: int, arguments: Mapping[str, Any] | None = None, timeout: float | None = None
     ) -> None:
-        """``arguments`` are for `adapt_signature`."""
+        """Create a pool of ``number`` processes for the function ``source``. ``arguments`` go to `adapt_signature`."""
         self._source = source
         self._call = functools.partial(_call_in_worker, source, arguments, timeout)
         self._pool = create_process_pool(number, script=source.startswith("__main__:"))
@@ -168,7 +176,8 @@ class Workers:
 def _call_in_worker(
     source: str, arguments: Mapping[str, Any] | None, timeout: float | None, call: Mapping[str, Any]
 ) -> Any:
-    (result,) = call_all(adapt_signature(_load_cached(source), arguments), [call], timeout)
+    function = adapt_signature(_load_cached(source), arguments)
+    (result,) = call_all(function, [call], timeout)
     return result
 
 

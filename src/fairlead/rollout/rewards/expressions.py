@@ -22,6 +22,8 @@ from fairlead.utils.spawn import create_process_pool
 MAX_CHARACTERS = 500
 TIME_LIMIT_SECONDS = 5
 _WORKER_LOCK = threading.Lock()
+# A single letter at the end, as in `2h`, but not `2 cm` or `2\pi`.
+_TRAILING_VARIABLE = re.compile(r"(?<![A-Za-z\\])[A-Za-z]\s*$")
 
 
 @functools.cache
@@ -39,9 +41,11 @@ def parse_expression(latex: str) -> Any | None:
     library = _import_library()
     if not latex.strip() or len(latex) > MAX_CHARACTERS:
         return None
+
     config = library.LatexExtractionConfig(boxed_match_priority=0)
-    if re.search(r"(?<![A-Za-z\\])[A-Za-z]\s*$", latex):  # The library would remove the h of 2h as a unit.
+    if _TRAILING_VARIABLE.search(latex):  # The library would remove the h of 2h as a unit.
         config = replace(config, normalization_config=replace(config.normalization_config, units=False))
+
     parsed = library.parse(
         f"\\boxed{{{latex}}}",
         [config],
@@ -60,6 +64,8 @@ def match_latex(expected: str, actual: str) -> bool:
     """Return whether two texts are equivalent. They are not if that cannot be decided in time."""
     if _get_time_limit() is not None:
         return _parse_and_compare(expected, actual)
+
+    # Without SIGALRM, a slow comparison can be stopped only by ending the process that runs it.
     with _WORKER_LOCK:
         pool, process_id = _start_worker()
         try:
@@ -73,7 +79,7 @@ def match_latex(expected: str, actual: str) -> bool:
 
 @functools.cache
 def _start_worker() -> tuple[ProcessPoolExecutor, int]:
-    """Without SIGALRM, only a process can be stopped. Return it once it has imported the library."""
+    """Return a pool of one process and the ID of that process, once it has imported math-verify."""
     pool = create_process_pool(1, _import_library)
     return pool, pool.submit(os.getpid).result()
 
@@ -84,8 +90,12 @@ def _parse_and_compare(expected: str, actual: str) -> bool:
 
 
 def _get_time_limit() -> int | None:
-    """math-verify's limit needs SIGALRM. On Windows or in another thread, it would fail every comparison."""
-    return TIME_LIMIT_SECONDS if os.name == "posix" and threading.current_thread() is threading.main_thread() else None
+    """Return the time limit for math-verify, or None where it cannot enforce one.
+
+    Its limit needs SIGALRM. On Windows or outside the main thread, a limit would make every comparison fail.
+    """
+    has_alarm = os.name == "posix" and threading.current_thread() is threading.main_thread()
+    return TIME_LIMIT_SECONDS if has_alarm else None
 
 
 def _import_library() -> Any:

@@ -14,6 +14,8 @@ from fairlead.rollout.rewards.functions import RewardInputs
 from fairlead.rollout.rewards.settings import UrlSource
 from fairlead.utils.web import WebError, send_request
 
+_MAX_EXCERPT_BYTES = 200
+
 
 class HttpScorer:
     """A client for a scoring server.
@@ -23,8 +25,9 @@ class HttpScorer:
 
     def __init__(self, source: UrlSource) -> None:
         self._source = source
-        self._early: defaultdict[bytes, deque[Any]] = defaultdict(deque)
-        """The prefetched scores, by the request for each single sample."""
+        self._prefetched: defaultdict[bytes, deque[Any]] = defaultdict(deque)
+        """Maps the request body of a single sample to its prefetched scores. Identical samples share a queue."""
+
         self._headers = {"Content-Type": "application/json"}
         for name, value in source.headers.items():
             try:
@@ -36,39 +39,61 @@ class HttpScorer:
                 ) from error
 
     def __call__(self, asked: RewardInputs) -> list[Any]:
-        early = self._early
-        self._early = defaultdict(deque)
-        keys = [self._encode(sample) for sample in asked.parts(1)] if early else [b""] * len(asked.outputs)
-        scores = {index: early[key].popleft() for index, key in enumerate(keys) if early[key]}
-        remaining = [index for index in range(len(keys)) if index not in scores]
-        scores |= dict(zip(remaining, self._score_all(asked.select(remaining)), strict=True))
-        return [scores[index] for index in range(len(keys))]
+        """Return one score per sample, requesting only those that were not prefetched."""
+        num_samples = len(asked.outputs)
+        scores = self._take_prefetched(asked)
+
+        remaining = [index for index in range(num_samples) if index not in scores]
+        new_scores = self._score_all(asked.select(remaining))
+        scores.update(zip(remaining, new_scores, strict=True))
+        return [scores[index] for index in range(num_samples)]
 
     def prefetch(self, asked: RewardInputs) -> None:
         """Score samples now, and keep the scores for the next call."""
         for sample, score in zip(asked.parts(1), self._score_all(asked), strict=True):
-            self._early[self._encode(sample)].append(score)
+            self._prefetched[self._encode(sample)].append(score)
 
-    def _score_all(self, asked: RewardInputs) -> list[Any]:
-        return [score for batch in asked.parts(self._source.batch_size) for score in self._score(batch)]
+    def _take_prefetched(self, inputs: RewardInputs) -> dict[int, Any]:
+        """Return the prefetched scores by the index of their sample, and discard those of any other samples."""
+        prefetched = self._prefetched
+        self._prefetched = defaultdict(deque)
+        if not prefetched:
+            return {}
+
+        scores: dict[int, Any] = {}
+        for index, sample in enumerate(inputs.parts(1)):
+            queue = prefetched[self._encode(sample)]
+            if queue:
+                scores[index] = queue.popleft()
+        return scores
+
+    def _score_all(self, inputs: RewardInputs) -> list[Any]:
+        scores: list[Any] = []
+        for batch in inputs.parts(self._source.batch_size):
+            scores += self._score_batch(batch)
+        return scores
 
     def _encode(self, batch: RewardInputs) -> bytes:
         """Return the body of the request for a batch."""
-        labels = next((batch.columns[name] for name in ("label", "answer") if name in batch.columns), batch.outputs)
-        is_openrlhf = self._source.protocol == "openrlhf"
-        request = {"query": batch.samples, "prompts": batch.prompts, "labels": labels} if is_openrlhf else batch.texts()
+        if self._source.protocol == "openrlhf":
+            labels = batch.columns.get("label", batch.columns.get("answer", batch.outputs))
+            request = {"query": batch.samples, "prompts": batch.prompts, "labels": labels}
+        else:
+            request = batch.texts()
+
         images = [list_thumbnails(prompt, SENT_SIZE) for prompt in batch.prompts]
         if any(images):
             request = request | {"images": images}
         return json.dumps(request, default=str).encode()
 
-    def _score(self, batch: RewardInputs) -> list[Any]:
+    def _score_batch(self, batch: RewardInputs) -> list[Any]:
         body = self._post(self._encode(batch))
-        key = "rewards" if self._source.protocol == "openrlhf" else "scores"
         try:
             response: Any = json.loads(body)
         except ValueError as error:
             raise self._build_error(f"returned invalid JSON ({error})", body) from error
+
+        key = "rewards" if self._source.protocol == "openrlhf" else "scores"
         scores = response.get(key) if isinstance(response, dict) else None
         if not isinstance(scores, list):
             raise self._build_error(f"returned no list `{key}`", body)
@@ -96,5 +121,9 @@ class HttpScorer:
         hint = "check the server's log, then run the same command to resume"
         if url.rstrip("/").endswith(("/v1", "/chat/completions")):
             hint += f'. If this is a language model, use it as a judge: {{judge: "{url}", rubric: "..."}}'
-        excerpt = "" if body is None else f": {body[:200].decode('utf-8', 'replace')!r}"
-        return TrainingError(f"the reward {url} {problem}{excerpt}", hint)
+
+        message = f"the reward {url} {problem}"
+        if body is not None:
+            excerpt = body[:_MAX_EXCERPT_BYTES].decode("utf-8", "replace")
+            message += f": {excerpt!r}"
+        return TrainingError(message, hint)

@@ -24,6 +24,9 @@ from fairlead.utils.words import list_word_ngrams, load_language_identifier, spl
 
 Rule = Callable[..., float]
 
+_JSON_FENCE = re.compile(r"\s*```(?:json)?[^\S\n]*\n(.*?)\n?\s*```\s*", re.DOTALL)
+r"""A fenced block, such as "```json\n{}\n```". The group is its content."""
+
 
 def length(
     text: str,
@@ -40,6 +43,7 @@ def length(
     size = len(text) if unit == "characters" else len(split_text(text))
     if target is None and min is None and max is None:
         return float(size)
+
     if target is not None and (min, max) != (None, None):
         raise ValueError("target cannot be combined with min or max")
     if target is not None:
@@ -49,6 +53,7 @@ def length(
         high = float("inf") if max is None else max
     if low > high:
         raise ValueError(f"min={low} must not exceed max={high}")
+
     if low <= size <= high:
         return 0.0
     violated = low if size < low else high
@@ -61,12 +66,14 @@ def regex(text: str, *, pattern: str, whole: bool = False) -> float:
     With ``whole``, it must match the entire text. A dot also matches a newline.
     """
     compiled = re.compile(pattern, re.DOTALL)
-    return float((compiled.fullmatch(text) if whole else compiled.search(text)) is not None)
+    match = compiled.fullmatch(text) if whole else compiled.search(text)
+    return float(match is not None)
 
 
 def starts_with(text: str, *, texts: tuple[str, ...], ignore_case: bool = False) -> float:
     """Return 1 if the response starts with one of ``texts``, else 0."""
-    return float(_fold_case(text, ignore_case).startswith(tuple(_fold_case(prefix, ignore_case) for prefix in texts)))
+    prefixes = tuple(_fold_case(prefix, ignore_case) for prefix in texts)
+    return float(_fold_case(text, ignore_case).startswith(prefixes))
 
 
 def contains(text: str, *, texts: tuple[str, ...], ignore_case: bool = False) -> float:
@@ -90,14 +97,17 @@ def code_fence_share(text: str) -> float:
 
     Fence lines are not counted, and an unclosed fence extends to the end.
     """
-    inside = False
-    counts = {False: 0, True: 0}
+    is_in_fence = False
+    num_fenced = 0
+    num_total = 0
     for line in text.split("\n"):
         if line.lstrip().startswith("```"):
-            inside = not inside
-        else:
-            counts[inside] += len(line)
-    return counts[True] / total if (total := sum(counts.values())) else 0.0
+            is_in_fence = not is_in_fence
+            continue
+        num_total += len(line)
+        if is_in_fence:
+            num_fenced += len(line)
+    return num_fenced / num_total if num_total else 0.0
 
 
 def json_valid(text: str, *, keys: tuple[str, ...] = ()) -> float:
@@ -105,15 +115,19 @@ def json_valid(text: str, *, keys: tuple[str, ...] = ()) -> float:
 
     With ``keys``, the JSON must be an object that has all of them.
     """
-    fenced = re.fullmatch(r"\s*```(?:json)?[^\S\n]*\n(.*?)\n?\s*```\s*", text, re.DOTALL)
+    fenced = _JSON_FENCE.fullmatch(text)
     try:
         value = json.loads(fenced[1] if fenced else text, parse_constant=_reject_constant)
     except (ValueError, RecursionError):
         return 0.0
-    return float(not keys or (isinstance(value, dict) and all(key in value for key in keys)))
+
+    if not keys:
+        return 1.0
+    return float(isinstance(value, dict) and all(key in value for key in keys))
 
 
 def _reject_constant(name: str) -> NoReturn:
+    """Reject NaN and Infinity, which Python's parser accepts by default."""
     raise ValueError(f"{name} is not JSON")
 
 
@@ -154,7 +168,8 @@ RULES: Mapping[str, Rule] = {
 def choose_part(name: str, arguments: Mapping[str, Any], reasoning_tags: Sequence[str]) -> Literal["answer", "whole"]:
     """Return the part of a response that a rule reads by default.
 
-    Reasoning costs tokens and can loop, so two rules include it. So does a rule that looks for one of its tags.
+    Reasoning costs tokens and can loop, so `length` and `repetition` include it. A rule whose arguments contain a
+    reasoning tag also reads the whole response.
     """
     searched = str(arguments).replace("\\", "")  # A pattern may escape the characters of a tag.
     names_tag = any(tag and tag in searched for tag in (OPEN, CLOSE, *reasoning_tags))
@@ -163,15 +178,15 @@ def choose_part(name: str, arguments: Mapping[str, Any], reasoning_tags: Sequenc
 
 def get_rule_columns(rule: Rule) -> tuple[str, ...]:
     """Return the columns of the prompt that a rule needs."""
-    return tuple(
-        name for name, parameter in _get_parameters(rule).items() if parameter.kind is parameter.POSITIONAL_OR_KEYWORD
-    )[1:]
+    parameters = _get_parameters(rule).values()
+    positional = [parameter.name for parameter in parameters if parameter.kind is parameter.POSITIONAL_OR_KEYWORD]
+    return tuple(positional[1:])  # The first parameter is the response.
 
 
 def get_rule_arguments(rule: Rule) -> dict[str, inspect.Parameter]:
-    return {
-        name: parameter for name, parameter in _get_parameters(rule).items() if parameter.kind is parameter.KEYWORD_ONLY
-    }
+    """Return the keyword-only parameters of a rule."""
+    parameters = _get_parameters(rule).values()
+    return {parameter.name: parameter for parameter in parameters if parameter.kind is parameter.KEYWORD_ONLY}
 
 
 def _get_parameters(rule: Rule) -> Mapping[str, inspect.Parameter]:
@@ -190,15 +205,16 @@ def bind_rule_arguments(name: str, arguments: Mapping[str, Any]) -> dict[str, An
         if key not in parameters:
             advice = suggest(key, parameters) if parameters else "it takes no arguments"
             raise ValueError(f"the rule {name} has no argument {key!r}; {advice}")
-    fields: dict[str, Any] = {
-        key: (hints[key], ... if parameter.default is parameter.empty else parameter.default)
-        for key, parameter in parameters.items()
-    }
+
+    fields: dict[str, Any] = {}
+    for key, parameter in parameters.items():
+        is_required = parameter.default is parameter.empty
+        fields[key] = (hints[key], ... if is_required else parameter.default)
+
     try:
         validated = create_model(name, __base__=Section, **fields).model_validate(dict(arguments))
     except ValidationError as error:
         first = error.errors()[0]
-        raise ValueError(
-            f"invalid argument {first['loc'][0]} for the rule {name}: {first['msg'].removeprefix('Value error, ')}"
-        ) from error
+        problem = first["msg"].removeprefix("Value error, ")
+        raise ValueError(f"invalid argument {first['loc'][0]} for the rule {name}: {problem}") from error
     return {key: getattr(validated, key) for key in parameters}

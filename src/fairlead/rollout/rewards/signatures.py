@@ -35,8 +35,13 @@ def find_convention(function: Function) -> str | None:
     parameters = get_parameters(function) or {}
     if "solution_str" in parameters:
         return "verl"
-    takes_ids = "completion_ids" in parameters and not {"samples", "response_ids"} & parameters.keys()
-    return "trl" if ("completions" in parameters or takes_ids) and "outputs" not in parameters else None
+    if "outputs" in parameters:
+        return None
+    if "completions" in parameters:
+        return "trl"
+    if "completion_ids" in parameters and "samples" not in parameters and "response_ids" not in parameters:
+        return "trl"
+    return None
 
 
 def adapt_signature(function: Function, arguments: Mapping[str, Any] | None = None) -> Function:
@@ -49,11 +54,14 @@ def adapt_signature(function: Function, arguments: Mapping[str, Any] | None = No
 
     def call(kwargs: Mapping[str, Any]) -> Any:
         accepted = {name: value for name, value in kwargs.items() if has_var_keyword(parameters) or name in parameters}
-        return function(**accepted | dict(arguments or {}))
+        accepted.update(arguments or {})
+        return function(**accepted)
 
     if convention == "verl":
         return _wrap_verl(call, parameters)
-    return _wrap_trl(call) if convention == "trl" else function
+    if convention == "trl":
+        return _wrap_trl(call)
+    return function
 
 
 def is_async(function: Function) -> bool:
@@ -61,7 +69,7 @@ def is_async(function: Function) -> bool:
     return any(map(inspect.iscoroutinefunction, (function, type(function).__call__)))
 
 
-def _then(result: Any, finish: Callable[[Any], Any]) -> Any:
+def _apply_when_ready(result: Any, finish: Callable[[Any], Any]) -> Any:
     """Apply ``finish`` to a result, after awaiting it if necessary."""
 
     async def wait() -> Any:
@@ -71,9 +79,10 @@ def _then(result: Any, finish: Callable[[Any], Any]) -> Any:
 
 
 def _wrap_trl(call: Callable[[Mapping[str, Any]], Any]) -> Function:
-    """Pass prompts as they are in the data. A completion is a string, or one message if its prompt is messages.
+    """Return a function that calls a TRL reward function with TRL's arguments.
 
-    For episodes, ``trl_arguments`` has the arguments that differ.
+    Prompts are passed as they are in the data. A completion is a string, or a list of one message if its prompt is a
+    conversation. For episodes, ``trl_arguments`` overrides some of the arguments.
     """
 
     def score(
@@ -95,7 +104,7 @@ def _wrap_trl(call: Callable[[Mapping[str, Any]], Any]) -> Function:
             "log_metric": _log,
             "log_extra": _log,
         }
-        return _then(call(kwargs | (trl_arguments or {})), _mark_skipped)
+        return _apply_when_ready(call(kwargs | (trl_arguments or {})), _mark_skipped)
 
     return score
 
@@ -112,9 +121,13 @@ def _log(name: str, value: Any) -> None:
 
 
 def find_ground_truth(row: Mapping[str, Any]) -> Any:
-    nested = row.get("reward_model")
-    values = (row.get("ground_truth"), nested.get("ground_truth") if isinstance(nested, Mapping) else None)
-    return next((value for value in values if value is not None), row.get("answer"))
+    """Return the first value in a row's GROUND_TRUTH_COLUMNS that is not None."""
+    if row.get("ground_truth") is not None:
+        return row["ground_truth"]
+    reward_model = row.get("reward_model")
+    if isinstance(reward_model, Mapping) and reward_model.get("ground_truth") is not None:
+        return reward_model["ground_truth"]
+    return row.get("answer")
 
 
 def _wrap_verl(call: Callable[[Mapping[str, Any]], Any], parameters: Parameters) -> Function:
@@ -124,24 +137,34 @@ def _wrap_verl(call: Callable[[Mapping[str, Any]], Any], parameters: Parameters)
         named = {name: value for name, value in row.items() if name in (*parameters, *VERL_ARGUMENTS)}
         kwargs = {"data_source": None, "extra_info": None, **named}
         result = call(kwargs | {"solution_str": text, "ground_truth": find_ground_truth(row)})
-        return _then(result, lambda value: value["score"] if isinstance(value, Mapping) else value)
+        return _apply_when_ready(result, lambda value: value["score"] if isinstance(value, Mapping) else value)
 
     async def gather(results: Sequence[Awaitable[Any]]) -> list[Any]:
         return list(await asyncio.gather(*results))
 
     def score(unstripped_outputs: Sequence[str], **columns: Any) -> Any:
-        rows = [{name: values[index] for name, values in columns.items()} for index in range(len(unstripped_outputs))]
+        rows = [_select_row(columns, index) for index in range(len(unstripped_outputs))]
         results = list(map(score_one, unstripped_outputs, rows))
-        return gather(results) if any(map(inspect.isawaitable, results)) else results
+        if any(inspect.isawaitable(result) for result in results):
+            return gather(results)
+        return results
 
     return score
 
 
+def _select_row(columns: Mapping[str, Any], index: int) -> dict[str, Any]:
+    return {name: values[index] for name, values in columns.items()}
+
+
 def read_column(row: Mapping[str, Any], name: str) -> Any:
-    """Return a column, or a nested field such as `reward_model.ground_truth`. verl's ground truth is an `answer`."""
-    if name in row and (name != "answer" or row[name] is not None):
-        return row[name]
-    if name == "answer":
+    """Return a column, or a nested field such as `reward_model.ground_truth`.
+
+    If the row has no `answer`, verl's ground truth is used for that column.
+    """
+    if name == "answer" and row.get(name) is None:
         return find_ground_truth(row)
+    if name in row:
+        return row[name]
+
     column, _, rest = name.partition(".")
     return read_column(row[column], rest) if isinstance(row.get(column), Mapping) else None

@@ -16,6 +16,10 @@ from fairlead.data.splits import keyed_hash
 from fairlead.errors import TrainingError
 from fairlead.types import Ranks, Reward, Rollout, Scores
 
+_MAX_SAMPLE_LENGTH = 200
+"""The number of characters of a response that an error message shows."""
+_MAX_VALUE_LENGTH = 80
+"""The number of characters of a returned value that an error message shows."""
 MIN_CONSTANT_SAMPLES = 8
 """The number of samples from which identical scores suggest that the reward is constant."""
 
@@ -27,17 +31,21 @@ def parse_scores(found: Any, rollouts: Sequence[Rollout], name: str, renderer: R
     one number per response token, or character spans (start, end, value).
     """
     entries = _unwrap_column(require_one_per_sample(found, len(rollouts), name))
-    if not entries or not _is_sequence(entries[0]):
-        missing = tuple(index for index, value in enumerate(entries) if value is NotImplemented)
-        values = (0.0 if value is NotImplemented else value for value in entries)
-        return Scores(
-            tuple(require_finite(value, name, r.text) for value, r in zip(values, rollouts, strict=True)),
-            missing=missing,
-        )
-    tokens = tuple(
-        _parse_dense(value, rollout, name, renderer) for value, rollout in zip(entries, rollouts, strict=True)
-    )
-    return Scores(tuple(map(math.fsum, tokens)), tokens)
+    pairs = list(zip(entries, rollouts, strict=True))
+    if entries and _is_sequence(entries[0]):
+        token_rewards = tuple(_parse_dense(entry, rollout, name, renderer) for entry, rollout in pairs)
+        totals = tuple(math.fsum(rewards) for rewards in token_rewards)
+        return Scores(totals, token_rewards)
+
+    values: list[float] = []
+    missing: list[int] = []
+    for index, (entry, rollout) in enumerate(pairs):
+        if entry is NotImplemented:  # The sample was not scored; see `fill_missing`.
+            missing.append(index)
+            values.append(0.0)
+        else:
+            values.append(require_finite(entry, name, rollout.text))
+    return Scores(tuple(values), missing=tuple(missing))
 
 
 def _unwrap_column(entries: list[Any]) -> list[Any]:
@@ -56,31 +64,45 @@ def fill_missing(scores: Scores, rollouts: Sequence[Rollout], ranks: Ranks | Non
     With ``ranks``, the batch consists of the shares of all ranks, which must call this together.
     """
     ranks = ranks or Ranks()
-    timed_out = [index for index, each in enumerate(rollouts) if each.episode and each.episode.ending == "timeout"]
+    timed_out = [index for index, rollout in enumerate(rollouts) if _has_timed_out(rollout)]
     if not any(ranks.gather(bool(scores.missing or timed_out))):
         return scores
+
     values = list(scores.values)
-    keys = [keyed_hash(0, repr((rollout.prompt_ids, rollout.prompt.prompt))) for rollout in rollouts]
-    local = [[keys[i], value] for i, value in enumerate(values) if i not in scores.missing and not math.isnan(value)]
-    scored = [pair for part in ranks.gather(local) for pair in part]
+    prompt_keys = [keyed_hash(0, repr((rollout.prompt_ids, rollout.prompt.prompt))) for rollout in rollouts]
+    local_scores = []
+    for index, value in enumerate(values):
+        if index not in scores.missing and not math.isnan(value):
+            local_scores.append([prompt_keys[index], value])
+    batch_scores = [pair for share in ranks.gather(local_scores) for pair in share]
+
     for index in scores.missing:
-        group = [value for key, value in scored if key == keys[index]] or [value for _, value in scored]
+        group = [value for key, value in batch_scores if key == prompt_keys[index]]
+        if not group:
+            group = [value for _, value in batch_scores]
         if group and not math.isnan(values[index]):  # NaN marks a discarded response.
             values[index] = math.fsum(group) / len(group)
     return _cap_timeouts(replace(scores, values=tuple(values)), timed_out, ranks)
 
 
+def _has_timed_out(rollout: Rollout) -> bool:
+    return rollout.episode is not None and rollout.episode.ending == "timeout"
+
+
 def _cap_timeouts(scores: Scores, timed_out: Sequence[int], ranks: Ranks) -> Scores:
-    """An episode that timed out has escaped its penalties, so it gets at most the lowest score of the others."""
+    """Cap the score of an episode that timed out at the lowest of the others, because it escaped its penalties."""
     if not any(ranks.gather(bool(timed_out))):
         return scores
+
     values = list(scores.values)
     tokens = list(scores.tokens or ())
     others = [value for index, value in enumerate(values) if index not in timed_out and not math.isnan(value)]
     lowest = min(ranks.gather(min(others, default=math.inf)))
+
     for index in timed_out:
         if values[index] > lowest:
             if tokens:
+                # Adjust the last token so that the token rewards still add up to the score.
                 tokens[index] = (*tokens[index][:-1], tokens[index][-1] + lowest - values[index])
             values[index] = lowest
     return replace(scores, values=tuple(values), tokens=tuple(tokens) or None)
@@ -88,7 +110,8 @@ def _cap_timeouts(scores: Scores, timed_out: Sequence[int], ranks: Ranks) -> Sco
 
 def score_share(reward: Reward, rollouts: Sequence[Rollout], ranks: Ranks) -> list[float]:
     """Score this rank's share of a batch, which may be empty. All ranks must call this together."""
-    return list(fill_missing(reward(rollouts) if rollouts else Scores(()), rollouts, ranks).values)
+    scores = reward(rollouts) if rollouts else Scores(())
+    return list(fill_missing(scores, rollouts, ranks).values)
 
 
 def require_one_per_sample(found: Any, wanted: int, name: str) -> list[Any]:
@@ -98,6 +121,7 @@ def require_one_per_sample(found: Any, wanted: int, name: str) -> list[Any]:
             f"the reward {name} returned {_describe_value(found)} for {wanted} samples",
             hint="return a list with one number per sample",
         )
+
     values = list(found)
     if len(values) != wanted:
         raise TrainingError(
@@ -116,14 +140,18 @@ def require_finite(value: Any, name: str, text: str) -> float:
             f"the reward {name} returned {_describe_value(value)}, which is not a number, for the sample "
             f"{quote_sample(text)}"
         )
-    if not math.isfinite(score := float(value)):
+
+    score = float(value)
+    if not math.isfinite(score):
         raise TrainingError(f"the reward {name} returned {score} for the sample {quote_sample(text)}")
     return score
 
 
 def quote_sample(text: str) -> str:
     """Quote a response for an error message, shortened to 200 characters."""
-    return repr(text if len(text) <= 200 else f"{text[:200]}...")
+    if len(text) > _MAX_SAMPLE_LENGTH:
+        text = f"{text[:_MAX_SAMPLE_LENGTH]}..."
+    return repr(text)
 
 
 def is_constant(scores: Scores) -> bool:
@@ -138,6 +166,7 @@ def _parse_dense(value: Any, rollout: Rollout, name: str, renderer: Renderer) ->
             "sequences for other samples",
             hint="a dense reward must return a sequence for every sample",
         )
+
     items = list(value)
     length = len(rollout.response_ids)
     if items and all(map(_is_number, items)):
@@ -148,16 +177,20 @@ def _parse_dense(value: Any, rollout: Rollout, name: str, renderer: Renderer) ->
                 hint="return one number per token of response_ids, or character spans (start, end, value)",
             )
         return tuple(require_finite(item, name, rollout.text) for item in items)
-    return spans_to_token_rewards([_parse_span(item, name, rollout.text) for item in items], rollout, renderer, name)
+
+    spans = [_parse_span(item, name, rollout.text) for item in items]
+    return spans_to_token_rewards(spans, rollout, renderer, name)
 
 
 def _parse_span(item: Any, name: str, text: str) -> Span:
     fields = list(item) if _is_sequence(item) else []
-    if len(fields) == 3 and all(map(_is_number, fields)) and all(float(offset).is_integer() for offset in fields[:2]):
+    is_three_numbers = len(fields) == 3 and all(map(_is_number, fields))
+    if is_three_numbers and all(float(offset).is_integer() for offset in fields[:2]):
         start = int(fields[0])
         end = int(fields[1])
         if 0 <= start <= end <= len(text):
             return Span(start, end, require_finite(fields[2], name, text))
+
     raise TrainingError(
         f"the reward {name} returned {_describe_value(item)}, which is not a span of the sample {quote_sample(text)} "
         f"of {len(text)} characters",
@@ -176,7 +209,8 @@ def _is_sequence(value: Any) -> bool:
 
 def _describe_value(value: Any) -> str:
     text = repr(value)
-    text = text if len(text) <= 80 else f"{text[:77]}..."
+    if len(text) > _MAX_VALUE_LENGTH:
+        text = text[: _MAX_VALUE_LENGTH - len("...")] + "..."
     return f"{text} ({type(cast(object, value)).__name__})"
 
 
@@ -201,17 +235,21 @@ def spans_to_token_rewards(spans: Sequence[Span], rollout: Rollout, renderer: Re
     """
     ends = find_token_ends(renderer, rollout.response_ids)
     text = renderer.text(rollout.response_ids)
+    # Spans refer to `rollout.text`, which may lack the leading whitespace of the decoded text.
     offset = 0 if rollout.text[:1].isspace() else len(text) - len(text.lstrip())
     if not text.startswith(rollout.text, offset):
         raise TrainingError(
-            f"the reward {name} returned spans for the sample {rollout.text[:200]!r}, but its tokens decode to "
-            f"{text[:200]!r}",
+            f"the reward {name} returned spans for the sample {rollout.text[:_MAX_SAMPLE_LENGTH]!r}, but its tokens "
+            f"decode to {text[:_MAX_SAMPLE_LENGTH]!r}",
             hint="spans require the decoded tokens to match the text; return one number per token instead",
         )
+
     rewards = [0.0] * len(ends)
-    token_starts = [(index, first) for index, (first, last) in enumerate(pairwise([0, *ends])) if first < last]
+    token_starts = [(index, start) for index, (start, end) in enumerate(pairwise([0, *ends])) if start < end]
     for span in spans:
-        rewards[max((index for index, first in token_starts if first < offset + span.end), default=0)] += span.value
+        span_end = offset + span.end
+        last_token = max((index for index, start in token_starts if start < span_end), default=0)
+        rewards[last_token] += span.value
     return tuple(rewards)
 
 
@@ -222,9 +260,10 @@ def find_token_ends(renderer: Renderer, ids: Sequence[int]) -> list[int]:
     """
     tokenizer = renderer.tokenizer
     structural = renderer.structural
-    kept = list[int]()
+    kept: list[int] = []
     ends: list[int] = []
-    last = 0
+    last = 0  # The position in `ids` of the last token that is not structural.
+
     # Decode a window that starts one token early, because some tokenizers drop a leading space.
     start = 0
     read = 0
@@ -239,5 +278,6 @@ def find_token_ends(renderer: Renderer, ids: Sequence[int]) -> list[int]:
                 start = read
                 read = len(kept)
         ends.append(num_characters)
-    decoded = len(tokenizer.decode(kept))  # Incomplete bytes at the end count as a character.
-    return [*ends[:last], *[decoded] * len(ends[last:])]
+
+    total_length = len(tokenizer.decode(kept))  # Incomplete bytes at the end count as a character.
+    return ends[:last] + [total_length] * (len(ends) - last)
