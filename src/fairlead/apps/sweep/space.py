@@ -18,7 +18,8 @@ from fairlead.errors import ConfigError
 
 KINDS = ("uniform", "loguniform", "int", "choice")
 DEFAULT_NUM_TRIALS = 20
-_GOLDEN = (math.sqrt(5) - 1) / 2
+_GOLDEN_FRACTION = (math.sqrt(5) - 1) / 2
+"""An irrational fraction, which selects a non-round value within a range."""
 _Int = int  # The field `Parameter.int` shadows the built-in inside that class.
 
 
@@ -43,21 +44,31 @@ class Parameter(Section):
         kinds = [kind for kind in KINDS if getattr(self, kind) is not None]
         if len(kinds) != 1:
             raise ValueError(f"expected exactly one of {', '.join(KINDS)}")
+
         if self.choice is None:
-            low, high = self._ends
-            if low >= high:
-                raise ValueError(f"{kinds[0]} needs a lower bound below its upper bound")
-            if low <= 0 and (self.loguniform or self.log):
-                raise ValueError("a logarithmic scale needs positive bounds")
-            if self.step is not None and self.step > high - low:
-                raise ValueError(f"step={self.step:g} is larger than the range from {low:g} to {high:g}")
+            self._check_range(kinds[0])
         else:
             self._check_choices(self.choice)
-        if self.step is not None and not self.uniform and (not self.int or self.log or self.step % 1):
+
+        if self.step is not None and not self._accepts_step(self.step):
             raise ValueError("step applies only to uniform, or to int without log, where it must be an integer")
         if self.log and not self.int:
             raise ValueError("log applies only to int; use loguniform for real numbers")
         return self
+
+    def _check_range(self, kind: str) -> None:
+        low, high = self._declared_bounds
+        if low >= high:
+            raise ValueError(f"{kind} needs a lower bound below its upper bound")
+        if low <= 0 and (self.loguniform or self.log):
+            raise ValueError("a logarithmic scale needs positive bounds")
+        if self.step is not None and self.step > high - low:
+            raise ValueError(f"step={self.step:g} is larger than the range from {low:g} to {high:g}")
+
+    def _accepts_step(self, step: float) -> bool:
+        if self.int:
+            return not self.log and step % 1 == 0
+        return self.uniform is not None
 
     @staticmethod
     def _check_choices(choices: Sequence[Any]) -> None:
@@ -65,11 +76,11 @@ class Parameter(Section):
             texts = [json.dumps(value, allow_nan=False) for value in choices]
         except (TypeError, ValueError) as error:
             raise ValueError(f"choice contains a value that is not valid in a recipe: {error}") from error
-        if len(set(texts)) < max(len(texts), 1):
+        if not texts or len(set(texts)) < len(texts):
             raise ValueError("choice must be a non-empty list without duplicates")
 
     @property
-    def _ends(self) -> tuple[float, float]:
+    def _declared_bounds(self) -> tuple[float, float]:
         ends = self.uniform or self.loguniform or self.int
         assert ends is not None
         return ends
@@ -77,22 +88,24 @@ class Parameter(Section):
     @property
     def bounds(self) -> tuple[float, float]:
         """The lowest and highest values that a numeric parameter can take."""
-        low, high = self._ends
-        return (low, high) if self.step is None else (low, self._compute_value(_count_steps(low, high, self.step)))
+        low, high = self._declared_bounds
+        if self.step is None:
+            return low, high
+        return low, self._compute_value(_count_steps(low, high, self.step))
 
     @property
     def values(self) -> Sequence[Any] | None:
         """All possible values in order, or None for a continuous range."""
         if self.choice is not None:
             return self.choice
-        low, high = self._ends
+
+        low, high = self._declared_bounds
         if self.int:
             return range(int(low), int(high) + 1, int(self.step or 1))
-        return (
-            None
-            if self.step is None
-            else [self._compute_value(n) for n in range(_count_steps(low, high, self.step) + 1)]
-        )
+        if self.step is None:
+            return None
+        num_steps = _count_steps(low, high, self.step)
+        return [self._compute_value(number) for number in range(num_steps + 1)]
 
     @property
     def samples(self) -> Sequence[Any]:
@@ -102,11 +115,11 @@ class Parameter(Section):
         low, high = self.bounds
         if self.int or self.step is not None:
             return (low, high)
-        return (low, high, low + _GOLDEN * (high - low))
+        return (low, high, low + _GOLDEN_FRACTION * (high - low))
 
     def _compute_value(self, number: _Int) -> float:
         """Return the value that is ``number`` steps above the lower bound."""
-        low = self._ends[0]
+        low = self._declared_bounds[0]
         value = Decimal(str(low)) + number * Decimal(str(self.step))
         return int(value) if self.int else float(value)
 
@@ -178,13 +191,15 @@ def read_space(path: Path) -> Space:
     raw, lines = read_mapping(path)
     problems: list[str] = []
 
-    def origin(key: str) -> str:
+    def locate(key: str) -> str:
         return format_location(key, str(path), lines)
 
     parameters = raw.get("space")
-    for key, parameter in parameters.items() if isinstance(parameters, dict) else ():
-        validate(Parameter, parameter, f"space.{key}.", origin, problems)
-    space = None if problems else validate(Space, raw, "", origin, problems)
+    if isinstance(parameters, dict):
+        for key, parameter in parameters.items():
+            validate(Parameter, parameter, f"space.{key}.", locate, problems)
+
+    space = None if problems else validate(Space, raw, "", locate, problems)
     if space is None:
         raise ConfigError("\n".join(problems))
     return space
