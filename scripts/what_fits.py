@@ -70,9 +70,9 @@ def _plan(path: str, method: str, algorithm: str, size: int, num_gpus: int) -> P
 
 def describe(plan: Plan) -> str:
     """Return the peak in GB and the responses per sampling batch, or the method with which the run fits instead."""
-    if plan.worst <= plan.free:
+    if plan.peak_bytes <= plan.free:
         rows = f" ({plan.decoding.rows})" if plan.decoding and plan.generation_batch_size else ""
-        return f"{plan.worst / 1e9:.0f}{'*' * plan.checkpointing}{rows}"
+        return f"{plan.peak_bytes / 1e9:.0f}{'*' * plan.checkpointing}{rows}"
     if not plan.trials or not plan.trials[-1].fits:
         return "no"
     tried = " ".join(trial.setting for trial in plan.trials)

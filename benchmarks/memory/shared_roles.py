@@ -110,7 +110,7 @@ def forecast_memory(algorithm: str, settings: list[str]) -> dict[str, int]:
     """Return the base model's size and the peak memory that `fairlead inspect` forecasts."""
     plan = plan_run(resolve(algorithm, settings).recipe, find(algorithm), build_models)
     base = sum(part.weights for part in plan.parts if part.role in ("base", "policy"))
-    return {"base_planned": base, "peak_planned": plan.worst}
+    return {"base_planned": base, "peak_planned": plan.peak_bytes}
 
 
 def run_in_subprocess(algorithm: str, settings: Mapping[str, Any]) -> dict[str, Any]:

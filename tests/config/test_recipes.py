@@ -103,8 +103,8 @@ def test_a_full_size_recipe_fits_a_gpu_of_24_gb_with_the_settings_it_names(name:
     ((settings, planned),) = re.findall(rf"^# One GPU of 24 GB: `fairlead train {name}(.*)`, (\S+) GB", text, re.M)
     plan = inspect(name, settings.split(), memory="24GB").plan
     assert plan is not None and plan.untraced is None
-    assert plan.worst <= plan.free < 24e9
-    assert float(planned) == pytest.approx(plan.worst / 1e9, abs=0.1)
+    assert plan.peak_bytes <= plan.free < 24e9
+    assert float(planned) == pytest.approx(plan.peak_bytes / 1e9, abs=0.1)
 
 
 @pytest.mark.slow

@@ -169,7 +169,7 @@ def test_adapters_that_are_evaluated_together_share_their_quantised_base(base, t
 def test_the_plan_for_a_7b_model_in_4_bits_fits_in_15_gb(algorithm):
     settings = ["model.path=llama-2-7b", "model.quantize=4bit", *["ppo.reward=rule:length"] * (algorithm == "ppo")]
     plan, *_ = inspect_recipe(algorithm, settings, None, 0, True, False, gpu=15 * 10**9)
-    assert plan.step is not None and 3.8e9 < plan.inference < plan.worst <= plan.free
+    assert plan.step is not None and 3.8e9 < plan.inference < plan.peak_bytes <= plan.free
 
 
 @pytest.mark.parametrize(("works", "expected"), [(True, "mps"), (False, "cpu")])

@@ -25,7 +25,7 @@ def plan_in(folder, job):
 def test_a_job_fits_on_its_gpu_as_the_manual_says(name, tmp_path):
     job = JOBS[name]
     report = plan_in(tmp_path, job)
-    assert report.plan.untraced is None and report.plan.worst <= report.plan.free
+    assert report.plan.untraced is None and report.plan.peak_bytes <= report.plan.free
     assert (report.recipe.common.max_new_tokens or 0) >= job.reasoning
     assert report.uses_checkpointing == report.plan.checkpointing
     assert format_row(job, report) in GUIDE.read_text("utf-8"), "run python -m tests.devices.rehearsals.table"
@@ -56,4 +56,4 @@ def test_the_three_entry_points_give_a_job_the_same_plan(tmp_path, is_4bit):
     assert first.checkpointing and first.worst < (8 if is_4bit else 24) * GB
     for plan in others:
         assert (plan.parts, plan.adjusted) == (first.parts, first.adjusted)
-        assert (plan.free, plan.worst) == pytest.approx((first.free, first.worst), rel=0.01)
+        assert (plan.free, plan.peak_bytes) == pytest.approx((first.free, first.worst), rel=0.01)

@@ -134,7 +134,7 @@ def test_auto_chooses_a_micro_batch_size_that_fits_the_memory_plan(
         monkeypatch.setattr(memory, "read_available_memory", lambda _, free=free: (int(free), int(3e10)))
         plan = plan_run(recipe, algorithm, build_models)
         assert plan.micro_batch_tokens % 128 == 0
-        assert plan.worst <= 0.85 * free
+        assert plan.peak_bytes <= 0.85 * free
         double = plan_run(with_budget(recipe, 2 * plan.micro_batch_tokens), algorithm, build_models)
         assert double.worst > 0.8 * free or plan.micro_batch_tokens == 65536
     run_settings = build_run_settings("sft", tmp_path, **{"model.scratch": SCRATCH, "train.micro_batch_tokens": "auto"})

@@ -284,7 +284,7 @@ def _plan_memory(data: _Data, setup: RunSetup, paths: FastPaths) -> _MemoryFit:
         recipe, renderer = complete(longest)
         for shorter in shorter_recipes:
             _, plan = planner.forecast(recipe, renderer)
-            would_shortening_help = plan is not None and plan.least <= plan.free < plan.worst
+            would_shortening_help = plan is not None and plan.min_peak_bytes <= plan.free < plan.peak_bytes
             if not any(setup.ranks.gather(would_shortening_help)):
                 break
             recipe, renderer = complete(shorter)

@@ -78,7 +78,7 @@ class MemoryPlanner:
 
     def fits(self, recipe: Recipe, renderer: Renderer) -> bool:
         _, plan = self.forecast(recipe, renderer)
-        return plan is not None and plan.worst <= plan.free
+        return plan is not None and plan.peak_bytes <= plan.free
 
     # --- applying a plan ---
 
@@ -131,7 +131,7 @@ class MemoryPlanner:
         if devices.is_accelerator(stage.models.device):
             return False
         _, plan = self.forecast(stage.recipe, stage.renderer)
-        return plan is not None and AMPLE_FACTOR * plan.worst <= plan.free
+        return plan is not None and AMPLE_FACTOR * plan.peak_bytes <= plan.free
 
     def _run_passes(self, stage: RunContext, batch: TokenBatch) -> None:
         """A real step also holds the gradients of earlier micro-batches, and the optimizer's state."""
@@ -155,7 +155,7 @@ class MemoryPlanner:
         """Raise ConfigError, with a command that fits, if the run cannot fit however wrong its forecast is."""
         _, plan = self.forecast(recipe, renderer)
         if plan is not None and is_impossible(plan, recipe):
-            least = format_bytes(plan.least + CUDA_OVERHEAD_BYTES)
+            least = format_bytes(plan.min_peak_bytes + CUDA_OVERHEAD_BYTES)
             message = f"this run needs at least {least} on each GPU, which has {format_bytes(plan.size)}"
             raise ConfigError(message, self._advise(recipe, renderer))
 

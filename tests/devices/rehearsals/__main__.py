@@ -35,10 +35,10 @@ def main():
         report = rehearse(job, device, arguments.rows)
     plan = report.plan
     print(
-        f"{arguments.job} on {device}: GPU {plan.worst / GB:.1f} GB, RAM {report.ram / GB:.1f} GB, "
+        f"{arguments.job} on {device}: GPU {plan.peak_bytes / GB:.1f} GB, RAM {report.ram / GB:.1f} GB, "
         f"disk {report.disk / GB:.0f} GB, {report.trained_share:.1%} of the rows, {report.summary['verdict']['result']}"
     )
-    assert plan.untraced is None and plan.worst <= plan.free
+    assert plan.untraced is None and plan.peak_bytes <= plan.free
     assert report.fallbacks.keys() <= MISSING_PATHS.get(job.model, set()), report.fallbacks
     assert report.trained_share >= MIN_TRAINED_SHARE
     assert report.ram <= job.machine.ram and report.disk <= job.machine.disk

@@ -22,7 +22,7 @@ def format_row(job, report):
         f"{report.recipe.data.max_length:,}",
         f"{plan.micro_batch_tokens:,}",
         "yes" if plan.checkpointing else "no",
-        f"{plan.worst / GB:.0f}",
+        f"{plan.peak_bytes / GB:.0f}",
     ]
     return f"| {' | '.join(cells)} |"
 

@@ -41,11 +41,11 @@ def test_a_plan_for_a_gpu_uses_gpu_dtypes_regardless_of_the_local_device() -> No
 @pytest.mark.slow
 def test_settings_are_added_until_the_run_fits() -> None:
     inspection = inspect("llama-2-7b", memory="12GB")
-    assert inspection.plan is not None and inspection.plan.worst > inspection.plan.free
+    assert inspection.plan is not None and inspection.plan.peak_bytes > inspection.plan.free
     trials = inspection.as_dict()["model"]["trials"]
     assert [trial["fits"] for trial in trials] == [False, True]
     new_plan = inspect("llama-2-7b", [trial["setting"] for trial in trials], memory="12GB").plan
-    assert new_plan is not None and new_plan.worst == trials[-1]["worst"] <= new_plan.free and new_plan.trials == ()
+    assert new_plan is not None and new_plan.peak_bytes == trials[-1]["worst"] <= new_plan.free and new_plan.trials == ()
 
 
 @pytest.mark.slow

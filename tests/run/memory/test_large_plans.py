@@ -18,10 +18,10 @@ SEVEN = ["model.path=llama-2-7b", "grpo.rollout_size=64", "data.max_length=640"]
 def test_sharded_grpo_on_eight_large_gpus_fits_and_samples_in_large_batches():
     recipe = resolve("grpo", [*SEVEN, "train.shard=full"]).recipe
     plan = plan_run(recipe, find("grpo"), build_models, gpu=80 * GB, num_ranks=8)
-    assert plan.held == pytest.approx(12 * plan.parameters / 8, rel=0.02) and plan.gathered == pytest.approx(
+    assert plan.static_bytes == pytest.approx(12 * plan.parameters / 8, rel=0.02) and plan.gathered == pytest.approx(
         6 * plan.parameters, rel=0.02
     )
-    assert plan.worst <= plan.free and plan.generation_batch_size >= 32
+    assert plan.peak_bytes <= plan.free and plan.generation_batch_size >= 32
     small = plan_run(recipe, find("grpo"), build_models, gpu=40 * GB, num_ranks=8)
     assert small.worst > small.free and largest_part(small)[0] == "the gathered weights"
 

@@ -263,22 +263,22 @@ def test_fragmentation_overhead_is_added_only_for_the_glibc_allocator(
     recipe = resolve({"algorithm": "sft", "model": {"path": "opt-1.3b", "adapter": {}, "device": "cpu"}}).recipe
     planned = plan_run(recipe, find("sft"), build_models)
     assert planned.step is not None
-    assert planned.most - planned.worst == (0 if preloaded else round(0.75 * planned.step.bytes))
-    assert any("glibc" in line for line in summary(replace(planned, free=planned.worst))) != preloaded
+    assert planned.fragmented_peak_bytes - planned.peak_bytes == (0 if preloaded else round(0.75 * planned.step.bytes))
+    assert any("glibc" in line for line in summary(replace(planned, free=planned.peak_bytes))) != preloaded
 
 
 def test_allocator_advice_appears_only_when_memory_is_tight() -> None:
     recipe = resolve({"algorithm": "sft", "model": {"path": "opt-1.3b", "adapter": {}, "device": "cpu"}}).recipe
     planned = replace(plan_run(recipe, find("sft"), build_models, available=(10**12, 10**12)), reuses_freed=False)
-    assert planned.most - planned.worst > 10**9
+    assert planned.fragmented_peak_bytes - planned.peak_bytes > 10**9
 
     def extra_lines(free: float) -> list[str]:
         return summary(replace(planned, free=round(free)))[3:]
 
-    assert extra_lines(planned.most * 1.3) == []
-    for free in (planned.most * 1.2, planned.worst):
+    assert extra_lines(planned.fragmented_peak_bytes * 1.3) == []
+    for free in (planned.fragmented_peak_bytes * 1.2, planned.peak_bytes):
         (advice,) = extra_lines(free)
         assert advice.startswith("memory is tight") and "LD_PRELOAD" in advice
-    (warning,) = extra_lines(planned.worst - 1)
+    (warning,) = extra_lines(planned.peak_bytes - 1)
     assert isinstance(warning, WarningText) and "will not fit" in warning
     assert max(map(len, summary(replace(planned, free=10**12)))) <= 80

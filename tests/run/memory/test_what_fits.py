@@ -31,13 +31,13 @@ def read_cell(model, method, algorithm, machine):
 def test_a_run_fits_with_sensible_batches_or_is_refused(model, method, algorithm, machine):
     plan = plan_cell(model, method, algorithm, machine)
     assert describe(plan) == read_cell(model, method, algorithm, machine), "run python scripts/what_fits.py"
-    if plan.worst <= plan.free:
+    if plan.peak_bytes <= plan.free:
         # A pass holds at least one sequence of full length, which is 1,024 tokens offline and 768 in GRPO.
         prompt_length, _ = ALGORITHMS[algorithm]
         assert plan.untraced is None and plan.step.tokens >= prompt_length + 512
         assert algorithm != "grpo" or plan.decoding.rows >= 8
     else:
-        assert plan.least + CUDA_OVERHEAD_BYTES > plan.size
+        assert plan.min_peak_bytes + CUDA_OVERHEAD_BYTES > plan.size
         assert (model == "70B" and plan.size < 80e9) or plan.trials[-1].fits
 
 
