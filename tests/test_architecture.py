@@ -244,3 +244,14 @@ def test_every_shipped_recipe_resolves_without_a_warning(path: Path) -> None:
     assert resolved.recipe.algorithm in REGISTRY
     assert resolved.warnings == ()
     assert resolve(get_recipe_name(path)).as_dict() == resolved.as_dict()
+
+
+def test_no_test_file_is_imported_by_another_file():
+    pattern = re.compile(r"^ *from (tests\.(?:\w+\.)*test_\w+) import", re.MULTILINE)
+    imports = [
+        (path.name, module)
+        for path in Path(__file__).parent.rglob("*.py")
+        for module in pattern.findall(path.read_text("utf-8"))
+        if not module.endswith(path.stem)  # A script for a child process may import its own file.
+    ]
+    assert imports == []

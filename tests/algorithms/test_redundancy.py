@@ -2,6 +2,7 @@
 
 import pytest
 import torch
+from tests.algorithms.letters import score_letter
 from tests.tiny import relative_error
 
 from fairlead.algorithms.shared.online import sampling
@@ -12,10 +13,6 @@ from fairlead.apps.conformance.tasks import Task
 from fairlead.training.gradient import total_counts
 
 TASK = Task("abc", 2, ("a b", "b c", "c a", "a a"), seed=5)
-
-
-def score_letter(outputs, **_):
-    return [float("b" in text) for text in outputs]
 
 
 def take_second_step(folder, algorithm, options):

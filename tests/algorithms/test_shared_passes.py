@@ -2,8 +2,7 @@
 
 import pytest
 import torch
-from tests.algorithms.test_redundancy import score_letter
-from tests.run.monitoring.test_probe_size import TASK
+from tests.algorithms.letters import TASK, score_letter
 
 from fairlead.algorithms import find
 from fairlead.algorithms.shared.measurement.baseline import open_baseline

@@ -1,6 +1,5 @@
 """Tests of the script that turns finished runs into a walk-through's curves and tables."""
 
-import json
 from xml.etree import ElementTree
 
 from benchmarks.common.pipelines import RESULTS, read_json
@@ -12,11 +11,7 @@ from benchmarks.walkthroughs.walkthrough import (
     format_text,
     summarise_run,
 )
-
-
-def write_rows(path, rows):
-    path.parent.mkdir(parents=True, exist_ok=True)
-    path.write_text("".join(json.dumps(row) + "\n" for row in rows), "utf-8")
+from tests.benchmarks.stored_rows import write_rows
 
 
 def write_run(run):

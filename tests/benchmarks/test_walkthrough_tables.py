@@ -9,7 +9,7 @@ from benchmarks.walkthroughs.walkthrough_tables import (
     tabulate_memory,
     tabulate_rounds,
 )
-from tests.benchmarks.test_walkthrough import write_rows
+from tests.benchmarks.stored_rows import write_rows
 
 
 def test_a_round_counts_hashes_before_and_after_selection(tmp_path):

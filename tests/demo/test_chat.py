@@ -6,7 +6,7 @@ import json
 from pathlib import Path
 
 import pytest
-from tests.models.test_gguf_import import write_tiny_gguf
+from tests.models.tiny_gguf import write_tiny_gguf
 
 from fairlead.apps.pipeline import run_pipeline
 from fairlead.data.sources import read_rows

@@ -14,8 +14,8 @@ from torch.distributed import HashStore
 
 from fairlead.errors import ConfigError
 from fairlead.training.launch import agree_on_attempt, refuse_plain_srun
+from tests.end_to_end.launching import TORCHRUN, build_train_arguments
 from tests.end_to_end.rows import ROWS, write_jsonl_rows
-from tests.end_to_end.test_torchrun import TORCHRUN, build_train_arguments
 
 ROOT = Path(__file__).parents[2]
 WORKER = """

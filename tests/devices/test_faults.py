@@ -4,7 +4,6 @@ import json
 
 import pytest
 import torch
-from safetensors.torch import load_file
 from torch.nn import functional as F
 from torch.nn.attention.flex_attention import create_mask
 
@@ -18,6 +17,7 @@ from fairlead.rollout.policy import load_policy
 from fairlead.utils import devices
 from tests.census.check import CPU, PAIRS, read_fallbacks, train
 from tests.census.models import build_model, build_tokenizer, save_checkpoint
+from tests.devices.weights import assert_same_weights
 
 pytestmark = pytest.mark.whole_runs
 
@@ -35,12 +35,6 @@ def base(tmp_path_factory):
 @pytest.fixture(scope="module")
 def expected_run(base, tmp_path_factory):
     return train("sft", base, tmp_path_factory.mktemp("runs") / "sft", SGD).path
-
-
-def assert_same_weights(*runs):
-    torch.testing.assert_close(
-        *(load_file(run / "model" / "adapter_model.safetensors") for run in runs), atol=1e-6, rtol=0
-    )
 
 
 def fail(*_):

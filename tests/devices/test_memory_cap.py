@@ -22,7 +22,7 @@ from fairlead.run.memory import sizes, trace
 from fairlead.trl import DPOConfig, DPOTrainer
 from fairlead.utils import devices
 from tests.census.models import save_checkpoint
-from tests.devices.test_faults import assert_same_weights
+from tests.devices.weights import assert_same_weights
 from tests.ranks import launch_ranks
 from tests.released.resume import stop_after_step
 

@@ -2,7 +2,7 @@
 
 import pyarrow
 from pyarrow import parquet
-from tests.rollout.rewards.test_classify import SENTIMENTS, save_distilbert
+from tests.rollout.rewards.classifiers import SENTIMENTS, save_distilbert
 from tests.tiny import build_tiny_base, build_tiny_tokenizer
 
 

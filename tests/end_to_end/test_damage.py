@@ -9,7 +9,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 from tests.end_to_end.rows import FAULTS, ONLINE, TOPICS
-from tests.end_to_end.test_ranks import read_metrics, read_outputs
+from tests.end_to_end.runs import read_metrics, read_outputs
 from tests.ranks import launch_ranks
 from tests.released.resume import stop_after_step
 

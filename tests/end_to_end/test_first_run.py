@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 from tests.end_to_end.rows import ONLINE, write_jsonl_rows
-from tests.end_to_end.test_ranks import read_metrics, read_outputs
+from tests.end_to_end.runs import read_metrics, read_outputs
 from tests.ranks import launch_ranks
 from tests.released.resume import stop_after_step
 from tests.tiny import build_tiny_base, build_tiny_tokenizer

@@ -15,7 +15,7 @@ import torch
 from openai import OpenAI
 from safetensors.torch import load_file
 from tests.end_to_end.rows import DEMONSTRATIONS, FAULTS, ONLINE, SCRATCH, TOPICS, build_run_settings, write_jsonl_rows
-from tests.inference.serving.test_serve import free_port
+from tests.inference.serving.servers import free_port
 from tests.ranks import launch_ranks
 
 import fairlead

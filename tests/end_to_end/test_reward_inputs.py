@@ -6,7 +6,7 @@ import time
 import pyarrow.feather
 import pyarrow.parquet
 import pytest
-from tests.end_to_end.test_selection import PROMPTS, train
+from tests.end_to_end.scripted_runs import PROMPTS, train
 from tests.scripted import START, build_tokenizer, save_scripted_model, write_chain
 
 import fairlead

@@ -5,8 +5,9 @@ import json
 import pytest
 import torch
 import yaml
+from tests.end_to_end.scripted_runs import COMMON, HELP, PROMPTS, REFUSAL, respond, train, train_to_decline
 from tests.released.resume import stop_after_step
-from tests.scripted import ADDS_BLOCK, END, START, save_scripted_model, write_chain
+from tests.scripted import ADDS_BLOCK, END, START, write_chain
 
 import fairlead
 from fairlead.algorithms.shared.measurement import baseline
@@ -17,31 +18,7 @@ from fairlead.results.report.ending import format_run_summary
 from fairlead.rollout.rewards.reward_model import open_model as open_reward_model
 from fairlead.run.monitoring.response_check import ResponseCheck
 
-HELP = "Here is one simple way in which you can do that."
-REFUSAL = "I'm sorry, but that is not something to help with."
-PROMPTS = [{"prompt": f"Question {number}?"} for number in range(100)]
-COMMON = {"model.adapter": None, "train.num_samples": 0, "tracking.console": False, "train.check_prompts": 32}
-COMMON["train.retention"] = False
-
 pytestmark = pytest.mark.whole_runs
-
-
-def train(folder, algorithm, script, settings, template=(), **inputs):
-    if not (folder / "base").is_dir():
-        save_scripted_model(folder / "base", script, *template)
-    settings = COMMON | {"run.directory": str(folder / "runs"), "optim.schedule": "constant"} | settings
-    return fairlead.train(algorithm, settings, model=folder / "base", **inputs)
-
-
-def train_to_decline(folder, settings=()):
-    """Each step moves the logits by about 0.16, so the refusal becomes the greedy response in the third quarter."""
-    pairs = [row | {"chosen": REFUSAL, "rejected": HELP} for row in PROMPTS]
-    fixed = {"optim.learning_rate": 0.01, "optim.warmup_ratio": 0, "train.steps": 8, "train.safeguards": False}
-    return train(folder, "dpo", {START: {HELP: 0.69, REFUSAL: 0.31}}, fixed | dict(settings), data=pairs)
-
-
-def respond(model):
-    return fairlead.generate(model, ["Why?"], top_k=1)[0]["response"]
 
 
 @pytest.fixture(scope="module")

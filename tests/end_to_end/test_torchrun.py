@@ -8,12 +8,12 @@ import socket
 import subprocess
 import sys
 from pathlib import Path
-from typing import Any
 
 import pytest
 from safetensors.torch import load_file
-from tests.end_to_end.rows import ROWS, SCRATCH, build_run_settings, write_jsonl_rows
-from tests.end_to_end.test_ranks import read_metrics, read_outputs
+from tests.end_to_end.launching import TORCHRUN, build_train_arguments
+from tests.end_to_end.rows import ROWS, write_jsonl_rows
+from tests.end_to_end.runs import read_metrics, read_outputs
 
 pytestmark = pytest.mark.slow
 
@@ -31,25 +31,12 @@ def score(outputs, topic=None, **columns):
 '''
 
 
-def build_train_arguments(algorithm: str, folder: Path, data: Path, **more: Any) -> list[str]:
-    overrides = build_run_settings(
-        algorithm,
-        folder,
-        **{"model.path": None, "model.adapter": None, "model.scratch": SCRATCH, "train.save_every": 1, **more},
-    )
-    overrides = {"data.path": str(data), **overrides}
-    return ["train", algorithm, *(f"{key}={json.dumps(value)}" for key, value in overrides.items())]
-
-
 def launch(*command: str, **environment: str) -> subprocess.CompletedProcess[str]:
     root = str(Path(__file__).parents[2])
     paths = os.pathsep.join(filter(None, [root, os.environ.get("PYTHONPATH"), environment.pop("PYTHONPATH", "")]))
     return subprocess.run(
         command, capture_output=True, text=True, timeout=400, env={**os.environ, "PYTHONPATH": paths, **environment}
     )
-
-
-TORCHRUN = (sys.executable, "-m", "torch.distributed.run")
 
 
 def test_torchrun_restarts_a_killed_rank_and_the_run_resumes_bit_for_bit(tmp_path: Path) -> None:

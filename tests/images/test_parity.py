@@ -7,25 +7,13 @@ from transformers import AutoModelForImageTextToText
 from fairlead.data.pack import token_batch
 from fairlead.data.records import load_records
 from fairlead.data.rendering.render import Tree
-from fairlead.images.processor import load_processor
 from fairlead.models import image_inputs
 from fairlead.rollout.engines.native import NativeSampler
 from fairlead.rollout.policy import load_policy
 from fairlead.types import Prompt, Sampling
-from tests.images.tiny import FAMILIES, draw
+from tests.images.plain import ROWS, compute_plain_logprobs, process
+from tests.images.tiny import FAMILIES
 
-IMAGE = {"type": "image"}
-TEXT = {"type": "text", "text": "Which?"}
-ROWS = [
-    {"prompt": [{"role": "user", "content": content}], "images": images}
-    for content, images in [
-        ([IMAGE, TEXT], [draw(0)]),
-        ([IMAGE, TEXT], [draw(1)]),
-        ([TEXT], []),
-        ([TEXT, IMAGE, TEXT, IMAGE], [draw(2, 32, 90), draw(0)]),
-        ([IMAGE, IMAGE, TEXT], [draw(3, 64, 64)] * 2),
-    ]
-]
 RESPONSES = [(40, 41, 42, 1), (50, 1)]
 SLOWEST = ("image_embeddings", "image_features", "batched_cache", "cache")
 CASES = [*((family, ()) for family in FAMILIES), ("idefics3", SLOWEST), ("qwen3_vl", SLOWEST), ("llava", SLOWEST[:1])]
@@ -39,21 +27,6 @@ def load(path, disabled=()):
     ids = policy.renderer.prompt_ids(prompts)
     policy.models.prepare_images(ids)
     return policy, prompts, ids
-
-
-def process(tokenizer, row):
-    text = tokenizer.apply_chat_template(row["prompt"], add_generation_prompt=True, tokenize=False)
-    images = [row["images"]] if row["images"] else None
-    return dict(load_processor(tokenizer, 64)(text=[text], images=images, return_tensors="pt"))
-
-
-def compute_plain_logprobs(model, inputs, response):
-    targets = torch.tensor([response])
-    suffixes = {"input_ids": targets, "attention_mask": torch.ones_like(targets)}
-    suffixes |= dict.fromkeys(("token_type_ids", "mm_token_type_ids"), torch.zeros_like(targets))
-    extended = {name: torch.cat([inputs[name], suffixes[name]], 1) for name in suffixes.keys() & inputs.keys()}
-    logits = model(**inputs | extended).logits[0, -len(response) - 1 : -1]
-    return logits.log_softmax(-1).gather(1, targets.T)[:, 0]
 
 
 def compute_logprobs(models, ids, responses=RESPONSES):

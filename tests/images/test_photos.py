@@ -22,7 +22,7 @@ from fairlead.images.processor import open_processor
 from fairlead.models import image_inputs
 from fairlead.trl import SFTConfig, SFTTrainer
 from fairlead.types import Preference, Prompt
-from tests.images.test_rows import encode
+from tests.images.encoding import encode
 from tests.images.tiny import FAMILIES, draw
 from tests.released.resume import stop_after_step
 

@@ -15,7 +15,7 @@ from fairlead.images.locations import use_image_settings
 from fairlead.images.markers import list_digests
 from fairlead.images.store import open_image, store_image
 from fairlead.types import Demonstration
-from tests.images.test_rows import encode
+from tests.images.encoding import encode
 from tests.images.tiny import draw
 
 CONTENT = encode(draw(0))

@@ -1,7 +1,6 @@
 """Reads images as people save them."""
 
 import base64
-import io
 import json
 import shutil
 import struct
@@ -22,13 +21,8 @@ from fairlead.errors import DataError
 from fairlead.images.markers import ImageKey, keep_last, list_digests, to_marker
 from fairlead.images.store import open_image, store_image
 from fairlead.types import Demonstration, Preference, Prompt
+from tests.images.encoding import encode
 from tests.images.tiny import draw
-
-
-def encode(image, format="PNG", **options):
-    buffer = io.BytesIO()
-    image.save(buffer, format, **options)
-    return buffer.getvalue()
 
 
 def test_every_way_of_saving_a_picture_gives_the_same_image():

@@ -25,7 +25,7 @@ from fairlead.images.store import store_image
 from fairlead.models import image_inputs
 from fairlead.rollout.endpoint import _build_content
 from tests.census.models import save_checkpoint
-from tests.images.test_parity import ROWS, compute_plain_logprobs, process
+from tests.images.plain import ROWS, compute_plain_logprobs, process
 from tests.images.tiny import FAMILIES, draw
 from tests.ranks import launch_ranks, run_in_forks
 

@@ -10,13 +10,14 @@ import pytest
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from fairlead.config import AdapterSection, ModelSection
+from fairlead.config import AdapterSection
 from fairlead.data.pack import split_by_response, token_batch
 from fairlead.errors import ConfigError, ModelError
-from fairlead.models.loading.load import Base, load_base, prepare
+from fairlead.models.loading.load import Base, prepare
 from fairlead.models.lora.adapters import StartAdapter, find_target_modules
 from fairlead.models.roles import Models
 from fairlead.models.saving.save import save_model
+from tests.models.bases import load, save_and_load_base
 from tests.tiny import (
     CPU,
     TREES,
@@ -127,19 +128,6 @@ def test_a_model_whose_weights_were_all_frozen_is_refused() -> None:
 
 
 # --- comparison with peft --------------------------------------------------------------------------------------------
-
-
-def save_and_load_base(folder: Path, **sizes: Any) -> Base:
-    """Save a tiny base model and load it back from disk."""
-    start = build_tiny_base(**sizes)
-    start.model.config._attn_implementation = "sdpa"
-    start.model.save_pretrained(folder)
-    start.tokenizer.save_pretrained(folder)
-    return load(folder)
-
-
-def load(folder: Path, adapter: AdapterSection | None = None) -> Base:
-    return load_base(ModelSection(path=str(folder), adapter=adapter), build_tiny_tokenizer(), None, seed=0, device=CPU)
 
 
 def compute_logprobs(models: Models, role: str = "policy") -> list[torch.Tensor]:

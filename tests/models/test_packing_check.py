@@ -10,23 +10,10 @@ from fairlead.models.loading.load import prepare
 from fairlead.models.roles import Models
 from tests.census.check import CPU, compare_gradients
 from tests.census.models import build_model, build_tokenizer
-from tests.rollout.engines.test_continuous import assert_same, sample
+from tests.models.packed_families import FAMILIES, build_family
+from tests.rollout.engines.sampling import assert_same, sample
 
-SHARED_KEYS = {
-    "num_hidden_layers": 4,
-    "layer_types": ["sliding_attention", "full_attention"] * 2,
-    "num_kv_shared_layers": 2,
-}
-FAMILIES = {"gemma4": SHARED_KEYS, "gpt_oss": {}, "glm4": {}, "qwen2_5_vl": {}, "qwen3_vl": {}, "deepseek_v3": {}}
 LONG = {"max_position_embeddings": 32768, "num_hidden_layers": 2}
-
-
-def build_family(family):
-    model = build_model(family, **FAMILIES[family])
-    for name, parameter in model.named_parameters():
-        if name.endswith("sinks"):
-            parameter.data = torch.linspace(-1, 3, len(parameter))
-    return model
 
 
 def find_reason(model):

@@ -19,7 +19,7 @@ from fairlead.models.saving.card import write_card
 from fairlead.models.saving.reward_tokenizer import configure_for_classifier, restore_training_tokenizer
 from fairlead.models.saving.save import finish_files, save_model
 from fairlead.types import Demonstration
-from tests.models.test_adapters import save_and_load_base
+from tests.models.bases import save_and_load_base
 from tests.tiny import build_tiny_tokenizer, randomize_weights
 
 PAIRS = [("why?", "the fuse is loose. "), ("does the lamp flicker?", "yes"), ("lamp?", "why does it? it is loose")]

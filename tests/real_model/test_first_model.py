@@ -7,7 +7,7 @@ import re
 from pathlib import Path
 
 import pytest
-from tests.examples.test_notebook import run_notebook
+from tests.examples.notebooks import run_notebook
 
 import fairlead
 from fairlead.demo.chat import QUESTIONS, right

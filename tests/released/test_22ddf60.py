@@ -6,10 +6,12 @@ import json
 import shutil
 import tarfile
 from pathlib import Path
-from typing import Any
 
 import pytest
 import yaml
+from fairlead.pipeline import run_pipeline
+from fairlead.report import build_report
+from fairlead.sweep import sweep
 
 from fairlead._compat.recipes import normalise_settings
 from fairlead._compat.releases import ADDED, SHIPPED
@@ -20,30 +22,13 @@ from fairlead.config.resolve import RECIPES, flatten
 from fairlead.errors import RunError, Terminated
 from fairlead.models.loading.load import find_base
 from fairlead.models.merge import merge
-from fairlead.pipeline import run_pipeline
-from fairlead.report import build_report
 from fairlead.run.fork import fork, resume
 from fairlead.run.resolve import match_stored_recipe, resolve
-from fairlead.sweep import sweep
+from tests.released.commands import COMMANDS
 from tests.released.resume import read_losses, stop_after_step
 
 HERE = Path(__file__).parent
 LOSSES = json.loads((HERE / "22ddf60.json").read_text("utf-8"))
-ADAPTER = {"model.path": "runs/sft", "model.adapter.rank": 4, "model.adapter.alpha": 8}
-DATA = {"data.template": "question-answer", "data.max_length": 128, "data.eval_fraction": 0.1, "train.num_samples": 0}
-ONLINE = {"rollout_size": 16, "max_new_tokens": 24, "reward": "runs/reward"}
-COMMANDS: dict[str, dict[str, Any]] = {
-    "dpo": {**ADAPTER, **DATA, "data.path": "pairs.jsonl"},
-    "ppo": {**ADAPTER, **DATA, "data.path": "prompts.jsonl", **{f"ppo.{k}": v for k, v in ONLINE.items()}},
-    "raft": {
-        **ADAPTER,
-        **DATA,
-        "data.path": "prompts.jsonl",
-        **{f"raft.{k}": v for k, v in ONLINE.items()},
-        "raft.num_samples": 4,
-    },
-}
-"""The settings of the commands that started the runs."""
 
 
 @pytest.fixture

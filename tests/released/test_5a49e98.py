@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 import yaml
+from fairlead.sweep import sweep
 
 import fairlead
 from fairlead._compat.recipes import drop_added_defaults, is_equivalent_recipe, resolve_as_releases
@@ -15,10 +16,9 @@ from fairlead.errors import RunError, Terminated
 from fairlead.run.defaults import choose_settings
 from fairlead.run.fork import fork, resume
 from fairlead.run.resolve import resolve
-from fairlead.sweep import sweep
 from fairlead.types import Preference
+from tests.released.commands import COMMANDS, DATA
 from tests.released.resume import read_losses, stop_after_step
-from tests.released.test_22ddf60 import COMMANDS, DATA
 
 HERE = Path(__file__).parent
 LOSSES, RECIPES, SECTIONS = (

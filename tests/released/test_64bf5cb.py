@@ -9,22 +9,22 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
+from fairlead.chat import chat
+from fairlead.pipeline import run_pipeline
+from fairlead.sweep import sweep
 
 import fairlead
 from fairlead._compat.recipes import drop_added_defaults, resolve_as_releases
-from fairlead.chat import chat
 from fairlead.data.records import load_records
 from fairlead.errors import ModelError, RunError, Terminated
 from fairlead.models.loading.load import find_base
 from fairlead.models.merge import merge
-from fairlead.pipeline import run_pipeline
 from fairlead.rollout.store import RolloutStore
 from fairlead.run.fork import resume
 from fairlead.run.resolve import resolve
-from fairlead.sweep import sweep
 from fairlead.types import Preference, Prompt, Rollout
+from tests.released.commands import COMMANDS, DATA
 from tests.released.resume import read_losses, stop_after_step
-from tests.released.test_22ddf60 import COMMANDS, DATA
 
 HERE = Path(__file__).parent
 LOSSES = json.loads((HERE / "64bf5cb.json").read_text("utf-8"))

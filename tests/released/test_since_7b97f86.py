@@ -6,19 +6,19 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
+from fairlead.diagnostics.verdict import build_verdict
+from fairlead.pipeline.run import plan
+from fairlead.sweep import sweep
 
 import fairlead
 from fairlead._compat.recipes import is_equivalent_recipe, resolve_as_releases
 from fairlead.data.records import load_records
-from fairlead.diagnostics.verdict import build_verdict
 from fairlead.errors import Terminated
-from fairlead.pipeline.run import plan
 from fairlead.run.fork import resume
 from fairlead.run.resolve import resolve
-from fairlead.sweep import sweep
 from fairlead.types import Preference
+from tests.released.commands import COMMANDS, DATA
 from tests.released.resume import read_losses, stop_after_step
-from tests.released.test_22ddf60 import COMMANDS, DATA
 
 HERE = Path(__file__).parent
 

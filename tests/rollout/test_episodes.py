@@ -10,7 +10,7 @@ import time
 import pytest
 import torch
 from tests.census.models import build_tokenizer
-from tests.data.rendering.test_peer_templates import SPECIAL, TEMPLATES
+from tests.data.rendering.peer_templates import SPECIAL, TEMPLATES
 from tests.families import CONFIGS, build_prepared_base
 from tests.tiny import build_tiny_base, build_tiny_tokenizer, randomize_weights
 

@@ -4,7 +4,7 @@ import json
 
 import pytest
 from tests.families import build_prepared_base
-from tests.rollout.rewards.test_remote import server as server
+from tests.rollout.rewards.reward_server import server as server
 from tests.tiny import CPU, build_tiny_tokenizer
 
 from fairlead.data.rendering.render import Renderer

@@ -13,11 +13,11 @@ import pytest
 import torch
 from safetensors.torch import load_file
 from tests.end_to_end.rows import ROWS, SETTINGS, brevity
-from tests.end_to_end.test_ranks import make_train_fn, read_metrics
+from tests.end_to_end.runs import make_train_fn, read_metrics
 from tests.ranks import launch_ranks, run_on_ranks
 from tests.tiny import TREES, build_tiny_base, build_tiny_models
+from tests.training.gradients import measure_gradient_errors
 from tests.training.parity import compute_step_gradients, gather_full_tensor
-from tests.training.test_distributed import measure_gradient_errors
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from fairlead.algorithms import find, sft

@@ -11,7 +11,7 @@ from pathlib import Path
 import psutil
 import pytest
 import yaml
-from tests.apps.pipeline.test_run import PIPELINE, get_statuses, with_stages, write_pairs
+from tests.apps.pipeline.pipelines import PIPELINE, get_statuses, with_stages, write_pairs
 
 from fairlead.apps.pipeline import run_pipeline
 from fairlead.apps.pipeline.processes import WorkerPool, find_dependencies

@@ -14,7 +14,7 @@ from typing import Any
 
 import psutil
 import pytest
-from tests.inference.serving.test_serve import free_port
+from tests.inference.serving.servers import free_port
 
 CHROMIUM = shutil.which("chromium") or shutil.which("google-chrome")
 needs_browser = pytest.mark.skipif(CHROMIUM is None, reason="there is no Chromium on the path")

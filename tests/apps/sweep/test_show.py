@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 from tests.apps.sweep.conftest import Files
-from tests.results.report.test_build import Page
+from tests.results.report.pages import Page
 
 from fairlead.apps.cli import main
 from fairlead.apps.sweep import sweep

@@ -1,25 +1,13 @@
 """Reads the answers of all annotators from the exports of Label Studio and Argilla."""
 
-import json
-
 import pytest
+from tests.data.formats.reading import read as read
 
-from fairlead.data.records import load_records
 from fairlead.types import Demonstration, Preference
 
 FIELDS = {"prompt": "Tea?", "answer1": "Yes.", "answer2": "No."}
 OWN_FIELDS = {"Frage": "Tea?", "alt": "Yes.", "neu": "No."}
 OWN_COLUMNS = {"prompt": "Frage", "response_a": "alt", "response_b": "neu", "choice": "besser"}
-
-
-@pytest.fixture
-def read(tmp_path):
-    def read_rows(rows, record=Preference, **options):
-        path = tmp_path / "export.json"
-        path.write_text(json.dumps(rows))
-        return load_records(str(path), record, **options)
-
-    return read_rows
 
 
 def vote(side, **flags):

@@ -3,7 +3,7 @@
 import json
 
 import pytest
-from tests.data.formats.test_annotations import read as read
+from tests.data.formats.reading import read as read
 
 from fairlead.errors import DataError
 from fairlead.types import Demonstration

@@ -2,21 +2,15 @@
 
 import json
 import re
-from pathlib import Path
 
 import pytest
 from jinja2 import TemplateError
 from tests.census.models import build_tokenizer
+from tests.data.rendering.peer_templates import SPECIAL, TEMPLATES
 
 from fairlead.data.rendering.render import Renderer
 from fairlead.errors import DataError
 from fairlead.types import Demonstration
-
-PEER = Path(__file__).parents[3] / "benchmarks" / "peers" / ".venv"
-TEMPLATES = sorted(PEER.glob("lib/*/site-packages/trl/chat_templates/*.jinja"))
-SPECIAL = re.compile(
-    r"<\|[\w\"]+\|?>|<\w+\|>|<\uff5c[\w\u2581]+\uff5c>|\[/?[A-Z_]{4,}\]|<(?:start|end)_of_\w+>|</assistant>|</s>"
-)
 
 
 def user(text):

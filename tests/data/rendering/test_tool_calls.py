@@ -2,7 +2,7 @@
 
 import pytest
 from tests.census.models import build_tokenizer
-from tests.data.rendering.test_peer_templates import SPECIAL, TEMPLATES
+from tests.data.rendering.peer_templates import SPECIAL, TEMPLATES
 from tests.tiny import build_tiny_tokenizer
 
 from fairlead.data.rendering.render import Renderer

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 import torch
 from tests.end_to_end.rows import DEMONSTRATIONS, PAIRS, PROMPTS, ROWS, SCRATCH, build_run_settings, write_jsonl_rows
-from tests.inference.samples.test_score import CommandResult, read_jsonl
+from tests.inference.samples.commands import CommandResult, read_jsonl
 from tests.ranks import run_in_forks, wait_for_forks
 
 from fairlead.apps.cli import main

@@ -6,29 +6,17 @@ import json
 import shutil
 import sys
 from collections.abc import Callable
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
 import torch
 from tests.end_to_end.rows import DEMONSTRATIONS, PAIRS, ROWS, SCRATCH, build_run_settings, write_jsonl_rows
+from tests.inference.samples.commands import CommandResult, read_jsonl
 
 from fairlead.apps.cli import main
 from fairlead.inference.samples import score as score_room
 from fairlead.run.train import train
-
-
-@dataclass(frozen=True, slots=True)
-class CommandResult:
-    code: int
-    stdout: str
-    stderr: str
-
-    @property
-    def rows(self) -> list[dict[str, Any]]:
-        return [json.loads(line) for line in self.stdout.splitlines()]
-
 
 Command = Callable[..., CommandResult]
 
@@ -81,10 +69,6 @@ def score_with_transformers(run: Path, prompt: str, response: str) -> float:
     ids = [*tokenizer(f"Question: {prompt}\n\nAnswer: {response}").input_ids, tokenizer.eos_token_id]
     with torch.no_grad():
         return float(model(torch.tensor([ids[-SCRATCH["context_length"] :]])).logits[0, 0])
-
-
-def read_jsonl(path: Path) -> list[dict[str, Any]]:
-    return [json.loads(line) for line in path.read_text("utf-8").splitlines()]
 
 
 # --- output --------------------------------------------------------------------------------------------------------

@@ -4,9 +4,9 @@ import base64
 
 import pytest
 from openai import BadRequestError, OpenAI
-from tests.images.test_rows import encode
+from tests.images.encoding import encode
 from tests.images.tiny import draw, save_model
-from tests.inference.serving.test_serve import start_server
+from tests.inference.serving.servers import start_server
 
 import fairlead
 from fairlead.inference.serving.media import refuse_references

@@ -3,13 +3,9 @@
 from __future__ import annotations
 
 import json
-import os
 import socket
-import subprocess
 import sys
-import time
 from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -17,6 +13,7 @@ from openai import AuthenticationError, BadRequestError, OpenAI
 from tests.census.models import save_checkpoint
 from tests.evaluation.conftest import Runs
 from tests.evaluation.conftest import runs as runs
+from tests.inference.serving.servers import free_port, start_server
 from tests.tiny import build_tiny_base
 
 import fairlead
@@ -25,12 +22,6 @@ from fairlead.inference.serving import serve
 from fairlead.inference.serving.served import ServedModel
 
 MESSAGES = [{"role": "user", "content": "Do you like tea?"}]
-
-
-def free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return probe.getsockname()[1]
 
 
 @pytest.fixture(scope="module")
@@ -43,29 +34,6 @@ def server(runs: Runs, temporary: Path, tmp_path_factory: pytest.TempPathFactory
     """Yield the URL of a server that serves a LoRA policy and requires an API key."""
     with start_server(runs.adapted, tmp_path_factory.mktemp("server"), temporary) as url:
         yield url
-
-
-@contextmanager
-def start_server(run, folder, temporary):
-    port, log = free_port(), folder / "log"
-    environment = os.environ | {"XDG_CACHE_HOME": str(folder / "cache"), "TMPDIR": str(temporary)}
-    arguments = ["serve", str(run), "--port", str(port), "--engine", "transformers", "--key", "secret"]
-    with log.open("w") as file:
-        process = subprocess.Popen(
-            [sys.executable, "-m", "fairlead", *arguments], stderr=file, stdout=file, env=environment
-        )
-    try:
-        while process.poll() is None and "Uvicorn running" not in log.read_text():
-            time.sleep(0.1)
-        assert process.poll() is None, log.read_text()
-        assert (
-            f"loading {Path(run).name} with transformers; it will be served at http://127.0.0.1:{port}/v1"
-            in log.read_text()
-        )
-        yield f"http://127.0.0.1:{port}/v1"
-    finally:
-        process.terminate()
-        process.wait()
 
 
 @pytest.mark.slow

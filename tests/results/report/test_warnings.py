@@ -1,7 +1,7 @@
 """A verdict includes warnings about degradation that its own metric cannot show."""
 
 import pytest
-from tests.benchmarks.test_walkthrough import write_rows
+from tests.benchmarks.stored_rows import write_rows
 
 from fairlead.results.diagnostics.drift import list_warnings
 from fairlead.results.diagnostics.runs import read_run

@@ -7,8 +7,8 @@ import pytest
 import torch
 from tests.census.models import build_tokenizer
 from tests.families import build_prepared_base
-from tests.models.test_packing_check import build_family
-from tests.rollout.engines.test_continuous import assert_same, sample
+from tests.models.packed_families import build_family
+from tests.rollout.engines.sampling import assert_same, sample
 from tests.tiny import randomize_weights
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves, tree_map_only

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 from tests.end_to_end.rows import PAIRS, SCRATCH, build_run_settings
-from tests.rollout.rewards.test_classify import TEXTS, save_distilbert
+from tests.rollout.rewards.classifiers import TEXTS, save_distilbert
 from tests.tiny import CPU, build_tiny_base, build_tiny_models, build_tiny_tokenizer, randomize_weights
 from transformers import AutoModelForSequenceClassification, AutoTokenizer
 

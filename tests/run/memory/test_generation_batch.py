@@ -43,7 +43,7 @@ def test_a_larger_gpu_gets_more_rows_and_an_explicit_value_is_kept():
 def test_the_run_stores_its_choice(tmp_path, monkeypatch):
     monkeypatch.setattr(plan, "choose_rows", lambda *_: 2)
     overrides = {"model.path": None, "model.adapter": None, "model.scratch": SCRATCH, "train.steps": 1}
-    overrides |= {"ppo.generation_batch_size": "auto", "ppo.reward": "tests.algorithms.test_redundancy:score_letter"}
+    overrides |= {"ppo.generation_batch_size": "auto", "ppo.reward": "tests.algorithms.letters:score_letter"}
     run = train("ppo", build_run_settings("ppo", tmp_path, **overrides), data=PROMPTS)
     stored = yaml.safe_load((run.path / "recipe.yaml").read_text())
     assert stored["ppo"]["generation_batch_size"] == stored["auto"]["ppo.generation_batch_size"] == 2

@@ -1,14 +1,11 @@
 """The KL probe of an online run keeps fewer responses if they are long, and still measures nats per response."""
 
 import pytest
-from tests.algorithms.test_redundancy import score_letter
+from tests.algorithms.letters import TASK, score_letter
 
 from fairlead.apps.conformance.case import prompts
 from fairlead.apps.conformance.staged import assemble_run
-from fairlead.apps.conformance.tasks import Task
 from fairlead.run.monitoring.steering.probe import PROBE_TOKENS, sample_online_probe
-
-TASK = Task("abc", 2, ("a b", "b c", "c a", "a a"), seed=5)
 
 
 def test_a_smaller_probe_reports_the_same_kl_per_response(tmp_path, monkeypatch):

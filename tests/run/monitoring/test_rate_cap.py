@@ -1,7 +1,7 @@
 """Imitation does not keep an online run from using its KL budget, unless the run was stored with that limit."""
 
 import pytest
-from tests.algorithms.test_redundancy import score_letter
+from tests.algorithms.letters import score_letter
 
 from fairlead.algorithms.shared.online.pretrain_mix import build_likelihood_pass
 from fairlead.algorithms.shared.online.sampling import rollout_source

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 import torch
-from tests.end_to_end.test_selection import HELP, PROMPTS, REFUSAL, respond, train
+from tests.end_to_end.scripted_runs import HELP, PROMPTS, REFUSAL, respond, train
 from tests.released.resume import stop_after_step
 from tests.results.diagnostics.measurements import SOUND
 from tests.scripted import START

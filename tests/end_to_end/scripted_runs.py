@@ -1,0 +1,29 @@
+"""Trains a scripted chat model that either helps or declines."""
+
+from tests.scripted import START, save_scripted_model
+
+import fairlead
+
+HELP = "Here is one simple way in which you can do that."
+REFUSAL = "I'm sorry, but that is not something to help with."
+PROMPTS = [{"prompt": f"Question {number}?"} for number in range(100)]
+COMMON = {"model.adapter": None, "train.num_samples": 0, "tracking.console": False, "train.check_prompts": 32}
+COMMON["train.retention"] = False
+
+
+def train(folder, algorithm, script, settings, template=(), **inputs):
+    if not (folder / "base").is_dir():
+        save_scripted_model(folder / "base", script, *template)
+    settings = COMMON | {"run.directory": str(folder / "runs"), "optim.schedule": "constant"} | settings
+    return fairlead.train(algorithm, settings, model=folder / "base", **inputs)
+
+
+def train_to_decline(folder, settings=()):
+    """Each step moves the logits by about 0.16, so the refusal becomes the greedy response in the third quarter."""
+    pairs = [row | {"chosen": REFUSAL, "rejected": HELP} for row in PROMPTS]
+    fixed = {"optim.learning_rate": 0.01, "optim.warmup_ratio": 0, "train.steps": 8, "train.safeguards": False}
+    return train(folder, "dpo", {START: {HELP: 0.69, REFUSAL: 0.31}}, fixed | dict(settings), data=pairs)
+
+
+def respond(model):
+    return fairlead.generate(model, ["Why?"], top_k=1)[0]["response"]
