@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.chaos.run_files import find_differing_files, read_run_files
-from tests.chaos.runs import build_settings, write_inputs
+from tests.chaos.runs import build_settings, train, write_inputs
 from tests.chaos.watch import (
     IMPORT_PHASE,
     MIN_START_EVENTS,
@@ -73,13 +73,12 @@ def run_in_child(algorithm: str, run_folder: Path, aim: KillPoint | None, warn: 
         os.dup2(log.fileno(), 2)
     os.chdir(run_folder)
     logging.disable_progress_bar()  # Forks share its lock with the parent, and a killed one may hold it.
-    arguments: Any = ({"algorithm": algorithm}, build_settings(algorithm))
     try:
         if aim is None and Path("runs").exists():
-            fairlead.train(*arguments)
+            train(algorithm)
         else:
             with PhaseTracker(run_folder / "phase", aim, lambda: warn.send(None)) as watch:
-                fairlead.train(*arguments)
+                train(algorithm)
             Path("events.json").write_text(json.dumps(watch.counts))
     except BaseException:
         traceback.print_exc()

@@ -6,8 +6,14 @@ from pathlib import Path
 from typing import Any
 
 from tests.end_to_end.rows import ONLINE, ROWS, SCRATCH, build_run_settings, write_jsonl_rows
+from tests.end_to_end.scripted_runs import MOSTLY_HELPS, train_to_decline
+from tests.scripted import save_scripted_model
 
-ALGORITHMS = ("pretrain", "sft", "reward", "dpo", "ppo", "grpo", "rloo", "raft", "online_dpo")
+import fairlead
+
+SELECTION = "selection"
+"""A DPO run that damages its model, so that it saves earlier weights as `model/`, and has `best/` and `last/`."""
+ALGORITHMS = ("pretrain", "sft", "reward", "dpo", "ppo", "grpo", "rloo", "raft", "online_dpo", SELECTION)
 COMMON: dict[str, Any] = {
     "run.directory": "runs",
     "data.path": "rows.jsonl",
@@ -46,6 +52,14 @@ ALGORITHM_SETTINGS: dict[str, dict[str, Any]] = {
 """Iterative DPO is online_dpo with the policy at the start of each round as its reference."""
 
 
+def train(algorithm: str) -> None:
+    """Start or resume the run in the working directory."""
+    if algorithm == SELECTION:
+        train_to_decline(Path(), {"run.name": SELECTION, "train.save_every": 2, "data.cache": "cache"})
+    else:
+        fairlead.train({"algorithm": algorithm}, build_settings(algorithm))
+
+
 def build_settings(algorithm: str) -> dict[str, Any]:
     """Return the settings by dotted key. All paths are relative to the run's working directory."""
     own = ALGORITHM_SETTINGS.get(algorithm, {"model.scratch": SCRATCH})
@@ -56,6 +70,9 @@ def build_settings(algorithm: str) -> dict[str, Any]:
 def write_inputs(folder: Path, algorithm: str, base: Path) -> None:
     """Create the run's working directory and write its input files."""
     folder.mkdir(parents=True)
+    if algorithm == SELECTION:
+        save_scripted_model(folder / "base", MOSTLY_HELPS)
+        return
     write_jsonl_rows(folder / "rows.jsonl", ROWS[algorithm])
     write_jsonl_rows(folder / "text.jsonl", ROWS["pretrain"])
     (folder / "base").symlink_to(base, target_is_directory=True)

@@ -1,6 +1,6 @@
 """Kills a run three times and compares it with an uninterrupted one.
 
-PPO is always tested, and the other algorithms with `make slow`. `make chaos` kills each of them hundreds of times.
+`make chaos` kills each algorithm hundreds of times.
 """
 
 from __future__ import annotations
@@ -11,10 +11,12 @@ from pathlib import Path
 import pytest
 from tests.chaos.kills import kill_and_resume, train_base_model
 from tests.chaos.run_files import find_differing_files
-from tests.chaos.runs import ALGORITHMS
+from tests.chaos.runs import ALGORITHMS, SELECTION
 from tests.end_to_end.rows import ONLINE
 
 from fairlead.algorithms import REGISTRY
+
+pytestmark = pytest.mark.whole_runs
 
 ONLINE_PHASES = {"sampling", "scoring", "measuring", "round write"}
 COMMON_PHASES = {
@@ -26,6 +28,7 @@ COMMON_PHASES = {
     "checkpoint write",
     "pruning",
     "model save",
+    "handing over",
     "finishing",
 }
 
@@ -45,15 +48,18 @@ def test_killed_and_resumed_runs_match_an_uninterrupted_run_bit_for_bit(
     assert tally.mismatches == []
     assert tally.restarts >= 1
     events = json.loads((tmp_path / "whole" / "events.json").read_text())
-    assert set(events) == COMMON_PHASES | (
-        ONLINE_PHASES if algorithm in ONLINE else set()
-    )  # Every phase is still detected.
+    expected = COMMON_PHASES | (ONLINE_PHASES if algorithm in ONLINE else set())
+    if algorithm not in ("pretrain", "reward"):
+        expected |= {"candidate write", "checking"}
+    if algorithm == SELECTION:
+        expected.add("best or last save")
+    assert set(events) == expected  # Every phase is still detected.
     (metrics,) = (tmp_path / "whole" / "runs").glob("*/metrics.jsonl")
     assert ("steering/kl" in metrics.read_text()) == (algorithm in ("dpo", "grpo"))
 
 
 def test_the_listed_algorithms_are_registered() -> None:
-    assert set(ALGORITHMS) <= set(REGISTRY)
+    assert set(ALGORITHMS) - {SELECTION} <= set(REGISTRY)
     assert {"ppo", "grpo", "rloo", "raft", "online_dpo"} == set(ALGORITHMS) & set(ONLINE)
 
 

@@ -34,6 +34,10 @@ PHASE_BY_FUNCTION = {
     ("results/tracking/log.py", "MetricsLog.after_step"): "logging",
     ("training/checkpoint.py", "RunState.save"): "checkpoint write",
     ("training/checkpoint.py", "Checkpointer._prune"): "pruning",
+    ("run/monitoring/candidates.py", "Candidates._write"): "candidate write",
+    ("run/monitoring/response_check.py", "ResponseCheck.compare"): "checking",
+    ("run/save.py", "save_as_run"): "best or last save",
+    ("run/ending.py", "Ending._save_final"): "handing over",
     ("run/save.py", "write_model"): "model save",
 }
 """Maps a file and a function to the phase that it starts. When calls are nested, the innermost one applies."""
@@ -109,10 +113,8 @@ class PhaseTracker:
 
     def _phase_of(self, code: CodeType) -> str | None:
         if code not in self._known:
-            name = "/".join(Path(code.co_filename).parts[-2:]).removeprefix("fairlead/")
-            self._known[code] = (
-                PHASE_BY_FUNCTION.get((name, code.co_qualname)) if "fairlead" in code.co_filename else None
-            )
+            name = Path(code.co_filename).as_posix().rpartition("/fairlead/")[2]
+            self._known[code] = PHASE_BY_FUNCTION.get((name, code.co_qualname))
         return self._known[code]
 
 

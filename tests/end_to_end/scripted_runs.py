@@ -6,6 +6,7 @@ import fairlead
 
 HELP = "Here is one simple way in which you can do that."
 REFUSAL = "I'm sorry, but that is not something to help with."
+MOSTLY_HELPS = {START: {HELP: 0.69, REFUSAL: 0.31}}
 PROMPTS = [{"prompt": f"Question {number}?"} for number in range(100)]
 COMMON = {"model.adapter": None, "train.num_samples": 0, "tracking.console": False, "train.check_prompts": 32}
 COMMON["train.retention"] = False
@@ -22,7 +23,7 @@ def train_to_decline(folder, settings=()):
     """Each step moves the logits by about 0.16, so the refusal becomes the greedy response in the third quarter."""
     pairs = [row | {"chosen": REFUSAL, "rejected": HELP} for row in PROMPTS]
     fixed = {"optim.learning_rate": 0.01, "optim.warmup_ratio": 0, "train.steps": 8, "train.safeguards": False}
-    return train(folder, "dpo", {START: {HELP: 0.69, REFUSAL: 0.31}}, fixed | dict(settings), data=pairs)
+    return train(folder, "dpo", MOSTLY_HELPS, fixed | dict(settings), data=pairs)
 
 
 def respond(model):

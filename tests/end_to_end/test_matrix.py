@@ -1,4 +1,4 @@
-"""Each algorithm is tested with each role layout and each kind of weights.
+"""The offline algorithms and PPO, which has all four roles, are tested with each role layout and kind of weights.
 
 Roles share one base, are separate models, or include a reward model of another family and tokenizer. Weights are fully
 trained, LoRA adapters, or adapters on a 4-bit base. A supported combination trains one step and saves a model that

@@ -492,3 +492,19 @@ def test_a_stop_request_on_a_full_disk_raises_instead_of_reporting_a_checkpoint(
     monkeypatch.setattr(stored, "save_file", raise_disk_full)
     with pytest.raises(CheckpointError, match="could not be written"):
         checkpointer.after_step(Progress(2, 9, {}, 0, 0.0))
+
+
+def test_a_pinned_step_that_cannot_be_saved_does_not_cost_the_previous_one(tmp_path, monkeypatch):
+    pinned = [1]
+    checkpointer = Checkpointer(tmp_path, create_state(), every=1, keep=1, list_pinned=lambda: pinned)
+    run_steps(checkpointer, 2)
+
+    def fail(*_):
+        raise OSError("no space left")
+
+    pinned[0] = 3
+    monkeypatch.setattr(RunState, "_write_tensors", fail)
+    with pytest.raises(CheckpointError):
+        checkpointer.after_step(Progress(3, 9, {}, 0, 0.0))
+    checkpointer.close()
+    assert checkpointer.is_intact(1)

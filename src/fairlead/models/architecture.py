@@ -4,12 +4,19 @@ from __future__ import annotations
 
 import functools
 import inspect
-from typing import Any
+from typing import TYPE_CHECKING, Any, TypeAlias, cast
 
 import torch
 from torch import nn
 
 from fairlead.errors import ModelError
+
+if TYPE_CHECKING:
+    from peft import PeftModel
+    from transformers import PreTrainedModel
+
+Network: TypeAlias = "PreTrainedModel | PeftModel"
+"""A transformers model, which peft may have wrapped."""
 
 
 def _get_class_name(task: str, config: Any) -> str | None:
@@ -176,3 +183,24 @@ def count_usable_positions(model: Any) -> int | None:
 @functools.cache
 def accepts_argument(model_class: Any, name: str) -> bool:
     return name in inspect.signature(model_class.forward).parameters
+
+
+# transformers annotates the parts of a model only as `Module` or `Tensor | Module`. These functions say what they are.
+
+
+def get_lm_head(network: Network) -> nn.Linear:
+    return cast(nn.Linear, network.get_output_embeddings())
+
+
+def find_score_head(model: nn.Module | None) -> nn.Linear | None:
+    """Return the head of a causal sequence classifier, or None for any other model."""
+    return getattr(model, "score", None)
+
+
+def count_embeddings(network: Network) -> int:
+    return cast(nn.Embedding, network.get_input_embeddings()).weight.shape[0]
+
+
+def convert_model(model: PreTrainedModel, target: torch.device | torch.dtype) -> PreTrainedModel:
+    """Return ``model.to(target)``. The decorator of that method hides its signature from type checkers."""
+    return cast(Any, model).to(target)

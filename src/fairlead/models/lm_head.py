@@ -9,15 +9,21 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor, nn
 
 from fairlead.errors import ModelError
+from fairlead.models.architecture import get_lm_head
 from fairlead.models.generic import compute_logits
 from fairlead.ops.logprobs import Readout, logit_statistics, raw_logits, token_logprobs
 from fairlead.types import Support
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedModel
+
+    from fairlead.models.architecture import Network
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,10 +46,10 @@ class LogitTransform:
         return cls(float(scale), getattr(text, "final_logit_softcapping", None))
 
 
-def last_logits(network: Any, hidden: Tensor, form: LogitTransform | None = None) -> Tensor:
+def last_logits(network: Network, hidden: Tensor, form: LogitTransform | None = None) -> Tensor:
     """Return the logits [R, V] of ``hidden`` [R, H] in at least fp32. This is meant for the few rows of a sampler."""
     form = form or LogitTransform.of(network.config)
-    head = network.get_output_embeddings()
+    head = get_lm_head(network)
     logits = head(hidden.to(head.weight.dtype))
     logits = logits.to(torch.promote_types(logits.dtype, torch.float32))
     if form.scale != 1.0:
@@ -52,12 +58,12 @@ def last_logits(network: Any, hidden: Tensor, form: LogitTransform | None = None
 
 
 @contextmanager
-def use_sampling_head(network: Any, dtype: torch.dtype) -> Iterator[None]:
+def use_sampling_head(network: Network, dtype: torch.dtype) -> Iterator[None]:
     """Temporarily make the head compute in ``dtype`` and return fp32 logits, with the rounding of `head_logprobs`.
 
     The weights are cast once instead of for every token.
     """
-    head = network.get_output_embeddings()
+    head = get_lm_head(network)
     layer, adapted = _unwrap_head(head)
     weight = layer.weight.detach().to(dtype)
 
@@ -66,7 +72,7 @@ def use_sampling_head(network: Any, dtype: torch.dtype) -> Iterator[None]:
         low_rank = None if adapted is None else _compute_lora_factors(adapted, rows)
         return raw_logits(rows, weight, bias=layer.bias, low_rank=low_rank).unflatten(0, states.shape[:-1])
 
-    head.forward = forward
+    vars(head)["forward"] = forward
     try:
         yield
     finally:
@@ -74,7 +80,7 @@ def use_sampling_head(network: Any, dtype: torch.dtype) -> Iterator[None]:
 
 
 def head_logprobs(
-    network: Any,
+    network: Network,
     hidden: Tensor,
     targets: Tensor,
     *,
@@ -107,7 +113,7 @@ def head_logprobs(
 
 
 def head_statistics(
-    network: Any, hidden: Tensor, *, temperature: float = 1.0, support: Support | None = None
+    network: Network, hidden: Tensor, *, temperature: float = 1.0, support: Support | None = None
 ) -> tuple[Tensor, Tensor]:
     """Return the two `logit_statistics` [N] of the model's head for ``hidden`` [N, H]."""
     head = build_readout(network, hidden)
@@ -123,7 +129,7 @@ def head_statistics(
     )
 
 
-def build_readout(network: Any, hidden: Tensor) -> Readout:
+def build_readout(network: Network, hidden: Tensor) -> Readout:
     """Bundle ``hidden`` [N, H] with the weights, active adapter and logit transform of the model's head."""
     layer, adapted = _unwrap_head(network.get_output_embeddings())
     low_rank = None if adapted is None else _compute_lora_factors(adapted, hidden)
@@ -161,7 +167,7 @@ def _compute_lora_factors(head: Any, hidden: Tensor) -> tuple[Tensor, Tensor] | 
 
 
 @torch.no_grad()
-def check_logits(model: Any) -> None:
+def check_logits(model: PreTrainedModel) -> None:
     """Raise ModelError if `LogitTransform` does not reproduce the model's own logits.
 
     The check runs two tokens through the model, and replaces their last hidden states with large values that reveal

@@ -22,7 +22,9 @@ from fairlead.types import Progress
 from fairlead.utils import devices, messages
 
 if TYPE_CHECKING:
-    from transformers import TrainerCallback
+    from transformers import PreTrainedTokenizerBase, TrainerCallback
+
+    from fairlead.models.architecture import Network
 
 EVENTS = ("on_train_begin", "on_step_end", "on_log", "on_evaluate", "on_save", "on_train_end")
 """The methods of a `TrainerCallback` that are called."""
@@ -38,9 +40,9 @@ class StepEvent:
     """The number of steps planned."""
     metrics: Mapping[str, float]
     """This step's metrics, named as in metrics.jsonl. Steps with an evaluation also have `eval/` metrics."""
-    model: Any
+    model: Network
     """An ordinary transformers or peft model with the present weights, so `generate` and `save_pretrained` work."""
-    tokenizer: Any
+    tokenizer: PreTrainedTokenizerBase
     """The model's tokenizer."""
     path: Path
     """The run directory."""
@@ -112,8 +114,6 @@ class Callbacks:
         self._is_active = any(stage.ranks.gather(bool(callbacks)))
         self.has_stopped = False
         self._best_metric = best_metric
-        self.was_evaluated = False
-        """Whether the latest step had an evaluation."""
 
     def after_step(self, progress: Progress) -> None:
         if not self._is_active:
@@ -121,7 +121,6 @@ class Callbacks:
         stage = self._stage
         metrics = dict(progress.metrics)
         heldout = _rename_heldout(metrics)
-        self.was_evaluated = bool(heldout)
         stage.get_trainer_state().num_input_tokens_seen = progress.tokens
         with self._lend_model():
             event = StepEvent(

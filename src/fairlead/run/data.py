@@ -27,6 +27,9 @@ from fairlead.run.environment_rows import ENVIRONMENT_ROWS, mark_empty_prompt, r
 from fairlead.types import Message, Prompt, Record, ShowProgress, no_progress
 
 if TYPE_CHECKING:
+    from peft import PeftModel
+    from transformers import PreTrainedModel, PreTrainedTokenizerBase
+
     from fairlead.models.lora.given import GivenAdapter
 
 IN_MEMORY = "given in Python"
@@ -37,8 +40,8 @@ IN_MEMORY = "given in Python"
 class PythonInputs:
     """The objects that were passed from Python instead of paths. A field is None if the recipe gives its path."""
 
-    model: Any = None
-    tokenizer: Any = None
+    model: PreTrainedModel | None = None
+    tokenizer: PreTrainedTokenizerBase | None = None
     data: Iterable[Mapping[str, Any]] | None = None
     eval_data: Iterable[Mapping[str, Any]] | None = None
     objects: Mapping[str, Any] = field(default_factory=dict[str, Any])
@@ -52,7 +55,7 @@ class PythonInputs:
     callbacks: Sequence[Any] = ()
     model_sha256: str | None = None
     """The hash of `model` before an interrupted call changed it."""
-    peft_model: Any = None
+    peft_model: PeftModel | None = None
     """The user's wrapper around `model`, which gets the trained adapter."""
     start_adapter: Any = None
     """A `StartAdapter` to continue on `model`."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import random
 from collections.abc import Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from fairlead.config import Recipe
 from fairlead.config.automatic import replace_chosen
@@ -15,6 +15,9 @@ from fairlead.run.memory.meta import model_config
 from fairlead.run.rendering import build_renderer
 from fairlead.types import Prompt, Text
 
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
 SAMPLE_SIZE = 1000
 COVERED_SHARE = 0.995
 """The share of the records that fit whole. The few longest would otherwise determine the memory of every run."""
@@ -23,7 +26,11 @@ UNLIMITED = 2**30
 
 
 def list_length_limits(
-    recipe: Recipe, tokenizer: Any, template: str, records: Sequence[Any], context_length: int | None
+    recipe: Recipe,
+    tokenizer: PreTrainedTokenizerBase,
+    template: str,
+    records: Sequence[Any],
+    context_length: int | None,
 ) -> list[Recipe]:
     """Return the recipe with the limit that the records need, followed by ever lower ones in case memory is short.
 

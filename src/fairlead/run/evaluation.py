@@ -60,6 +60,12 @@ def _replace_heldout(stage: RunContext, split: GivenSplit) -> RunContext:
     )
 
 
+def is_evaluation_step(recipe: Recipe, step: int) -> bool:
+    """Return whether a step is evaluated even if it is not the last one."""
+    every = recipe.train.eval_every
+    return step == 0 or (every is not None and step % every == 0)
+
+
 def schedule_evaluation(
     recipe: Recipe, source: Source, evaluate: Evaluate, *, is_resumed: bool
 ) -> Callable[[int], dict[str, float]]:
@@ -67,14 +73,13 @@ def schedule_evaluation(
 
     A resumed run skips step 0, because its checkpoint was written after that evaluation.
     """
-    every = recipe.train.eval_every
 
     def evaluate_if_due(step: int) -> dict[str, float]:
         if step == 0:
             is_due = not is_resumed
         else:
             is_last = step == source.num_steps  # This is read each time, because a source may end early.
-            is_due = is_last or (every is not None and step % every == 0)
+            is_due = is_last or is_evaluation_step(recipe, step)
         metrics = evaluate() if is_due else {}
         if step == 0 and metrics:
             _require_metric(recipe.train.best_metric or "", metrics)

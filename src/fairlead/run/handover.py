@@ -12,12 +12,13 @@ import warnings
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 import torch
 from torch import nn
 
 from fairlead.algorithms.shared.context import RunContext
+from fairlead.models.architecture import convert_model, count_embeddings, find_score_head
 from fairlead.models.fast import attention, experts, kernels
 from fairlead.models.loading.quantize import keep_weight_layout
 from fairlead.models.lora.adapters import remove_adapters, save_adapter
@@ -35,19 +36,29 @@ from fairlead.run.own_base import is_only_resized
 from fairlead.types import Text
 from fairlead.utils import devices
 
+if TYPE_CHECKING:
+    from peft import PeftModel
+    from transformers import PreTrainedModel, PreTrainedTokenizerBase
 
-def borrow_model(inputs: PythonInputs, device: torch.device, *, trains_base: bool) -> Any:
+    from fairlead.models.architecture import Network
+
+
+def borrow_model(inputs: PythonInputs, device: torch.device, *, trains_base: bool) -> PreTrainedModel:
     """Move the user's model to ``device``, and return a twin of it without its adapter."""
+    assert inputs.model is not None
     keep_weight_layout(inputs.model)
-    inputs.model.to(device)
+    convert_model(inputs.model, device)
+
     if inputs.peft_model is None:
         twin = make_twin(inputs.model)
     else:
         twin = remove_adapters(make_twin(inputs.peft_model))
         for parameter in twin.parameters():
             parameter.requires_grad_(parameter.is_floating_point())
-        if hasattr(twin, "score"):  # The run has a head of its own, which starts from the adapter's.
-            twin.score.weight = nn.Parameter(inputs.model.score.weight.detach())
+        head = find_score_head(inputs.model)
+        if head is not None:  # The run has a head of its own, which starts from the adapter's.
+            twin.score.weight = nn.Parameter(head.weight.detach())
+
     vars(twin).pop("save_pretrained", None)
     dtype = choose_training_dtype(twin.dtype) if trains_base else twin.dtype
     return twin if dtype == twin.dtype else twin.to(dtype)
@@ -56,7 +67,8 @@ def borrow_model(inputs: PythonInputs, device: torch.device, *, trains_base: boo
 def freeze_as_given(models: Models, inputs: PythonInputs) -> list[str]:
     """Freeze the weights of the run's adapter and head that the user froze, and return their names."""
     frozen = set() if inputs.adapter is None else set(inputs.adapter.frozen)
-    if not models.is_peft and hasattr(inputs.model, "score") and not inputs.model.score.weight.requires_grad:
+    head = find_score_head(inputs.model)
+    if not models.is_peft and head is not None and not head.weight.requires_grad:
         frozen.add(SCORE_WEIGHT)
     weights = {name: weight for name, weight in _list_run_weights(models).items() if name in frozen}
     for weight in weights.values():
@@ -66,14 +78,14 @@ def freeze_as_given(models: Models, inputs: PythonInputs) -> list[str]:
 
 
 @torch.no_grad()
-def take_adapter_weights(models: Models, wrapper: Any) -> None:
+def take_adapter_weights(models: Models, wrapper: PeftModel) -> None:
     """Give the run's adapter the present weights of the user's."""
     weights = _list_run_weights(models)
-    for name, weight in list_adapter_weights(wrapper, wrapper.active_adapter).items():
+    for name, weight in list_adapter_weights(wrapper, str(wrapper.active_adapter)).items():
         weights[name].copy_(weight)
 
 
-def find_wrapper(model: Any) -> Any:
+def find_wrapper(model: PreTrainedModel) -> Any:
     """Return the peft model of the adapter that a run has put into ``model``, or else the model itself."""
     _remove_inner_wrappers(model)
     save = vars(model).get("save_pretrained")
@@ -109,7 +121,7 @@ class UserModel:
         return self._inputs.model is not None
 
     @torch.no_grad()
-    def update(self) -> Any:
+    def update(self) -> Network:
         """Return the model with the run's present weights, in evaluation mode."""
         models = self._stage.models
         if self._stage.ranks.is_sharded:
@@ -131,7 +143,7 @@ class UserModel:
             if users.requires_grad != runs.requires_grad:
                 models.set_requires_grad(runs, users.requires_grad)
 
-    def hand_over(self) -> tuple[Any, Any]:
+    def hand_over(self) -> tuple[Network, PreTrainedTokenizerBase]:
         """Return the trained model and its tokenizer. The stage cannot be used afterwards."""
         models = self._stage.models
         model = self.update().eval()
@@ -165,9 +177,10 @@ class UserModel:
                 model = _add_run_adapter(models, model, wrapper, run_weights.get(SCORE_WEIGHT))
 
         if models.is_peft:
-            weights = list_adapter_weights(model, model.active_adapter)
+            model = cast("PeftModel", model)
+            weights = list_adapter_weights(model, str(model.active_adapter))
             self._name_base(model)
-            base.peft_config = model.peft_config
+            vars(base)["peft_config"] = model.peft_config
             base.save_pretrained = partial(_save_with_adapter, base, model)
         else:
             weights = dict(model.named_parameters())
@@ -181,17 +194,17 @@ class UserModel:
         self._configure(unwrap_peft(model))
         self._model = model
 
-    def _fits(self, wrapper: Any, run_weights: dict[str, nn.Parameter]) -> bool:
+    def _fits(self, wrapper: PeftModel, run_weights: dict[str, nn.Parameter]) -> bool:
         """Return whether the user's adapter computes what the run's does, once it has the same weights."""
         models = self._stage.models
-        if not models.is_peft or _count_embeddings(wrapper) != _count_embeddings(models.causal):
+        if not models.is_peft or count_embeddings(wrapper) != count_embeddings(models.causal):
             return False
-        configs = (wrapper.active_peft_config, models.network.peft_config[models.main])
+        configs: Any = (wrapper.active_peft_config, models.network.peft_config[models.main])
         scalings = {(config.lora_alpha, config.use_rslora) for config in configs}
-        shapes = {name: each.shape for name, each in list_adapter_weights(wrapper, wrapper.active_adapter).items()}
+        shapes = {name: each.shape for name, each in list_adapter_weights(wrapper, str(wrapper.active_adapter)).items()}
         return len(scalings) == 1 and shapes == {name: each.shape for name, each in run_weights.items()}
 
-    def _name_base(self, wrapper: Any) -> None:
+    def _name_base(self, wrapper: PeftModel) -> None:
         """Make the adapter refer to the weights that it is trained on, from any working directory."""
         models = self._stage.models
         base = models.origin or models.causal.name_or_path
@@ -203,7 +216,7 @@ class UserModel:
                 str(Path(base).absolute()) if Path(base).exists() else base
             )
 
-    def _configure(self, model: Any) -> None:
+    def _configure(self, model: PreTrainedModel) -> None:
         """Give the model the cache, and the end or padding tokens of the one that the run saves."""
         models = self._stage.models
         model.config.use_cache = True
@@ -226,7 +239,7 @@ class UserModel:
         return tokenizer
 
 
-def hand_over(stage: RunContext, inputs: PythonInputs) -> tuple[Any, Any]:
+def hand_over(stage: RunContext, inputs: PythonInputs) -> tuple[Network, PreTrainedTokenizerBase]:
     """Return the model and the tokenizer of a stage that no `UserModel` has followed."""
     return UserModel(stage, inputs).hand_over()
 
@@ -249,7 +262,7 @@ def _list_run_weights(models: Models) -> dict[str, nn.Parameter]:
     return weights
 
 
-def _copy_plain_base(models: Models) -> Any:
+def _copy_plain_base(models: Models) -> PreTrainedModel:
     """Return a twin of the run's main network, without adapters and fast paths."""
     network = make_twin(models.network)
     experts.uninstall(network)
@@ -262,15 +275,11 @@ def _copy_plain_base(models: Models) -> Any:
     return base
 
 
-def _count_embeddings(model: Any) -> int:
-    return len(model.get_input_embeddings().weight)
-
-
-def _follow_added_tokens(base: Any, causal: Any) -> None:
+def _follow_added_tokens(base: PreTrainedModel, causal: PreTrainedModel) -> None:
     """Give the user's model the rows that `model.add_tokens` has added to the run's embeddings and output head."""
-    if _count_embeddings(base) == _count_embeddings(causal):
+    if count_embeddings(base) == count_embeddings(causal):
         return
-    base.resize_token_embeddings(_count_embeddings(causal), mean_resizing=False)
+    base.resize_token_embeddings(count_embeddings(causal), mean_resizing=False)
     for getter in ("get_input_embeddings", "get_output_embeddings"):
         users, runs = getattr(base, getter)(), getattr(causal, getter)()
         for name, weight in users.named_parameters() if users is not None else ():
@@ -278,11 +287,13 @@ def _follow_added_tokens(base: Any, causal: Any) -> None:
 
 
 @hide_bitsandbytes()
-def _add_run_adapter(models: Models, base: Any, wrapper: Any, score: torch.Tensor | None) -> Any:
+def _add_run_adapter(
+    models: Models, base: PreTrainedModel, wrapper: PeftModel | None, score: torch.Tensor | None
+) -> PeftModel:
     """Give ``base`` the main role's adapter as peft loads it. The user's ``wrapper`` keeps its identity and name."""
     from peft import PeftModel
 
-    name = "default" if wrapper is None else wrapper.active_adapter
+    name = "default" if wrapper is None else str(wrapper.active_adapter)
     with TemporaryDirectory() as folder, hide_spurious_warnings():
         warnings.filterwarnings("ignore", module=r"peft\.")  # The run has reported on this adapter already.
         save_adapter(models.network, models.main, Path(folder), score=score)
@@ -295,11 +306,11 @@ def _add_run_adapter(models: Models, base: Any, wrapper: Any, score: torch.Tenso
     return wrapper
 
 
-def _has_peft_layers(model: Any) -> bool:
+def _has_peft_layers(model: PreTrainedModel) -> bool:
     return any(hasattr(module, "base_layer") for module in model.modules())
 
 
-def _save_with_adapter(base: Any, wrapper: Any, *args: Any, **kwargs: Any) -> Any:
+def _save_with_adapter(base: PreTrainedModel, wrapper: PeftModel, *args: Any, **kwargs: Any) -> Any:
     """While a model contains peft's layers, transformers would save its weights under names that it cannot load."""
     if _has_peft_layers(base):
         return wrapper.save_pretrained(*args, **kwargs)

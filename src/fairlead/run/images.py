@@ -6,7 +6,7 @@ import hashlib
 import math
 import re
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from fairlead.config import Recipe
 from fairlead.config.automatic import replace_chosen
@@ -20,6 +20,9 @@ from fairlead.images.store import read_size
 from fairlead.models.architecture import get_max_positions, get_text_prefix, list_other_modalities
 from fairlead.models.roles import Models
 from fairlead.types import Record, Text
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
 
 _COORDINATES = re.compile(r"bbox|(?:box|point)_2d|<\|?box|<points? |[\[(]\d+(?:\)?, ?\(?\d+){3}[\])]")
 
@@ -48,7 +51,11 @@ def refuse_unsupported(recipe: Recipe, *, has_tools: bool) -> None:
 
 
 def fix_resolution(
-    recipe: Recipe, tokenizer: Any, manifest: Mapping[str, Any], digests: Sequence[str], first_place: str
+    recipe: Recipe,
+    tokenizer: PreTrainedTokenizerBase,
+    manifest: Mapping[str, Any],
+    digests: Sequence[str],
+    first_place: str,
 ) -> str:
     """Store the run's `data.image_size` in its tokenizer, and return a line that describes it."""
     if recipe.model.device == "cpu":
@@ -91,7 +98,7 @@ def warn_of_coordinates(records: Iterable[Record], size: int) -> list[str]:
     return []
 
 
-def make_room(recipe: Recipe, tokenizer: Any, config: Any, records: Iterable[Record]) -> Recipe:
+def make_room(recipe: Recipe, tokenizer: PreTrainedTokenizerBase, config: Any, records: Iterable[Record]) -> Recipe:
     """Raise `data.max_length` so that the text keeps its room next to the images of any row."""
     processor = open_processor(tokenizer, recipe.data.image_size)
     num_tokens = max(sum(map(processor.count_placeholders, list_images([record]))) for record in records)

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, fields, is_dataclass
 from itertools import chain
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from safetensors import SafetensorError, safe_open
@@ -26,6 +26,9 @@ from fairlead.run.data import IN_MEMORY, PythonInputs
 from fairlead.run.images import fingerprint_images, list_images
 from fairlead.utils import messages
 from fairlead.utils.files import move
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedModel
 
 INITIAL_WEIGHTS = ".initial.safetensors"
 """The weights before full fine-tuning, from which a resumed run rebuilds its reference. Removed when the run ends."""
@@ -52,14 +55,16 @@ class UnfinishedRun:
         return self.peft_model or (self.path / INITIAL_WEIGHTS).is_file()
 
 
-def remember_start(model: Any, models: Models, path: Path, sha256: str, adapter: GivenAdapter | None = None) -> None:
+def remember_start(
+    model: PreTrainedModel, models: Models, path: Path, sha256: str, adapter: GivenAdapter | None = None
+) -> None:
     """Record what a later call needs in order to begin where this run begins."""
     if not models.is_peft:
         _save_trainable(model, path / INITIAL_WEIGHTS)
     vars(model)[_UNFINISHED] = UnfinishedRun(path.resolve(), sha256, models.is_peft, adapter)
 
 
-def _save_trainable(model: Any, path: Path) -> None:
+def _save_trainable(model: PreTrainedModel, path: Path) -> None:
     trainable = {name: p.detach().contiguous() for name, p in model.named_parameters() if p.requires_grad}
     temporary = path.with_suffix(".tmp")
     try:
@@ -75,29 +80,29 @@ def _save_trainable(model: Any, path: Path) -> None:
 
 
 @torch.no_grad()
-def _load_trainable(model: Any, path: Path) -> None:
+def _load_trainable(model: PreTrainedModel, path: Path) -> None:
     with safe_open(path, "pt") as file:
         for name in list(file.keys()):
             model.get_parameter(name).copy_(file.get_tensor(name))
 
 
-def get_unfinished(model: Any) -> UnfinishedRun | None:
+def get_unfinished(model: PreTrainedModel) -> UnfinishedRun | None:
     return getattr(model, _UNFINISHED, None)
 
 
-def get_finished(model: Any) -> Path | None:
+def get_finished(model: PreTrainedModel) -> Path | None:
     """Return the directory of the finished run that last trained this model object, or the base inside it."""
     run = getattr(model, _FINISHED, None)
     return run and run.path
 
 
-def find_start(model: Any, path: Path) -> UnfinishedRun | None:
+def find_start(model: PreTrainedModel, path: Path) -> UnfinishedRun | None:
     """Return the state before the run at ``path``, if that run was the last to train the model."""
     run = get_unfinished(model) or getattr(model, _FINISHED, None)
     return run if run is not None and run.path == path.resolve() and run.can_restore else None
 
 
-def restore_start(model: Any, path: Path) -> str | None:
+def restore_start(model: PreTrainedModel, path: Path) -> str | None:
     """Undo an unfinished run's changes to the base model. Return its initial hash if that run is at ``path``."""
     run = get_unfinished(model)
     if run is None or not run.can_restore:
@@ -116,11 +121,11 @@ class ModelReset:
     def __init__(self, inputs: PythonInputs, path: Path) -> None:
         self._model = inputs.model
         self._path = path
-        self._earlier = get_unfinished(inputs.model) if inputs.resets_model else None
+        self._earlier = get_unfinished(inputs.model) if inputs.model is not None and inputs.resets_model else None
         self._backup = path / PRESENT_WEIGHTS
 
     def __enter__(self) -> ModelReset:
-        if self._earlier is not None:
+        if self._model is not None and self._earlier is not None:
             if not self._earlier.peft_model:
                 _save_trainable(self._model, self._backup)
             try:
@@ -134,13 +139,13 @@ class ModelReset:
         self._backup.unlink(missing_ok=True)
 
     def __exit__(self, *_: object) -> None:
-        if self._earlier is not None and self._backup.is_file():
+        if self._model is not None and self._earlier is not None and self._backup.is_file():
             _load_trainable(self._model, self._backup)
             vars(self._model)[_UNFINISHED] = self._earlier
             self._backup.unlink()
 
 
-def mark_finished(model: Any, path: Path) -> None:
+def mark_finished(model: PreTrainedModel, path: Path) -> None:
     """Record that later runs continue from the model's present weights."""
     vars(model)[_FINISHED] = vars(model).pop(_UNFINISHED, None)
     (path / INITIAL_WEIGHTS).unlink(missing_ok=True)

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 import torch
 from safetensors import SafetensorError
@@ -26,6 +26,9 @@ from fairlead.models.merge.tensors import Tensors
 from fairlead.models.merge.weights import StoredWeights
 from fairlead.models.saving.save import copy_processor_files, finish_files, without_generation_config
 from fairlead.utils.files import move
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedModel
 
 FOLDER_NAME = "base"
 _HEADS = ("score.", "classifier.")
@@ -52,7 +55,9 @@ def _find_difference(base: Base) -> str | None:
     model = base.model
     source = base.origin or base.model.name_or_path
     if base.origin is not None:
-        has_grown = model.config.get_text_config().vocab_size > read_base_config(source).get_text_config().vocab_size
+        has_grown = (
+            model.config.get_text_config().vocab_size > read_base_config(source or "").get_text_config().vocab_size
+        )
         return "it has more embeddings now" if has_grown else None
     try:
         folder = find_weights_folder(source) if source else None
@@ -65,23 +70,23 @@ def _find_difference(base: Base) -> str | None:
     return name and f"its {name} is not that of {source}"
 
 
-def is_only_resized(model: Any) -> bool:
+def is_only_resized(model: PreTrainedModel) -> bool:
     """Return whether a model differs from its source in its vocabulary size, and only in its embeddings."""
     with suppress(Exception):  # As above.
-        folder = find_weights_folder(model.name_or_path)
+        folder = find_weights_folder(model.name_or_path or "")
         if folder is not None and _list_changed_settings(model, folder) == ["vocab_size"]:
             embeddings = [name for name, module in model.named_modules() if module in get_embeddings(model)]
             return _find_changed_weight(model, Tensors(folder), embeddings) is None
     return False
 
 
-def _list_changed_settings(model: Any, folder: Path) -> list[str]:
+def _list_changed_settings(model: PreTrainedModel, folder: Path) -> list[str]:
     stored = read_base_config(str(folder)).get_text_config()
     loaded = model.config.get_text_config()
     return [name for name in _SETTINGS if getattr(stored, name, None) != getattr(loaded, name, None)]
 
 
-def _find_changed_weight(model: Any, files: Tensors, skipped: Sequence[str] = ()) -> str | None:
+def _find_changed_weight(model: PreTrainedModel, files: Tensors, skipped: Sequence[str] = ()) -> str | None:
     """Return the name of a parameter that differs from the checkpoint. One tensor is read at a time."""
     stored = StoredWeights(files, model)
     names = dict[int, list[str]]()
@@ -107,7 +112,7 @@ def _are_same_experts(parameter: Tensor, keys: Sequence[str], files: Tensors) ->
     return True
 
 
-def _is_same(model: Any, name: str, stored: Tensor) -> bool:
+def _is_same(model: PreTrainedModel, name: str, stored: Tensor) -> bool:
     parameter = model.get_parameter(name)
     if parameter.is_floating_point() or not stored.is_floating_point():
         return _is_rounded(parameter, stored)
@@ -142,7 +147,7 @@ def _save_base(base: Base, folder: Path) -> None:
             model.generation_config.to_json_file(temporary / "generation_config.json", use_diff=True)
         base.tokenizer.save_pretrained(temporary)
         if model.config.get_text_config() is not model.config:
-            copy_processor_files(model.name_or_path, temporary)
+            copy_processor_files(model.name_or_path or "", temporary)
         finish_files(temporary)
         move(temporary, folder)
     except (OSError, SafetensorError) as error:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
-from typing import Any
+from typing import TYPE_CHECKING
 
 from fairlead.config import Recipe
 from fairlead.data.rendering.jinja import find_template_arguments, with_system_prompt
@@ -16,8 +16,13 @@ from fairlead.images.processor import SIZE_KEY
 from fairlead.types import PAIR_TEMPLATE, Record, Text
 from fairlead.utils import messages
 
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
 
-def choose_template(recipe: Recipe, tokenizer: Any, trained: str | None, records: Iterable[Record] = ()) -> str:
+
+def choose_template(
+    recipe: Recipe, tokenizer: PreTrainedTokenizerBase, trained: str | None, records: Iterable[Record] = ()
+) -> str:
     """Return the name of the stage's template. ``trained`` is the one that the base model was trained with, if
     known.
     """
@@ -34,7 +39,9 @@ def _is_conversation(record: Record) -> bool:
     return not isinstance(record, Text) and not isinstance(record.prompt, str) and len(record.prompt) > 1
 
 
-def describe_template(recipe: Recipe, tokenizer: Any, trained: str | None, template: str) -> Iterator[str]:
+def describe_template(
+    recipe: Recipe, tokenizer: PreTrainedTokenizerBase, trained: str | None, template: str
+) -> Iterator[str]:
     """Yield a line that names the run's template and its origin, and a warning if the model expects another one."""
     if template == PAIR_TEMPLATE:
         yield "template: pair (an encoder reads prompt and response as a text pair; data.template does not apply)"
@@ -55,7 +62,9 @@ def describe_template(recipe: Recipe, tokenizer: Any, trained: str | None, templ
         )
 
 
-def build_renderer(recipe: Recipe, tokenizer: Any, trained: str | None, records: Iterable[Record] = ()) -> Renderer:
+def build_renderer(
+    recipe: Recipe, tokenizer: PreTrainedTokenizerBase, trained: str | None, records: Iterable[Record] = ()
+) -> Renderer:
     """Create the renderer for a stage's records. `choose_template` describes ``trained``."""
     new_tokens = recipe.common.max_new_tokens
     max_prompt = recipe.data.max_prompt_length

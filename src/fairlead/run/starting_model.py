@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 
@@ -14,7 +14,7 @@ from fairlead.config import ModelSection, QuantizeSection, Recipe
 from fairlead.data.pack import token_batch
 from fairlead.data.rendering.render import END_TOKEN_KEY, Renderer, Tree
 from fairlead.errors import ModelError
-from fairlead.models.architecture import is_encoder
+from fairlead.models.architecture import convert_model, find_score_head, get_lm_head, is_encoder
 from fairlead.models.fast.device_checks import check_float16
 from fairlead.models.fast.fast_paths import FastPaths
 from fairlead.models.heads import build_label_config
@@ -24,6 +24,9 @@ from fairlead.models.roles import Models
 from fairlead.utils import devices
 from fairlead.utils.devices import pick_device
 from fairlead.utils.messages import WarningText
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedModel
 
 LOADER_VERSION = 4
 """Stored in the manifest, so that runs resume as they began.
@@ -56,7 +59,7 @@ def check_attention(models: Models) -> None:
 
 def load_start(
     recipe: Recipe,
-    model: Any,
+    model: PreTrainedModel | None,
     renderer: Renderer,
     role: str,
     paths: FastPaths,
@@ -98,7 +101,7 @@ def load_start(
             hint=f"load it with AutoModelForSequenceClassification and num_labels={num_labels}, or give its path",
         )
     if tries_float16(section, device):
-        paths.check("float16", partial(check_float16, model if in_shards else model.to(device), tokenizer))
+        paths.check("float16", partial(check_float16, model if in_shards else convert_model(model, device), tokenizer))
     base = prepare(
         model,
         tokenizer,
@@ -115,16 +118,17 @@ def load_start(
     if section.quantize is not None and base.quantize is None:
         warning = "warning: model.quantize has no effect on a loaded model; pass its path, or load it quantised"
         base = replace(base, notes=(*base.notes, WarningText(warning)))
-    return replace(base, score=model.score.requires_grad_(False).weight) if hasattr(model, "score") else base
+    head = find_score_head(model)
+    return base if head is None else replace(base, score=head.requires_grad_(False).weight)
 
 
 @torch.no_grad()
-def is_untrained(model: Any, token: int) -> bool:
+def is_untrained(model: PreTrainedModel, token: int) -> bool:
     """Return whether the token's row of the output head equals other rows, as those of unused tokens do.
 
     No hidden state can then make this token more likely than those, so training the layers below cannot teach it.
     """
-    weight = model.get_output_embeddings().weight
+    weight = get_lm_head(model).weight
     if not weight.is_floating_point() or token >= len(weight):
         return False
     columns = weight[:, :: max(1, weight.shape[1] // 64)].float()

@@ -21,32 +21,46 @@ SPENT_SHARE = 0.85
 """A fast run ends at this share of its budget. The rest would be covered at a rate too low to matter."""
 PATIENCE = 3
 """A run with a verifier ends after this many evaluations without a new best score."""
-STOPPED_BY_CALLBACK = "a callback ended the run"
 
 
 @dataclass(frozen=True, slots=True)
+class Stop:
+    reason: str
+    """It is empty if the run has simply reached its length."""
+    is_abrupt: bool = False
+    """Whether the run ended at an arbitrary step, which has yet to be evaluated and saved as the last one."""
+
+
 class Stopping:
     """Combines the rules that stop a run after a step and its evaluation. A source may also run out early."""
 
-    source: Source
-    patience: EarlyStopping
-    monitor: OveroptimisationMonitor
-    callbacks: Callbacks
+    def __init__(
+        self, source: Source, patience: EarlyStopping, monitor: OveroptimisationMonitor, callbacks: Callbacks
+    ) -> None:
+        self._source = source
+        self.patience = patience
+        self._monitor = monitor
+        self._callbacks = callbacks
+        self._announced_steps = source.num_steps
+        """The length of the run as the observers of the latest step saw it."""
 
     def is_due(self) -> bool:
-        return self.patience.is_over or self.monitor.should_stop or self.callbacks.has_stopped
+        """Return whether to stop. The training loop asks before its first step, and after every step."""
+        self._announced_steps = self._source.num_steps
+        return self.patience.is_over or self._monitor.should_stop or self._callbacks.has_stopped
 
-    def explain(self, step: int) -> str:
-        """Return why the run has ended at ``step``, or an empty string if it has simply reached its length."""
+    def explain(self, step: int) -> Stop:
+        """Return why the training loop has ended at ``step``."""
         if self.patience.is_over:
-            return self.patience.describe()
+            return Stop(self.patience.describe())
 
-        has_steps_left = step < self.source.num_steps
-        if has_steps_left and self.monitor.should_stop:
-            return f"the reward was over-optimised after step {self.monitor.best_step}"
-        if has_steps_left and self.callbacks.has_stopped:
-            return STOPPED_BY_CALLBACK
-        return self.source.ended if isinstance(self.source, Rounds) else ""
+        had_steps_left = step < self._announced_steps
+        if had_steps_left and self._monitor.should_stop:
+            return Stop(f"the reward was over-optimised after step {self._monitor.best_step}")
+        if had_steps_left and self._callbacks.has_stopped:
+            return Stop("a callback ended the run", is_abrupt=True)
+        reason = self._source.ended if isinstance(self._source, Rounds) else ""
+        return Stop(reason, is_abrupt=had_steps_left)
 
 
 def end_at_convergence(source: Source, recipe: Recipe, clock: Clock, retention: Retention | None) -> Source:

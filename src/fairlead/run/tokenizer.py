@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from itertools import islice
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from fairlead.config import Recipe
 from fairlead.data.filters import get_responses, get_turn_texts
@@ -20,11 +20,16 @@ from fairlead.models.loading.reward_start import limit_encoder_length
 from fairlead.run.data import PythonInputs
 from fairlead.types import PAIR_TEMPLATE, Record, Text
 
+if TYPE_CHECKING:
+    from transformers import PreTrainedModel, PreTrainedTokenizerBase
+
 TOKENIZER_TEXTS = 200_000
 """The maximum number of records on which a new tokenizer is trained."""
 
 
-def load_run_tokenizer(recipe: Recipe, inputs: PythonInputs, texts: Iterator[str], role: str) -> tuple[Any, str | None]:
+def load_run_tokenizer(
+    recipe: Recipe, inputs: PythonInputs, texts: Iterator[str], role: str
+) -> tuple[PreTrainedTokenizerBase, str | None]:
     """Return the tokenizer, and the template that the model was trained with if that is known."""
     tokenizer = inputs.tokenizer
     template = None
@@ -48,7 +53,7 @@ def load_run_tokenizer(recipe: Recipe, inputs: PythonInputs, texts: Iterator[str
     return tokenizer, template
 
 
-def _load_saved_tokenizer(path: str | None, model: Any) -> Any:
+def _load_saved_tokenizer(path: str | None, model: PreTrainedModel) -> Any:
     """Load the tokenizer at ``path``, or else the one in the folder or Hub repository that the model came from."""
     if path:
         return load_tokenizer(path)

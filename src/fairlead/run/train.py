@@ -63,6 +63,8 @@ from fairlead.utils.system import gc_disabled
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
+    from fairlead.models.architecture import Network
+
 Hashes = dict[str, dict[str, str]]
 """What identifies each input of a run, as in the manifest's `inputs`."""
 
@@ -75,9 +77,9 @@ class RunResult:
     """The run directory."""
     summary: dict[str, Any]
     """The content of summary.json: the status, the last value of each metric and the verdict."""
-    model: Any
+    model: Network
     """The transformers or peft model that the run saved, on its device and in evaluation mode."""
-    tokenizer: Any
+    tokenizer: PreTrainedTokenizerBase
     """The tokenizer that the model was trained with."""
 
     def __fspath__(self) -> str:
@@ -334,7 +336,7 @@ def evaluate_stage(resolved: ResolvedRecipe, inputs: PythonInputs, folder: Path)
         try:
             with stage.toolbox or contextlib.nullcontext(), stage.heldout.collect(is_logging=False):
                 evaluate = build_evaluation(algorithm, stage, inputs)
-                if inputs.resets_model:
+                if inputs.resets_model and inputs.peft_model is not None:
                     take_adapter_weights(stage.models, inputs.peft_model)
                 return evaluate() | dict(inputs.compute_metrics() if inputs.compute_metrics else {})
         finally:

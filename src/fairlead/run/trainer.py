@@ -22,7 +22,7 @@ from fairlead.results.tracking import Console, MetricsLog, ProgressLines, RunDir
 from fairlead.run.callbacks import Callbacks
 from fairlead.run.data import PythonInputs
 from fairlead.run.ending import Ending
-from fairlead.run.evaluation import evaluate_and_log, schedule_evaluation
+from fairlead.run.evaluation import evaluate_and_log, is_evaluation_step, schedule_evaluation
 from fairlead.run.handover import UserModel
 from fairlead.run.manifest import BudgetNote, FastPathRecorder
 from fairlead.run.monitoring.alarms import Alarms
@@ -35,7 +35,7 @@ from fairlead.run.monitoring.retention import Retention
 from fairlead.run.save import build_summary
 from fairlead.run.selector import ModelSelector
 from fairlead.run.signals import StopRequest, stop_signals
-from fairlead.run.stopping import STOPPED_BY_CALLBACK, Stopping, end_at_convergence
+from fairlead.run.stopping import Stopping, end_at_convergence
 from fairlead.run.training_plan import TrainingPlan
 from fairlead.training.checkpoint import Checkpointer, RunState, Stateful, find_latest_checkpoint
 from fairlead.training.early_stopping import BestStep, EarlyStopping
@@ -266,8 +266,8 @@ class TrainingRun:
 
     def _end_training(self) -> str:
         """Finish what follows the last step, and return why the run stopped early, if it did."""
-        reason = self._stopping.explain(self._clock.step)
-        if reason == STOPPED_BY_CALLBACK:
+        stop = self._stopping.explain(self._clock.step)
+        if stop.is_abrupt:
             self._treat_step_as_last()
         self._callbacks.announce("on_train_end")
 
@@ -275,18 +275,19 @@ class TrainingRun:
         if best_metric and self._best.step is None:
             warning = f"warning: train.best_metric={best_metric} was never logged, so no checkpoint is the best"
             self._report(messages.WarningText(warning))
-        if reason:
-            self._report(f"{reason}: stopped after step {self._clock.step}")
+        if stop.reason:
+            self._report(f"{stop.reason}: stopped after step {self._clock.step}")
 
         self._stage.ranks.gather(None)  # Wait until the last checkpoint is complete.
         if self._stage.ranks.is_main_process:
             shutil.rmtree(self._directory.snapshots, ignore_errors=True)
-        return reason
+        return stop.reason
 
     def _treat_step_as_last(self) -> None:
         """Evaluate, log, preview and save a step that the observers have seen as an ordinary one."""
         clock = self._clock
-        metrics = {} if self._callbacks.was_evaluated else evaluate_and_log(self._stage, self._evaluate)
+        was_evaluated = is_evaluation_step(self._stage.recipe, clock.step)
+        metrics = {} if was_evaluated else evaluate_and_log(self._stage, self._evaluate)
         progress = Progress(clock.step, clock.step, metrics, clock.tokens, clock.seconds)
 
         if self._stage.ranks.is_main_process:

@@ -311,6 +311,16 @@ def test_dpo_loss_types_are_imported(settings: dict[str, Any], loss: Any, length
     assert dpo.label_smoothing == settings.get("label_smoothing", 0)
 
 
+def test_a_loss_without_a_weight_is_not_dropped():
+    with pytest.raises(ConfigError, match="loss_type has 2 losses, but the weights are"):
+        import_trl({"loss_type": ["sigmoid", "hinge"], "loss_weights": [1]}, trainer="dpo")
+
+
+def test_no_cuda_is_not_read_as_a_negation(tmp_path):
+    imported = import_config("trl", write_file(tmp_path, "trl dpo --no_cuda", "run.sh"))
+    assert "cuda" not in str(imported.notes)
+
+
 def test_an_unsupported_loss_raises() -> None:
     with pytest.raises(ConfigError, match=r"loss_type='udpo' is not a supported DPO loss"):
         import_trl({"loss_type": "udpo"}, trainer="dpo")

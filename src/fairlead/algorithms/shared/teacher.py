@@ -15,7 +15,7 @@ from fairlead.algorithms.shared.context import RunContext
 from fairlead.config import AdapterSection
 from fairlead.data.rendering.render import Renderer
 from fairlead.errors import ConfigError
-from fairlead.models.architecture import get_max_positions
+from fairlead.models.architecture import count_embeddings, get_max_positions
 from fairlead.models.loading.inference import read_run_settings
 from fairlead.models.roles import Models
 from fairlead.ops.divergence import compute_divergence, read_logits
@@ -67,7 +67,7 @@ class Teacher:
         """Run the teacher, and return the function that `DistillationBatch.compare` describes."""
         models = self._models
         settings = self._settings
-        num_embeddings = models.causal.get_input_embeddings().weight.shape[0]
+        num_embeddings = count_embeddings(models.causal)
         batch = replace(batch, input_ids=batch.input_ids.where(batch.input_ids < num_embeddings, self._eos))
         was_training = models.training
         with torch.no_grad(), self._activate():

@@ -98,6 +98,8 @@ def _detect_algorithm(draft: RecipeDraft, entries: list[dict[str, Any]]) -> str:
         raise ConfigError(f"rl={method!r} is not supported", "use dpo, kto, orpo, simpo or grpo")
     if draft.take("reward_model"):
         return "reward"
+    if method == "gdpo":
+        draft.note_difference("rl", "imported as GRPO, which normalises the sum of the rewards and not each of them")
 
     is_plain_text = bool(entries) and all(str(entry.get("type")) in ("completion", "pretrain") for entry in entries)
     if METHODS[method] == "sft" and (is_plain_text or draft.given.get("pretraining_dataset")):

@@ -43,7 +43,11 @@ def put_dpo_losses(
             raise ConfigError(f"{key}={name!r} is not a supported DPO loss", hint)
 
     weights = weights or [1] * len(names)
-    loss_weights = {DPO_LOSSES[name]: weight for name, weight in zip(names, weights, strict=False)}
+    if len(weights) != len(names):
+        raise ConfigError(
+            f"{key} has {len(names)} losses, but the weights are {list(weights)}", "give one weight per loss"
+        )
+    loss_weights = {DPO_LOSSES[name]: weight for name, weight in zip(names, weights, strict=True)}
     if sft:
         loss_weights["sft"] = sft
     if list(loss_weights.values()) == [1]:

@@ -170,7 +170,7 @@ def _parse_options(tokens: list[str]) -> dict[str, Any]:
             options[key] = arguments[0]
         elif arguments:
             options[key] = arguments
-        elif key.startswith("no_"):
+        elif key.startswith("no_") and key != "no_cuda":  # That is an option of its own, and not a negation.
             negated[key.removeprefix("no_")] = False
         else:
             options[key] = True

@@ -230,7 +230,7 @@ def _convert_reward_scaling(draft: RecipeDraft) -> None:
     mean = draft.take_number("method.ref_mean")
     deviation = draft.take_number("method.ref_std")
     scalings = {"running": "running", "ref": "first", "ignored": "none", None: "none", False: "none"}
-    if scale not in scalings:
+    if isinstance(scale, list | dict) or scale not in scalings:
         raise ConfigError(f"method.scale_reward={scale!r} is not a trlX option", "use running, ref or ignored")
 
     scaling = scalings[scale]

@@ -6,13 +6,13 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 
 from fairlead.config import ModelSection, QuantizeSection
 from fairlead.errors import ConfigError, ModelError
-from fairlead.models.architecture import is_encoder, require_supported
+from fairlead.models.architecture import convert_model, count_embeddings, is_encoder, require_supported
 from fairlead.models.fast.checks import install_fast_paths
 from fairlead.models.fast.device_checks import check_float16
 from fairlead.models.fast.fast_paths import FastPaths
@@ -39,6 +39,9 @@ from fairlead.results.diagnostics.outcome import warn_if_unusable
 from fairlead.types import PAIR_TEMPLATE
 from fairlead.utils.devices import release_memory
 
+if TYPE_CHECKING:
+    from transformers import PreTrainedModel, PreTrainedTokenizerBase
+
 
 @dataclass(frozen=True, slots=True)
 class ShardTarget:
@@ -52,8 +55,8 @@ class ShardTarget:
 class Base:
     """A loaded causal language model, or an encoder with a classification head, before any roles are assigned."""
 
-    model: Any
-    tokenizer: Any
+    model: PreTrainedModel
+    tokenizer: PreTrainedTokenizerBase
     template: str | None
     """The template that the model was trained with, if known."""
     forest: bool
@@ -74,7 +77,9 @@ class Base:
     """The score head [K, H] of the reward model that training continues."""
 
 
-def load_recipe_tokenizer(section: ModelSection, texts: Iterable[str], role: str = "reward") -> tuple[Any, str | None]:
+def load_recipe_tokenizer(
+    section: ModelSection, texts: Iterable[str], role: str = "reward"
+) -> tuple[PreTrainedTokenizerBase, str | None]:
     """Return the recipe's tokenizer and, if known, the template that its model was trained with.
 
     This reads no weights, but raises ModelError if the path is not a supported model. For a model from scratch, the
@@ -104,7 +109,7 @@ def load_recipe_tokenizer(section: ModelSection, texts: Iterable[str], role: str
 
 def load_base(
     section: ModelSection,
-    tokenizer: Any,
+    tokenizer: PreTrainedTokenizerBase,
     template: str | None,
     *,
     seed: int,
@@ -191,8 +196,8 @@ def _resolve_origin(section: ModelSection) -> tuple[str, Path | None]:
 
 
 def prepare(
-    model: Any,
-    tokenizer: Any,
+    model: PreTrainedModel,
+    tokenizer: PreTrainedTokenizerBase,
     template: str | None,
     device: torch.device,
     *,
@@ -214,17 +219,17 @@ def prepare(
     if is_quantised(model):
         prepare_quantised(model)
     notes: list[str] = []
-    num_embeddings = model.get_input_embeddings().weight.shape[0]
+    num_embeddings = count_embeddings(model)
     new_ids = set(range(num_embeddings, len(tokenizer)))
-    if new_ids and new_ids <= set(tokenizer.convert_tokens_to_ids(list(added))):
-        _resize_embeddings(model if place is None else model.to(place.dtype), len(tokenizer), seed)
+    if new_ids and new_ids <= {tokenizer.convert_tokens_to_ids(token) for token in added}:
+        _resize_embeddings(model if place is None else convert_model(model, place.dtype), len(tokenizer), seed)
         notes.append(f"{len(new_ids)} tokens added: the embeddings grow from {num_embeddings} to {len(tokenizer)} rows")
     elif new_ids:
         raise ModelError(
             f"the tokenizer has {len(tokenizer)} tokens, but the model has only {num_embeddings} embeddings",
             hint="use the tokenizer that belongs to the model",
         )
-    model = model if place else model.to(device)
+    model = model if place else convert_model(model, device)
     paths = fast_paths or FastPaths()
     notify = paths.notify
     paths.notify = notes.append
@@ -234,7 +239,7 @@ def prepare(
     return Base(model, tokenizer, template, paths.allows("packing"), way, tuple(notes), place=place, fast_paths=paths)
 
 
-def _resize_embeddings(model: Any, rows: int, seed: int) -> None:
+def _resize_embeddings(model: PreTrainedModel, rows: int, seed: int) -> None:
     """Resize the embeddings and the head. New rows are sampled around the mean of the others (Hewitt 2021)."""
     state = torch.random.get_rng_state()
     torch.manual_seed(stream_key(seed, "added tokens"))

@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 import torch
 from torch import Tensor
@@ -31,13 +31,16 @@ from fairlead.ops.logprobs import Readout, full_kl
 from fairlead.types import DistillationBatch, Outputs, TokenBatch
 from fairlead.utils import devices
 
+if TYPE_CHECKING:
+    from fairlead.models.architecture import Network
+
 
 class LayerCache(Protocol):
     """Stores the output of the frozen lower layers, so that later passes over the same texts can skip them."""
 
     def fill(self, models: Models, batches: Iterable[TokenBatch], num_tokens: int) -> None: ...
 
-    def skipping(self, network: Any, batch: TokenBatch) -> contextlib.AbstractContextManager[None]: ...
+    def skipping(self, network: Network, batch: TokenBatch) -> contextlib.AbstractContextManager[None]: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,12 +78,12 @@ class Models(RoleNetworks):
                 attention.install(network, "auto", self.device, packed=False)
 
     def build_token_inputs(
-        self, network: Any, ids: Tensor, mask: Tensor | None = None, forest: Forest | None = None
+        self, network: Network, ids: Tensor, mask: Tensor | None = None, forest: Forest | None = None
     ) -> dict[str, Any]:
         """Return the arguments that give a network ``ids`` [B, T], with their images."""
         return {"input_ids": ids} if self.images is None else self.images.build(network, ids, mask, forest)
 
-    def get_backbone(self, network: Any) -> Any:
+    def get_backbone(self, network: Network) -> Any:
         """Return the part of a network that turns the result of `build_token_inputs` into hidden states."""
         is_text_model = self.images is None or self.images.are_embeddings
         return network.get_decoder() if is_text_model else network.base_model
@@ -175,7 +178,7 @@ class Models(RoleNetworks):
         preceding = states.select(rows, batch.previous[rows, columns])
         return self._build_source(network, preceding)
 
-    def _build_source(self, network: Any, states: _States) -> Readout | Tensor:
+    def _build_source(self, network: Network, states: _States) -> Readout | Tensor:
         if states.logits is not None:
             return states.logits
         return build_readout(network, self._cast_for_head(states.hidden))
@@ -202,7 +205,7 @@ class Models(RoleNetworks):
         """Cast the last hidden states to the autocast dtype, so that the head computes in it too."""
         return hidden if self._autocast is None else hidden.to(self._autocast)
 
-    def _run(self, network: Any, batch: TokenBatch, needs: frozenset[str]) -> _States:
+    def _run(self, network: Network, batch: TokenBatch, needs: frozenset[str]) -> _States:
         """Run the backbone alone if that suffices, and the model's own forward method otherwise."""
         is_chunked = self.fast_paths.allows("chunked_head")
         needs_logits = not is_chunked and bool(needs - {"scores", "values"})
@@ -231,7 +234,7 @@ class Models(RoleNetworks):
             return compute(batch)
         return compute_by_length(compute, batch)
 
-    def _build_inputs(self, network: Any, batch: TokenBatch) -> dict[str, Any]:
+    def _build_inputs(self, network: Network, batch: TokenBatch) -> dict[str, Any]:
         inputs: dict[str, Any]
         if self.forest:
             inputs = build_attention_arguments(batch, self._way, self.fast_paths)
@@ -243,7 +246,7 @@ class Models(RoleNetworks):
             inputs |= self.build_token_inputs(network, batch.input_ids, inputs["attention_mask"], inputs.get("forest"))
         return inputs
 
-    def run_backbone(self, network: Any, batch: TokenBatch, read: Tensor | None = None) -> Tensor:
+    def run_backbone(self, network: Network, batch: TokenBatch, read: Tensor | None = None) -> Tensor:
         """Return the last hidden states [B, T, H]. ``read`` is ignored, and accepted for older programs."""
         inputs = {"position_ids": batch.position_ids, **self._build_inputs(network, batch)}
         frozen_layers = contextlib.nullcontext()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, Literal, cast
+from typing import TYPE_CHECKING, Any, Literal, cast
 
 import torch
 from torch import Tensor, nn
@@ -24,6 +24,11 @@ from fairlead.models.roles import role_layout, role_notes
 from fairlead.models.roles.role_layout import RoleLayout, ValueTrunk
 from fairlead.types import ReferenceUse
 from fairlead.utils import devices
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedModel
+
+    from fairlead.models.architecture import Network
 
 
 class RoleNetworks(nn.Module):
@@ -192,7 +197,7 @@ class RoleNetworks(nn.Module):
         """Return every parameter that changes during a run: the trainable ones and those of a moving reference."""
         return self.trainable | {f"reference: {name}": parameter for name, (parameter, _) in self.moving.items()}
 
-    def _locate_role(self, role: str, networks: role_layout.Networks) -> tuple[Any, str | None]:
+    def _locate_role(self, role: str, networks: role_layout.Networks) -> tuple[Network, str | None]:
         """Return the language model of a role and the name of its adapter."""
         separate = {"reference": networks.reference, "value": networks.value}.get(role)
         if separate is not None:
@@ -207,7 +212,7 @@ class RoleNetworks(nn.Module):
     # --- properties and parameters ---
 
     @property
-    def causal(self) -> Any:
+    def causal(self) -> PreTrainedModel:
         """The causal language model without its peft wrapper."""
         return role_layout.unwrap_peft(self.network)
 
@@ -323,7 +328,7 @@ class RoleNetworks(nn.Module):
         for parameter, is_trained in self._requires_grad:
             parameter.requires_grad_(is_trained)
 
-    def active_network(self) -> Any:
+    def active_network(self) -> Network:
         """Return the language model of the active role, with its adapter enabled. Samplers decode with it."""
         return self._by_role[self._role][0] if self._role else self.causal
 

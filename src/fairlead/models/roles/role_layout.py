@@ -6,7 +6,7 @@ import copy
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, Literal, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast
 
 import torch
 from torch import Tensor, nn
@@ -15,6 +15,7 @@ from fairlead.config import AdapterSection
 from fairlead.errors import ConfigError, ModelError
 from fairlead.models.architecture import (
     freeze_other_modalities,
+    get_lm_head,
     is_encoder,
     is_multimodal,
     list_classifier_modules,
@@ -33,6 +34,11 @@ from fairlead.models.lora.adapters import (
 )
 from fairlead.models.lora.targets import find_decoder_layers, find_target_parameters
 from fairlead.types import ReferenceUse
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedModel
+
+    from fairlead.models.architecture import Network
 
 ValueTrunk = Literal["shared", "detached", "adapter", "layers", "model"]
 T = TypeVar("T")
@@ -120,10 +126,10 @@ class RoleLayout:
 class Networks:
     """The result of `build`. Each adapter is named after its role."""
 
-    main: Any
-    reference: Any
+    main: Network
+    reference: Network | None
     """The separate reference network, or None if the reference uses ``main``."""
-    value: Any
+    value: Network | None
     """The separate value network, or None if the value uses ``main``."""
     adapters: dict[str, Adapter]
     """The adapters on ``main``, by name."""
@@ -194,10 +200,11 @@ def _add_value(
         networks.value = _call_with_seed(seed, lambda: add_adapters(networks.value, {"value": adapter}, dtype))
 
 
-def unwrap_peft(network: Any) -> Any:
+def unwrap_peft(network: Network) -> PreTrainedModel:
     """Return the causal language model without its peft wrapper."""
     # Only the wrapper has this method. An isinstance check would import peft, which takes seconds.
-    return network.get_base_model() if hasattr(network, "get_base_model") else network
+    get_base_model = getattr(network, "get_base_model", None)
+    return get_base_model() if get_base_model else cast("PreTrainedModel", network)
 
 
 def _get_start_adapter(base: Base, section: AdapterSection) -> StartAdapter | None:
@@ -215,7 +222,7 @@ def _get_start_adapter(base: Base, section: AdapterSection) -> StartAdapter | No
     return base.start
 
 
-def _resolve_settings(model: Any, section: AdapterSection) -> Mapping[str, Any]:
+def _resolve_settings(model: PreTrainedModel, section: AdapterSection) -> Mapping[str, Any]:
     """Return the settings that must match for a saved adapter to be continued."""
     settings = {"method": section.method, "rank": section.rank, "alpha": section.alpha}
     for key, names in (
@@ -234,7 +241,7 @@ class ModuleNames(frozenset[str]):
         return f"{len(self)} modules ({', '.join(sorted({name.rpartition('.')[2] for name in self}))})"
 
 
-def _freeze_untrained(model: Any, num_layers: int | None, *, has_logprobs: bool) -> None:
+def _freeze_untrained(model: PreTrainedModel, num_layers: int | None, *, has_logprobs: bool) -> None:
     """Freeze all but the last ``num_layers`` layers or, without that limit, only the parts that are unused."""
     if is_multimodal(model.config):
         freeze_other_modalities(model)
@@ -245,20 +252,21 @@ def _freeze_untrained(model: Any, num_layers: int | None, *, has_logprobs: bool)
         for parameter in _list_last_layer_parameters(model, num_layers, "model.num_layers_unfrozen"):
             parameter.requires_grad_(True)
     elif not has_logprobs and model.get_output_embeddings() is not None and not is_tied(model):
-        model.get_output_embeddings().requires_grad_(False)
+        get_lm_head(model).requires_grad_(False)
 
 
-def _list_last_layer_parameters(model: Any, num_layers: int, setting: str) -> list[nn.Parameter]:
+def _list_last_layer_parameters(model: PreTrainedModel, num_layers: int, setting: str) -> list[nn.Parameter]:
     list_name, total = find_decoder_layers(model)
     if num_layers > total:
         raise ModelError(f"{setting}={num_layers}, but the model has {total} layers", hint=f"set it to {total} or less")
-    return list(model.get_submodule(list_name)[total - num_layers :].parameters())
+    layers = cast(nn.ModuleList, model.get_submodule(list_name))
+    return list(layers[total - num_layers :].parameters())
 
 
-def _copy_for_value(model: Any, num_layers: int | None, *, is_read_only: bool) -> Any:
+def _copy_for_value(model: PreTrainedModel, num_layers: int | None, *, is_read_only: bool) -> PreTrainedModel:
     """Copy the model's last ``num_layers`` layers, or all of it, for the value. The unused output head stays shared."""
     if num_layers is None:
-        head = model.get_output_embeddings()
+        head = get_lm_head(model)
         shared = () if is_tied(model) else head.parameters()
         return _copy(model, shared=shared, is_read_only=is_read_only)
     copied_ids = {id(p) for p in _list_last_layer_parameters(model, num_layers, "ppo.value.num_layers")}
@@ -270,7 +278,7 @@ def _copy_for_value(model: Any, num_layers: int | None, *, is_read_only: bool) -
 
 
 @torch.no_grad()
-def _load_reward_backbone(network: Any, start: RewardWeights, base: Base) -> Tensor | None:
+def _load_reward_backbone(network: Network, start: RewardWeights, base: Base) -> Tensor | None:
     """Load the backbone of a saved reward model into ``network``, and return its head [1, H] times its slope.
 
     Several heads are averaged. Returns None on the meta device, which is used for planning. Raises ModelError if the
@@ -301,7 +309,7 @@ def _load_reward_backbone(network: Any, start: RewardWeights, base: Base) -> Ten
     return start.slope * (score if heads is None else heads.mean(score.T)[None])
 
 
-def _copy(model: Any, *, shared: Iterable[nn.Parameter], is_read_only: bool) -> Any:
+def _copy(model: PreTrainedModel, *, shared: Iterable[nn.Parameter], is_read_only: bool) -> PreTrainedModel:
     """Return a deep copy that reuses the ``shared`` parameters. With ``is_read_only``, the others share storage too."""
     memo = {id(p): nn.Parameter(p.detach(), p.requires_grad) for p in model.parameters()} if is_read_only else {}
     return copy.deepcopy(model, memo | {id(parameter): parameter for parameter in shared})
@@ -347,13 +355,13 @@ def build_heads(
     return nn.ModuleDict(heads), several
 
 
-def recompute_activations(model: Any) -> None:
+def recompute_activations(model: Network) -> None:
     """Enable non-reentrant gradient checkpointing. transformers 5.20 renamed the method that does this."""
     enable = getattr(model, "activation_checkpointing_enable", None) or model.gradient_checkpointing_enable
     enable({"use_reentrant": False})
 
 
-def stop_recomputing(model: Any) -> None:
+def stop_recomputing(model: PreTrainedModel) -> None:
     (getattr(model, "activation_checkpointing_disable", None) or model.gradient_checkpointing_disable)()
 
 

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from rich.filesize import decimal
@@ -34,6 +34,9 @@ from fairlead.models.lora.adapters import save_adapter
 from fairlead.models.roles import Models
 from fairlead.models.saving.reward_tokenizer import configure_for_classifier
 from fairlead.types import PAIR_TEMPLATE
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedModel, PreTrainedTokenizerBase
 
 SAMPLING = {"temperature": 0.7, "top_p": 0.9}
 """The sampling defaults for a model whose generation config specifies none."""
@@ -76,7 +79,7 @@ def save_model(
         with contextlib.nullcontext() if models.is_encoder else without_generation_config(causal):
             causal.save_pretrained(folder)
     if is_multimodal(causal.config):
-        copy_processor_files(causal.name_or_path, folder)
+        copy_processor_files(causal.name_or_path or "", folder)
     if models.images is not None:
         open_processor(models.tokenizer).save(folder)
     if "value" in models.heads:
@@ -138,7 +141,7 @@ def copy_processor_files(origin: str, folder: Path) -> None:
 
 
 @contextmanager
-def without_generation_config(causal: Any) -> Iterator[None]:
+def without_generation_config(causal: PreTrainedModel) -> Iterator[None]:
     """Temporarily give the model a default generation config.
 
     Before 5.23, transformers refuses to save some published ones, such as a temperature without `do_sample`.
@@ -259,7 +262,7 @@ def _convert_tokenizer_for_v4(config: dict[str, Any], file: Path) -> dict[str, A
     return config
 
 
-def replace_template(tokenizer: Any, chat_template: str | None) -> Any:
+def replace_template(tokenizer: PreTrainedTokenizerBase, chat_template: str | None) -> Any:
     """Return the tokenizer with ``chat_template``. If it already has this template, its named templates are kept."""
     existing = tokenizer.chat_template
     if chat_template is None or chat_template in (existing.values() if isinstance(existing, dict) else (existing,)):
@@ -278,7 +281,7 @@ def list_end_tokens(models: Models, ends: Sequence[int]) -> int | list[int]:
         previous_ends = configured
     else:
         previous_ends = [configured]
-    all_ends = list(dict.fromkeys([*ends, models.tokenizer.eos_token_id, *previous_ends]))
+    all_ends: list[Any] = list(dict.fromkeys([*ends, models.tokenizer.eos_token_id, *previous_ends]))
     return all_ends[0] if len(all_ends) == 1 else all_ends
 
 
@@ -291,7 +294,7 @@ def _save_generation(models: Models, folder: Path, ends: Sequence[int]) -> None:
     config = copy.deepcopy(models.causal.generation_config)
     config.eos_token_id = list_end_tokens(models, ends)
     if all(getattr(config, name, None) is None for name in ("temperature", "top_p", "top_k")):
-        config.update(do_sample=True, **SAMPLING)
+        config.update(**dict[str, Any](SAMPLING, do_sample=True))
     config.to_json_file(folder / "generation_config.json", use_diff=True)
 
 

@@ -18,7 +18,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any
+from typing import Any, cast
 from weakref import WeakKeyDictionary
 
 import numpy
@@ -27,7 +27,7 @@ from torch import Tensor
 
 from fairlead.data.rendering.render import Renderer
 from fairlead.errors import ConfigError
-from fairlead.models.architecture import get_max_positions
+from fairlead.models.architecture import get_lm_head, get_max_positions
 from fairlead.models.lora.rounding import round_weights
 from fairlead.models.roles import Models
 from fairlead.ops.sampling import stream_key
@@ -85,7 +85,9 @@ class VllmSampler:
             raise ConfigError("engine=vllm: vLLM is not installed", hint="pip install vllm, or set engine=native")
         if models.quantize is not None:
             raise ConfigError("engine=vllm does not support a quantised base model", hint="set engine=native")
-        if models.is_peft and any(config.target_parameters for config in models.network.peft_config.values()):
+        if models.is_peft and any(
+            getattr(config, "target_parameters", None) for config in models.network.peft_config.values()
+        ):
             raise ConfigError("engine=vllm does not support model.adapter.target_parameters", hint="set engine=native")
         self._models = models
         self._renderer = add_model_end_tokens(models, renderer)
@@ -321,14 +323,16 @@ def iter_policy_weights(models: Models) -> Iterator[tuple[str, Tensor]]:
         ]
         prefixes = tuple(f"{name}." for name in adapted)
         plain = {key: value for key, value in network.state_dict().items() if not key.startswith(prefixes)}
-        is_tied = not _needs_separate_head(models) and head.weight is network.get_input_embeddings().weight
+        is_tied = (
+            not _needs_separate_head(models) and get_lm_head(network).weight is network.get_input_embeddings().weight
+        )
         tied_key = next(f"{name}.weight" for name, module in modules.items() if module is head) if is_tied else None
         for layer in dict.fromkeys(map(_get_layer_name, [*plain, *adapted])):
             weights = {key: value for key, value in plain.items() if _get_layer_name(key) == layer}
             for name in (name for name in adapted if _get_layer_name(name) == layer):
                 weights |= {f"{name}.{key}": value for key, value in _merge_layer(name, modules[name]).items()}
-            weights.pop(tied_key, None)
-            yield from revert_weight_conversion(network, weights).items()
+            weights.pop(tied_key or "", None)
+            yield from revert_weight_conversion(cast(Any, network), weights).items()
 
 
 def _get_layer_name(name: str) -> str:

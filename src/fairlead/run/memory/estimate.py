@@ -5,9 +5,11 @@ The bounds are meant to be too high. That costs some speed, whereas a plan witho
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, cast
 
-from fairlead.models.architecture import get_text_prefix, list_fused_experts
+from torch import nn
+
+from fairlead.models.architecture import count_embeddings, get_text_prefix, list_fused_experts
 from fairlead.models.heads import get_hidden_size
 from fairlead.models.lora.targets import is_linear
 from fairlead.models.roles import Models
@@ -24,7 +26,7 @@ def estimate_peaks(models: Models, rows: int, length: int) -> Peaks:
     layer = estimate_layer_bytes(models, rows, length)
     layer_input = FLOAT32_BYTES * get_hidden_size(network) * rows * length
     kept = _count_layers(network) * (layer_input if models.uses_checkpointing else layer)
-    logits = FLOAT32_BYTES * network.get_input_embeddings().weight.shape[0] * rows * length
+    logits = FLOAT32_BYTES * count_embeddings(network) * rows * length
     return Peaks(kept=kept, head=COPIES * logits, temporaries=2 * layer)
 
 
@@ -39,7 +41,7 @@ def estimate_layer_bytes(models: Models, rows: int, length: int) -> int:
     for name, module in network.named_modules():
         is_text_linear = name.startswith(prefix) and is_linear(module)
         if is_text_linear and module is not network.get_output_embeddings() and ".lora_" not in name:
-            total_width += sum(module.weight.shape)
+            total_width += sum(cast(nn.Linear, module).weight.shape)
     for weight in list_fused_experts(network).values():
         num_active_experts = getattr(config, "num_experts_per_tok", None) or len(weight)
         total_width += num_active_experts * sum(weight.shape[1:])

@@ -164,8 +164,8 @@ def _suggest_settings(recipe: Recipe, plan: Plan) -> list[str]:
 
     decoding = plan.decoding
     step = plan.step
-    if decoding is not None and plan.static_bytes + decoding.bytes >= plan.peak_bytes:
-        room = max(0, plan.free - plan.static_bytes)
+    if decoding is not None and plan.static_bytes + plan.gathered + decoding.bytes >= plan.peak_bytes:
+        room = max(0, plan.free - plan.static_bytes - plan.gathered)
         fitting_rows = max(1, decoding.rows * room // decoding.bytes)
         if decoding.rows > 1:
             rows = 2 ** (fitting_rows.bit_length() - 1)  # Round down to a power of two.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, cast
 
 import torch
 
@@ -65,7 +65,7 @@ def build_meta_base(section: ModelSection, device: torch.device, *, given: Any =
 
     base = prepare(
         model,
-        tokenizer or _Vocabulary(vocab_size),
+        tokenizer or cast(Any, _Vocabulary(vocab_size)),
         None,
         META,
         way="eager" if section.attention == "eager" else "auto",

@@ -88,10 +88,11 @@ def largest_part(plan: Plan) -> tuple[str, int, str]:
     totals = total(plan.parts)
     step = plan.step
     decoding = plan.decoding
+    rollouts = 0 if plan.device == "cuda" else plan.rollouts  # They are kept in the memory of the host.
     parts: dict[str, tuple[int, str]] = {
         "the weights": (totals["weights"], "set model.adapter=lora and model.quantize=4bit, or use a smaller model"),
         "the optimizer state": (totals["optimizer"], "set model.adapter=lora, or optim.name=adamw-8bit"),
-        "the rollouts": (plan.rollouts, f"lower {plan.algorithm}.rollout_size"),
+        "the rollouts": (rollouts, f"lower {plan.algorithm}.rollout_size"),
         "the other models": (
             sum(size for name, size in plan.others.items() if name != VLLM),
             "use smaller models, or a reward model trained with model.adapter on the same base model",
@@ -167,11 +168,12 @@ def build_sections(plan: Plan) -> Iterator[TextSection]:
 
 def format_bytes(number: int) -> str:
     """Format a number of bytes with three significant digits, such as "4.35 GB"."""
+    rounded = float(f"{number:.3g}")
     for unit, name in ((10**9, "GB"), (10**6, "MB"), (10**3, "kB")):
-        if number >= 1000 * unit:  # The format ".3g" would switch to scientific notation.
+        if rounded >= 1000 * unit:  # The format ".3g" would switch to scientific notation.
             return f"{number / unit:,.0f} {name}"
-        if number >= unit:
-            return f"{number / unit:.3g} {name}"
+        if rounded >= unit:
+            return f"{rounded / unit:.3g} {name}"
     return f"{number} B"
 
 
@@ -231,11 +233,12 @@ def _describe_working_memory(plan: Plan) -> TextSection:
 
         if _is_upper_bound(plan):
             totals.append("upper bound: assumes that records of data.max_length fill train.micro_batch_tokens")
+        working = step.bytes + (plan.decoding.kept_copies if plan.decoding else 0)
         totals.append(
             f"training on {step.tokens:,} tokens in {step.rows:,} row{'s' if step.rows > 1 else ''}: "
             f"{format_bytes(plan.static_bytes)} static + {format_bytes(gradients)} gradients + "
-            f"{format_bytes(step.bytes)} working = "
-            f"{format_bytes(plan.static_bytes + gradients + step.bytes)}"
+            f"{format_bytes(working)} working = "
+            f"{format_bytes(plan.static_bytes + gradients + working)}"
         )
 
     decoding = plan.decoding
@@ -247,9 +250,10 @@ def _describe_working_memory(plan: Plan) -> TextSection:
         if decoding.copies:
             rows.append(("packed weights", format_bytes(decoding.copies), "copies for fast decoding of small batches"))
 
+        working = decoding.bytes + plan.gathered
         totals += [
-            f"decoding: {format_bytes(plan.static_bytes)} static + {format_bytes(decoding.bytes)} working = "
-            f"{format_bytes(plan.static_bytes + decoding.bytes)}",
+            f"decoding: {format_bytes(plan.static_bytes)} static + {format_bytes(working)} working = "
+            f"{format_bytes(plan.static_bytes + working)}",
             f"evaluate and chat, with one prompt of this length at a time: {format_bytes(plan.inference)}",
         ]
 

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, cast
 
 import torch
+from torch import nn
 
 from fairlead.algorithms.settings.tuning import get_tuning
 from fairlead.config import Recipe
@@ -58,7 +59,7 @@ def count_autocast_bytes(models: Models) -> int:
         if hasattr(module, "base_layer") or is_marked_quantised(module):
             continue
         if module.weight.dtype == torch.float32:
-            num_bytes += module.weight.numel() * autocast.itemsize
+            num_bytes += cast(nn.Linear, module).weight.numel() * autocast.itemsize
     return num_bytes
 
 
@@ -66,7 +67,7 @@ def _count_unsharded_bytes(models: Models) -> int:
     """Return the bytes that are unsharded during a step: two decoder layers and all weights outside the layers."""
     layers = models.causal.get_submodule(find_decoder_layers(models.causal)[0])
     outside_layers = count_weight_bytes(models.causal) - count_weight_bytes(layers)
-    largest_layer = max(map(count_weight_bytes, layers))
+    largest_layer = max(map(count_weight_bytes, layers.children()))
     weight_bytes = outside_layers + 2 * largest_layer
     return 2 * weight_bytes  # The gradients are as large as the weights.
 

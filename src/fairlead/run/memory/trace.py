@@ -24,6 +24,7 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_map_only
 
+from fairlead.models.architecture import get_lm_head
 from fairlead.models.lm_head import head_logprobs, last_logits
 from fairlead.models.lora.targets import find_decoder_layers
 from fairlead.models.roles import Models
@@ -81,7 +82,7 @@ def _count_gpu_chunk_bytes(models: Models, batch: TokenBatch) -> int:
 
     This is added separately because the meta device uses the CPU's chunk size.
     """
-    vocab_size = models.causal.get_output_embeddings().weight.shape[0]
+    vocab_size = get_lm_head(models.causal).weight.shape[0]
     rows = min(rows_per_chunk(vocab_size, on_gpu=True), int(batch.loss_mask.sum()))
     bytes_per_logit = torch.bfloat16.itemsize + torch.float32.itemsize
     return bytes_per_logit * vocab_size * rows

@@ -25,6 +25,7 @@ from fairlead.data.rendering.render import Tree
 from fairlead.errors import DataError
 from fairlead.models.roles import Models
 from fairlead.ops import onednn
+from fairlead.ops.convert import to_list
 from fairlead.rollout.engines.logits import SampledTokens, build_rollout
 from fairlead.rollout.engines.native import Job, NativeSampler
 from fairlead.rollout.measure import measure_tokens
@@ -87,7 +88,7 @@ def _describe_model(models: Models, text: tuple[int, ...]) -> dict[str, Any]:
         "class": type(network),
         "config": network.config.to_json_string(),
         "weights": weights.hexdigest(),
-        "logprobs": [row.tolist() for row in tokens.behaviour_logprobs or ()],
+        "logprobs": [to_list(row) for row in tokens.behaviour_logprobs or ()],
     }
 
 

@@ -34,7 +34,7 @@ from fairlead.rollout.rows import select_round_prompts
 from fairlead.types import Pace, Pass, Prompt, SourceOutline, TokenBatch
 
 MAX_EMPTY_ROUNDS = 10
-"""The run fails after this many consecutive rounds without a response to train on."""
+"""The run ends after this many consecutive rounds without a response to train on, or fails if it has had no step."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,18 +139,31 @@ class RolloutSource:
             self._update_last_step(current, steps)
             empty_rounds = 0 if steps else empty_rounds + 1
             if empty_rounds == MAX_EMPTY_ROUNDS:
-                raise self._build_empty_error(current.experience)
+                self._end_without_signal(current.experience)
+                return
+
             while self._position < steps and not self._ended_early and self._step < self.num_steps:
                 position = self._position
                 self._step += 1
                 self._position = position + 1
                 self._remake = partial(self._build_minibatch, current, position)
                 yield self._remake()
+
             if self._position >= steps or self._ended_early:
                 self._shaper.finish_round()
                 self._round_number += 1
                 self._position = 0
                 self._ended_early = False
+
+    def _end_without_signal(self, experience: Experience) -> None:
+        """End the run at the present step. A policy that has mastered its task gets here too, and must be saved."""
+        error = self._build_empty_error(experience)
+        if not self._step:
+            raise error
+        self.ended = error.message
+        self.num_steps = self._step
+        self._is_last = True
+        self._ended_early = True
 
     def _build_empty_error(self, experience: Experience) -> TrainingError:
         message = f"{MAX_EMPTY_ROUNDS} consecutive rounds of {self._round_size} prompts gave no response to train on"

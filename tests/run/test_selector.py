@@ -1,0 +1,108 @@
+"""Which weights a run hands over, given its settings and what its logs say."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from fairlead.results.diagnostics.overoptimisation import Assessment
+from fairlead.results.diagnostics.selection import Candidate, Selection
+from fairlead.run import selector
+from fairlead.run.resolve import resolve
+from fairlead.run.selector import Default, ModelSelector, find_peaks
+from fairlead.training.early_stopping import BestStep
+from fairlead.types import Progress, Ranks
+
+LAST = Default(Candidate(40), is_requested=False)
+SOUND = Assessment(40)
+BY_SECOND_REWARD = Assessment(15, "gold", "The gold score fell.")
+BY_DIVERSITY = Assessment(15, "distinct_2", "The diversity fell.")
+
+
+def build_selector(logs, *settings):
+    """Return the selector of a run of 40 steps whose score was best at step 25."""
+    recipe = resolve("grpo", settings).recipe
+    stage = SimpleNamespace(recipe=recipe, step=lambda: 40, trains_responses=True, ranks=Ranks(), folder=None)
+    best = BestStep("eval/score")
+    for step, score in ((15, 0.5), (25, 0.9), (40, 0.8)):
+        best.after_step(Progress(step, 40, {"eval/score": score}, 0, 0.0))
+    monitor = SimpleNamespace(
+        assessment=logs,
+        best_step=logs.best_step,
+        is_overoptimised=logs.is_overoptimised,
+        should_stop=logs.is_overoptimised and recipe.settings.stop_when_overoptimised,
+    )
+    return ModelSelector(stage, best, monitor)
+
+
+def build_candidates(checkpoints=(15, 25, 40)):
+    return SimpleNamespace(list_steps=lambda: [10, 20, 30], has_checkpoint=checkpoints.__contains__)
+
+
+def build_run(heldout=(), rounds=()):
+    return SimpleNamespace(points={"eval/score": heldout, "objective/scores": rounds}.get)
+
+
+@pytest.fixture
+def offered(monkeypatch):
+    """Replace the comparison of responses by one that prefers step 10, and record what it is offered."""
+    arguments = {}
+
+    def select(evidence, last, earlier, **options):
+        arguments.update(options, earlier=[each.step for each in earlier])
+        return Selection(Candidate(10), "damaged", {})
+
+    monkeypatch.setattr(selector, "select", select)
+    monkeypatch.setattr(selector, "read_run", lambda _: build_run())
+    return arguments
+
+
+@pytest.mark.parametrize(
+    ("logs", "settings", "step"),
+    [
+        (SOUND, [], 40),
+        (BY_SECOND_REWARD, [], 40),
+        (SOUND, ["train.save_best=true"], 25),
+        (BY_SECOND_REWARD, ["train.save_best=true"], 15),
+        (BY_SECOND_REWARD, ["train.save_best=true", "train.best_metric=eval/score"], 25),
+        (BY_SECOND_REWARD, ["grpo.stop_when_overoptimised=true"], 15),
+    ],
+)
+def test_the_settings_choose_the_default_weights(logs, settings, step):
+    default = build_selector(logs, *settings).find_default(build_candidates())
+    assert default == Default(Candidate(step), is_requested=step != 40)
+
+
+def test_a_run_does_not_go_back_to_a_lost_checkpoint():
+    stopping = build_selector(BY_SECOND_REWARD, "grpo.stop_when_overoptimised=true")
+    assert stopping.find_default(build_candidates([25, 40])) == LAST
+
+
+def test_the_quarters_and_the_intact_pinned_checkpoints_are_candidates(offered):
+    overoptimised = build_selector(BY_SECOND_REWARD)
+    assert sorted(overoptimised.list_pinned()) == [15, 25]
+    overoptimised.decide(LAST, build_candidates([15]), None, is_checked=True)
+    assert offered["earlier"] == [10, 15, 20, 30]
+
+
+@pytest.mark.parametrize(
+    ("logs", "is_checked", "stands"),
+    [(BY_SECOND_REWARD, True, True), (BY_DIVERSITY, False, True), (BY_DIVERSITY, True, False)],
+)
+def test_the_check_overrules_only_indirect_signs_of_overoptimisation(offered, logs, is_checked, stands):
+    decision = build_selector(logs).decide(LAST, build_candidates(), None, is_checked=is_checked)
+    assert (decision.overoptimisation, decision.overruled) == ((logs, None) if stands else (None, logs))
+    assert offered["before_overoptimisation"] == (Candidate(15) if stands else None)
+
+
+@pytest.mark.parametrize(
+    ("settings", "replaces"), [([], True), (["train.select_model=false"], False), (["train.save_best=true"], False)]
+)
+def test_weights_that_the_user_asked_for_are_not_replaced(offered, settings, replaces):
+    sound = build_selector(SOUND, *settings)
+    decision = sound.decide(sound.find_default(build_candidates()), build_candidates(), None, is_checked=True)
+    assert decision.replaces_default == replaces
+
+
+def test_a_heldout_score_outranks_the_scores_of_the_rounds():
+    run = build_run(heldout=[(20, 0.1), (40, 0.2)], rounds=[(10, 0.6), (20, 0.9), (30, 0.8), (40, 0.5)])
+    assert find_peaks(run, list(map(Candidate, (10, 20, 30, 40)))) == [30, 10]
