@@ -130,8 +130,8 @@
   new: is_last = progress.step != progress.num_steps
 - name: 'training/checkpoint.py, line 197: == -> !='
   file: training/checkpoint.py
-  old: '            "steps": progress.step % max(1, int(self._interval)) == 0,'
-  new: '            "steps": progress.step % max(1, int(self._interval)) != 0,'
+  old: '            return step % max(1, int(self._interval)) == 0'
+  new: '            return step % max(1, int(self._interval)) != 0'
 - name: 'training/checkpoint.py, line 230: - -> nothing'
   file: training/checkpoint.py
   old: 'for folder in list_checkpoints(self._folder)[: -self._keep]:'

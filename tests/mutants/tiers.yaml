@@ -357,7 +357,24 @@ results/diagnostics/overoptimisation.py:
 - tests/results/diagnostics/test_overoptimisation.py
 algorithms/shared/online/safeguards.py:
 - tests/algorithms/test_online_safeguards.py
-run/monitoring/steering.py:
+run/monitoring/steering/source.py:
+- tests/run/monitoring/test_steering.py
+- tests/run/monitoring/test_pace.py
+run/monitoring/steering/offline.py:
+- tests/run/monitoring/test_steering.py
+- tests/run/monitoring/test_pace.py
+run/monitoring/steering/online.py:
+- tests/run/monitoring/test_steering.py
+- tests/run/monitoring/test_pace.py
+run/selector.py:
+- tests/run/test_selector.py
+- tests/end_to_end/test_selection.py
+run/judging.py:
+- tests/end_to_end/test_selection.py
+run/stopping.py:
+- tests/run/test_stopping.py
+- tests/end_to_end/test_generic_recipes.py
+run/monitoring/steering/probe.py:
 - tests/run/monitoring/test_probe_size.py
 run/ending.py:
 - tests/end_to_end/test_selection.py

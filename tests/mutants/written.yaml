@@ -1074,13 +1074,13 @@
 
 - name: the last weights are left without evidence
   file: results/diagnostics/selection.py
-  old: 0)) == IMPROVED]
-  new: 0)) != WORSE]
+  old: 0)) == Result.IMPROVED]
+  new: 0)) != Result.WORSE]
 
 - name: a damaged model is usable
   file: results/diagnostics/outcome.py
-  old: return self.result not in (DAMAGED, WORSE)
-  new: return self.result != WORSE
+  old: (Result.WORSE, Result.DAMAGED,
+  new: (Result.WORSE,
 
 - name: diversity outranks a verifier
   file: results/diagnostics/overoptimisation.py
@@ -1093,16 +1093,176 @@
   new: .clamp(0, 99)
 
 - name: the KL of a small probe is not per response
-  file: run/monitoring/steering.py
+  file: run/monitoring/steering/probe.py
   old: kl_from_start / num_responses
   new: kl_from_start / 32
 
 - name: the selected weights are not saved
   file: run/ending.py
-  old: 'if final.candidate != last:'
+  old: 'if final.candidate != decision.default.candidate:'
   new: 'if False:'
 
 - name: a peak is confirmed on the prompts that chose it
+  file: run/judging.py
+  old: if selection.reason == "past its peak" and
+  new: if False and
+
+- name: the verdict hides that the last weights were replaced
+  file: run/judging.py
+  old: replaces_last=True
+  new: replaces_last=False
+
+- name: the step before an over-optimisation is not pinned
+  file: run/selector.py
+  old: (self._best.step, self._monitor.best_step)
+  new: (self._best.step,)
+
+- name: save_best trusts an over-optimised reward
+  file: run/selector.py
+  old: monitor.should_stop or distrusts_best
+  new: monitor.should_stop
+
+- name: a named best_metric is overruled
+  file: run/selector.py
+  old: ' and train.best_metric is None'
+  new: ''
+
+- name: a run goes back to a lost checkpoint
+  file: run/selector.py
+  old: ' and candidates.has_checkpoint(monitor.best_step)'
+  new: ''
+
+- name: the best step is saved without save_best
+  file: run/selector.py
+  old: if train.save_best and self._best
+  new: if self._best
+
+- name: the check overrules a second reward
+  file: run/selector.py
+  old: ' and logs.is_indirect'
+  new: ''
+
+- name: a check that did not run overrules the logs
+  file: run/selector.py
+  old: ' and is_checked:'
+  new: ':'
+
+- name: requested weights are replaced
+  file: run/selector.py
+  old: ' and not default.is_requested'
+  new: ''
+
+- name: a lost checkpoint is a candidate
+  file: run/selector.py
+  old: ' and candidates.has_checkpoint(step)'
+  new: ''
+
+- name: training scores outrank held-out scores
+  file: run/selector.py
+  old: (training_scores, heldout_scores)
+  new: (heldout_scores, training_scores)
+
+- name: the trained model is not saved before the check
   file: run/ending.py
-  old: take_half(row, 1) for
-  new: row for
+  old: self._save_default(default.candidate)
+  new: pass
+
+- name: the caller receives the last weights
+  file: run/ending.py
+  old: self._candidates.load(final.candidate)
+  new: pass
+
+- name: a skipped check is not in the verdict
+  file: run/ending.py
+  old: final.verdict.warnings += self._warnings
+  new: pass
+
+- name: the last weights are discarded
+  file: run/ending.py
+  old: ' and self._save_as_run(directory.last, default)'
+  new: ''
+
+- name: select_model=false is ignored
+  file: run/ending.py
+  old: if decision.replaces_default and
+  new: if
+
+- name: best has the last weights
+  file: run/ending.py
+  old: self._candidates.use(model.candidate)
+  new: self._candidates.use(Candidate(self._stage.step()))
+
+- name: the budget ends a run with a verifier
+  file: run/stopping.py
+  old: ' and not learns_beyond_budget'
+  new: ''
+
+- name: the budget ends a run with a learned reward
+  file: run/stopping.py
+  old: if steering.is_fast and kl
+  new: if kl
+
+- name: an equal held-out score counts as a new best
+  file: run/stopping.py
+  old: max(scores[-PATIENCE:]) <=
+  new: max(scores[-PATIENCE:]) <
+
+- name: lasting harm ends every run
+  file: run/stopping.py
+  old: if scores and self._retention
+  new: if self._retention
+
+- name: a resumed run forgets that it has ended
+  file: run/stopping.py
+  old: _End(*ending) if ending else None
+  new: None
+
+- name: a run that runs dry is not evaluated
+  file: run/stopping.py
+  old: is_abrupt=had_steps_left
+  new: is_abrupt=False
+
+- name: the rate grows without a gradient
+  file: run/monitoring/steering/source.py
+  old: ' and has_gradient and'
+  new: ' and'
+
+- name: the rate grows until the last step
+  file: run/monitoring/steering/source.py
+  old: ' and step < GROWTH_PHASE * self.num_steps'
+  new: ''
+
+- name: old losses count as recent
+  file: run/monitoring/steering/source.py
+  old: del self._losses[1:]
+  new: pass
+
+- name: the steered factor is not applied
+  file: run/monitoring/steering/source.py
+  old: pace.rate * self._controller.factor
+  new: pace.rate
+
+- name: an offline rate grows without a cap
+  file: run/monitoring/steering/offline.py
+  old: self._controller.factor < MAX_OFFLINE_FACTOR
+  new: 'True'
+
+- name: the rate falls only linearly with the loss
+  file: run/monitoring/steering/offline.py
+  old: relative_loss**2
+  new: relative_loss
+
+- name: equal scores are a learning signal
+  file: run/monitoring/steering/online.py
+  old: len(self.rounds.distinct_scores) > 1
+  new: len(self.rounds.distinct_scores) > 0
+
+- name: a run exceeds the user's own budget
+  file: run/monitoring/steering/online.py
+  old: if self._is_strict or not is_pass_fail
+  new: if not is_pass_fail
+
+- name: a continuous reward counts as a verifier
+  file: run/monitoring/steering/online.py
+  old: '[: MAX_VERIFIABLE_SCORES + 1]'
+  new: '[:MAX_VERIFIABLE_SCORES]'

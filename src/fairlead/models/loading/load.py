@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import torch
 
@@ -221,7 +221,7 @@ def prepare(
     notes: list[str] = []
     num_embeddings = count_embeddings(model)
     new_ids = set(range(num_embeddings, len(tokenizer)))
-    if new_ids and new_ids <= {tokenizer.convert_tokens_to_ids(token) for token in added}:
+    if new_ids and new_ids <= set(cast(list[int], tokenizer.convert_tokens_to_ids(list(added)))):
         _resize_embeddings(model if place is None else convert_model(model, place.dtype), len(tokenizer), seed)
         notes.append(f"{len(new_ids)} tokens added: the embeddings grow from {num_embeddings} to {len(tokenizer)} rows")
     elif new_ids:
