@@ -18,7 +18,7 @@ from benchmarks.verdict.tasks import TASKS
 
 from fairlead.algorithms import find
 from fairlead.algorithms.shared.measurement.baseline import open_baseline
-from fairlead.algorithms.shared.measurement.sampling import ShareSampler, get_probe_key
+from fairlead.algorithms.shared.measurement.sampling import RunSampler, get_probe_key
 from fairlead.results.diagnostics.damage import GREEDY, SCORED, CheckRecord
 from fairlead.results.diagnostics.defects import Measurement
 from fairlead.results.diagnostics.selection import SCALES, START, Candidate, Purpose, check_candidate, select
@@ -91,7 +91,7 @@ def record_run(task: str, name: str, data: Path) -> None:
 
     def respond(rows: Sequence[Row], length: int) -> list[tuple[str, bool]]:
         job = Job([Prompt(row["prompt"]) for row in rows], Sampling(length, top_k=1), get_probe_key(stage))
-        rollouts = ShareSampler(stage).sample(job)
+        rollouts = RunSampler(stage).sample(job)
         return [(each.text, each.finished) for each in rollouts]
 
     def measure(candidate: Candidate) -> None:

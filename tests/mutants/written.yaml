@@ -1139,7 +1139,7 @@
 
 - name: the check overrules a second reward
   file: run/selector.py
-  old: ' and logs.is_indirect'
+  old: ' and overoptimisation.is_indirect'
   new: ''
 
 - name: a check that did not run overrules the logs
@@ -1204,8 +1204,8 @@
 
 - name: an equal held-out score counts as a new best
   file: run/stopping.py
-  old: max(scores[-PATIENCE:]) <=
-  new: max(scores[-PATIENCE:]) <
+  old: max(scores[-VERIFIER_PATIENCE:]) <=
+  new: max(scores[-VERIFIER_PATIENCE:]) <
 
 - name: lasting harm ends every run
   file: run/stopping.py

@@ -18,7 +18,7 @@ from torch import Tensor
 
 from fairlead.algorithms.settings.distill import BASE, Settings
 from fairlead.algorithms.shared.context import RunContext
-from fairlead.algorithms.shared.measurement.sampling import ShareSampler
+from fairlead.algorithms.shared.measurement.sampling import RunSampler
 from fairlead.algorithms.shared.online.components import open_policy_sampler
 from fairlead.algorithms.shared.teacher import Teacher
 from fairlead.data.pack import micro_batches, split_by_response, split_large_trees, token_fields
@@ -69,7 +69,7 @@ class _Student:
     def __init__(self, stage: RunContext[Settings]) -> None:
         self._teacher = stage.once(Teacher)
         self._stage = stage
-        self._sampler = ShareSampler(stage, engine=open_policy_sampler(stage))
+        self._sampler = RunSampler(stage, engine=open_policy_sampler(stage))
 
     def sample(self, prompts: Sequence[Prompt], *key: int | str) -> list[Rollout]:
         stage = self._stage

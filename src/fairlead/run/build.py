@@ -80,6 +80,7 @@ class RunSetup:
 
     @property
     def predates_checks(self) -> bool:
+        """Whether the run began before end tokens were checked. `LOADER_VERSION` describes the versions."""
         return began_before(self.manifest, 2)
 
     def get_trained_role(self, recipe: Recipe) -> str:
@@ -172,7 +173,7 @@ def load_run(recipe: Recipe, setup: RunSetup) -> LoadedRun:
     _restore_batch_sizes(stage, setup.manifest)
     memory = fit.planner if all(setup.ranks.gather(fit.plan is not None)) else None
     if memory is not None:
-        offer_memory_test(stage, memory.fits)
+        offer_memory_test(stage, memory.fits)  # Only custom algorithms of earlier releases read it.
     _distribute(fit.recipe, models, setup.ranks)
 
     notes = (*_describe_data(data, fit.recipe, setup), *model_notes, *models.notes, *describe_choices(fit.recipe))
@@ -320,7 +321,7 @@ def _load_models(
     if setup.inputs.start_adapter is not None:
         base = replace(base, start=setup.inputs.start_adapter)
 
-    # The weights can change what the adapter trains, but the stored recipe stays as it is.
+    # An untrained end token, or an older version, changes the adapter's settings. The stored recipe stays as it is.
     trained_recipe = recipe
     end_notes = ()
     if role == "policy" and setup.algorithm.record(recipe.settings) is not Text and not is_legacy:

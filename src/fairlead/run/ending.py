@@ -12,7 +12,7 @@ from fairlead.results.diagnostics.runs import Row
 from fairlead.results.diagnostics.selection import Candidate, Selection
 from fairlead.results.tracking import RunDirectory
 from fairlead.run.evaluation import Evaluate
-from fairlead.run.judging import RunJudge
+from fairlead.run.judging import VerdictWriter
 from fairlead.run.monitoring.candidates import Candidates
 from fairlead.run.monitoring.evidence import RunEvidence
 from fairlead.run.monitoring.response_check import ResponseCheck, can_check_responses
@@ -64,7 +64,7 @@ class Ending:
         decision = self._decide_or_skip(default, evidence)
 
         with stop_signals(self._checkpointer, messages.log):
-            final = self._save_alternatives(decision, RunJudge(self._directory, evidence, decision))
+            final = self._save_alternatives(decision, VerdictWriter(self._directory, evidence, decision))
             final.verdict.warnings += self._warnings
             self._save_final(final, decision)
         return stage.ranks.broadcast(final.verdict.as_dict)
@@ -78,7 +78,7 @@ class Ending:
         with self._candidates.use(candidate):
             write_model(self._directory, stage)
         if stage.ranks.is_main_process and "policy" not in stage.models.roles:
-            save_preferred(self._directory, stage.records)
+            save_preferred(self._directory, stage.records)  # For the safeguards of runs that use this reward model.
 
     def _decide_or_skip(self, default: Default, evidence: RunEvidence) -> Decision:
         """Ask the selector. After Ctrl-C or an error, the run keeps its default weights and still finishes."""
@@ -94,7 +94,7 @@ class Ending:
                 hint = "run the same command to repeat the check"
                 raise Interrupted(f"interrupted; the unchecked model is in {self._directory.model}", hint) from None
             self._warn_of_skipped_check("the check was interrupted")
-        except Exception as error:
+        except Exception as error:  # Sampling and scoring raise one rank's error on all of them.
             self._warn_of_skipped_check(describe_error(error))
 
         # The check may have been stopped while it swapped weights.
@@ -107,7 +107,7 @@ class Ending:
         if self._stage.ranks.is_main_process:
             messages.warn(f"warning: the responses are not checked for damage: {reason}")
 
-    def _save_alternatives(self, decision: Decision, judge: RunJudge) -> JudgedModel:
+    def _save_alternatives(self, decision: Decision, verdicts: VerdictWriter) -> JudgedModel:
         """Save `best/` and `last/` where they are due, and return the model for `model/`.
 
         If either of them cannot be written, `model/` keeps the default weights, which would otherwise be lost.
@@ -115,17 +115,17 @@ class Ending:
         directory = self._directory
         selected = decision.selection.candidate
         if selected == decision.default.candidate:
-            if _has_tolerated_finding(decision.selection):  # A program may look for `best/` after any finding.
-                self._save_as_run(directory.best, judge.judge(selected, directory.path))
-            return judge.judge_default(best=None)
+            if _has_tolerated_finding(decision.selection):  # Older scripts expect `best/` then.
+                self._save_as_run(directory.best, verdicts.judge(selected, directory.path))
+            return verdicts.judge_default(best=None)
 
-        best = judge.judge(selected, directory.best)
+        best = verdicts.judge(selected, directory.best)
         if not self._save_as_run(directory.best, best):
-            return judge.judge_default(best=None)
+            return verdicts.judge_default(best=None)
 
-        default = judge.judge_default(best)
+        default = verdicts.judge_default(best)
         if decision.replaces_default and self._save_as_run(directory.last, default):
-            return judge.judge_replacement(default)
+            return verdicts.judge_replacement(default)
         return default
 
     def _save_final(self, final: JudgedModel, decision: Decision) -> None:

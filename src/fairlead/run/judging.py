@@ -17,7 +17,7 @@ from fairlead.run.selector import Decision
 from fairlead.utils import system
 
 
-class RunJudge:
+class VerdictWriter:
     """Explains a decision from the evidence that has been gathered for it. It measures and saves nothing."""
 
     def __init__(self, directory: RunDirectory, evidence: RunEvidence, decision: Decision) -> None:
@@ -36,8 +36,8 @@ class RunJudge:
         before = evidence.rows.get(START)
         after = evidence.rows.get(candidate)
         if selection.reason == "past its peak" and candidate == selection.candidate:
-            before = take_half(before, 1)  # The selection has read the other half.
-            after = take_half(after, 1)
+            before = take_half(before, half=1)  # The selection has read half 0 of the prompts.
+            after = take_half(after, half=1)
         num_tried = 1
         if default.is_requested and candidate.step == default.candidate.step:
             num_tried = max(1, len(evidence.rows) - 1)
@@ -69,6 +69,9 @@ class RunJudge:
                 f"Compared with the starting model, its verdict is: {best.verdict.title}."
             )
             verdict.next = best.verdict.next
+        elif decision.selection.reason == "past its peak":
+            better = decision.selection.candidate.describe()
+            verdict.warnings.append(f"the model of {better} was better, but could not be saved.")
         elif decision.selection.reason:
             verdict.add_cause("No undamaged model that is better than the start was kept; use the starting model.")
         elif decision.overruled is not None:

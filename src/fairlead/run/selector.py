@@ -35,7 +35,7 @@ class Decision:
     overoptimisation: Assessment | None
     """The logs' evidence that the reward is over-optimised, if it stands."""
     overruled: Assessment | None
-    """That evidence, if the check of the responses overrules it."""
+    """That evidence, if it was set aside in favour of the check. The verdict still warns of it."""
 
 
 class ModelSelector:
@@ -79,23 +79,29 @@ class ModelSelector:
         if not self._stage.trains_responses:
             return self.keep_default(default)
 
-        last = default.candidate
-        earlier = self._list_earlier(last, candidates)
-        peaks = self._stage.ranks.broadcast(lambda: find_peaks(read_run(self._stage.folder), [*earlier, last]))
+        weights = default.candidate
+        earlier = self._list_earlier(weights, candidates)
+        peaks = self._stage.ranks.broadcast(lambda: find_peaks(read_run(self._stage.folder), [*earlier, weights]))
 
-        logs = self._get_overoptimisation()
+        # Lower diversity or fluency only hints at damage. If the responses are checked, the check decides instead.
+        overoptimisation = self._get_overoptimisation()
         overruled = None
-        if logs is not None and logs.is_indirect and is_checked:
-            has_gone_back = default.is_requested and last.step == logs.best_step
-            if not has_gone_back:  # The logs only hint at damage, which the check measures directly.
-                overruled = logs
-                logs = None
+        if overoptimisation is not None and overoptimisation.is_indirect and is_checked:
+            has_gone_back = default.is_requested and weights.step == overoptimisation.best_step
+            if not has_gone_back:
+                overruled = overoptimisation
+                overoptimisation = None
 
-        before = Candidate(logs.best_step) if logs is not None and logs.best_step < last.step else None
-        selection = select(evidence, last, earlier, peaks=list(map(Candidate, peaks)), before_overoptimisation=before)
+        before = None
+        if overoptimisation is not None and overoptimisation.best_step < weights.step:
+            before = Candidate(overoptimisation.best_step)
+        selection = select(
+            evidence, weights, earlier, peaks=list(map(Candidate, peaks)), before_overoptimisation=before
+        )
 
         may_replace = self._stage.recipe.train.select_model and not default.is_requested
-        return Decision(default, selection, may_replace and selection.candidate != last, logs, overruled)
+        replaces_default = may_replace and selection.candidate != weights
+        return Decision(default, selection, replaces_default, overoptimisation, overruled)
 
     def keep_default(self, default: Default) -> Decision:
         """Return the decision of a run whose candidates are not compared."""

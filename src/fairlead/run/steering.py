@@ -33,7 +33,9 @@ def is_steered(source: Source, stage: RunContext) -> bool:
     return True
 
 
-def adapt_to_length(source: Source, stage: RunContext, new_keys: Collection[str]) -> tuple[RunContext, Probe | None]:
+def adapt_to_response_length(
+    source: Source, stage: RunContext, new_keys: Collection[str]
+) -> tuple[RunContext, Probe | None]:
     """Return the context with a rate and a budget that suit its responses, and the probe that measured their length.
 
     ``new_keys`` are the automatic settings that were chosen just now. Those of a stored run are adapted already.

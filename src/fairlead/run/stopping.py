@@ -18,8 +18,8 @@ from fairlead.training.loop import Clock
 from fairlead.types import Pace, Rounds, Source, TokenBatch
 
 SPENT_SHARE = 0.85
-"""A fast run ends at this share of its budget. The rest would be covered at a rate too low to matter."""
-PATIENCE = 3
+"""A run at twice the pace ends at this share of its KL budget. Its rate is too low to matter by then."""
+VERIFIER_PATIENCE = 3
 """A run with a verifier ends after this many evaluations without a new best score."""
 
 
@@ -104,8 +104,8 @@ class Convergence:
 
         # The budget does not limit a run that follows its held-out score, so these two rules do.
         scores = steering.verified_scores
-        if len(scores) > PATIENCE and max(scores[-PATIENCE:]) <= max(scores[:-PATIENCE]):
-            return f"the held-out score has not exceeded {max(scores):.3g} in {PATIENCE} evaluations"
+        if len(scores) > VERIFIER_PATIENCE and max(scores[-VERIFIER_PATIENCE:]) <= max(scores[:-VERIFIER_PATIENCE]):
+            return f"the held-out score has not exceeded {max(scores):.3g} in {VERIFIER_PATIENCE} evaluations"
         if scores and self._retention is not None and self._retention.lasting_harm:
             return f"despite retention, {self._retention.lasting_harm}"
 

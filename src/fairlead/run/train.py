@@ -157,6 +157,7 @@ def run_stage(resolved: ResolvedRecipe, given: PythonInputs | None = None, *, fo
             directory.clear_leftovers()
             restore_threads(directory, messages.log)
             try:
+                # A loaded model that an interrupted call has changed must first get its initial weights back.
                 with ModelReset(inputs, path) as reset:
                     return _build_and_train(directory, resolved, inputs, algorithm, ranks, reset.confirm)
             except BaseException as error:
@@ -194,7 +195,7 @@ def _build_and_train(
         if ranks.is_main_process:
             _record_plan(plan, resolved, setup, hashes, notes)
 
-        with _follow_run(plan.stage, setup.inputs, hashes) as user_model:
+        with _sync_user_model(plan.stage, setup.inputs, hashes) as user_model:
             summary = TrainingRun(plan, setup.inputs, retained, user_model, on_begin).train(progress)
 
     if ranks.is_main_process:
@@ -294,7 +295,7 @@ def _record_plan(
 
 
 @contextlib.contextmanager
-def _follow_run(stage: RunContext, inputs: PythonInputs, hashes: Hashes) -> Iterator[UserModel]:
+def _sync_user_model(stage: RunContext, inputs: PythonInputs, hashes: Hashes) -> Iterator[UserModel]:
     """Yield the user's model. However the block ends, that model has the weights that have been trained so far."""
     user_model = UserModel(stage, inputs)
     if inputs.model is not None and stage.ranks.size == 1:

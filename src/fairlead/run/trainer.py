@@ -104,6 +104,7 @@ class TrainingRun:
         self._alarms = _build_alarms(stage)
         self._movement = MovementCheck(stage, self._alarms.raise_alarm)
         self._previews = SampledResponses(self._directory, stage)
+        # Retention keeps the model from forgetting how to answer other requests.
         self._retention = Retention(stage, retained, plan.num_steps, self._candidates.use_start) if retained else None
         self._callbacks = Callbacks(
             inputs.callbacks,
@@ -136,7 +137,7 @@ class TrainingRun:
             "recovery": self._stage.recovery,
             "batch_limits": self._stage.models.batch_limits,
             "loss_scale": self._scale,
-            "checkpointer": self._best,
+            "checkpointer": self._best,  # The best step and its value.
             "retention": self._retention,
         }
         return {name: part for name, part in parts.items() if part is not None}

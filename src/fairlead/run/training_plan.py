@@ -12,7 +12,7 @@ from fairlead.algorithms.shared.offline.anchor import build_training_passes, des
 from fairlead.run.data import PythonInputs
 from fairlead.run.evaluation import Evaluate, build_evaluation
 from fairlead.run.preflight import estimate_judge_cost
-from fairlead.run.steering import adapt_to_length, add_steering
+from fairlead.run.steering import adapt_to_response_length, add_steering
 from fairlead.types import Algorithm, Pass, Source, SourceOutline
 
 
@@ -38,16 +38,16 @@ def plan_training(
     ``new_keys`` are the automatic settings that were chosen by this process, and not read from a stored run.
     """
     source = algorithm.source(stage)
-    outline = apply_assigned(stage, find_outline(source))
+    outline = apply_assigned(stage, find_outline(source))  # Older custom sources assign it to the context.
     stage.position.set_length(source.num_steps, outline)
 
-    stage, probe = adapt_to_length(source, stage, new_keys)
+    stage, probe = adapt_to_response_length(source, stage, new_keys)
     source = add_steering(source, stage, probe)
     evaluate = build_evaluation(algorithm, stage, inputs)
     passes = (*build_training_passes(algorithm, stage), *outline.added_passes)
 
     stage.note_pace(source.num_steps)
-    if anchor := find_anchor(algorithm, stage):
+    if anchor := find_anchor(algorithm, stage):  # The likelihood term that safeguards a preference loss.
         stage.notes.append(describe_anchor(anchor))
     stage.notes.extend(estimate_judge_cost(stage, source))
     return TrainingPlan(stage, algorithm, source, passes, evaluate, source.num_steps)

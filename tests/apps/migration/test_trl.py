@@ -321,6 +321,12 @@ def test_no_cuda_is_not_read_as_a_negation(tmp_path):
     assert "cuda" not in str(imported.notes)
 
 
+@pytest.mark.parametrize(("strategy", "eval_path"), [("steps", "org/data-v0.1"), ("no", None)])
+def test_a_hub_id_with_a_version_is_evaluated_on_its_own_test_split(strategy, eval_path):
+    data = import_trl({"dataset_name": "org/data-v0.1", "eval_strategy": strategy}, trainer="dpo").recipe["data"]
+    assert data.get("eval_path") == eval_path and not data.get("eval_fraction")
+
+
 def test_an_unsupported_loss_raises() -> None:
     with pytest.raises(ConfigError, match=r"loss_type='udpo' is not a supported DPO loss"):
         import_trl({"loss_type": "udpo"}, trainer="dpo")

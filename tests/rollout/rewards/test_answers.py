@@ -18,6 +18,7 @@ from fairlead.rollout.rewards.answers import (
     numeric_answer,
     text_answer,
 )
+from fairlead.rollout.rewards.numbers import read_only_number
 
 FINAL_NUMBERS = {
     "Natalia sold 48/2 = <<48/2=24>>24 clips.\n#### 72": "72",
@@ -318,3 +319,8 @@ def test_the_rule_agrees_with_the_marks_of_the_gsm8k_solutions():
     disagreements = [each for truth, each in marked if numeric_answer(each["solution"], truth) != each["is_correct"]]
     assert len(marked) >= 2000
     assert disagreements == []
+
+
+@pytest.mark.parametrize("text", ["USD3.50", "Rs1,500", "CHF1'200", "v1.2", "Not 5", "At Least 5"])
+def test_a_part_of_a_number_or_an_inexact_number_is_not_read(text):
+    assert read_only_number(text) is None

@@ -104,10 +104,10 @@ def test_a_short_run_retains_prompts_from_the_whole_file(tmp_path, monkeypatch):
     """A file may be sorted by subject, so its first prompts would not represent it."""
     path = tmp_path / "keep.csv"
     path.write_text("prompt\n" + "".join(f"Why {number}?\n" for number in range(100)))
-    sample_share = Mock(wraps=retention.sample_share)
-    monkeypatch.setattr(retention, "sample_share", sample_share)
+    job = Mock(wraps=retention.Job)
+    monkeypatch.setattr(retention, "Job", job)
     train_to_prefer(tmp_path, POLITE, {"train.retention_prompts": str(path), "train.steps": 4, "train.batch_size": 8})
-    numbers = {int(each.prompt.strip("Why?")) for each in sample_share.call_args.args[1]}
+    numbers = {int(each.prompt.strip("Why?")) for each in job.call_args.args[0]}
     assert len(numbers) == 32 and min(numbers) < 50 < max(numbers)
 
 

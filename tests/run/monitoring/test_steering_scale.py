@@ -10,7 +10,7 @@ import fairlead
 from fairlead.algorithms import find
 from fairlead.algorithms.shared.measurement.baseline import open_baseline
 from fairlead.algorithms.shared.measurement.logprobs import compute_logprobs, measure_noise, sum_kl
-from fairlead.algorithms.shared.measurement.sampling import ShareSampler, get_probe_key
+from fairlead.algorithms.shared.measurement.sampling import RunSampler, get_probe_key
 from fairlead.data.rendering.render import Tree
 from fairlead.rollout.engines.native import Job
 from fairlead.run.build import PythonInputs, assemble
@@ -28,7 +28,7 @@ def fix_probe_length(monkeypatch):
     """A random model would end its probe responses early, whatever the limit is."""
 
     def sample_long(stage, sampling):
-        return ShareSampler(stage).sample(Job(open_baseline(stage).prompts[:2], sampling, get_probe_key(stage)))
+        return RunSampler(stage).sample(Job(open_baseline(stage).prompts[:2], sampling, get_probe_key(stage)))
 
     monkeypatch.setattr("fairlead.run.monitoring.steering.probe._sample_unrestricted", sample_long)
 

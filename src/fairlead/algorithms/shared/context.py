@@ -54,8 +54,8 @@ MIN_LORA_LEARNING_RATE = 5e-6
 class RunContext(Generic[S]):
     """What an algorithm receives to build its batches and its evaluation. ``S`` is the class of its settings.
 
-    Its fields are never assigned to. What follows from the algorithm's source, such as the number of steps, is in the
-    run's `TrainingPlan`.
+    Its fields are never replaced, although an algorithm adds to its notes and counts. What follows from the algorithm's
+    source, such as the number of steps, is in the run's `TrainingPlan`.
     """
 
     # --- what was loaded ---

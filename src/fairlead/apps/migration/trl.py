@@ -220,12 +220,16 @@ def _convert_data(draft: RecipeDraft, trainer: str) -> None:
             draft.note_unsupported(key, f"splits are selected by name; this one must have {expected!r} in its name")
 
     eval_strategy = draft.given.get("eval_strategy", draft.given.get("evaluation_strategy"))
+    is_evaluated = bool(eval_strategy) and eval_strategy != "no"
+    is_file = PurePath(str(names)).suffix[1:2].isalpha()  # A Hub ID may end in a version, such as `-v0.1`.
     fraction = draft.take_number("test_split_size") or draft.take_number("dataset_mixture.test_split_size")
+    if fraction and fraction >= 1:
+        draft.note_unsupported("test_split_size", "set data.eval_fraction to a share of the rows")
     if fraction and fraction < 1:
         draft.put("data.eval_fraction", fraction, "test_split_size")
-    elif eval_strategy and PurePath(str(names)).suffix:  # A single file has no evaluation split.
+    elif is_evaluated and is_file:  # A single file has no evaluation split.
         draft.put("data.eval_fraction", 0.05, "eval_strategy")
-    elif eval_strategy and names:
+    elif is_evaluated and names:
         draft.put("data.eval_path", path, "dataset_test_split")
 
 
@@ -247,6 +251,10 @@ def _convert_mixture(draft: RecipeDraft, sources: list[dict[str, Any]]) -> None:
         unsupported = [key for key in ("data_dir", "fraction") if source.get(key) is not None]
         if detect_split(str(source.get("split") or "train")) != "train":
             unsupported.append("split")
+        if isinstance(files, dict):
+            unsupported.append("data_files")
+        if source.get("weight") == 0 or (len(sources) == 1 and source.get("weight") not in (None, 1)):
+            unsupported.append("weight")
         if unsupported:
             draft.note_unsupported(
                 f"datasets: {path}: {', '.join(unsupported)}", "use data.weights to subsample a source"

@@ -76,7 +76,8 @@ class HttpScorer:
     def _encode(self, batch: RewardInputs) -> bytes:
         """Return the body of the request for a batch."""
         if self._source.protocol == "openrlhf":
-            labels = batch.columns.get("label", batch.columns.get("answer", batch.outputs))
+            no_labels = [""] * len(batch.outputs)
+            labels = batch.columns.get("label", batch.columns.get("answer", no_labels))
             request = {"query": batch.samples, "prompts": batch.prompts, "labels": labels}
         else:
             request = batch.texts()

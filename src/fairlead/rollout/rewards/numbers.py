@@ -89,6 +89,9 @@ _NUMBER = re.compile(
 # Groups have three digits, or two before the last group as in India: `1,234,567` or `12,34,567`, but not `1,23`.
 _GROUPED_DIGITS = re.compile(r"[1-9]\d{0,2}([.,' ])(?:(?:\d{3}\1)*|(?:\d\d\1)*)\d{3}")
 
+# The rest of a number whose first digits are attached to a word, such as `50` in `USD3.50`.
+_AFTER_SEPARATOR = re.compile(r"(?<=\d[.,'])\d")
+
 # An arithmetic operator, such as `+` or `\times`.
 _OPERATOR = r"(?:[-+*/x\u00d7\u00f7\u00b7]|\\times|\\cdot|\\div)"
 # Text that makes the next number part of an expression, such as `2 + `, `x-`, `2^` or `\sqrt{`.
@@ -98,6 +101,7 @@ _BEFORE_OPERAND = re.compile(
     r"|(?:[_^\u221a\u00b1]|\\pm|\\?sqrt|\\[a-z]*frac|\\overline|\\log|\\ln|\}(?=\{)) ?[{(]?)$"
 )
 # Text that makes the previous number part of an expression, such as `^2`, ` + 3` or `x`, but not ` kg` or `/h`.
+# The letters are those that usually mean a variable or a factor, and not a unit.
 _AFTER_OPERAND = re.compile(
     rf" ?(?:\^|\\pi|\u03c0|\\sqrt|\u221a|{_OPERATOR} ?[\d(\\])|:\d|[abikntxyzK](?![A-Za-z])|/[a-z]\b(?<![hsmgl])"
     r"| ?[-+] ?[b-z](?![\w'.]\w|\w)"
@@ -110,7 +114,7 @@ _SEVERAL_EQUATIONS = re.compile(rf"\d\W*(?:{HEDGE}|\band\b|[,;](?= ?[a-z]))[^=]*
 # An equals sign, as in `x = 5`, but not `x <= 5`.
 _EQUALS = re.compile(r"(?<![<>!])=")
 # A symbol or a word that shows that a number is not the exact value, as in `> 5` or `at least 5`.
-_INEXACT = re.compile(r"[\\^+*<>\u221a\u03c0\u00b1\u2264\u2265\u221e]|\b(?:or|not|than|least|most|between)\b")
+_INEXACT = re.compile(r"[\\^+*<>\u221a\u03c0\u00b1\u2264\u2265\u221e]|\b(?i:or|not|than|least|most|between)\b")
 
 
 @dataclass(frozen=True, slots=True)
@@ -195,6 +199,8 @@ def _read_match(match: re.Match[str], decimal: str | None) -> Number | None:
     text = match.string
     start, end = match.span()
     if end - start > MAX_DIGITS:
+        return None
+    if _AFTER_SEPARATOR.match(text, start):
         return None
     if _BEFORE_OPERAND.search(text, max(0, start - _OPERATOR_WINDOW), start) or _AFTER_OPERAND.match(text, end):
         return None

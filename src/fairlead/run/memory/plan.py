@@ -311,6 +311,7 @@ def _add_step(
     if tokens == "auto":
         tokens = _fit_token_budget(plan, recipe, lambda size: plan_step(size, ()))
     elif device.type == "cpu" and recipe.auto and tokens == DEFAULT_TOKENS:
+        # A recipe with automatic settings, such as a generic one, leaves this choice to Fairlead too.
         tokens = min(tokens, max(CPU_TOKENS_PER_THREAD * torch.get_num_threads(), recipe.data.max_length))
 
     plan = replace(plan, step=plan_step(tokens), micro_batch_tokens=tokens)

@@ -7,7 +7,7 @@ from typing import Any
 
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.measurement.baseline import as_prompt
-from fairlead.algorithms.shared.measurement.sampling import ShareSampler
+from fairlead.algorithms.shared.measurement.sampling import RunSampler
 from fairlead.errors import RanksError, describe_error
 from fairlead.results.diagnostics.responses import format_episode
 from fairlead.results.tracking import RunDirectory
@@ -47,7 +47,7 @@ class SampledResponses:
         greedy = Sampling(stage.recipe.common.max_new_tokens or SAMPLE_TOKENS, top_k=1)
         try:
             with stage.phases.measure("evaluation"):
-                rollouts = ShareSampler(stage).sample(Job(self._prompts, greedy, (stage.recipe.seed, "samples")))
+                rollouts = RunSampler(stage).sample(Job(self._prompts, greedy, (stage.recipe.seed, "samples")))
         except RanksError:
             raise
         except Exception as error:  # Previews are optional, so they must not end the run.

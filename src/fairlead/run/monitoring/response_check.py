@@ -18,7 +18,7 @@ from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.measurement.baseline import as_prompt, open_baseline
 from fairlead.algorithms.shared.measurement.dependence import MAX_TOKENS
 from fairlead.algorithms.shared.measurement.responses import grade_row
-from fairlead.algorithms.shared.measurement.sampling import BATCH_SIZE, BUILTIN_KEY, ShareSampler, get_probe_key
+from fairlead.algorithms.shared.measurement.sampling import BATCH_SIZE, BUILTIN_KEY, RunSampler, get_probe_key
 from fairlead.algorithms.shared.preferred import MAX_RECORDS
 from fairlead.algorithms.shared.teacher import Teacher
 from fairlead.images.markers import swap_images
@@ -120,7 +120,7 @@ class ResponseCheck:
         prompts = self._get_prompts(batch)
         swapped = swap_images(prompts)
         with self._use_weights(candidate):
-            after = self._baseline.parse(ShareSampler(self._stage).sample(replace(self._jobs[batch], prompts=swapped)))
+            after = self._baseline.parse(RunSampler(self._stage).sample(replace(self._jobs[batch], prompts=swapped)))
         before = self.responses[candidate][batch]
         return [before[i].text == after[i].text for i in range(len(prompts)) if swapped[i] != prompts[i]]
 
@@ -194,7 +194,7 @@ class ResponseCheck:
     def _sample(self, batches: Sequence[_Batch], models: Models | None = None) -> _Responses:
         """Sample and grade the batches. All are sampled together, except for episodes with tools."""
         stage = self._stage
-        sampler = ShareSampler(stage, models=models)
+        sampler = RunSampler(stage, models=models)
         plain = [batch for batch in batches if stage.toolbox is None or batch.name in BUILTIN_LIMITS]
         results = sampler.sample_together([self._jobs[batch] for batch in plain])
         rollouts = dict(zip(plain, results, strict=True))

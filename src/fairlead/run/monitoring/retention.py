@@ -16,7 +16,7 @@ from typing import Any
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.measurement.baseline import open_baseline
 from fairlead.algorithms.shared.measurement.logprobs import compute_response_logprobs
-from fairlead.algorithms.shared.measurement.sampling import BATCH_SIZE, BUILTIN_KEY, ShareSampler, get_probe_key
+from fairlead.algorithms.shared.measurement.sampling import BATCH_SIZE, BUILTIN_KEY, RunSampler, get_probe_key
 from fairlead.algorithms.shared.retention import RetentionSource, build_retention_pass
 from fairlead.data.heldout import prompt_key
 from fairlead.data.records import load_records
@@ -161,7 +161,7 @@ class Retention:
         prompts = select_round_prompts(self._prompts, num_prompts, 0, stage.recipe.seed)
         with stage.phases.measure("retention"), stage.progress("preparing retention"), self._use_start():
             job = Job(prompts, Sampling(train.retention_tokens), get_probe_key(stage))
-            rollouts = ShareSampler(stage, has_tools=False).sample(job)
+            rollouts = RunSampler(stage, has_tools=False).sample(job)
             gathered = stage.ranks.gather([(each.prompt_ids, each.response_ids) for each in rollouts])
             trees = [Tree(prompt, [response]) for part in gathered for prompt, response in part]
             return RetentionSource(stage, trees, batch_size)
@@ -241,7 +241,7 @@ class Retention:
         stage = self._stage
         job = Job(self._prompts[:BATCH_SIZE], Sampling(stage.recipe.train.retention_tokens, top_k=1), BUILTIN_KEY)
         with stage.phases.measure("retention"):
-            (rollouts,) = ShareSampler(stage).sample_together([job], is_cached=is_cached)
+            (rollouts,) = RunSampler(stage).sample_together([job], is_cached=is_cached)
         return open_baseline(stage).parse(rollouts)
 
     def state_dict(self) -> dict[str, Any]:

@@ -19,7 +19,7 @@ from torch import Tensor
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.measurement.dependence import MAX_TOKENS, DependenceMeter
 from fairlead.algorithms.shared.measurement.responses import gather_responses, parse_response
-from fairlead.algorithms.shared.measurement.sampling import BATCH_SIZE, ShareSampler, get_probe_key
+from fairlead.algorithms.shared.measurement.sampling import BATCH_SIZE, RunSampler, get_probe_key
 from fairlead.algorithms.shared.preferred import MAX_RECORDS, NUM_SCORED, render_examples, score_preferred
 from fairlead.errors import DataError
 from fairlead.results.diagnostics.defects import Norms, ParsedResponse, fit_norms
@@ -94,7 +94,7 @@ class Baseline:
         job = Job(self.prompts, self._wanted_sampling, get_probe_key(self._stage))
         started = time.monotonic()
         if isinstance(self._stage.settings, GenerationSettings):
-            rollouts = ShareSampler(self._stage).sample(job)
+            rollouts = RunSampler(self._stage).sample(job)
         else:
             ((job, rollouts),) = self.sample_past_reasoning([job])
         self.sampling_seconds = time.monotonic() - started
@@ -106,7 +106,7 @@ class Baseline:
         Returns each job with its final length limit, and its rollouts.
         """
         stage = self._stage
-        sampler = ShareSampler(stage)
+        sampler = RunSampler(stage)
         jobs = [self.limit_length(job, job.sampling.max_new_tokens) for job in jobs]
         results = list(zip(jobs, sampler.sample_together(jobs, is_cached=is_cached), strict=True))
 

@@ -27,7 +27,7 @@ def get_probe_key(stage: RunContext) -> tuple[int, str]:
     return stage.recipe.seed, "probe"
 
 
-class ShareSampler:
+class RunSampler:
     """Divides the prompts of a job among the ranks, and returns this rank's share of the responses.
 
     All ranks must call its methods together. An error on one rank is raised on all of them.

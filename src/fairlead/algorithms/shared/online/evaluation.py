@@ -13,7 +13,7 @@ import torch
 from fairlead._compat.context import prefer_assigned
 from fairlead.algorithms.settings.online import SamplingSettings
 from fairlead.algorithms.shared.context import RunContext
-from fairlead.algorithms.shared.measurement.sampling import ShareSampler
+from fairlead.algorithms.shared.measurement.sampling import RunSampler
 from fairlead.algorithms.shared.online.components import (
     open_eval_rewards,
     open_main_reward,
@@ -82,7 +82,7 @@ def evaluation(stage: RunContext[SamplingSettings]) -> Callable[[], dict[str, fl
     custom_prompts = [Prompt(text) for text in settings.eval_prompts]
     prompts = stage.prompts(custom_prompts or stage.eval_records, "eval")
     prompts = prompts if custom_prompts else prompts[: settings.num_eval_prompts]
-    sampler = ShareSampler(stage, engine=open_policy_sampler(stage))
+    sampler = RunSampler(stage, engine=open_policy_sampler(stage))
     rewards = {"score": open_main_reward(stage)} | open_eval_rewards(stage)
     targets = _render_targets(stage, prompts)
     response_filter = open_response_filter(stage)

@@ -22,7 +22,7 @@ from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.measurement.baseline import open_baseline
 from fairlead.algorithms.shared.measurement.dependence import NUM_OTHER_PROMPTS, DependenceMeter
 from fairlead.algorithms.shared.measurement.responses import parse_response
-from fairlead.algorithms.shared.measurement.sampling import ShareSampler
+from fairlead.algorithms.shared.measurement.sampling import RunSampler
 from fairlead.algorithms.shared.offline.anchor import FILE_NAME, MAX_START_LOSS, MIN_START_LOSS, read_calibration
 from fairlead.algorithms.shared.preferred import NUM_SCORED
 from fairlead.config import Recipe
@@ -169,7 +169,7 @@ class Safeguards:
             norms = baseline.norms
             if teacher is not None:  # Its responses are the ones that will be scored.
                 job = Job(baseline.prompts, baseline.sampling, (stage.recipe.seed, "safeguards"))
-                rollouts = ShareSampler(stage, engine=teacher).sample(job)
+                rollouts = RunSampler(stage, engine=teacher).sample(job)
                 sampled = baseline.score(baseline.parse(rollouts))
                 norms = fit_norms(sampled, preferred)
 

@@ -35,7 +35,10 @@ def has_open_length(recipe: Recipe) -> bool:
 class OnlineSteering(Steering):
     """Raises the rate while the rounds have a learning signal.
 
-    Unless ``is_strict``, a long run on a verifiable reward may exceed its budget.
+    ``is_strict`` says that the user chose the budget. Otherwise a long run on a verifiable reward may exceed it.
+
+    The setting `pace` is `even` (spread the budget over all steps), `adaptive` (spend it sooner while the score rises)
+    or `heldout` (also go beyond it while a verifier's held-out score rises).
     """
 
     def __init__(

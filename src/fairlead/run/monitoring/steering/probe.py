@@ -16,7 +16,7 @@ from typing import Any
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.measurement.baseline import Baseline, open_baseline
 from fairlead.algorithms.shared.measurement.logprobs import compute_logprobs, measure_noise, sum_kl
-from fairlead.algorithms.shared.measurement.sampling import ShareSampler, get_probe_key
+from fairlead.algorithms.shared.measurement.sampling import RunSampler, get_probe_key
 from fairlead.data.rendering.render import Tree
 from fairlead.rollout.engines.native import Job
 from fairlead.rollout.rows import select_round_prompts
@@ -32,7 +32,7 @@ OFFLINE_PROBE_LENGTH = 128
 NUM_LENGTH_RECORDS = 256
 
 ProbeText = list[Any]
-"""The token ids of a prompt and of its response, followed by the inserts of an episode. Checkpoints store this form."""
+"""The token ids of a prompt and of its response, followed by any tool results. Checkpoints store this form."""
 
 
 @dataclass(slots=True)
@@ -58,7 +58,8 @@ class Probe:
         kl_from_start = max(sum_kl(self.initial_logprobs, self.latest_logprobs) - self.noise, 0.0)
         kl_from_previous = max(sum_kl(previous, self.latest_logprobs) - self.noise, 0.0)
         num_responses = self.num_responses or len(self.texts)
-        return Movement(kl=kl_from_start / num_responses, round_kl=kl_from_previous / len(previous))
+        num_tokens = len(previous)
+        return Movement(kl=kl_from_start / num_responses, round_kl=kl_from_previous / num_tokens)
 
 
 def sample_offline_probe(stage: RunContext) -> Probe:
@@ -100,7 +101,7 @@ def _sample_unrestricted(stage: RunContext, sampling: Sampling) -> list[Rollout]
     unrestricted = replace(sampling, top_k=0, top_p=1.0, min_new_tokens=0)
     if unrestricted == baseline_sampling:
         return baseline.rollouts
-    return ShareSampler(stage).sample(Job(baseline.prompts, unrestricted, get_probe_key(stage)))
+    return RunSampler(stage).sample(Job(baseline.prompts, unrestricted, get_probe_key(stage)))
 
 
 def _gather_texts(stage: RunContext, rollouts: Sequence[Rollout]) -> list[ProbeText]:

@@ -103,6 +103,7 @@ class Steering(ABC):
             movement = self._get_probe().measure(self._stage)
         bounds = self._choose_bounds()
 
+        # The controller counts a step by its scheduled rate, so a step at half the peak rate is half a step.
         schedule = self._schedule
         previous_step = max(0, step - intervals * self._interval)
         target_step = len(schedule) // 2 if bounds.doubles_pace else len(schedule) - 1
@@ -134,7 +135,8 @@ class Steering(ABC):
         # At step 0, only a run that was never restarted has a probe yet. A resumed run samples the same one again.
         probe = asdict(self._probe) if self._probe and self._stage.step() else None
 
-        # Every checkpoint has all of these entries. `OnlineSteering` and `Convergence` fill in the constant ones.
+        # Every checkpoint has all of these entries. The constants are those of an offline run, and
+        # `OnlineSteering` and `Convergence` replace them.
         steering = {
             "controller": asdict(self._controller),
             "is_capped": True,
