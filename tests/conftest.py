@@ -6,6 +6,7 @@ threads. Hypothesis tries the same examples every time, however slow the machine
 
 from __future__ import annotations
 
+import functools
 import gc
 import os
 from collections import defaultdict
@@ -16,6 +17,7 @@ os.environ.setdefault("HF_HUB_OFFLINE", "1")
 os.environ.setdefault("HF_HUB_DISABLE_PROGRESS_BARS", "1")
 
 import pytest
+import typer.main
 from hypothesis import HealthCheck, settings
 
 settings.register_profile("fairlead", deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow])
@@ -45,6 +47,14 @@ def pytest_collection_finish():
     """Exclude the imported libraries from garbage collection, which would otherwise visit them in every test."""
     gc.collect()
     gc.freeze()
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _share_parsed_commands():
+    """Build the command line's parser once. typer inspects every command again for each call."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(typer.main, "get_group", functools.cache(typer.main.get_group))
+        yield
 
 
 @pytest.fixture(scope="module", autouse=True)

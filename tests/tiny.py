@@ -59,7 +59,7 @@ def build_tiny_base(
 ) -> Base:
     dimensions = {"hidden_size": 32, "num_layers": 2, "num_heads": 4, "vocab_size": 300, "context_length": 256} | sizes
     scratch = ScratchSection(architecture=architecture, **dimensions)  # pyright: ignore[reportArgumentType]
-    return prepare(build(scratch, build_tiny_tokenizer(), seed, dtype), build_tiny_tokenizer(), None, CPU)
+    return prepare(build(scratch, _tokenizer(), seed, dtype), build_tiny_tokenizer(), None, CPU)
 
 
 def build_tiny_models(

@@ -86,11 +86,11 @@ def test_a_policy_learns_the_preferred_response_and_is_checked(recipe, base, rew
 
 def test_a_run_that_has_nothing_left_to_learn_keeps_its_model(base, tmp_path):
     def reward(outputs, trainer_state):
-        return is_good(outputs) if trainer_state.global_step < 3 else [1.0] * len(outputs)
+        return is_good(outputs) if trainer_state.global_step == 0 else [1.0] * len(outputs)
 
     summary = train("online-dpo", base, tmp_path, PROMPTS, reward=reward).summary
     assert "gave no response to train on" in summary["ended"]
-    assert summary["steps"] == summary["verdict"]["step"] == 3
+    assert summary["steps"] == summary["verdict"]["step"] == 1
 
 
 def test_a_reward_model_learns_the_preference(reward_run):

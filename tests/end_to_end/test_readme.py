@@ -218,7 +218,7 @@ def list_anchors(page: Path) -> set[str]:
 def test_the_architecture_page_names_every_package() -> None:
     page = (ROOT / "internals" / "architecture.md").read_text("utf-8")
     packages = {path.parent.name for path in (ROOT / "src" / "fairlead").glob("*/__init__.py")}
-    assert {"cli", "config", "ops"} <= packages
+    assert {"apps", "config", "ops"} <= packages
     assert [name for name in sorted(packages) if not re.search(rf"\b{name}\b", page)] == []
 
 

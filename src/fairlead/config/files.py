@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import copy
 import difflib
+import functools
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from importlib import resources
@@ -66,15 +68,22 @@ def parse_yaml(text: str, place: str) -> Any:
 
 
 def _construct(text: str) -> Any:
-    loader = _Loader(text)
+    return copy.deepcopy(_read_document(text)[0])
+
+
+@functools.lru_cache(maxsize=256)
+def _read_document(text: str) -> tuple[Any, dict[str, int]]:
+    """Return the value and the lines of its keys. A run reads its recipe many times, and parsing YAML is slow."""
+    loader: Any = _Loader(text)
     try:
-        node = cast(Any, loader).get_single_node()
+        node = loader.get_single_node()
         if node is None:
-            return None
+            return None, {}
         _check_node(node, iter(range(MAX_YAML_VALUES)))
-        return cast(Any, loader).construct_document(node)
+        lines = _find_key_lines(node)
+        return loader.construct_document(node), lines
     finally:
-        cast(Any, loader).dispose()
+        loader.dispose()
 
 
 def _check_node(node: yaml.Node, budget: Iterator[int]) -> None:
@@ -96,7 +105,7 @@ def _check_node(node: yaml.Node, budget: Iterator[int]) -> None:
             _check_node(child, budget)
 
 
-def _find_key_lines(text: str) -> dict[str, int]:
+def _find_key_lines(root: yaml.Node) -> dict[str, int]:
     """Map each dotted key to its line number, counted from 1."""
     lines: dict[str, int] = {}
 
@@ -107,7 +116,7 @@ def _find_key_lines(text: str) -> dict[str, int]:
                 lines[dotted] = key.start_mark.line + 1
                 visit(child, f"{dotted}.")
 
-    visit(cast(Any, yaml).compose(text, Loader=_Loader), "")
+    visit(root, "")
     return lines
 
 
@@ -122,6 +131,11 @@ def parse_override(text: str) -> tuple[str, Any]:
 
 def list_builtin_files(kind: str = "recipe") -> dict[str, Path]:
     """Return the built-in files of one kind by name. A `recipe` has an `algorithm`, and a `pipeline` has `stages`."""
+    return dict(_find_builtin_files(kind))
+
+
+@functools.cache
+def _find_builtin_files(kind: str) -> dict[str, Path]:
     folder = Path(str(resources.files("fairlead"))) / "recipes"
     marker = "stages:" if kind == "pipeline" else "algorithm:"
     return {
@@ -165,4 +179,4 @@ def read_mapping(path: Path) -> tuple[dict[str, Any], dict[str, int]]:
     raw = parse_yaml(text, str(path))
     if not isinstance(raw, dict):
         raise ConfigError(f"{path}: expected a mapping of settings, got {type(raw).__name__}")
-    return cast(dict[str, Any], raw), _find_key_lines(text)
+    return cast(dict[str, Any], raw), dict(_read_document(text)[1])

@@ -22,9 +22,9 @@ from fairlead.types import Progress
 from fairlead.utils import devices, messages
 
 if TYPE_CHECKING:
-    from transformers import PreTrainedTokenizerBase, TrainerCallback
+    from peft import PeftModel
+    from transformers import PreTrainedModel, PreTrainedTokenizerBase, TrainerCallback
 
-    from fairlead.models.architecture import Network
 
 EVENTS = ("on_train_begin", "on_step_end", "on_log", "on_evaluate", "on_save", "on_train_end")
 """The methods of a `TrainerCallback` that are called."""
@@ -40,7 +40,7 @@ class StepEvent:
     """The number of steps planned."""
     metrics: Mapping[str, float]
     """This step's metrics, named as in metrics.jsonl. Steps with an evaluation also have `eval/` metrics."""
-    model: Network
+    model: PreTrainedModel | PeftModel
     """An ordinary transformers or peft model with the present weights, so `generate` and `save_pretrained` work."""
     tokenizer: PreTrainedTokenizerBase
     """The model's tokenizer."""

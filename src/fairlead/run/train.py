@@ -61,9 +61,9 @@ from fairlead.utils.devices import pick_device
 from fairlead.utils.system import gc_disabled
 
 if TYPE_CHECKING:
-    from transformers import PreTrainedTokenizerBase
+    from peft import PeftModel
+    from transformers import PreTrainedModel, PreTrainedTokenizerBase
 
-    from fairlead.models.architecture import Network
 
 Hashes = dict[str, dict[str, str]]
 """What identifies each input of a run, as in the manifest's `inputs`."""
@@ -77,7 +77,7 @@ class RunResult:
     """The run directory."""
     summary: dict[str, Any]
     """The content of summary.json: the status, the last value of each metric and the verdict."""
-    model: Network
+    model: PreTrainedModel | PeftModel
     """The transformers or peft model that the run saved, on its device and in evaluation mode."""
     tokenizer: PreTrainedTokenizerBase
     """The tokenizer that the model was trained with."""

@@ -20,6 +20,7 @@ from fairlead.run.resolve import resolve
 
 PROMPTS = [{"prompt": f"Name the number {number}."} for number in range(64)]
 MODEL = {"model.path": None, "model.adapter": None, "tracking.console": False, "data.eval_fraction": 0}
+MODEL["train.num_samples"] = 0
 MODEL["model.scratch"] = {"hidden_size": 32, "num_layers": 2, "num_heads": 2, "vocab_size": 280, "context_length": 2112}
 
 

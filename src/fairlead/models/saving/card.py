@@ -9,6 +9,7 @@ from typing import Any, cast
 
 import yaml
 
+from fairlead.config.files import parse_yaml
 from fairlead.results.diagnostics.outcome import Verdict
 from fairlead.results.diagnostics.wording import format_for_card
 
@@ -66,7 +67,7 @@ def _read(run: Path | None, name: str) -> dict[str, Any]:
     if path is None or not path.is_file():
         return {}
     text = path.read_text("utf-8")
-    content: Any = json.loads(text) if name.endswith(".json") else yaml.safe_load(text)
+    content: Any = json.loads(text) if name.endswith(".json") else parse_yaml(text, str(path))
     return cast(dict[str, Any], content) if isinstance(content, dict) else {}
 
 

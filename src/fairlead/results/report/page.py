@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import functools
 import json
 from collections.abc import Mapping
 from importlib import resources
 from pathlib import Path
 from typing import Any
 
-from jinja2 import Environment, StrictUndefined
+from jinja2 import Environment, StrictUndefined, Template
 from markupsafe import Markup
 
 from fairlead.images.markers import hide_markers
@@ -26,6 +27,12 @@ def format_setting(value: object) -> str:
 
 def render(package: str, template: str, values: Mapping[str, Any]) -> str:
     """Render a Jinja template from a package. The template can use the shared style sheet as `style`."""
+    style = Markup(_read_resource("fairlead.results.report", "style.css"))
+    return _compile_template(package, template).render(style=style, **values)
+
+
+@functools.cache
+def _compile_template(package: str, template: str) -> Template:
     environment = Environment(autoescape=True, undefined=StrictUndefined, trim_blocks=True, lstrip_blocks=True)
     environment.filters |= {
         "number": number,
@@ -37,9 +44,7 @@ def render(package: str, template: str, values: Mapping[str, Any]) -> str:
         "thumbnails": list_thumbnails,
         "hide_markers": hide_markers,
     }
-
-    style = Markup(_read_resource("fairlead.results.report", "style.css"))
-    return environment.from_string(_read_resource(package, template)).render(style=style, **values)
+    return environment.from_string(_read_resource(package, template))
 
 
 def write(out: Path, page: str) -> Path:

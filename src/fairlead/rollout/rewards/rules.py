@@ -6,6 +6,7 @@ keyword-only parameters are the rule's arguments.
 
 from __future__ import annotations
 
+import functools
 import inspect
 import json
 import re
@@ -193,26 +194,31 @@ def _get_parameters(rule: Rule) -> Mapping[str, inspect.Parameter]:
     return inspect.signature(rule).parameters
 
 
+@functools.cache
+def _build_arguments_model(rule: Callable[..., Any]) -> type[Section]:
+    """Return the model that validates a rule's arguments. Building one inspects every imported module."""
+    hints = get_type_hints(rule, include_extras=True)
+    fields: dict[str, Any] = {}
+    for key, parameter in get_rule_arguments(rule).items():
+        is_required = parameter.default is parameter.empty
+        fields[key] = (hints[key], ... if is_required else parameter.default)
+    return create_model(rule.__name__, __base__=Section, **fields)
+
+
 def bind_rule_arguments(name: str, arguments: Mapping[str, Any]) -> dict[str, Any]:
     """Return all arguments of a rule, validated and with defaults filled in.
 
     Raises ValueError for an argument that is unknown, missing or of the wrong type.
     """
     rule = RULES[name]
-    hints = get_type_hints(rule, include_extras=True)
     parameters = get_rule_arguments(rule)
     for key in arguments:
         if key not in parameters:
             advice = suggest(key, parameters) if parameters else "it takes no arguments"
             raise ValueError(f"the rule {name} has no argument {key!r}; {advice}")
 
-    fields: dict[str, Any] = {}
-    for key, parameter in parameters.items():
-        is_required = parameter.default is parameter.empty
-        fields[key] = (hints[key], ... if is_required else parameter.default)
-
     try:
-        validated = create_model(name, __base__=Section, **fields).model_validate(dict(arguments))
+        validated = _build_arguments_model(rule).model_validate(dict(arguments))
     except ValidationError as error:
         first = error.errors()[0]
         problem = first["msg"].removeprefix("Value error, ")

@@ -22,13 +22,13 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
-from torch.utils._pytree import tree_map_only
 
 from fairlead.models.architecture import get_lm_head
 from fairlead.models.lm_head import head_logprobs, last_logits
 from fairlead.models.lora.targets import find_decoder_layers
 from fairlead.models.roles import Models
 from fairlead.ops.logprobs import rows_per_chunk
+from fairlead.run.memory.meta_cache import call_operator
 from fairlead.types import Pass, TokenBatch
 
 CHUNKS = 8
@@ -290,9 +290,11 @@ class _MemoryTracker(TorchDispatchMode):
             left, right, *others = args
             result = func(left.bfloat16(), right.bfloat16(), *others, **(kwargs or {})).to(left.dtype)
         else:
-            result = func(*args, **(kwargs or {}))
+            result = call_operator(func, args, kwargs or {})
 
-        tree_map_only(Tensor, self._track, result)
+        for output in result if isinstance(result, list | tuple) else [result]:
+            if isinstance(output, Tensor):
+                self._track(output)
         return result
 
     def _track(self, tensor: Tensor) -> None:

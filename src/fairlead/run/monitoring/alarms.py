@@ -8,8 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
 from typing import Any
 
-import yaml
-
+from fairlead.config.files import read_mapping
 from fairlead.errors import describe_error
 from fairlead.results.diagnostics.heldout import has_verifier
 from fairlead.results.diagnostics.remedies import format_fix
@@ -52,7 +51,7 @@ class Alarms:
         self._history = History(RoundReader(directory.rounds), self._read_recipe, _is_handwritten)
 
     def _read_recipe(self) -> Mapping[str, Any]:
-        return yaml.safe_load(self._directory.recipe.read_text("utf-8"))
+        return read_mapping(self._directory.recipe)[0]
 
     def after_step(self, progress: Progress) -> None:
         if not progress.step:
