@@ -180,11 +180,13 @@ def test_a_killed_run_resumes_exactly_unless_an_image_has_changed(get_model, tmp
 @pytest.mark.slow
 @pytest.mark.parametrize("family", ["idefics3", "qwen3_vl"])
 @pytest.mark.parametrize("algorithm", ["dpo", "grpo"])
-def test_two_processes_agree_with_one(get_model, tmp_path, algorithm, family):
+@pytest.mark.parametrize("shard", ["none", "full"])
+def test_two_processes_agree_with_one(get_model, tmp_path, algorithm, family, shard):
     model = get_model(family)
     settings = {"optim.name": "sgd", "optim.learning_rate": 0.1}
     train(algorithm, model, settings | {"run.name": "one"})
-    launch_ranks(2, tmp_path, lambda: train(algorithm, model, settings).path)
+    paths = launch_ranks(2, tmp_path, lambda: train(algorithm, model, settings | {"train.shard": shard}).path)
+    assert all(isinstance(path, Path) for path in paths), paths
     torch.testing.assert_close(read_adapter(algorithm), read_adapter("one"), rtol=0, atol=1e-5)
 
 
@@ -200,7 +202,6 @@ def test_unsupported_combinations_are_refused_by_name(get_model, tmp_path):
         train("sft", save_checkpoint("qwen3", tmp_path / "text"))
     for algorithm, settings, message in [
         ("grpo", {"grpo.engine": "generate"}, "grpo.engine=generate"),
-        ("sft", {"train.shard": "full"}, "train.shard=full"),
         ("sft", {"model.adapter.target_modules": "re:.*q_proj"}, "must stay frozen"),
         ("sft", {"data.template": "hh"}, "no place for images"),
     ]:

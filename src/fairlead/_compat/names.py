@@ -325,6 +325,7 @@ RELOCATED: dict[str, dict[str, str]] = {
     },
     "apps.studio.outcome": {"results.diagnostics.statistics": "RESAMPLES"},
     "results.tracking.run_directory": {"utils.files": "file_sha256 tree_sha256"},
+    "training.fsdp": {"_compat.retired": "HOOKS"},
     "training.budget": {"utils.devices": "is_out_of_memory"},
     "types": {"types.progress": "counted"},
 }

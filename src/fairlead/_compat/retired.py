@@ -179,3 +179,4 @@ def restrict_last_mlp(network: Any, places: Any, number: int) -> AbstractContext
 
 read_places = find_needed_positions
 last_mlp_at = restrict_last_mlp
+HOOKS = ("_forward_pre_hooks", "_forward_hooks", "_state_dict_pre_hooks")

@@ -29,8 +29,8 @@ FIXED_AUTO_VALUES: dict[str, Any] = {
 """What `auto` means for these settings of an algorithm, unless a rule has chosen another value."""
 ALGORITHM_FIELDS = ("rollout_size", "generation_batch_size", "eval_samples", *FIXED_AUTO_VALUES)
 ALGORITHM_FIELDS += ("desirable_weight", "undesirable_weight")
-LIMIT_FIELDS = ("max_length", "max_new_tokens")
-"""These are never `auto` in a recipe, but a run may raise them if the user did not set them."""
+LIMIT_FIELDS = ("max_length", "max_new_tokens", "shard")
+"""These are never `auto` in a recipe, but a run may change them if the user did not set them."""
 
 
 def extract_automatic(
@@ -92,7 +92,7 @@ def _locate(settings: Mapping[str, Any], key: str) -> tuple[dict[str, Any], str]
 def _split_key(key: str) -> tuple[str, str]:
     """Return the attribute of `Recipe` that contains a setting, and the setting's name in it."""
     section, _, name = key.partition(".")
-    return section if key in (*COMMON_KEYS, "data.max_length") else "settings", name
+    return section if key in (*COMMON_KEYS, "data.max_length", "train.shard") else "settings", name
 
 
 def is_pending(recipe: Recipe, key: str) -> bool:

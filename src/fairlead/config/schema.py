@@ -289,9 +289,9 @@ class TrainSection(Section):
     """
     save_best: bool = False
     """Save the model from the best checkpoint instead of the last one."""
-    shard: Literal["none", "full"] = "none"
-    """How full fine-tuning is distributed over several processes. With `none`, each process has a copy of the whole
-    model (data parallelism). `full` shards the weights, gradients and optimizer states (FSDP2).
+    shard: Literal["none", "full", "node"] = "none"
+    """How the model is distributed over several processes. With `none`, each has a whole copy. `full` shards it over
+    all of them with FSDP2, and `node` over those of each machine. A generic recipe chooses `full` if nothing else fits.
     """
     timeout: str = "10min"
     """In a distributed run, how long to wait for an unresponsive process before stopping all of them."""

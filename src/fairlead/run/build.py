@@ -15,7 +15,7 @@ from fairlead._compat.context import offer_memory_test
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.episodes import create_toolbox
 from fairlead.config import Recipe
-from fairlead.config.automatic import fill_pending, is_pending
+from fairlead.config.automatic import fill_pending, is_pending, replace_chosen
 from fairlead.data.filters import check_trainable
 from fairlead.data.records import summarise_counts
 from fairlead.data.rendering.render import Renderer
@@ -30,7 +30,7 @@ from fairlead.models.roles import Models
 from fairlead.results.tracking.phases import PhaseTimer
 from fairlead.results.tracking.progress import redirect_transformers_bars
 from fairlead.rollout.rewards.settings import has_learned_reward
-from fairlead.run import images
+from fairlead.run import images, sharding
 from fairlead.run.automatic import count_rows, describe_choices
 from fairlead.run.data import PythonInputs, began_before, follow_manifest, load_splits
 from fairlead.run.data_length import list_length_limits, read_context_length
@@ -53,6 +53,7 @@ from fairlead.run.roles import build_models
 from fairlead.run.starting_model import check_attention, choose_device, handle_untrained_end, load_start
 from fairlead.run.tokenizer import iter_tokenizer_texts, load_run_tokenizer
 from fairlead.training.budget import TokenBudget
+from fairlead.training.launch import count_shards
 from fairlead.types import Algorithm, Prompt, Ranks, ShowProgress, Text, no_progress
 from fairlead.utils import messages
 
@@ -75,6 +76,7 @@ class RunSetup:
     progress: ShowProgress
     phases: PhaseTimer = field(default_factory=PhaseTimer)
     is_length_automatic: bool = False
+    is_sharding_automatic: bool = False
     describe_change: Callable[[Sequence[str]], str] = lambda _: ""
     """See `MemoryPlanner`."""
 
@@ -137,6 +139,8 @@ def assemble(
 
 def load_run(recipe: Recipe, setup: RunSetup) -> LoadedRun:
     """Load the records and the models. The weights come last, so that any other mistake is reported without them."""
+    if recipe.train.shard != "none" and (obstacle := sharding.find_obstacle(recipe)):
+        raise obstacle
     inputs = setup.inputs
     toolbox = create_toolbox(recipe, inputs.objects)
     data = _read_data(recipe, setup, has_tools=toolbox is not None)
@@ -148,8 +152,10 @@ def load_run(recipe: Recipe, setup: RunSetup) -> LoadedRun:
 
     with fit.planner.explain_failure(fit.recipe, fit.renderer):
         models, renderer, model_notes = _load_models(fit.recipe, setup, paths, device, fit.renderer, data.template)
+        sharding.distribute(fit.recipe, models, setup.ranks)
         if data.image_digests:
-            images.enable_images(models, renderer, data.image_digests[0])
+            with models.gathered_weights():
+                images.enable_images(models, renderer, data.image_digests[0])
 
     is_causal_reward_model = setup.get_trained_role(recipe) == "reward" and not models.is_encoder
     stage = RunContext(
@@ -174,10 +180,10 @@ def load_run(recipe: Recipe, setup: RunSetup) -> LoadedRun:
     memory = fit.planner if all(setup.ranks.gather(fit.plan is not None)) else None
     if memory is not None:
         offer_memory_test(stage, memory.fits)  # Only custom algorithms of earlier releases read it.
-    _distribute(fit.recipe, models, setup.ranks)
+    sampling_notes = sharding.choose_sampling(models, setup.ranks, fit.plan, setup.manifest)
 
-    notes = (*_describe_data(data, fit.recipe, setup), *model_notes, *models.notes, *describe_choices(fit.recipe))
-    return LoadedRun(stage, notes, memory)
+    notes = (*_describe_data(data, fit.recipe, setup), *model_notes, *models.notes, *sampling_notes)
+    return LoadedRun(stage, (*notes, *describe_choices(fit.recipe)), memory)
 
 
 def _read_data(recipe: Recipe, setup: RunSetup, *, has_tools: bool) -> _Data:
@@ -283,6 +289,12 @@ def _plan_memory(data: _Data, setup: RunSetup, paths: FastPaths) -> _MemoryFit:
     longest, *shorter_recipes = data.recipes
     with setup.progress("planning memory"):
         recipe, renderer = complete(longest)
+        if _must_shard(recipe, renderer, planner, setup):  # Unlike a shorter limit, this does not change the result.
+            setup.say(
+                f"the run does not fit on one device, so it is sharded over {setup.ranks.size} (train.shard=full)"
+            )
+            longest, *shorter_recipes = (replace_chosen(each, {"train.shard": "full"}) for each in data.recipes)
+            recipe, renderer = complete(longest)
         for shorter in shorter_recipes:
             _, plan = planner.forecast(recipe, renderer)
             would_shortening_help = plan is not None and plan.min_peak_bytes <= plan.free < plan.peak_bytes
@@ -304,11 +316,19 @@ def _plan_memory(data: _Data, setup: RunSetup, paths: FastPaths) -> _MemoryFit:
     return _MemoryFit(_choose_generation_batch(recipe, setup, plan), renderer, planner, plan)
 
 
+def _must_shard(recipe: Recipe, renderer: Renderer, planner: MemoryPlanner, setup: RunSetup) -> bool:
+    is_open = setup.is_sharding_automatic and recipe.train.shard == "none" and not setup.manifest
+    if not is_open or setup.ranks.size == 1 or sharding.find_obstacle(recipe) is not None:
+        return False
+    _, plan = planner.forecast(recipe, renderer)
+    return any(setup.ranks.gather(plan is not None and plan.peak_bytes > plan.free))
+
+
 def _load_models(
     recipe: Recipe, setup: RunSetup, paths: FastPaths, device: torch.device, renderer: Renderer, template: str
 ) -> tuple[Models, Renderer, tuple[str, ...]]:
     """Return the models, the renderer, whose end token may have been replaced, and notes on the base model."""
-    in_shards = recipe.train.shard == "full" and setup.ranks.size > 1
+    in_shards = count_shards(recipe.train.shard, setup.ranks.size) > 1
     is_legacy = setup.predates_checks
     role = setup.get_trained_role(recipe)
 
@@ -383,22 +403,6 @@ def _read_width(recipe: Recipe, inputs: PythonInputs) -> int:
 
 def _read_config(recipe: Recipe, inputs: PythonInputs) -> Any:
     return model_config(recipe.model.path or "") if inputs.model is None else copy_config(inputs.model)
-
-
-def _distribute(recipe: Recipe, models: Models, ranks: Ranks) -> None:
-    """Give all ranks the same trainable weights or, with `train.shard=full`, give each rank its shards."""
-    if recipe.train.shard != "full":
-        ranks.broadcast_parameters(models.trainable)
-        return
-    from fairlead.training.fsdp import shard
-
-    optim = recipe.optim
-    if optim.name not in ("adamw", "adam", "sgd", "lion") or optim.state_dtype != "float32":
-        raise ConfigError(
-            f"train.shard=full does not support optim.name={optim.name} with state_dtype={optim.state_dtype}",
-            hint="use adamw, adam, sgd or lion with float32 states",
-        )
-    shard(models, ranks)
 
 
 def _serialize_counts(counts: Counts) -> dict[str, Any]:

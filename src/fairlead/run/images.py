@@ -41,7 +41,6 @@ def refuse_unsupported(recipe: Recipe, *, has_tools: bool) -> None:
     engine = getattr(recipe.settings, "engine", "native")
     unsupported = {
         f"{recipe.algorithm}.engine={engine}": engine != "native",
-        "train.shard=full": recipe.train.shard == "full",
         "tools or environments": has_tools,
         f"{recipe.algorithm}.teacher": getattr(recipe.settings, "teacher", None),
         f"{recipe.algorithm}.neftune_alpha": getattr(recipe.settings, "neftune_alpha", None),

@@ -62,7 +62,7 @@ def inherit_settings(resolved: ResolvedRecipe, loaded_config: Mapping[str, Any] 
             values["model.quantize"] = quantize
     text = config.get("text_config") or config
     follows_size = resolved.section == SIZE_DEPENDENT_RECIPE and not resolved.is_chosen("algorithm")
-    if follows_size and takes_adapter and recipe.train.shard != "full" and not _is_small(text):
+    if follows_size and takes_adapter and recipe.train.shard == "none" and not _is_small(text):
         values["model.adapter"] = recipe.model.adapter or AdapterSection()
     limit = text.get("max_position_embeddings") or text.get("n_positions")
     if isinstance(limit, int) and 1 < limit < recipe.data.max_length and is_free("data.max_length"):

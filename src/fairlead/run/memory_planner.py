@@ -57,14 +57,15 @@ class MemoryPlanner:
         self._paths = paths
         self._describe_change = describe_change
         self._available: tuple[int, int] | None = None
-        self._forecasts: dict[int, tuple[list[str], Plan | None]] = {}
-        """By `data.max_length`, since the length limits are all that a run changes while it starts."""
+        self._forecasts: dict[tuple[int, str], tuple[list[str], Plan | None]] = {}
+        """By `data.max_length` and `train.shard`, which identify what a run changes while it starts."""
 
     def forecast(self, recipe: Recipe, renderer: Renderer) -> tuple[list[str], Plan | None]:
         """Return the summary of the plan, and the plan if one can be made."""
-        if recipe.data.max_length not in self._forecasts:
-            self._forecasts[recipe.data.max_length] = self._compute(recipe, renderer, self._paths)
-        return self._forecasts[recipe.data.max_length]
+        key = (recipe.data.max_length, recipe.train.shard)
+        if key not in self._forecasts:
+            self._forecasts[key] = self._compute(recipe, renderer, self._paths)
+        return self._forecasts[key]
 
     def _compute(
         self, recipe: Recipe, renderer: Renderer, paths: FastPaths, **options: Any

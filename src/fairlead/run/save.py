@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Mapping
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -140,14 +140,15 @@ def _write_model(directory: RunDirectory, stage: RunContext) -> None:
     try:
         renderer = stage.renderer
         is_plain_text = isinstance(next(iter(stage.records)), Text)  # Plain text is trained without a chat template.
-        save_model(
-            stage.models,
-            temporary,
-            template=renderer.template,
-            chat_template=None if is_plain_text or stage.models.is_encoder else renderer.chat_template,
-            ends=renderer.ends,
-            reads_reasoning="policy" not in stage.models.roles and has_reasoning(stage),
-        )
+        with nullcontext() if stage.models.is_peft else stage.models.shards.map_layers_from_disk(stage.folder):
+            save_model(
+                stage.models,
+                temporary,
+                template=renderer.template,
+                chat_template=None if is_plain_text or stage.models.is_encoder else renderer.chat_template,
+                ends=renderer.ends,
+                reads_reasoning="policy" not in stage.models.roles and has_reasoning(stage),
+            )
         write_card(temporary, directory.path)
         shutil.rmtree(directory.model, ignore_errors=True)
         move(temporary, directory.model)

@@ -237,6 +237,7 @@ def _set_up(
         progress,
         phases,
         is_length_automatic=is_length_automatic(resolved),
+        is_sharding_automatic=bool(resolved.recipe.auto) and not resolved.is_chosen("train.shard"),
         describe_change=partial(describe_restart, resolved, inputs, directory.path),
     )
     return setup, hashes

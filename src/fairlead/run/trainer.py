@@ -322,15 +322,10 @@ def _choose_max_mismatch(stage: RunContext) -> float:
 
 def _load_checkpoint(directory: RunDirectory, state: RunState, ranks: Ranks, report: Callable[[str], None]) -> bool:
     """Load the newest intact checkpoint on all ranks, and return whether there was one."""
-
-    def find_name() -> str | None:
-        folder = find_latest_checkpoint(directory.checkpoints, messages.warn)
-        return None if folder is None else folder.name
-
-    name = ranks.broadcast(find_name)
-    if name is None:
+    folder = find_latest_checkpoint(directory.checkpoints, messages.warn, ranks)
+    if folder is None:
         return False
-    if warning := state.load(directory.checkpoints / name):
+    if warning := state.load(folder):
         report(messages.WarningText(warning))
     return True
 

@@ -25,7 +25,7 @@ from fairlead._compat.checkpointer import keep_best_tracking
 from fairlead.config import parse_interval
 from fairlead.errors import CheckpointError, FairleadError, Interrupted, Terminated
 from fairlead.training.optim import Optimizer
-from fairlead.training.sharded_tensors import StoredTensors, get_local_shard, write
+from fairlead.training.sharded_tensors import StoredTensors, find_writer, get_local_shard, write
 from fairlead.types import Progress, Ranks
 from fairlead.utils.files import file_sha256, fsync, move
 
@@ -80,7 +80,7 @@ class RunState:
         if not (self.ranks.is_main_process or self.ranks.is_sharded):
             return
         writers = self.ranks if self.ranks.is_sharded else Ranks()
-        if writers.broadcast(lambda: folder.exists() and verify(folder) is None):
+        if writers.broadcast(folder.exists) and verify(folder, writers) is None:
             return
         temporary = folder.with_name(f".writing-{folder.name}")
         try:
@@ -199,28 +199,39 @@ def read_manifest(folder: Path) -> dict[str, Any]:
     return manifest
 
 
-def verify(folder: Path) -> str | None:
-    """Return the reason why a checkpoint is unusable, or None. Raise CheckpointError for another format version."""
+def verify(folder: Path, ranks: Ranks | None = None) -> str | None:
+    """Return the reason why a checkpoint is unusable, or None. Raise CheckpointError for another format version.
+
+    With ``ranks``, all of them must call this, and each hashes its own shards.
+    """
+    ranks = ranks or Ranks()
+    return next(filter(None, ranks.gather(_verify_share(folder, ranks))), None)
+
+
+def _verify_share(folder: Path, ranks: Ranks) -> str | None:
     try:
         manifest = read_manifest(folder)
     except _IncompleteCheckpointError as error:
         return str(error)
+
     for name, digest in manifest["files"].items():
         path = folder / name
-        if not path.is_file() or file_sha256(path) != digest:
+        if find_writer(name) % ranks.size == ranks.rank and (not path.is_file() or file_sha256(path) != digest):
             return f"{path} does not match its checksum"
     return None
 
 
-def find_latest_checkpoint(checkpoints: Path, say: Callable[[str], None]) -> Path | None:
+def find_latest_checkpoint(checkpoints: Path, say: Callable[[str], None], ranks: Ranks | None = None) -> Path | None:
     """Return the newest complete checkpoint. Corrupt ones are reported through ``say`` and skipped."""
-    folders = list_checkpoints(checkpoints)
-    while folders:
-        folder = folders.pop()
-        problem = verify(folder)
+    ranks = ranks or Ranks()
+    names = ranks.broadcast(lambda: [folder.name for folder in list_checkpoints(checkpoints)])
+    while names:
+        folder = checkpoints / names.pop()
+        problem = verify(folder, ranks)
         if problem is None:
             return folder
-        say(f"{problem}; {'using the previous checkpoint' if folders else 'training restarts from step 0'}")
+        if ranks.is_main_process:
+            say(f"{problem}; {'using the previous checkpoint' if names else 'training restarts from step 0'}")
     return None
 
 
@@ -285,7 +296,7 @@ class Checkpointer:
 
     def is_intact(self, step: int) -> bool:
         """Return whether a step has a usable checkpoint. All ranks must call this together."""
-        return self._state.ranks.broadcast(lambda: verify(self.path(step)) is None)
+        return verify(self.path(step), self._state.ranks) is None
 
     def save_once(self, step: int) -> None:
         """Save the present step, which a run that stopped early may not have done. All ranks must call this."""

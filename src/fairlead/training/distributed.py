@@ -12,11 +12,12 @@ import itertools
 import json
 import os
 import platform
+import struct
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from datetime import timedelta
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -43,6 +44,16 @@ SHARED_ERROR_ATTRIBUTE = "told_to_all_ranks"
 """The attribute that marks an error as known to all ranks. Keeping a reference to the error instead would keep the
 tensors in its frames alive.
 """
+_VALUE, _FAILURE, _REQUEST = range(3)
+_HEADER = struct.Struct("<BQ")
+
+
+class _Head(NamedTuple):
+    """The kind of a message, its whole length, and its first `SHORT_MESSAGE_BYTES`."""
+
+    kind: int
+    length: int
+    content: bytes
 
 
 @contextmanager
@@ -107,6 +118,7 @@ class Group(Ranks):
         self._store = store
         self._timeout = timeout
         self._has_note = False
+        self._answer: Callable[[list[Any]], None] | None = None
         self._device = device
         self._num_collectives = 0
         """The number of collectives that this rank has entered. It shows which ranks are behind."""
@@ -152,11 +164,16 @@ class Group(Ranks):
 
     def _gather_bytes(self, blob: bytes, failure: Exception | None = None) -> list[bytes]:
         """Return the bytes of every rank. If any rank passes a ``failure``, raise the same error on all of them."""
-        head = bytes([failure is not None]) + len(blob).to_bytes(8, "little") + blob[:SHORT_MESSAGE_BYTES]
-        heads = self._exchange(head, 9 + SHORT_MESSAGE_BYTES)
-        lengths = [int.from_bytes(chunk[1:9], "little") for chunk in heads]
-        blobs = [chunk[9 : 9 + length] for chunk, length in zip(heads, lengths, strict=True)]
-        failed: list[Any] = [(*json.loads(blobs[rank]), rank) for rank in range(self.size) if heads[rank][0]]
+        kind = _VALUE if failure is None else _FAILURE
+        heads = self._exchange_heads(kind, blob)
+        while any(head.kind == _REQUEST for head in heads):  # Some ranks have not arrived here yet.
+            heads = self._exchange_heads(kind, blob)
+
+        lengths = [head.length for head in heads]
+        blobs = [head.content for head in heads]
+        failed: list[Any] = [
+            (*json.loads(blobs[rank]), rank) for rank in range(self.size) if heads[rank].kind == _FAILURE
+        ]
         if failed:
             is_oom, message, rank = min(failed)
             error = self._build_shared_error(is_oom, message, rank, failure)
@@ -169,6 +186,33 @@ class Group(Ranks):
                 for head, chunk, length in zip(blobs, rest, lengths, strict=True)
             ]
         return blobs
+
+    def _exchange_heads(self, kind: int, blob: bytes) -> list[_Head]:
+        """Return the beginning of every rank's message, after answering those that are requests."""
+        own = _HEADER.pack(kind, len(blob)) + blob[:SHORT_MESSAGE_BYTES]
+        heads: list[_Head] = []
+        for message in self._exchange(own, _HEADER.size + SHORT_MESSAGE_BYTES):
+            message_kind, length = _HEADER.unpack_from(message)
+            heads.append(_Head(message_kind, length, message[_HEADER.size :][:length]))
+
+        if requests := [json.loads(head.content) for head in heads if head.kind == _REQUEST]:
+            assert self._answer is not None
+            with self._track_collective():
+                self._answer(requests)
+        return heads
+
+    @contextmanager
+    def answer_requests(self, answer: Callable[[list[Any]], None]) -> Generator[None]:
+        self._answer = answer
+        self.has_whole_weights = True
+        try:
+            yield
+        finally:
+            self._answer = None
+            self.has_whole_weights = False
+
+    def send_request(self, request: Any) -> None:
+        self._exchange_heads(_REQUEST, json.dumps(request).encode())
 
     def _exchange(self, blob: bytes, length: int) -> list[bytes]:
         local = torch.frombuffer(bytearray(blob.ljust(length, b"\0")), dtype=torch.uint8)
@@ -193,7 +237,7 @@ class Group(Ranks):
     @contextmanager
     def shared_errors(self) -> Iterator[None]:
         started = time.monotonic()
-        is_blocking = self.is_sharded and not self.has_whole_weights
+        is_blocking = self.is_blocked_by_errors
         try:
             yield
             if is_blocking:  # A device would wait silently for a failed rank, so wait here with a timeout.
@@ -261,6 +305,10 @@ class Group(Ranks):
             self._store.set(f"at/{self.rank}", str(self._num_collectives))
             yield
         except RuntimeError as error:  # gloo, NCCL and the store all raise RuntimeError.
+            if is_out_of_memory(error):  # The others are inside the collective, so it cannot be repeated.
+                message = f"rank {self.rank} ran out of memory while it received weights or gradients"
+                self.leave_note(message)
+                raise RanksError(message, "lower generation_batch_size or train.micro_batch_tokens") from None
             raise self._diagnose_failure(time.monotonic() - started) from error
 
     def _diagnose_failure(self, waited: float) -> RanksError:

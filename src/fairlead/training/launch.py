@@ -60,3 +60,17 @@ def refuse_plain_srun() -> None:
             "--nproc-per-node gpu --rdzv-backend c10d --rdzv-endpoint $(scontrol show hostnames | head -1):29500 "
             f"-m fairlead {shlex.join(sys.argv[1:])}`. If the tasks are separate runs, set WORLD_SIZE=1",
         )
+
+
+def count_shards(setting: str, num_ranks: int) -> int:
+    """Return over how many ranks `train.shard` divides the weights."""
+    if setting != "node":
+        return num_ranks if setting == "full" else 1
+
+    per_node = min(num_ranks, int(os.environ.get("LOCAL_WORLD_SIZE", num_ranks)))
+    if num_ranks % per_node:
+        raise ConfigError(
+            f"train.shard=node needs equally many processes on each machine, got {per_node} of {num_ranks}",
+            hint="give every machine the same --nproc-per-node, or set train.shard=full",
+        )
+    return per_node

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import json
+import math
+import re
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import torch
 from safetensors import safe_open
@@ -23,9 +25,19 @@ def get_local_shard(tensor: Tensor) -> Tensor:
 def get_local_rows(tensor: Tensor, ranks: Ranks) -> tuple[int, int]:
     """Return the start and the exclusive end of this rank's rows of a tensor, as `torch.chunk` splits it."""
     rows = tensor.shape[0] if tensor.ndim else 1
-    size = -(-rows // ranks.size) if _is_sharded(tensor) else rows
-    first = ranks.rank * size if _is_sharded(tensor) else 0
+    if not _is_sharded(tensor):
+        return 0, rows
+
+    mesh = cast(Any, tensor).device_mesh  # Its last dimension is over the shards, and any other over their replicas.
+    size = math.ceil(rows / mesh.shape[-1])
+    first = ranks.rank % mesh.shape[-1] * size
     return min(rows, first), min(rows, first + size)
+
+
+def gather_whole(tensor: Tensor, dtype: torch.dtype | None = None) -> Tensor:
+    """Return all of a tensor that may be sharded, cast to ``dtype`` before it is sent. All ranks must call this."""
+    tensor = tensor.detach().to(dtype or tensor.dtype)
+    return cast(Any, tensor).full_tensor() if _is_sharded(tensor) else tensor
 
 
 def _is_sharded(tensor: Tensor) -> bool:
@@ -46,7 +58,8 @@ def write(folder: Path, stem: str, tensors: Mapping[str, Tensor], ranks: Ranks) 
     for name, tensor in tensors.items():
         if _is_sharded(tensor):
             first, last = get_local_rows(tensor, ranks)
-            if first < last:
+            is_first_replica = ranks.rank < cast(Any, tensor).device_mesh.shape[-1]
+            if first < last and is_first_replica:
                 contents[name] = get_local_shard(tensor).detach().contiguous()
                 rows[name] = (first, last, tensor.shape[0])
         elif ranks.is_main_process:
@@ -55,6 +68,12 @@ def write(folder: Path, stem: str, tensors: Mapping[str, Tensor], ranks: Ranks) 
         return None
     save_file(contents, path, {"rows": json.dumps(rows)} if rows else None)
     return path
+
+
+def find_writer(file_name: str) -> int:
+    """Return the rank that wrote a file of a checkpoint."""
+    match = re.search(r"-(\d+)-of-\d+\.safetensors$", file_name)
+    return int(match[1]) - 1 if match else 0
 
 
 class StoredTensors:

@@ -78,7 +78,7 @@ def load_model(
             raise ConfigError("quantization_config cannot be applied to a loaded model", hint="pass the model's name")
         return model
     options: dict[str, Any] = {"dtype": torch.float32}
-    is_sharded = args.fsdp or (args.fairlead_settings or {}).get("train.shard") == "full"
+    is_sharded = args.fsdp or (args.fairlead_settings or {}).get("train.shard", "none") != "none"
     name = "cpu" if args.use_cpu else (args.fairlead_settings or {}).get("model.device", "auto")
     if on_device and not is_sharded and devices.has_own_memory(device := devices.pick_device(name)):
         options["device_map"] = {"": device}  # Otherwise the whole model would pass through the host's memory.

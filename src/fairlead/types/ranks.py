@@ -32,7 +32,7 @@ class Ranks:
     rank = 0
     size = 1
     has_whole_weights = False
-    """Whether sharded weights are gathered at present, so that no rank waits inside a forward pass."""
+    """Whether the ranks answer each other's requests for weights at present, so that none is blocked by FSDP."""
     is_sharded = False
     """Whether the weights are sharded across ranks. If so, all ranks must join every forward and backward pass."""
 
@@ -91,6 +91,19 @@ class Ranks:
 
     def broadcast_parameters(self, parameters: Mapping[str, nn.Parameter]) -> None:
         """Copy the main process's parameters to all ranks. Raise RanksError if their names or shapes differ."""
+
+    @contextmanager
+    def answer_requests(self, answer: Callable[[list[Any]], None]) -> Generator[None]:
+        """Within the block, a rank that waits in an exchange calls ``answer`` with the requests of other ranks."""
+        yield
+
+    def send_request(self, request: Any) -> None:
+        """Make all ranks call their ``answer`` once, with this and any other requests. One rank may call this alone."""
+
+    @property
+    def is_blocked_by_errors(self) -> bool:
+        """Whether one rank's error leaves the others inside a pass, so that they cannot be told to repeat it."""
+        return self.is_sharded and not self.has_whole_weights
 
     # --- training steps ---
 

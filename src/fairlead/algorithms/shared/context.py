@@ -310,15 +310,15 @@ class RunContext(Generic[S]):
         return source
 
     def run_within_memory(self, activity: str, compute: Callable[[], T]) -> T:
-        """Call ``compute`` on all ranks, and again with half the token budget whenever one runs out of memory."""
+        """Make passes without gradients on all ranks, and again with half the budget if one runs out of memory."""
         initial_tokens = self.budget.tokens
         while True:
             try:
-                with self.ranks.shared_errors():
+                with self.models.gathered_weights(), self.ranks.shared_errors():
                     result = compute()
                 break
             except Exception as error:
-                if self.ranks.is_sharded or not is_out_of_memory(error):
+                if not is_out_of_memory(error):
                     raise
                 if not self.budget.halve(self.step()):
                     raise MemoryLimitError(

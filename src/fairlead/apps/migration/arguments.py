@@ -222,12 +222,8 @@ def _convert_sharding(draft: RecipeDraft) -> None:
     text = json.dumps(enabled, default=str).lower()
     is_sharded = any(word in text for word in _SHARDING_WORDS)
     section = next(iter(enabled)).partition(".")[0]
-    if draft.has("model.adapter"):
-        draft.note_unsupported(
-            section, "sharding is not used with adapters; each process that torchrun starts loads the base model"
-        )
-    elif is_sharded:
-        draft.put("train.shard", "full", section)
+    if is_sharded:
+        draft.put("train.shard", "node" if "hybrid_shard" in text else "full", section)
         draft.note_difference(section, "FSDP2 shards the weights, gradients and optimizer states; launch with torchrun")
     else:
         draft.note_unsupported(

@@ -68,8 +68,10 @@ def check_float16(model: Any, tokenizer: Any) -> None:
     ids = torch.tensor([tokenizer(TEXT).input_ids[:32]], device=model.device)
     ids = ids.clamp(max=model.get_input_embeddings().weight.shape[0] - 1)
     hooks = [module.register_forward_hook(record) for module in model.modules()]
+    # The weights of a sharded run are still mapped from their file. bfloat16 shows the size of the outputs too.
+    is_mapped = model.device.type == "cpu" and model.dtype == torch.bfloat16
     try:
-        with probe_mode(model), torch.autocast(model.device.type, torch.float16):
+        with probe_mode(model), torch.autocast(model.device.type, torch.float16, enabled=not is_mapped):
             forward = model if is_encoder(model.config) else partial(run_model, model)
             forward(input_ids=ids, attention_mask=torch.ones_like(ids))
     finally:

@@ -26,6 +26,7 @@ FALLBACKS = {
     "native_sampler": "sampling uses the model's own forward method",
     "continuous_batching": "responses are sampled in fixed batches",
     "kept_cache": "each turn of an episode reads the earlier turns again",
+    "gathered_sampling": "each token of a sharded model gathers every layer again, which is slow",
     "cuda_graphs": "sampling launches its kernels one by one",
     "batched_cache": "responses are sampled one at a time",
     "cache": "sampling reads the whole text again for each token, which is slow",

@@ -137,6 +137,8 @@ def load_base(
     if tries_float16(section, device) and not paths.allows("float16"):
         dtype = torch.float32
     place = ShardTarget(device, dtype) if in_shards else None
+    if in_shards and section.quantize is not None:
+        quantize.build_bnb_config(section.quantize, device)  # This fails early if bitsandbytes does not work.
     prepare_model = partial(prepare, way=section.attention, kernel=section.kernels, place=place, fast_paths=paths)
     if section.scratch is not None:
         return prepare_model(build(section.scratch, tokenizer, seed, dtype), tokenizer, None, device)
@@ -155,7 +157,15 @@ def load_base(
         if is_encoder(config):
             return load_encoder(origin, reward_heads, dtype, device, seed)
         if place is not None and not is_adapter(origin):
-            return read_mapped(origin, dtype, text_only=text_only, needs_head=needs_head)
+            # `Placement` quantises the weights later. A checkpoint that is quantised already must match the recipe.
+            is_plain = quantize.get_stored_quantisation(config) is None
+            return read_mapped(
+                origin,
+                dtype,
+                section=None if is_plain else section.quantize,
+                text_only=text_only,
+                needs_head=needs_head,
+            )
         target = device if place is None else None
         load = partial(load_causal, origin, dtype, target, section.quantize, text_only=text_only, needs_head=needs_head)
         return share_weights(origin, (dtype, device, section.quantize, text_only), load) if shared else load()
@@ -167,7 +177,8 @@ def load_base(
             del model
             release_memory()
             model = read(dtype := torch.float32)
-    base = prepare_model(model, tokenizer, template, device, added=section.add_tokens, seed=seed)
+    place = ShardTarget(device, dtype) if in_shards else None
+    base = prepare_model(model, tokenizer, template, device, added=section.add_tokens, seed=seed, place=place)
     if quantize.is_mxfp4(config) or fp8.is_fp8(quantize.get_stored_quantisation(config)):
         kind = "MXFP4" if quantize.is_mxfp4(config) else "FP8"
         base = replace(base, notes=(*base.notes, f"the {kind} weights were dequantised to {str(dtype)[6:]}"))

@@ -157,12 +157,12 @@ def _load(loader: Any, is_quiet: bool, origin: str, **options: Any) -> tuple[Any
 def read_mapped(origin: str, dtype: torch.dtype, **options: Any) -> Any:
     """Load a causal language model on the CPU, with its weights memory-mapped for a single pass over them.
 
-    Weights that are stored in ``dtype``, or all in one narrower dtype, stay in the file until they are read. Raises
-    the same errors as `read_model`.
+    If all weights are stored in one dtype, they keep it and stay in the file until they are read. Raises the
+    same errors as `read_model`.
     """
     stored_dtype = _read_stored_dtype(origin)
     cpu = torch.device("cpu")
-    if stored_dtype is None or stored_dtype == dtype or torch.promote_types(stored_dtype, dtype) != dtype:
+    if stored_dtype is None or stored_dtype == dtype:
         return read_model(origin, dtype, cpu, **options)
     from accelerate import init_empty_weights
 

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from fairlead.config import QuantizeSection
 from fairlead.errors import ConfigError, ModelError
 from fairlead.models.loading.fp8 import is_fp8
-from fairlead.models.precision import has_fast_bf16
+from fairlead.models.precision import get_half_dtype, has_fast_bf16
 
 CLASSES = ("Linear8bitLt", "Linear4bit")
 
@@ -45,6 +45,13 @@ def compute_dtype(section: QuantizeSection, device: torch.device) -> torch.dtype
     if section.compute_dtype != "auto":
         return getattr(torch, section.compute_dtype)
     return torch.bfloat16 if has_fast_bf16(device) else torch.float32
+
+
+def choose_compute_dtype(section: QuantizeSection, device: torch.device, model_dtype: torch.dtype) -> torch.dtype:
+    """Return the dtype in which the 4-bit layers of a model multiply."""
+    if section.compute_dtype == "auto" and model_dtype == get_half_dtype(device):
+        return model_dtype
+    return compute_dtype(section, device)
 
 
 def get_stored_quantisation(config: Any) -> Mapping[str, Any] | None:
@@ -99,9 +106,18 @@ def multiplies_in_float32(model: Any) -> bool:
     """
     if model.device.type != "cpu":
         return False
-    layers = [module for module in model.modules() if type(module).__name__ == "Linear4bit"]
+    layers = [module for module in model.modules() if _is_4bit(module)]
     # peft's wrapper has the same class name as the layer that it wraps.
     return all(layer.compute_dtype == torch.float32 for layer in layers if not hasattr(layer, "base_layer"))
+
+
+def _is_4bit(module: Any) -> bool:
+    kind = type(module).__name__
+    return kind == "Linear4bit" or (kind == "QuantisedLinear" and module.weight.dtype != torch.int8)
+
+
+def is_norm(module: nn.Module) -> bool:
+    return "norm" in type(module).__name__.lower() and any(True for _ in module.parameters(recurse=False))
 
 
 def set_compute_dtype(model: Any, dtype: torch.dtype) -> None:
@@ -124,8 +140,8 @@ def prepare_quantised(model: Any) -> None:
     for module in list(model.modules()):
         if type(module).__name__ == "Linear8bitLt":
             _disable_input_quantisation(module)
-        elif "norm" in type(module).__name__.lower() and any(True for _ in module.parameters(recurse=False)):
-            _run_in_fp32(module, model.dtype)
+        elif is_norm(module):
+            run_in_fp32(module, model.dtype)
 
 
 def keep_weight_layout(model: Any) -> None:
@@ -153,11 +169,11 @@ def is_weight_only_int8(layer: Any) -> bool:
 
 
 def _forward_int8(layer: Any, states: Tensor) -> Tensor:
-    output = _Int8Linear.apply(states, layer.state.CB, layer.state.SCB)
+    output = Int8Linear.apply(states, layer.state.CB, layer.state.SCB)
     return output if layer.bias is None else output + layer.bias.to(output.dtype)
 
 
-class _Int8Linear(torch.autograd.Function):
+class Int8Linear(torch.autograd.Function):
     """Multiplies states [..., K] by int8 codes [N, K] with scales [N]. Each pass dequantises the weight again."""
 
     @staticmethod
@@ -179,7 +195,7 @@ def _dequantise(codes: Tensor, scales: Tensor, dtype: torch.dtype) -> Tensor:
     return codes.to(dtype).mul_((scales / 127)[:, None])
 
 
-def _run_in_fp32(module: nn.Module, model_dtype: torch.dtype) -> None:
+def run_in_fp32(module: nn.Module, model_dtype: torch.dtype) -> None:
     """Run a module in fp32, and cast its output back to ``model_dtype``."""
     if torch.promote_types(model_dtype, torch.float32) == model_dtype:
         return

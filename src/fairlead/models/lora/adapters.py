@@ -83,9 +83,12 @@ class Adapter:
 
 
 @hide_bitsandbytes()
-def add_adapters(model: Any, wanted: Mapping[str, Adapter], dtype: torch.dtype) -> Any:
+def add_adapters(
+    model: Any, wanted: Mapping[str, Adapter], dtype: torch.dtype, *, base_dtype: torch.dtype | None = None
+) -> Any:
     """Wrap the model with peft and add the named adapters, with their weights in ``dtype``.
 
+    ``base_dtype`` is the dtype that the model will have, if it has yet to be converted.
     Raises ModelError if the matrices of a saved adapter do not fit this base model.
     """
     from peft import get_peft_model
@@ -118,7 +121,7 @@ def add_adapters(model: Any, wanted: Mapping[str, Adapter], dtype: torch.dtype) 
                     module.lora_dropout[name] = nn.Dropout(adapter.settings.dropout)
         if adapter.start is not None:
             _load_weights(wrapped, name, adapter.start)
-    _cast_around_saved_modules(wrapped, model.dtype)
+    _cast_around_saved_modules(wrapped, base_dtype or model.dtype)
     for module in wrapped.modules():
         if hasattr(module, "lora_A"):
             module._cast_input_dtype = types.MethodType(_cast_input, module)

@@ -230,7 +230,7 @@ class Models(RoleNetworks):
         self, compute: Callable[[TokenBatch], Sequence[Tensor]], batch: TokenBatch
     ) -> Sequence[Tensor]:
         """Group padded rows by length, unless the weights are sharded: then all ranks must make equally many passes."""
-        if self.forest or self.place is not None:
+        if self.forest or self.shards.is_sharded:
             return compute(batch)
         return compute_by_length(compute, batch)
 

@@ -15,6 +15,7 @@ from fairlead.models.architecture import get_router_loss_coef, is_encoder
 from fairlead.models.fast import experts, kernels
 from fairlead.models.heads import RewardHeads, ScalarHead
 from fairlead.models.loading.load import Base
+from fairlead.models.loading.quantised_linear import QuantisedLinear
 from fairlead.models.loading.quantize import multiplies_in_float32
 from fairlead.models.lora.adapters import StartAdapter, activate, get_adapter_parameters
 from fairlead.models.lora.targets import exclude_expert_names, find_target_parameters
@@ -22,6 +23,7 @@ from fairlead.models.offload import collect_weight_shapes
 from fairlead.models.recovery import BatchLimits
 from fairlead.models.roles import role_layout, role_notes
 from fairlead.models.roles.role_layout import RoleLayout, ValueTrunk
+from fairlead.models.roles.shards import Shards
 from fairlead.types import ReferenceUse
 from fairlead.utils import devices
 
@@ -107,7 +109,8 @@ class RoleNetworks(nn.Module):
         self.quantize = base.quantize
         self.offloads_activations = offload_activations
         self.gathered_weights: Callable[[], contextlib.AbstractContextManager[Any]] = contextlib.nullcontext
-        """Gathers weights that are sharded across ranks. Everything except a forward pass with gradients needs it."""
+        """Lets each rank call a sharded model on its own. Everything except a pass with gradients needs it."""
+        self.shards = Shards()
         self.embedding_noise = 0.0
         """NEFTune's alpha, which scales the noise that is added to the embeddings during training."""
         self.shared_reward = reward
@@ -135,13 +138,12 @@ class RoleNetworks(nn.Module):
         if gradient_checkpointing:
             self.enable_checkpointing()
         self._is_own_reference = "reference" in roles and not (self.is_peft or self.reference)
+        self._has_moving_reference = "reference" in roles and reference == "moving"
         self.exchanged()
         if roles and not self.trainable and not frozen:
             raise ModelError(
                 "no parameter is trainable", hint="check model.adapter, and that your model is not completely frozen"
             )
-        self.moving = self._pair_with_policy() if "reference" in roles and reference == "moving" else {}
-        """For a moving reference, pairs each of its parameters with the policy's, by name."""
         self.train()
 
     def _prepare_layers(self, *, disables_dropout: bool) -> None:
@@ -256,6 +258,16 @@ class RoleNetworks(nn.Module):
             "heads": {role: sum(p.numel() for p in head.parameters()) for role, head in self.heads.items()},
         }
 
+    def list_replicated(self) -> set[nn.Parameter]:
+        """Return the parameters that every rank keeps whole in a sharded run: all adapters, and the heads with them."""
+        if not self.is_peft:
+            return set()
+        parameters = {*self.trainable.values(), *self.heads.parameters()}
+        for network in (self.network, self.reference, self.value):
+            for name in getattr(network, "peft_config", ()):
+                parameters.update(get_adapter_parameters(network, name).values())
+        return parameters
+
     def reference_tensors(self) -> Iterator[tuple[str, Tensor]]:
         """Yield the named tensors of the reference: the base weights, and its adapter if it has one."""
         network, adapter = self._by_role["reference"]
@@ -302,12 +314,20 @@ class RoleNetworks(nn.Module):
             self._by_role[self.main] = network, adapter
             self._activate(self._role or self.main)
 
+    def forget_parameters(self) -> None:
+        """Drop the cached parameter lists until `exchanged`, because they would keep replaced weights in memory."""
+        self.trainable = {}
+        self._requires_grad = []
+        self.moving = {}
+
     def exchanged(self) -> None:
         """Refresh the cached parameter lists. Call this after parameters have been replaced, as FSDP does."""
         self.trainable = {name: p for name, p in self.named_parameters() if p.requires_grad}
         self._requires_grad = [(p, p.requires_grad) for p in self.network.parameters()] if self.is_peft else []
         self._shapes = collect_weight_shapes(self.parameters()) if self.offloads_activations else set[tuple[int, ...]]()
         self._initial_writes = self._count_writes()
+        self.moving = self._pair_with_policy() if self._has_moving_reference else {}
+        """For a moving reference, pairs each of its parameters with the policy's, by name."""
 
     def set_requires_grad(self, parameter: nn.Parameter, is_trained: bool) -> None:
         """Pause or continue the training of one of the `trainable` parameters, which stays in the checkpoints."""
@@ -354,7 +374,9 @@ def _count_weights(network: nn.Module) -> Iterator[tuple[nn.Parameter, int]]:
     """Yield each parameter and its number of weights. A 4-bit parameter stores two weights per byte."""
     for module in network.modules():
         for parameter in module.parameters(recurse=False):
-            if type(parameter).__name__ == "Params4bit":
+            if isinstance(module, QuantisedLinear) and parameter is not module.bias:
+                yield parameter, module.in_features * module.out_features if parameter is module.weight else 0
+            elif type(parameter).__name__ == "Params4bit":
                 linear = cast(Any, module)
                 yield parameter, linear.in_features * linear.out_features
             else:

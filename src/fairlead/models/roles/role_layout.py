@@ -23,6 +23,7 @@ from fairlead.models.architecture import (
 from fairlead.models.heads import RewardHeads, ScalarHead, get_hidden_size
 from fairlead.models.loading.load import Base, load_tokenizer, read_meta
 from fairlead.models.loading.pretrained import read_model
+from fairlead.models.loading.quantize import choose_compute_dtype
 from fairlead.models.lora.adapters import (
     Adapter,
     StartAdapter,
@@ -156,8 +157,31 @@ def build(
     if "value" in roles and forms.value_trunk in ("adapter", "layers", "model"):
         _add_value(networks, base, forms, main_adapter, dtype, seed)
     if networks.adapters:
-        networks.main = _call_with_seed(seed, lambda: add_adapters(base.model, networks.adapters, dtype))
+        networks.main = _call_with_seed(seed, lambda: _add_adapters(base.model, networks.adapters, dtype, base))
     return networks
+
+
+def _add_adapters(model: Any, adapters: Mapping[str, Adapter], dtype: torch.dtype, base: Base) -> Network:
+    if base.place is None:
+        return add_adapters(model, adapters, dtype)
+
+    # peft rounds a new adapter to the dtype of its base layer. Weights that will be sharded still have the dtype of
+    # their file, so placeholders without memory show peft the dtype that they have in an unsharded run.
+    layer_dtype = base.place.dtype
+    if base.quantize is not None:
+        is_4bit = base.quantize.bits == 4
+        layer_dtype = choose_compute_dtype(base.quantize, base.place.device, layer_dtype) if is_4bit else dtype
+    layers = model.get_submodule(find_decoder_layers(model)[0])
+    copied = [name for adapter in adapters.values() for name in find_modules_to_save(model, adapter.settings)]
+    matrices = set(layers.parameters()).difference(*(model.get_submodule(name).parameters() for name in copied))
+    stored = {weight: weight.data for weight in matrices if weight.ndim > 1 and type(weight) is nn.Parameter}
+    try:
+        for weight in stored:
+            weight.data = weight.new_zeros((), dtype=layer_dtype).expand(weight.shape)
+        return add_adapters(model, adapters, dtype, base_dtype=base.place.dtype)
+    finally:
+        for weight, data in stored.items():
+            weight.data = data
 
 
 def _add_reference(
@@ -173,7 +197,7 @@ def _add_reference(
         networks.reference = _copy(base.model, shared=shared, is_read_only=base.place is not None)
         networks.reference.requires_grad_(False)
         if frozen_adapter is not None:
-            networks.reference = add_adapters(networks.reference, {"reference": frozen_adapter}, dtype)
+            networks.reference = _add_adapters(networks.reference, {"reference": frozen_adapter}, dtype, base)
     elif frozen_adapter is not None:
         networks.adapters["reference"] = frozen_adapter
     elif layout.adapter is not None and layout.reference == "moving":
@@ -197,7 +221,7 @@ def _add_value(
     if layout.value_weights is not None:
         networks.value_score = _load_reward_backbone(networks.value, layout.value_weights, base)
     if adapter is not None:
-        networks.value = _call_with_seed(seed, lambda: add_adapters(networks.value, {"value": adapter}, dtype))
+        networks.value = _call_with_seed(seed, lambda: _add_adapters(networks.value, {"value": adapter}, dtype, base))
 
 
 def unwrap_peft(network: Network) -> PreTrainedModel:

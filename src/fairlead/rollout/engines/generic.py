@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any, Protocol
 
@@ -209,7 +210,7 @@ def _check_slot_decoder(models: Models, network: Any) -> None:
     with probe_mode(network):
         with models.plain_attention(), models.autocast():
             logits = compute_logits(network, ids)
-        with fuse_first_layer(network, models.multiplies_in):
+        with _fuse_as_decoding_does(models, network):
             decoder = SlotDecoder(models, network, 2, 4)
             after_prompts = decoder.start(waiting)
             after_token = decoder.step(ids[:2, 2], {0}, waiting)
@@ -225,7 +226,7 @@ def _check_reader(factory: ReaderFactory, models: Models, network: Any) -> None:
     with probe_mode(network):
         with models.plain_attention(), models.autocast():
             logits = compute_logits(network, ids)
-        with fuse_first_layer(network, models.multiplies_in) if factory is Reader else models.plain_attention():
+        with _fuse_as_decoding_does(models, network) if factory is Reader else models.plain_attention():
             reader = factory(models, network, [ids[0, :3].tolist(), ids[1, :2].tolist()], as_tensor([0, 0, 1]), 2)
             after_prompts = reader.prompts()[1:]
             reader.keep(as_tensor([2, 1]))
@@ -233,3 +234,7 @@ def _check_reader(factory: ReaderFactory, models: Models, network: Any) -> None:
     expected = torch.stack([logits[0, 2], logits[1, 1], logits[1, 2], logits[0, 3]])
     is_half = models.multiplies_in is not None or computes_in_half(network)
     require_close(torch.cat([after_prompts, after_token]), expected, is_half=is_half)
+
+
+def _fuse_as_decoding_does(models: Models, network: Any) -> AbstractContextManager[None]:
+    return fuse_first_layer(network, models.multiplies_in) if models.shards.has_all_layers else nullcontext()

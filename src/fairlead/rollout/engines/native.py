@@ -21,6 +21,7 @@ from torch import Tensor
 from fairlead.data.rendering.render import Renderer
 from fairlead.models.lm_head import use_sampling_head
 from fairlead.models.roles import Models
+from fairlead.models.roles.shards import GATHERED_SAMPLING
 from fairlead.ops.sampling import stream_key
 from fairlead.rollout.engines.continuous import ContinuousBatch, Turns
 from fairlead.rollout.engines.cuda_graphs import can_capture
@@ -223,6 +224,9 @@ class NativeSampler:
 @contextmanager
 def decoding(models: Models, role: str) -> Iterator[Any]:
     """Yield the network of a role, prepared for decoding, and restore it afterwards."""
+    if models.fast_paths.allows(GATHERED_SAMPLING):
+        models.shards.hold_all_layers()
+
     # The outer autocast keeps its cache of cast weights from token to token. Only the decoder layers compute in it.
     with models.use(role), models.autocast(), torch.autocast(models.device.type, enabled=False):
         network = models.active_network()
@@ -236,17 +240,23 @@ def decoding(models: Models, role: str) -> Iterator[Any]:
                     stack.enter_context(models.plain_attention())
                     yield network
                     return
+                if dtype.itemsize < 4:
+                    stack.enter_context(use_sampling_head(network, dtype))
+                if not models.shards.has_all_layers:  # The faster layers below keep references to their weights.
+                    yield network
+                    return
+
                 cast: Cast = Tensor.to
-                if can_capture(network, models.device):
+                # What outlives the block would keep gathered weights in memory.
+                keeps_weights = not models.shards.is_sharded
+                if keeps_weights and can_capture(network, models.device):
                     memory = _STATIC_MEMORY.setdefault(models, StaticMemory(models.fast_paths, models.device))
                     stack.enter_context(memory.use(network))
                     cast = memory.weights.cast
-                if dtype.itemsize < 4:
-                    stack.enter_context(use_sampling_head(network, dtype))
                 if dtype.itemsize < 4 or devices.is_accelerator(models.device):
                     stack.enter_context(fuse_for_decoding(network, dtype, cast=cast))
                 else:
-                    frozen = _FROZEN_WEIGHTS.setdefault(models, FrozenWeights())
+                    frozen = _FROZEN_WEIGHTS.setdefault(models, FrozenWeights()) if keeps_weights else FrozenWeights()
                     is_in_place = models.quantize is not None or is_too_large(network)
                     stack.enter_context(fuse_for_decoding(network, dtype if is_in_place else None, frozen))
                     stack.enter_context(prepack_linears(network, frozen))

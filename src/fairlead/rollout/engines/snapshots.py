@@ -85,7 +85,7 @@ def take_snapshot(models: Models, parent: Path, probe_ids: Sequence[int], *, as_
                 for old in [path for path in parent.iterdir() if path.is_dir()]:
                     shutil.rmtree(old)
                 (temporary := parent / "writing").mkdir()
-                (_save_adapter if as_adapter else save_merged)(models, temporary)
+                (_save_adapter if as_adapter else _save_whole)(models, temporary)
                 move(temporary, folder)
     except OSError as error:
         raise CheckpointError(
@@ -99,6 +99,16 @@ def _fingerprint(network: Any) -> str:
     tensors = [weight.detach().flatten().view(torch.int16) for weight in network.parameters() if weight.requires_grad]
     sums = torch.stack([tensor.sum(dtype=torch.int64) for tensor in tensors])
     return hashlib.sha256(json.dumps(to_list(sums)).encode()).hexdigest()[:16]
+
+
+def _save_whole(models: Models, folder: Path) -> None:
+    if models.is_peft:  # Merging an adapter needs the base weights on its device.
+        models.shards.hold_all_layers()
+        save_merged(models, folder)
+        return
+    folder.parent.mkdir(parents=True, exist_ok=True)
+    with models.shards.map_layers_from_disk(folder.parent):
+        save_merged(models, folder)
 
 
 def is_plain_lora(models: Models) -> bool:

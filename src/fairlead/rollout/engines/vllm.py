@@ -226,6 +226,7 @@ class _Engine:
     def ask(self, models: Models, prompts: Sequence[Any], parameters: Sequence[Any]) -> Sequence[Any]:
         with _preserve_process_state():
             if self._loaded != _get_weights_version(models):
+                models.shards.hold_all_layers()
                 weights = iter_policy_weights(models)
                 self._llm.collective_rpc("reload_weights", kwargs={"weights_iterator": weights})
                 self._llm.reset_prefix_cache()

@@ -139,12 +139,10 @@ def _suggest_smaller_models(recipe: Recipe, plan: Plan) -> list[_Suggestion]:
     model = recipe.model
     totals = total(plan.parts)
     model_bytes = sum(totals.values())
-    if plan.gathered:
-        suggestions.append(_Suggestion(plan.gathered + model_bytes, "train.shard=none model.adapter=lora"))
-    elif model.adapter is None and model.scratch is None and model.num_layers_unfrozen is None:
+    if model.adapter is None and model.scratch is None and model.num_layers_unfrozen is None:
         saved_bytes = totals["optimizer"] * 3 // 4  # An 8-bit state is a quarter of the size of an fp32 state.
         fits_in_8bit = plan.static_bytes + totals["gradients"] - saved_bytes <= MAX_MEMORY_FRACTION * plan.free
-        if fits_in_8bit and recipe.optim.name == "adamw":
+        if fits_in_8bit and recipe.optim.name == "adamw" and not plan.gathered:
             suggestions.append(_Suggestion(model_bytes, "optim.name=adamw-8bit"))
         else:
             suggestions.append(_Suggestion(model_bytes, "model.adapter=lora"))

@@ -24,12 +24,14 @@ from fairlead.models.loading.load import Base
 from fairlead.models.roles import Models
 from fairlead.run.memory import sizes as memory
 from fairlead.run.memory.decoding import Decoding, choose_rows, plan_decoding
+from fairlead.run.memory.gathering import GatheredBytes, count_gathered_bytes
 from fairlead.run.memory.gpu import CUDA_OVERHEAD_BYTES
 from fairlead.run.memory.meta import META, build_meta_base, count_resident_bytes
 from fairlead.run.memory.other_models import VLLM, count_other_model_bytes, count_vllm_bytes
 from fairlead.run.memory.sizes import Part
 from fairlead.run.memory.step import Step, StepPlanner, count_autocast_bytes
 from fairlead.run.memory.tree import Node, build_tree
+from fairlead.training.launch import count_shards
 from fairlead.types import Algorithm, RoundSizes
 from fairlead.utils.devices import pick_device
 
@@ -97,12 +99,16 @@ class Plan:
     generation_batch_size: int | None = None
     """The generation batch size that was chosen, if the recipe sets it to `auto`."""
     gathered: int = 0
-    """The size of the whole models that each rank gathers for sampling, evaluation and saving.
+    """The size of the weights that each rank has gathered during sampling, evaluation and saving.
 
     It is zero unless the weights are sharded, in which case `parts` describes one rank's shards.
     """
     sampling_slots: int | None = None
     """How many responses fit in memory together, if that may be fewer than the run asks for."""
+    layer_bytes: int = 0
+    """The size of all gathered layers of a sharded run."""
+    gathers_layers: bool = False
+    """Whether a sharded run has room to keep all layers while it samples. `gathered` then includes them."""
 
     @property
     def inference(self) -> int:
@@ -197,12 +203,9 @@ def plan_run(
     with META:
         models = build_models(recipe, algorithm, base, device)
 
-    parts = tuple(memory.measure_roles(models, recipe.optim))
-    num_shards = num_ranks if recipe.train.shard == "full" else 1
-    gathered = 0
-    if num_shards > 1:
-        gathered = memory.total(parts)["weights"] + count_autocast_bytes(models)
-    parts = tuple(part.shard(num_shards) for part in parts)
+    num_shards = count_shards(recipe.train.shard, num_ranks)
+    parts = tuple(memory.measure_roles(models, recipe.optim, num_shards))
+    gathered = count_gathered_bytes(models) if num_shards > 1 else None
 
     network_first = sorted(models.named_children(), key=lambda child: child[0] != "network")
     roles = nn.ModuleDict(dict(network_first))
@@ -230,7 +233,8 @@ def plan_run(
         parameters=sum(part.parameters for part in parts if part.role != "reference"),
         trainable=sum(part.trainable for part in parts),
         buffers=buffers,
-        gathered=gathered,
+        gathered=gathered.without_gradients if gathered else 0,
+        layer_bytes=gathered.all_layers if gathered else 0,
         others=others,
         rollouts=0 if inputs.sampling is None else _count_rollout_bytes(recipe, inputs.sampling),
         checkpointing=recipe.model.gradient_checkpointing,
@@ -248,7 +252,21 @@ def plan_run(
         return plan
     if "policy" in models.roles:
         plan = _add_decoding(plan, recipe, algorithm, models, texts, device, num_ranks)
-    return _add_step(plan, recipe, algorithm, models, texts, device)
+    plan = _add_step(plan, recipe, algorithm, models, texts, device)
+    return plan if gathered is None else _gather_layers_if_they_fit(plan, gathered)
+
+
+def _gather_layers_if_they_fit(plan: Plan, gathered: GatheredBytes) -> Plan:
+    if plan.decoding is None:
+        return plan
+    with_layers = replace(plan, gathered=gathered.outside_layers + gathered.all_layers, gathers_layers=True)
+    if plan.device == "cpu":  # The ranks of a machine share its memory, so none may count on what is free.
+        fits = with_layers.peak_bytes <= plan.peak_bytes
+    else:
+        fits = plan.decoding.bytes <= _compute_decoding_budget(with_layers)
+    if fits:
+        return with_layers
+    return replace(plan, decoding=replace(plan.decoding, copies=0, kept_copies=0))  # Shards are not prepacked.
 
 
 def _read_device_memory(device: torch.device, given: Any) -> tuple[int, int]:

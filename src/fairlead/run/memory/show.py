@@ -98,7 +98,7 @@ def largest_part(plan: Plan) -> tuple[str, int, str]:
             "use smaller models, or a reward model trained with model.adapter on the same base model",
         ),
         "vLLM's copy of the model": (plan.others.get(VLLM, 0), f"set {plan.algorithm}.engine=native"),
-        "the gathered weights": (plan.gathered, "set train.shard=none and model.adapter=lora"),
+        "the gathered weights": (plan.gathered, "set model.adapter=lora, which keeps one copy of them in 16 bits"),
     }
 
     if decoding is not None and plan.static_bytes + plan.gathered + decoding.bytes >= plan.peak_bytes:

@@ -9,7 +9,7 @@ import math
 import os
 import platform
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any
 
 import torch
@@ -58,23 +58,22 @@ class Part:
     states: Mapping[str, int]
     """The bytes of each field of the optimizer state."""
 
-    def shard(self, count: int) -> Part:
-        """Return the part with the bytes of one of ``count`` shards."""
-        states = {name: size // count for name, size in self.states.items()}
-        return replace(self, weights=self.weights // count, gradients=self.gradients // count, states=states)
 
-
-def measure_roles(models: Models, optim: OptimSection) -> list[Part]:
+def measure_roles(models: Models, optim: OptimSection, num_shards: int = 1) -> list[Part]:
     """Assign every parameter to one role, and return the sizes of each role, starting with the main network.
 
     The main network is called ``base`` if it has adapters, and is otherwise named after the role that is trained.
     Adapters and heads are named after their role. ``reference`` and ``value`` appear if these roles have separate
-    models or layers.
+    models or layers. With ``num_shards``, the bytes are those of one rank.
     """
     sizes = parameter_sizes(models)
     trainable = {id(p) for p in models.trainable.values()}
     embeddings = models.embeddings()
     heads = models.output_heads()
+    replicated = models.list_replicated() if num_shards > 1 else set[nn.Parameter]()
+
+    def take_share(parameter: nn.Parameter, num_bytes: int) -> int:
+        return num_bytes if parameter in replicated else num_bytes // num_shards
 
     by_role: dict[str, list[nn.Parameter]] = {}
     network_first = sorted(models.named_parameters(), key=lambda item: not item[0].startswith("network."))
@@ -94,14 +93,14 @@ def measure_roles(models: Models, optim: OptimSection) -> list[Part]:
                 is_head=parameter in heads,
             )
             for field, size in parameter_state.items():
-                states[field] = states.get(field, 0) + size
+                states[field] = states.get(field, 0) + take_share(parameter, size)
 
         part = Part(
             role=role,
             parameters=sum(sizes[id(p)][0] for p in parameters),
             trainable=sum(p.numel() for p in trained),
-            weights=sum(sizes[id(p)][1] for p in parameters),
-            gradients=sum(p.nbytes for p in trained),
+            weights=sum(take_share(p, sizes[id(p)][1]) for p in parameters),
+            gradients=sum(take_share(p, p.nbytes) for p in trained),
             states=states,
         )
         parts.append(part)

@@ -14,12 +14,11 @@ from fairlead.config import Recipe
 from fairlead.data.pack import group_responses, token_batch
 from fairlead.data.rendering.render import Tree
 from fairlead.models.heads import get_hidden_size
-from fairlead.models.lora.targets import find_decoder_layers
 from fairlead.models.roles import Models
 from fairlead.run.memory import trace
 from fairlead.run.memory.decoding import get_position_limit
 from fairlead.run.memory.estimate import estimate_peaks
-from fairlead.run.memory.other_models import count_weight_bytes
+from fairlead.run.memory.gathering import count_gathered_bytes
 from fairlead.run.memory.sizes import is_marked_quantised
 from fairlead.run.memory.texts import largest_batch
 from fairlead.run.memory.trace import Peaks
@@ -63,15 +62,6 @@ def count_autocast_bytes(models: Models) -> int:
     return num_bytes
 
 
-def _count_unsharded_bytes(models: Models) -> int:
-    """Return the bytes that are unsharded during a step: two decoder layers and all weights outside the layers."""
-    layers = models.causal.get_submodule(find_decoder_layers(models.causal)[0])
-    outside_layers = count_weight_bytes(models.causal) - count_weight_bytes(layers)
-    largest_layer = max(map(count_weight_bytes, layers.children()))
-    weight_bytes = outside_layers + 2 * largest_layer
-    return 2 * weight_bytes  # The gradients are as large as the weights.
-
-
 class StepPlanner:
     """Plans steps of models on the meta device, which it casts to the dtype of their activations."""
 
@@ -79,7 +69,7 @@ class StepPlanner:
         self._algorithm = algorithm
         self._models = models
         self._on_gpu = device.type != "cpu"
-        self._copies = _count_unsharded_bytes(models) if is_sharded else count_autocast_bytes(models)
+        self._copies = count_gathered_bytes(models).in_step if is_sharded else count_autocast_bytes(models)
 
         weight_dtype = models.causal.dtype
         if models.multiplies_in is not None:

@@ -76,7 +76,7 @@ class RunSampler:
             return []
         stage = self._stage
         shares = [self._take_share(job) for job in jobs]
-        cache = stage.cache if is_cached else None
+        cache = stage.cache if is_cached and not stage.ranks.is_sharded else None  # Its key needs all weights.
 
         with stage.models.gathered_weights(), stage.ranks.shared_errors():
             if cache is None:

@@ -33,6 +33,7 @@ from fairlead.data.sources import atomic_write
 from fairlead.errors import DataError
 from fairlead.models.roles import Models
 from fairlead.ops import onednn
+from fairlead.training.sharded_tensors import gather_whole
 from fairlead.types import Advance, TokenBatch
 from fairlead.utils import messages
 
@@ -171,7 +172,7 @@ def _open_folders(stage: RunContext, trees: Sequence[Tree]) -> list[Path]:
         parents.append(Path(cache).expanduser())
     if not parents:
         return []
-    with stage.progress("hashing the reference and its data"), stage.models.gathered_weights():
+    with stage.progress("hashing the reference and its data"):
         facts: dict[str, Any] = {
             "op_version": OP_VERSION,
             **_describe_numerics(stage),
@@ -313,11 +314,11 @@ def _describe_numerics(stage: RunContext) -> dict[str, Any]:
 
 
 def _hash_weights(models: Models) -> dict[str, str]:
-    """Return the SHA-256 of the reference model's weights, as they are in memory."""
+    """Return the SHA-256 of the reference model's weights, as they are in memory. All ranks must call this."""
     digest = hashlib.sha256()
     for name, tensor in models.reference_tensors():
         digest.update(name.encode())
-        digest.update(tensor.detach().cpu().contiguous().view(torch.uint8).numpy().data)
+        digest.update(gather_whole(tensor).cpu().contiguous().view(torch.uint8).numpy().data)
     return {"weights": digest.hexdigest()}
 
 

@@ -96,7 +96,7 @@ def evaluation(stage: RunContext[SamplingSettings]) -> Callable[[], dict[str, fl
 
     # This runs before a checkpoint is loaded, so the adapter still has its starting weights.
     has_reference = "reference" in stage.models.roles
-    can_restore = stage.recipe.model.adapter is not None and not stage.ranks.is_sharded
+    can_restore = stage.recipe.model.adapter is not None
     start = WeightSnapshot(stage.models.trainable) if can_restore and not has_reference else None
     setup = stage.hash_evaluation(
         settings.eval_prompts, sampling.max_new_tokens, sampling.temperature, sampling.top_k, sampling.top_p

@@ -1,0 +1,30 @@
+"""What code that reads a model's weights must know about sharding."""
+
+from __future__ import annotations
+
+from contextlib import AbstractContextManager, nullcontext
+from pathlib import Path
+
+GATHERED_SAMPLING = "gathered_sampling"
+"""The fast path on which a sharded run gathers all layers before it samples, instead of each layer for each token."""
+
+
+class Shards:
+    """The weights of a model that is not sharded. `fairlead.training.gathering.GatheredWeights` is the sharded kind.
+
+    The methods are for use inside `Models.gathered_weights`, where any rank may call them on its own.
+    """
+
+    is_sharded = False
+
+    @property
+    def has_all_layers(self) -> bool:
+        """Whether the weights of the layers can be read. If not, a layer has them only while it is called."""
+        return True
+
+    def hold_all_layers(self) -> None:
+        """Keep all layers on the device until the end of `Models.gathered_weights`."""
+
+    def map_layers_from_disk(self, folder: Path) -> AbstractContextManager[None]:
+        """Make the trained networks' weights readable for saving, through temporary files in ``folder``."""
+        return nullcontext()
