@@ -21,7 +21,6 @@ TRL_EQUIVALENTS = {
     "data.max_length": "max_length={}",
     "max_new_tokens": "max_completion_length={}",
     "engine": "use_vllm=False",
-    "train.shard": "fsdp=None",
 }
 LOAD_IN_4_BITS = (
     'load the model with quantization_config=BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4")'

@@ -101,7 +101,7 @@ QLORA_RECIPE: dict[str, Any] = {
 
 NOTES = """\
 not imported: wandb_entity="team": W&B reads WANDB_ENTITY from the environment
-not imported: deepspeed="deepspeed_configs/zero2.json": sharding is not used with adapters; each process that torchrun starts loads the base model
+not imported: deepspeed="deepspeed_configs/zero2.json": each process that torchrun starts loads the base model, unless you set train.shard=full
 not imported: evals_per_epoch, saves_per_epoch: set train.save_every and train.eval_every in steps; train.save_every also accepts a time such as 10min
 differs: sample_packing=true: the original batch size counts packed rows, but train.batch_size counts samples; multiply it by the number of samples per row (`fairlead inspect` shows their lengths)
 differs: micro_batch_size=2: with 4 accumulation steps this is 8 per device; multiply train.batch_size by the number of devices

@@ -7,7 +7,6 @@ from fairlead.apps.inspection.plans import inspect_recipe
 from fairlead.config.files import list_builtin_files
 from fairlead.run.memory.other_models import VLLM
 from fairlead.run.memory.plan import plan_run
-from fairlead.run.memory.show import largest_part
 from fairlead.run.resolve import resolve
 from fairlead.run.roles import build_models
 
@@ -18,12 +17,28 @@ SEVEN = ["model.path=llama-2-7b", "grpo.rollout_size=64", "data.max_length=640"]
 def test_sharded_grpo_on_eight_large_gpus_fits_and_samples_in_large_batches():
     recipe = resolve("grpo", [*SEVEN, "train.shard=full"]).recipe
     plan = plan_run(recipe, find("grpo"), build_models, gpu=80 * GB, num_ranks=8)
-    assert plan.static_bytes == pytest.approx(12 * plan.parameters / 8, rel=0.02) and plan.gathered == pytest.approx(
-        6 * plan.parameters, rel=0.02
-    )
+    assert plan.static_bytes == pytest.approx(12 * plan.parameters / 8, rel=0.02)
+    assert plan.gathers_layers and plan.gathered == pytest.approx(2 * plan.parameters, rel=0.05)
     assert plan.peak_bytes <= plan.free and plan.generation_batch_size >= 32
     small = plan_run(recipe, find("grpo"), build_models, gpu=40 * GB, num_ranks=8)
-    assert small.worst > small.free and largest_part(small)[0] == "the gathered weights"
+    assert small.peak_bytes <= small.free and small.gathers_layers
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("algorithm", "settings", "num_gpus", "size"),
+    [
+        ("dpo", ["model.path=llama-2-70b", "model.quantize=4bit"], 4, 24),
+        ("sft", ["model.path=llama-2-7b"], 2, 15),
+        ("sft", ["model.path=llama-2-7b", "model.adapter=null"], 8, 40),
+        ("ppo", ["model.path=llama-2-70b", "ppo.reward=rule:length"], 8, 80),
+        ("dpo", ["model.path=llama-2-70b", "model.adapter=null"], 32, 80),
+    ],
+)
+def test_a_model_that_is_too_large_for_one_gpu_fits_in_shards(algorithm, settings, num_gpus, size):
+    recipe = resolve(algorithm, [*settings, "train.shard=full"]).recipe
+    plan = plan_run(recipe, find(algorithm), build_models, gpu=size * GB, num_ranks=num_gpus)
+    assert plan.peak_bytes <= plan.free
 
 
 @pytest.mark.slow

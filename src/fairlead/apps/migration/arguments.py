@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from dataclasses import dataclass
 
 from fairlead.apps.migration.arguments_keys import (
@@ -222,7 +223,12 @@ def _convert_sharding(draft: RecipeDraft) -> None:
     text = json.dumps(enabled, default=str).lower()
     is_sharded = any(word in text for word in _SHARDING_WORDS)
     section = next(iter(enabled)).partition(".")[0]
-    if is_sharded:
+    shards_weights = re.search(r'fsdp|z(ero_?)?3|stage": 3', text) is not None
+    if draft.has("model.adapter") and not shards_weights:  # The lower stages of ZeRO would save next to nothing.
+        draft.note_unsupported(
+            section, "each process that torchrun starts loads the base model, unless you set train.shard=full"
+        )
+    elif is_sharded:
         draft.put("train.shard", "node" if "hybrid_shard" in text else "full", section)
         draft.note_difference(section, "FSDP2 shards the weights, gradients and optimizer states; launch with torchrun")
     else:

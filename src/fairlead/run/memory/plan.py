@@ -250,23 +250,19 @@ def plan_run(
 
     if stops_early and plan.min_peak_bytes > plan.free:
         return plan
+    if gathered is not None and "policy" in models.roles:
+        plan = _gather_layers_if_they_fit(plan, gathered)
     if "policy" in models.roles:
         plan = _add_decoding(plan, recipe, algorithm, models, texts, device, num_ranks)
-    plan = _add_step(plan, recipe, algorithm, models, texts, device)
-    return plan if gathered is None else _gather_layers_if_they_fit(plan, gathered)
+    return _add_step(plan, recipe, algorithm, models, texts, device)
 
 
 def _gather_layers_if_they_fit(plan: Plan, gathered: GatheredBytes) -> Plan:
-    if plan.decoding is None:
-        return plan
-    with_layers = replace(plan, gathered=gathered.outside_layers + gathered.all_layers, gathers_layers=True)
-    if plan.device == "cpu":  # The ranks of a machine share its memory, so none may count on what is free.
-        fits = with_layers.peak_bytes <= plan.peak_bytes
-    else:
-        fits = plan.decoding.bytes <= _compute_decoding_budget(with_layers)
-    if fits:
-        return with_layers
-    return replace(plan, decoding=replace(plan.decoding, copies=0, kept_copies=0))  # Shards are not prepacked.
+    """Decide this before the generation batch is chosen. Even a small batch is faster than decoding on shards."""
+    whole = gathered.outside_layers + gathered.all_layers
+    # The ranks on a CPU share its memory, so none may take more than a step needs anyway.
+    room = gathered.in_step if plan.device == "cpu" else MAX_MEMORY_FRACTION * (plan.free - plan.static_bytes)
+    return replace(plan, gathered=whole, gathers_layers=True) if whole <= room else plan
 
 
 def _read_device_memory(device: torch.device, given: Any) -> tuple[int, int]:
@@ -294,6 +290,8 @@ def _add_decoding(
 
     if decoding.rows and not plan.gathered:
         decoding = replace(decoding, casts=count_autocast_bytes(models))
+    if plan.gathered:  # Gathered weights are not kept, and single layers are not prepacked.
+        decoding = replace(decoding, copies=decoding.copies if plan.gathers_layers else 0, kept_copies=0)
     plan = replace(plan, decoding=decoding)
     if sampling is not None and is_pending(recipe, f"{algorithm.name}.generation_batch_size"):
         return _fit_generation_batch(plan, decoding, sampling, device, num_ranks)
