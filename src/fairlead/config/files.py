@@ -131,12 +131,11 @@ def parse_override(text: str) -> tuple[str, Any]:
 
 def list_builtin_files(kind: str = "recipe") -> dict[str, Path]:
     """Return the built-in files of one kind by name. A `recipe` has an `algorithm`, and a `pipeline` has `stages`."""
-    return dict(_find_builtin_files(kind))
+    return dict(_find_files(Path(str(resources.files("fairlead"))) / "recipes", kind))
 
 
 @functools.cache
-def _find_builtin_files(kind: str) -> dict[str, Path]:
-    folder = Path(str(resources.files("fairlead"))) / "recipes"
+def _find_files(folder: Path, kind: str) -> dict[str, Path]:
     marker = "stages:" if kind == "pipeline" else "algorithm:"
     return {
         path.relative_to(folder).with_suffix("").as_posix(): path
