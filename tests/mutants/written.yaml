@@ -450,8 +450,8 @@
 
 - name: a damaged checkpoint is taken for a whole one
   file: training/checkpoint.py
-  old: 'if not path.is_file() or file_sha256(path) != digest:'
-  new: 'if not path.is_file():'
+  old: not path.is_file() or file_sha256(path) != digest
+  new: not path.is_file()
   peers: 27
 
 - name: a resumed run begins its parts anew
@@ -816,8 +816,8 @@
 
 - name: a changed round is read back
   file: rollout/store.py
-  old: 'if not path.is_file() or file_sha256(path) != digest:'
-  new: 'if not path.is_file():'
+  old: not path.is_file() or file_sha256(path) != digest
+  new: not path.is_file()
   peers: 27
 
 - name: a sampled chunk is sampled again
