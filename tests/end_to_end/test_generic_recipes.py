@@ -91,6 +91,8 @@ def test_a_run_that_has_nothing_left_to_learn_keeps_its_model(base, tmp_path):
     summary = train("online-dpo", base, tmp_path, PROMPTS, reward=reward).summary
     assert "gave no response to train on" in summary["ended"]
     assert summary["steps"] == summary["verdict"]["step"] == 1
+    (log,) = tmp_path.glob("*/heldout.jsonl")
+    assert [json.loads(line)["step"] for line in log.read_text().splitlines()] == [0, 1]
 
 
 def test_a_reward_model_learns_the_preference(reward_run):

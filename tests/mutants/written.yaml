@@ -462,8 +462,8 @@
 
 - name: a run resumes from its oldest checkpoint
   file: training/checkpoint.py
-  old: folder = folders.pop()
-  new: folder = folders.pop(0)
+  old: names.pop()
+  new: names.pop(0)
   peers: 26
 
 - name: the best checkpoint is pruned

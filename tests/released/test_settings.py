@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from fairlead.sweep.space import Space
 from pydantic import Field
 
 from fairlead._compat.recipes import drop_added_defaults, normalise_settings
@@ -16,7 +17,6 @@ from fairlead.config import AdapterSection
 from fairlead.config.resolve import flatten
 from fairlead.errors import ConfigError
 from fairlead.run.resolve import resolve
-from fairlead.sweep.space import Space
 
 RECIPES: dict[str, dict[str, Any]] = json.loads((Path(__file__).parent / "22ddf60-settings.json").read_text("utf-8"))
 """The settings of each built-in recipe as that release resolved them, with model M and data D where required."""

@@ -45,7 +45,9 @@ def test_settings_are_added_until_the_run_fits() -> None:
     trials = inspection.as_dict()["model"]["trials"]
     assert [trial["fits"] for trial in trials] == [False, True]
     new_plan = inspect("llama-2-7b", [trial["setting"] for trial in trials], memory="12GB").plan
-    assert new_plan is not None and new_plan.peak_bytes == trials[-1]["worst"] <= new_plan.free and new_plan.trials == ()
+    assert (
+        new_plan is not None and new_plan.peak_bytes == trials[-1]["worst"] <= new_plan.free and new_plan.trials == ()
+    )
 
 
 @pytest.mark.slow
