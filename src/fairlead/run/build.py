@@ -63,7 +63,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class RunSetup:
-    """What is known about a run before anything is loaded."""
+    """The inputs and options of a run, before anything is loaded."""
 
     algorithm: Algorithm[Any]
     inputs: PythonInputs
@@ -117,7 +117,7 @@ class _MemoryFit:
 class LoadedRun:
     stage: RunContext
     notes: tuple[str, ...]
-    """What the user should read about the data, the models and the automatic settings."""
+    """Messages for the user about the data, the models and the automatic settings."""
     memory: MemoryPlanner | None
     """It is None if memory could not be estimated."""
 

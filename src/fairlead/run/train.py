@@ -66,7 +66,7 @@ if TYPE_CHECKING:
 
 
 Hashes = dict[str, dict[str, str]]
-"""What identifies each input of a run, as in the manifest's `inputs`."""
+"""The path and hash of each input of a run, as in the manifest's `inputs`."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,7 +18,7 @@ from fairlead.types import Algorithm, Pass, Source, SourceOutline
 
 @dataclass(frozen=True, slots=True)
 class TrainingPlan:
-    """What the training loop computes: its batches, its passes and its evaluation."""
+    """The batches, the passes and the evaluation of the training loop."""
 
     stage: RunContext
     """The context with the run's final recipe, in which no automatic setting is left to choose."""

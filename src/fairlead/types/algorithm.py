@@ -86,7 +86,7 @@ class Source(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class SourceOutline:
-    """What a run needs to know about its source in advance. A source may have one as its attribute ``outline``."""
+    """The sizes and added passes of a source, which may provide them as its attribute ``outline``."""
 
     steps_per_epoch: float = 1.0
     """The optimizer steps in one pass over the training records."""

@@ -52,7 +52,7 @@ MIN_LORA_LEARNING_RATE = 5e-6
 @keep_released_fields
 @dataclass(frozen=True)
 class RunContext(Generic[S]):
-    """What an algorithm receives to build its batches and its evaluation. ``S`` is the class of its settings.
+    """The models, data and settings that an algorithm receives. ``S`` is the class of its settings.
 
     Its fields are never replaced, although an algorithm adds to its notes and counts. What follows from the algorithm's
     source, such as the number of steps, is in the run's `TrainingPlan`.

@@ -1,4 +1,4 @@
-"""What code that reads a model's weights must know about sharding."""
+"""The interface for reading weights that may be sharded."""
 
 from __future__ import annotations
 

@@ -80,7 +80,7 @@ class Figures(MetricChange):
 
 @dataclass(frozen=True, slots=True)
 class ResponseReport:
-    """What the response check found. The rows are only displayed, and their keys differ between versions."""
+    """The findings of the response check. The rows are only displayed, and their keys differ between versions."""
 
     prompts: int
     findings: list[Row]

@@ -1,4 +1,4 @@
-"""What online and offline steering share: the probe, the controller, and their place in a checkpoint."""
+"""The base class of online and offline steering, with the probe, the controller and their checkpointed state."""
 
 from __future__ import annotations
 
