@@ -75,7 +75,7 @@ def stages(place: Place) -> Iterator[Found | Skipped]:
     if not place.on_gpu:
         yield Skipped("all stages", "needs CUDA")
         return
-    for name, build in _build_recipes(place).items():
+    for name, build in build_recipes(place).items():
         runs = [
             little.trained(build(), f"{name} on {where}", model={**EXACT, "device": device})
             for where, device in (("the device", place.device), ("the CPU", "cpu"))
@@ -84,7 +84,7 @@ def stages(place: Place) -> Iterator[Found | Skipped]:
         yield Found(name, max_difference(actual, expected), 1e-3, f"{len(actual)} steps")
 
 
-def _build_recipes(place: Place) -> Mapping[str, Callable[[], dict[str, Any]]]:
+def build_recipes(place: Place) -> Mapping[str, Callable[[], dict[str, Any]]]:
     full, lora = (little.job(place.work, place.device, mode) for mode in (FULL, LORA))
     rows = {
         "texts": write_rows(place.work / "texts.jsonl", Rows(TINY).texts()),

@@ -165,5 +165,5 @@ def trained(recipe: Mapping[str, Any], name: str, **sections: Mapping[str, Any])
 
 def logged(result: Any, metric: str = "loss") -> list[float]:
     """Return the value of a metric at each step of a run."""
-    rows = map(json.loads, (result.path / "metrics.jsonl").read_text().splitlines())
+    rows = map(json.loads, Path(result, "metrics.jsonl").read_text().splitlines())
     return [row[metric] for row in rows if metric in row]

@@ -17,6 +17,7 @@ CHECKS = {
     "precision": "check_runs:precision",
     "quantised": "check_runs:quantised",
     "stages": "check_runs:stages",
+    "sharding": "check_sharding:sharding",
 }
 """Maps the name of each check to its module and function."""
 STAGES = ("checks", "sft", "dpo", "ppo", "decode", "real", "reward", "head", "pretrain", "score")

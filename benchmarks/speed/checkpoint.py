@@ -27,7 +27,7 @@ from benchmarks.memory.shared_roles import pairs, write_base, write_rows
 
 import fairlead
 from fairlead.config import TrainSection, parse_interval
-from fairlead.training.checkpoint import Checkpointer
+from fairlead.training.checkpointer import Checkpointer
 
 BENCHMARKS = Path(__file__).resolve().parents[1]
 BOUND = 0.02

@@ -288,3 +288,12 @@ def test_the_whole_benchmark_runs_at_a_tiny_size_on_the_cpu(tmp_path: Path) -> N
             assert check["reason"] in ("needs CUDA", "bitsandbytes is not installed")
         else:
             assert check["measured"] <= check["bound"]
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_the_check_for_two_gpus_passes_over_gloo(tmp_path):
+    from benchmarks.gpu import check_sharding
+
+    results = list(check_sharding.compare_runs(checks.Place("cpu", tmp_path)))
+    assert [each.case for each in results if each.measured <= each.bound] == list(check_sharding.CASES)

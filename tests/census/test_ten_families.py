@@ -10,7 +10,7 @@ from fairlead.inference.chat.session import ChatSession
 from fairlead.models.architecture import has_builtin_classifier
 from fairlead.models.merge import merge
 from fairlead.rollout.rewards import open_model
-from fairlead.training.checkpoint import Checkpointer
+from fairlead.training.checkpointer import Checkpointer
 from tests.census.check import CPU, compare_policy, load_plain, read_fallbacks, train
 from tests.census.models import TEN_FAMILIES, save_checkpoint
 

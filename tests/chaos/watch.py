@@ -33,7 +33,7 @@ PHASE_BY_FUNCTION = {
     ("run/monitoring/previews.py", "SampledResponses.after_step"): "evaluating",
     ("results/tracking/log.py", "MetricsLog.after_step"): "logging",
     ("training/checkpoint.py", "RunState.save"): "checkpoint write",
-    ("training/checkpoint.py", "Checkpointer._prune"): "pruning",
+    ("training/checkpointer.py", "Checkpointer._prune"): "pruning",
     ("run/monitoring/candidates.py", "Candidates._write"): "candidate write",
     ("run/monitoring/response_check.py", "ResponseCheck.compare"): "checking",
     ("run/save.py", "save_as_run"): "best or last save",

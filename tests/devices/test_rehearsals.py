@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.devices.rehearsals.jobs import GB, JOBS, RTX_4090, SEVEN, Data
+from tests.devices.rehearsals.jobs import GB, JOBS, RTX_4090, SEVEN, SHARDED_JOBS, T4, Data
 from tests.devices.rehearsals.rehearse import plan_job
 from tests.devices.rehearsals.table import GUIDE, format_row
 
@@ -21,9 +21,9 @@ def plan_in(folder, job):
         return plan_job(job)
 
 
-@pytest.mark.parametrize("name", JOBS)
+@pytest.mark.parametrize("name", [*JOBS, *(pytest.param(name, marks=pytest.mark.slow) for name in SHARDED_JOBS)])
 def test_a_job_fits_on_its_gpu_as_the_manual_says(name, tmp_path):
-    job = JOBS[name]
+    job = (JOBS | SHARDED_JOBS)[name]
     report = plan_in(tmp_path, job)
     assert report.plan.untraced is None and report.plan.peak_bytes <= report.plan.free
     assert (report.recipe.common.max_new_tokens or 0) >= job.reasoning
@@ -33,7 +33,7 @@ def test_a_job_fits_on_its_gpu_as_the_manual_says(name, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.timeout(3600)
-@pytest.mark.parametrize("name", JOBS)
+@pytest.mark.parametrize("name", JOBS | SHARDED_JOBS)
 def test_a_job_runs_from_start_to_verdict(name):
     command = [sys.executable, "-m", "tests.devices.rehearsals", name]
     process = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, encoding="utf-8")
@@ -57,3 +57,15 @@ def test_the_three_entry_points_give_a_job_the_same_plan(tmp_path, is_4bit):
     for plan in others:
         assert (plan.parts, plan.adjusted) == (first.parts, first.adjusted)
         assert (plan.free, plan.peak_bytes) == pytest.approx((first.free, first.worst), rel=0.01)
+
+
+@pytest.mark.parametrize(("num_gpus", "prefix"), [(2, ""), (3, "CUDA_VISIBLE_DEVICES=0,1 ")])
+@pytest.mark.slow
+def test_a_job_that_needs_the_idle_gpus_prints_the_command_for_them(num_gpus, prefix, tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr("fairlead.utils.devices.list_idle_gpus", lambda _: ["0", "1"])
+    monkeypatch.setattr("fairlead.utils.devices.count_gpus", lambda: num_gpus)
+    with pytest.raises(AssertionError):
+        plan_in(tmp_path, replace(SHARDED_JOBS["lora-8b"], machine=T4))
+    command = capsys.readouterr().err.splitlines()[-1].strip()
+    assert command.startswith(f"{prefix}torchrun --nproc-per-node 2 -m fairlead train sft ")
+    assert command.endswith("data.path=rows.jsonl train.shard=full")

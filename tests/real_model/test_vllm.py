@@ -19,6 +19,7 @@ import torch
 from benchmarks.speed.servers import serve
 from safetensors.torch import load_file
 
+import fairlead
 from fairlead.rollout.engines import vllm
 from fairlead.rollout.policy import load_policy
 from fairlead.types import Prompt, Sampling
@@ -136,6 +137,38 @@ fairlead.train("grpo", form, model={str(chat_model)!r}, data=rows, reward=brevit
 def server(chat_model):
     with serve(str(chat_model), "--enable-lora") as url:
         yield url
+
+
+class Asker:
+    def reset(self, **_):
+        return None
+
+    def __call__(self, text):
+        return "Why?"
+
+
+@pytest.mark.whole_runs
+@pytest.mark.filterwarnings("ignore::FutureWarning", "ignore::DeprecationWarning")
+def test_a_real_server_samples_episodes_evaluations_and_the_check(server, chat_model, workdir, monkeypatch):
+    monkeypatch.setattr("fairlead.rollout.engines.native.decoding", lambda *_: pytest.fail("the trainer decodes"))
+    own = {"engine": "vllm", "vllm_servers": [server], "max_new_tokens": 20, "stop": [" "], "max_turns": 2}
+    own |= {"rollout_size": 2, "num_samples": 2, "epochs": 1, "eval_samples": 1}
+    settings = {f"grpo.{name}": value for name, value in own.items()} | {"run.name": "run", "model.adapter": "lora"}
+    settings |= {"train.steps": 2, "train.batch_size": 2, "optim.learning_rate": 1e-4, "train.retention": False}
+    settings |= {"data.system_prompt": "Reply.", "data.max_length": 44, "data.eval_fraction": 0.25}
+    run = fairlead.train(
+        "grpo",
+        settings,
+        model=chat_model,
+        data=[{"prompt": f"Say {number}."} for number in range(16)],
+        reward=lambda outputs, **_: [float(len(output)) for output in outputs],
+        environment_factory=Asker,
+    )
+
+    assert run.summary["verdict"]["responses"]["findings"]
+    assert "Why?" in (run.path / "rounds/001/scored.jsonl").read_text()
+    for tensors in read_rounds(workdir):
+        assert float((tensors["token/sampled_logprobs"] - tensors["token/behaviour_logprobs"]).abs().max()) < TOLERANCE
 
 
 @pytest.mark.parametrize(

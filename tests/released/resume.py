@@ -16,7 +16,7 @@ from unittest import mock
 
 from fairlead.errors import Terminated
 from fairlead.run.fork import resume
-from fairlead.training.checkpoint import Checkpointer
+from fairlead.training.checkpointer import Checkpointer
 
 
 def stop_after_step(step: int) -> Any:

@@ -10,8 +10,9 @@ from pathlib import Path
 import pytest
 
 import fairlead
+from fairlead._compat.aliases import ALIASES
 from fairlead._compat.imports import find_current_module
-from fairlead._compat.names import ALIASES, RELOCATED
+from fairlead._compat.names import RELOCATED
 
 NAMES = json.loads((Path(__file__).parent / "22ddf60-names.json").read_text("utf-8"))
 """Maps each module to its functions and classes, and each function to its arguments.

@@ -380,7 +380,7 @@ def test_checkpoints_are_saved_when_the_time_interval_has_elapsed(
 ) -> None:
     """Each step takes 4 seconds and the interval is 10 seconds, so a checkpoint is saved every 12 seconds."""
     now = 1000.0
-    monkeypatch.setattr(checkpoint.time, "monotonic", lambda: now)
+    monkeypatch.setattr("time.monotonic", lambda: now)
     checkpointer = Checkpointer(tmp_path, create_state(), every="10s", keep=99, best=None)
     for step in range(1, 9):
         now += 4

@@ -139,6 +139,25 @@ def test_two_machines_with_two_shards_each_train_and_resume_like_one_process(tmp
     assert relative_error(*weights) < 1e-8
 
 
+@pytest.mark.slow
+def test_offloaded_shards_and_a_value_model_on_shared_layers_give_the_gradients_of_one_rank(lora, tmp_path):
+    cases = [("ppo", {"train.shard": "full", "ppo.value.backbone": backbone}) for backbone in ("shared", "separate")]
+    assert max(measure_gradient_errors(2, cases, tmp_path / "value").values()) <= 1e-12
+
+    for name, settings in {"lora": lora, "full": lora | {"model.adapter": None}}.items():
+        weights = []
+        for is_offloaded in (False, True):
+            folder = tmp_path / f"{name}-{is_offloaded}"
+            launch_ranks(2, folder, make_train_fn("dpo", folder, **settings, **{"train.offload_shards": is_offloaded}))
+            weights.append(load_file(next(folder.glob("dpo/model/*.safetensors"))))
+        assert relative_error(*weights) < 1e-10
+
+
+def test_offloading_without_shards_is_refused(lora, tmp_path):
+    with pytest.raises(ConfigError, match="at least two processes"):
+        compute_step_gradients("sft", Ranks(), tmp_path, {**lora, "train.offload_shards": True})
+
+
 def test_dora_is_refused_by_name(lora, tmp_path):
     with pytest.raises(ConfigError, match=r"model\.adapter\.method=dora"):
         compute_step_gradients("sft", Ranks(), tmp_path, {**lora, "model.adapter": {"method": "dora"}})

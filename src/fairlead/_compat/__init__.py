@@ -1,6 +1,6 @@
 """Keeps the programs and the stored runs of released versions working. New code does not need anything in here.
 
-`names` lists the former names of modules and objects, and `imports` resolves them. `settings` lists the former names
+`names` and `aliases` list what was moved and renamed, and `imports` resolves it. `settings` lists the former names
 of settings, `releases` the former defaults, and `recipes` recognises the recipes that a release stored. `retired`
 contains released functions that Fairlead itself no longer calls, and `compiled_decoding` and `lora_kernel` the names
 of two former fast paths. `context`, `checkpointer`, `trainer` and `results` keep the former shape of a run's classes.

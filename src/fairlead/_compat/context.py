@@ -37,7 +37,14 @@ def _get_opened(stage: RunContext) -> dict[str, Any]:
     for create, result in stage._results.items():
         if key := _OPENED_KEYS.get(getattr(create, "__name__", "")):
             opened.setdefault(key, result)
+    opened.setdefault("trainer_state", stage.get_trainer_state())
     return opened
+
+
+def offer_opened(stage: RunContext, key: str, value: object) -> None:
+    """Add an object that is not created through `RunContext.once` to the former field `opened`."""
+    if value is not None:
+        stage._assigned["opened"][key] = value
 
 
 def _get_steps_per_epoch(stage: RunContext) -> float:

@@ -11,7 +11,8 @@ from importlib.util import spec_from_loader
 from types import ModuleType
 from typing import Any
 
-from fairlead._compat.names import ALIASES, MOVED, RELOCATED
+from fairlead._compat.aliases import ALIASES
+from fairlead._compat.names import MOVED, RELOCATED
 
 PREFIX = "fairlead."
 _HAS_FORMER_NAMES = {*ALIASES, *RELOCATED, *(name.rpartition(".")[0] for name in MOVED)}

@@ -6,8 +6,9 @@ import math
 import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass, fields
+from pathlib import Path
 from typing import Any
 
 from fairlead._compat.recipes import resolve_as_releases
@@ -180,3 +181,12 @@ def restrict_last_mlp(network: Any, places: Any, number: int) -> AbstractContext
 read_places = find_needed_positions
 last_mlp_at = restrict_last_mlp
 HOOKS = ("_forward_pre_hooks", "_forward_hooks", "_state_dict_pre_hooks")
+
+
+def link_weights(model: Path, copy: Path) -> None:
+    """Let a copy of a model share its disk space, if the file system has hard links."""
+    for weights in copy.glob("*.safetensors"):
+        with suppress(OSError):
+            link = weights.with_suffix(".link")
+            link.hardlink_to(model / weights.name)
+            link.replace(weights)

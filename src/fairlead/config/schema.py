@@ -293,6 +293,18 @@ class TrainSection(Section):
     """How the model is distributed over several processes. With `none`, each has a whole copy. `full` shards it over
     all of them with FSDP2, and `node` over those of each machine. A generic recipe chooses `full` if nothing else fits.
     """
+    offload_shards: bool = False
+    """Keep the shards of the weights, gradients and optimizer states in host memory, and run the optimizer on the CPU.
+    This needs `train.shard` and at least two processes. It saves GPU memory, but every pass copies the weights.
+    """
+    compact_checkpoints: bool | None = None
+    """Use about half the disk space. An old checkpoint is removed before the next one is written, the best one loses
+    its optimizer state, and a finished run keeps one checkpoint fewer. null means: when all weights train on shards.
+    """
+    vllm_servers: tuple[str, ...] = ()
+    """For an offline algorithm, the URLs of vLLM servers that sample the previews and the response check. An online
+    algorithm has this setting in its own section.
+    """
     timeout: str = "10min"
     """In a distributed run, how long to wait for an unresponsive process before stopping all of them."""
     early_stopping_patience: int | None = Field(default=None, ge=1)
@@ -396,3 +408,8 @@ class Recipe(Section):
     def common(self) -> CommonSettings:
         """The algorithm's settings that the rest of Fairlead reads."""
         return CommonSettings.read(self.settings)
+
+    @property
+    def vllm_servers(self) -> tuple[str, ...]:
+        """The servers that do all of the run's sampling."""
+        return (*self.common.vllm_servers, *self.train.vllm_servers)

@@ -8,6 +8,8 @@ from contextlib import contextmanager
 import torch
 from torch import Tensor, nn
 
+from fairlead.models.roles.shards import get_local_shard
+
 
 class WeightSnapshot:
     """The current values of ``parameters``, which are stored in host memory."""
@@ -30,10 +32,18 @@ class WeightSnapshot:
         finally:
             self._write(present)
 
+    @contextmanager
+    def restored(self) -> Generator[None]:
+        """Give the parameters the stored values on exit."""
+        try:
+            yield
+        finally:
+            self._write(self._values)
+
     def _read(self) -> list[Tensor]:
-        return [parameter.detach().to("cpu", copy=True) for parameter in self._parameters]
+        return [get_local_shard(parameter).detach().to("cpu", copy=True) for parameter in self._parameters]
 
     @torch.no_grad()
     def _write(self, values: list[Tensor]) -> None:
         for parameter, value in zip(self._parameters, values, strict=True):
-            parameter.copy_(value)
+            get_local_shard(parameter).copy_(value)

@@ -23,6 +23,7 @@ from fairlead.results.diagnostics.diversity import measure_diversity
 from fairlead.rollout.buffer import Experience, concatenate, group_by_prompt, support_of
 from fairlead.rollout.engines.remote import ServerSampler
 from fairlead.rollout.episodes.metrics import measure_episodes
+from fairlead.rollout.episodes.sampler import find_servers
 from fairlead.rollout.filters import ResponseFilter
 from fairlead.rollout.measure import measure_tokens
 from fairlead.rollout.prefetch import prefetch_scores
@@ -117,6 +118,9 @@ class Collector:
             shares = list[Experience]()
             all_texts = list[_Texts]()
             all_prompts = list[Prompt]()
+            if (servers := find_servers(self.sampler)) is not None:
+                with self._time("sampling"):
+                    servers.publish(prompts)
             while prompts:
                 with self.models.gathered_weights(), self.ranks.shared_errors():
                     share, texts = self._collect_share(round_number, prompts, len(all_prompts))
@@ -141,6 +145,7 @@ class Collector:
         share = self.store.find_share(len(prompts), self.rows)
         key = get_round_key(self.seed, round_number)
         with self._time("sampling"), self.models.gathered_weights(), self.ranks.shared_errors():
+            self.sampler.publish(prompts)
             self.sampler.sample_ahead(
                 prompts[share.start : share.stop],
                 sampling=self.sampling,

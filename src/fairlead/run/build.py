@@ -77,7 +77,7 @@ class RunSetup:
     phases: PhaseTimer = field(default_factory=PhaseTimer)
     is_length_automatic: bool = False
     is_sharding_automatic: bool = False
-    describe_change: Callable[[Sequence[str]], str] = lambda _: ""
+    describe_change: Callable[..., str] = lambda *_: ""
     """See `MemoryPlanner`."""
 
     @property
@@ -139,8 +139,7 @@ def assemble(
 
 def load_run(recipe: Recipe, setup: RunSetup) -> LoadedRun:
     """Load the records and the models. The weights come last, so that any other mistake is reported without them."""
-    if recipe.train.shard != "none" and (obstacle := sharding.find_obstacle(recipe)):
-        raise obstacle
+    sharding.check_sharding(recipe, setup.ranks, is_resumed=bool(setup.manifest))
     inputs = setup.inputs
     toolbox = create_toolbox(recipe, inputs.objects)
     data = _read_data(recipe, setup, has_tools=toolbox is not None)
@@ -180,7 +179,7 @@ def load_run(recipe: Recipe, setup: RunSetup) -> LoadedRun:
     memory = fit.planner if all(setup.ranks.gather(fit.plan is not None)) else None
     if memory is not None:
         offer_memory_test(stage, memory.fits)  # Only custom algorithms of earlier releases read it.
-    sampling_notes = sharding.choose_sampling(models, setup.ranks, fit.plan, setup.manifest)
+    sampling_notes = sharding.choose_sampling(fit.recipe, models, setup.ranks, fit.plan, setup.manifest)
 
     notes = (*_describe_data(data, fit.recipe, setup), *model_notes, *models.notes, *sampling_notes)
     return LoadedRun(stage, (*notes, *describe_choices(fit.recipe)), memory)
@@ -280,7 +279,7 @@ def _plan_memory(data: _Data, setup: RunSetup, paths: FastPaths) -> _MemoryFit:
         tokenizer=data.tokenizer,
         num_ranks=setup.ranks.size,
     )
-    planner = MemoryPlanner(forecast_run, setup.algorithm, data.records, paths, setup.describe_change)
+    planner = MemoryPlanner(forecast_run, setup.algorithm, data.records, paths, setup.describe_change, setup.ranks.size)
 
     def complete(recipe: Recipe) -> tuple[Recipe, Renderer]:
         renderer = build_renderer(recipe, data.tokenizer, data.template)
@@ -313,6 +312,9 @@ def _plan_memory(data: _Data, setup: RunSetup, paths: FastPaths) -> _MemoryFit:
             check_trainable(renderer, data.records)
     if not setup.manifest:
         planner.require_room(recipe, renderer)
+        is_short = recipe.data.max_length < needed or not planner.fits(recipe, renderer)
+        if is_short and (hint := planner.suggest_sharding(*complete(longest))):
+            setup.say(messages.WarningText(f"hint: {hint}"))
     return _MemoryFit(_choose_generation_batch(recipe, setup, plan), renderer, planner, plan)
 
 
@@ -335,8 +337,11 @@ def _load_models(
     with setup.progress("loading the model"), redirect_transformers_bars(setup.progress):
         model = setup.inputs.model
         follows_given = model is not None and not began_before(setup.manifest, 4)
-        if model is not None and not in_shards:
-            model = borrow_model(setup.inputs, device, trains_base=follows_given and recipe.model.adapter is None)
+        # Under an adapter, the user's model stays whole in host memory, and its twin is sharded.
+        is_borrowed = model is not None and (not in_shards or recipe.model.adapter is not None)
+        if is_borrowed:
+            trains_base = follows_given and recipe.model.adapter is None
+            model = borrow_model(setup.inputs, torch.device("cpu") if in_shards else device, trains_base=trains_base)
         base = load_start(recipe, model, renderer, role, paths, device, in_shards=in_shards, is_legacy=is_legacy)
     if setup.inputs.start_adapter is not None:
         base = replace(base, start=setup.inputs.start_adapter)
@@ -367,7 +372,7 @@ def _load_models(
         if base.origin != origin:
             for config in models.network.peft_config.values():
                 config.base_model_name_or_path = base.origin
-        if follows_given and not in_shards and (frozen := freeze_as_given(models, setup.inputs)):
+        if follows_given and is_borrowed and (frozen := freeze_as_given(models, setup.inputs)):
             others = f" and {len(frozen) - 1} other weights" if len(frozen) > 1 else ""
             end_notes = (*end_notes, f"frozen, as in the given model: {frozen[-1]}{others}")
         check_attention(models)

@@ -211,6 +211,7 @@ class Callbacks:
             if self._stage.ranks.is_sharded:  # The callback gets the run's own network.
                 stack.enter_context(models.gathered_weights())
                 stack.enter_context(models.plain_attention())
+                stack.enter_context(self._user_model.allow_saving())
                 stack.callback(models.train)
                 models.eval()
             self._model = self._user_model.update()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -27,10 +28,15 @@ LOAD_IN_4_BITS = (
 )
 
 
-def describe_restart(resolved: ResolvedRecipe, inputs: PythonInputs, folder: Path, settings: Sequence[str]) -> str:
-    """Return the end of a hint: the whole command or, for a run on Python objects, what to change in the call."""
+def describe_restart(
+    resolved: ResolvedRecipe, inputs: PythonInputs, folder: Path, settings: Sequence[str], launcher: str = ""
+) -> str:
+    """Return the end of a hint: the whole command or, for a run on Python objects, what to change in the call.
+
+    ``launcher`` is a torchrun command that the run has not used so far.
+    """
     changes = dict(map(parse_override, settings))
-    actions: list[str] = []
+    actions = [f"start the script with `{launcher}`"] if launcher else []
     if inputs.model is not None and changes.pop("model.quantize", None):
         actions.append(LOAD_IN_4_BITS)
     if inputs.splits:
@@ -46,7 +52,17 @@ def describe_restart(resolved: ResolvedRecipe, inputs: PythonInputs, folder: Pat
         return ":\n  " + ", and ".join(actions)
     name = source.relative_to(RECIPES).with_suffix("").as_posix() if source.is_relative_to(RECIPES) else str(source)
     arguments = [name, *(f"{key}={_format_value(value)}" for key, value in overrides.items())]
-    return f":\n  fairlead train {' '.join(map(system.quote, arguments))}"
+    launcher = launcher or _describe_present_launcher()
+    program = f"{launcher} -m fairlead" if launcher else "fairlead"
+    return f":\n  {program} train {' '.join(map(system.quote, arguments))}"
+
+
+def _describe_present_launcher() -> str:
+    size = os.environ.get("WORLD_SIZE", "1")
+    if size == "1":
+        return ""
+    is_one_machine = os.environ.get("LOCAL_WORLD_SIZE", size) == size
+    return f"torchrun --nproc-per-node {size}" if is_one_machine else "torchrun YOUR_OPTIONS"
 
 
 def _describe_for_trl(section: str, changes: dict[str, Any]) -> list[str]:

@@ -14,7 +14,7 @@ from fairlead.errors import describe_error
 from fairlead.images.store import get_image_path
 from fairlead.run.images import list_images
 from fairlead.run.memory import sizes
-from fairlead.run.monitoring.candidates import count_parts
+from fairlead.run.monitoring.candidates import UPDATE_DTYPE, count_parts, has_compact_checkpoints
 from fairlead.run.monitoring.response_check import can_check_responses
 from fairlead.utils.files import get_cache_folder
 from fairlead.utils.messages import WarningText
@@ -25,7 +25,7 @@ REDUCED_IMAGE_BYTES = 800_000
 
 
 def estimate_peak_bytes(stage: RunContext) -> int:
-    """Return an upper bound. A new checkpoint is written before an old one is removed."""
+    """Return an upper bound, for a file system with hard links."""
     models = stage.models
     weights = sum(weight.nbytes for weight in models.state().values())
     optimizer = sizes.total(sizes.measure_roles(models, stage.recipe.optim))["optimizer"]
@@ -40,12 +40,29 @@ def count_run_bytes(stage: RunContext, weights: int, optimizer: int, model: int)
     unit, interval = parse_interval(train.save_every)
     num_steps = stage.position.num_steps
     num_saves = num_steps if unit == "seconds" else math.ceil(num_steps / (interval or math.inf)) + 1
-    num_checkpoints = min(train.keep_checkpoints + 1, num_saves)
-    if stage.is_evaluated:  # The best one is kept too, and so is the last one before over-optimisation.
-        num_checkpoints += 1 if stage.recipe.common.rollout_size is None else 2
-    if can_check_responses(stage) or train.retention:  # These keep candidates, and may save two more models.
-        return num_checkpoints * checkpoint + count_parts(stage.recipe) * weights + 3 * model
-    return num_checkpoints * checkpoint + model
+
+    num_pinned = 0
+    if stage.is_evaluated:  # The best step is kept too, and so is the last one before over-optimisation.
+        num_pinned = 1 if stage.recipe.common.rollout_size is None else 2
+
+    # A run that checks its responses keeps its start and some candidates, and may save a second model.
+    has_candidates = can_check_responses(stage) or bool(train.retention)
+    num_parts = count_parts(stage.recipe) if has_candidates else 0
+    num_models = 2 if has_candidates else 1
+    if stage.ranks.is_sharded and not stage.models.is_peft:  # The layers pass through temporary files.
+        num_models += 1
+    snapshot = model if stage.recipe.vllm_servers else 0
+
+    if not has_compact_checkpoints(stage):
+        num_checkpoints = min(train.keep_checkpoints + 1, num_saves) + num_pinned
+        return num_checkpoints * checkpoint + num_parts * weights + num_models * model + snapshot
+
+    update = weights * UPDATE_DTYPE.itemsize // next(iter(stage.models.trainable.values())).itemsize
+    candidates = weights + (num_parts - 1) * update if has_candidates else 0
+    num_checkpoints = max(2, min(train.keep_checkpoints, num_saves + num_pinned))
+    while_training = num_checkpoints * checkpoint
+    at_the_end = (num_checkpoints - 1) * checkpoint + num_models * model
+    return max(while_training, at_the_end) + num_pinned * weights + candidates + snapshot
 
 
 def estimate_image_bytes(stage: RunContext) -> int:
@@ -68,7 +85,7 @@ def describe_disk(stage: RunContext) -> list[str]:
         peak = estimate_peak_bytes(stage)
     except Exception as error:  # A forecast must not end the run.
         return [f"disk space could not be estimated: {describe_error(error)}"]
-    written = sum(path.stat().st_size for path in stage.folder.glob("c*/step-*/*"))  # A resumed run has some already.
+    written = sum(path.stat().st_size for path in stage.folder.glob("c*/*step-*/*"))  # A resumed run has some already.
     free = shutil.disk_usage(stage.folder).free + written
     lines: list[str] = []
     if image_bytes := estimate_image_bytes(stage):
@@ -84,7 +101,8 @@ def _describe_run_folder(peak: int, free: int) -> list[str]:
         return [
             WarningText(
                 f"warning: checkpoints and models may take up to {decimal(peak)}, but the disk has {decimal(free)} for "
-                "them\nhint: set run.directory to another disk, train.keep_checkpoints=1 or model.adapter=lora"
+                "them\nhint: set run.directory to another disk, train.keep_checkpoints=1, "
+                "train.compact_checkpoints=true or model.adapter=lora"
             )
         ]
     return [f"disk: up to {decimal(peak)} at the peak, {decimal(free)} free"] if peak >= MIN_REPORTED_BYTES else []

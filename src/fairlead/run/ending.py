@@ -16,10 +16,10 @@ from fairlead.run.judging import VerdictWriter
 from fairlead.run.monitoring.candidates import Candidates
 from fairlead.run.monitoring.evidence import RunEvidence
 from fairlead.run.monitoring.response_check import ResponseCheck, can_check_responses
-from fairlead.run.save import JudgedModel, link_weights, save_as_run, save_judgement, write_model
+from fairlead.run.save import JudgedModel, save_as_run, save_judgement, write_model
 from fairlead.run.selector import Decision, Default, ModelSelector
 from fairlead.run.signals import stop_signals
-from fairlead.training.checkpoint import Checkpointer
+from fairlead.training.checkpointer import Checkpointer
 from fairlead.utils import messages
 
 
@@ -116,7 +116,7 @@ class Ending:
         selected = decision.selection.candidate
         if selected == decision.default.candidate:
             if _has_tolerated_finding(decision.selection):  # Older scripts expect `best/` then.
-                self._save_as_run(directory.best, verdicts.judge(selected, directory.path))
+                self._save_as_run(directory.best, verdicts.judge(selected, directory.path), directory.model)
             return verdicts.judge_default(best=None)
 
         best = verdicts.judge(selected, directory.best)
@@ -124,7 +124,7 @@ class Ending:
             return verdicts.judge_default(best=None)
 
         default = verdicts.judge_default(best)
-        if decision.replaces_default and self._save_as_run(directory.last, default):
+        if decision.replaces_default and self._save_as_run(directory.last, default, directory.model):
             return verdicts.judge_replacement(default)
         return default
 
@@ -134,16 +134,14 @@ class Ending:
         if final.candidate != Candidate(stage.step()):
             self._candidates.load(final.candidate)
         if final.candidate != decision.default.candidate:
-            write_model(self._directory, stage)
+            write_model(self._directory, stage, RunDirectory(self._directory.best).model)
 
         if stage.ranks.is_main_process:
             save_judgement(self._directory, final)
-            if final.candidate == decision.selection.candidate:
-                link_weights(self._directory.model, RunDirectory(self._directory.best).model)
 
-    def _save_as_run(self, path: Path, model: JudgedModel) -> bool:
+    def _save_as_run(self, path: Path, model: JudgedModel, saved: Path | None = None) -> bool:
         with self._candidates.use(model.candidate):
-            return save_as_run(self._directory, path, self._stage, model)
+            return save_as_run(self._directory, path, self._stage, model, saved)
 
 
 def _has_tolerated_finding(selection: Selection) -> bool:

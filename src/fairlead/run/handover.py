@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import copy
 import warnings
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -120,21 +122,43 @@ class UserModel:
     def is_given(self) -> bool:
         return self._inputs.model is not None
 
+    @property
+    def _has_only_shards(self) -> bool:
+        return self._stage.ranks.is_sharded and not (self.is_given and self._stage.models.is_peft)
+
     @torch.no_grad()
     def update(self) -> Network:
         """Return the model with the run's present weights, in evaluation mode."""
         models = self._stage.models
-        if self._stage.ranks.is_sharded:
+        if self._has_only_shards:
             return models.network
         if not self.is_linked:
             with devices.fork_rng(models.device):
                 self._link()
         for users, runs in self._links:
-            if users.dtype == runs.dtype:
+            if self._stage.ranks.is_sharded:  # The user's model is in host memory.
+                users.data = runs.data.to("cpu", users.dtype)
+            elif users.dtype == runs.dtype:
                 users.data = runs.data
             else:  # The run trains this weight in float32, which the layers around it could not read.
                 users.data = runs.data.to(users.dtype)
         return self._model.eval()
+
+    @contextmanager
+    def allow_saving(self) -> Iterator[None]:
+        """Inside `Models.gathered_weights`, let `save_pretrained` of a fully trained model fetch its sharded layers."""
+        stage = self._stage
+        networks = set() if stage.models.is_peft else {stage.models.network, self._inputs.model} - {None}
+
+        def save(network: Any, *args: Any, **kwargs: Any) -> None:
+            with stage.models.shards.map_layers_from_disk(stage.folder):
+                type(network).save_pretrained(network, *args, **kwargs)
+
+        with ExitStack() as stack:
+            for network in networks:
+                vars(network)["save_pretrained"] = partial(save, network)
+                stack.callback(vars(network).pop, "save_pretrained")
+            yield
 
     def follow_freezing(self) -> None:
         """Stop or resume training the weights that a callback has frozen or unfrozen."""
@@ -149,7 +173,7 @@ class UserModel:
         model = self.update().eval()
         release(models)
         is_users = self._inputs.tokenizer is not None and models.main != "reward"
-        if is_users or self._keeps_tokenizer or self._stage.ranks.is_sharded:
+        if is_users or self._keeps_tokenizer or self._has_only_shards:
             return model, models.tokenizer
         return model, self._match_tokenizer()
 

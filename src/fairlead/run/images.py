@@ -41,6 +41,7 @@ def refuse_unsupported(recipe: Recipe, *, has_tools: bool) -> None:
     engine = getattr(recipe.settings, "engine", "native")
     unsupported = {
         f"{recipe.algorithm}.engine={engine}": engine != "native",
+        "train.vllm_servers": recipe.train.vllm_servers,
         "tools or environments": has_tools,
         f"{recipe.algorithm}.teacher": getattr(recipe.settings, "teacher", None),
         f"{recipe.algorithm}.neftune_alpha": getattr(recipe.settings, "neftune_alpha", None),

@@ -27,6 +27,7 @@ from fairlead.run.memory.step import build_largest_batch
 from fairlead.run.memory.texts import select_sample, tokenize_sample
 from fairlead.run.rendering import build_renderer
 from fairlead.run.resolve import resolve
+from fairlead.run.sharding import find_obstacle
 from fairlead.training.budget import MIN_TOKENS
 from fairlead.types import Algorithm, Prompt, Record, TokenBatch
 from fairlead.utils import devices, messages
@@ -40,7 +41,7 @@ class MemoryPlanner:
 
     Args:
         forecast: `fairlead.run.memory.show.forecast`, with the arguments that are the same for all variants.
-        describe_change: tells the user how to start the run with some further settings.
+        describe_change: tells the user how to start the run with some further settings. See `describe_restart`.
     """
 
     def __init__(
@@ -49,12 +50,14 @@ class MemoryPlanner:
         algorithm: Algorithm[Any],
         records: Sequence[Record],
         paths: FastPaths,
-        describe_change: Callable[[Sequence[str]], str],
+        describe_change: Callable[..., str],
+        num_ranks: int = 1,
     ) -> None:
         self._forecast = forecast
         self._algorithm = algorithm
         self._sample = select_sample(records)
         self._paths = paths
+        self._num_ranks = num_ranks
         self._describe_change = describe_change
         self._available: tuple[int, int] | None = None
         self._forecasts: dict[tuple[int, str], tuple[list[str], Plan | None]] = {}
@@ -172,7 +175,34 @@ class MemoryPlanner:
                 raise
             raise MemoryLimitError(f"out of memory: {describe_error(error)}", self._advise(recipe, renderer)) from error
 
+    def suggest_sharding(self, recipe: Recipe, renderer: Renderer) -> str:
+        """Return a hint with the command that shards the run, if it then fits on its own or on idle GPUs."""
+        _, plan = self.forecast(recipe, renderer)
+        if plan is None or plan.gathered or plan.device == "cpu" or find_obstacle(recipe) is not None:
+            return ""
+
+        num_gpus = self._num_ranks
+        launcher = ""
+        if num_gpus == 1:
+            idle = devices.list_idle_gpus(plan.free)
+            num_gpus = len(idle)
+            launcher = f"torchrun --nproc-per-node {num_gpus}"
+            if num_gpus < devices.count_gpus():
+                launcher = f"CUDA_VISIBLE_DEVICES={','.join(idle)} {launcher}"
+        if num_gpus < 2:
+            return ""
+
+        sharded = recipe.model_copy(update={"train": recipe.train.model_copy(update={"shard": "full"})})
+        _, plan = self._compute(sharded, renderer, FastPaths(), num_ranks=num_gpus, stops_early=True)
+        if plan is None or plan.peak_bytes > plan.free:
+            return ""
+        return f"it fits if it is sharded over {num_gpus} GPUs{self._describe_change(['train.shard=full'], launcher)}"
+
     def _advise(self, recipe: Recipe, renderer: Renderer) -> str:
+        """More GPUs come first, because they leave the job as it is."""
+        return self.suggest_sharding(recipe, renderer) or self._suggest_smaller_job(recipe, renderer)
+
+    def _suggest_smaller_job(self, recipe: Recipe, renderer: Renderer) -> str:
         name = self._algorithm.name
         current = ResolvedRecipe(recipe, name, {}, ()).as_dict()
         smallest = [f"train.micro_batch_tokens={MIN_TOKENS}", "train.num_samples=1"]

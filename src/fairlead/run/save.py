@@ -39,11 +39,14 @@ class JudgedModel:
     heldout: Row | None = None
 
 
-def write_model(directory: RunDirectory, stage: RunContext) -> None:
-    """Save the present weights atomically as `model/`. All ranks must call this together."""
+def write_model(directory: RunDirectory, stage: RunContext, saved: Path | None = None) -> None:
+    """Save the present weights atomically as `model/`. All ranks must call this together.
+
+    ``saved`` is a model folder that has these weights already. The two then share their disk space.
+    """
     with stage.progress("saving the model"), stage.models.gathered_weights():
         if stage.ranks.is_main_process:
-            _write_model(directory, stage)
+            _write_model(directory, stage, saved)
 
 
 def save_judgement(directory: RunDirectory, model: JudgedModel) -> None:
@@ -54,16 +57,18 @@ def save_judgement(directory: RunDirectory, model: JudgedModel) -> None:
     write_card(directory.model, directory.path, verdict=model.verdict)
 
 
-def save_as_run(directory: RunDirectory, path: Path, stage: RunContext, model: JudgedModel) -> bool:
+def save_as_run(
+    directory: RunDirectory, path: Path, stage: RunContext, model: JudgedModel, saved: Path | None = None
+) -> bool:
     """Save the present weights in ``path``, and return whether that worked. All ranks must call this together.
 
     The folder is a finished run that ends at the model's step, so every command loads it with the run's own template,
-    quantisation and held-out data.
+    quantisation and held-out data. `write_model` describes ``saved``.
     """
 
     def save() -> bool:
         try:
-            _write_run(directory, RunDirectory(path), stage, model)
+            _write_run(directory, RunDirectory(path), stage, model, saved)
         except (OSError, RunError) as error:
             shutil.rmtree(path, ignore_errors=True)
             cause = describe_error(error.__cause__ or error)
@@ -75,7 +80,9 @@ def save_as_run(directory: RunDirectory, path: Path, stage: RunContext, model: J
         return stage.ranks.broadcast(save)
 
 
-def _write_run(parent: RunDirectory, run: RunDirectory, stage: RunContext, model: JudgedModel) -> None:
+def _write_run(
+    parent: RunDirectory, run: RunDirectory, stage: RunContext, model: JudgedModel, saved: Path | None
+) -> None:
     step = model.candidate.step
     shutil.rmtree(run.path, ignore_errors=True)
     run.path.mkdir()
@@ -93,21 +100,12 @@ def _write_run(parent: RunDirectory, run: RunDirectory, stage: RunContext, model
     recipe["train"]["steps"] = step or None
     run.write_text("recipe.yaml", yaml.safe_dump(recipe, sort_keys=False, allow_unicode=True))
     run.write_json("manifest.json", manifest | {"name": recipe["run"]["name"], "steps": step})
-    _write_model(run, stage)
+    _write_model(run, stage, saved)
     save_judgement(run, model)
     clock = Clock(step, latest["tokens"], latest["seconds"])
     reason = f"this is {model.candidate.describe()} of {parent.path.name}"
     summary = build_summary(run, manifest["algorithm"], clock, "finished", reason)
     run.write_json("summary.json", summary | {"verdict": model.verdict.as_dict()})
-
-
-def link_weights(model: Path, copy: Path) -> None:
-    """Let a copy of a model share its disk space, if the file system has hard links."""
-    for weights in copy.glob("*.safetensors"):
-        with suppress(OSError):
-            link = weights.with_suffix(".link")
-            link.hardlink_to(model / weights.name)
-            link.replace(weights)
 
 
 def build_summary(
@@ -134,21 +132,14 @@ def build_summary(
     }
 
 
-def _write_model(directory: RunDirectory, stage: RunContext) -> None:
+def _write_model(directory: RunDirectory, stage: RunContext, saved: Path | None = None) -> None:
     temporary = directory.path / ".writing-model"
     shutil.rmtree(temporary, ignore_errors=True)
     try:
-        renderer = stage.renderer
-        is_plain_text = isinstance(next(iter(stage.records)), Text)  # Plain text is trained without a chat template.
-        with nullcontext() if stage.models.is_peft else stage.models.shards.map_layers_from_disk(stage.folder):
-            save_model(
-                stage.models,
-                temporary,
-                template=renderer.template,
-                chat_template=None if is_plain_text or stage.models.is_encoder else renderer.chat_template,
-                ends=renderer.ends,
-                reads_reasoning="policy" not in stage.models.roles and has_reasoning(stage),
-            )
+        if saved is None:
+            _save_weights(stage, temporary)
+        else:
+            shutil.copytree(saved, temporary, copy_function=_link_or_copy)
         write_card(temporary, directory.path)
         shutil.rmtree(directory.model, ignore_errors=True)
         move(temporary, directory.model)
@@ -158,3 +149,26 @@ def _write_model(directory: RunDirectory, stage: RunContext) -> None:
             f"the model could not be saved to {directory.model}: {error}",
             hint="free some disk space and run the same command again: training is finished, only saving is repeated",
         ) from error
+
+
+def _save_weights(stage: RunContext, folder: Path) -> None:
+    renderer = stage.renderer
+    is_plain_text = isinstance(next(iter(stage.records)), Text)  # Plain text is trained without a chat template.
+    with nullcontext() if stage.models.is_peft else stage.models.shards.map_layers_from_disk(stage.folder):
+        save_model(
+            stage.models,
+            folder,
+            template=renderer.template,
+            chat_template=None if is_plain_text or stage.models.is_encoder else renderer.chat_template,
+            ends=renderer.ends,
+            reads_reasoning="policy" not in stage.models.roles and has_reasoning(stage),
+        )
+
+
+def _link_or_copy(source: str, target: str) -> None:
+    """Link weights if the file system can. Other files are copied, because users edit them."""
+    if source.endswith(".safetensors"):
+        with suppress(OSError):
+            Path(target).hardlink_to(source)
+            return
+    shutil.copy(source, target)

@@ -32,6 +32,19 @@ def find_obstacle(recipe: Recipe) -> ConfigError | None:
     return None
 
 
+def check_sharding(recipe: Recipe, ranks: Ranks, *, is_resumed: bool) -> None:
+    """Raise ConfigError if the run cannot be sharded as its recipe asks. A resumed run may have fewer ranks."""
+    train = recipe.train
+    if train.shard != "none" and (obstacle := find_obstacle(recipe)):
+        raise obstacle
+    if train.offload_shards and count_shards(train.shard, ranks.size) == 1 and not is_resumed:
+        raise ConfigError(
+            f"train.offload_shards needs shards, but train.shard={train.shard} and the number of processes is "
+            f"{ranks.size}",
+            hint="start at least two processes with torchrun, and set train.shard=full",
+        )
+
+
 def distribute(recipe: Recipe, models: Models, ranks: Ranks) -> None:
     """Give all ranks the same trainable weights and, with `train.shard`, give each rank its shards."""
     num_shards = count_shards(recipe.train.shard, ranks.size)
@@ -40,15 +53,18 @@ def distribute(recipe: Recipe, models: Models, ranks: Ranks) -> None:
         return
     from fairlead.training.fsdp import shard
 
-    shard(models, ranks, num_shards=num_shards)
+    shard(models, ranks, num_shards=num_shards, is_offloaded=recipe.train.offload_shards)
 
 
-def choose_sampling(models: Models, ranks: Ranks, plan: Plan | None, manifest: Mapping[str, Any]) -> list[str]:
+def choose_sampling(
+    recipe: Recipe, models: Models, ranks: Ranks, plan: Plan | None, manifest: Mapping[str, Any]
+) -> list[str]:
     """Decide whether a sharded run gathers its layers to sample, and return a note on the cost if it does not.
 
     The two ways round differently, so a resumed run keeps its decision.
     """
-    if not ranks.is_sharded or "policy" not in models.roles or GATHERED_SAMPLING in manifest.get("fast_paths", {}):
+    samples_here = "policy" in models.roles and not recipe.vllm_servers
+    if not ranks.is_sharded or not samples_here or GATHERED_SAMPLING in manifest.get("fast_paths", {}):
         return []
     if all(ranks.gather(plan is not None and plan.gathers_layers)):
         models.fast_paths.enable(GATHERED_SAMPLING)
@@ -56,4 +72,8 @@ def choose_sampling(models: Models, ranks: Ranks, plan: Plan | None, manifest: M
 
     models.fast_paths.disable(GATHERED_SAMPLING, "there is no room for all layers on one device", quiet=True)
     size = "all layers" if plan is None else format_bytes(plan.layer_bytes)
-    return [f"responses are sampled on the shards, which is slow: each token of a batch gathers {size} on every rank"]
+    section = "train" if recipe.common.rollout_size is None else recipe.algorithm
+    return [
+        f"responses are sampled on the shards, which is slow: each token of a batch gathers {size} on every rank; "
+        f"{section}.vllm_servers avoids that"
+    ]

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from fairlead.utils.system import CONTROL_C_EXIT, STOP_SIGNALS
 
 if TYPE_CHECKING:
-    from fairlead.training.checkpoint import Checkpointer
+    from fairlead.training.checkpointer import Checkpointer
     from fairlead.types import Progress
 
 STOP_RETURN_CODES = (130, 143, -signal.SIGINT, -signal.SIGTERM, CONTROL_C_EXIT)

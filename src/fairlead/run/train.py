@@ -356,7 +356,7 @@ def _choose_precision(stage: RunContext, manifest: Mapping[str, Any]) -> str:
 def _remove_empty_run(directory: RunDirectory) -> None:
     """Remove a run that failed before its first step, so that the corrected command can use the same name."""
     names = [directory.log.name, directory.manifest.name, directory.recipe.name, safeguards.FILE_NAME]
-    folders = (own_base.FOLDER_NAME, reference.FOLDER_NAME)
+    folders = (own_base.FOLDER_NAME, reference.FOLDER_NAME, directory.snapshots.name)
     if all(entry.name in (*names, *folders) or entry.name.startswith(".") for entry in directory.path.iterdir()):
         with contextlib.suppress(OSError):  # A pipeline's marker remains, and so does an open lock file on Windows.
             for name in folders:

@@ -10,6 +10,7 @@ from typing import Any
 
 import torch
 
+from fairlead._compat.context import offer_opened
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.preferred import list_preferred
 from fairlead.config import Recipe
@@ -26,7 +27,7 @@ from fairlead.run.evaluation import evaluate_and_log, is_evaluation_step, schedu
 from fairlead.run.handover import UserModel
 from fairlead.run.manifest import BudgetNote, FastPathRecorder
 from fairlead.run.monitoring.alarms import Alarms
-from fairlead.run.monitoring.candidates import Candidates
+from fairlead.run.monitoring.candidates import Candidates, has_compact_checkpoints
 from fairlead.run.monitoring.movement import MovementCheck
 from fairlead.run.monitoring.overoptimisation import OveroptimisationMonitor
 from fairlead.run.monitoring.previews import SampledResponses
@@ -37,7 +38,8 @@ from fairlead.run.selector import ModelSelector
 from fairlead.run.signals import StopRequest, stop_signals
 from fairlead.run.stopping import Stopping, end_at_convergence
 from fairlead.run.training_plan import TrainingPlan
-from fairlead.training.checkpoint import Checkpointer, RunState, Stateful, find_latest_checkpoint
+from fairlead.training.checkpoint import RunState, Stateful, find_latest_checkpoint
+from fairlead.training.checkpointer import Checkpointer
 from fairlead.training.early_stopping import BestStep, EarlyStopping
 from fairlead.training.loop import run
 from fairlead.training.loss_scale import LossScale
@@ -96,6 +98,7 @@ class TrainingRun:
             keep=train.keep_checkpoints,
             list_pinned=self._selector.list_pinned,
             on_saved=lambda: self._callbacks.announce("on_save"),
+            is_compact=has_compact_checkpoints(stage),
         )
         self._candidates = Candidates(stage, self._checkpointer, plan.num_steps)
 
@@ -106,6 +109,7 @@ class TrainingRun:
         self._previews = SampledResponses(self._directory, stage)
         # Retention keeps the model from forgetting how to answer other requests.
         self._retention = Retention(stage, retained, plan.num_steps, self._candidates.use_start) if retained else None
+        offer_opened(stage, "retention", self._retention)
         self._callbacks = Callbacks(
             inputs.callbacks,
             stage,
@@ -176,6 +180,8 @@ class TrainingRun:
             summary = self._write_summary(status, stop_reason, verdict, earlier_seconds)
 
         self._candidates.remove()
+        if self._stage.ranks.is_main_process:
+            shutil.rmtree(self._directory.snapshots, ignore_errors=True)
         return summary
 
     def _write_summary(self, status: str, stop_reason: str, verdict: Row | None, earlier_seconds: float) -> Row:
@@ -204,6 +210,8 @@ class TrainingRun:
         if ranks.is_main_process:
             directory.truncate_after(self._clock.step if is_resumed else -1)
         self._monitor.update()
+        if is_resumed:
+            self._checkpointer.mark_saved(self._clock.step)
         return is_resumed
 
     def _open_observers(self, progress: ProgressLines) -> list[Observer]:
@@ -279,9 +287,8 @@ class TrainingRun:
         if stop.reason:
             self._report(f"{stop.reason}: stopped after step {self._clock.step}")
 
+        self._checkpointer.make_room()  # The models need it.
         self._stage.ranks.gather(None)  # Wait until the last checkpoint is complete.
-        if self._stage.ranks.is_main_process:
-            shutil.rmtree(self._directory.snapshots, ignore_errors=True)
         return stop.reason
 
     def _treat_step_as_last(self) -> None:

@@ -11,9 +11,7 @@ import hashlib
 import json
 import os
 import shutil
-import time
-from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
@@ -21,15 +19,15 @@ from typing import Any, Protocol, TypeVar
 import torch
 from torch import nn
 
-from fairlead._compat.checkpointer import keep_best_tracking
-from fairlead.config import parse_interval
-from fairlead.errors import CheckpointError, FairleadError, Interrupted, Terminated
+from fairlead.errors import CheckpointError, FairleadError
 from fairlead.training.optim import Optimizer
 from fairlead.training.sharded_tensors import StoredTensors, find_writer, get_local_shard, write
-from fairlead.types import Progress, Ranks
+from fairlead.types import Ranks
 from fairlead.utils.files import file_sha256, fsync, move
 
 FORMAT_VERSION = 2
+WEIGHTS_PREFIX = "weights-of-"
+"""Begins the name of a checkpoint whose optimizer state has been removed."""
 OPTIONAL_PARTS = ("movement", "batch_limits", "retention", "recovery")
 """Parts of the state that checkpoints from earlier releases do not have."""
 
@@ -215,6 +213,8 @@ def _verify_share(folder: Path, ranks: Ranks) -> str | None:
         return str(error)
 
     for name, digest in manifest["files"].items():
+        if name.startswith("optimizer") and folder.name.startswith(WEIGHTS_PREFIX):
+            continue
         path = folder / name
         if find_writer(name) % ranks.size == ranks.rank and (not path.is_file() or file_sha256(path) != digest):
             return f"{path} does not match its checksum"
@@ -251,117 +251,6 @@ def load_weights(
         local = get_local_shard(parameter)
         stored = weights.read(name, parameter, ranks)
         local.copy_(stored if share == 1 else local.float().lerp(stored.to(local.device, torch.float32), share))
-
-
-@keep_best_tracking
-class Checkpointer:
-    """An observer that saves checkpoints: at an interval, on request and at the end. It must be the last observer.
-
-    Args:
-        keep: how many of the latest checkpoints are kept.
-        list_pinned: returns further steps, the same on all ranks, that are saved and kept.
-        on_saved: is called on all ranks after a step has been saved.
-    """
-
-    def __init__(
-        self,
-        checkpoints: Path,
-        state: RunState,
-        *,
-        every: str | int,
-        keep: int,
-        list_pinned: Callable[[], Collection[int]] = tuple,
-        on_saved: Callable[[], None] = lambda: None,
-    ) -> None:
-        self._folder = checkpoints
-        self._state = state
-        self._keep = keep
-        self._list_pinned = list_pinned
-        self._on_saved = on_saved
-        self._unit, self._interval = parse_interval(every)
-
-        self._last_time = time.monotonic()
-        self._saved_step: int | None = None
-        self._is_requested = False
-        self._is_step_unsaved = False
-        self.stop_reason: str | None = None
-        """Set by a signal handler to save a checkpoint and stop after the current step."""
-
-    def path(self, step: int) -> Path:
-        return self._folder / f"step-{step:06d}"
-
-    def request_save(self) -> None:
-        """Save the present step. Only the request of the main rank counts."""
-        self._is_requested = True
-
-    def is_intact(self, step: int) -> bool:
-        """Return whether a step has a usable checkpoint. All ranks must call this together."""
-        return verify(self.path(step), self._state.ranks) is None
-
-    def save_once(self, step: int) -> None:
-        """Save the present step, which a run that stopped early may not have done. All ranks must call this."""
-        if self._saved_step != step:
-            with self._state.ranks.shared_errors():
-                self._state.save(self.path(step), step)
-            self._saved_step = step
-        self._state.ranks.gather(None)
-
-    @contextmanager
-    def use_weights(self, step: int, *, current_step: int) -> Iterator[None]:
-        """Give the model the weights of a checkpoint within the block. All ranks must enter it together."""
-        state = self._state
-        self.save_once(current_step)
-        try:
-            load_weights(self.path(step), state.parameters, state.ranks)
-            yield
-        finally:
-            load_weights(self.path(current_step), state.parameters, state.ranks)
-
-    def after_step(self, progress: Progress) -> None:
-        self._is_step_unsaved = True
-        is_last = progress.step == progress.num_steps
-
-        # Each rank has its own clock and signals. The main rank's clock counts, and any rank's signal.
-        requests = self._state.ranks.gather((self._is_due(progress.step), self.stop_reason))
-        self._is_requested = False
-        due = requests[0][0]
-        stop = next((reason for _, reason in requests if reason), None)
-
-        if is_last or due or stop or progress.step in self._list_pinned():
-            self._state.save(self.path(progress.step), progress.step)
-            self._last_time = time.monotonic()
-            self._saved_step = progress.step
-            if self._state.ranks.is_main_process:
-                self._prune()
-            if progress.step:
-                self._on_saved()
-        self._is_step_unsaved = False
-
-        if stop and not is_last:
-            error_type = Terminated if stop == "SIGTERM" else Interrupted
-            raise error_type(
-                f"stopped by {stop} after step {progress.step} of {progress.num_steps}; a checkpoint is saved",
-                hint="run the same command to resume",
-            )
-
-    def _is_due(self, step: int) -> bool:
-        if self._is_requested:
-            return True
-        if self._unit == "steps":
-            return step % max(1, int(self._interval)) == 0
-        return self._unit == "seconds" and time.monotonic() - self._last_time >= self._interval
-
-    def close(self) -> None:
-        # An earlier process may have been killed between its last save and pruning. But if a newly pinned step could
-        # not be saved, the resumed run still needs the one that was pinned before it.
-        if not self._is_step_unsaved:
-            self._prune()
-
-    def _prune(self) -> None:
-        kept = [self.path(step) for step in self._list_pinned()]
-        for folder in list_checkpoints(self._folder)[: -self._keep]:
-            if folder not in kept:
-                shutil.rmtree(folder, ignore_errors=True)
 
 
 def write_text(path: Path, text: str) -> None:

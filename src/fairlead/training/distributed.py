@@ -26,7 +26,7 @@ from torch import Tensor, nn
 from torch.distributed import PrefixStore, Store, rendezvous  # pyright: ignore[reportPrivateImportUsage]
 
 from fairlead.errors import RanksError, TrainingError
-from fairlead.training.launch import agree_on_attempt, refuse_plain_srun
+from fairlead.training.launch import agree_on_attempt, load_on_every_rank, refuse_plain_srun
 from fairlead.training.optimizers import split_into_buckets
 from fairlead.types import Ranks
 from fairlead.utils import devices
@@ -65,6 +65,7 @@ def start(device: torch.device, timeout: float) -> Iterator[Ranks]:
     """
     devices.activate(device)
     refuse_plain_srun()
+    load_on_every_rank()
     if int(os.environ.get("WORLD_SIZE", "1")) == 1:
         yield Ranks()
         return

@@ -11,7 +11,7 @@ from functools import partial
 import torch
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
-from torch.distributed.fsdp import FSDPModule, MixedPrecisionPolicy, fully_shard
+from torch.distributed.fsdp import CPUOffloadPolicy, FSDPModule, MixedPrecisionPolicy, OffloadPolicy, fully_shard
 
 from fairlead.models.loading.load import ShardTarget
 from fairlead.models.loading.placement import Placement
@@ -20,14 +20,15 @@ from fairlead.models.roles import Models
 from fairlead.training.distributed import check_same_parameters
 from fairlead.training.gathering import GatheredWeights, list_layers
 from fairlead.types import Ranks
+from fairlead.utils.devices import has_streams
 
 
-def shard(models: Models, ranks: Ranks, *, num_shards: int | None = None) -> None:
+def shard(models: Models, ranks: Ranks, *, num_shards: int | None = None, is_offloaded: bool = False) -> None:
     """Shard the weights over all ranks, or over each group of ``num_shards``. Gradients are summed, not averaged.
 
     A decoder layer is gathered for its own forward and backward pass. Everything else (embeddings, norms, heads) is
     gathered for the whole model call. Weights that are still on the CPU (see `Models.place`) are moved and quantised
-    layer by layer, so a device never has all of them.
+    layer by layer, so a device never has all of them. With ``is_offloaded``, their shards return to the CPU.
 
     Raises RanksError if the ranks have different models.
     """
@@ -38,7 +39,8 @@ def shard(models: Models, ranks: Ranks, *, num_shards: int | None = None) -> Non
     replicated = models.list_replicated()
     placement = Placement(models, target, replicated)
     mesh = _build_mesh(target.device, ranks.size, num_shards or ranks.size)
-    shard_unit = partial(fully_shard, mesh=mesh, ignored_params=replicated)
+    offload = CPUOffloadPolicy(pin_memory=has_streams(target.device)) if is_offloaded else OffloadPolicy()
+    shard_unit = partial(fully_shard, mesh=mesh, ignored_params=replicated, offload_policy=offload)
     models.forget_parameters()
 
     for layer in list_layers(models):
@@ -63,7 +65,7 @@ def shard(models: Models, ranks: Ranks, *, num_shards: int | None = None) -> Non
     models.exchanged()
     if replicated:
         ranks.broadcast_parameters(models.trainable)
-    models.gathered_weights = models.shards = GatheredWeights(models, ranks)
+    models.gathered_weights = models.shards = GatheredWeights(models, ranks, target.device)
     ranks.is_sharded = True
 
 

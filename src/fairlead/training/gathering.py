@@ -62,7 +62,8 @@ class GatheredWeights(Shards):
 
     is_sharded = True
 
-    def __init__(self, models: Models, ranks: Ranks | None = None) -> None:
+    def __init__(self, models: Models, ranks: Ranks | None = None, device: torch.device | None = None) -> None:
+        self.device = device
         self._models = models
         self._ranks = ranks or Ranks()
         self._layers = list_layers(models)
@@ -161,14 +162,22 @@ class GatheredWeights(Shards):
             self._own_request = None
 
     def _gather(self, slots: Sequence[_Slot], *, is_exact: bool) -> list[Tensor]:
-        gathered: dict[int, Tensor] = {}  # Tied weights are gathered only once.
-        for slot in slots:
-            if id(slot.sharded) not in gathered:
-                is_cast = not is_exact and is_linear(slot.module) and slot.sharded.dtype == torch.float32
-                whole = gather_whole(slot.sharded, self._models.multiplies_in if is_cast else None)
+        by_id = {id(slot.sharded): slot for slot in slots}  # Tied weights are gathered only once.
+        tensors = [slot.sharded for slot in by_id.values()]
+        dtypes = [slot.sharded.dtype if is_exact else self._get_compute_dtype(slot) for slot in by_id.values()]
+
+        gathered: dict[int, Tensor] = {}
+        with torch.no_grad():
+            for tensor, whole in zip(tensors, gather_whole(tensors, dtypes, self._models.device), strict=True):
                 # Autocast caches its casts only for tensors that require gradients. It must not keep those of layers.
-                gathered[id(slot.sharded)] = nn.Parameter(whole, is_exact and slot.sharded.requires_grad)
+                gathered[id(tensor)] = nn.Parameter(whole, is_exact and tensor.requires_grad)
         return [gathered[id(slot.sharded)] for slot in slots]
+
+    def _get_compute_dtype(self, slot: _Slot) -> torch.dtype:
+        stored = slot.sharded.dtype
+        if is_linear(slot.module) and stored == torch.float32:
+            return self._models.multiplies_in or stored
+        return stored
 
 
 def _list_slots(modules: Iterable[nn.Module]) -> list[_Slot]:

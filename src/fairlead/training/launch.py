@@ -62,6 +62,11 @@ def refuse_plain_srun() -> None:
         )
 
 
+def load_on_every_rank() -> None:
+    """Under accelerate's FSDP option, transformers would leave the weights of all ranks but the first uninitialised."""
+    os.environ.pop("FSDP_CPU_RAM_EFFICIENT_LOADING", None)
+
+
 def count_shards(setting: str, num_ranks: int) -> int:
     """Return over how many ranks `train.shard` divides the weights."""
     if setting != "node":

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import math
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, cast
 
@@ -14,18 +14,14 @@ from safetensors import safe_open
 from safetensors.torch import save_file
 from torch import Tensor
 
+from fairlead.models.roles.shards import get_local_shard, is_sharded
 from fairlead.types import Ranks
-
-
-def get_local_shard(tensor: Tensor) -> Tensor:
-    """Return this rank's shard of a tensor, or the tensor itself if it is not sharded."""
-    return tensor.to_local() if _is_sharded(tensor) else tensor  # pyright: ignore
 
 
 def get_local_rows(tensor: Tensor, ranks: Ranks) -> tuple[int, int]:
     """Return the start and the exclusive end of this rank's rows of a tensor, as `torch.chunk` splits it."""
     rows = tensor.shape[0] if tensor.ndim else 1
-    if not _is_sharded(tensor):
+    if not is_sharded(tensor):
         return 0, rows
 
     mesh = cast(Any, tensor).device_mesh  # Its last dimension is over the shards, and any other over their replicas.
@@ -34,14 +30,29 @@ def get_local_rows(tensor: Tensor, ranks: Ranks) -> tuple[int, int]:
     return min(rows, first), min(rows, first + size)
 
 
-def gather_whole(tensor: Tensor, dtype: torch.dtype | None = None) -> Tensor:
-    """Return all of a tensor that may be sharded, cast to ``dtype`` before it is sent. All ranks must call this."""
-    tensor = tensor.detach().to(dtype or tensor.dtype)
-    return cast(Any, tensor).full_tensor() if _is_sharded(tensor) else tensor
+def gather_whole(tensors: Sequence[Tensor], dtypes: Sequence[torch.dtype], device: torch.device) -> list[Tensor]:
+    """Gather sharded tensors on ``device`` in one collective, after casting them. All ranks must call this."""
+    if not tensors:
+        return []
+    mesh = cast(Any, tensors[0]).device_mesh
+    num_shards = mesh.shape[-1]
+    sizes = [
+        math.ceil(len(tensor) / num_shards) * math.prod(tensor.shape[1:]) * dtype.itemsize
+        for tensor, dtype in zip(tensors, dtypes, strict=True)
+    ]
 
+    # The tensors travel as bytes, because their dtypes may differ. The last shards are padded to the size of the first.
+    sent = torch.empty(sum(sizes), dtype=torch.uint8, device=device)
+    for tensor, dtype, target in zip(tensors, dtypes, sent.split(sizes), strict=True):
+        shard = get_local_shard(tensor).detach().to(device, dtype).flatten().view(torch.uint8)
+        target[: len(shard)] = shard
+    received = sent.new_empty(num_shards, len(sent))
+    torch.distributed.all_gather(list(received), sent, group=mesh.get_group(mesh.ndim - 1))
 
-def _is_sharded(tensor: Tensor) -> bool:
-    return hasattr(tensor, "to_local")  # This detects a DTensor without its slow import.
+    return [
+        columns.contiguous().view(-1).view(dtype)[: tensor.numel()].view(tensor.shape)
+        for tensor, dtype, columns in zip(tensors, dtypes, received.split(sizes, dim=1), strict=True)
+    ]
 
 
 def write(folder: Path, stem: str, tensors: Mapping[str, Tensor], ranks: Ranks) -> Path | None:
@@ -56,7 +67,7 @@ def write(folder: Path, stem: str, tensors: Mapping[str, Tensor], ranks: Ranks) 
     contents: dict[str, Tensor] = {}
     rows: dict[str, tuple[int, int, int]] = {}
     for name, tensor in tensors.items():
-        if _is_sharded(tensor):
+        if is_sharded(tensor):
             first, last = get_local_rows(tensor, ranks)
             is_first_replica = ranks.rank < cast(Any, tensor).device_mesh.shape[-1]
             if first < last and is_first_replica:

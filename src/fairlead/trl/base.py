@@ -36,6 +36,7 @@ from fairlead.trl.checkpoints import CheckpointFolders, locate_checkpoint, locat
 from fairlead.trl.collators import PaddingCollator
 from fairlead.trl.events import Events, create_callback, send_event
 from fairlead.trl.job import build_job
+from fairlead.trl.launch import refuse_partitioned
 from fairlead.trl.metrics import convert_heldout
 from fairlead.trl.models import load_model, load_tokenizer
 from fairlead.trl.older import MOVED_ARGUMENTS
@@ -141,6 +142,7 @@ class Trainer:
         self.model: Any = load_model(model, self.args, is_reward=is_reward, quantization_config=quantization_config)
         if self.model is model and self.args.model_init_kwargs:
             messages.warn("warning: model_init_kwargs has no effect on a model that is loaded already")
+        refuse_partitioned(self.model)
         self._check_model()
 
         num_embeddings = len(self.model.get_input_embeddings().weight)

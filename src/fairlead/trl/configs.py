@@ -3,12 +3,16 @@
 `fairlead.trl.older` adds the fields of earlier versions. `fairlead.trl.settings` converts each field or refuses it.
 """
 
+import json
 from dataclasses import dataclass, field
 from typing import Any, ClassVar
 
 import transformers
 
+from fairlead.trl.launch import keep_loading_plain
 from fairlead.trl.older import add_older_fields
+
+keep_loading_plain()  # A script may load its model before it creates its configuration.
 
 
 @dataclass
@@ -20,7 +24,14 @@ class TrainingArguments(transformers.TrainingArguments):
         self.warmup_steps = self.warmup_steps or vars(self).get("warmup_ratio") or 0  # Below 1, it is a ratio.
         if self.optim == "adamw_hf":
             self.optim = "adamw_torch"
+
+        # Fairlead shards with FSDP2, so transformers must not start DeepSpeed.
+        deepspeed = self.deepspeed
+        self.deepspeed = None
         super().__post_init__()
+        is_json = isinstance(deepspeed, str) and deepspeed.startswith("{")
+        self.deepspeed = json.loads(str(deepspeed)) if is_json else deepspeed
+        keep_loading_plain()
 
 
 @dataclass

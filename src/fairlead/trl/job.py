@@ -23,6 +23,7 @@ from fairlead.run.data import PythonInputs, began_before, follow_manifest, store
 from fairlead.run.in_memory import UnfinishedRun
 from fairlead.run.manifest import read_manifest
 from fairlead.trl.configs import OnlineConfig, SFTConfig
+from fairlead.trl.launch import convert_sharding
 from fairlead.trl.metrics import convert_best_metric
 from fairlead.trl.rows import encode_turns, is_conversational
 from fairlead.trl.settings import convert_fields, count_interval, find_first_evaluation, list_changed_fields
@@ -70,6 +71,7 @@ def build_job(
         for key in settings.keys() & CORRECTED_SETTINGS:
             del settings[key]
             settings |= {key: stored[key]} if key in stored else {}
+    settings |= _choose_sharding(trainer, folder if manifest else None, notes)
     settings |= args.fairlead_settings or {}
 
     resolved, inputs = read_arguments(
@@ -90,6 +92,24 @@ def build_job(
         inputs = replace(inputs, compute_metrics=partial(compute_own_metrics, trainer, datasets["eval"]))
     notes += _describe_model(trainer, resolved)
     return replace(resolved, warnings=(*resolved.warnings, *notes)), inputs
+
+
+def _choose_sharding(trainer: Any, resumed: Path | None, notes: list[str]) -> dict[str, Any]:
+    """Follow the launch configuration. A resumed run keeps its own settings, however it is launched."""
+    if resumed is not None:
+        stored = read_mapping(resumed / "recipe.yaml")[0]
+        keys = {"train.shard", "train.offload_shards", "train.compact_checkpoints"} - flatten(
+            stored.get("auto", {})
+        ).keys()
+        return {key: value for key, value in flatten(stored).items() if key in keys}
+
+    settings = convert_sharding(trainer.args, has_adapter=hasattr(trainer.model, "peft_config"))
+    if settings.get("train.shard", "none") != "none":
+        place = ", in host memory" if settings["train.offload_shards"] else ""
+        notes.append(f"as the FSDP or DeepSpeed configuration asks, FSDP2 shards the model{place}")
+        if trainer.args.save_total_limit or trainer.args.load_best_model_at_end:  # The script counts on them.
+            settings["train.compact_checkpoints"] = False
+    return settings
 
 
 class _Job:

@@ -21,6 +21,7 @@ from fairlead.models.loading.quantize import get_stored_quantisation
 from fairlead.rollout.rewards.loaded import LoadedReward
 from fairlead.rollout.rewards.signatures import find_convention, get_parameters, has_var_keyword
 from fairlead.trl.chat_formats import clone_chat_template
+from fairlead.trl.launch import convert_sharding, keep_loading_plain
 from fairlead.types import Rollout
 from fairlead.utils import devices
 
@@ -78,7 +79,9 @@ def load_model(
             raise ConfigError("quantization_config cannot be applied to a loaded model", hint="pass the model's name")
         return model
     options: dict[str, Any] = {"dtype": torch.float32}
-    is_sharded = args.fsdp or (args.fairlead_settings or {}).get("train.shard", "none") != "none"
+    keep_loading_plain()
+    settings = convert_sharding(args, has_adapter=True) | (args.fairlead_settings or {})
+    is_sharded = settings.get("train.shard", "none") != "none"
     name = "cpu" if args.use_cpu else (args.fairlead_settings or {}).get("model.device", "auto")
     if on_device and not is_sharded and devices.has_own_memory(device := devices.pick_device(name)):
         options["device_map"] = {"": device}  # Otherwise the whole model would pass through the host's memory.
@@ -86,6 +89,8 @@ def load_model(
     options.pop("trust_remote_code", None)  # Scripts set it for many models that transformers has built in.
     if quantization_config is not None:
         options["quantization_config"] = quantization_config
+    if is_sharded and args.world_size > 1 and options.get("quantization_config") is not None:
+        options["device_map"] = {"": "cpu"}  # bitsandbytes would put the whole model on the GPU.
     if is_reward:
         options["num_labels"] = 1
     try:

@@ -28,7 +28,8 @@ CARD_FIELDS |= {"model_name": "model_name", **dict.fromkeys(("dataset", "dataset
 def write_model(trainer: Any, folder: Path) -> None:
     model = trainer.model
     finished = None if trainer.result is None else trainer.result.path / "model"
-    if not any(isinstance(each, DTensor) for each in model.parameters()):
+    can_gather = "save_pretrained" in vars(model)  # See `UserModel.allow_saving`.
+    if can_gather or not any(isinstance(each, DTensor) for each in model.parameters()):
         with warnings.catch_warnings():
             warnings.filterwarnings("ignore", "Setting `save_embedding_layers` to `True`")
             model.save_pretrained(folder)

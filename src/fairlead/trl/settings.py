@@ -8,7 +8,6 @@ import os
 from collections.abc import Mapping
 from dataclasses import fields
 from enum import Enum
-from pathlib import Path
 from typing import Any
 
 import transformers
@@ -16,10 +15,10 @@ import transformers
 from fairlead.apps.migration.arguments_keys import IGNORED
 from fairlead.apps.migration.draft import split_list
 from fairlead.apps.migration.trl import import_trl
-from fairlead.config.files import read_mapping
 from fairlead.config.resolve import flatten
 from fairlead.errors import ConfigError
 from fairlead.trl import configs
+from fairlead.trl.launch import read_deepspeed_options
 from fairlead.trl.older import list_older_fields
 
 READ_BY_TRAINER = """
@@ -30,7 +29,7 @@ READ_BY_TRAINER = """
     logging_first_step save_strategy save_steps eval_strategy eval_steps eval_on_start eval_delay metric_for_best_model
     greater_is_better project disable_tqdm max_tool_calling_iterations dataset_kwargs generation_kwargs
     include_for_metrics prediction_loss_only ref_model_init_kwargs model_adapter_name ref_adapter_name
-    vllm_importance_sampling_correction
+    vllm_importance_sampling_correction fsdp deepspeed
 """.split()  # noqa: SIM905
 READ_BY_SCRIPTS = ("do_train", "do_eval", "do_predict", "resume_from_checkpoint", "local_rank")
 """The Trainer of transformers does not read these either."""
@@ -264,8 +263,7 @@ def _list_refused_options(args: Any) -> list[str]:
         names.append("accelerator_config.gradient_accumulation_kwargs.num_steps")
 
     # With "auto", DeepSpeed takes a value from the other fields.
-    deepspeed = args.deepspeed or {}
-    for key, value in flatten(deepspeed if isinstance(deepspeed, dict) else read_mapping(Path(deepspeed))[0]).items():
+    for key, value in read_deepspeed_options(args).items():
         if key.startswith(("optimizer.params.", "scheduler.", "gradient_clipping")) and value != "auto":
             names.append(f"deepspeed.{key}")
     return [f"{name}: this option is not supported" for name in names]

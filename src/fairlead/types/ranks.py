@@ -32,7 +32,7 @@ class Ranks:
     rank = 0
     size = 1
     has_whole_weights = False
-    """Whether the ranks answer each other's requests for weights at present, so that none is blocked by FSDP."""
+    """Whether no rank can be blocked by FSDP at present, as when they answer each other's requests for weights."""
     is_sharded = False
     """Whether the weights are sharded across ranks. If so, all ranks must join every forward and backward pass."""
 
@@ -114,6 +114,17 @@ class Ranks:
     def shared_errors(self) -> Generator[None]:
         """If the block raises an error on one rank, raise it on all ranks."""
         yield
+
+    @contextmanager
+    def independently(self) -> Generator[None]:
+        """Like `shared_errors`, for a block that does not call the model. Sharded ranks then share their errors too."""
+        before = self.has_whole_weights
+        self.has_whole_weights = True
+        try:
+            with self.shared_errors():
+                yield
+        finally:
+            self.has_whole_weights = before
 
     def sum_gradients(self, parameters: Iterable[nn.Parameter]) -> None:
         """Sum the gradients of unsharded parameters over all ranks.

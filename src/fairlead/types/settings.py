@@ -26,6 +26,8 @@ class CommonSettings:
     engine: str = "native"
     local_engine: str = "native"
     vllm_memory_share: float | None = None
+    vllm_servers: Sequence[str] = ()
+    vllm_server_timeout: float = 600.0
     sample_ahead: bool = False
     rollout_size: int | Literal["all"] | None = None
     num_samples: int | None = None

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import gc
 import os
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from typing import Protocol
 from weakref import WeakSet
 
@@ -25,6 +25,8 @@ OUT_OF_MEMORY = (
     "MPS backend out of memory",
 )
 """Messages of allocators that do not raise `torch.OutOfMemoryError`."""
+IDLE_SHARE = 0.95
+"""Equal GPUs differ slightly in their free memory, for example if one drives a display."""
 
 
 def pick_device(name: str) -> torch.device:
@@ -165,6 +167,22 @@ def read_memory(device: torch.device) -> tuple[int, int]:
         total = torch.mps.recommended_max_memory()
         return min(memory.available, total - torch.mps.driver_allocated_memory()), total
     return memory.available, memory.total
+
+
+def count_gpus() -> int:
+    return torch.cuda.device_count()
+
+
+def list_idle_gpus(free_bytes: int) -> list[str]:
+    """List this process's GPU and the others with about that much free memory, as `CUDA_VISIBLE_DEVICES` names them."""
+    visible = os.environ.get("CUDA_VISIBLE_DEVICES")
+    names = visible.split(",") if visible else list(map(str, range(count_gpus())))
+    idle: list[str] = []
+    for index, name in enumerate(names[: count_gpus()]):
+        with suppress(RuntimeError):  # A full or exclusive GPU refuses even this question.
+            if index == torch.cuda.current_device() or torch.cuda.mem_get_info(index)[0] >= IDLE_SHARE * free_bytes:
+                idle.append(name)
+    return idle
 
 
 def read_peak_memory(device: torch.device) -> int | None:

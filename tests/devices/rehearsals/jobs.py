@@ -1,6 +1,6 @@
 """The jobs and their machines. The lengths of the texts are assumed, to resemble those of the named data sets."""
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 GB = 10**9
 SEVEN = ["q_proj", "k_proj", "v_proj", "o_proj", "gate_proj", "up_proj", "down_proj"]
@@ -13,6 +13,7 @@ class Machine:
     ram: float
     disk: float
     has_bfloat16: bool = True
+    num_gpus: int = 1
 
 
 T4 = Machine("Colab T4, 16 GB", 15.8 * GB, 12 * GB, 70 * GB, has_bfloat16=False)
@@ -50,6 +51,7 @@ class Job:
     """The name of a classifier, or `adapter` for one on the policy's base."""
     reasoning: int = 0
     """The number of tokens for which the published model thinks."""
+    has_servers: bool = False
 
 
 ULTRAFEEDBACK = Data("pairs", 60_000, 110, 260)
@@ -159,3 +161,30 @@ JOBS = {
         reward_model="GPT-Neo-2.7B",
     ),
 }
+
+
+def multiply(machine, num_gpus, disk):
+    return replace(
+        machine, name=f"{num_gpus} x {machine.name.removeprefix('Colab ')}", num_gpus=num_gpus, disk=disk * GB
+    )
+
+
+CONVERSATIONS = Data("conversations", 20_000, 110, 300)
+ALL_WEIGHTS = {"model.adapter": None}
+SHARDED_JOBS = {
+    "qlora-70b": Job("DPO with QLoRA", "Llama-3.1-70B", multiply(RTX_4090, 4, 500), ULTRAFEEDBACK, "dpo", is_4bit=True),
+    "lora-8b": Job("SFT with LoRA", "Llama-3.1-8B", multiply(T4, 2, 70), CONVERSATIONS, "sft"),
+    "full-8b": Job("SFT, all weights", "Llama-3.1-8B", multiply(A100, 8, 350), CONVERSATIONS, "sft", ALL_WEIGHTS),
+    "ppo-70b": Job(
+        "PPO with LoRA, and vLLM servers on further GPUs",
+        "Llama-3.1-70B",
+        multiply(H100, 8, 500),
+        Data("prompts", 50_000, 120),
+        "ppo",
+        {"ppo.reward": "reward", "ppo.engine": "vllm", "ppo.vllm_servers": ["$SAMPLERS"]},
+        reward_model="adapter",
+        has_servers=True,
+    ),
+    "full-70b": Job("DPO, all weights", "Llama-3.1-70B", multiply(H100, 32, 3000), ULTRAFEEDBACK, "dpo", ALL_WEIGHTS),
+}
+"""None of them sets `train.shard`. Two ranks run each, and the planner is told the real number."""

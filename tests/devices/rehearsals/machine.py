@@ -50,11 +50,12 @@ def imitate(machine, patch):
         model = loaded[0] if isinstance(loaded, tuple) else loaded
         model.name_or_path = model.config.name_or_path = str(path)
         published = meta.build_meta_base(ModelSection(), meta.META, given=model).model
-        usage.on_gpu[model.name_or_path] = count_weight_bytes(published)
+        usage.on_gpu[model.name_or_path] = count_weight_bytes(published) // machine.num_gpus
         usage.downloads[model.name_or_path] = 2 * published.num_parameters()
-        # With a device map, only one tensor at a time passes through the host.
+        # With a device map or with shards, only one tensor at a time passes through the host.
         largest = max(weight.nbytes for weight in published.parameters())
-        usage.on_host = max(usage.on_host, largest if options.get("device_map") else count_weight_bytes(published))
+        is_mapped = options.get("device_map") or machine.num_gpus > 1
+        usage.on_host = max(usage.on_host, largest if is_mapped else count_weight_bytes(published))
         return loaded
 
     def read_settings(folder):

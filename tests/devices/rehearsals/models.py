@@ -40,6 +40,7 @@ PUBLISHED = {
     "Qwen2-7B": ("qwen2", describe(3584, 18944, 28, 28, 4, 152064, 32768)),
     "Qwen2.5-VL-7B": ("qwen2_5_vl", describe(3584, 18944, 28, 28, 4, 152064, 128000, rope_parameters=MROPE)),
     "Llama-3.1-8B": ("llama", describe(4096, 14336, 32, 32, 8, 128256, 131072)),
+    "Llama-3.1-70B": ("llama", describe(8192, 28672, 80, 64, 8, 128256, 131072)),
     "Mistral-7B": ("mistral", describe(4096, 14336, 32, 32, 8, 32000, 32768)),
 }
 BUNDLED = {

@@ -2,6 +2,7 @@
 
 import json
 import sys
+from collections import deque
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -26,8 +27,11 @@ from fairlead.utils import system
 from tests.devices.rehearsals import models
 from tests.devices.rehearsals.machine import imitate
 from tests.devices.rehearsals.rows import write_rows
+from tests.ranks import launch_ranks
+from tests.rollout.engines.fake_vllm import FakeVllm
 
 NUM_STEPS = 2
+PLANNERS = deque(maxlen=1)
 PLANNED_ROWS = 200
 """A plan without a run reads this many rows, but is told their real number."""
 CUDA_HOST_BYTES = 2 * 10**9
@@ -71,7 +75,14 @@ def start(job, device, patch):
             {"model.quantize": "4bit"} if job.is_4bit else {}
         )
         patch.setattr(
-            sys, "argv", ["fairlead", "train", job.recipe, *(f"{key}={value}" for key, value in settings.items())]
+            sys,
+            "argv",
+            [
+                "fairlead",
+                "train",
+                job.recipe,
+                *(f"{key}={'null' if value is None else value}" for key, value in settings.items()),
+            ],
         )
         try:
             cli.main()
@@ -111,26 +122,48 @@ def set_up(job, patch, num_rows):
     patch.setattr(
         length_limit, "_measure_endings", lambda stage: (float(stage.settings.max_new_tokens > job.reasoning), True)
     )
+    if job.has_servers:
+        patch.setenv("SAMPLERS", FakeVllm("model/shrunken").url)
+    if job.machine.num_gpus > 1:
+        forecast = build.forecast
+        patch.setattr(
+            build, "forecast", lambda *args, **kwargs: forecast(*args, **kwargs | {"num_ranks": job.machine.num_gpus})
+        )
+
+    apply = MemoryPlanner.apply
+    patch.setattr(MemoryPlanner, "apply", lambda planner, stage: PLANNERS.append(planner) or apply(planner, stage))
     return imitate(job.machine, patch)
 
 
+def run_on_machine(job, work):
+    if job.machine.num_gpus == 1:
+        return work()
+    first, second = launch_ranks(2, Path("ranks"), work)
+    assert not isinstance(first, str) and not isinstance(second, str), (first, second)
+    return first
+
+
 def read_plan(stage):
-    assert stage.fits_in_memory is not None, stage.models.fast_paths.as_dict()["memory_trace"]
-    planner = stage.fits_in_memory.__self__
-    return Report(stage.recipe, planner.forecast(stage.recipe, stage.renderer)[1], stage.models.uses_checkpointing)
+    _, plan = PLANNERS[0].forecast(stage.recipe, stage.renderer)
+    assert plan is not None, stage.models.fast_paths.as_dict()["memory_trace"]
+    return Report(stage.recipe, plan, stage.models.uses_checkpointing)
 
 
 def plan_job(job):
     def stop(stage):
         raise Planned(read_plan(stage))
 
-    with pytest.MonkeyPatch.context() as patch, pytest.raises(Planned) as ending:
+    def work():
+        with pytest.raises(Planned) as ending:
+            start(job, "cpu", patch)
+        return ending.value.args[0]
+
+    with pytest.MonkeyPatch.context() as patch:
         set_up(job, patch, PLANNED_ROWS)
         patch.setattr(build, "count_rows", lambda *_: job.data.rows)
         patch.setattr(MemoryPlanner, "try_largest_batch", lambda *_: None)
         patch.setattr("fairlead.run.train.load_retained_prompts", stop)
-        start(job, "cpu", patch)
-    return ending.value.args[0]
+        return run_on_machine(job, work)
 
 
 def rehearse(job, device, num_rows=None):
@@ -141,14 +174,20 @@ def rehearse(job, device, num_rows=None):
         after_step(callbacks, progress)
         callbacks.has_stopped = progress.step >= NUM_STEPS
 
+    def work():
+        start(job, device, patch)
+        return build_report(*stages[0], usage) if stages else None  # Only the first rank forecasts the disk.
+
     with pytest.MonkeyPatch.context() as patch:
         usage = set_up(job, patch, num_rows or job.data.rows)
         patch.setattr(Callbacks, "after_step", stop_early)
         patch.setattr(
-            "fairlead.run.train.describe_disk", lambda stage: stages.append((stage, estimate_disk(stage))) or []
+            "fairlead.run.train.describe_disk", lambda stage: stages.append((stage, estimate_disk(job, stage))) or []
         )
-        start(job, device, patch)
-    ((stage, run_bytes),) = stages
+        return run_on_machine(job, work)
+
+
+def build_report(stage, run_bytes, usage):
     report = read_plan(stage)
     counts = stage.counts["train"]
     report.trained_share = counts["kept"] / (counts["kept"] + sum(counts["dropped"].values()))
@@ -167,8 +206,11 @@ def rehearse(job, device, num_rows=None):
     return report
 
 
-def estimate_disk(stage):
+def estimate_disk(job, stage):
     """Return the run's own forecast, for the weights of the published model."""
     totals = sizes.total(read_plan(stage).plan.parts)
-    trained = totals["gradients"]
-    return disk.count_run_bytes(stage, trained, totals["optimizer"], trained) + disk.estimate_image_bytes(stage)
+    num_shares = 1 if stage.models.is_peft else job.machine.num_gpus
+    trained = num_shares * totals["gradients"]
+    return disk.count_run_bytes(stage, trained, num_shares * totals["optimizer"], trained) + disk.estimate_image_bytes(
+        stage
+    )

@@ -5,7 +5,7 @@ import re
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from tests.devices.rehearsals.jobs import GB, JOBS
+from tests.devices.rehearsals.jobs import GB, JOBS, SHARDED_JOBS
 from tests.devices.rehearsals.rehearse import plan_job
 
 GUIDE = Path(__file__).parents[3] / "docs" / "guides" / "memory.md"
@@ -29,7 +29,7 @@ def format_row(job, report):
 
 def main():
     lines = [f"| {' | '.join(COLUMNS)} |", "|---" * len(COLUMNS) + "|"]
-    for job in JOBS.values():
+    for job in (JOBS | SHARDED_JOBS).values():
         with TemporaryDirectory() as folder, contextlib.chdir(folder):
             lines.append(format_row(job, plan_job(job)))
     before, _, after = re.split(r"<!-- /?rehearsals -->", GUIDE.read_text("utf-8"))

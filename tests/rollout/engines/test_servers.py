@@ -50,6 +50,7 @@ def train(model, tmp_path):
         settings = rows.SETTINGS | {f"{algorithm}.{name}": value for name, value in own.items()}
         settings |= {f"{algorithm}.max_new_tokens": 3, "model.adapter": adapter, "run.directory": str(tmp_path)}
         settings |= {"train.steps": 3, "train.batch_size": 2, "train.save_every": 1, "optim.learning_rate": 0.02}
+        settings |= {"data.eval_fraction": 0, "train.num_samples": 0}  # The servers count only the rounds.
         return fairlead.train(algorithm, settings, model=model, data=rows.PROMPTS, reward=rows.brevity).path
 
     return run
@@ -138,7 +139,7 @@ def test_sampling_ahead_uses_the_policy_of_exactly_one_round_earlier(adapter, se
     run = train(server.url, adapter=adapter, sample_ahead=True)
     first, *later = read_differences(run)
     assert first < 1e-4 < min(later) and server.num_samples == 12
-    assert snapshots[0].name == snapshots[1].name != snapshots[2].name and len(snapshots) == 3
+    assert len({snapshot.name for snapshot in snapshots}) == len(snapshots) == 3
     metrics = [json.loads(line) for line in (run / "metrics.jsonl").read_text().splitlines()]
     assert [row["policy/ratio"] for row in metrics if row["step"]] == pytest.approx([1, 1, 1], abs=1e-4)
 

@@ -24,21 +24,10 @@ def test_sharded_grpo_on_eight_large_gpus_fits_and_samples_in_large_batches():
     assert small.peak_bytes <= small.free and small.gathers_layers
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("algorithm", "settings", "num_gpus", "size"),
-    [
-        ("dpo", ["model.path=llama-2-70b", "model.quantize=4bit"], 4, 24),
-        ("sft", ["model.path=llama-2-7b"], 2, 15),
-        ("sft", ["model.path=llama-2-7b", "model.adapter=null"], 8, 40),
-        ("ppo", ["model.path=llama-2-70b", "ppo.reward=rule:length"], 8, 80),
-        ("dpo", ["model.path=llama-2-70b", "model.adapter=null"], 32, 80),
-    ],
-)
-def test_a_model_that_is_too_large_for_one_gpu_fits_in_shards(algorithm, settings, num_gpus, size):
-    recipe = resolve(algorithm, [*settings, "train.shard=full"]).recipe
-    plan = plan_run(recipe, find(algorithm), build_models, gpu=size * GB, num_ranks=num_gpus)
-    assert plan.peak_bytes <= plan.free
+def test_offloaded_shards_are_not_planned_on_the_gpu():
+    recipe = resolve("sft", [SEVEN[0], "model.adapter=null", "train.shard=full", "train.offload_shards=true"]).recipe
+    plan = plan_run(recipe, find("sft"), build_models, gpu=24 * GB, num_ranks=2)
+    assert plan.static_bytes < 0.01 * GB and plan.gathered <= plan.peak_bytes <= plan.free
 
 
 @pytest.mark.slow

@@ -161,7 +161,7 @@ class SamplingSettings(GenerationSettings):
     eval_temperature: float | None = Field(default=None, gt=0)
     """Sampling temperature for evaluation. null uses `temperature`."""
     vllm_servers: tuple[str, ...] = ()
-    """With engine=vllm, the URLs of running `vllm serve` processes, which then sample the training rounds. They must be
+    """With engine=vllm, the URLs of running `vllm serve` processes, which then do all the sampling. They must be
     able to read the run directory. `$NAME` stands for the comma-separated URLs in an environment variable.
     """
     vllm_server_timeout: float = Field(default=600.0, gt=0)
@@ -175,7 +175,7 @@ class SamplingSettings(GenerationSettings):
 
     @property
     def local_engine(self) -> Literal["native", "generate", "vllm"]:
-        return "native" if self.vllm_servers else self.engine  # The servers sample only the training rounds.
+        return "native" if self.vllm_servers else self.engine  # A teacher samples in this process.
 
 
 class OnlineSettings(EpisodeSettings, PolicySettings, ShapingSettings, SamplingSettings):

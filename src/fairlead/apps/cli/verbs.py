@@ -252,6 +252,7 @@ def pipeline(
     jobs: Annotated[int, typer.Option(min=1, help="Number of independent stages to run in parallel.")] = 1,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Print the resolved stages without running them.")] = False,
     as_json: AsJson = False,
+    ranks: Annotated[int, typer.Option(min=1, help="Number of GPUs that train each stage together.")] = 1,
 ) -> None:
     """Run several stages in order.
 
@@ -269,7 +270,7 @@ def pipeline(
         print_result({"stages": stages}, as_json, text)
         return
     started = time.monotonic()
-    summary = run_pipeline(file, settings or [], jobs=jobs)
+    summary = run_pipeline(file, settings or [], jobs=jobs, ranks=ranks)
     print_result(summary, as_json, f"finished in {time.monotonic() - started:.0f} s")
 
 

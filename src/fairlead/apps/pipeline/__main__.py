@@ -2,7 +2,7 @@
 
 A worker imports its libraries once and then runs one stage at a time. Each line of its input is a JSON array of the
 pipeline folder, the stage name and the log file. It replies with one line per stage: null on success, or the error.
-All other output goes to the log file.
+All other output goes to the log file, or to standard error if that is null.
 """
 
 from __future__ import annotations
@@ -26,10 +26,13 @@ def main() -> None:
             os.register_at_fork(after_in_child=replies.close)
         for line in requests:
             folder, name, log = json.loads(line)
-            with open(log, "ab") as log_file:
-                os.dup2(log_file.fileno(), 1)
-                os.dup2(log_file.fileno(), 2)
+            if log is not None:
+                with open(log, "ab") as log_file:
+                    os.dup2(log_file.fileno(), 2)
+            os.dup2(2, 1)
             error = _run(Path(folder), name)
+            if error is not None and log is not None:
+                print(f"error: {FairleadError(str(error['message']), error['hint'])}", file=sys.stderr)
             sys.stdout.flush()
             replies.write(json.dumps(error).encode() + b"\n")
 
@@ -43,7 +46,6 @@ def _run(folder: Path, name: str) -> dict[str, str | None] | None:
         with isolate_stage():
             STAGE_RESOLVERS[stage.verb](stage)[1]()
     except FairleadError as failure:
-        print(f"error: {failure}", file=sys.stderr)
         return {"kind": type(failure).__name__, "message": failure.message, "hint": failure.hint}
     return None
 

@@ -6,10 +6,11 @@ import json
 import os
 import subprocess
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 from contextlib import closing, suppress
 from graphlib import TopologicalSorter
+from pathlib import Path
 
 from fairlead import errors
 from fairlead.apps.pipeline.spec import PipelineStage
@@ -28,7 +29,8 @@ StageRunner = Callable[[PipelineStage, "WorkerPool | None"], None]
 class WorkerPool:
     """A pool of worker processes. Workers are reused, because their imports take longer than many stages do."""
 
-    def __init__(self, jobs: int) -> None:
+    def __init__(self, jobs: int, environment: Mapping[str, str] | None = None) -> None:
+        self._environment = environment or {}
         self._threads = max(1, count_cores() // jobs)
         self._started = list[subprocess.Popen[bytes]]()
         self._idle = list[subprocess.Popen[bytes]]()
@@ -36,15 +38,18 @@ class WorkerPool:
 
     def run(self, stage: PipelineStage) -> None:
         """Run a stage in a worker and write its output to STAGE.log. Re-raises the stage's error."""
-        log = stage.folder.with_suffix(".log")
-        log.parent.mkdir(parents=True, exist_ok=True)
+        self.run_with_log(stage, stage.folder.with_suffix(".log"))
+
+    def run_with_log(self, stage: PipelineStage, log: Path | None) -> None:
+        """Without a ``log``, the worker writes to this process's terminal."""
+        stage.folder.parent.mkdir(parents=True, exist_ok=True)
         try:
             worker = self._idle.pop()
         except IndexError:
             worker = self._start()
         assert worker.stdin is not None and worker.stdout is not None
         with suppress(BrokenPipeError):  # The worker has exited, which is reported below.
-            worker.stdin.write(json.dumps([str(stage.home), stage.name, str(log)]).encode() + b"\n")
+            worker.stdin.write(json.dumps([str(stage.home), stage.name, log and str(log)]).encode() + b"\n")
         if reply := worker.stdout.readline():
             self._idle.append(worker)
             if error := json.loads(reply):
@@ -54,7 +59,7 @@ class WorkerPool:
         if code in STOP_RETURN_CODES:
             raise Interrupted("stopped")
         cause = f"was killed by signal {-code}, probably out of memory" if code == -9 else f"exited with code {code}"
-        raise FairleadError(f"the worker process {cause}", hint=f"its output is in {log}")
+        raise FairleadError(f"the worker process {cause}", hint=f"its output is in {log}" if log else None)
 
     def _start(self) -> subprocess.Popen[bytes]:
         worker = subprocess.Popen[bytes](
@@ -65,6 +70,7 @@ class WorkerPool:
             env={
                 "OMP_NUM_THREADS": str(self._threads),
                 **os.environ,
+                **self._environment,
                 "PYTHONPATH": os.pathsep.join(path or os.getcwd() for path in sys.path),
             },
             **system.get_detach_options(),
@@ -79,6 +85,10 @@ class WorkerPool:
         self._is_stopped = True
         for worker in [*self._started]:
             system.ask_to_stop(worker)
+
+    def kill(self) -> None:
+        for worker in self._started:
+            worker.kill()
 
     def close(self) -> None:
         """Close the input of every worker and wait for it to exit."""

@@ -15,8 +15,9 @@ import shutil
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
+from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -26,6 +27,7 @@ import yaml
 from fairlead._compat.recipes import drop_added_defaults, is_equivalent_recipe, resolve_as_releases
 from fairlead._compat.releases import BUILTIN_REWARD_HASHES
 from fairlead.apps.pipeline.processes import WorkerPool, run_stages
+from fairlead.apps.pipeline.ranks import check_ranks, run_on_ranks
 from fairlead.apps.pipeline.spec import INPUTS, MAKES_FOLDER, Pipeline, PipelineStage, read_pipeline, require_inputs
 from fairlead.apps.pipeline.steps import STAGE_RESOLVERS, get_report_path, isolate_stage, read_json
 from fairlead.config.resolve import ResolvedRecipe
@@ -78,19 +80,24 @@ def run_pipeline(
     settings: Sequence[str] | Mapping[str, Any] = (),
     folder: Path | None = None,
     jobs: int = 1,
+    ranks: int = 1,
     say: Callable[[str], None] = messages.log,
 ) -> dict[str, Any]:
     """Run the stages of a pipeline that are not up to date, and return its summary.
 
     ``source`` is a file, the name of a built-in pipeline or a mapping. ``settings`` override its values, as in
-    `train`, and ``overrides`` is an alias for it. Up to ``jobs`` independent stages run concurrently.
+    `train`, and ``overrides`` is an alias for it. Up to ``jobs`` independent stages run concurrently. With
+    ``ranks``, each training stage runs in that many processes, one for each GPU.
 
     All stages are validated before the first one starts. After a failure or an interruption, call the function again
     to resume. Raises a FairleadError whose message starts with the name of the stage that failed.
     """
+    check_ranks(ranks, jobs)
     pipeline = read_pipeline(source, settings or overrides, folder)
     tasks = [_resolve_task(stage) for stage in pipeline.stages]
-    for task in tasks:
+    for index, task in enumerate(tasks):
+        if ranks > 1 and task.stage.verb == "train":
+            tasks[index] = replace(task, call=partial(run_on_ranks, task.stage, ranks, say))
         if task.resolved is not None:
             with _prefix_errors(task.stage):
                 require_packages(task.resolved.recipe)

@@ -225,7 +225,7 @@ class RoleNetworks(nn.Module):
 
     @property
     def device(self) -> torch.device:
-        return next(self.network.parameters()).device
+        return self.shards.device or next(self.network.parameters()).device
 
     @property
     def multiplies_in(self) -> torch.dtype | None:

@@ -5,8 +5,20 @@ from __future__ import annotations
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 
+import torch
+from torch import Tensor
+
 GATHERED_SAMPLING = "gathered_sampling"
 """The fast path on which a sharded run gathers all layers before it samples, instead of each layer for each token."""
+
+
+def is_sharded(tensor: Tensor) -> bool:
+    return hasattr(tensor, "to_local")  # This detects a DTensor without its slow import.
+
+
+def get_local_shard(tensor: Tensor) -> Tensor:
+    """Return this rank's shard of a tensor, or the tensor itself if it is not sharded."""
+    return tensor.to_local() if is_sharded(tensor) else tensor  # pyright: ignore
 
 
 class Shards:
@@ -16,6 +28,8 @@ class Shards:
     """
 
     is_sharded = False
+    device: torch.device | None = None
+    """Where sharded weights are gathered. The shards themselves may be in host memory."""
 
     @property
     def has_all_layers(self) -> bool:

@@ -92,7 +92,7 @@ class RunDirectory:
 
     @property
     def snapshots(self) -> Path:
-        """The weights that vLLM servers load. The folder is removed when training ends."""
+        """The weights that vLLM servers load. The folder is removed when the run finishes."""
         return self.path / "snapshots"
 
     @property

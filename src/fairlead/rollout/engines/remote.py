@@ -5,9 +5,10 @@ from __future__ import annotations
 import os
 import threading
 import time
-from collections.abc import Callable, Sequence
-from concurrent.futures import Future
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future, wait
 from functools import partial
+from itertools import islice
 from pathlib import Path
 from string import Template
 from typing import Any, TypeVar
@@ -15,17 +16,29 @@ from typing import Any, TypeVar
 from fairlead.data.rendering.render import Renderer
 from fairlead.errors import ConfigError, TrainingError
 from fairlead.models.roles import Models
-from fairlead.rollout.engines.logits import add_model_end_tokens, build_rollout, is_truncated, truncate_at_stop
-from fairlead.rollout.engines.snapshots import Snapshot, is_plain_lora, take_snapshot
+from fairlead.ops.sampling import stream_key
+from fairlead.rollout.engines.continuous import Turns
+from fairlead.rollout.engines.logits import (
+    SampledTokens,
+    add_model_end_tokens,
+    build_rollout,
+    is_truncated,
+    truncate_at_stop,
+)
+from fairlead.rollout.engines.native import Job
+from fairlead.rollout.engines.slot_decoder import Request
+from fairlead.rollout.engines.snapshots import Snapshot, fingerprint_weights, is_plain_lora, take_snapshot
 from fairlead.rollout.engines.vllm import list_parameters
 from fairlead.rollout.engines.vllm_server import Choice, Server, Unavailable
-from fairlead.types import Prompt, Rollout, Sampling
+from fairlead.types import Prompt, Ranks, Rollout, Sampling
 from fairlead.utils import messages
 
 T = TypeVar("T")
 Key = tuple[int | str, ...]
 
 PROBE_TOKENS = 64
+PROBE_CHOICES = 32
+"""The servers are checked on the beginning of the longest of this many prompts."""
 RETRY_PAUSE = 2.0
 """Seconds between attempts while no server works."""
 REST_FACTOR = 10
@@ -41,55 +54,116 @@ class ServerSampler:
     """
 
     def __init__(
-        self, models: Models, renderer: Renderer, urls: Sequence[str], folder: Path, *, timeout: float
+        self,
+        models: Models,
+        renderer: Renderer,
+        urls: Sequence[str],
+        folder: Path,
+        *,
+        timeout: float,
+        rows: int = 64,
+        ranks: Ranks | None = None,
     ) -> None:
         self._models = models
-        self._renderer = add_model_end_tokens(models, renderer)
+        self.renderer = add_model_end_tokens(models, renderer)
+        self.rows = rows
+        """How many episodes of an evaluation may have an environment at the same time."""
+        self._ranks = ranks or Ranks()
         self._servers = [Server(url, timeout) for url in _expand_urls(urls)]
         self._folder = folder
         self._timeout = timeout
+
         self._uses_adapters: bool | None = None
         self._resting_until: dict[Server, float] = {}
+        self._snapshot: Snapshot | None = None
+        self._needs_logprobs = True
         self._ahead: tuple[Key, range, Future[list[Choice]]] | None = None
         """The key and the numbers of the responses that `sample_ahead` has requested."""
+
+    def publish(self, prompts: Sequence[Prompt], *, needs_logprobs: bool = True) -> None:
+        """Write the present weights for the servers. Several ranks must call this together before they sample.
+
+        The servers are checked on one of ``prompts``. Without ``needs_logprobs``, the responses that follow may have
+        log-probabilities from before the temperature, top-k and top-p, as a server returns them by default.
+        """
+        if self._ahead is not None:  # No rank's requests may be in flight when the servers get other weights.
+            wait([self._ahead[2]])
+        self._needs_logprobs = needs_logprobs
+
+        fingerprint = fingerprint_weights(self._models, self._ranks)
+        if self._snapshot is not None and self._snapshot.name.endswith(fingerprint):
+            return
+        if self._uses_adapters is None:
+            with self._ranks.independently():
+                self._uses_adapters = bool(self._ranks.broadcast(self._choose_adapters))
+
+        eos = self.renderer.eos
+        longest = max(self.renderer.prompt_ids(prompts[:PROBE_CHOICES]), key=len, default=()) or (eos,)
+        probe_ids = (*longest[:PROBE_TOKENS], eos)
+        self._snapshot = None  # Its folder is removed even if the new one cannot be written.
+        self._snapshot = take_snapshot(
+            self._models, self._folder, probe_ids, as_adapter=self._uses_adapters, ranks=self._ranks
+        )
+
+    def _get_snapshot(self, prompts: Sequence[Prompt]) -> Snapshot:
+        if self._ranks.size == 1:  # A single process need not have called `publish`.
+            self.publish(prompts, needs_logprobs=self._needs_logprobs)
+        assert self._snapshot is not None
+        return self._snapshot
 
     def generate(
         self, prompts: Sequence[Prompt], *, sampling: Sampling, key: Key, first_item: int = 0, num_samples: int = 1
     ) -> list[Rollout]:
-        ids = self._renderer.prompt_ids(prompts)
+        job = Job(prompts, sampling, key, first_item, num_samples)
         first = first_item * num_samples
-        if self._ahead is not None and self._ahead[0] == key and first in self._ahead[1]:
-            choices = self._ahead[2].result()[first - self._ahead[1].start :][: len(ids) * num_samples]
-        else:
-            choices = self._prepare(ids, sampling, key, first_item, num_samples)()
-        owners = (index for index in range(len(prompts)) for _ in range(num_samples))
-        return [
-            self._build_rollout(prompts[i], ids[i], choice, sampling) for i, choice in zip(owners, choices, strict=True)
-        ]
+        if self._ahead is not None:
+            ahead_key, items, choices = self._ahead
+            if ahead_key == key and first in items:
+                return self._build_rollouts(job, iter(choices.result()[first - items.start :]))
+        return self.generate_together([job])[0]
+
+    def generate_together(self, jobs: Sequence[Job]) -> list[list[Rollout]]:
+        """Return what `generate` returns for each job. The servers get all requests at once."""
+        snapshot = self._get_snapshot([prompt for job in jobs for prompt in job.prompts])
+        choices = iter(self._sample(snapshot, [request for job in jobs for request in self._list_requests(job)]))
+        return [self._build_rollouts(job, choices) for job in jobs]
 
     def sample_ahead(
         self, prompts: Sequence[Prompt], *, sampling: Sampling, key: Key, first_item: int, num_samples: int
     ) -> None:
         """Start to sample with the present weights. `generate` returns these responses when it is asked for them."""
-        sample = self._prepare(self._renderer.prompt_ids(prompts), sampling, key, first_item, num_samples)
-        self._ahead = key, range(first_item * num_samples, (first_item + len(prompts)) * num_samples), _start(sample)
+        requests = self._list_requests(Job(prompts, sampling, key, first_item, num_samples))
+        items = range(first_item * num_samples, (first_item + len(prompts)) * num_samples)
+        self._ahead = key, items, _start(partial(self._sample, self._get_snapshot(prompts), requests))
 
-    def _prepare(
-        self, ids: Sequence[tuple[int, ...]], sampling: Sampling, key: Key, first_item: int, num_samples: int
-    ) -> Callable[[], list[Choice]]:
-        """Do everything that needs the models, and return a function that does the rest."""
-        if not ids:
-            return list
-        parameters = list_parameters(self._renderer, sampling, key, first_item * num_samples, len(ids) * num_samples)
-        requests = [
-            each | {"prompt": ids[index // num_samples], "logprobs": sampling.top_k}
+    def sample_turns(self, turns: Turns, *, sampling: Sampling, key: Key) -> None:
+        """Sample the open turns of episodes together, and again as their tools reply, until all episodes are over."""
+        snapshot = self._get_snapshot(())
+        while pending := list(turns.open.values()):
+            choices = self._sample(snapshot, [self._build_turn_request(turn, sampling, key) for turn in pending])
+            for turn, choice in zip(pending, choices, strict=True):
+                turns.submit(turn.item, self._read_tokens(choice, sampling))
+            turns.collect(block=True)
+
+    def _list_requests(self, job: Job) -> list[dict[str, Any]]:
+        ids = self.renderer.prompt_ids(job.prompts)
+        first = job.first_item * job.num_samples
+        parameters = list_parameters(self.renderer, job.sampling, job.key, first, len(ids) * job.num_samples)
+        return [
+            each | {"prompt": ids[index // job.num_samples], "logprobs": job.sampling.top_k}
             for index, each in enumerate(parameters)
         ]
-        if self._uses_adapters is None:
-            self._uses_adapters = self._choose_adapters()
-        probe_ids = (*max(ids, key=len)[:PROBE_TOKENS], self._renderer.eos)
-        snapshot = take_snapshot(self._models, self._folder, probe_ids, as_adapter=self._uses_adapters)
-        return partial(self._sample, snapshot, requests)
+
+    def _build_turn_request(self, turn: Request, sampling: Sampling, key: Key) -> dict[str, Any]:
+        (episode,) = list_parameters(self.renderer, sampling, key, turn.item, 1)
+        room = episode["max_tokens"] - turn.used
+        return episode | {
+            "prompt": turn.prompt,
+            "logprobs": sampling.top_k,
+            "max_tokens": room,
+            "min_tokens": min(sampling.min_new_tokens, room),
+            "seed": stream_key(episode["seed"], turn.used) % 2**31,  # Each turn needs its own random numbers.
+        }
 
     def _choose_adapters(self) -> bool:
         """Return whether to send only the adapter, which is far smaller than the merged weights."""
@@ -109,9 +183,10 @@ class ServerSampler:
 
         def sample_share(server: Server, position: int, num_servers: int) -> dict[int, Choice] | None:
             share = missing[position::num_servers]
-            return (
-                dict(zip(share, server.sample(snapshot, [requests[i] for i in share]), strict=True)) if share else None
-            )
+            if not share:
+                return None
+            sampled = server.sample(snapshot, [requests[index] for index in share], needs_logprobs=self._needs_logprobs)
+            return dict(zip(share, sampled, strict=True))
 
         while missing := [index for index in range(len(requests)) if index not in choices]:
             for part in self._ask_servers(sample_share):
@@ -150,15 +225,22 @@ class ServerSampler:
                 )
             time.sleep(RETRY_PAUSE)
 
-    def _build_rollout(self, prompt: Prompt, ids: tuple[int, ...], choice: Choice, sampling: Sampling) -> Rollout:
-        response = truncate_at_stop(self._renderer, sampling, choice["token_ids"], sampling.max_new_tokens)
+    def _build_rollouts(self, job: Job, choices: Iterator[Choice]) -> list[Rollout]:
+        return [
+            build_rollout(self.renderer, job.sampling, prompt, ids, self._read_tokens(choice, job.sampling))
+            for prompt, ids in zip(job.prompts, self.renderer.prompt_ids(job.prompts), strict=True)
+            for choice in islice(choices, job.num_samples)
+        ]
+
+    def _read_tokens(self, choice: Choice, sampling: Sampling) -> SampledTokens:
+        response = truncate_at_stop(self.renderer, sampling, choice["token_ids"], sampling.max_new_tokens)
         response.logprobs = choice["logprobs"]["token_logprobs"][: len(response.ids)]
         if is_truncated(sampling):
             response.kept = [
                 tuple(sorted(int(name.partition(":")[2]) for name, value in top.items() if value > MINUS_INFINITY))
                 for top in choice["logprobs"]["top_logprobs"][: len(response.ids)]
             ]
-        return build_rollout(self._renderer, sampling, prompt, ids, response)
+        return response
 
 
 def _expand_urls(urls: Sequence[str]) -> list[str]:

@@ -18,8 +18,10 @@ from fairlead.data.pack import split_by_response, token_batch
 from fairlead.data.rendering.render import Tree
 from fairlead.errors import CheckpointError
 from fairlead.models.roles import Models
+from fairlead.models.roles.shards import get_local_shard
 from fairlead.ops.convert import to_list
 from fairlead.rollout.engines.vllm import save_merged
+from fairlead.types import Ranks
 from fairlead.utils.files import acquire, move
 
 TOLERANCE = 0.15
@@ -49,7 +51,7 @@ class Snapshot:
 
     @contextmanager
     def lock(self, server: str = "") -> Iterator[None]:
-        """Keep the run's other processes from writing the weights, or from loading them into ``server``, meanwhile."""
+        """Keep the run's other processes from loading the weights into ``server`` meanwhile."""
         self.folder.parent.mkdir(exist_ok=True)
         with (self.folder.parent / f"lock-{zlib.crc32(server.encode()):08x}").open("a+", encoding="utf-8") as file:
             acquire(file, wait=True)
@@ -57,58 +59,61 @@ class Snapshot:
 
 
 @torch.no_grad()
-def take_snapshot(models: Models, parent: Path, probe_ids: Sequence[int], *, as_adapter: bool) -> Snapshot:
-    """Save the policy in ``parent`` unless another process already has, and delete the earlier snapshots."""
+def take_snapshot(
+    models: Models, parent: Path, probe_ids: Sequence[int], *, as_adapter: bool, ranks: Ranks | None = None
+) -> Snapshot:
+    """Save the policy in ``parent`` unless it is there, and delete earlier snapshots. All ranks must call this."""
+    ranks = ranks or Ranks()
     parent = parent.resolve()
     prefix = f"fairlead-{hashlib.sha256(bytes(parent)).hexdigest()[:8]}-"
-    batch = token_batch([Tree(probe_ids[:1], [probe_ids[1:]])], packed=models.forest, pad_id=0)
+    folder = parent / f"{prefix}{fingerprint_weights(models, ranks)}"
+
+    with models.gathered_weights(), ranks.shared_errors():
+        logprobs = ranks.broadcast(lambda: _compute_logprobs(models, probe_ids))
+        if ranks.is_main_process and not folder.is_dir():
+            _write(models, folder, as_adapter=as_adapter)
+
+    is_quantised = models.quantize is not None
+    tolerance = QUANTISED_TOLERANCE if is_quantised else TOLERANCE
+    return Snapshot(folder, prefix, as_adapter, str(models.origin), list(probe_ids), logprobs, tolerance, is_quantised)
+
+
+def fingerprint_weights(models: Models, ranks: Ranks) -> str:
+    """Hash the exact sum of the bit patterns of each trainable tensor. That is much faster than hashing the weights."""
+    shards = [get_local_shard(weight).detach() for weight in models.trainable.values()]
+    sums = torch.stack([shard.flatten().view(torch.int16).sum(dtype=torch.int64) for shard in shards])
+    return hashlib.sha256(json.dumps(ranks.gather(to_list(sums))).encode()).hexdigest()[:16]
+
+
+def _compute_logprobs(models: Models, ids: Sequence[int]) -> list[float]:
+    batch = token_batch([Tree(ids[:1], [ids[1:]])], packed=models.forest, pad_id=0)
+    was_training = models.training
     models.eval()
     with models.use("policy"):
         logprobs = models(batch.to(models.device), frozenset({"logprobs"})).logprobs.float().cpu()
-        folder = parent / f"{prefix}{_fingerprint(models.active_network())}"
-    models.train()
-    tolerance = TOLERANCE if models.quantize is None else QUANTISED_TOLERANCE
-    expected = to_list(split_by_response(logprobs, batch)[0])
-    snapshot = Snapshot(
-        folder,
-        prefix,
-        as_adapter,
-        str(models.origin),
-        list(probe_ids),
-        expected,
-        tolerance,
-        models.quantize is not None,
-    )
+    models.train(was_training)
+    return to_list(split_by_response(logprobs, batch)[0])
+
+
+def _write(models: Models, folder: Path, *, as_adapter: bool) -> None:
+    parent = folder.parent
+    temporary = parent / "writing"
     try:
-        with snapshot.lock():
-            if not folder.is_dir():
-                for old in [path for path in parent.iterdir() if path.is_dir()]:
-                    shutil.rmtree(old)
-                (temporary := parent / "writing").mkdir()
-                (_save_adapter if as_adapter else _save_whole)(models, temporary)
-                move(temporary, folder)
+        parent.mkdir(parents=True, exist_ok=True)
+        for old in [path for path in parent.iterdir() if path.is_dir()]:
+            shutil.rmtree(old)
+
+        temporary.mkdir()
+        if as_adapter:
+            _save_adapter(models, temporary)
+        else:
+            with models.shards.map_layers_from_disk(parent):
+                save_merged(models, temporary)
+        move(temporary, folder)
     except OSError as error:
         raise CheckpointError(
             f"{folder} could not be written: {error}", hint="free some disk space and run the same command to resume"
         ) from error
-    return snapshot
-
-
-def _fingerprint(network: Any) -> str:
-    """Hash the exact sum of the bit patterns of each trainable tensor. That is much faster than hashing the weights."""
-    tensors = [weight.detach().flatten().view(torch.int16) for weight in network.parameters() if weight.requires_grad]
-    sums = torch.stack([tensor.sum(dtype=torch.int64) for tensor in tensors])
-    return hashlib.sha256(json.dumps(to_list(sums)).encode()).hexdigest()[:16]
-
-
-def _save_whole(models: Models, folder: Path) -> None:
-    if models.is_peft:  # Merging an adapter needs the base weights on its device.
-        models.shards.hold_all_layers()
-        save_merged(models, folder)
-        return
-    folder.parent.mkdir(parents=True, exist_ok=True)
-    with models.shards.map_layers_from_disk(folder.parent):
-        save_merged(models, folder)
 
 
 def is_plain_lora(models: Models) -> bool:

@@ -363,5 +363,5 @@ def _merge_layer(name: str, module: Any) -> dict[str, Tensor]:
         if adapter in module.lora_variant:
             weight = module.lora_variant[adapter].merge_safe(module, adapter, weight)
         elif adapter in module.lora_A:
-            weight = weight + module.get_delta_weight(adapter)
+            weight = weight + module.get_delta_weight(adapter).to(weight.device)
     return state | {"weight": round_weights(weight, state["weight"].dtype, name)}

@@ -50,7 +50,9 @@ class Server:
     def accepts_adapters(self) -> bool:
         return self._has_route("/v1/load_lora_adapter")
 
-    def sample(self, snapshot: Snapshot, requests: Sequence[dict[str, Any]]) -> list[Choice]:
+    def sample(
+        self, snapshot: Snapshot, requests: Sequence[dict[str, Any]], *, needs_logprobs: bool = True
+    ) -> list[Choice]:
         """Return the completion of each request, all from the weights of ``snapshot``.
 
         Raises Unavailable if the server is down, is too slow or loses the weights, and TrainingError if it is not set
@@ -62,7 +64,7 @@ class Server:
         common = {"model": snapshot.name if snapshot.is_adapter else None, "cache_salt": label, **NEUTRAL_PARAMETERS}
         if label != self._checked:
             self._check(snapshot, common, label)
-        if not self._processes_logprobs and any(map(_changes_distribution, requests)):
+        if needs_logprobs and not self._processes_logprobs and any(map(_changes_distribution, requests)):
             raise self._build_error(
                 "returns log-probabilities from before the temperature, top-k, top-p and min_new_tokens",
                 "start it with --logprobs-mode processed_logprobs",

@@ -20,6 +20,7 @@ from fairlead.errors import ConfigError, DataError
 from fairlead.ops.sampling import stream_key
 from fairlead.rollout.engines.logits import SampledTokens, build_rollout, sample_length_limits
 from fairlead.rollout.engines.native import NativeSampler
+from fairlead.rollout.engines.remote import ServerSampler
 from fairlead.rollout.engines.slot_decoder import Request
 from fairlead.rollout.episodes.toolbox import Result, Toolbox, Worker
 from fairlead.rollout.episodes.turn_format import TurnFormat, build_tool_message
@@ -42,8 +43,11 @@ class EpisodeSampler:
     """
 
     def __init__(self, engine: Sampler, toolbox: Toolbox, max_turns: int | None = None) -> None:
-        if not isinstance(engine, NativeSampler):
-            raise ConfigError("tools and environments need the native engine", hint="set engine=native")
+        if not isinstance(engine, NativeSampler | ServerSampler):
+            raise ConfigError(
+                "tools and environments need the native engine or vLLM servers",
+                hint="set engine=native, or vllm_servers",
+            )
         self.engine = engine
         self.toolbox = toolbox
         self.max_turns = max_turns
@@ -107,6 +111,12 @@ class EpisodeSampler:
             inserts=tuple(state.inserts),
             episode=episode,
         )
+
+
+def find_servers(sampler: Sampler) -> ServerSampler | None:
+    """Return the servers that a sampler uses, for single responses or for episodes."""
+    engine = sampler.engine if isinstance(sampler, EpisodeSampler) else sampler
+    return engine if isinstance(engine, ServerSampler) else None
 
 
 @dataclass(slots=True)

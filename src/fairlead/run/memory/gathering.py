@@ -24,7 +24,8 @@ class GatheredBytes:
 
     @property
     def without_gradients(self) -> int:
-        return self.outside_layers + self.largest_layer
+        """A layer is received in a buffer, and copied out of it."""
+        return self.outside_layers + 2 * self.largest_layer
 
     @property
     def in_step(self) -> int:

@@ -23,7 +23,7 @@ from fairlead.errors import describe_error
 from fairlead.models.loading.load import Base
 from fairlead.models.roles import Models
 from fairlead.run.memory import sizes as memory
-from fairlead.run.memory.decoding import Decoding, choose_rows, plan_decoding
+from fairlead.run.memory.decoding import MAX_GPU_ROWS, Decoding, choose_rows, plan_decoding
 from fairlead.run.memory.gathering import GatheredBytes, count_gathered_bytes
 from fairlead.run.memory.gpu import CUDA_OVERHEAD_BYTES
 from fairlead.run.memory.meta import META, build_meta_base, count_resident_bytes
@@ -204,7 +204,8 @@ def plan_run(
         models = build_models(recipe, algorithm, base, device)
 
     num_shards = count_shards(recipe.train.shard, num_ranks)
-    parts = tuple(memory.measure_roles(models, recipe.optim, num_shards))
+    is_offloaded = recipe.train.offload_shards and num_shards > 1 and device.type != "cpu"
+    parts = tuple(memory.measure_roles(models, recipe.optim, num_shards, is_offloaded=is_offloaded))
     gathered = count_gathered_bytes(models) if num_shards > 1 else None
 
     network_first = sorted(models.named_children(), key=lambda child: child[0] != "network")
@@ -250,9 +251,11 @@ def plan_run(
 
     if stops_early and plan.min_peak_bytes > plan.free:
         return plan
-    if gathered is not None and "policy" in models.roles:
-        plan = _gather_layers_if_they_fit(plan, gathered)
-    if "policy" in models.roles:
+    if recipe.vllm_servers and recipe.common.teacher is None:
+        plan = replace(plan, generation_batch_size=MAX_GPU_ROWS)  # Nothing is decoded on this device.
+    elif "policy" in models.roles:
+        if gathered is not None:
+            plan = _gather_layers_if_they_fit(plan, gathered)
         plan = _add_decoding(plan, recipe, algorithm, models, texts, device, num_ranks)
     return _add_step(plan, recipe, algorithm, models, texts, device)
 

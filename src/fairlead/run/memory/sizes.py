@@ -59,12 +59,14 @@ class Part:
     """The bytes of each field of the optimizer state."""
 
 
-def measure_roles(models: Models, optim: OptimSection, num_shards: int = 1) -> list[Part]:
+def measure_roles(
+    models: Models, optim: OptimSection, num_shards: int = 1, *, is_offloaded: bool = False
+) -> list[Part]:
     """Assign every parameter to one role, and return the sizes of each role, starting with the main network.
 
     The main network is called ``base`` if it has adapters, and is otherwise named after the role that is trained.
     Adapters and heads are named after their role. ``reference`` and ``value`` appear if these roles have separate
-    models or layers. With ``num_shards``, the bytes are those of one rank.
+    models or layers. With ``num_shards``, the bytes are those on one rank's device, where offloaded shards are not.
     """
     sizes = parameter_sizes(models)
     trainable = {id(p) for p in models.trainable.values()}
@@ -73,7 +75,9 @@ def measure_roles(models: Models, optim: OptimSection, num_shards: int = 1) -> l
     replicated = models.list_replicated() if num_shards > 1 else set[nn.Parameter]()
 
     def take_share(parameter: nn.Parameter, num_bytes: int) -> int:
-        return num_bytes if parameter in replicated else num_bytes // num_shards
+        if parameter in replicated:
+            return num_bytes
+        return 0 if is_offloaded else num_bytes // num_shards
 
     by_role: dict[str, list[nn.Parameter]] = {}
     network_first = sorted(models.named_parameters(), key=lambda item: not item[0].startswith("network."))

@@ -7,24 +7,40 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+import torch
+from torch import Tensor
+
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.config import Recipe
 from fairlead.errors import describe_error
+from fairlead.models.roles.shards import get_local_shard
+from fairlead.models.snapshot import WeightSnapshot
 from fairlead.results.diagnostics.selection import Candidate
 from fairlead.results.tracking import RunDirectory
 from fairlead.run.monitoring.steering.online import has_open_length
-from fairlead.training.checkpoint import Checkpointer, list_checkpoints, load_weights
-from fairlead.training.sharded_tensors import write
+from fairlead.training.checkpoint import list_checkpoints, load_weights
+from fairlead.training.checkpointer import Checkpointer
+from fairlead.training.sharded_tensors import StoredTensors, write
 from fairlead.types import Progress, Ranks
 from fairlead.utils import messages
 from fairlead.utils.files import fsync, move
 
 NUM_PARTS = 4
+UPDATE_DTYPE = torch.bfloat16
+"""With compact checkpoints, a candidate is stored as its difference from the start. Rounding that changes the update
+by at most 0.4 %, whereas rounding the weights themselves could erase it."""
 
 
 def count_parts(recipe: Recipe) -> int:
     """A run that may end early keeps each eighth of its planned steps, because it aims at half of them."""
     return 2 * NUM_PARTS if has_open_length(recipe) else NUM_PARTS
+
+
+def has_compact_checkpoints(stage: RunContext) -> bool:
+    chosen = stage.recipe.train.compact_checkpoints
+    if chosen is None:
+        return stage.ranks.is_sharded and not stage.models.is_peft
+    return chosen
 
 
 class Candidates:
@@ -59,16 +75,22 @@ class Candidates:
         ranks = self._stage.ranks
         weights = self._stage.models.state()
         temporary = self._stage.folder / ".writing-candidate"
+        is_candidate = folder.parent == self._folder
         try:
-            with ranks.shared_errors():
+            with ranks.independently():
                 # A checkpoint with Adam's two states and the saved model take four times the size of the weights.
                 needed = 5 * sum(weight.nbytes for weight in weights.values())
-                if folder.parent == self._folder and shutil.disk_usage(self._stage.folder).free < needed:
+                if is_candidate and shutil.disk_usage(self._stage.folder).free < needed:
                     raise OSError("the free disk space is needed for checkpoints")
                 temporary.mkdir(exist_ok=True)
                 if ranks.is_main_process or ranks.is_sharded:
-                    fsync(write(temporary, "model", weights, ranks if ranks.is_sharded else Ranks()) or temporary)
-            with ranks.shared_errors():
+                    writers = ranks if ranks.is_sharded else Ranks()
+                    if is_candidate and has_compact_checkpoints(self._stage):
+                        path = write(temporary, "update", self._compute_update(), writers)
+                    else:
+                        path = write(temporary, "model", weights, writers)
+                    fsync(path or temporary)
+            with ranks.independently():
                 if ranks.is_main_process:
                     shutil.rmtree(folder, ignore_errors=True)
                     folder.parent.mkdir(exist_ok=True)
@@ -76,6 +98,25 @@ class Candidates:
         except BaseException:
             shutil.rmtree(temporary, ignore_errors=True)
             raise
+
+    @torch.no_grad()
+    def _compute_update(self) -> dict[str, Tensor]:
+        """Its tensors fit on the device, because there are no gradients between steps."""
+        start = StoredTensors(self._start, "model")
+        update: dict[str, Tensor] = {}
+        for name, weight in self._stage.models.state().items():
+            local = get_local_shard(weight)
+            update[name] = torch.empty_like(weight, dtype=UPDATE_DTYPE)
+            get_local_shard(update[name]).copy_(local - start.read(name, weight, self._stage.ranks).to(local.device))
+        return update
+
+    @torch.no_grad()
+    def _load_update(self, update: StoredTensors, scale: float) -> None:
+        stage = self._stage
+        load_weights(self._start, stage.models.state(), stage.ranks)
+        for name, weight in stage.models.state().items():
+            local = get_local_shard(weight)
+            local.add_(update.read(name, weight, stage.ranks).to(local), alpha=scale)
 
     def _locate(self, step: int) -> Path:
         return self._folder / self._checkpointer.path(step).name
@@ -92,7 +133,14 @@ class Candidates:
         """Give the model the weights of a candidate. A step that has a checkpoint can be a candidate too."""
         stage = self._stage
         kept = self._locate(candidate.step) if candidate.step else self._start
-        folder = kept if kept.is_dir() else self._checkpointer.path(candidate.step)
+        checkpoint = self._checkpointer.locate_weights(candidate.step)
+        update = StoredTensors(kept, "update")
+        # The run may go on with the present weights, so they come from their checkpoint, which is exact.
+        if update.names and candidate.step != stage.step():
+            self._load_update(update, candidate.scale)
+            return
+
+        folder = kept if kept.is_dir() and not update.names else checkpoint
         load_weights(folder, stage.models.state(), stage.ranks)
         if candidate.scale < 1:
             load_weights(self._start, stage.models.state(), stage.ranks, share=1 - candidate.scale)
@@ -115,6 +163,12 @@ class Candidates:
     def use_start(self) -> Iterator[None]:
         """Give the model its starting weights within the block. Unlike `use`, this works in the middle of a step."""
         stage = self._stage
+        if has_compact_checkpoints(stage):
+            with WeightSnapshot(stage.models.state()).restored():
+                self.load(Candidate(0))
+                yield
+            return
+
         present = stage.folder / ".writing-present"
         self._write(present)
         try:

@@ -19,7 +19,7 @@ from torch import Tensor
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.measurement.dependence import MAX_TOKENS, DependenceMeter
 from fairlead.algorithms.shared.measurement.responses import gather_responses, parse_response
-from fairlead.algorithms.shared.measurement.sampling import BATCH_SIZE, RunSampler, get_probe_key
+from fairlead.algorithms.shared.measurement.sampling import BATCH_SIZE, RunSampler, get_probe_key, has_exact_sampler
 from fairlead.algorithms.shared.preferred import MAX_RECORDS, NUM_SCORED, render_examples, score_preferred
 from fairlead.errors import DataError
 from fairlead.results.diagnostics.defects import Norms, ParsedResponse, fit_norms
@@ -140,7 +140,7 @@ class Baseline:
     @cached_property
     def sampled(self) -> list[ParsedResponse]:
         is_unrestricted = self.sampling == Sampling(self.sampling.max_new_tokens)
-        is_sampler_exact = is_unrestricted and self._stage.toolbox is None and self._stage.models.full_precision
+        is_sampler_exact = is_unrestricted and has_exact_sampler(self._stage)
         logprobs = [torch.tensor(each.behaviour_logprobs) for each in self.rollouts] if is_sampler_exact else None
         return self.score(self.parse(self.rollouts), logprobs)
 

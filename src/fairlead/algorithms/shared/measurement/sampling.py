@@ -8,9 +8,11 @@ from dataclasses import replace
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.episodes import add_episodes
 from fairlead.algorithms.shared.measurement.response_cache import sample_with_cache
+from fairlead.algorithms.shared.servers import open_servers
 from fairlead.models.roles import Models
 from fairlead.rollout.engines.native import Job, NativeSampler
 from fairlead.rollout.episodes.batches import sample_and_score
+from fairlead.rollout.episodes.sampler import find_servers
 from fairlead.types import Reward, Rollout, Sampler, Scores
 from fairlead.utils import devices
 
@@ -27,6 +29,11 @@ def get_probe_key(stage: RunContext) -> tuple[int, str]:
     return stage.recipe.seed, "probe"
 
 
+def has_exact_sampler(stage: RunContext) -> bool:
+    """Return whether `RunSampler` reports the log-probabilities that a forward pass of the trainer would give."""
+    return stage.models.full_precision and stage.toolbox is None and not stage.recipe.vllm_servers
+
+
 class RunSampler:
     """Divides the prompts of a job among the ranks, and returns this rank's share of the responses.
 
@@ -34,8 +41,8 @@ class RunSampler:
 
     Args:
         models: models whose policy is sampled instead of the run's, such as a teacher.
-        engine: a sampler to use instead of the native one. `sample_together` is always native.
-        has_tools: whether the native sampler gives the policy the run's tools and environment.
+        engine: a sampler to use instead of the run's servers or the native one, except in `sample_together`.
+        has_tools: whether the default sampler gives the policy the run's tools and environment.
     """
 
     def __init__(
@@ -45,8 +52,11 @@ class RunSampler:
         rows = stage.recipe.common.generation_batch_size or default_rows
         self._stage = stage
         self._native = NativeSampler(models or stage.models, stage.renderer, rows=rows, progress=stage.progress)
+        self._servers = open_servers(stage) if models is None else None
         if engine is None:
-            engine = add_episodes(stage, self._native) if has_tools else self._native
+            engine = self._servers or self._native
+            if has_tools:
+                engine = add_episodes(stage, engine)
         self._engine = engine
 
     def sample(self, job: Job) -> list[Rollout]:
@@ -57,6 +67,8 @@ class RunSampler:
         """Return the responses and each reward's scores. An episode is scored while its environment is still open."""
         share = self._take_share(job)
         with self._stage.models.gathered_weights(), self._stage.ranks.shared_errors():
+            if (servers := find_servers(self._engine)) is not None:
+                servers.publish(job.prompts, needs_logprobs=False)
             return sample_and_score(
                 self._engine,
                 share.prompts,
@@ -70,7 +82,7 @@ class RunSampler:
     def sample_together(self, jobs: Sequence[Job], *, is_cached: bool = False) -> list[list[Rollout]]:
         """Sample several jobs in common batches, without tools.
 
-        With ``is_cached``, the responses of the run's own policy are kept in the user's cache.
+        With ``is_cached``, the responses that this process samples are kept in the user's cache.
         """
         if not jobs:
             return []
@@ -79,6 +91,9 @@ class RunSampler:
         cache = stage.cache if is_cached and not stage.ranks.is_sharded else None  # Its key needs all weights.
 
         with stage.models.gathered_weights(), stage.ranks.shared_errors():
+            if self._servers is not None:
+                self._servers.publish(jobs[0].prompts, needs_logprobs=False)
+                return self._servers.generate_together(shares)
             if cache is None:
                 return self._native.generate_together(shares)
             return sample_with_cache(stage.models, self._native, shares, cache)

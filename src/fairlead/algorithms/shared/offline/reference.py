@@ -32,6 +32,7 @@ from fairlead.data.rendering.trees import count_tokens
 from fairlead.data.sources import atomic_write
 from fairlead.errors import DataError
 from fairlead.models.roles import Models
+from fairlead.models.roles.shards import is_sharded
 from fairlead.ops import onednn
 from fairlead.training.sharded_tensors import gather_whole
 from fairlead.types import Advance, TokenBatch
@@ -318,7 +319,9 @@ def _hash_weights(models: Models) -> dict[str, str]:
     digest = hashlib.sha256()
     for name, tensor in models.reference_tensors():
         digest.update(name.encode())
-        digest.update(gather_whole(tensor).cpu().contiguous().view(torch.uint8).numpy().data)
+        if is_sharded(tensor):
+            (tensor,) = gather_whole([tensor], [tensor.dtype], models.device)
+        digest.update(tensor.detach().cpu().contiguous().view(torch.uint8).numpy().data)
     return {"weights": digest.hexdigest()}
 
 

@@ -6,11 +6,10 @@ from fairlead.algorithms.settings.online import SamplingSettings
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.episodes import add_episodes
 from fairlead.algorithms.shared.online.reward_check import add_reward_check
+from fairlead.algorithms.shared.servers import open_servers
 from fairlead.data.lazy import concatenate
 from fairlead.errors import ConfigError
-from fairlead.results.tracking import RunDirectory
 from fairlead.rollout.engines import open_sampler
-from fairlead.rollout.engines.remote import ServerSampler
 from fairlead.rollout.filters import FilterSettings, ResponseFilter, open_filter
 from fairlead.rollout.rewards import open_reward, sources
 from fairlead.rollout.rewards.environment import find_environment_rewards
@@ -21,9 +20,16 @@ from fairlead.types import Reward, Sampler
 
 
 def open_policy_sampler(stage: RunContext[GenerationSettings]) -> Sampler:
-    """Return a sampler of the policy that uses the configured engine."""
+    """Return a sampler of the policy that uses the run's servers, or else the configured engine."""
     settings = stage.settings
-    engine = open_sampler(
+    if stage.recipe.train.vllm_servers:  # Training must know that the sampler's log-probabilities are not its own.
+        name = stage.recipe.algorithm
+        raise ConfigError(
+            "train.vllm_servers is for offline algorithms", hint=f"set {name}.engine=vllm and {name}.vllm_servers"
+        )
+    if stage.toolbox is not None and stage.recipe.common.sample_ahead:
+        raise ConfigError("sample_ahead cannot be combined with tools or an environment", hint="set sample_ahead=false")
+    engine = open_servers(stage) or open_sampler(
         settings.local_engine,
         stage.models,
         stage.renderer,
@@ -32,18 +38,6 @@ def open_policy_sampler(stage: RunContext[GenerationSettings]) -> Sampler:
         vllm_memory_share=settings.vllm_memory_share,
     )
     return add_episodes(stage, engine)
-
-
-def open_round_sampler(stage: RunContext[SamplingSettings]) -> Sampler:
-    """Return the sampler of the training rounds, which uses the run's vLLM servers if it has any."""
-    settings = stage.settings
-    if not settings.vllm_servers:
-        return open_policy_sampler(stage)
-    folder = RunDirectory(stage.folder).snapshots
-    timeout = settings.vllm_server_timeout
-    return add_episodes(
-        stage, ServerSampler(stage.models, stage.renderer, settings.vllm_servers, folder, timeout=timeout)
-    )
 
 
 def open_response_filter(stage: RunContext[SamplingSettings]) -> ResponseFilter | None:

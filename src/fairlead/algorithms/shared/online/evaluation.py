@@ -13,7 +13,7 @@ import torch
 from fairlead._compat.context import prefer_assigned
 from fairlead.algorithms.settings.online import SamplingSettings
 from fairlead.algorithms.shared.context import RunContext
-from fairlead.algorithms.shared.measurement.sampling import RunSampler
+from fairlead.algorithms.shared.measurement.sampling import RunSampler, has_exact_sampler
 from fairlead.algorithms.shared.online.components import (
     open_eval_rewards,
     open_main_reward,
@@ -193,7 +193,7 @@ def _compare_with_start(
         others=(),
         progress=stage.progress,
     )
-    is_sampler_exact = stage.settings.engine == "native" and stage.toolbox is None and stage.models.full_precision
+    is_sampler_exact = stage.settings.engine == "native" and has_exact_sampler(stage)
     if is_sampler_exact:
         policy = [torch.tensor(rollout.behaviour_logprobs) for rollout in rollouts]
     else:

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from fairlead._compat.context import prefer_assigned
+from fairlead._compat.context import offer_opened, prefer_assigned
 from fairlead.algorithms.settings.online import GroupSettings, OnlineSettings, SamplingSettings
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.online.anchor import build_online_anchor
 from fairlead.algorithms.shared.online.components import (
     open_eval_rewards,
     open_main_reward,
+    open_policy_sampler,
     open_response_filter,
-    open_round_sampler,
 )
 from fairlead.algorithms.shared.online.pretrain_mix import MixedSource
 from fairlead.algorithms.shared.online.reward_check import report_doubts
@@ -81,12 +81,13 @@ def build_collector(
         stage.models.frozen_layers = open_frozen_layer_cache(stage.models, probe)
 
     report_doubts(stage, prompts)
-    engine = sampler or open_round_sampler(stage)
+    engine = sampler or open_policy_sampler(stage)
 
     safeguards = None
     open_safeguards = Safeguards if has_safeguards(stage.recipe, stage.objects) else None
     if open_safeguards := prefer_assigned(stage, "open_safeguards", open_safeguards):
         safeguards = open_safeguards(stage, reward, prompts, sampler)
+        offer_opened(stage, "safeguards", safeguards)
         stage.notes.append(safeguards.calibration.describe())
 
     collector = Collector(

@@ -16,7 +16,7 @@ from typing import Any
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.measurement.baseline import Baseline, open_baseline
 from fairlead.algorithms.shared.measurement.logprobs import compute_logprobs, measure_noise, sum_kl
-from fairlead.algorithms.shared.measurement.sampling import RunSampler, get_probe_key
+from fairlead.algorithms.shared.measurement.sampling import RunSampler, get_probe_key, has_exact_sampler
 from fairlead.data.rendering.render import Tree
 from fairlead.rollout.engines.native import Job
 from fairlead.rollout.rows import select_round_prompts
@@ -113,8 +113,7 @@ def _build_probe(
     stage: RunContext, rollouts: Sequence[Rollout], texts: list[ProbeText], num_responses: float | None = None
 ) -> Probe:
     """Add the initial log-probabilities to ``texts``, which are the beginnings of all ranks' first ``rollouts``."""
-    is_sampler_exact = stage.models.full_precision and stage.toolbox is None
-    if is_sampler_exact:
+    if has_exact_sampler(stage):
         sampled = chain.from_iterable(stage.ranks.gather([each.behaviour_logprobs for each in rollouts]))
         logprobs: list[float] = []
         for row, (_, response) in zip(sampled, texts, strict=False):
