@@ -41,6 +41,8 @@ class StoredCheckpoints:
     def path(self, step: int) -> Path:
         return self.folders[step]
 
+    locate_weights = path
+
     def save_once(self, step: int) -> None:
         assert step in self.folders
 
