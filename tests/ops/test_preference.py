@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from fairlead.ops.preference import bco, cal_dpo, dpo_sigmoid, hinge, kto, log_odds, robust
+from fairlead.ops.preference import bco, cal_dpo, dpo_sigmoid, hinge, kto, log_odds, odds_ratio, robust
 
 
 def logistic(x: float) -> float:
@@ -90,3 +90,11 @@ def test_large_margins_do_not_overflow() -> None:
     big = torch.tensor([1e4, -1e4])
     assert dpo_sigmoid(big, torch.zeros(2), beta=1.0, label_smoothing=0.25).tolist() == [2500.0, 7500.0]
     assert hinge(big, torch.zeros(2), beta=1.0).tolist() == [0.0, 10001.0]
+
+
+def test_a_response_of_probability_one_has_a_finite_odds_ratio_and_gradient():
+    chosen, rejected = (torch.tensor(values, requires_grad=True) for values in ([0.0, -1.0, 0.0], [-1.0, 0.0, 0.0]))
+    losses = odds_ratio(chosen, rejected)
+    losses.sum().backward()
+    assert losses.tolist()[::2] == pytest.approx([0, math.log(2)], abs=1e-6)
+    assert torch.cat([losses, chosen.grad, rejected.grad]).isfinite().all()

@@ -54,7 +54,9 @@ def test_two_ranks_give_the_gradients_and_samples_of_one(lora, tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize("size", [2, 3])
 def test_every_algorithm_gives_the_gradients_and_samples_of_one_rank(size, lora, tmp_path):
-    errors = measure_gradient_errors(size, [(algorithm, lora) for algorithm in ROWS], tmp_path)
+    teacher = {"distill.teacher": lora["model.path"], "distill.max_new_tokens": 12}
+    cases = [(algorithm, lora | (teacher if algorithm == "distill" else {})) for algorithm in ROWS]
+    errors = measure_gradient_errors(size, cases, tmp_path)
     assert max(errors.values()) <= 1e-12, errors
 
 
@@ -141,7 +143,9 @@ def test_two_machines_with_two_shards_each_train_and_resume_like_one_process(tmp
 
 @pytest.mark.slow
 def test_offloaded_shards_and_a_value_model_on_shared_layers_give_the_gradients_of_one_rank(lora, tmp_path):
-    cases = [("ppo", {"train.shard": "full", "ppo.value.backbone": backbone}) for backbone in ("shared", "separate")]
+    values = ({"backbone": "layers", "num_layers": 1}, {"backbone": "model"})
+    cases = [("ppo", lora | {"model.adapter": None, "ppo.value": value}) for value in values]
+    cases.append(("ppo", cases[0][1] | {"model.num_layers_unfrozen": 1}))
     assert max(measure_gradient_errors(2, cases, tmp_path / "value").values()) <= 1e-12
 
     for name, settings in {"lora": lora, "full": lora | {"model.adapter": None}}.items():

@@ -170,7 +170,8 @@ def odds_ratio(chosen: Tensor, rejected: Tensor) -> Tensor:
 
 
 def log_odds(logprobs: Tensor) -> Tensor:
-    """Return log(p / (1 - p)) with p = exp(logprobs), elementwise. ``logprobs`` must be negative."""
+    """Return log(p / (1 - p)) with p = exp(logprobs). A probability that has rounded to 1 gets finite odds."""
+    logprobs = logprobs.clamp(max=-(torch.finfo(logprobs.dtype).tiny ** 0.5))
     return logprobs - torch.log(-torch.expm1(logprobs))
 
 

@@ -151,7 +151,7 @@ def load_run(recipe: Recipe, setup: RunSetup) -> LoadedRun:
 
     with fit.planner.explain_failure(fit.recipe, fit.renderer):
         models, renderer, model_notes = _load_models(fit.recipe, setup, paths, device, fit.renderer, data.template)
-        sharding.distribute(fit.recipe, models, setup.ranks)
+        sharding.distribute(fit.recipe, models, setup.ranks, is_released=began_before(setup.manifest, 4))
         if data.image_digests:
             with models.gathered_weights():
                 images.enable_images(models, renderer, data.image_digests[0])

@@ -24,7 +24,7 @@ from fairlead.run.data import PythonInputs
 from fairlead.run.manifest import fingerprint_inputs, format_now, require_objects
 from fairlead.run.resolve import resolve
 from fairlead.run.train import RunResult, run_stage
-from fairlead.training.checkpoint import list_checkpoints, verify
+from fairlead.training.checkpoint import WEIGHTS_PREFIX, list_checkpoints, verify
 from fairlead.utils import messages
 from fairlead.utils.files import move
 
@@ -207,7 +207,8 @@ def _list_kept_checkpoints(parent: RunDirectory, child: RunDirectory, checkpoint
     state = json.loads((checkpoint / "state.json").read_text("utf-8"))
     assessment = assess_run(read_run(child.path))
     steps = {state["checkpointer"]["best_step"], assessment and assessment.best_step} - {_get_step(checkpoint)}
-    return [folder for folder in list_checkpoints(parent.checkpoints) if _get_step(folder) in steps]
+    folders = [*list_checkpoints(parent.checkpoints), *parent.checkpoints.glob(f"{WEIGHTS_PREFIX}*")]
+    return [folder for folder in folders if int(folder.name.rpartition("-")[2]) in steps]
 
 
 def _inherit_inputs(parent_inputs: Mapping[str, Any], resolved: ResolvedRecipe) -> dict[str, Any]:

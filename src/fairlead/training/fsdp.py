@@ -15,7 +15,7 @@ from torch.distributed.fsdp import CPUOffloadPolicy, FSDPModule, MixedPrecisionP
 
 from fairlead.models.loading.load import ShardTarget
 from fairlead.models.loading.placement import Placement
-from fairlead.models.lora.targets import is_linear
+from fairlead.models.lora.targets import find_decoder_layers, is_linear
 from fairlead.models.roles import Models
 from fairlead.training.distributed import check_same_parameters
 from fairlead.training.gathering import GatheredWeights, list_layers
@@ -67,6 +67,15 @@ def shard(models: Models, ranks: Ranks, *, num_shards: int | None = None, is_off
         ranks.broadcast_parameters(models.trainable)
     models.gathered_weights = models.shards = GatheredWeights(models, ranks, target.device)
     ranks.is_sharded = True
+
+
+def join_shared_layers(models: Models) -> None:
+    """Let the networks use one module for a layer whose weights they share. FSDP would give each its own weights."""
+    by_weights: dict[frozenset[nn.Parameter], nn.Module] = {}
+    for network in filter(None, (models.network, models.reference, models.value)):
+        layers = network.get_submodule(find_decoder_layers(network)[0])
+        for name, layer in list(layers.named_children()):
+            layers.set_submodule(name, by_weights.setdefault(frozenset(layer.parameters()), layer))
 
 
 def _build_mesh(device: torch.device, num_ranks: int, num_shards: int) -> DeviceMesh:
