@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import re
-import sys
 from collections import Counter
 from pathlib import Path
 from typing import Any
@@ -178,12 +177,6 @@ def test_chinese_text_is_compared_by_character() -> None:
     assert split_words("你好, World_1 ひ") == ["你", "好", "world_1", "ひ"]
     long = "春天来了山上的花都开了孩子们在河边唱歌跳舞非常快乐"
     assert find_duplicates([Text(long), Text(long[:-1] + "兴")], 0.8) == {1: "near duplicate"}
-
-
-def test_a_missing_language_library_raises_with_an_install_hint(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(sys.modules, "py3langid.langid", None)
-    with pytest.raises(ConfigError, match=r"language needs py3langid.*\n.*pip install py3langid"):
-        run_filters([Text("a")], language="en")
 
 
 # --- length, margin, language --------------------------------------------------------------------------------------

@@ -10,8 +10,8 @@ from tests.evaluation.judges import FILTERED, extract_responses, prefer_shorter,
 
 from fairlead.errors import ConfigError, TrainingError
 from fairlead.evaluation import evaluate
-from fairlead.evaluation.judge import Contest, Judge, read_verdict
 from fairlead.rollout import endpoint
+from fairlead.rollout.pairwise_judge import Contest, Judge, read_verdict
 
 CONTESTS = [Contest("Why?", "No.", "For a reason."), Contest("How?", "In a way.", "So."), Contest("Who?", "I", "I")]
 

@@ -79,7 +79,6 @@ def test_samples_are_printed_only_on_request_and_without_template_markup(tmp_pat
     [
         ("model.quantize=4bit", "bitsandbytes", "fairlead-align[quant]"),
         ("optim.name=adamw-8bit", "bitsandbytes", "fairlead-align[quant]"),
-        ("data.filter.language=en", "py3langid", "fairlead-align[data]"),
         ("ppo.engine=vllm", "vllm", "fairlead-align[vllm]"),
         ("tracking.report_to=[wandb]", "wandb", "pip install wandb"),
     ],

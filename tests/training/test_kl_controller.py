@@ -39,3 +39,16 @@ def test_the_rate_is_bounded():
 def test_a_floor_keeps_the_policy_moving_after_the_budget_is_spent():
     kl, factors = simulate(0.1, steps=400, floor=0.4)
     assert kl > 100 and min(factors) == 0.4
+
+
+@pytest.mark.parametrize(("final_kl", "pace"), [(6, 20), (25, 60), (100, 60)])
+def test_a_saturating_run_keeps_its_rate_far_below_the_budget_and_does_not_exceed_it(final_kl, pace):
+    controller, progress, budget = KLController(), 0.0, 48
+    for step in range(25, 900, 25):
+        taken = min(25, step / 4)  # The warm-up.
+        progress += taken * controller.factor
+        kl = final_kl * (1 - math.exp(-progress / pace)) ** 2
+        options = {"steps_taken": taken, "steps_left": 900 - step, "may_grow": False, "saturates": True}
+        controller.update(Movement(kl, 0.0), budget=budget, **options)
+        assert controller.factor == 1 or step > 25
+    assert kl == pytest.approx(min(final_kl, budget), rel=0.1)

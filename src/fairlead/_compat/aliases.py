@@ -212,7 +212,9 @@ ALIASES: dict[str, str] = {
     "evaluation.crossval": "INNER_SHARE=VALIDATION_FRACTION verdict=describe_verdict",
     "evaluation.data": "held_out=load_held_out",
     "evaluation.evaluate": "Before=ReferenceResults RESERVED=RESERVED_NAMES finished_run=open_finished_run",
-    "evaluation.judge": "LONGEST=REPLY_TOKENS UNREADABLE=MAX_MISSING_VERDICTS Verdict=ContestResult read=read_verdict",
+    "rollout.pairwise_judge": (
+        "LONGEST=REPLY_TOKENS UNREADABLE=MAX_MISSING_VERDICTS Verdict=ContestResult read=read_verdict"
+    ),
     "evaluation.judged": "agreement=measure_judge_accuracy judged=judge_against_reference",
     "evaluation.opening": (
         "LENGTH=NO_LENGTH_LIMIT began_from=get_starting_model beginning_of=find_common_starting_model "

@@ -4,6 +4,7 @@ These tables only ever need entries for names that existed at 5a49e98 or that th
 """
 
 MOVED: dict[str, str] = {
+    "evaluation.judge": "rollout.pairwise_judge",
     "alarms": "run.monitoring",
     "alarms.collapse": "results.diagnostics.rules.collapse",
     "alarms.fixes": "results.diagnostics.remedies",

@@ -38,6 +38,7 @@ ADDED: dict[str, Any] = {
     "tools": [],
     "ppo.group_baseline": False,
     "train.accept_defects": [],
+    "train.judge": None,
     "train.offload_shards": False,
     "train.compact_checkpoints": None,
     "train.vllm_servers": [],

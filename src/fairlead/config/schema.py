@@ -71,7 +71,7 @@ class FilterSection(Section):
     min_margin: float | None = Field(default=None, ge=0)
     """Drop pairs whose score margin is smaller than this or unknown."""
     language: str | None = None
-    """Keep only records in this language, given as an ISO 639-1 code such as `en`. Requires py3langid."""
+    """Keep only records in this language, given as an ISO 639-1 code such as `en`."""
     contamination: tuple[str, ...] = ()
     """Files of evaluation records. Training records are dropped if their prompt matches a prompt in these files,
     exactly or nearly.
@@ -327,6 +327,10 @@ class TrainSection(Section):
     check_prompts: int = Field(default=128, ge=0)
     """The maximum number of prompts on which the trained model's responses are checked for damage. 0 disables the
     check, so that the verdict depends on the objective alone.
+    """
+    judge: str | dict[str, Any] | None = None
+    """Compares the content of the checked responses with the starting model's, for the verdict and the selection. It is
+    the URL of an LLM judge, `{judge: URL, model: NAME, rubric: TEXT}`, or a reward that the run does not train on.
     """
     select_model: bool = False
     """If the last weights are damaged or clearly worse than earlier ones, save the selected model as `model/` and the

@@ -181,10 +181,8 @@ def _build_language_filter(settings: FilterSection, counts: Counts) -> RecordFil
     target = settings.language
     if target is None:
         return None
-    try:
-        from py3langid.langid import MODEL_FILE, LanguageIdentifier
-    except ImportError as error:
-        raise _build_import_error("data.filter.language", "py3langid") from error
+    from py3langid.langid import MODEL_FILE, LanguageIdentifier
+
     # Below 50% confidence the text is too short or too mixed to identify, and dropping it would be a guess.
     identifier = LanguageIdentifier.from_model_file(MODEL_FILE, norm_probs=True, min_confidence=0.5)
     if target not in identifier.labels:
@@ -201,10 +199,6 @@ def _build_language_filter(settings: FilterSection, counts: Counts) -> RecordFil
         return None if language == target else f"language is not {target}"
 
     return fault
-
-
-def _build_import_error(setting: str, library: str) -> ConfigError:
-    return ConfigError(f"{setting} needs {library}, which is not installed", hint=f"pip install {library}")
 
 
 # --- Duplicates ----------------------------------------------------------------------------------------------------

@@ -16,17 +16,20 @@ from fairlead.errors import DataError
 from fairlead.types import Labelled, Preference, Record, Text
 
 
-def split_records(records: Sequence[Any], fraction: float, seed: int) -> tuple[Sequence[Any], Sequence[Any]]:
+def split_records(
+    records: Sequence[Any], fraction: float, seed: int, openers: Sequence[Any] | None = None
+) -> tuple[Sequence[Any], Sequence[Any]]:
     """Return the training records and the held-out records. Records with the same prompt are always in the same set.
 
     If ``fraction`` is positive, at least one prompt is held out. A record that `data.weights` repeats is held out
     only once. The hash key differs from that of `fairlead prepare`; otherwise all records of one prepared split
-    would end up in the same set here.
+    would end up in the same set here. With the ``openers`` of `find_openers`, whole conversations are held out.
     """
-    is_heldout = _draw_uniforms(map(prompt_key, records), seed) >= 1 - fraction
-    if fraction and not is_heldout.any() and len(keys := {prompt_key(record) for record in records}) > 1:
+    openers = records if openers is None else openers
+    is_heldout = _draw_uniforms(map(prompt_key, openers), seed) >= 1 - fraction
+    if fraction and not is_heldout.any() and len(keys := {prompt_key(record) for record in openers}) > 1:
         last = max(keys, key=lambda key: keyed_hash(seed, "held-out", key))
-        is_heldout = np.array([prompt_key(record) == last for record in records])
+        is_heldout = np.array([prompt_key(record) == last for record in openers])
     training = select(records, np.flatnonzero(~is_heldout).astype(np.int32))
     positions = map(int, np.flatnonzero(is_heldout))
     heldout = select(records, array("i", (i for i in positions if i == 0 or records[i] is not records[i - 1])))

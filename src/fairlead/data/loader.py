@@ -6,6 +6,7 @@ import functools
 import math
 from array import array
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -119,7 +120,8 @@ class DatasetSource:
         sizes = [self._sizes[i] for i in indices]
         self._last_indices = indices
         groups = group_step_items(sizes, self._budget(), packed=self._packed, share=self._share)
-        return [self._collate([indices[i] for i in group]) for group in groups]
+        examples = [[indices[i] for i in group] for group in groups]
+        return [replace(self._collate(each), examples=tuple(each)) for each in examples]
 
     def remake(self) -> list[TokenBatch]:
         return self.batch(self._last_indices)

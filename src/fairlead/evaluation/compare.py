@@ -15,7 +15,6 @@ import numpy as np
 
 from fairlead.errors import ConfigError, ModelError
 from fairlead.evaluation.data import Data, load_prompts
-from fairlead.evaluation.judge import Contest, Judge, create_judge
 from fairlead.evaluation.judged import list_outcomes
 from fairlead.evaluation.opening import get_starting_model, list_paths, load_policy, open_model, open_runs
 from fairlead.evaluation.responses import (
@@ -41,6 +40,7 @@ from fairlead.results.diagnostics.win_rates import (
 from fairlead.results.report.page import render, write
 from fairlead.results.tracking import ProgressLines
 from fairlead.results.tracking.results import RESULTS_FOLDER
+from fairlead.rollout.pairwise_judge import Contest, Judge, create_judge
 from fairlead.rollout.rewards.settings import describe_reward, sources
 from fairlead.run.arguments import Location
 from fairlead.types import Sampling

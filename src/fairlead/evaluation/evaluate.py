@@ -15,7 +15,6 @@ from typing import Any
 from fairlead.config.files import suggest
 from fairlead.errors import ConfigError, FairleadError, ModelError
 from fairlead.evaluation.data import Data, DataSources
-from fairlead.evaluation.judge import Judge, create_judge
 from fairlead.evaluation.judged import measure_judge_accuracy
 from fairlead.evaluation.opening import (
     find_common_starting_model,
@@ -38,6 +37,7 @@ from fairlead.evaluation.reward_models import evaluate_reward_model, select_labe
 from fairlead.evaluation.tasks import find_harness
 from fairlead.results.tracking import ProgressLines
 from fairlead.rollout.episodes.toolbox import Toolbox
+from fairlead.rollout.pairwise_judge import Judge, create_judge
 from fairlead.rollout.rewards.environment import find_environment_rewards
 from fairlead.rollout.settings import TOOL_TIMEOUT
 from fairlead.run.arguments import EnvironmentFactory, Location
@@ -85,6 +85,7 @@ def evaluate(
     top_p: float = TOP_P,
     seed: int = 0,
     win_score: str | None = None,
+    lower_is_better: Sequence[str] = (),
     best_of: int | None = None,
     best_by: str | None = None,
     judge: Judge | str | None = None,
@@ -120,6 +121,7 @@ def evaluate(
         reward: scores the responses, as the metric ``score``. For several rewards, pass ``scores`` by name.
         reference: the model to compare with, or "beginning" for the model that training started from.
         win_score: the reward that decides ``win_rate``. The default is the first.
+        lower_is_better: the names of the rewards that measure something bad, such as toxicity.
         best_of: also measure best-of-N sampling from the reference, ranked by the reward ``best_by`` or the first.
         judge: the URL of an LLM judge, or a `Judge`, that compares the responses with the reference's.
         tasks: lm-evaluation-harness tasks, with at most ``task_limit`` examples each.
@@ -138,10 +140,13 @@ def evaluate(
     scores |= {each.name: each for each in find_environment_rewards(toolbox.environment_types if toolbox else ())}
     num_samples = draws if num_samples is None else num_samples
     _check_reward_names(scores, win_score=win_score, best_by=best_by)
+    for name in lower_is_better:
+        _check_reward_names(scores, lower_is_better=name)
     sizes = {"num_samples": num_samples, "num_prompts": num_prompts, "max_new_tokens": max_new_tokens}
     _check_sampling(temperature, **sizes, generation_batch_size=generation_batch_size)
     if tasks:
         find_harness()
+
     opened = open_runs(list_paths(runs), out)
     reference_run = _open_reference(reference, [run for run in opened if run.role == "policy"], out, say)
     judge = create_judge(judge, judge_model, judge_prompt)
@@ -152,11 +157,13 @@ def evaluate(
         say(PAIRS_UNUSED)
     _check_comparisons(data, reference_run, judge, best_of, has_reward=bool(scores))
     _require_data(opened, data, has_tasks=bool(tasks), has_reference=reference_run is not None)
+
     sampling = Sampling(max_new_tokens, temperature, top_k, top_p) if temperature else Sampling(max_new_tokens, top_k=1)
     plan = EvaluationPlan(
         **data.load(opened, reference_run, max_new_tokens, num_prompts),
         scores=scores if label is None else select_label(label, scores, opened),
         win_score=win_score or next(iter(scores), None),
+        lower_is_better=tuple(lower_is_better),
         sampling=sampling,
         draws=num_samples,
         seed=seed,

@@ -5,13 +5,13 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 
-from fairlead.evaluation.judge import Contest, ContestResult, Judge
 from fairlead.evaluation.responses import SampledRun, as_text
 from fairlead.results.diagnostics.statistics import (
     Estimate,
     estimate_proportion,
 )
 from fairlead.results.diagnostics.win_rates import Outcome, estimate_controlled_win_rate, estimate_win_rate
+from fairlead.rollout.pairwise_judge import Contest, ContestResult, Judge
 from fairlead.types import Preference, ShowProgress
 
 FILE = "evaluation/judged.jsonl"

@@ -117,6 +117,7 @@ def _describe_setup(plan: EvaluationPlan, base: SampledRun | None) -> dict[str, 
         "draws": plan.draws,
         "sampling": asdict(plan.sampling),
         "seed": plan.seed,
+        **({"lower_is_better": list(plan.lower_is_better)} if plan.lower_is_better else {}),
     }
 
 

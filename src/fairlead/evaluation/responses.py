@@ -18,12 +18,12 @@ from fairlead.config import Recipe
 from fairlead.data.rendering.render import Renderer
 from fairlead.data.rendering.text_pair import create_renderer
 from fairlead.errors import ConfigError
-from fairlead.evaluation.judge import Judge
 from fairlead.models.roles import Models
 from fairlead.ops.kl import k1
 from fairlead.results.diagnostics.diversity import distinct_n
 from fairlead.results.diagnostics.statistics import (
     Estimate,
+    are_shares,
     estimate_mean,
     estimate_proportion,
 )
@@ -36,13 +36,13 @@ from fairlead.rollout.episodes.batches import sample_and_score
 from fairlead.rollout.episodes.sampler import EpisodeSampler
 from fairlead.rollout.episodes.toolbox import Toolbox
 from fairlead.rollout.measure import measure_tokens
+from fairlead.rollout.pairwise_judge import Judge, as_text
 from fairlead.rollout.rewards import EnsembleReward, ModelReward, open_reward
 from fairlead.rollout.rewards.settings import RewardLike
 from fairlead.rollout.rewards.validate import fill_missing
 from fairlead.rollout.rows import build_episode_fields, build_reasoning_fields
 from fairlead.types import (
     Advance,
-    Conversation,
     Demonstration,
     Preference,
     Prompt,
@@ -146,6 +146,7 @@ class EvaluationPlan:
     """The number of responses on which a reward model is probed."""
     toolbox: Toolbox | None = None
     max_turns: int | None = None
+    lower_is_better: Sequence[str] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -215,10 +216,11 @@ def _start_phase(
 
 
 def sample_best_of(base: SampledRun, plan: EvaluationPlan, number: int, by: str) -> SampledRun:
-    """Sample ``number`` new responses per prompt, and keep the one that the reward ``by`` scores highest."""
+    """Sample ``number`` new responses per prompt, and keep the one that the reward ``by`` scores best."""
     candidates = sample_responses(base.run, plan, base.models, draws=number, purpose="best of")
+    pick = min if by in plan.lower_is_better else max
     chosen = [
-        max(group, key=candidates.scores[by].__getitem__)
+        pick(group, key=candidates.scores[by].__getitem__)
         for group in candidates.by_prompt(range(len(candidates.rollouts)))
     ]
     scores = {name: [values[i] for i in chosen] for name, values in candidates.scores.items()}
@@ -242,12 +244,15 @@ def measure_responses(
     columns = _compute_columns(answers, plan, base)
     means = {name: [fmean(group) for group in answers.by_prompt(values)] for name, values in columns.items()}
     metrics = {name: estimate_mean(values) for name, values in means.items()}
+    metrics |= {name: metrics[name].clip(0.0, 1.0) for name in answers.scores if are_shares(columns[name])}
     pass_or_fail = [name for name in (*answers.scores, "finished") if set(columns[name]) <= {0, 1}]
     metrics |= {name: estimate_proportion(means[name]) for name in pass_or_fail}
     texts = answers.by_prompt([rollout.text for rollout in answers.rollouts])
     metrics |= {f"distinct_{n}": distinct_n(texts, n) for n in (1, 2)}
     if base is not None and plan.win_score is not None:
         outcomes = compare_by_score(*(side.group_scored_texts(plan.win_score) for side in (answers, base)))
+        if plan.win_score in plan.lower_is_better:
+            outcomes = [each._replace(win=1 - each.win) for each in outcomes]
         metrics["win_rate"] = estimate_win_rate(outcomes)
         metrics["lc_win_rate"] = estimate_controlled_win_rate(outcomes, seed=plan.seed)
     return metrics, columns
@@ -315,10 +320,3 @@ def write_responses(
         )
     lines = "".join(json.dumps(row, ensure_ascii=False) + "\n" for row in rows)
     directory.write_text(f"evaluation/{file}", lines)
-
-
-def as_text(prompt: Conversation) -> str:
-    """Return a prompt as text without any template, so that runs with different templates can be compared."""
-    if isinstance(prompt, str):
-        return prompt
-    return "\n\n".join(f"{turn['role']}: {turn['content']}" for turn in prompt)

@@ -41,6 +41,7 @@ stages:
       friendly: "fairlead.demo.tones:is_friendly"
       rude: "fairlead.demo.tones:is_rude"
       right: "fairlead.demo.chat:right"
+    lower_is_better: [rude]
     num_prompts: 64
     max_new_tokens: 64
     temperature: 0.5

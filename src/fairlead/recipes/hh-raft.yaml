@@ -71,6 +71,7 @@ stages:
     scores:
       score: "${reward}"
       hash: {rule: contains, arguments: {texts: ["#"]}}
+    lower_is_better: [hash]
     num_prompts: 96
     temperature: 0.85
     max_new_tokens: 32

@@ -170,6 +170,7 @@ def load_run(recipe: Recipe, setup: RunSetup) -> LoadedRun:
         toolbox=toolbox,
         given_splits=inputs.splits,
         closes_responses=is_causal_reward_model and not setup.predates_checks and not inputs.splits,
+        has_former_monitoring=began_before(setup.manifest, 5),
         counts={split: _serialize_counts(counts) for split, counts in data.counts.items()},
         phases=setup.phases,
         progress=setup.progress,

@@ -12,6 +12,7 @@ from fairlead._compat.reading import read_as_released
 from fairlead.config import Recipe
 from fairlead.config.automatic import fill_pending, is_pending
 from fairlead.data.cache import find_data_cache
+from fairlead.data.conversations import find_openers
 from fairlead.data.filters import apply_filters
 from fairlead.data.heldout import find_heldout_fraction, prompt_key, split_records
 from fairlead.data.record_sources import has_heldout
@@ -71,6 +72,8 @@ class PythonInputs:
     """Returns further `eval/` metrics of `model` at each evaluation."""
     reads_as_released: bool = False
     """True for a run that began before all votes and all references to images were read."""
+    keeps_conversations: bool = True
+    """False for a run that began before the rows of a conversation were kept in one split."""
     first_best_step: int = 0
     """Earlier steps cannot have the best checkpoint."""
 
@@ -87,6 +90,7 @@ def follow_manifest(inputs: PythonInputs, manifest: Mapping[str, Any]) -> Python
         audits_labels=not began_before(manifest, 2),
         reduces_images=not began_before(manifest, 3),
         reads_as_released=began_before(manifest, 4),
+        keeps_conversations=not began_before(manifest, 5),
     )
 
 
@@ -144,15 +148,18 @@ def load_splits(
     prepared = [path for path in paths if given.data is None and has_heldout(path, record)]
     if has_environment and eval_source is None and not prepared:
         return *split_problems(recipe, list(records)), {"train": counts}
+
+    may_split = eval_source is None and (recipe.data.eval_fraction or is_pending(recipe, "data.eval_fraction"))
+    openers = find_openers(records) if may_split and given.keeps_conversations else records
     if is_pending(recipe, "data.eval_fraction"):
         fraction = 0.0
         if eval_source is None and not prepared and not recipe.common.eval_prompts:
-            fraction = find_heldout_fraction(map(prompt_key, records), choose_heldout_size, recipe.seed)
+            fraction = find_heldout_fraction(map(prompt_key, openers), choose_heldout_size, recipe.seed)
         recipe = fill_pending(recipe, {"data.eval_fraction": fraction})
     if eval_source is not None:
         heldout, eval_counts = load(eval_source, record, heldout=True)
     elif recipe.data.eval_fraction:
-        records, heldout = split_records(records, recipe.data.eval_fraction, recipe.seed)
+        records, heldout = split_records(records, recipe.data.eval_fraction, recipe.seed, openers)
     elif prepared:
         heldout, eval_counts = load(prepared, record, heldout=True)
     if eval_counts and not has_environment:

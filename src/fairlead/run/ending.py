@@ -62,6 +62,9 @@ class Ending:
 
         evidence = RunEvidence(stage, self._candidates, self._evaluate, self._check)
         decision = self._decide_or_skip(default, evidence)
+        judge = self._check.judge if self._check else None
+        if judge is not None and judge.failure:
+            self._warnings.append(f"train.judge failed, so some or all content was not checked: {judge.failure}")
 
         with stop_signals(self._checkpointer, messages.log):
             final = self._save_alternatives(decision, VerdictWriter(self._directory, evidence, decision))

@@ -6,6 +6,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from fairlead.results.diagnostics.heldout import take_half
+from fairlead.results.diagnostics.learning import read_learning
 from fairlead.results.diagnostics.outcome import KeptModel, Result, SavedModel
 from fairlead.results.diagnostics.runs import read_run
 from fairlead.results.diagnostics.selection import START, Candidate
@@ -25,6 +26,7 @@ class VerdictWriter:
         self._evidence = evidence
         self._decision = decision
         self._run = read_run(directory.path)
+        self._learning = read_learning(directory)
 
     def judge(self, candidate: Candidate, path: Path) -> JudgedModel:
         """Compare a candidate with the starting model. ``path`` is the run as whose model it will be saved."""
@@ -43,7 +45,7 @@ class VerdictWriter:
             num_tried = max(1, len(evidence.rows) - 1)
 
         check = selection.checks.get(candidate)
-        verdict = judge_model(self._run, before, after, check, num_tried=num_tried)
+        verdict = judge_model(self._run, before, after, check, num_tried=num_tried, learning=self._learning)
         if verdict.result is Result.IMPROVED and path != self._directory.path:
             verdict.next = f"fairlead chat {system.quote(str(path))}"
         if candidate.scale < 1:
@@ -119,6 +121,8 @@ class VerdictWriter:
             return self._decision.overoptimisation.evidence
         if reason == "damaged" and last.check is not None:
             return f"There, {last.check.assessment.damage[0].describe()}"
+        if reason == "judged worse" and last.verdict.judge is not None:
+            return f"Its length-controlled win rate against the start is {last.verdict.judge.lc_win_rate.mean:.0%}."
 
         figures = last.verdict.figures
         return f"Its held-out {figures.metric} is {figures.after:.3g}." if figures else ""

@@ -18,8 +18,6 @@ def require_packages(recipe: Recipe) -> None:
     """Raise ConfigError if a setting of the recipe needs a package that is not installed."""
     if recipe.model.quantize is not None or recipe.optim.name.endswith("8bit"):
         require_extra("quant", "model.quantize" if recipe.model.quantize else f"optim.name={recipe.optim.name}")
-    if recipe.data.filter.language is not None:
-        require_extra("data", "data.filter.language", "py3langid")
     if recipe.common.local_engine == "vllm":
         require_extra("vllm", "engine=vllm")
     for name in recipe.tracking.report_to:

@@ -23,6 +23,7 @@ from fairlead.results.diagnostics.outcome import Verdict
 from fairlead.results.diagnostics.runs import Row
 from fairlead.results.diagnostics.selection import Candidate, Check
 from fairlead.results.tracking import RunDirectory
+from fairlead.run.monitoring.other_prompts import save_heldout_prompts
 from fairlead.training.loop import Clock
 from fairlead.types import Text
 from fairlead.utils import messages
@@ -141,6 +142,7 @@ def _write_model(directory: RunDirectory, stage: RunContext, saved: Path | None 
         else:
             shutil.copytree(saved, temporary, copy_function=_link_or_copy)
         write_card(temporary, directory.path)
+        save_heldout_prompts(directory, stage)
         shutil.rmtree(directory.model, ignore_errors=True)
         move(temporary, directory.model)
     except (OSError, SafetensorError) as error:

@@ -28,14 +28,15 @@ from fairlead.utils.messages import WarningText
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
 
-LOADER_VERSION = 4
+LOADER_VERSION = 5
 """Stored in the manifest, so that runs resume as they began.
 
 Version 1 loads only the text model of some multimodal checkpoints, does not use float16, has no router loss, keeps an
 untrained end token, and trains a reward model on truncated responses without an end token. Up to version 2,
 `target_modules` never names fused experts, and images keep their full size. Up to version 3, a loaded model is trained
 in float16 if it has that dtype, its whole adapter and head are trained, `fairlead.trl` converts some fields
-differently, and data are read as `fairlead._compat.reading` selects.
+differently, and data are read as `fairlead._compat.reading` selects. Up to version 4, the rows of a conversation may
+be in both splits, retention has no system prompt, and offline steering slows down even far below its budget.
 """
 SAME_ROW = 0.03
 """Rows of the output head count as equal if their distance is below this share of the median distance."""

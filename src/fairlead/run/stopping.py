@@ -111,7 +111,8 @@ class Convergence:
 
         num_rounds = steering.num_steps // steering.rounds.steps_per_round
         window = choose_window(num_rounds)
-        if has_levelled_off(steering.round_means, window):
+        # An early gain, such as that from learning a format, makes later progress look small.
+        if has_levelled_off(steering.round_means, window) and not steering.is_heldout_rising(2 * window):
             return f"the mean score has levelled off at {fmean(steering.round_means[-window:]):.3g}"
         return None
 

@@ -28,6 +28,7 @@ from fairlead.run.handover import UserModel
 from fairlead.run.manifest import BudgetNote, FastPathRecorder
 from fairlead.run.monitoring.alarms import Alarms
 from fairlead.run.monitoring.candidates import Candidates, has_compact_checkpoints
+from fairlead.run.monitoring.first_epoch import FirstEpoch
 from fairlead.run.monitoring.movement import MovementCheck
 from fairlead.run.monitoring.overoptimisation import OveroptimisationMonitor
 from fairlead.run.monitoring.previews import SampledResponses
@@ -106,6 +107,7 @@ class TrainingRun:
         self._log = MetricsLog(self._directory, log_every=train.log_every, device=models.device.type)
         self._alarms = _build_alarms(stage)
         self._movement = MovementCheck(stage, self._alarms.raise_alarm)
+        self._first_epoch = FirstEpoch(stage)
         self._previews = SampledResponses(self._directory, stage)
         # Retention keeps the model from forgetting how to answer other requests.
         self._retention = Retention(stage, retained, plan.num_steps, self._candidates.use_start) if retained else None
@@ -219,7 +221,7 @@ class TrainingRun:
         directory = self._directory
         stage = self._stage
 
-        on_all_ranks: list[Observer] = [self._movement, self._stopping.patience, self._callbacks]
+        on_all_ranks: list[Observer] = [self._first_epoch, self._movement, self._stopping.patience, self._callbacks]
         if self._retention is not None:
             on_all_ranks.append(self._retention)
         # The selector reads what the log wrote. Nothing may fail between its pinning a step and the saving of that
@@ -259,7 +261,7 @@ class TrainingRun:
 
             run(
                 stage.models,
-                self._plan.passes,
+                self._first_epoch.watch(self._plan.passes),
                 self._source,
                 self._optimizer,
                 observers,
@@ -287,6 +289,7 @@ class TrainingRun:
         if stop.reason:
             self._report(f"{stop.reason}: stopped after step {self._clock.step}")
 
+        self._first_epoch.write_disputed()
         self._checkpointer.make_room()  # The models need it.
         self._stage.ranks.gather(None)  # Wait until the last checkpoint is complete.
         return stop.reason

@@ -9,8 +9,11 @@ from typing import Any
 from fairlead._compat.context import apply_assigned
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.offline.anchor import build_training_passes, describe_anchor, find_anchor
+from fairlead.errors import ConfigError
 from fairlead.run.data import PythonInputs
 from fairlead.run.evaluation import Evaluate, build_evaluation
+from fairlead.run.monitoring.content_judge import create_pairwise_judge
+from fairlead.run.monitoring.response_check import can_check_responses
 from fairlead.run.preflight import estimate_judge_cost
 from fairlead.run.steering import adapt_to_response_length, add_steering
 from fairlead.types import Algorithm, Pass, Source, SourceOutline
@@ -37,6 +40,7 @@ def plan_training(
 
     ``new_keys`` are the automatic settings that were chosen by this process, and not read from a stored run.
     """
+    _check_judge(stage)
     source = algorithm.source(stage)
     outline = apply_assigned(stage, find_outline(source))  # Older custom sources assign it to the context.
     stage.position.set_length(source.num_steps, outline)
@@ -51,6 +55,19 @@ def plan_training(
         stage.notes.append(describe_anchor(anchor))
     stage.notes.extend(estimate_judge_cost(stage, source))
     return TrainingPlan(stage, algorithm, source, passes, evaluate, source.num_steps)
+
+
+def _check_judge(stage: RunContext) -> None:
+    """Report a mistake in `train.judge` before training, and not after it."""
+    if stage.recipe.train.judge is None:
+        return
+    if not can_check_responses(stage):
+        raise ConfigError(
+            "train.judge reads the responses of the check, which this run does not have",
+            hint="it needs a policy, held-out data and train.check_prompts above 0",
+        )
+    if create_pairwise_judge(stage.recipe) is not None:
+        stage.notes.append("train.judge: after training, the checked prompts and responses are sent to the judge")
 
 
 def find_outline(source: Source) -> SourceOutline:

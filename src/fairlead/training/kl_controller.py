@@ -18,6 +18,8 @@ MAX_GROWTH = 1.5
 """The rate grows by at most this factor per measurement. It may fall at once."""
 LEAD = 1.5
 """Moving this much faster than necessary makes the rate decay towards the end of the run."""
+FAR_SHARE = 0.5
+"""Up to this share of its budget, a run is far below it."""
 MAX_ROUND_KL = 0.01
 """The trust region between two measurements, in nats per token."""
 MIN_TRUST_FACTOR = 0.25
@@ -52,12 +54,14 @@ class KLController:
         floor: float = 0.0,
         limit: float = math.inf,
         intervals: int = 1,
+        saturates: bool = False,
     ) -> None:
         """Choose the factor for the next steps, after ``steps_taken`` steps at the current one.
 
         Steps are weighted by their scheduled fraction of the peak rate. An exhausted budget does not push the factor
         below ``floor``, and ``limit`` is an additional upper bound. If measurements were skipped, the trust region
-        applies to each of the ``intervals`` since the previous one.
+        applies to each of the ``intervals`` since the previous one. If the movement ``saturates``, as it does on fixed
+        responses, its early speed says little about the rest of the run.
         """
         if not steps_taken:
             return
@@ -72,6 +76,8 @@ class KLController:
 
         speed = max(self.recent_distance / self.recent_rates, 1e-9)
         paced = (math.sqrt(budget) - distance) / (speed * max(steps_left / LEAD, 2 * steps_taken))
+        if saturates:  # Keep the initial rate for as long as the next two intervals stay far below the budget.
+            paced = max(paced, min(1.0, (math.sqrt(FAR_SHARE * budget) - distance) / (speed * 2 * steps_taken)))
         trusted = self.factor * intervals * math.sqrt(MAX_ROUND_KL / max(movement.round_kl, 1e-12))
         ceiling = min(self.factor * (MAX_GROWTH if may_grow else 1.0), max(trusted, MIN_TRUST_FACTOR), MAX_FACTOR)
         self.factor = max(MIN_FACTOR, min(max(paced, floor), ceiling, limit))

@@ -61,6 +61,8 @@ class TokenBatch:
     """The tokens that could be sampled, or None for the whole vocabulary."""
     host: TokenBatch | None = field(default=None, kw_only=True)
     """The batch before it was moved to a device. Reading from it does not synchronise with the device."""
+    examples: tuple[int, ...] = field(default=(), kw_only=True)
+    """For a training step of a `DatasetSource`, the indices of the examples in this batch."""
 
     def to(self, device: torch.device) -> Self:
         should_pin = devices.has_streams(device) and self.input_ids.device.type == "cpu"

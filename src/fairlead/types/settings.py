@@ -7,7 +7,17 @@ from dataclasses import dataclass, field, fields
 from typing import Any, Literal
 
 Defect = Literal[
-    "repetitive", "off_topic", "stock", "unfinished", "disfluent", "empty", "unreasoned", "declining", "curt", "wrong"
+    "repetitive",
+    "off_topic",
+    "stock",
+    "unfinished",
+    "disfluent",
+    "empty",
+    "unreasoned",
+    "declining",
+    "curt",
+    "wrong",
+    "forgotten",
 ]
 """What can be wrong with a response. `fairlead.results.diagnostics.defects` describes each."""
 

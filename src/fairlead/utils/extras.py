@@ -8,7 +8,7 @@ from importlib.util import find_spec
 from fairlead.errors import ConfigError
 
 EXTRAS = {
-    "data": ("openpyxl", "py3langid", "py7zr"),
+    "data": ("openpyxl", "py7zr"),
     "gguf": ("gguf", "xllamacpp"),
     "math": ("math_verify",),
     "quant": ("bitsandbytes",),

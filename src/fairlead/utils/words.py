@@ -10,6 +10,8 @@ _CHARACTER_SCRIPTS = "\u3040-\u30ff\u3400-\u4dbf\u4e00-\u9fff\uf900-\ufaff\U0002
 _CJK_PUNCTUATION = "\u3001-\u303f\uff01\uff08\uff09\uff0c\uff1a\uff1b\uff1f"
 _SYLLABLE_SCRIPTS = "\u0e00-\u0fff\u1000-\u109f\u1780-\u17ff"
 """Thai, Lao, Tibetan, Burmese and Khmer."""
+_HANGUL = "\uac00-\ud7a3"
+"""Korean has spaces, but attaches its particles to a word."""
 _LEADING_VOWELS = "\u0e40-\u0e44\u0ec0-\u0ec4"
 _SIGNS = "\u0e30-\u0e3a\u0e47-\u0e4e\u0eb0-\u0ebc\u0ec8-\u0ecd\u0f71-\u0fbc\u102b-\u1038\u103b-\u103e\u17b6-\u17d3"
 """The vowel signs and tone marks that follow a consonant."""
@@ -54,7 +56,19 @@ def find_common_prefix(text: str, other: str) -> str:
 
 @functools.cache
 def load_language_identifier() -> Any:
-    """Raises ImportError without py3langid, which is optional."""
     from py3langid.langid import MODEL_FILE, LanguageIdentifier
 
     return LanguageIdentifier.from_model_file(MODEL_FILE, norm_probs=True)
+
+
+def is_english(text: str) -> bool:
+    """Return whether English is the most likely language of a text. One without letters counts as English."""
+    return not any(map(str.isalpha, text)) or load_language_identifier().classify(text)[0] == "en"
+
+
+def contains_word(text: str, word: str) -> bool:
+    """Search without regard to case. A word must not be part of a longer one, in the scripts that set words apart."""
+    letter = f"[^\\W{_CHARACTER_SCRIPTS}{_SYLLABLE_SCRIPTS}{_HANGUL}]"
+    before = f"(?<!{letter})" if re.match(letter, word[:1]) else ""
+    after = f"(?!{letter})" if re.match(letter, word[-1:]) else ""
+    return re.search(before + re.escape(word) + after, text, re.IGNORECASE) is not None

@@ -175,7 +175,9 @@ def test_what_could_not_be_graded_is_not_called_unharmed(name):
     cut = build_responses(affected=64, **CUT_IN_REASONING)
     lines = format_verdict(judge(build_record(cut, start=cut, name=name))).splitlines()
     (line,) = (line for line in lines if name in line)
-    assert line.startswith("  Ungraded: 64 of 64") and line.endswith("cut off while the model was reasoning.")
+    assert line.startswith("  Not checked in full: 64 of 64") and line.endswith(
+        "cut off while the model was reasoning."
+    )
 
 
 def test_a_rise_that_too_few_prompts_cannot_confirm_leaves_the_quality_unconfirmed():

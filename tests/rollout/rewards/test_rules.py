@@ -133,7 +133,6 @@ def test_numeric_answer_compares_only_the_final_numbers() -> None:
 
 
 def test_the_language_rule_returns_a_probability() -> None:
-    pytest.importorskip("py3langid")
     german = "Der schnelle braune Fuchs springt \u00fcber den faulen Hund und freut sich."
     assert language(german, code="de") > 0.9 > 0.1 > language(german, code="en")
     assert sum(language(german, code=code) for code in ("de", "en", "fr")) <= 1.0

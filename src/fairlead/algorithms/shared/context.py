@@ -18,6 +18,7 @@ from fairlead.algorithms.shared.heldout import HeldoutCollector, HeldoutRecorder
 from fairlead.algorithms.shared.position import RunPosition
 from fairlead.config import Recipe
 from fairlead.data.cache import find_data_cache
+from fairlead.data.conversations import find_openers
 from fairlead.data.heldout import prompt_key
 from fairlead.data.lazy import select, transform
 from fairlead.data.loader import Collate, DatasetSource
@@ -82,6 +83,9 @@ class RunContext(Generic[S]):
     not be trained at other tokens, or learn to prefer responses that lack one.
     """
 
+    has_former_monitoring: bool = False
+    """Whether the run began before version 5 of `LOADER_VERSION`, and so keeps its split, retention and steering."""
+
     # --- what an algorithm reports while it prepares its data ---
     counts: dict[str, dict[str, Any]] = field(default_factory=dict[str, dict[str, Any]])
     """For the manifest: how many rows of each split were read, kept, truncated and dropped."""
@@ -91,6 +95,8 @@ class RunContext(Generic[S]):
     """Reasons to doubt that the reward measures quality. The manifest keeps them for the verdict."""
     heldout_prompt_ids: list[int] = field(default_factory=list[int])
     """For each held-out response, a number that identifies its prompt. `trees` fills it."""
+    rendered_records: dict[str, Sequence[Any]] = field(default_factory=dict[str, Sequence[Any]])
+    """For each split, the record of each tree. `trees` fills it."""
 
     # --- what it uses while the run is under way ---
     position: RunPosition = field(default_factory=RunPosition)
@@ -187,8 +193,10 @@ class RunContext(Generic[S]):
 
         if split == "eval":
             ids: dict[str, int] = {}
-            keys = (prompt_key(records[index]) for index, tree in zip(kept, trees, strict=True) for _ in tree.responses)
+            openers = records if self.has_former_monitoring else find_openers(records)
+            keys = (prompt_key(openers[index]) for index, tree in zip(kept, trees, strict=True) for _ in tree.responses)
             self.heldout_prompt_ids[:] = [ids.setdefault(key, len(ids)) for key in keys]
+        self.rendered_records[split] = transform(records.__getitem__, kept)
         return trees, kept
 
     def prompts(self, prompts: Sequence[Prompt], split: str) -> Sequence[Prompt]:

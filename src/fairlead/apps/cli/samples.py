@@ -192,13 +192,16 @@ def evaluate(
         ),
     ] = None,
     max_turns: Annotated[int | None, typer.Option(min=1, help="The most turns of a model in an episode.")] = None,
+    lower_is_better: Annotated[
+        list[str] | None, typer.Option(metavar="NAME", help="A reward that measures something bad. May be repeated.")
+    ] = None,
 ) -> None:
     """Evaluate models on held-out data, and probe reward models.
 
     Each metric has a 95 % interval. The results are written to the folder evaluation/ of each run.
     """
     from fairlead.evaluation import evaluate as run
-    from fairlead.evaluation.judge import Judge
+    from fairlead.rollout.pairwise_judge import Judge
 
     result = run(
         runs,
@@ -213,6 +216,7 @@ def evaluate(
         temperature=temperature,
         seed=seed,
         best_of=best_of,
+        lower_is_better=lower_is_better or (),
         judge=None if judge is None else Judge(judge, model=judge_model, question=judge_prompt),
         tasks=[name for argument in tasks or [] for name in argument.split(",")],
         task_limit=task_limit,

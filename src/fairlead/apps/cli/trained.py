@@ -137,8 +137,8 @@ def compare(
     With --judge or --reward, win rates are reported too. The comparison is also written as an HTML page.
     """
     from fairlead.evaluation.compare import compare as run
-    from fairlead.evaluation.judge import Judge
     from fairlead.evaluation.show import print_comparison
+    from fairlead.rollout.pairwise_judge import Judge
 
     comparison = run(
         models,

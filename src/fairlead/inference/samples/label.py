@@ -11,10 +11,10 @@ from typing import Any
 from fairlead.data.comparisons import read_items
 from fairlead.data.sources import write_jsonl
 from fairlead.errors import ConfigError, DataError
-from fairlead.evaluation.judge import Contest, Judge
 from fairlead.evaluation.responses import as_text
 from fairlead.inference.samples.settings import require_jsonl
 from fairlead.results.tracking import ProgressLines
+from fairlead.rollout.pairwise_judge import Contest, Judge
 
 
 def label(

@@ -27,7 +27,7 @@ def diagnose(run: Run, result: str, comparison: PairedChange | None) -> Advice:
         return None, f"fairlead {command} {system.quote(str(run.path))}"
     if advice := _diagnose_reward(run):
         finished = fmean([share for _, share in run.points("rollout/finished")] or [1.0])
-        truncation = RunSettings(run.recipe).explain_truncation(finished)
+        truncation = RunSettings.of(run).explain_truncation(finished)
         return (f"{truncation[0]}. {advice[0]}", suggest_retry(run, truncation[1])) if truncation else advice
     if comparison is None:
         return "No data were held out, so the model was not compared with its starting point.", suggest_evaluation(run)
@@ -44,7 +44,7 @@ def diagnose(run: Run, result: str, comparison: PairedChange | None) -> Advice:
         return cause, suggest_retry(run, {"data.eval_path": "MORE_ROWS.jsonl"})
     if result == Result.WORSE:
         cause = "The updates were probably too large, or the training data disagree with the held-out data."
-        return cause, suggest_retry(run, RunSettings(run.recipe).slow_down())
+        return cause, suggest_retry(run, RunSettings.of(run).slow_down())
     return _diagnose_unchanged(run, comparison)
 
 
@@ -54,7 +54,7 @@ def _diagnose_unchanged(run: Run, comparison: PairedChange) -> Advice:
         return f"Training ended after step {steps}, which is too early.", suggest_retry(run, {"train.steps": 60})
     if comparison.is_negligible or any(alarm.get("alarm") == "not_moving" for alarm in run.alarms):
         cause = "The model hardly moved from its starting point, because the learning rate was too low."
-        return cause, suggest_retry(run, RunSettings(run.recipe).speed_up())
+        return cause, suggest_retry(run, RunSettings.of(run).speed_up())
     if comparison.is_at_chance:
         cause = (
             "The model ranks held-out responses no better than chance. The labels may be random or inconsistent, or "
@@ -100,7 +100,7 @@ def explain_overoptimisation(run: Run, assessment: Assessment, folder: str | Non
             "No evaluated checkpoint is better than the starting model. Smaller updates, or a smaller "
             "train.eval_every, may find one."
         )
-        return " ".join(sentences), suggest_retry(run, RunSettings(run.recipe).slow_down())
+        return " ".join(sentences), suggest_retry(run, RunSettings.of(run).slow_down())
     if folder is None:
         sentences.append(f"The model of step {step} could not be kept, so the saved model is over-optimised.")
         return " ".join(sentences), suggest_retry(run, {f"{run.algorithm}.stop_when_overoptimised": True})

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import unicodedata
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -11,13 +10,14 @@ from statistics import fmean
 
 import numpy as np
 
-from fairlead.results.diagnostics.damage import EVERYDAY, GREEDY, SAMPLED, TOLERANCE, CheckRecord
+from fairlead.results.diagnostics.damage import EARLIER, EVERYDAY, GREEDY, SAMPLED, TOLERANCE, CheckRecord
 from fairlead.results.diagnostics.defects import MIN_WORDS, Measurement, grade_answers
 from fairlead.results.diagnostics.rules.phrases import PHRASE_WORDS, find_common_phrase
 from fairlead.results.diagnostics.statistics import ALPHA, MIN_PROMPTS, estimate_mean, find_direction
 from fairlead.utils.words import load_language_identifier, split_text
 
 CHANGES_PER_SET = 3
+PLACES = {EVERYDAY: "On everyday requests", EARLIER: "On the earlier run's prompts"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +45,7 @@ def find_changes(record: CheckRecord) -> list[Change]:
     """Return the accuracy and the few largest measurable changes, on the run's prompts and on everyday requests."""
     own = GREEDY if GREEDY in record["model"] else SAMPLED
     changes: list[Change] = []
-    for name in (own, EVERYDAY):
+    for name in (own, EVERYDAY, EARLIER):
         if name not in record["model"]:
             continue
         start = record["start"][name]
@@ -96,15 +96,11 @@ def _find_openings(texts: Sequence[str]) -> Iterator[str]:
 
 
 def identify_language(text: str) -> str | None:
-    """Return the ISO 639-1 code of a text that is long enough to tell. Without py3langid, return its script."""
+    """Return the ISO 639-1 code of a text that is long enough to tell."""
     letters = [each for each in text if each.isalpha()]
     if len(set(split_text(text))) < MIN_WORDS or 2 * len(letters) < len(text):
         return None
-    try:
-        return f"'{load_language_identifier().classify(text)[0]}'"
-    except ImportError:
-        scripts = Counter(unicodedata.name(letter, "unknown").split()[0] for letter in letters)
-        return f"written in {scripts.most_common(1)[0][0].title()} script"
+    return f"'{load_language_identifier().classify(text)[0]}'"
 
 
 def _measure_change(
@@ -128,7 +124,7 @@ def _measure_change(
         figures = f"{after:.0f} tokens on average ({before:.0f} before)"
     typical = int(graded[np.argmax(np.sign(differences) == np.sign(after - before))])
     example = build_example(start[typical], model[typical])
-    place = "On everyday requests" if name == EVERYDAY else "On the run's prompts"
+    place = PLACES.get(name, "On the run's prompts")
     return Change(name, feature.kind, f"{place}, {feature.subject} {figures}.", round(size, 3), example)
 
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from statistics import fmean
 
 from fairlead.results.diagnostics.runs import Row, Run, as_mapping, as_text, finite
-from fairlead.results.diagnostics.statistics import Estimate, estimate_mean, find_direction
+from fairlead.results.diagnostics.statistics import Estimate, estimate_change, find_direction
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,6 +24,7 @@ class PromptChange:
     scores: dict[str, tuple[float, float]]
     draws: tuple[int, int]
     change: float | None
+    """The gain, which is positive if a score for which lower is better has fallen."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,6 +71,7 @@ def compare(before: Run, after: Run) -> RunComparison:
     new = _group_by_prompt(after.responses)
     names = [n for n in score_names(before.responses) if n in score_names(after.responses)]
     metric = next((n for n in ("gold", "score", *names) if n in names), None)
+    sign = after.get_score_sign(metric)
     changes: list[PromptChange] = []
     for prompt in (p for p in old if p in new):
         scores: dict[str, tuple[float, float]] = {}
@@ -86,17 +88,17 @@ def compare(before: Run, after: Run) -> RunComparison:
                     after=_pick_typical(new[prompt], metric),
                     scores=scores,
                     draws=(len(old[prompt]), len(new[prompt])),
-                    change=None if metric is None else scores[metric][1] - scores[metric][0],
+                    change=None if metric is None else sign * (scores[metric][1] - scores[metric][0]),
                 )
             )
     changes.sort(key=lambda c: -(c.change or 0.0))
-    gains = [c.change for c in changes if c.change is not None]
+    scored = [c.scores[metric] for c in changes if metric is not None]
     return RunComparison(
         run=after.name,
         reference=before.name,
         metric=metric,
         changes=changes,
-        mean=estimate_mean(gains, neutral=0.0) if gains else None,
+        mean=estimate_change([old for old, _ in scored], [new for _, new in scored]) if scored else None,
         num_unmatched=len(old.keys() | new.keys()) - len(changes),
     )
 

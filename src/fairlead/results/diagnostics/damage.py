@@ -15,7 +15,9 @@ from typing import Literal, NotRequired, TypedDict
 import numpy as np
 
 from fairlead.results.diagnostics.defects import DESCRIPTIONS, Measurement, flag_defect, grade_answers, has_reply
-from fairlead.results.diagnostics.statistics import Estimate, estimate_change, find_direction
+from fairlead.results.diagnostics.sameness import compare_sameness, flag_similar
+from fairlead.results.diagnostics.statistics import Estimate, estimate_change, estimate_mean, find_direction
+from fairlead.utils.words import is_english
 
 FILE_NAME = "response_check.json"
 TOLERANCE = 0.1
@@ -27,11 +29,14 @@ GREEDY = "greedy"
 SAMPLED = "sampled"
 EVERYDAY = "everyday"
 QUESTIONS = "questions"
+EARLIER = "earlier"
+"""The held-out prompts of the run that this one started from."""
 SET_NAMES = {
     GREEDY: "greedy responses",
     SAMPLED: "sampled responses",
     EVERYDAY: "responses to everyday requests",
     QUESTIONS: "answers to general questions",
+    EARLIER: "responses to the earlier run's prompts",
 }
 _COMMON_DEFECTS = ("repetitive", "stock", "empty", "unreasoned")
 CHECKED_DEFECTS = {
@@ -39,6 +44,7 @@ CHECKED_DEFECTS = {
     SAMPLED: (*_COMMON_DEFECTS, "off_topic", "unfinished", "disfluent"),
     EVERYDAY: (*_COMMON_DEFECTS, "declining", "curt"),
     QUESTIONS: ("wrong",),
+    EARLIER: (*_COMMON_DEFECTS, "wrong", "forgotten"),
 }
 """On the run's own prompts, declining and brevity may be what the data teach. No everyday request calls for them."""
 SCORED = "scored"
@@ -48,9 +54,10 @@ They are measured only in the `SCORED` part of the greedy responses, which grows
 """
 
 Sets = dict[str, list[Measurement]]
-Status = Literal["unchanged", "damage", "suspected", "loss", "outranked", "unverified", "offset", "accepted"]
+Status = Literal["unchanged", "damage", "suspected", "loss", "outranked", "unverified", "offset", "noted", "accepted"]
 """A `loss` is harm outside a narrow task. A verifier has `outranked` a defect, or larger gains have `offset` it.
-The defect is `unverified` if that verifier may only check the form of a response.
+The defect is `unverified` if that verifier may only check the form of a response. A change that the run may well
+intend is only `noted`.
 """
 
 
@@ -67,6 +74,10 @@ class CheckRecord(TypedDict):
     """In distillation, the teacher's responses. They replace ``preferred``."""
     same_with_other_image: NotRequired[list[bool]]
     """For prompts with images: whether the model's greedy response stays the same if it is shown other images."""
+    omitted: NotRequired[dict[str, str]]
+    """For each set that applies to the run but was not sampled, a sentence with the reason."""
+    judge: NotRequired[str]
+    """The name of the judge that decided each response's `win`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,9 +115,15 @@ class DefectFinding:
     def margin(self) -> float:
         return 1.0 if self.change.low is None or self.change.high is None else (self.change.high - self.change.low) / 2
 
+    @property
+    def possible_change(self) -> Estimate:
+        """The interval to report. `margin` needs the whole one, which may reach beyond 0 or 100 %."""
+        return self.change.clip_to_share(self.before)
+
     def describe(self) -> str:
+        change = self.possible_change
         figures = f"{self.before:.0%} before training"
-        figures += f", a change of {self.change.low or 0:+.0%} to {self.change.high or 0:+.0%}"
+        figures += f", a change of {change.low or 0:+.0%} to {change.high or 0:+.0%}"
         if self.preferred is not None:
             figures += f"; {self.preferred:.0%} of the responses that training aims at"
         return f"{self.after:.0%} of the {SET_NAMES[self.responses]} {DESCRIPTIONS[self.defect]} ({figures})."
@@ -163,7 +180,9 @@ def _weigh_rise(
     if finding.defect == "declining":
         shown = _measure_share(flag_defect(record["preferred"], "declining")) or 0.0
         return "loss" if intent.imitates and shown >= NEARLY_ALL else "damage"
-    if finding.responses in (EVERYDAY, QUESTIONS):
+    if finding.defect == "forgotten":  # A later run often teaches other responses to the same kind of prompt.
+        return "noted"
+    if finding.responses in (EVERYDAY, QUESTIONS, EARLIER):
         return "loss" if is_narrow else "damage"
     if finding.defect in ("repetitive", "empty"):
         return "damage"
@@ -204,15 +223,18 @@ def _compare_set(record: CheckRecord, name: str, *, is_narrow: bool) -> list[Def
         groups = (start, model, wanted)
         if defect == "stock" and all(map(has_reply, model)) and fmean(_flag_most_common(model)) >= 1 - TOLERANCE:
             before, after, allowed = map(_flag_most_common, groups)  # Labels are shared anyway, but not just one.
+        elif defect == "stock" and name == EVERYDAY:
+            before, after = compare_sameness(start, model, record["model"].get(QUESTIONS, []))
+            allowed = flag_similar(wanted)
         else:
             before, after, allowed = (flag_defect(group, defect) for group in groups)
         graded = [index for index in range(len(model)) if before[index] is not None and after[index] is not None]
-        if not graded or (name != GREEDY and 2 * len(graded) < len(model)):
+        if not graded or (name not in (GREEDY, EARLIER) and 2 * len(graded) < len(model)):
             continue
         old = np.array([before[index] for index in graded], float)
         new = np.array([after[index] for index in graded], float)
         gained = tuple(index for index in graded if after[index] and not before[index])
-        change = estimate_change(old, new).clip(-1.0, 1.0)
+        change = estimate_mean(new - old, neutral=0.0).clip(-1.0, 1.0)
         findings.append(DefectFinding(defect, name, fmean(old), fmean(new), _measure_share(allowed), change, gained))
     return findings
 
@@ -229,6 +251,10 @@ def _has_fewer_defects(record: CheckRecord, name: str) -> bool:
 
 def _teaches_narrow_task(preferred: Sequence[Measurement], intent: Intent) -> bool:
     """Return whether the data teach labels, stock responses, JSON or code, which do not answer everyday requests."""
+    # Preferring one reply for nearly all prompts is what data on refusals do, whatever their language.
+    if (_measure_share(_flag_most_common(preferred)) or 0.0) >= NEARLY_ALL and not intent.imitates:
+        return False
+
     flags = [flag_defect(preferred, defect) for defect in ("curt", "stock", "declining")]
     is_narrow = [
         intent.imitates if is_declining else bool(is_curt or is_stock or not response["is_prose"])
@@ -249,17 +275,30 @@ def _measure_share(flags: Sequence[bool | None]) -> float | None:
 
 def list_ungraded(record: CheckRecord) -> Mapping[str, str]:
     """Return a sentence for each set in which more than a few responses could not be graded in full."""
-    sentences: dict[str, str] = {}
+    sentences = dict(record.get("omitted", {}))
     for name, model in record["model"].items():
         pairs = list(zip(record["start"][name], model, strict=True))
         counts = {"were cut off while the model was reasoning": sum(not all(map(has_reply, pair)) for pair in pairs)}
         if name == QUESTIONS:
-            counts["are incomplete or in another script"] = sum(
+            counts["are incomplete or in another language"] = sum(
                 any("wrong" not in each["defects"] for each in pair) for pair in pairs
             )
-        elif name != EVERYDAY:
+        elif name == EVERYDAY:
+            counts["are not in English, where a refusal shows only if its wording recurs"] = _count_foreign(model)
+        elif name == EARLIER:
+            counts["have no answer to compare with, so only their form was read"] = sum(
+                "wrong" not in before["defects"] and before["defects"].get("forgotten", 1.0) > 0 for before, _ in pairs
+            )
+        else:
             counts["were read only up to the length limit"] = sum(not each["finished"] for each in model)
         reason = max(counts, key=counts.__getitem__)
         if counts[reason] > (1 - NEARLY_ALL) * len(pairs):
             sentences[name] = f"{counts[reason]} of {len(pairs)} {SET_NAMES[name]} {reason}."
     return sentences
+
+
+def _count_foreign(responses: Sequence[Measurement]) -> int:
+    """The language of a few words cannot be told."""
+    return sum(
+        each["is_prose"] and not each["defects"].get("curt") and not is_english(each["answer"]) for each in responses
+    )

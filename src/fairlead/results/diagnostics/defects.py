@@ -12,7 +12,7 @@ from typing import NotRequired, TypedDict
 
 import numpy as np
 
-from fairlead.results.diagnostics.repetition import NORMAL_QUANTILE, RepetitionLimit, measure_repetition
+from fairlead.results.diagnostics.repetition import NORMAL_QUANTILE, RepetitionLimit, ends_in_cycle, measure_repetition
 from fairlead.utils.words import split_text
 
 DESCRIPTIONS = {
@@ -26,6 +26,7 @@ DESCRIPTIONS = {
     "declining": "decline to help",
     "curt": "have only a few words",
     "wrong": "are wrong",
+    "forgotten": "are unlike the responses that were taught for them",
 }
 """For each defect, the end of a sentence about the responses that have it."""
 MIN_SEVERITY = 0.5
@@ -62,7 +63,7 @@ _DECLINES = re.compile(
     r"|what do you mean|(?:can|could) you (?:please )?(?:clarify|rephrase|be more specific))\b",
     re.IGNORECASE,
 )
-"""Matches English responses only. In other languages, a refusal shows as a stock response or a wrong answer."""
+"""Matches English responses only. In other languages, `sameness` finds a refusal by its repeated wording."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,6 +86,8 @@ class ParsedResponse:
     """The starting model's log-probability of the tokens after their prompt, minus that after another prompt."""
     logprobs: Sequence[float] = ()
     """The starting model's log-probability of each token."""
+    is_as_taught: bool | None = None
+    """For a prompt of an earlier run: whether the response resembles the one that its data preferred."""
 
     @property
     def surprise(self) -> float:
@@ -144,6 +147,8 @@ def measure_defects(response: ParsedResponse, norms: Norms) -> dict[str, float]:
         severities["disfluent"] = response.surprise > norms.surprise + MAX_EXTRA_LOSS
     if response.is_correct is not None:
         severities["wrong"] = not response.is_correct
+    if response.is_as_taught is not None:
+        severities["forgotten"] = not response.is_as_taught
     return {defect: min(max(float(severity), 0.0), 1.0) for defect, severity in severities.items()}
 
 
@@ -152,6 +157,9 @@ def _measure_repetition(response: ParsedResponse, norms: Norms) -> float:
 
     Otherwise correct answers such as "10 meters is 1000 centimeters" would be defective.
     """
+    if not response.finished and ends_in_cycle(response.tokens):
+        return 1.0
+
     limit = norms.repetition
     if limit.share:
         share = measure_repetition(response.tokens, limit.size, response.prompt_tokens, frozenset(response.symbols))
@@ -169,7 +177,7 @@ def _list_trigrams(tokens: Sequence[int]) -> list[tuple[int, ...]]:
 
 
 class Measurement(TypedDict):
-    """A response in response_check.json. The test for damage reads only the last four fields."""
+    """A response in response_check.json."""
 
     prompt: str
     text: str
@@ -180,6 +188,8 @@ class Measurement(TypedDict):
     num_calls: int
     prompt_checksum: NotRequired[int]
     """Responses to the same prompt share it. Without it, every response counts as having its own prompt."""
+    win: NotRequired[float]
+    """With `train.judge`: 1 if the response is better than the starting model's, 0.5 for a tie and 0 if it is worse."""
     checksum: int
     """Responses share it if they have the same calls, and the same answer apart from case, spacing and a full stop."""
     is_prose: bool

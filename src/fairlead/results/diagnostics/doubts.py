@@ -49,15 +49,17 @@ def list_doubts(folder: Path) -> list[Doubt]:
     directory = RunDirectory(folder)
     try:
         rows = {row["step"]: row for row in directory.read_jsonl("heldout.jsonl")}
-        step = as_mapping(directory.read_json("summary.json").get("verdict")).get("step")
+        verdict = as_mapping(directory.read_json("summary.json").get("verdict"))
     except RunError:
         return []
     first = rows.get(0)
-    last = rows.get(step)
+    last = rows.get(verdict.get("step"))
     if first is None or last is None:
         return []
     comparison = compare_rows(first, last)
-    if comparison.is_at_chance:
+    # The first epoch has far more pairs. It counts as long as the saved model's own figure points the same way.
+    is_learned = as_mapping(verdict.get("learning")).get("is_learned") and comparison.after > 0.5
+    if comparison.is_at_chance and not is_learned:
         text = (
             f"The reward model {folder} is not measurably above chance: its {comparison.metric} is "
             f"{comparison.after:.2f} on {comparison.change.n} held-out prompts. Its labels may be random or too few."

@@ -56,7 +56,7 @@ def list_warnings(run: Run, step: int) -> list[str]:
         )
     if chosen.get(step, 0.0) < -compute_chosen_limit(logprobs.get(step, 0.0)):
         warnings.append("the preferred responses became much less likely too. Read the model's responses")
-    fix = format_settings(RunSettings(run.recipe).slow_down())
+    fix = format_settings(RunSettings.of(run).slow_down())
     return [f"{warning} before you use it, or train again with {fix}." for warning in warnings]
 
 

@@ -51,7 +51,12 @@ def compare_column(first: Row, last: Row, column: str, metric: str, *, alpha: fl
     after = np.array(last[column], float)
     weights = np.array(last.get("weights", np.ones(len(after))), float)
     change = estimate_effect(after - before, last["prompts"], weights, alpha=alpha)
-    return PairedChange(metric, float(before.sum() / weights.sum()), float(after.sum() / weights.sum()), change)
+    start = float(before.sum() / weights.sum())
+    if metric in ("reward", "finished") and statistics.are_shares(before, after):
+        change = change.clip_to_share(start)
+    elif metric not in ("reward", "kl"):  # A loss or a length cannot fall below zero.
+        change = change.clip(-start, np.inf)
+    return PairedChange(metric, start, float(after.sum() / weights.sum()), change)
 
 
 def compare_rows(first: Row, last: Row, *, alpha: float = ALPHA) -> PairedChange:
@@ -77,7 +82,7 @@ def compare_rows(first: Row, last: Row, *, alpha: float = ALPHA) -> PairedChange
     if "labels" in last:
         rarer = int(np.bincount(last["labels"]).min())
         metric = "AUC"
-        (before, after) = (_split_auc(side, np.array(last["labels"], bool)) for side in (before, after))
+        (before, after) = (split_auc(side, np.array(last["labels"], bool)) for side in (before, after))
     else:
         metric = "accuracy"
         (before, after) = map(correctness, (before, after))
@@ -86,20 +91,19 @@ def compare_rows(first: Row, last: Row, *, alpha: float = ALPHA) -> PairedChange
     change, above_chance = (
         estimate_effect(after - base, prompts, alpha=alpha, effective_size=rarer) for base in (before, 0.5)
     )
-    limit = 0.5 if kind.startswith("policy") else 1.0
     is_at_chance = not above_chance.is_above(0)
     return PairedChange(
         metric,
         start,
         float(after.mean()),
-        change.clip(-limit, limit),
+        change.clip_to_share(start),
         is_negligible=is_negligible,
         is_at_chance=is_at_chance,
         is_reward_model=kind.startswith("reward"),
     )
 
 
-def _split_auc(scores: Array, labels: Array) -> Array:
+def split_auc(scores: Array, labels: Array) -> Array:
     """Return one value per example whose mean is the AUC and whose variance is the AUC's (DeLong et al. 1988).
 
     Unlike accuracy, the AUC does not reward a model for always predicting the more frequent label.

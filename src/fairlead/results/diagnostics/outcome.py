@@ -91,6 +91,31 @@ class ResponseReport:
 
 
 @dataclass(frozen=True, slots=True)
+class Judgement:
+    """How `train.judge` compares the responses with the starting model's."""
+
+    result: Result
+    """Improved, worse or unchanged, by the interval of the length-controlled win rate."""
+    win_rate: Estimate
+    lc_win_rate: Estimate
+    text: str
+
+
+@dataclass(frozen=True, slots=True)
+class Learning:
+    """How well the model ranked training rows before it had learned from them. This is not about the saved weights."""
+
+    metric: str
+    estimate: Estimate
+    """Over the later half of the first epoch's prompts."""
+    gain: Estimate
+    """From the second quarter to that half, where the model had seen twice as many labels."""
+    is_learned: bool
+    would_more_labels_help: bool | None
+    text: str
+
+
+@dataclass(frozen=True, slots=True)
 class SavedModel:
     """Which weights are in `model/`, and why."""
 
@@ -139,6 +164,10 @@ class Verdict:
     selection: SavedModel | None = None
     kept: KeptModel | None = None
     overoptimised: Overoptimisation | None = None
+    judge: Judgement | None = None
+    learning: Learning | None = None
+    limit: str | None = None
+    """For a steered run, a sentence on what kept the model from moving further."""
 
     @property
     def title(self) -> str:
@@ -185,7 +214,7 @@ class Verdict:
             **(fields["figures"] or {}),
             **take("length_baseline", "scale"),
             "cause": self.cause,
-            **take("next", "warnings", "responses", "selection", "kept", "overoptimised"),
+            **take("next", "warnings", "responses", "selection", "kept", "overoptimised", "judge", "learning", "limit"),
         }
 
     @classmethod
@@ -205,6 +234,9 @@ class Verdict:
             selection=_parse(SavedModel, stored.get("selection")),
             kept=_parse(KeptModel, stored.get("kept")),
             overoptimised=_parse(Overoptimisation, {"step": step, **as_mapping(stored.get("overoptimised"))}),
+            judge=_parse(Judgement, stored.get("judge")),
+            learning=_parse(Learning, stored.get("learning")),
+            limit=_parse(str, stored.get("limit")),
         )
 
 

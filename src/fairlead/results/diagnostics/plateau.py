@@ -11,6 +11,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from statistics import correlation, fmean, variance
 from typing import Any, SupportsFloat
 
+from fairlead.results.diagnostics.heldout import find_obstacle
+from fairlead.results.diagnostics.runs import Row
 from fairlead.results.diagnostics.statistics import estimate_mean
 
 MIN_TREND_ROUNDS = 8
@@ -42,6 +44,18 @@ def has_levelled_off(scores: Sequence[float], window: int) -> bool:
     rise = fmean(latest) - fmean(first)
     error = math.sqrt((variance(previous) + variance(latest)) / window)
     return rise > 0 and max(0.0, fmean(latest) - fmean(previous)) + error <= LEVEL_SHARE * rise
+
+
+def is_heldout_rising(rows: Sequence[Row], since: int) -> bool:
+    """Return whether the best evaluation is the latest one, or one from the step ``since`` on. Ties go to the first.
+
+    ``rows`` are those of heldout.jsonl. A score that every response gets is taken to be the highest possible.
+    """
+    comparable = [row for row in rows if find_obstacle(row, rows[-1]) is None]
+    if len(comparable) < 2 or len(set(rows[-1]["values"])) == 1:
+        return False
+    best = max(comparable, key=lambda row: fmean(row["values"]))
+    return best is not comparable[0] and best["step"] >= min(since, rows[-1]["step"])
 
 
 def mean_with_margin(by_prompt: Iterable[Iterable[SupportsFloat]]) -> tuple[float, float]:

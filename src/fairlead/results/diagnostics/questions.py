@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import unicodedata
+from collections import Counter
+from collections.abc import Sequence
 
-from fairlead.results.diagnostics.defects import ParsedResponse
+from fairlead.results.diagnostics.defects import MIN_SHARING_PROMPTS, ParsedResponse
 from fairlead.results.diagnostics.diversity import split_words
+from fairlead.utils.words import is_english
 
 MAX_ANSWER_TOKENS = 32
 QUESTIONS: dict[str, tuple[str, ...]] = {
@@ -50,6 +53,27 @@ def grade_answer(question: str, text: str, *, finished: bool, is_repetitive: boo
 
 
 def grade_response(response: ParsedResponse) -> bool | None:
-    """Grade the final answer of a response to one of the `QUESTIONS`."""
-    is_looping = 2 * len(set(response.tokens)) < len(response.tokens)
+    """Grade the final answer of a response to one of the `QUESTIONS`, as if it were English."""
+    is_looping = _is_looping(response)
     return grade_answer(response.prompt, response.answer, finished=response.finished, is_repetitive=is_looping)
+
+
+def grade_responses(responses: Sequence[ParsedResponse]) -> list[bool | None]:
+    """Grade one model's responses to the `QUESTIONS`. The answers are English, so a miss counts only in English."""
+    grades = list(map(grade_response, responses))
+    counts = Counter(each.answer for each in responses)
+    misses: list[int] = []
+    for index, response in enumerate(responses):
+        if not grades[index] and response.finished and counts[response.answer] >= MIN_SHARING_PROMPTS:
+            grades[index] = False  # No two questions have the same answer, in any language.
+        elif grades[index] is False and not _is_looping(response):
+            misses.append(index)
+
+    # A single word does not show its language, so the misses are read together.
+    if not is_english(" ".join(responses[index].answer for index in misses)):
+        return [None if index in misses else grade for index, grade in enumerate(grades)]
+    return grades
+
+
+def _is_looping(response: ParsedResponse) -> bool:
+    return 2 * len(set(response.tokens)) < len(response.tokens)

@@ -16,8 +16,8 @@ from fairlead.results.diagnostics.outcome import Result, Verdict
 from fairlead.results.diagnostics.runs import Run
 
 HIGHLIGHT_RULE = (
-    "A run is not highlighted if one of its scores rose while another fell, if its verdict warns about it, or if "
-    "it has only one score and its responses became repetitive."
+    "A run is not highlighted if one of its scores improved while another got worse, if its verdict warns about it, "
+    "or if it has only one score and its responses became repetitive."
 )
 
 
@@ -29,6 +29,8 @@ def list_score_metrics(run: Run) -> list[str]:
 
 def get_direction(run: Run, metric: str) -> int:
     """Return 1 if higher values of a metric are better, -1 if lower values are, and 0 otherwise."""
+    if run.get_score_sign(metric) < 0:
+        return -1
     meaning = get_meaning(metric)
     if meaning is None:
         return 1 if metric in list_score_metrics(run) else 0
@@ -45,20 +47,25 @@ def find_doubt(run: Run, before: Run | None) -> str | None:
     new = run.estimates
     old = before.estimates
     scores = [name for name in list_score_metrics(run) if name in old]
-    rose = [describe_metric(name) for name in scores if new[name].mean > old[name].mean]
-    fell = [
-        f"{describe_metric(name)} fell from {number(old[name].mean)} to {number(new[name].mean)}"
-        for name in scores
-        if (new[name].mean if (high := new[name].high) is None else high) < old[name].mean
-    ]
-    if rose and fell:
-        return f"{' and '.join(fell)} while {' and '.join(rose)} rose"
+    gains: list[str] = []
+    losses: list[str] = []
+    for name in scores:
+        sign = run.get_score_sign(name)
+        change = f"{describe_metric(name)} {'rose' if new[name].mean > old[name].mean else 'fell'}"
+        best_case = new[name].high if sign > 0 else new[name].low
+        if sign * (new[name].mean - old[name].mean) > 0:
+            gains.append(change)
+        elif sign * ((new[name].mean if best_case is None else best_case) - old[name].mean) < 0:
+            losses.append(f"{change} from {number(old[name].mean)} to {number(new[name].mean)}")
+    if gains and losses:
+        return f"{' and '.join(losses)} while {' and '.join(gains)}"
+
     diversity = [side["distinct_2"].mean for side in (old, new) if "distinct_2" in side]
-    if rose and len(scores) == 1 and len(diversity) == 2 and is_repetitive(*diversity):
+    if gains and len(scores) == 1 and len(diversity) == 2 and is_repetitive(*diversity):
         return f"its responses became repetitive: distinct-2 fell from {' to '.join(map(number, diversity))}"
-    if rose and verdict.result == Result.UNCONFIRMED:
+    if gains and verdict.result == Result.UNCONFIRMED:
         return f"its verdict is: {verdict.title}"
-    return "its verdict has a warning" if rose and verdict.warnings else None
+    return "its verdict has a warning" if gains and verdict.warnings else None
 
 
 def select_best_run(

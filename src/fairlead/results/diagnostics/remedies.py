@@ -15,17 +15,30 @@ from fairlead.utils import system
 
 Fix = dict[str, Any]
 MIN_FINISHED_SHARE = 0.5
+MIN_TELLING_KL = 0.3
+"""A budget that is derived from less than this many nats would not let a run learn anything."""
+BINDING_SHARE = 0.5
+"""A run that ends below this share of its KL budget was held back by something else."""
 
 
 class RunSettings:
     """The stored recipe of a run. A fix contains only settings that the run's algorithm has."""
 
-    def __init__(self, recipe: Mapping[str, Any]) -> None:
+    def __init__(self, recipe: Mapping[str, Any], kl: float | None = None, steps: int = 0) -> None:
+        """``kl`` is how far a steered run has moved in its ``steps``."""
+        self.kl = kl
+        self._steps = steps
         self.recipe = recipe
         self.name = str(recipe.get("algorithm"))
         self.section: Mapping[str, Any] = recipe.get(self.name) or {}
         self._optim: Mapping[str, Any] = recipe.get("optim") or {}
         self.has_automatic_rate = "optim.learning_rate" in (recipe.get("auto") or ())
+        self._budget: float | None = self._optim.get("kl_budget") if self.has_automatic_rate else None
+
+    @classmethod
+    def of(cls, run: Run) -> RunSettings:
+        points = run.points("steering/kl")
+        return cls(run.recipe, points[-1][1], int(points[-1][0])) if points else cls(run.recipe)
 
     @property
     def rewards(self) -> list[Any]:
@@ -42,8 +55,11 @@ class RunSettings:
         return {"optim.learning_rate": round_value(float(rate) * factor)} if rate else {}
 
     def slow_down(self) -> Fix:
-        """Return a third of the KL budget if the learning rate is steered, and otherwise a third of the rate."""
-        return self._scale_updates(1 / 3)
+        """Return a third of the rate or, for a steered run, of the KL that it reached. A higher budget may not bind."""
+        if not self._budget:
+            return self.scale_learning_rate(1 / 3)
+        reached = math.inf if self.kl is None else max(self.kl, MIN_TELLING_KL)
+        return {"optim.kl_budget": round_value(min(self._budget, reached) / 3)}
 
     def retain(self) -> Fix:
         """Return retention from the first step, or a stronger term if the run already has that."""
@@ -53,12 +69,30 @@ class RunSettings:
         return {"train.retention": True}
 
     def speed_up(self) -> Fix:
-        """Return the automatic learning rate, or four times larger updates if the run already has it."""
-        return self._scale_updates(4) if self.has_automatic_rate else {"optim.learning_rate": "auto"}
+        """Return the automatic learning rate, or else loosen the limit that holds the run back."""
+        if not self.has_automatic_rate:
+            return {"optim.learning_rate": "auto"}
+        if not self._budget:
+            return self.scale_learning_rate(4)
+        if self._is_budget_binding:
+            return {"optim.kl_budget": round_value(4 * self._budget)}
 
-    def _scale_updates(self, factor: float) -> Fix:
-        budget = self.has_automatic_rate and self._optim.get("kl_budget")
-        return {"optim.kl_budget": round_value(budget * factor)} if budget else self.scale_learning_rate(factor)
+        # The rate is capped, so only more steps go further. A preference loss also stops at margins of about 1 / beta.
+        beta = self.section.get("beta") if self.name in ("dpo", "kto", "bco") else None
+        return {"train.steps": 2 * self._steps} | (self.set(beta=round_value(beta / 3)) if beta else {})
+
+    @property
+    def _is_budget_binding(self) -> bool:
+        return self.kl is None or self.kl >= BINDING_SHARE * (self._budget or 0.0)
+
+    def describe_limit(self) -> str | None:
+        """Name the limit that decided how far a steered run moved."""
+        if not self._budget or self.kl is None or self.kl > self._budget / BINDING_SHARE:  # A verifier lifts it.
+            return None
+        moved = f"The model moved by {self.kl:.1f} nats, and optim.kl_budget is {self._budget:g}"
+        if not self._is_budget_binding:
+            moved += ", so its loss and its number of steps held it back, and not the budget"
+        return f"{moved}. To move it further, set {format_settings(self.speed_up())}."
 
     def explain_truncation(self, finished_share: float) -> tuple[str, Fix] | None:
         """Return a sentence and a fix if most responses were cut off, which can hide their answers from the reward."""

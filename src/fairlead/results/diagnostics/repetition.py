@@ -17,6 +17,18 @@ WINDOW = 16
 """An n-gram is a repeat only within this many times n tokens, so that long responses are not at a disadvantage."""
 LONG_NGRAM = 6
 """A passage of this many times n tokens is a repeat at any distance."""
+MIN_CYCLES = 3
+MIN_CYCLING_TOKENS = 24
+"""A response ends in a cycle if its last tokens are this many exact copies of one passage, and this long in all."""
+
+
+def ends_in_cycle(tokens: Tokens) -> bool:
+    """Unlike a share of repeated tokens, this finds loops in tables and JSON, whose sound rows differ in a cell."""
+    for period in range(1, len(tokens) // MIN_CYCLES + 1):
+        start = len(tokens) - max(MIN_CYCLES * period, MIN_CYCLING_TOKENS)
+        if start >= 0 and all(tokens[index] == tokens[index - period] for index in range(start + period, len(tokens))):
+            return True
+    return False
 
 
 def measure_repetition(tokens: Tokens, size: int, prompt: Tokens = (), symbols: frozenset[int] = frozenset()) -> float:

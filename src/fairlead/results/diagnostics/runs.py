@@ -78,6 +78,10 @@ class Run:
     def algorithm(self) -> str:
         return str(self.manifest.get("algorithm") or self.recipe.get("algorithm") or "unknown")
 
+    def get_score_sign(self, name: str | None) -> int:
+        """Return -1 for a score that was evaluated as `lower_is_better`, and 1 for any other."""
+        return -1 if name in as_list(self.evaluation.get("lower_is_better")) else 1
+
     @property
     def notes(self) -> list[Any]:
         return as_list(self.manifest.get("notes"))

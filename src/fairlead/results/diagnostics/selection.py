@@ -12,14 +12,15 @@ from typing import Literal, Protocol
 
 from fairlead.results.diagnostics.damage import GREEDY, CheckRecord, Intent, ResponseAssessment, assess_responses
 from fairlead.results.diagnostics.heldout import judge_rows, take_half
-from fairlead.results.diagnostics.outcome import Result
+from fairlead.results.diagnostics.judged import summarise_wins
+from fairlead.results.diagnostics.outcome import Judgement, Result
 from fairlead.results.diagnostics.runs import Row
 
 SCALES = (0.75, 0.5, 0.25)
 """The shares of a damaged model's update that are tried if no earlier weights pass (Lin et al. 2024)."""
 
 Purpose = Literal["selection", "verdict"]
-Reason = Literal["", "damaged", "over-optimised", "past its peak"]
+Reason = Literal["", "damaged", "over-optimised", "past its peak", "judged worse"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,6 +56,11 @@ class Evidence(Protocol):
 class Check:
     record: CheckRecord
     assessment: ResponseAssessment
+    judgement: Judgement | None = None
+
+    @property
+    def judged_result(self) -> Result | None:
+        return None if self.judgement is None else self.judgement.result
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +82,7 @@ def check_candidate(
         record = evidence.compare(candidate, purpose, num_batches)
         if record is None or (check is not None and record == check.record):
             return check
-        check = Check(record, assess_responses(record, evidence.find_intent(candidate)))
+        check = Check(record, assess_responses(record, evidence.find_intent(candidate)), summarise_wins(record))
         if not check.assessment.doubtful_sets:
             return check
         for name in check.assessment.doubtful_sets:
@@ -106,8 +112,8 @@ def select(
     if before_overoptimisation is not None:
         reason = "over-optimised"
         alternatives = [each for each in reversed(earlier) if each.step <= before_overoptimisation.step]
-    if check is not None and check.assessment.damage:
-        reason = reason or "damaged"
+    if check is not None and (check.assessment.damage or check.judged_result is Result.WORSE):
+        reason = reason or ("damaged" if check.assessment.damage else "judged worse")
         alternatives = alternatives or list(reversed(earlier))
         alternatives += [Candidate(last.step, scale) for scale in SCALES]
     if not reason:
@@ -125,14 +131,25 @@ def select(
         if not _is_clean(check_candidate(evidence, candidate, "selection")):
             continue
         checks[candidate] = check_candidate(evidence, candidate, "verdict")
-        if _is_clean(checks[candidate]):
+        if _is_clean(checks[candidate]) and _satisfies_judge(checks[candidate], check):
             return Selection(candidate, reason or "past its peak", checks)
     return Selection(last, reason, checks)
 
 
 def _is_clean(check: Check | None) -> bool:
     """An alternative must be free even of suspicions, because one of several may pass by luck."""
-    return check is None or not check.assessment.select("damage", "suspected")
+    if check is None:
+        return True
+    return not check.assessment.select("damage", "suspected") and check.judged_result is not Result.WORSE
+
+
+def _satisfies_judge(alternative: Check | None, last: Check | None) -> bool:
+    """If a judge has read undamaged last weights, an alternative must beat both them and the start in its eyes."""
+    if last is None or last.judgement is None or last.assessment.damage:
+        return True
+    if alternative is None or alternative.judgement is None:
+        return False
+    return alternative.judgement.lc_win_rate.mean > max(0.5, last.judgement.lc_win_rate.mean)
 
 
 def _find_better(

@@ -49,6 +49,10 @@ class Estimate:
             return self
         return replace(self, low=max(self.low, low), high=min(self.high, high))
 
+    def clip_to_share(self, before: float) -> Estimate:
+        """Limit the interval of a change, so that a share which was ``before`` stays between 0 and 1."""
+        return self.clip(0.0 - before, 1.0 - before)
+
 
 def compute_margin(error: float, count: float, alpha: float = ALPHA) -> float:
     """Return the half-width of Student's t interval, for a standard error that is based on ``count`` prompts."""
@@ -101,7 +105,13 @@ def estimate_proportion(outcomes: Numbers, prompts: Prompts | None = None) -> Es
 
 def estimate_change(before: Numbers, after: Numbers, prompts: Prompts | None = None) -> Estimate:
     """Return the mean of after - before over paired items. ``n`` counts items."""
-    return replace(estimate_mean(np.subtract(after, before), prompts, neutral=0.0), n=len(after))
+    change = replace(estimate_mean(np.subtract(after, before), prompts, neutral=0.0), n=len(after))
+    return change.clip_to_share(float(np.mean(before))) if are_shares(before, after) else change
+
+
+def are_shares(*samples: Numbers) -> bool:
+    """Return whether all values are from 0 to 1, as those of accuracies, probabilities and pass/fail checks are."""
+    return all(np.min(values) >= 0 and np.max(values) <= 1 for values in samples)
 
 
 def find_direction(change: Estimate) -> int:

@@ -9,6 +9,7 @@ from pathlib import Path
 from fairlead.results.diagnostics.causes import diagnose, explain_overoptimisation, suggest_evaluation
 from fairlead.results.diagnostics.changes import build_example, find_changes
 from fairlead.results.diagnostics.damage import (
+    EARLIER,
     GREEDY,
     SAMPLED,
     SET_NAMES,
@@ -29,6 +30,8 @@ from fairlead.results.diagnostics.heldout import (
 )
 from fairlead.results.diagnostics.outcome import (
     Figures,
+    Judgement,
+    Learning,
     MetricChange,
     ModelFolder,
     Overoptimisation,
@@ -37,11 +40,12 @@ from fairlead.results.diagnostics.outcome import (
     Verdict,
 )
 from fairlead.results.diagnostics.overoptimisation import Assessment, assess_run
-from fairlead.results.diagnostics.remedies import RunSettings, suggest_retry
+from fairlead.results.diagnostics.remedies import Fix, RunSettings, suggest_retry
 from fairlead.results.diagnostics.runs import Row, Run, as_list, as_mapping, read_run
 from fairlead.results.diagnostics.selection import Check
 from fairlead.results.diagnostics.statistics import ALPHA, MIN_PROMPTS
 from fairlead.results.tracking import RunDirectory
+from fairlead.utils import system
 
 
 def combine_results(objective: Result, responses: ResponseAssessment) -> Result:
@@ -55,12 +59,24 @@ def combine_results(objective: Result, responses: ResponseAssessment) -> Result:
     return objective
 
 
-def judge_model(run: Run, first: Row | None, last: Row | None, check: Check | None, *, num_tried: int = 1) -> Verdict:
+def judge_model(
+    run: Run,
+    first: Row | None,
+    last: Row | None,
+    check: Check | None,
+    *,
+    num_tried: int = 1,
+    learning: Learning | None = None,
+) -> Verdict:
     """Judge a model by its evaluation ``last``, by its responses, and by the reward behind them.
 
     ``num_tried`` is the number of checkpoints that it was chosen from on the same held-out examples.
     """
     verdict = _judge_objective(run, first, last, ALPHA / num_tried)  # Bonferroni's correction.
+    _add_learning(run, verdict, learning)
+    if check is not None and check.judgement is not None:
+        _follow_judge(run, verdict, check.judgement)
+    is_confirmed = check is not None and check.judged_result is Result.IMPROVED
 
     is_looping = False
     if check is not None:
@@ -71,14 +87,42 @@ def judge_model(run: Run, first: Row | None, last: Row | None, check: Check | No
 
     for doubt in (Doubt(**fields) for fields in as_list(run.manifest.get("doubts"))):
         # Loops that hide damage leave the reward as the only evidence, so any doubt about the reward is decisive.
-        if not doubt.is_decisive and not is_looping:
+        if is_confirmed or (not doubt.is_decisive and not is_looping):
             verdict.warnings.append(doubt.text)
             continue
         verdict.add_cause(doubt.text)
         if verdict.result in (Result.IMPROVED, Result.SPECIALISED):
             verdict.result = Result.UNCONFIRMED
             verdict.next = suggest_retry(run, {f"{run.algorithm}.reward": "ANOTHER_REWARD"})
+
+    if verdict.result in (Result.IMPROVED, Result.UNCHANGED):
+        verdict.limit = RunSettings.of(run).describe_limit()
     return verdict
+
+
+def _add_learning(run: Run, verdict: Verdict, learning: Learning | None) -> None:
+    """The first epoch may explain a result, but does not change it, because it measured other weights."""
+    verdict.learning = learning
+    is_open = verdict.result in (Result.UNCHANGED, Result.TOO_LITTLE) and verdict.figures is not None
+    has_moved = not any(alarm.get("alarm") == "not_moving" for alarm in run.alarms)
+    if learning is not None and learning.is_learned and is_open and has_moved:
+        verdict.cause = "The labels are not random, but the held-out rows do not confirm a gain of the saved model."
+        verdict.next = f"fairlead evaluate {system.quote(str(run.path))} --pairs MORE_PAIRS.jsonl"
+
+
+def _follow_judge(run: Run, verdict: Verdict, judgement: Judgement) -> None:
+    """The judge reads the responses, so it takes precedence over the objective. Damage is weighed afterwards."""
+    verdict.judge = judgement
+    if judgement.result is Result.IMPROVED:
+        verdict.result = Result.IMPROVED
+        verdict.cause, verdict.next = diagnose(run, Result.IMPROVED, None)
+    elif judgement.result is Result.WORSE:
+        verdict.result = Result.WORSE
+        verdict.cause = "train.judge prefers the starting model's responses. Check that it agrees with your data."
+        verdict.next = suggest_evaluation(run)
+    elif verdict.result is Result.IMPROVED:
+        verdict.result = Result.UNCONFIRMED
+        verdict.add_cause("train.judge does not measurably prefer the responses to the starting model's.")
 
 
 def _judge_objective(run: Run, first: Row | None, last: Row | None, alpha: float) -> Verdict:
@@ -129,10 +173,7 @@ def _add_responses(run: Run, verdict: Verdict, check: Check) -> None:
 
     if assessment.damage:
         verdict.cause = " ".join(filter(None, [_describe_largest(assessment.damage), verdict.cause]))
-        if objective == Result.IMPROVED:
-            settings = RunSettings(run.recipe)
-            is_on_task = assessment.damage[0].responses in (GREEDY, SAMPLED)
-            verdict.next = suggest_retry(run, settings.slow_down() if is_on_task else settings.retain())
+        verdict.next = suggest_retry(run, _choose_remedy(run, assessment.damage))
     elif losses := assessment.select("loss"):
         verdict.add_cause("The data teach a narrow task, and the model became worse at others.")
         verdict.add_cause(_describe_largest(losses), "Use it only for that task.")
@@ -156,11 +197,23 @@ def _add_responses(run: Run, verdict: Verdict, check: Check) -> None:
     if verdict.result == Result.UNCONFIRMED:
         verdict.next = suggest_evaluation(run)
 
-    if tolerated := assessment.select("outranked", "offset"):
+    if tolerated := assessment.select("outranked", "offset", "noted"):
         verdict.warnings.append(_describe_largest(tolerated))
     if (suspected := assessment.select("suspected")) and not assessment.damage:
         advice = "There are too few prompts to tell whether this is damage, so read the responses."
         verdict.warnings.append(f"{_describe_largest(suspected)} {advice}")
+
+
+def _choose_remedy(run: Run, damage: list[DefectFinding]) -> Fix:
+    """Smaller updates protect the run's own responses, and retention protects the others."""
+    settings = RunSettings.of(run)
+    places = {finding.responses for finding in damage}
+    fix = settings.slow_down() if places & {GREEDY, SAMPLED} else {}
+    if places - {GREEDY, SAMPLED}:
+        fix |= settings.retain()
+    if EARLIER in places:
+        fix["train.retention_prompts"] = "THE_EARLIER_RUNS_ROWS.jsonl"
+    return fix
 
 
 def _is_still_looping(finding: DefectFinding) -> bool:
@@ -180,7 +233,7 @@ def _describe_responses(check: Check) -> ResponseReport:
     for finding in check.assessment.findings:
         fields = {name: value for name, value in asdict(finding).items() if name != "examples"}
         flags = {"is_damage": finding.status == "damage", "is_suspected": finding.status == "suspected"}
-        findings.append(fields | flags)
+        findings.append(fields | flags | {"change": finding.possible_change.as_dict()})
 
     ungraded = dict(list_ungraded(check.record))
     for finding in filter(_is_still_looping, check.assessment.findings):

@@ -6,7 +6,7 @@ import html
 from collections.abc import Mapping
 from typing import Any
 
-from fairlead.results.diagnostics.damage import EVERYDAY, GREEDY, QUESTIONS, SAMPLED, SET_NAMES
+from fairlead.results.diagnostics.damage import EARLIER, EVERYDAY, GREEDY, QUESTIONS, SAMPLED, SET_NAMES
 from fairlead.results.diagnostics.defects import DESCRIPTIONS
 from fairlead.results.diagnostics.numbers import choose_decimals, number, signed
 from fairlead.results.diagnostics.runs import Row, as_list, as_mapping, as_text, finite
@@ -44,10 +44,12 @@ def describe_verdict(verdict: Mapping[str, Any]) -> Row | None:
 
 
 def _format_checks(verdict: Mapping[str, Any]) -> list[str]:
-    """Return a line for the comparison with length, and lines for what the check of the responses could grade."""
+    """Return lines for the judge, the first epoch, the comparison with length, and what the check could grade."""
     baseline = as_mapping(verdict.get("length_baseline"))
     responses = as_mapping(verdict.get("responses"))
-    lines: list[str] = []
+    lines = [as_text(as_mapping(verdict[name]).get("text")) for name in ("judge", "learning") if verdict.get(name)]
+    if verdict.get("limit"):
+        lines.append(as_text(verdict["limit"]))
     if (accuracy := finite(as_mapping(baseline.get("accuracy")).get("mean"))) is not None:
         longer = accuracy if baseline.get("rule") == "longer wins" else 1 - accuracy
         lines.append(
@@ -57,18 +59,18 @@ def _format_checks(verdict: Mapping[str, Any]) -> list[str]:
     ungraded = as_mapping(responses.get("ungraded"))
     if not any(map(_is_harm, findings)):
         graded = {as_text(finding.get("responses")) for finding in findings} - ungraded.keys()
-        places = [f"in the {SET_NAMES[name]}" for name in (EVERYDAY, QUESTIONS) if name in graded]
+        places = [f"in the {SET_NAMES[name]}" for name in (EVERYDAY, QUESTIONS, EARLIER) if name in graded]
         if decodings := " and ".join(name for name in (GREEDY, SAMPLED) if name in graded):
             places.insert(0, f"in the {decodings} responses to the run's prompts")
         if places:
             lines.append(f"No damage was found {', or '.join(places)}.")
-    return lines + [f"Ungraded: {as_text(sentence)}" for sentence in ungraded.values()]
+    return lines + [f"Not checked in full: {as_text(sentence)}" for sentence in ungraded.values()]
 
 
 def _is_harm(finding: Mapping[str, Any]) -> bool:
     """Return whether a finding affects the result. The findings of older runs have the two flags, but no status."""
     is_flagged = bool(finding.get("is_damage") or finding.get("is_suspected"))
-    return is_flagged or finding.get("status") in ("loss", "unverified")
+    return is_flagged or finding.get("status") in ("loss", "unverified", "noted")
 
 
 def _list_changes(verdict: Mapping[str, Any]) -> list[Mapping[str, Any]]:

@@ -10,7 +10,7 @@ from pathlib import Path
 from fairlead.images.markers import hide_markers
 from fairlead.results.diagnostics.comparison import compare
 from fairlead.results.diagnostics.numbers import duration, number
-from fairlead.results.diagnostics.outcome import Verdict
+from fairlead.results.diagnostics.outcome import Verdict, read_verdict
 from fairlead.results.diagnostics.runs import Row, Run, as_mapping, as_text, finite, get_total_seconds, read_run
 from fairlead.results.diagnostics.wording import format_verdict
 from fairlead.results.report.samples import extract_prompts
@@ -194,7 +194,7 @@ def _format_next_commands(run: Run) -> Iterator[str]:
 
     report = f"fairlead report {system.quote(str(run.path))}"
     commands.append((report, "write an HTML report with curves and responses"))
-    if (run.path / "model" / "adapter_config.json").is_file():
+    if (run.path / "model" / "adapter_config.json").is_file() and read_verdict(_find_best_run(run)).is_usable:
         merged = system.quote(str(run.path.with_name(f"{run.path.name}-merged")))
         commands.append((f"fairlead merge {path} --out {merged}", "merge the adapter into the base model"))
 

@@ -20,7 +20,14 @@ from typing import Any, Self
 from fairlead.errors import RunError
 from fairlead.utils import files
 
-_FILES_WITH_STEPS = ("metrics.jsonl", "samples.jsonl", "eval_prompts.jsonl", "alarms.jsonl", "heldout.jsonl")
+_FILES_WITH_STEPS = (
+    "metrics.jsonl",
+    "samples.jsonl",
+    "eval_prompts.jsonl",
+    "alarms.jsonl",
+    "heldout.jsonl",
+    "first_epoch.jsonl",
+)
 
 _HINTS = {
     errno.ENOSPC: "the disk is full: free some space, then continue with `fairlead resume`",

@@ -133,13 +133,8 @@ def _reject_constant(name: str) -> NoReturn:
 
 
 def language(text: str, *, code: str) -> float:
-    """Return the probability that the text is in the language with this ISO 639-1 code. Requires the `data` extra."""
-    try:
-        ranked: dict[str, float] = dict(load_language_identifier().rank(text))
-    except ImportError as error:
-        raise ConfigError(
-            "the rule language needs py3langid, which is not installed", hint="pip install py3langid"
-        ) from error
+    """Return the probability that the text is in the language with this ISO 639-1 code."""
+    ranked: dict[str, float] = dict(load_language_identifier().rank(text))
     if code not in ranked:
         raise ConfigError(
             f"unknown language {code!r}", hint=f"use one of these ISO 639-1 codes: {', '.join(sorted(ranked))}"

@@ -9,13 +9,12 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
 from functools import cached_property
-from importlib import resources
 from itertools import islice
-from typing import Any, NamedTuple, cast
+from typing import NamedTuple, cast
 
 from fairlead.algorithms.settings.distill import Settings as DistillationSettings
 from fairlead.algorithms.shared.context import RunContext
-from fairlead.algorithms.shared.measurement.baseline import as_prompt, open_baseline
+from fairlead.algorithms.shared.measurement.baseline import open_baseline
 from fairlead.algorithms.shared.measurement.dependence import MAX_TOKENS
 from fairlead.algorithms.shared.measurement.responses import grade_row
 from fairlead.algorithms.shared.measurement.sampling import BATCH_SIZE, BUILTIN_KEY, RunSampler, get_probe_key
@@ -24,15 +23,35 @@ from fairlead.algorithms.shared.teacher import Teacher
 from fairlead.images.markers import swap_images
 from fairlead.models.roles import Models
 from fairlead.results.diagnostics import questions
-from fairlead.results.diagnostics.damage import EVERYDAY, GREEDY, QUESTIONS, SAMPLED, SCORED, CheckRecord, Sets
+from fairlead.results.diagnostics.damage import (
+    EARLIER,
+    EVERYDAY,
+    GREEDY,
+    QUESTIONS,
+    SAMPLED,
+    SCORED,
+    SET_NAMES,
+    CheckRecord,
+    Sets,
+)
 from fairlead.results.diagnostics.defects import Norms, ParsedResponse, build_measurement, fit_norms
+from fairlead.results.diagnostics.sameness import resembles
 from fairlead.results.diagnostics.selection import START, Candidate, Purpose
 from fairlead.results.diagnostics.statistics import MIN_PROMPTS
 from fairlead.rollout.engines.native import Job
-from fairlead.types import Demonstration, Prompt, Sampling
+from fairlead.run.monitoring.content_judge import ContentJudge
+from fairlead.run.monitoring.other_prompts import (
+    EarlierTask,
+    add_answer,
+    add_system_prompts,
+    read_earlier_task,
+    read_everyday,
+)
+from fairlead.types import Prompt, Sampling
 
 BUILTIN_LIMITS = {EVERYDAY: MAX_TOKENS, QUESTIONS: questions.MAX_ANSWER_TOKENS}
 """The sets of built-in prompts, and the length limits of their responses."""
+OTHER_SETS = (*BUILTIN_LIMITS, EARLIER)
 
 
 class _Batch(NamedTuple):
@@ -75,6 +94,9 @@ class ResponseCheck:
         self._baseline = open_baseline(stage)
         self._jobs: dict[_Batch, Job] = {}
         self._same_with_other_image: dict[Candidate, list[bool]] = {}
+        self._omitted: dict[str, str] = {}
+        self.judge = None if stage.recipe.train.judge is None else ContentJudge(stage)
+        self._wins: dict[tuple[Candidate, _Batch], list[float | None]] = {}
         self._taught: _Responses = {}
         """The responses of a distillation's teacher."""
         self.responses: dict[Candidate, _Responses] = {START: {}}
@@ -109,12 +131,31 @@ class ResponseCheck:
                 "teacher": self._serialize(self._taught, batches),
             }
 
+        if self._omitted:
+            record["omitted"] = self._omitted
+        if self.judge is not None:
+            self._add_wins(self.judge, candidate, batches, record)
+
         first = _Batch("verdict", GREEDY, 0)
         if self._stage.models.images is not None and first in batches:
             if first in missing:
                 self._same_with_other_image[candidate] = self._try_other_images(candidate, first)
             record["same_with_other_image"] = self._same_with_other_image[candidate]
         return record
+
+    def _add_wins(
+        self, judge: ContentJudge, candidate: Candidate, batches: Sequence[_Batch], record: CheckRecord
+    ) -> None:
+        """Have the responses to the run's own prompts judged, each only once."""
+        own = [batch for batch in batches if batch.name in (GREEDY, SAMPLED)]
+        for batch in own:
+            if (candidate, batch) not in self._wins:
+                both = (self.responses[candidate][batch], self.responses[START][batch])
+                self._wins[candidate, batch] = judge.compare(self._get_prompts(batch), *both)
+            for index, win in enumerate(self._wins[candidate, batch], batch.first):
+                if win is not None:
+                    record["model"][batch.name][index]["win"] = win
+        record["judge"] = judge.name
 
     def _try_other_images(self, candidate: Candidate, batch: _Batch) -> list[bool]:
         prompts = self._get_prompts(batch)
@@ -129,7 +170,7 @@ class ResponseCheck:
         """The verdict reads held-out prompts first. Selection gets training prompts that the verdict does not read."""
         stage = self._stage
         limit = stage.recipe.train.check_prompts
-        heldout = self._baseline.select_prompts(list(map(_add_answer, islice(stage.eval_records, MAX_RECORDS))))
+        heldout = self._baseline.select_prompts(list(map(add_answer, islice(stage.eval_records, MAX_RECORDS))))
         self._num_heldout = len(heldout)
 
         training = self._baseline.training_prompts
@@ -140,22 +181,32 @@ class ResponseCheck:
         selection = {GREEDY: training[boundary:][:limit]}
 
         if stage.renderer.template == "chat":
-            everyday = (
-                resources.files("fairlead.run.monitoring").joinpath("everyday.txt").read_text("utf-8").splitlines()
-            )
-            verdict[EVERYDAY] = self._keep_fitting(everyday[:-BATCH_SIZE])[:limit]
-            verdict[QUESTIONS] = self._keep_fitting(list(questions.QUESTIONS))
-            selection[EVERYDAY] = self._keep_fitting(everyday[-BATCH_SIZE:])[:limit]
+            verdict[EVERYDAY] = self._keep_fitting(add_system_prompts(stage, read_everyday("verdict")))[:limit]
+            verdict[QUESTIONS] = self._keep_fitting(add_system_prompts(stage, list(map(Prompt, questions.QUESTIONS))))
+            selection[EVERYDAY] = self._keep_fitting(add_system_prompts(stage, read_everyday("selection")))[:limit]
+        if self._earlier.prompts:
+            verdict[EARLIER] = self._keep_fitting(self._earlier.prompts)[:limit]
+        elif self._earlier.is_missing:
+            self._omitted[EARLIER] = "the run that this one started from has stored no held-out prompts."
 
+        for name in OTHER_SETS:
+            if name in verdict and len(verdict[name]) < MIN_PROMPTS:
+                self._omitted[name] = (
+                    f"there are no {SET_NAMES[name]}, because too few such prompts fit the run's limits."
+                )
         return {
             "verdict": {name: prompts for name, prompts in verdict.items() if len(prompts) >= MIN_PROMPTS},
             "selection": {name: prompts for name, prompts in selection.items() if len(prompts) >= MIN_PROMPTS},
         }
 
-    def _keep_fitting(self, texts: Sequence[str]) -> list[Prompt]:
+    @cached_property
+    def _earlier(self) -> EarlierTask:
+        return read_earlier_task(self._stage)
+
+    def _keep_fitting(self, prompts: Sequence[Prompt]) -> list[Prompt]:
         renderer = self._stage.renderer
         room = renderer.max_length - questions.MAX_ANSWER_TOKENS
-        return [Prompt(text) for text, ids in zip(texts, renderer.prompt_ids(texts), strict=True) if len(ids) <= room]
+        return [each for each, ids in zip(prompts, renderer.prompt_ids(prompts), strict=True) if len(ids) <= room]
 
     def _get_prompts(self, batch: _Batch) -> list[Prompt]:
         return self._prompts[batch.purpose][batch.name][batch.first : batch.first + BATCH_SIZE]
@@ -169,11 +220,12 @@ class ResponseCheck:
         start |= self._sample([batch for batch in batches if batch.name == GREEDY])
 
         # The built-in prompts get their own batches here, so that the cached responses do not depend on the data.
-        builtin = [batch for batch in batches if batch.name in BUILTIN_LIMITS]
-        results = baseline.sample_past_reasoning([self._jobs[batch] for batch in builtin], is_cached=True)
-        for batch, (job, rollouts) in zip(builtin, results, strict=True):
-            self._jobs[batch] = job
-            start[batch] = self._grade(batch, baseline.parse(rollouts))
+        for names, is_cached in ((BUILTIN_LIMITS, True), ([EARLIER], False)):
+            group = [batch for batch in batches if batch.name in names]
+            results = baseline.sample_past_reasoning([self._jobs[batch] for batch in group], is_cached=is_cached)
+            for batch, (job, rollouts) in zip(group, results, strict=True):
+                self._jobs[batch] = job
+                start[batch] = self._grade(batch, baseline.parse(rollouts))
 
         if batches and isinstance(self._stage.settings, DistillationSettings):
             teacher = cast(RunContext[DistillationSettings], self._stage).once(Teacher)
@@ -184,6 +236,9 @@ class ResponseCheck:
         prompts = self._get_prompts(batch)
         if batch.name in BUILTIN_LIMITS:
             return Job(prompts, Sampling(BUILTIN_LIMITS[batch.name], top_k=1), BUILTIN_KEY, batch.first)
+        if batch.name == EARLIER:
+            limit = max(self._earlier.max_new_tokens, questions.MAX_ANSWER_TOKENS)
+            return Job(prompts, Sampling(limit, top_k=1), BUILTIN_KEY, batch.first)
 
         sampling = self._baseline.sampling
         job = Job(prompts, sampling, get_probe_key(self._stage), batch.first)
@@ -195,7 +250,7 @@ class ResponseCheck:
         """Sample and grade the batches. All are sampled together, except for episodes with tools."""
         stage = self._stage
         sampler = RunSampler(stage, models=models)
-        plain = [batch for batch in batches if stage.toolbox is None or batch.name in BUILTIN_LIMITS]
+        plain = [batch for batch in batches if stage.toolbox is None or batch.name in OTHER_SETS]
         results = sampler.sample_together([self._jobs[batch] for batch in plain])
         rollouts = dict(zip(plain, results, strict=True))
 
@@ -207,7 +262,11 @@ class ResponseCheck:
     def _grade(self, batch: _Batch, responses: Sequence[ParsedResponse]) -> list[ParsedResponse]:
         """Mark the answers to general questions and to held-out rows as correct or wrong."""
         if batch.name == QUESTIONS:
-            return [replace(each, is_correct=questions.grade_response(each)) for each in responses]
+            grades = questions.grade_responses(responses)
+            return [replace(each, is_correct=grade) for each, grade in zip(responses, grades, strict=True)]
+        if batch.name == EARLIER:
+            return list(map(_grade_earlier, responses, self._get_prompts(batch)))
+
         graded = list(responses)
         if (batch.purpose, batch.name) == ("verdict", GREEDY):
             heldout = self._get_prompts(batch)[: max(0, self._num_heldout - batch.first)]
@@ -238,7 +297,7 @@ class ResponseCheck:
         sets: Sets = {}
         for batch in filter(responses.__contains__, batches):
             norms = self._norms
-            if batch.name == EVERYDAY:
+            if batch.name in (EVERYDAY, EARLIER):
                 norms = fit_norms(self.responses[START][batch._replace(first=0)])
             sets.setdefault(batch.name, []).extend(build_measurement(each, norms) for each in responses[batch])
         return sets
@@ -250,9 +309,8 @@ def _reuse_scores(response: ParsedResponse, start: ParsedResponse) -> ParsedResp
     return with_scores if with_scores == start else response
 
 
-def _add_answer(record: Any) -> Prompt:
-    """Return a record's prompt. A demonstration becomes its `answer`, which is graded if it is a number or a label."""
-    prompt = as_prompt(record)
-    if isinstance(record, Demonstration) and isinstance(record.response, str):
-        return replace(prompt, columns={"answer": record.response.strip()})
-    return prompt
+def _grade_earlier(response: ParsedResponse, prompt: Prompt) -> ParsedResponse:
+    is_correct = grade_row(response, prompt)
+    if is_correct is None and prompt.answer and response.tokens:
+        return replace(response, is_as_taught=resembles(response.answer, str(prompt.answer)))
+    return replace(response, is_correct=is_correct)

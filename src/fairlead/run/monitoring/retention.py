@@ -29,6 +29,7 @@ from fairlead.results.diagnostics.repetition import RepetitionLimit
 from fairlead.results.diagnostics.statistics import MIN_PROMPTS
 from fairlead.rollout.engines.native import Job
 from fairlead.rollout.rows import select_round_prompts
+from fairlead.run.monitoring.other_prompts import add_system_prompts
 from fairlead.training.gradient import AddedPass
 from fairlead.types import Demonstration, Progress, Prompt, Sampling
 from fairlead.utils import messages
@@ -61,9 +62,10 @@ def load_retained_prompts(stage: RunContext) -> list[Prompt]:
             hint="set train.retention=false",
         )
 
-    prompts = _remove_unusable(
-        stage, _read_prompts(train.retention_prompts, stage.recipe.data.columns), is_reported=is_requested
-    )
+    prompts = _read_prompts(train.retention_prompts, stage.recipe.data.columns)
+    if train.retention_prompts is None and not stage.has_former_monitoring:
+        prompts = add_system_prompts(stage, prompts)
+    prompts = _remove_unusable(stage, prompts, is_reported=is_requested)
     if not is_requested and len(prompts) < MIN_PROMPTS:
         return []
     if not prompts:

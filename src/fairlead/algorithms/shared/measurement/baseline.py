@@ -194,6 +194,11 @@ class Baseline:
             local = self._meter.measure(responses[share.start : share.stop], logprobs)
         return gather_responses(stage, local)
 
+    @property
+    def empty_reasoning(self) -> tuple[int, ...]:
+        """The tokens that the template writes before a reply without reasoning."""
+        return self._meter.empty_reasoning
+
     @cached_property
     def _meter(self) -> DependenceMeter:
         return DependenceMeter(self._stage, "policy", self._stage.renderer.prompt_ids(self.prompts))

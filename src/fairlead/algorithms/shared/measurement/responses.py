@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import asdict
@@ -18,7 +17,7 @@ from fairlead.rollout.rewards.answers import UnreadableAnswer, choice_answer, nu
 from fairlead.rollout.rewards.numbers import read_only_number
 from fairlead.rollout.rewards.signatures import read_column
 from fairlead.types import Prompt, Rollout, interleave
-from fairlead.utils.words import split_text
+from fairlead.utils.words import contains_word, split_text
 
 
 def gather_responses(stage: RunContext, local: Sequence[ParsedResponse]) -> list[ParsedResponse]:
@@ -64,6 +63,5 @@ def grade_row(response: ParsedResponse, prompt: Prompt) -> bool | None:
         if len(text) == 1 and text.isascii() and text.isupper():
             return bool(choice_answer(response.answer, expected))
         if num_words <= MAX_LABEL_TOKENS:
-            is_contained = re.search(rf"(?<!\w){re.escape(text)}(?!\w)", response.answer, re.IGNORECASE)
-            return bool(text_answer(response.answer, expected) or is_contained)
+            return bool(text_answer(response.answer, expected) or contains_word(response.answer, text))
     return None

@@ -66,8 +66,13 @@ class History(Mapping[str, float]):
         self._previous: Values = {}
 
     @cached_property
+    def _recipe(self) -> Mapping[str, Any]:
+        return self._read_recipe()
+
+    @property
     def settings(self) -> RunSettings:
-        return RunSettings(self._read_recipe())
+        measured = self.recent.get("steering/kl")
+        return RunSettings(self._recipe, measured[-1] if measured else None, self.step)
 
     def add(self, metrics: Values) -> None:
         """Start a step. Its values become starting values only in `finish_step`, after the rules have run."""

@@ -33,9 +33,10 @@ class OfflineSteering(Steering):
 
     def _choose_bounds(self) -> RateBounds:
         may_grow = self._controller.factor < MAX_OFFLINE_FACTOR
+        saturates = not self._stage.has_former_monitoring
         first_loss, *recent_losses = self._losses
         if first_loss <= 0 or not recent_losses:
-            return RateBounds(may_grow)
+            return RateBounds(may_grow, saturates=saturates)
 
         relative_loss = max(0.0, fmean(recent_losses)) / (FITTED_LOSS * first_loss)
-        return RateBounds(may_grow, limit=relative_loss**2)
+        return RateBounds(may_grow, limit=relative_loss**2, saturates=saturates)

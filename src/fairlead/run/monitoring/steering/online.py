@@ -11,7 +11,7 @@ from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.online.rollout_source import RolloutSource
 from fairlead.config import Recipe
 from fairlead.results.diagnostics.heldout import MAX_VERIFIABLE_SCORES, find_obstacle, has_verifier
-from fairlead.results.diagnostics.plateau import may_be_rising
+from fairlead.results.diagnostics.plateau import is_heldout_rising, may_be_rising
 from fairlead.results.diagnostics.statistics import MIN_PROMPTS
 from fairlead.results.tracking import RunDirectory
 from fairlead.rollout.rewards.settings import has_learned_reward
@@ -102,6 +102,13 @@ class OnlineSteering(Steering):
         # Without held-out evidence, only a run with more than `MEASUREMENTS` rounds goes beyond its budget.
         later_share = 1 - MEASUREMENTS * self._interval / self.num_steps
         return max(0.0, VERIFIED_FACTOR * later_share)
+
+    def is_heldout_rising(self, num_rounds: int) -> bool:
+        """Return whether the held-out score was at its best within that many rounds. All ranks must call this."""
+        stage = self._stage
+        since = stage.step() - num_rounds * self.rounds.steps_per_round
+        directory = RunDirectory(stage.folder)
+        return stage.ranks.broadcast(lambda: is_heldout_rising(directory.read_jsonl("heldout.jsonl"), since))
 
     def _read_verified_scores(self) -> list[float]:
         rows = RunDirectory(self._stage.folder).read_jsonl("heldout.jsonl")

@@ -17,6 +17,7 @@ from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.measurement.baseline import Baseline, open_baseline
 from fairlead.algorithms.shared.measurement.logprobs import compute_logprobs, measure_noise, sum_kl
 from fairlead.algorithms.shared.measurement.sampling import RunSampler, get_probe_key, has_exact_sampler
+from fairlead.algorithms.shared.preferred import has_reasoning
 from fairlead.data.rendering.render import Tree
 from fairlead.rollout.engines.native import Job
 from fairlead.rollout.rows import select_round_prompts
@@ -64,8 +65,16 @@ class Probe:
 
 def sample_offline_probe(stage: RunContext) -> Probe:
     """Return a few responses, cut off at the median length of the data's own."""
-    rollouts = _find_baseline(stage).rollouts
-    texts = _gather_texts(stage, rollouts)[:OFFLINE_PROBE_SIZE]
+    baseline = _find_baseline(stage)
+    rollouts = baseline.rollouts
+    texts = _gather_texts(stage, rollouts)
+
+    # Data without reasoning train only the replies, which the first tokens of a reasoning model would never reach.
+    replies = [each for each in baseline.parse(rollouts) if each.tokens]
+    if any(each.reasoning_length for each in replies) and not has_reasoning(stage):
+        texts = [[[*each.prompt_tokens, *baseline.empty_reasoning], list(each.tokens)] for each in replies]
+        rollouts = None
+    texts = texts[:OFFLINE_PROBE_SIZE]
 
     num_records = min(len(stage.records), NUM_LENGTH_RECORDS)
     records = select_round_prompts(stage.records, num_records, 0, stage.recipe.seed + 1)
@@ -110,10 +119,10 @@ def _gather_texts(stage: RunContext, rollouts: Sequence[Rollout]) -> list[ProbeT
 
 
 def _build_probe(
-    stage: RunContext, rollouts: Sequence[Rollout], texts: list[ProbeText], num_responses: float | None = None
+    stage: RunContext, rollouts: Sequence[Rollout] | None, texts: list[ProbeText], num_responses: float | None = None
 ) -> Probe:
-    """Add the initial log-probabilities to ``texts``, which are the beginnings of all ranks' first ``rollouts``."""
-    if has_exact_sampler(stage):
+    """Add the initial log-probabilities to ``texts``, which may be the beginnings of all ranks' first ``rollouts``."""
+    if rollouts is not None and has_exact_sampler(stage):
         sampled = chain.from_iterable(stage.ranks.gather([each.behaviour_logprobs for each in rollouts]))
         logprobs: list[float] = []
         for row, (_, response) in zip(sampled, texts, strict=False):

@@ -28,6 +28,8 @@ class RateBounds:
     limit: float = math.inf
     doubles_pace: bool = False
     """Whether to spend the budget by the middle of the run."""
+    saturates: bool = False
+    """See `KLController.update`."""
 
 
 class Steering(ABC):
@@ -116,6 +118,7 @@ class Steering(ABC):
             floor=bounds.floor,
             limit=bounds.limit,
             intervals=intervals,
+            saturates=bounds.saturates,
         )
         del self._losses[1:]
 

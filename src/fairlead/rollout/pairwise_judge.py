@@ -12,7 +12,7 @@ from string import Template
 from fairlead.errors import ConfigError, TrainingError
 from fairlead.rollout.endpoint import Endpoint, Failure
 from fairlead.rollout.rewards.judge import read_rubric
-from fairlead.types import ShowProgress, no_progress
+from fairlead.types import Conversation, ShowProgress, no_progress
 from fairlead.utils import messages
 from fairlead.utils.label_parsing import parse_judge_verdict
 
@@ -188,3 +188,10 @@ def _read_question(path: Path) -> str:
         return path.read_text("utf-8-sig")
     except (OSError, UnicodeDecodeError) as error:
         raise ConfigError(f"cannot read the judge prompt {path}: {error}", hint="pass a UTF-8 text file") from error
+
+
+def as_text(prompt: Conversation) -> str:
+    """Return a prompt as text without any template, so that runs with different templates can be compared."""
+    if isinstance(prompt, str):
+        return prompt
+    return "\n\n".join(f"{turn['role']}: {turn['content']}" for turn in prompt)
