@@ -37,7 +37,7 @@ def test_more_labels_would_help_while_the_accuracy_rises(first, last, size, woul
 
 
 def test_without_a_reference_only_a_rise_shows_learning():
-    assert not assess_learning(simulate(0.7), starts_at_chance=False).is_learned
+    assert fmean(assess_learning(simulate(0.7, seed), starts_at_chance=False).is_learned for seed in range(100)) <= 0.05
     assert assess_learning(simulate(np.linspace(0.55, 0.8, NUM_TRAINED)), starts_at_chance=False).is_learned
 
 
