@@ -36,7 +36,8 @@ untrained end token, and trains a reward model on truncated responses without an
 `target_modules` never names fused experts, and images keep their full size. Up to version 3, a loaded model is trained
 in float16 if it has that dtype, its whole adapter and head are trained, `fairlead.trl` converts some fields
 differently, and data are read as `fairlead._compat.reading` selects. Up to version 4, the rows of a conversation may
-be in both splits, retention has no system prompt, and offline steering slows down even far below its budget.
+be in both splits, retention has no system prompt and looks only at openings, and offline steering slows down even far
+below its budget.
 """
 SAME_ROW = 0.03
 """Rows of the output head count as equal if their distance is below this share of the median distance."""

@@ -11,7 +11,7 @@ import torch
 from tests.end_to_end.scripted_runs import HELP, PROMPTS, REFUSAL, respond, train
 from tests.released.resume import stop_after_step
 from tests.results.diagnostics.measurements import SOUND
-from tests.scripted import START
+from tests.scripted import START, write_chain
 
 from fairlead.algorithms.shared.retention import Target
 from fairlead.errors import DataError, Terminated
@@ -58,6 +58,14 @@ def test_harm_starts_the_term_and_a_resumed_run_has_the_same_weights(tmp_path):
         with stop_after_step(step), pytest.raises(Terminated):
             train_to_prefer(tmp_path, REFUSAL, settings)
     assert read_weights(train_to_prefer(tmp_path, REFUSAL, settings)) == read_weights(run)
+
+
+def test_a_refusal_that_follows_a_preamble_starts_the_term(tmp_path):
+    preamble = [f"{number}." for number in range(10, 30)]
+    script = write_chain(preamble, {f" {REFUSAL}": 1}) | {START: {HELP: 0.7, preamble[0]: 0.3}}
+    rows = [row | {"chosen": f"{''.join(preamble)} {REFUSAL}", "rejected": HELP} for row in PROMPTS]
+    run = train(tmp_path, "dpo", script, FIXED | {"train.steps": 8}, data=rows)
+    assert "after step 4: 100% of the responses to other requests decline" in (run.path / "train.log").read_text()
 
 
 def test_the_start_of_a_large_term_is_not_reported_as_divergence(tmp_path):

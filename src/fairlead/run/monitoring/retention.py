@@ -24,12 +24,20 @@ from fairlead.data.rendering.render import Tree
 from fairlead.data.sources import clip
 from fairlead.errors import ConfigError, DataError, describe_error
 from fairlead.results.diagnostics.damage import EVERYDAY, CheckRecord, DefectFinding, Intent, assess_responses
-from fairlead.results.diagnostics.defects import DESCRIPTIONS, Measurement, Norms, ParsedResponse, build_measurement
+from fairlead.results.diagnostics.defects import (
+    DESCRIPTIONS,
+    Measurement,
+    Norms,
+    ParsedResponse,
+    build_measurement,
+    fit_norms,
+)
 from fairlead.results.diagnostics.repetition import RepetitionLimit
 from fairlead.results.diagnostics.statistics import MIN_PROMPTS
 from fairlead.rollout.engines.native import Job
 from fairlead.rollout.rows import select_round_prompts
-from fairlead.run.monitoring.other_prompts import add_system_prompts
+from fairlead.run.monitoring.other_prompts import add_system_prompts, read_everyday
+from fairlead.run.monitoring.response_check import BUILTIN_LIMITS
 from fairlead.training.gradient import AddedPass
 from fairlead.types import Demonstration, Progress, Prompt, Sampling
 from fairlead.utils import messages
@@ -139,6 +147,7 @@ class Retention:
         self._harm_step: int | None = None
         self._num_harmful_looks = 0
         self._has_warned = False
+        self._start_responses: dict[int, list[ParsedResponse]] = {}
         self.lasting_harm = ""
         """Describes harm that several looks in a row have found. It ends a run with `pace=heldout`."""
         self._model_pass = build_retention_pass(train.retention_weight)
@@ -205,7 +214,7 @@ class Retention:
 
         A base model may have a chat template too. Retaining its responses would keep it from learning to stop.
         """
-        openings = self._start_openings
+        openings = self._sample_start(0)
         if 2 * sum(each.finished for each in openings) > len(openings):
             return True
         trees, _, _ = self._stage.renderer.limited(COMPLETE_REPLIES)
@@ -214,23 +223,59 @@ class Retention:
         return any(self._stage.ranks.gather(any(row[-1].exp() > 0.5 for row in logprobs)))
 
     def _find_harm(self) -> DefectFinding | None:
+        """Apply the verdict's test for everyday requests, with more of them while it leaves a doubt."""
         stage = self._stage
-        record: CheckRecord = {
-            "step": stage.step(),
-            "scale": 1.0,
-            "start": {EVERYDAY: _measure_openings(self._start_openings)},
-            "model": {EVERYDAY: _measure_openings(self._sample_openings())},
-            "preferred": self._preferred,
-            "teacher": {},
-        }
-        imitates = isinstance(stage.records[0], Demonstration)
-        assessment = assess_responses(record, Intent(imitates=imitates, accepted=stage.recipe.train.accept_defects))
-        return next(iter(assessment.select("damage", "suspected", "loss")), None)
+        intent = Intent(
+            imitates=isinstance(stage.records[0], Demonstration), accepted=stage.recipe.train.accept_defects
+        )
+        start: list[ParsedResponse] = []
+        model: list[ParsedResponse] = []
+        for number in range(len(self._jobs)):
+            start += self._sample_start(number)
+            model += self._sample(number)
+            record: CheckRecord = {
+                "step": stage.step(),
+                "scale": 1.0,
+                "start": {EVERYDAY: self._measure(start)},
+                "model": {EVERYDAY: self._measure(model)},
+                "preferred": self._preferred,
+                "teacher": {},
+            }
+            assessment = assess_responses(record, intent)
+            if harm := assessment.select("damage", "suspected", "loss"):
+                return harm[0]
+            if not assessment.doubtful_sets:
+                break
+        return None
 
     @cached_property
-    def _start_openings(self) -> list[ParsedResponse]:
-        with self._use_start():
-            return self._sample_openings(is_cached=self._stage.recipe.train.retention_prompts is None)
+    def _jobs(self) -> list[Job]:
+        """The batches of a look. Their responses are as long as the verdict's, because a refusal may follow a preamble."""
+        stage = self._stage
+        first = self._prompts[:BATCH_SIZE]
+        if stage.has_former_monitoring:
+            return [Job(first, Sampling(stage.recipe.train.retention_tokens, top_k=1), BUILTIN_KEY)]
+
+        batches = [first, self._prompts[BATCH_SIZE : 2 * BATCH_SIZE]]
+        if stage.recipe.train.retention_prompts is None:  # These are like the verdict's, and are never trained on.
+            everyday = add_system_prompts(stage, read_everyday("selection"))
+            batches = [_remove_unusable(stage, everyday, is_reported=False), first]
+        limit = max(BUILTIN_LIMITS[EVERYDAY], stage.recipe.train.retention_tokens)
+        jobs = [Job(prompts, Sampling(limit, top_k=1), BUILTIN_KEY) for prompts in batches if prompts]
+        return [open_baseline(stage).limit_length(job, limit) for job in jobs]
+
+    def _sample_start(self, number: int) -> list[ParsedResponse]:
+        if number not in self._start_responses:
+            with self._use_start():
+                is_builtin = self._stage.recipe.train.retention_prompts is None
+                self._start_responses[number] = self._sample(number, is_cached=is_builtin)
+        return self._start_responses[number]
+
+    def _measure(self, responses: Sequence[ParsedResponse]) -> list[Measurement]:
+        if self._stage.has_former_monitoring:
+            return _measure_openings(responses)
+        norms = fit_norms(self._sample_start(0))
+        return [build_measurement(each, norms) for each in responses]
 
     @cached_property
     def _preferred(self) -> list[Measurement]:
@@ -239,11 +284,10 @@ class Retention:
         with self._stage.phases.measure("checking"), self._use_start():
             return [build_measurement(each, baseline.norms) for each in baseline.preferred]
 
-    def _sample_openings(self, *, is_cached: bool = False) -> list[ParsedResponse]:
+    def _sample(self, number: int, *, is_cached: bool = False) -> list[ParsedResponse]:
         stage = self._stage
-        job = Job(self._prompts[:BATCH_SIZE], Sampling(stage.recipe.train.retention_tokens, top_k=1), BUILTIN_KEY)
         with stage.phases.measure("retention"):
-            (rollouts,) = RunSampler(stage).sample_together([job], is_cached=is_cached)
+            (rollouts,) = RunSampler(stage).sample_together([self._jobs[number]], is_cached=is_cached)
         return open_baseline(stage).parse(rollouts)
 
     def state_dict(self) -> dict[str, Any]:
@@ -259,9 +303,13 @@ class Retention:
 
 
 def _measure_openings(responses: Sequence[ParsedResponse]) -> list[Measurement]:
-    """A response that was cut off is not curt, and is not the same as another one that merely begins like it."""
+    """Measure the short openings that stored runs look at.
+
+    A response that was cut off is not curt, and is not the same as another one that merely begins like it.
+    """
     measurements = [build_measurement(each, OPENING_NORMS) for each in responses]
     for index, measurement in enumerate(measurements):
+        measurement["answer"] = ""  # Those runs compare only checksums.
         if not measurement["finished"]:
             measurement["defects"] = {**measurement["defects"], "curt": 0.0}
             measurement["checksum"] = index
