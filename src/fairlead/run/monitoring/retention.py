@@ -250,7 +250,7 @@ class Retention:
 
     @cached_property
     def _jobs(self) -> list[Job]:
-        """The batches of a look. Their responses are as long as the verdict's, because a refusal may follow a preamble."""
+        """The batches of a look. They have the verdict's length limit, because a refusal may follow a preamble."""
         stage = self._stage
         first = self._prompts[:BATCH_SIZE]
         if stage.has_former_monitoring:
