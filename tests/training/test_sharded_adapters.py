@@ -2,6 +2,7 @@
 
 import json
 import os
+import time
 
 import pytest
 import torch
@@ -155,6 +156,20 @@ def test_offloaded_shards_and_a_value_model_on_shared_layers_give_the_gradients_
             launch_ranks(2, folder, make_train_fn("dpo", folder, **settings, **{"train.offload_shards": is_offloaded}))
             weights.append(load_file(next(folder.glob("dpo/model/*.safetensors"))))
         assert relative_error(*weights) < 1e-10
+
+
+@pytest.mark.slow
+def test_a_save_may_take_longer_than_the_timeout(tmp_path):
+    def work(ranks):
+        models = build_tiny_models(("policy",))
+        shard(models, ranks)
+        with models.gathered_weights():
+            if ranks.is_main_process:
+                with models.shards.map_layers_from_disk(tmp_path):
+                    time.sleep(12)
+        return ranks.gather(ranks.rank)
+
+    assert run_on_ranks(2, tmp_path, work, timeout=8) == [[0, 1], [0, 1]]
 
 
 def test_offloading_without_shards_is_refused(lora, tmp_path):

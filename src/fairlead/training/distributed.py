@@ -13,8 +13,10 @@ import json
 import os
 import platform
 import struct
+import threading
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from typing import Any, NamedTuple
@@ -44,7 +46,7 @@ SHARED_ERROR_ATTRIBUTE = "told_to_all_ranks"
 """The attribute that marks an error as known to all ranks. Keeping a reference to the error instead would keep the
 tensors in its frames alive.
 """
-_VALUE, _FAILURE, _REQUEST = range(3)
+_VALUE, _FAILURE, _REQUEST, _BUSY = range(4)
 _HEADER = struct.Struct("<BQ")
 
 
@@ -120,6 +122,7 @@ class Group(Ranks):
         self._timeout = timeout
         self._has_note = False
         self._answer: Callable[[list[Any]], None] | None = None
+        self._sending = threading.Lock()
         self._device = device
         self._num_collectives = 0
         """The number of collectives that this rank has entered. It shows which ranks are behind."""
@@ -167,7 +170,7 @@ class Group(Ranks):
         """Return the bytes of every rank. If any rank passes a ``failure``, raise the same error on all of them."""
         kind = _VALUE if failure is None else _FAILURE
         heads = self._exchange_heads(kind, blob)
-        while any(head.kind == _REQUEST for head in heads):  # Some ranks have not arrived here yet.
+        while any(head.kind in (_REQUEST, _BUSY) for head in heads):  # Some ranks have not arrived here yet.
             heads = self._exchange_heads(kind, blob)
 
         lengths = [head.length for head in heads]
@@ -213,7 +216,25 @@ class Group(Ranks):
             self.has_whole_weights = False
 
     def send_request(self, request: Any) -> None:
-        self._exchange_heads(_REQUEST, json.dumps(request).encode())
+        with self._sending:
+            self._exchange_heads(_REQUEST, json.dumps(request).encode())
+
+    @contextmanager
+    def announce_busy(self) -> Generator[None]:
+        is_done = threading.Event()
+
+        def announce() -> None:
+            while not is_done.wait(self._timeout / 4):
+                with self._sending:
+                    self._exchange_heads(_BUSY, b"")
+
+        with ThreadPoolExecutor(1) as pool:
+            announcing = pool.submit(announce)
+            try:
+                yield
+            finally:
+                is_done.set()
+            announcing.result()
 
     def _exchange(self, blob: bytes, length: int) -> list[bytes]:
         local = torch.frombuffer(bytearray(blob.ljust(length, b"\0")), dtype=torch.uint8)

@@ -122,7 +122,9 @@ class GatheredWeights(Shards):
                 save_file({str(number): weight.detach().cpu() for number, weight in enumerate(_read(slots))}, path)
                 mapped = load_file(path)
                 _fill(slots, [nn.Parameter(mapped[str(number)], requires_grad=False) for number in range(len(slots))])
-            yield
+
+            with self._ranks.announce_busy():  # Writing 70B weights can take longer than `train.timeout`.
+                yield
 
     def _before_layer(self, index: int, *_: object) -> None:
         self._request(_Request(index, is_exact=False))

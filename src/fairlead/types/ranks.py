@@ -100,6 +100,11 @@ class Ranks:
     def send_request(self, request: Any) -> None:
         """Make all ranks call their ``answer`` once, with this and any other requests. One rank may call this alone."""
 
+    @contextmanager
+    def announce_busy(self) -> Generator[None]:
+        """Keep the ranks that wait for this one from timing out during the block. One rank may call this alone."""
+        yield
+
     @property
     def is_blocked_by_errors(self) -> bool:
         """Whether one rank's error leaves the others inside a pass, so that they cannot be told to repeat it."""

@@ -29,7 +29,8 @@ def fix_probe_length(monkeypatch):
     """A random model would end its probe responses early, whatever the limit is."""
 
     def sample_long(stage, sampling):
-        return RunSampler(stage).sample(Job(open_baseline(stage).prompts[:2], sampling, get_probe_key(stage)))
+        prompts = open_baseline(stage).prompts[: max(2, 512 // sampling.max_new_tokens)]  # Fewer tokens are too noisy.
+        return RunSampler(stage).sample(Job(prompts, sampling, get_probe_key(stage)))
 
     monkeypatch.setattr("fairlead.run.monitoring.steering.probe._sample_unrestricted", sample_long)
 

@@ -131,7 +131,8 @@ def select(
         if not _is_clean(check_candidate(evidence, candidate, "selection")):
             continue
         checks[candidate] = check_candidate(evidence, candidate, "verdict")
-        if _is_clean(checks[candidate]) and _satisfies_judge(checks[candidate], check):
+        is_last_ruled_out = reason in ("damaged", "over-optimised")
+        if _is_clean(checks[candidate]) and (is_last_ruled_out or _satisfies_judge(checks[candidate], check)):
             return Selection(candidate, reason or "past its peak", checks)
     return Selection(last, reason, checks)
 
@@ -144,8 +145,8 @@ def _is_clean(check: Check | None) -> bool:
 
 
 def _satisfies_judge(alternative: Check | None, last: Check | None) -> bool:
-    """If a judge has read undamaged last weights, an alternative must beat both them and the start in its eyes."""
-    if last is None or last.judgement is None or last.assessment.damage:
+    """If a judge has read the last weights, an alternative must beat both them and the start in its eyes."""
+    if last is None or last.judgement is None:
         return True
     if alternative is None or alternative.judgement is None:
         return False

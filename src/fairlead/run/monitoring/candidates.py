@@ -78,8 +78,7 @@ class Candidates:
         is_candidate = folder.parent == self._folder
         try:
             with ranks.independently():
-                # A checkpoint with Adam's two states and the saved model take four times the size of the weights.
-                needed = 5 * sum(weight.nbytes for weight in weights.values())
+                needed = self._count_reserved_copies() * sum(weight.nbytes for weight in weights.values())
                 if is_candidate and shutil.disk_usage(self._stage.folder).free < needed:
                     raise OSError("the free disk space is needed for checkpoints")
                 temporary.mkdir(exist_ok=True)
@@ -98,6 +97,13 @@ class Candidates:
         except BaseException:
             shutil.rmtree(temporary, ignore_errors=True)
             raise
+
+    def _count_reserved_copies(self) -> float:
+        """Return the free space that a candidate requires, in copies of the weights. A checkpoint takes three."""
+        if not has_compact_checkpoints(self._stage):
+            return 5  # The candidate, one more checkpoint and the saved model.
+        num_stored = len(list_checkpoints(RunDirectory(self._stage.folder).checkpoints))
+        return 1.5 + 3 * max(0, 2 - num_stored)  # The candidate, the best weights and up to two checkpoints.
 
     @torch.no_grad()
     def _compute_update(self) -> dict[str, Tensor]:
