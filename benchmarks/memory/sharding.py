@@ -53,8 +53,10 @@ def launch(num_ranks: int, task: str, model: str, **environment: str) -> tuple[A
 
 
 def measure_memory(kind: str, num_ranks: int) -> dict[str, Any]:
-    # glibc then returns freed tensors to the system, so the peak is that of the live ones.
-    planned, peak = launch(num_ranks, f"train_{kind}", MODELS[kind], MALLOC_MMAP_THRESHOLD_="65536")
+    # glibc then returns freed tensors to the system, so the peak is that of the live ones. Huge pages keep that fast.
+    planned, peak = launch(
+        num_ranks, f"train_{kind}", MODELS[kind], MALLOC_MMAP_THRESHOLD_="65536", THP_MEM_ALLOC_ENABLE="1"
+    )
     return {"case": kind, "ranks": num_ranks, "model": MODELS[kind], **planned, "peak": peak}
 
 

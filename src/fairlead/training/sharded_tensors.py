@@ -47,7 +47,9 @@ def gather_whole(tensors: Sequence[Tensor], dtypes: Sequence[torch.dtype], devic
         shard = get_local_shard(tensor).detach().to(device, dtype).flatten().view(torch.uint8)
         target[: len(shard)] = shard
     received = sent.new_empty(num_shards, len(sent))
-    torch.distributed.all_gather(list(received), sent, group=mesh.get_group(mesh.ndim - 1))
+    # Older versions of torch have only the second name.
+    all_gather = getattr(torch.distributed, "all_gather_single", None) or torch.distributed.all_gather_into_tensor
+    all_gather(received.view(-1), sent, group=mesh.get_group(mesh.ndim - 1))
 
     return [
         columns.contiguous().view(-1).view(dtype)[: tensor.numel()].view(tensor.shape)
