@@ -140,7 +140,9 @@ def test_an_environment_replaces_the_data_and_the_reward_and_every_command_plays
     settings = QUIET | {"run.directory": str(tmp_path), "grpo.max_new_tokens": 48, "train.steps": 8}
     settings |= {"grpo.environment_factory": f"{__name__}:Box", "grpo.rollout_size": 4, "optim.learning_rate": 2e-3}
     run = fairlead.train("grpo", settings | {"grpo.num_eval_prompts": 32}, model=caller)
-    assert run.summary["verdict"]["result"] == "improved" and run.summary["metrics"]["eval/tools/usage"]["mean"] > 0.85
+    # The reward rises, but this model knows only one task, and now gives the same reply to every everyday request.
+    assert run.summary["verdict"]["result"] == "specialised" and run.summary["verdict"]["change"]["low"] > 0
+    assert run.summary["metrics"]["eval/tools/usage"]["mean"] > 0.85
     assert not (run.path / "alarms.jsonl").exists() and "responses" in run.summary["verdict"]
     rows = read_rows(run.path / "rounds" / "000" / "scored.jsonl")
     assert all(row["score"] == bool(row["episode"]["calls"]) for row in rows)

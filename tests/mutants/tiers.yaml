@@ -116,6 +116,7 @@ algorithms/sft.py:
 - tests/end_to_end/test_train.py
 algorithms/shared/online/reward_shaping.py:
 - tests/algorithms/test_shaping.py
+- tests/algorithms/test_estimates.py
 - tests/algorithms/test_online.py
 - tests/algorithms/test_raft.py
 - tests/algorithms/test_rft.py
@@ -202,12 +203,12 @@ rollout/engines/kv_cache.py:
 - tests/rollout/engines/test_stop_strings.py
 - tests/rollout/engines/test_hf_generate.py
 rollout/engines/logits.py:
+- tests/rollout/engines/test_hf_generate.py
 - tests/rollout/engines/test_continuous.py
 - tests/rollout/engines/test_native.py
 - tests/rollout/engines/test_fused_layers.py
 - tests/rollout/engines/test_packed_linear.py
 - tests/rollout/engines/test_stop_strings.py
-- tests/rollout/engines/test_hf_generate.py
 rollout/buffer.py:
 - tests/rollout/test_collect.py
 - tests/algorithms/test_online.py

@@ -104,6 +104,18 @@ def test_responses_end_at_the_end_token_the_length_limit_or_a_stop_string() -> N
     assert min(ends[kind] for kind in ("stop", "end", "limit")) > 0
 
 
+def test_no_response_ends_before_the_minimum_length() -> None:
+    policy, sampler = _make_sampler()
+    with torch.no_grad():
+        policy.causal.get_output_embeddings().weight[build_tiny_tokenizer().eos_token_id] *= 8
+
+    def find_shortest_length(minimum):
+        rollouts = sampler.generate(PROMPTS, sampling=Sampling(8, min_new_tokens=minimum), key=(0,), num_samples=12)
+        return min(len(rollout.response_ids) for rollout in rollouts)
+
+    assert find_shortest_length(0) <= 4 < find_shortest_length(4)
+
+
 def test_sampling_restores_the_attention_implementation_and_generation_config() -> None:
     policy, sampler = _make_sampler()
     policy.causal.generation_config.repetition_penalty = 3.0
