@@ -762,6 +762,12 @@
   peers: 7
 
 - name: a response may end before its minimum
+  file: rollout/engines/continuous.py
+  old: logits[:, end].masked_fill_(is_early, -torch.inf)
+  new: pass
+  peers: 24
+
+- name: the log-probabilities of generate ignore the minimum length
   file: rollout/engines/logits.py
   old: logits[:early, end] = -torch.inf
   new: logits[:early, end] += 0.0

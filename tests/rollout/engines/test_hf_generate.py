@@ -32,8 +32,12 @@ def _make_sampler(rows: int = 64, spread: float = 0.2, **options: Any) -> tuple[
     )
 
 
-@pytest.mark.sample("opt-whole")
-@pytest.mark.parametrize("sampling", [Sampling(10, temperature=0.7), TRUNCATED], ids=["whole", "cut"])
+@pytest.mark.sample("opt-whole", "llama-minimum")
+@pytest.mark.parametrize(
+    "sampling",
+    [Sampling(10, temperature=0.7), TRUNCATED, Sampling(10, min_new_tokens=4)],
+    ids=["whole", "cut", "minimum"],
+)
 @pytest.mark.parametrize("family", ["llama", "gemma2", "gpt_neo", "opt"])
 def test_generate_logprobs_match_the_trainer(family: str, sampling: Sampling) -> None:
     policy = Models(build_prepared_base(family), ("policy",))
@@ -49,7 +53,7 @@ def test_generate_logprobs_match_the_trainer(family: str, sampling: Sampling) ->
     for rollout, expected in zip(rollouts, trainer_logprobs, strict=True):
         torch.testing.assert_close(torch.tensor(rollout.behaviour_logprobs), expected, atol=1e-4, rtol=0)
         assert rollout.banned == (
-            (1, 1, 1, 1, *[-1] * (len(rollout.response_ids) - 4)) if sampling is TRUNCATED else None
+            (1, 1, 1, 1, *[-1] * (len(rollout.response_ids) - 4)) if sampling.min_new_tokens else None
         )
 
 
