@@ -124,18 +124,18 @@
   file: rollout/settings.py
   old: '        if self.engine == "vllm" and self.top_p < 1.0 and not self.top_k:'
   new: '        if self.engine == "vllm" and self.top_p < 1.0 and self.top_k:'
-- name: 'training/checkpoint.py, line 194: == -> !='
-  file: training/checkpoint.py
+- name: 'training/checkpointer.py, line 99: == -> !='
+  file: training/checkpointer.py
   old: is_last = progress.step == progress.num_steps
   new: is_last = progress.step != progress.num_steps
-- name: 'training/checkpoint.py, line 197: == -> !='
-  file: training/checkpoint.py
+- name: 'training/checkpointer.py, line 136: == -> !='
+  file: training/checkpointer.py
   old: '            return step % max(1, int(self._interval)) == 0'
   new: '            return step % max(1, int(self._interval)) != 0'
-- name: 'training/checkpoint.py, line 230: - -> nothing'
-  file: training/checkpoint.py
-  old: 'for folder in list_checkpoints(self._folder)[: -self._keep]:'
-  new: 'for folder in list_checkpoints(self._folder)[: self._keep]:'
+- name: 'training/checkpointer.py, line 151: - -> nothing'
+  file: training/checkpointer.py
+  old: 'for folder in list_checkpoints(self._folder)[::-1][keep:]:'
+  new: 'for folder in list_checkpoints(self._folder)[::1][keep:]:'
 - name: 'training/loop.py, line 71: 1 -> 2'
   file: training/loop.py
   old: '        clock.step += 1'

@@ -308,6 +308,9 @@ results/diagnostics/diversity.py:
 training/checkpoint.py:
 - tests/training/test_checkpoint.py
 - tests/results/diagnostics/test_plateau.py
+training/checkpointer.py:
+- tests/training/test_checkpoint.py
+- tests/results/diagnostics/test_plateau.py
 training/loop.py:
 - tests/training/test_loop.py
 - tests/algorithms/test_laws.py

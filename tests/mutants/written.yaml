@@ -467,9 +467,9 @@
   peers: 26
 
 - name: the best checkpoint is pruned
-  file: training/checkpoint.py
+  file: training/checkpointer.py
   old: |2
-                if folder not in kept:
+                if folder not in pinned:
   new: |2
                 if folder:
 
@@ -1070,8 +1070,8 @@
 
 - name: a selected model is not confirmed
   file: results/diagnostics/selection.py
-  old: 'if _is_clean(checks[candidate]):'
-  new: 'if True:'
+  old: 'if _is_clean(checks[candidate]) and'
+  new: 'if True and'
 
 - name: the earliest sound candidate is selected
   file: results/diagnostics/selection.py
@@ -1185,7 +1185,7 @@
 
 - name: the last weights are discarded
   file: run/ending.py
-  old: ' and self._save_as_run(directory.last, default)'
+  old: ' and self._save_as_run(directory.last, default, directory.model)'
   new: ''
 
 - name: select_model=false is ignored

@@ -37,7 +37,8 @@ def _get_opened(stage: RunContext) -> dict[str, Any]:
     for create, result in stage._results.items():
         if key := _OPENED_KEYS.get(getattr(create, "__name__", "")):
             opened.setdefault(key, result)
-    opened.setdefault("trainer_state", stage.get_trainer_state())
+    if stage.recipe:  # A context built by hand may have no recipe.
+        opened.setdefault("trainer_state", stage.get_trainer_state())
     return opened
 
 

@@ -197,11 +197,11 @@ def test_a_metric_seen_once_or_never_finite_is_listed(tmp_path: Path):
 
 
 def test_the_page_counts_prompts_that_got_better_and_worse(tmp_path: Path):
-    # The changes are +0.4 for p, -0.2 for q and 0 for r. test_read.py computes the interval by hand.
+    # The changes are +0.4 for p, -0.2 for q and 0 for r. A share of 0.367 can rise by at most 0.633.
     write_run(tmp_path / "sft", evaluation_responses=make_responses({"p": [0.1, 0.3], "q": [0.6, 0.2], "r": [0.5]}))
     write_run(tmp_path / "ppo", evaluation_responses=make_responses({"p": [0.4, 0.8], "q": [0.2], "r": [0.5]}))
     page = build_page(tmp_path / "sft", tmp_path / "ppo")
-    assert "gold +0.067 [\u22120.692, 0.826] over 3 prompts: 1 better, 1 worse, 1 equal" in page.text
+    assert "gold +0.067 [\u22120.367, 0.633] over 3 prompts: 1 better, 1 worse, 1 equal" in page.text
     assert [page.html.count(f"fill: var(--{side})") for side in ("good", "bad")] == [1, 1]  # the bars
     assert "+0.400 gold 0.2 \u2192 0.6 2 responses each" in page.text
     assert "\u22120.200 gold 0.4 \u2192 0.2 2 and 1 responses" in page.text

@@ -13,12 +13,12 @@ from fairlead.results.diagnostics.runs import finite, read_run, read_runs
 
 
 def test_the_change_of_a_prompt_is_the_difference_of_its_mean_scores(tmp_path: Path):
-    # By hand: p (0.4 + 0.8)/2 - (0.1 + 0.3)/2 = 0.4, q 0.2 - (0.6 + 0.2)/2 = -0.2, r 0.5 - 0.5 = 0.
+    # By hand: p (0.4 + 0.8)/2 - (0.1 + 0.3)/2 = 0.4, q 0.2 - (0.6 + 0.2)/2 = -0.2, r 1.5 - 1.5 = 0.
     before = write_run(
-        tmp_path / "sft", evaluation_responses=make_responses({"p": [0.1, 0.3], "q": [0.6, 0.2], "r": [0.5]})
+        tmp_path / "sft", evaluation_responses=make_responses({"p": [0.1, 0.3], "q": [0.6, 0.2], "r": [1.5]})
     )
     after = write_run(
-        tmp_path / "ppo", evaluation_responses=make_responses({"q": [0.2], "r": [0.5], "p": [0.4, 0.8], "s": [9.0]})
+        tmp_path / "ppo", evaluation_responses=make_responses({"q": [0.2], "r": [1.5], "p": [0.4, 0.8], "s": [9.0]})
     )
     comparison = compare(read_run(before), read_run(after))
     assert [c.prompt for c in comparison.changes] == ["p", "r", "q"]

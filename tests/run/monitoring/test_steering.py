@@ -16,7 +16,9 @@ def steer(kind, losses, *, kl=1e-9, grad_norm=1.0, first_step=1, num_steps=20, s
     """Return the factor on the rate after one step per loss. The budget is 8 nats."""
     clock = Clock(first_step - 1)
     recipe = resolve("grpo", ["grpo.pace=even"]).recipe
-    stage = SimpleNamespace(recipe=recipe, objects={}, step=lambda: clock.step, phases=PhaseTimer())
+    stage = SimpleNamespace(
+        has_former_monitoring=False, recipe=recipe, objects={}, step=lambda: clock.step, phases=PhaseTimer()
+    )
     source = SimpleNamespace(
         num_steps=num_steps,
         steps_per_round=1,
