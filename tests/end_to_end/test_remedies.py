@@ -72,7 +72,8 @@ def test_the_suggested_length_lets_responses_end(train):
 
 def test_more_samples_find_a_rare_reward(train):
     case = online("rare", "grpo", function("sparse"), rate=1e-6, steps=6)
-    fix = dict(map(parse_override, train(CASES["constant-reward-grpo"]).alarms[0]["fix"]))
+    alarm = next(each for each in train(CASES["constant-reward-grpo"]).alarms if each["alarm"] == "reward_constant")
+    fix = dict(map(parse_override, alarm["fix"]))
     alike = read_last("rollout/alike", 6)
     assert alike(train(case, fix)) < alike(train(case))
 
