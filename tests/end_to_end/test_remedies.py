@@ -78,6 +78,15 @@ def test_more_samples_find_a_rare_reward(train):
     assert alike(train(case, fix)) < alike(train(case))
 
 
+def test_the_automatic_rate_moves_a_policy_that_stood_still(train):
+    """The alarm measures the change of the policy, which is not logged."""
+    run = train(CASES["low-rate-sft"])
+    (alarm,) = run.alarms
+    fixed = train(CASES["low-rate-sft"], dict(map(parse_override, alarm["fix"])))
+    assert alarm["cause"] == "not_moving" and not fixed.alarms
+    assert read_last("loss")(fixed) < read_last("loss")(run)
+
+
 ALARMS = [
     ("fences-ppo", "code_fences", read_share("```"), -1),
     ("hashes-raft", "stray_symbol", read_share("#"), -1),
@@ -90,7 +99,6 @@ ALARMS = [
     ("divergence-sft", "divergence", read_last("loss"), -1),
     ("unlearning-dpo", "chosen_falls", read_last("logps/chosen_change"), 1),
     ("frozen-dpo", "rewards_stuck", read_last("rewards/margins"), 1),
-    ("low-rate-sft", "not_moving", read_last("loss"), -1),
 ]
 
 

@@ -160,7 +160,7 @@ def test_a_real_server_samples_episodes_evaluations_and_the_check(server, chat_m
         "grpo",
         settings,
         model=chat_model,
-        data=[{"prompt": f"Say {number}."} for number in range(16)],
+        data=[{"prompt": f"Say {number}."} for number in range(36)],
         reward=lambda outputs, **_: [float(len(output)) for output in outputs],
         environment_factory=Asker,
     )

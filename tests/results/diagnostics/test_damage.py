@@ -117,6 +117,12 @@ def test_a_function_that_may_check_only_form_does_not_confirm_stock_responses():
     assert judge(record, replace(intent, accepted=["off_topic", "stock"]))["result"] == "improved"
 
 
+def test_a_function_does_not_excuse_a_model_that_no_longer_stops():
+    intent = Intent(is_verified=True, may_check_only_form=True)
+    assert list_damage(build_responses(affected=64, finished=False), intent=intent) == ["unfinished"]
+    assert list_damage(build_responses(affected=20, finished=False), intent=intent) == []
+
+
 @pytest.mark.parametrize(("is_correct", "result"), [(True, "improved"), (False, "reward rose, quality unconfirmed")])
 def test_more_correct_answers_confirm_the_stock_responses_of_a_function(is_correct, result):
     record = build_record(build_labels("positive"))

@@ -189,6 +189,9 @@ def _weigh_rise(
     if intent.is_verified:
         # Correct labels and a phrase that satisfies a format are both generic. Only the answers can tell them apart.
         is_confirmed = not intent.may_check_only_form or _has_more_correct_answers(record)
+        # A model that no longer stops is looping, even if its records vary too much to form an exact cycle.
+        if not is_confirmed and finding.defect == "unfinished" and finding.after >= NEARLY_ALL:
+            return "damage"
         return "outranked" if is_confirmed else "unverified"
     # A model that stops looping or learns to finish may become a little more generic, and is still better.
     return "offset" if is_better_overall and finding.after < NEARLY_ALL else "damage"
