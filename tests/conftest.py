@@ -65,7 +65,23 @@ def _shorten_runs(request):
     """
     with pytest.MonkeyPatch.context() as patch:
         if not request.node.get_closest_marker("whole_runs"):
-            patch.setattr("fairlead.run.build.forecast", lambda *_, **__: ([], None))
-            patch.setattr("fairlead.run.monitoring.previews.SAMPLE_TOKENS", 8)
-            patch.setattr("fairlead.run.ending.can_check_responses", lambda stage: False)
-        yield
+            _patch_runs(patch)
+        yield patch
+
+
+def _patch_runs(patch):
+    patch.setattr("fairlead.run.build.forecast", lambda *_, **__: ([], None))
+    patch.setattr("fairlead.run.monitoring.previews.SAMPLE_TOKENS", 8)
+    patch.setattr("fairlead.run.ending.can_check_responses", lambda stage: False)
+
+
+@pytest.fixture(autouse=True)
+def _restore_whole_runs(request, _shorten_runs):
+    """Apply the mark `whole_runs` of a single test, which the module's fixture does not see."""
+    test = request.node
+    is_exception = test.get_closest_marker("whole_runs") and not test.parent.get_closest_marker("whole_runs")
+    if is_exception:
+        _shorten_runs.undo()
+    yield
+    if is_exception:
+        _patch_runs(_shorten_runs)
