@@ -25,7 +25,7 @@ MIN_USEFUL_GAIN = 0.03
 
 
 class Prediction(NamedTuple):
-    """What the model thought of a training row before it learned from it."""
+    """The model's prediction for a training row, made before it was trained on that row."""
 
     example: int
     """The index among the rendered training rows."""

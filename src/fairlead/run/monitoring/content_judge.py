@@ -45,7 +45,7 @@ def create_pairwise_judge(recipe: Recipe) -> Judge | None:
 
 
 class ContentJudge:
-    """Each rank has its share judged. After a failure nothing more is asked, and the run goes on without a judge."""
+    """Each rank sends its own responses to the judge. If the judge fails, the run continues without it."""
 
     def __init__(self, stage: RunContext) -> None:
         self._stage = stage
