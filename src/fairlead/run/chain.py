@@ -66,9 +66,9 @@ def _load(recipe: Recipe, path: str, template: str, scratch: Path) -> RunContext
     }
     sections = {name: getattr(recipe, name).model_copy(update=values) for name, values in changes.items()}
     progress = ProgressLines(quiet=not recipe.tracking.console)
-    return assemble(
-        recipe.model_copy(update=sections), find(recipe.algorithm), PythonInputs(), scratch, progress=progress
-    )[0]
+    recipe = recipe.model_copy(update=sections)
+    stage = assemble(recipe, find(recipe.algorithm), PythonInputs(), scratch, progress=progress)[0]
+    return replace(stage, probes_reward=False)
 
 
 def _locate_weights(stage: RunContext, candidate: Candidate) -> Path:

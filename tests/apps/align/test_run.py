@@ -81,8 +81,10 @@ def test_a_reward_model_that_beats_no_baseline_is_not_used(build_row, fallback, 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["ppo", "dpo"])
-def test_the_verdict_after_sft_is_against_the_given_model(method):
+def test_the_verdict_after_sft_is_against_the_given_model(method, monkeypatch):
     """SFT does all the work here, so the last stage changes nothing."""
+    probes = []
+    monkeypatch.setattr("fairlead.algorithms.shared.online.reward_check._CheckedReward._check", probes.append)
     result = align(
         settings={"sft": True, "sft.optim.learning_rate": 0.1, f"{method}.optim.learning_rate": 1e-9}, method=method
     )
@@ -90,6 +92,7 @@ def test_the_verdict_after_sft_is_against_the_given_model(method):
     assert verdict["result"] == "improved" and f"{method}: no measurable change" in verdict["cause"]
     check = json.loads(Path("runs/align/response_check.json").read_bytes())
     assert [check[side]["greedy"][0]["answer"] for side in ("start", "model")] == [COLD, KIND]
+    assert len(probes) == {"ppo": 1, "dpo": 0}[method]  # The final comparison does not repeat PPO's warnings.
 
 
 @pytest.mark.slow

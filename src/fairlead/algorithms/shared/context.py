@@ -82,7 +82,8 @@ class RunContext(Generic[S]):
     """Whether every response must have an end token. A reward model is read at that token when it scores, so it must
     not be trained at other tokens, or learn to prefer responses that lack one.
     """
-
+    probes_reward: bool = True
+    """Whether to probe a reward model for weaknesses. A context that only evaluates a finished run does not."""
     has_former_monitoring: bool = False
     """Whether the run began before version 5 of `LOADER_VERSION`, and so keeps its split, retention, steering and
     number of checkpoints.

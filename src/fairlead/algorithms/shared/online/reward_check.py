@@ -61,7 +61,7 @@ def add_reward_check(reward: Reward, source: RewardLike, stage: RunContext) -> R
 
     Call this before the manifest is written, because a run that has one is being resumed and is not checked again.
     """
-    if not stage.ranks.is_main_process or (stage.folder / "manifest.json").is_file():
+    if not stage.probes_reward or not stage.ranks.is_main_process or (stage.folder / "manifest.json").is_file():
         return reward
     if not isinstance(reward, WeightedReward):
         return _CheckedReward(reward, reward, stage) if isinstance(reward, _LocalModel) else reward
