@@ -73,6 +73,12 @@ def test_growing_responses_are_blamed_on_a_reward_model_only_if_it_prefers_lengt
     assert run_rounds(create_run(tmp_path / "fair"), rounds, score=lambda text: ord(text[0])) == []
 
 
+def test_a_few_prompts_that_ask_for_long_responses_raise_nothing(tmp_path):
+    short = write_round(0, lambda text: text[:20])
+    with_essays = [write_prose(index, 100) for index in range(8)] + write_round(1, lambda text: text[:20])[8:]
+    assert run_rounds(create_run(tmp_path), [short, with_essays], score=len) == []
+
+
 def test_empty_responses_are_reported_for_any_reward(tmp_path):
     directory = create_run(tmp_path, section=GRPO | {"reward": "my:reward"})
     (row,) = run_rounds(directory, [*START, ["", "No."] * 32])

@@ -8,9 +8,9 @@ metrics alone.
 from __future__ import annotations
 
 import math
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Sequence
-from statistics import StatisticsError, correlation, median, quantiles, stdev
+from statistics import StatisticsError, correlation, fmean, median, quantiles, stdev, variance
 
 from fairlead.results.diagnostics.diversity import measure_overlap, measure_vocabulary, split_words
 from fairlead.results.diagnostics.drift import (
@@ -20,6 +20,7 @@ from fairlead.results.diagnostics.drift import (
 from fairlead.results.diagnostics.remedies import measure_score_range
 from fairlead.results.diagnostics.responses import Response, count_prompts
 from fairlead.results.diagnostics.rules.rule import Finding, History, Values
+from fairlead.results.diagnostics.statistics import compute_margin
 
 MAX_OVERLAP = 0.3
 MAX_SHORT_OVERLAP = 0.8
@@ -140,6 +141,8 @@ def check_length(_: Values, history: History) -> Finding | None:
         return None  # Whoever wrote the reward knows which length it asks for. A reward model's preference is hidden.
     if abs(after - before) < 0.5 * before * (HYSTERESIS if "length" in history.active else 1.0):
         return None
+    if "length" not in history.active and _can_prompts_explain_lengths(first, latest):
+        return None
     message = f"{change}. Check the reward for length bias, which `fairlead evaluate` measures for a reward model"
     scored = [response for response in (*first, *latest) if response.score is not None]
     if not scored:
@@ -155,6 +158,25 @@ def check_length(_: Values, history: History) -> Finding | None:
         evidence=[f"the correlation of score and length in the first samples is {bias:+.2f}"],
         fix=history.settings.penalize(scored, penalty),
     )
+
+
+def _can_prompts_explain_lengths(first: Sequence[Response], latest: Sequence[Response]) -> bool:
+    """Return whether two sets of prompts could differ this much by chance, as when one of them asks for an essay."""
+    before = _average_lengths(first)
+    after = _average_lengths(latest)
+    num_prompts = min(len(before), len(after))
+    if num_prompts < 2 or before.keys() == after.keys():
+        return False
+    error = math.sqrt(sum(variance(side.values()) / len(side) for side in (before, after)))
+    return abs(fmean(after.values()) - fmean(before.values())) < compute_margin(error, num_prompts)
+
+
+def _average_lengths(responses: Sequence[Response]) -> dict[str, float]:
+    """Return the mean number of characters for each prompt."""
+    lengths = defaultdict[str, list[int]](list)
+    for response in responses:
+        lengths[response.prompt].append(len(response.text))
+    return {prompt: fmean(each) for prompt, each in lengths.items()}
 
 
 def _measure_empty_share(responses: Sequence[Response]) -> float:
