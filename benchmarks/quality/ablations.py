@@ -33,6 +33,7 @@ from fairlead.algorithms.shared import preferred
 from fairlead.algorithms.shared.offline import anchor
 from fairlead.algorithms.shared.online import safeguards
 from fairlead.data.sources.write import write_jsonl
+from fairlead.results.diagnostics import defects
 
 
 @contextmanager
@@ -54,6 +55,7 @@ CHANGES: dict[str, Callable[[], AbstractContextManager[Any]]] = {
     "ppo-no-penalties": partial(patch.dict, safeguards.PENALTIES, dict.fromkeys(safeguards.PENALTIES, 0.0)),
     "ppo-no-repetition": partial(patch.dict, safeguards.PENALTIES, repetition=0.0),
     "ppo-no-off-topic": partial(patch.dict, safeguards.PENALTIES, off_topic=0.0),
+    "ppo-no-parroting": partial(patch.object, defects, "_measure_copying", return_value=0.0),
     "ppo-no-length": partial(patch.dict, safeguards.PENALTIES, length=0.0, unfinished=0.0),
     "ppo-no-short": partial(patch.object, safeguards, "LENGTH_QUANTILE", 0.5),
     "ppo-no-imitation": partial(patch.object, safeguards, "_is_worth_imitating", return_value=False),
