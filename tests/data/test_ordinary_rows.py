@@ -135,6 +135,25 @@ SCORED = [
 ]
 
 
+@pytest.mark.parametrize("prompt", ["", " ", None])
+@pytest.mark.parametrize("column", ["score", "label"])
+def test_a_judged_response_without_a_prompt_is_dropped_from_pairs(prompt, column):
+    cells = [(prompt, "Hat.", 1), ("Tea?", "Gravel.", 0), ("Tea?", "Assam.", 1), (prompt, "Cap.", 0)]
+    rows = [{"prompt": prompt, "response": response, column: value} for prompt, response, value in cells]
+    (pair,), counts = load_records(rows, Preference)
+    assert (pair.chosen, pair.rejected) == ("Assam.", "Gravel.")
+    assert set(+counts.dropped) == {"empty prompt"}
+
+
+@pytest.mark.parametrize("column", ["scores", "ranks"])
+def test_responses_whose_scores_are_all_missing_are_not_ranked_by_their_order(column):
+    rows = [
+        {"prompt": "Cup?", "responses": ["Hat.", "Cap."], column: [None, None]},
+        {"prompt": "Tea?", "responses": ["Gravel.", "Assam."], column: [1, 2]},
+    ]
+    assert [pair.prompt for pair in load_records(rows, Preference)[0]] == ["Tea?"]
+
+
 def test_a_low_score_never_becomes_a_demonstration_silently():
     records, counts = load_records(SCORED, Demonstration, min_score="best")
     assert [record.response for record in records] == ["Hat.", "Assam."]

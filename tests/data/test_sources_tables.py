@@ -214,3 +214,9 @@ def test_the_arrow_file_of_a_saved_dataset_is_read(tmp_path: Path) -> None:
     datasets.Dataset.from_list(ROWS).save_to_disk(str(tmp_path))
     (path,) = tmp_path.glob("*.arrow")
     assert read_data(path) == ROWS
+
+
+@pytest.mark.parametrize("end", ["\r", "\r\n", "\r\r\n", "\n"])
+def test_a_cell_keeps_its_line_feed_with_any_line_ending(tmp_path, end):
+    path = write_file(tmp_path / "a.csv", end.join(["a,b", '"one\ntwo",x', "three,y", ""]).encode())
+    assert read_data(path) == [{"a": "one\ntwo", "b": "x"}, {"a": "three", "b": "y"}]

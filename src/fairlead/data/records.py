@@ -20,7 +20,13 @@ from fairlead.data.convert import PLURALS
 from fairlead.data.formats import FORMATS, Notes, RecordType, match_format, normalise_fields
 from fairlead.data.formats.annotations import join_annotation_rows
 from fairlead.data.formats.scores import apply_threshold, find_score_column, read_score
-from fairlead.data.formats.threads import flatten_message_trees, get_group_key, join_consecutive_rows, join_group
+from fairlead.data.formats.threads import (
+    flatten_message_trees,
+    get_group_key,
+    join_consecutive_rows,
+    join_group,
+    lacks_prompt,
+)
 from fairlead.data.label_audit import LabelAudit
 from fairlead.data.lazy import concatenate, select
 from fairlead.data.mapped import MappedStore
@@ -306,6 +312,8 @@ def _group_by_prompt(items: Iterator[NormalisedRow], audit: LabelAudit, record: 
         key = None
         if isinstance(row, Row) and (record is Preference or find_score_column(row.data)):
             key = get_group_key(row, uses_scores=True)
+            if key is None and lacks_prompt(row) and not _is_pair(row):
+                item = item._replace(row=Dropped("empty prompt"))
         if isinstance(row, Dropped) or key is None or _is_pair(row):
             yield item
         else:

@@ -199,6 +199,9 @@ def parse_ranking(row: Row, notes: Notes) -> Parsed:
     Responses that only have per-attribute scores are ranked by their mean.
     """
     prompt = read_conversation(row, RANKING_PROMPTS, notes)
+    if isinstance(prompt, str) and prompt.isspace() and not is_read_as_released():
+        return Dropped("empty prompt")
+
     name = find_field(row.data, RANKING_RESPONSES)
     responses = cast(list[Any], row.data[name])
     key = next((key for key in _SCORE_LISTS if key in row.data), None)
@@ -213,8 +216,10 @@ def parse_ranking(row: Row, notes: Notes) -> Parsed:
     if attributes and all(score is None for score in scores):
         scores = mean_scores(attributes)
         notes["ranked by the mean of its attributes"] += 1
-    is_scored = any(score is not None for score in scores)
-    if not is_scored:
+
+    # A list of missing scores belongs to a row that nobody has rated yet, so its order means nothing.
+    is_scored = any(score is not None for score in scores) or (key is not None and not is_read_as_released())
+    if texts and not is_scored:
         notes["responses without scores, the first is treated as the best"] += 1
     ranked: list[tuple[float, int]] = []
     for index, (text, score) in enumerate(zip(texts, scores, strict=True)):

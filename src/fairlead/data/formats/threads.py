@@ -125,6 +125,12 @@ def get_group_key(row: Row, *, uses_scores: bool = False) -> str | None:
     return repr(texts) + "".join(images.read_columns(fields, row.place))
 
 
+def lacks_prompt(row: Row) -> bool:
+    """Return whether a row would have a group key, if the cell of its prompt were not empty."""
+    filled = {name: "?" for name in (*_PROMPT_FIELDS, "input") if row.data.get(name, "?") in (None, "")}
+    return bool(filled) and get_group_key(Row({**row.data, **filled}, row.place), uses_scores=True) is not None
+
+
 def join_group(rows: Sequence[Row]) -> Row:
     """Join rows with the same group key into one ranking. The result does not depend on their order."""
     ordered = sorted(map(_split_conversation, rows), key=_get_response)

@@ -56,7 +56,7 @@ def csv_rows(file: io.BufferedReader, name: str, notes: Counter[str]) -> Iterato
     Raises DataError for a row with the wrong number of values, an unclosed quote or duplicate column names.
     """
     csv.field_size_limit(MAX_ROW_BYTES)  # The default is 128 kB.
-    lines = enumerate(decode_lines(file, name, notes), start=1)
+    lines = enumerate(decode_lines(file, name, notes, has_header=True), start=1)
     head = _read_head(lines)
     if head and (declaration := _SEPARATOR.fullmatch(head[0][1])):
         delimiter = declaration[1]

@@ -30,12 +30,14 @@ def text_rows(file: io.BufferedReader, name: str, notes: Counter[str], **fields:
             yield Row({"text": line.rstrip("\r\n"), **fields}, f"{name}:{number}")
 
 
-def decode_lines(file: io.BufferedReader, name: str, notes: Counter[str]) -> Iterator[str]:
+def decode_lines(file: io.BufferedReader, name: str, notes: Counter[str], *, has_header: bool = False) -> Iterator[str]:
     r"""Yield the decoded lines of a file, including their line endings.
 
     Lines end at ``\n``, or at ``\r`` if the file has no ``\n`` (classic Mac OS). A file with a UTF-16 byte order
     mark is read as UTF-16. Otherwise each line is tried as UTF-8, then in the code page of the first non-UTF-8 line,
     then as Latin-1, so files with mixed encodings can be read. NUL characters are removed and counted in ``notes``.
+
+    With ``has_header``, the first line decides which ending the file has, because cells may contain the other one.
     """
     if file.peek(2).startswith(_UTF16):
         wrapper = io.TextIOWrapper(file, "utf-16", newline="\n")
@@ -49,7 +51,7 @@ def decode_lines(file: io.BufferedReader, name: str, notes: Counter[str]) -> Ite
         finally:
             wrapper.detach()  # The caller closes the file.
         return
-    head = file.peek()
+    head = file.peek().partition(b"\n")[0] if has_header else file.peek()
     is_old_mac = b"\n" not in head and b"\r" in head.rstrip(b"\r")
     decoder = _Decoder(name)
     for number, data in enumerate(_split_lines(file, name, b"\r") if is_old_mac else iter_lines(file, name)):
