@@ -239,10 +239,27 @@ def format_align(result: Result) -> str:
     return format_table(("task", "method", "good", "wanted", "sound", "CPU minutes"), rows)
 
 
+def format_reward_models(result: Result) -> str:
+    """Return the accuracy on Stack Exchange in per cent, next to both baselines."""
+    rows = [
+        (
+            f"{case['pairs']:,}",
+            f"{case[subset]['accuracy']['n']:,}{description}",
+            "{mean:.1%} [{low:.1%}, {high:.1%}]".format_map(case[subset]["accuracy"]).replace("%", ""),
+            *(f"{100 * case[subset]['baselines'][name]['mean']:.1f}" for name in ("longer", "tf_idf")),
+        )
+        for subset, description in (("all", ""), ("similar", " of similar length"))
+        for case in result["cases"]
+        if case["case"] in ("part", "all")
+    ]
+    return format_table(("training pairs", "test pairs", "reward model", "longer wins", "TF-IDF"), rows)
+
+
 TABLES: dict[str, tuple[Callable[[Result], str], ...]] = {
     "defaults": (defaults,),
     "quality": (quality,),
     "align": (format_align,),
+    "stack-exchange": (format_reward_models,),
     "jobs": (format_jobs,),
     "ablations": (format_ablations,),
     "verdict": (verdict, false_alarms),

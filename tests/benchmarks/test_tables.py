@@ -9,6 +9,7 @@ PAGES = {
     "defaults": "defaults.md",
     "quality": "quality.md",
     "align": "quality.md",
+    "stack-exchange": "../../docs/walkthroughs/stackllama.md",
     "jobs": "quality.md",
     "ablations": "quality.md",
     "verdict": "verdict.md",
