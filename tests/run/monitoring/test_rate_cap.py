@@ -1,4 +1,4 @@
-"""Imitation does not keep an online run from using its KL budget, unless the run was stored with that limit."""
+"""Retention limits the rate of an online run. Imitation does so only in a run that was stored with that limit."""
 
 import pytest
 from tests.algorithms.letters import score_letter
@@ -17,13 +17,14 @@ TASK = Task("abc", 2, ("a b", "b c", "c a", "a a"), seed=5)
 
 
 @pytest.mark.parametrize(
-    ("imitates", "is_old", "grows"), [(True, False, True), (True, True, False), (False, True, True)]
+    ("term", "is_old", "grows"),
+    [("safeguard", False, True), ("safeguard", True, False), ("policy", True, True), ("retention", False, False)],
 )
-def test_the_rate_grows_while_the_policy_hardly_moves(tmp_path, monkeypatch, imitates, is_old, grows):
+def test_the_rate_grows_while_the_policy_hardly_moves(tmp_path, monkeypatch, term, is_old, grows):
     settings = {"train.steps": 40, "grpo.rollout_size": 8, "grpo.max_new_tokens": 2}
     stage = assemble_run(TASK, "grpo", settings, prompts(TASK, 8), tmp_path, reward=score_letter).stage
     rounds = rollout_source(stage, None)
-    if imitates:
+    if term == "safeguard":
         rounds.mix_in(None, build_likelihood_pass("safeguard", 1.0))
     source = OnlineSteering(rounds, stage, 8.0, is_strict=True)
     state = source.state_dict()
@@ -37,5 +38,5 @@ def test_the_rate_grows_while_the_policy_hardly_moves(tmp_path, monkeypatch, imi
     monkeypatch.setattr(type(rounds), "is_warming_up", False)
     monkeypatch.setattr(rounds, "distinct_scores", {0.0, 1.0})
     monkeypatch.setattr(Probe, "measure", lambda *_: Movement(kl=1e-5, round_kl=1e-6))
-    source.after_step({"loss": 1.0, "grad_norm": 1.0})
+    source.after_step({"loss": 1.0, f"loss/{term}": 1.0, "grad_norm": 1.0})
     assert (source.pace.rate > MAX_OFFLINE_FACTOR) == grows

@@ -58,12 +58,15 @@ class OnlineSteering(Steering):
         self._distinct_scores: list[float] = []
         """Enough of the scores so far to tell whether the reward is a sum of pass/fail checks."""
         self._is_capped = False
-        """Whether the rate stops growing at `MAX_OFFLINE_FACTOR`, as it does in some stored runs."""
+        """Whether the rate stops growing at `MAX_OFFLINE_FACTOR`, as it does with retention and in some stored runs."""
 
     def _sample_probe(self) -> Probe:
         return sample_online_probe(self._stage, self.rounds.sampling)
 
     def _finish_step(self, metrics: Mapping[str, float]) -> dict[str, float]:
+        # Retention holds the policy back on purpose. A rate that made up for that would make training unstable.
+        self._is_capped |= "loss/retention" in metrics and not self._stage.has_former_monitoring
+
         round_metrics = self.rounds.after_step(metrics)
         mean_score = round_metrics.get("objective/scores", math.nan)  # Only the first step of a round has one.
         if has_open_length(self._stage.recipe) and math.isfinite(mean_score):
