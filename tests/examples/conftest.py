@@ -5,7 +5,7 @@ from tests.tiny import build_tiny_base, build_tiny_tokenizer
 
 @pytest.fixture
 def chat_model(tmp_path):
-    """The folder of a tiny model that stands in for the published one of an example."""
+    """Save a tiny chat model for the examples to use, and return its folder."""
     chat_tokenizer = build_tiny_tokenizer()
     chat_tokenizer.chat_template = (
         "{% for m in messages %}{{ m.role }}: {{ m.content }}{{ eos_token }}{% endfor %}assistant: "
