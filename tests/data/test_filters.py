@@ -8,14 +8,17 @@ import re
 from collections import Counter
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from tests.tiny import build_tiny_tokenizer
+from transformers import BertTokenizer
 
 from fairlead.config import FilterSection
 from fairlead.data.filters import (
+    NUM_PROBE_RECORDS,
     Contamination,
     apply_filters,
     check_trainable,
@@ -25,9 +28,10 @@ from fairlead.data.filters import (
 )
 from fairlead.data.records import load_records
 from fairlead.data.rendering.render import Renderer, Tree
+from fairlead.data.rendering.text_pair import create_renderer
 from fairlead.data.sources import Counts
 from fairlead.errors import ConfigError, DataError
-from fairlead.types import Demonstration, Labelled, Preference, Prompt, Ranking, Record, Text
+from fairlead.types import PAIR_TEMPLATE, Demonstration, Labelled, Preference, Prompt, Ranking, Record, Text
 
 DATA = os.environ.get("FAIRLEAD_DATA")
 STORY = "Once upon a time a fox crossed the frozen river at night because the moon was bright and the ice was thick"
@@ -319,6 +323,18 @@ def test_a_dataset_that_is_fully_masked_or_has_no_end_token_is_detected() -> Non
     assert find_training_problem([masked, masked], eos=9) == "masked"
     assert find_training_problem([masked, learned], eos=9) == "endless"
     assert find_training_problem([masked, learned, Tree((1,), ((3, 4), (3, 9)))], eos=9) is None
+
+
+@pytest.mark.parametrize(("template", "num_chunks"), [("plain", 2), (PAIR_TEMPLATE, 1)])
+def test_the_check_renders_records_only_until_one_is_usable(template, num_chunks, monkeypatch):
+    tokenizer = BertTokenizer() if template == PAIR_TEMPLATE else build_tiny_tokenizer()
+    renderer = create_renderer(tokenizer, template=template, max_length=12)
+    render = Mock(wraps=renderer.limited)
+    monkeypatch.setattr(renderer, "limited", render)
+    truncated = [Demonstration("Why?", "the fuse is loose " * 10)] * NUM_PROBE_RECORDS
+
+    check_trainable(renderer, [*truncated, Demonstration("Why?", "ok"), *truncated, *truncated])
+    assert [len(call.args[0]) for call in render.call_args_list] == [NUM_PROBE_RECORDS] * num_chunks
 
 
 def test_plain_text_needs_no_end_token() -> None:

@@ -22,6 +22,7 @@ from fairlead.data.lazy import select
 from fairlead.data.near_duplicates import near_duplicates, split_words
 from fairlead.data.record_sources import has_heldout
 from fairlead.data.records import load_records
+from fairlead.data.rendering.trees import LengthCounts
 from fairlead.data.row_parser import normalise_row, read_label
 from fairlead.data.sources import Counts, Dropped, Row, read_source
 from fairlead.errors import ConfigError, DataError
@@ -354,21 +355,17 @@ def _has_finished_response(record: Any) -> bool:
 def check_trainable(renderer: Renderer, records: Sequence[Any]) -> None:
     """Raise DataError if every token is masked or every response is truncated. This runs before the model is loaded.
 
-    If the first records are usable, the others are not rendered.
+    Records are rendered only until a usable one is found.
     """
-    try:
-        if find_training_problem(renderer.trees(records[:NUM_PROBE_RECORDS])[0], renderer.ends) is None:
-            return
-    except DataError:  # The sample may be unrepresentative, so the check of all records below decides.
-        pass
-    match find_training_problem(renderer.trees(records)[0], renderer.ends):
+    ends = None if renderer.template == PAIR_TEMPLATE else renderer.ends  # An encoder does not generate.
+    match find_training_problem(_iter_trees(renderer, records), ends):
         case "masked":
             raise DataError(
                 f"every token of all {len(records)} records is masked, so there is nothing to train on",
                 hint="check them with `fairlead inspect`; data.loss_on and data.template determine which tokens are "
                 "trained on",
             )
-        case "endless" if renderer.template != PAIR_TEMPLATE and any(map(_has_finished_response, records)):
+        case "endless" if any(map(_has_finished_response, records)):
             raise DataError(
                 f"all responses of {len(records)} records are truncated at data.max_length={renderer.max_length}, so "
                 "the model would never learn to stop",
@@ -378,13 +375,28 @@ def check_trainable(renderer: Renderer, records: Sequence[Any]) -> None:
             pass
 
 
-def find_training_problem(trees: Iterable[Tree], eos: int | Sequence[int]) -> Literal["masked", "endless"] | None:
+def _iter_trees(renderer: Renderer, records: Sequence[Any]) -> Iterator[Tree]:
+    """Render a few records at a time, and raise DataError at the end if none of them fits."""
+    counts = LengthCounts()
+    for start in range(0, len(records), NUM_PROBE_RECORDS):
+        trees, _, chunk_counts = renderer.limited(records[start : start + NUM_PROBE_RECORDS])
+        counts.add(chunk_counts)
+        yield from trees
+    if not counts.kept:
+        renderer.refuse_none([], counts)
+
+
+def find_training_problem(
+    trees: Iterable[Tree], eos: int | Sequence[int] | None
+) -> Literal["masked", "endless"] | None:
     """Return "masked" if no token is trained on, "endless" if no response ends in ``eos``, and otherwise None.
 
     Plain text, which has no prompt, does not need to end, because it may be part of a longer document.
+    Nothing needs to end if ``eos`` is None.
     """
-    is_masked = is_endless = True
-    ends = {(token,) for token in ([eos] if isinstance(eos, int) else eos)}
+    is_masked = True
+    is_endless = eos is not None
+    ends = {(token,) for token in ([eos] if isinstance(eos, int) else eos or ())}
     for tree in trees:
         is_masked = is_masked and not any(tree.responses) and not any(tree.prompt_mask)
         is_endless = is_endless and bool(tree.prompt) and not any(ids[-1:] in ends for ids in tree.responses)

@@ -48,13 +48,18 @@ class PieceTokenizer:
         return self._guard
 
     def _encode(self, texts: Sequence[str]) -> list[list[int]]:
-        ids: list[list[int]] = []
-        for start in range(0, len(texts), TOKENIZER_BATCH_SIZE):
-            ids += self._tokenizer(
-                list(texts[start : start + TOKENIZER_BATCH_SIZE]),
-                add_special_tokens=False,
-                return_attention_mask=False,
-                return_token_type_ids=False,
-                verbose=False,
-            ).input_ids
-        return ids
+        return encode_texts(self._tokenizer, texts)
+
+
+def encode_texts(tokenizer: Any, texts: Sequence[str]) -> list[list[int]]:
+    """Return the token ids of each text, without adding special tokens."""
+    ids: list[list[int]] = []
+    for start in range(0, len(texts), TOKENIZER_BATCH_SIZE):
+        ids += tokenizer(
+            list(texts[start : start + TOKENIZER_BATCH_SIZE]),
+            add_special_tokens=False,
+            return_attention_mask=False,
+            return_token_type_ids=False,
+            verbose=False,
+        ).input_ids
+    return ids

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from fairlead.data.rendering.conversations import EncodedRow
+from fairlead.data.rendering.pieces import encode_texts
 from fairlead.data.rendering.render import Renderer
 from fairlead.data.rendering.templates import NamedTemplate, Segment, render_turn
 from fairlead.data.rendering.trees import LengthCounts, Tree
@@ -75,8 +76,7 @@ class PairRenderer(Renderer):
         return tree
 
     def _tokenize_separately(self, pieces: Sequence[tuple[str, str]]) -> list[list[int]]:
-        texts = [text for text, _ in pieces]
-        return self.tokenizer(texts, add_special_tokens=False, verbose=False).input_ids if texts else []
+        return encode_texts(self.tokenizer, [text for text, _ in pieces])
 
     def _find_end_token(self) -> str:
         """Return the padding token. An encoder has no end token, so this token is only used to pad rows."""

@@ -42,6 +42,7 @@ _CODE = (
     "drafts.py",
     "reasoning.py",
     "text_pair.py",
+    "pieces.py",
     "jinja.py",
     "tokenize.py",
     "trees.py",
