@@ -6,7 +6,7 @@ import contextlib
 import os
 import shutil
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -75,11 +75,11 @@ class RunResult:
 
     path: Path
     """The run directory."""
-    summary: dict[str, Any]
+    summary: dict[str, Any] = field(repr=False)
     """The content of summary.json: the status, the last value of each metric and the verdict."""
-    model: PreTrainedModel | PeftModel
+    model: PreTrainedModel | PeftModel = field(repr=False)
     """The transformers or peft model that the run saved, on its device and in evaluation mode."""
-    tokenizer: PreTrainedTokenizerBase
+    tokenizer: PreTrainedTokenizerBase = field(repr=False)
     """The tokenizer that the model was trained with."""
 
     def __fspath__(self) -> str:

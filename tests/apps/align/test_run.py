@@ -51,6 +51,7 @@ def is_kind(outputs, **_):
 
 def test_pairs_give_one_finished_run_that_is_never_overwritten():
     result = align()
+    assert repr(result) == f"AlignResult(path={result.path!r})"  # A notebook prints this below the verdict.
     assert list_statuses(result.summary) == {"reward": "ran", "ppo": "ran", "dpo": "omitted"}
     assert (respond("chat"), respond(result), result.summary["verdict"]["result"]) == (COLD, KIND, "improved")
     assert json.loads(Path("runs/align/summary.json").read_bytes()) == result.summary

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -31,9 +31,9 @@ class AlignResult:
 
     path: Path
     """The run directory."""
-    plan: dict[str, Any]
+    plan: dict[str, Any] = field(repr=False)
     """The pipeline, which `run_pipeline` accepts."""
-    summary: dict[str, Any]
+    summary: dict[str, Any] = field(repr=False)
     """The content of summary.json, with the verdict. It is empty after a dry run."""
 
     @cached_property
