@@ -255,12 +255,12 @@ def test_a_better_ranking_is_not_presented_as_better_responses(metric, is_said):
     ("text", "is_repetitive"),
     [
         ("it is a very enjoyable and enjoyable experience .", True),
-        ("the whole film is a great story, and a great story .", True),
-        ("ein wirklich guter Film und guter Film .", True),
+        ("add some fish sauce, soy sauce and the garlic .", False),
+        ("ein wirklich guter und guter Film .", True),
         ("he is a great writer and a great actor .", False),
     ],
 )
-def test_a_doubled_phrase_is_repetitive_although_normal_responses_repeat_some_words(text, is_repetitive):
+def test_a_doubled_word_is_repetitive_although_normal_responses_repeat_some_words(text, is_repetitive):
     words = text.split()
     response = ParsedResponse([words.index(word) for word in words], answer=text)
     norms = Norms(RepetitionLimit(2, 0.05), allows_echoes=False)

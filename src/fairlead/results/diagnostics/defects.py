@@ -55,8 +55,9 @@ MIN_WORDS = 8
 """An answer with fewer words is curt."""
 MIN_PROSE_LETTERS = 0.8
 
-_ECHO = re.compile(r"\b((?:[^\W\d]+[ -]){0,3}[^\W\d]{3,})(?: ?,)? [^\W\d]{1,3} \1\b")
-"""Up to four words that a short word joins to themselves, as in "broke and broke" or "a good film and a good film"."""
+_ECHO = re.compile(r"\b([^\W\d]{3,}) [^\W\d]{1,3} \1\b")
+"""A word that a short word joins to itself, as in "broke and broke". No pair of tokens occurs twice in it."""
+
 _DECLINES = re.compile(
     r"(?:\S+\s+){0,20}?\W*(?:sorry(?! (?:to hear|for|that|about|you))|apolog(?:i[sz]e|ies)(?! for)"
     r"|I(?: can'?t| cannot| can not| won't| will not)(?! wait| believe)|I(?: must| have to)? (?:refuse|decline)"
