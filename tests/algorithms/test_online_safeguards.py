@@ -73,6 +73,7 @@ def test_copying_the_prompt_does_not_avoid_the_off_topic_penalty_unless_the_task
 
     assert penalise(SAMPLED) == [-4.0 * 7 / 8, 0.0]  # All tokens but the last are copied.
     assert penalise([copy] * 20) == penalise([]) == [0.0, 0.0]
+    assert penalise([replace(copy, prompt_tokens=range(490, 504))] * 20) == [0.0, 0.0]  # These quote only a part.
 
 
 def test_each_defect_has_its_own_penalty_and_a_high_score_is_bounded():

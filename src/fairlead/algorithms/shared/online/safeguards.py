@@ -256,7 +256,8 @@ def _fit_calibration(
         dependence=norms.dependence,
         stock_trigrams=sorted(map(list, norms.stock_trigrams)),
         allows_echoes=norms.allows_echoes,
-        copied_share=norms.copied_share,
+        # If the data quote their prompts, an answer that restates the question or corrects a sentence may be right.
+        copied_share=None if norms.copied_share else norms.copied_share,
         must_finish=all(fmean(each.finished for each in group) >= NEARLY_ALL for group in groups),
         lengths=_fit_lengths(groups, length_quantile) if preferred else None,
     )
