@@ -1,11 +1,13 @@
 """Reasons to doubt a reward model: accuracy at chance, a preference for length, and prompts on another subject."""
 
 import random
+from dataclasses import asdict
 from pathlib import Path
 
 import pytest
 
 from fairlead.results.diagnostics.doubts import compare_with_length, doubt_subject, list_doubts
+from fairlead.results.diagnostics.learning import Prediction, assess_learning
 from fairlead.results.tracking import RunDirectory
 
 
@@ -32,6 +34,23 @@ def test_a_reward_model_is_doubted_if_chance_or_length_does_as_well(tmp_path, ma
     assert [(expected[0] in doubt.text, doubt.is_decisive) for doubt in doubts] == (
         [(True, expected[1])] if expected else []
     )
+
+
+@pytest.mark.parametrize(
+    ("heldout_accuracy", "training_accuracy", "is_doubted"), [(80, 82, False), (80, 78, True), (76, 82, True)]
+)
+def test_a_lead_over_length_in_the_first_epoch_counts_if_the_saved_model_is_ahead_too(
+    tmp_path, heldout_accuracy, training_accuracy, is_doubted
+):
+    def build_signs(percent):
+        return [1] * percent + [-1] * (100 - percent)
+
+    rows = enumerate(zip(build_signs(training_accuracy) * 20, build_signs(78) * 20, strict=True))
+    learning = assess_learning([[Prediction(n, n, value, None, length) for n, (value, length) in rows]])
+    directory = RunDirectory(tmp_path)
+    directory.append("heldout.jsonl", build_rows(build_signs(heldout_accuracy), build_signs(78)))
+    directory.write_json("summary.json", {"verdict": {"step": 9, "learning": asdict(learning)}})
+    assert bool(list_doubts(tmp_path)) == is_doubted
 
 
 def test_a_folder_without_an_evaluation_raises_no_doubt(tmp_path):

@@ -5,6 +5,7 @@ from statistics import fmean
 import numpy as np
 import pytest
 
+from fairlead.results.diagnostics.heldout import measure_length_baseline
 from fairlead.results.diagnostics.learning import Prediction, assess_learning, find_contradicted
 
 NUM_TRAINED = 3000 - 128
@@ -46,3 +47,33 @@ def test_labels_are_compared_with_each_other_whatever_their_balance_and_offset()
     assert assess_learning([labels]).estimate.mean == 1
     assert not assess_learning([[each._replace(value=3.0) for each in labels]]).is_learned
     assert list(find_contradicted([*labels, Prediction(400, 400, -3.0, False)])) == [400]
+
+
+def simulate_with_lengths(accuracy, size, rng):
+    """The longer response wins 60 % of the pairs, and the model disagrees with that rule on 30 %."""
+    only_model = 0.15 + (accuracy - 0.6) / 2
+    only_rule = 0.3 - only_model
+    shares = {(1, 1): 0.6 - only_rule, (1, -1): only_model, (-1, 1): only_rule, (-1, -1): 0.4 - only_model}
+    return rng.choice(list(shares), size, p=list(shares.values())).tolist()
+
+
+@pytest.mark.parametrize(("accuracy", "low", "high"), [(0.64, 0.85, 1.0), (0.6, 0.0, 0.05)])
+@pytest.mark.slow
+def test_a_large_file_shows_a_small_lead_over_the_length_rule(accuracy, low, high):
+    rng = np.random.default_rng(0)
+    with_first_epoch, without = [], []
+    for _ in range(1000):
+        heldout = measure_length_baseline(*zip(*simulate_with_lengths(accuracy, 500, rng), strict=True), range(500))
+        rows = enumerate(simulate_with_lengths(accuracy, 10_000, rng))
+        learning = assess_learning([[Prediction(n, n, value, None, length) for n, (value, length) in rows]])
+        with_first_epoch.append(not heldout.raises_doubt(learning))
+        without.append(not heldout.raises_doubt(None))
+    print(f"accepted in {fmean(with_first_epoch):.1%}, and on held-out rows in {fmean(without):.1%}")
+    assert low <= fmean(with_first_epoch) <= high
+
+
+def test_a_run_that_recorded_only_some_lengths_is_not_compared_with_them():
+    (predictions,) = simulate(0.7)
+    learning = assess_learning([predictions[:2000], [each._replace(length=1) for each in predictions[2000:]]])
+    assert learning.is_learned
+    assert learning.length_baseline is None

@@ -14,9 +14,9 @@ from fairlead.errors import Terminated
 from fairlead.results.diagnostics.wording import format_verdict
 
 
-def write_pairs(count, accuracy, seed=0):
+def write_pairs(count, accuracy, seed=0, good="yes"):
     rng = random.Random(seed)
-    orders = (("yes", "no") if rng.random() < accuracy else ("no", "yes") for _ in range(count))
+    orders = ((good, "no") if rng.random() < accuracy else ("no", good) for _ in range(count))
     return [{"prompt": f"q{n}", "chosen": first, "rejected": second} for n, (first, second) in enumerate(orders)]
 
 
@@ -29,9 +29,12 @@ def train(algorithm, rows, folder, **settings):
 @pytest.mark.sample("reward")
 @pytest.mark.parametrize("algorithm", ["reward", "dpo", "kto"])
 def test_the_wrong_labels_of_a_learned_preference_are_listed(algorithm, tmp_path):
-    run = train(algorithm, write_pairs(300, 0.9), tmp_path, **{"optim.learning_rate": 3e-3, "train.epochs": 2})
+    pairs = write_pairs(300, 0.9, good="yes please")
+    run = train(algorithm, pairs, tmp_path, **{"optim.learning_rate": 3e-3, "train.epochs": 2})
     verdict = run.summary["verdict"]
     assert verdict["learning"]["estimate"]["mean"] == pytest.approx(0.9, abs=0.08)
+    baseline = verdict["learning"]["length_baseline"]
+    assert (baseline["rule"], baseline["accuracy"]["mean"]) == ("longer wins", pytest.approx(0.9, abs=0.08))
     assert "so it learned the preference" in format_verdict(verdict)
     assert len((run.path / "first_epoch.jsonl").read_text().splitlines()) == run.summary["steps"] / 2
 

@@ -12,10 +12,10 @@ from statistics import fmean
 import numpy as np
 
 from fairlead.errors import RunError
-from fairlead.results.diagnostics.heldout import compare_rows, split_auc
+from fairlead.results.diagnostics.heldout import compare_rows, measure_length_baseline
 from fairlead.results.diagnostics.outcome import LengthBaseline, read_verdict
 from fairlead.results.diagnostics.runs import Row, as_mapping
-from fairlead.results.diagnostics.statistics import correctness, estimate_change, estimate_proportion
+from fairlead.results.diagnostics.statistics import correctness
 from fairlead.results.tracking import RunDirectory
 
 MIN_SUBJECT_PROMPTS = 16
@@ -37,17 +37,10 @@ def compare_with_length(first: Row, last: Row) -> LengthBaseline | None:
     """Compare the ranking in a row of heldout.jsonl with the lengths of its responses. Other rows give None."""
     values = np.subtract(last["values"], first["values"] if last["kind"].startswith("policy") else 0.0)
     if last.get("length_differences"):
-        model = correctness(values)
-        longer = correctness(last["length_differences"])
-    elif last.get("lengths"):  # The AUC is the accuracy on all pairs of a good and a bad response.
-        labels = np.array(last["labels"], bool)
-        model = split_auc(values, labels)
-        longer = split_auc(np.array(last["lengths"], float), labels)
-    else:
-        return None
-    rule, baseline = ("longer wins", longer) if longer.mean() >= 0.5 else ("shorter wins", 1 - longer)
-    difference = estimate_change(baseline, model, last["prompts"])
-    return LengthBaseline(rule, estimate_proportion(baseline, last["prompts"]), difference)
+        return measure_length_baseline(values, last["length_differences"], last["prompts"])
+    if last.get("lengths"):
+        return measure_length_baseline(values, last["lengths"], last["prompts"], labels=last["labels"])
+    return None
 
 
 def find_reward_failure(folder: Path) -> str | None:
@@ -79,7 +72,7 @@ def list_doubts(folder: Path) -> list[Doubt]:
         )
         return [Doubt(text, is_decisive=True)]
     baseline = compare_with_length(first, last)
-    if baseline is not None and baseline.explains_model:
+    if baseline is not None and baseline.raises_doubt(read_verdict(folder).learning):
         return [Doubt(f"For the reward model {folder}, {baseline.describe()}.", is_decisive=False)]
     return []
 

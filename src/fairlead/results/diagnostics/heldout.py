@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fairlead.results.diagnostics import statistics
-from fairlead.results.diagnostics.outcome import Result
+from fairlead.results.diagnostics.outcome import LengthBaseline, Result
 from fairlead.results.diagnostics.runs import Row
 from fairlead.results.diagnostics.statistics import ALPHA, MIN_PROMPTS, Estimate, correctness, find_direction
 
@@ -173,3 +173,21 @@ def has_verifier(rows: Sequence[Row]) -> bool:
     if rows[-1].get("is_verifier") is not None:
         return rows[-1]["is_verifier"]
     return len({value for row in rows for value in row["values"]}) <= MAX_VERIFIABLE_SCORES
+
+
+def measure_length_baseline(
+    values: statistics.Numbers,
+    lengths: statistics.Numbers,
+    prompts: statistics.Prompts,
+    *,
+    labels: Sequence[bool] | None = None,
+) -> LengthBaseline:
+    """Compare the margins of pairs with their differences in length, or scores with lengths if they have ``labels``."""
+    if labels is None:
+        model, longer = correctness(values), correctness(lengths)
+    else:  # The AUC is the accuracy on all pairs of a good and a bad response.
+        model, longer = (split_auc(np.array(each, float), np.array(labels, bool)) for each in (values, lengths))
+
+    rule, baseline = ("longer wins", longer) if longer.mean() >= 0.5 else ("shorter wins", 1 - longer)
+    difference = statistics.estimate_change(baseline, model, prompts)
+    return LengthBaseline(rule, statistics.estimate_proportion(baseline, prompts), difference)

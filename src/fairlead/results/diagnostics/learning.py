@@ -12,8 +12,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from fairlead.results.diagnostics.heldout import CONCLUSIVE_PROMPTS, MIN_PER_LABEL, split_auc
-from fairlead.results.diagnostics.outcome import Learning
+from fairlead.results.diagnostics.heldout import CONCLUSIVE_PROMPTS, MIN_PER_LABEL, measure_length_baseline, split_auc
+from fairlead.results.diagnostics.outcome import Learning, LengthBaseline
 from fairlead.results.diagnostics.runs import Row
 from fairlead.results.diagnostics.statistics import Estimate, correctness, estimate_mean
 from fairlead.results.tracking import RunDirectory
@@ -34,6 +34,8 @@ class Prediction(NamedTuple):
     value: float
     """The margin of a pair, or the score of a labelled response."""
     label: bool | None = None
+    length: int | None = None
+    """The tokens of a labelled response, or how many more the chosen one has. Older versions did not record this."""
 
 
 def read_predictions(steps: Iterable[Row]) -> list[list[Prediction]]:
@@ -92,9 +94,23 @@ def assess_learning(
         f", so it learned the preference. The last doubling of the labels changed that by {gain.mean:+.2f} "
         f"({gain.low:+.2f} to {gain.high:+.2f}), {outlook}."
     )
+    baseline = _compare_with_length(unseen[2 * quarter :])
+    if baseline is not None and baseline.accuracy.is_above(0.5):
+        lead = baseline.difference
+        text += (
+            f' On those prompts, its {metric} differs from that of "{baseline.rule}" by {lead.mean:+.2f} '
+            f"({lead.low:+.2f} to {lead.high:+.2f})."
+        )
     if has_disputed:
         text += f" The labels that it contradicted most are in the run's {DISPUTED_FILE}."
-    return Learning(metric, estimate, gain, True, would_help, text)
+    return Learning(metric, estimate, gain, True, would_help, text, baseline)
+
+
+def _compare_with_length(predictions: Sequence[Prediction]) -> LengthBaseline | None:
+    _, prompts, values, labels, lengths = zip(*predictions, strict=True)
+    if None in lengths:
+        return None
+    return measure_length_baseline(values, lengths, prompts, labels=None if None in labels else labels)
 
 
 def _measure(predictions: Sequence[Prediction]) -> Estimate | None:

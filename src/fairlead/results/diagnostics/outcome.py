@@ -44,7 +44,7 @@ class Result(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class LengthBaseline:
-    """The better of the rules "longer wins" and "shorter wins" on the held-out pairs."""
+    """The better of the rules "longer wins" and "shorter wins" on some pairs."""
 
     rule: str
     accuracy: Estimate
@@ -54,6 +54,16 @@ class LengthBaseline:
     @property
     def explains_model(self) -> bool:
         return self.accuracy.is_above(0.5) and not self.difference.is_above(0)
+
+    def raises_doubt(self, learning: Learning | None) -> bool:
+        """Return whether this held-out comparison and the first epoch leave open that the model learned only length.
+
+        Even a large file has too few held-out pairs to show a lead of a few points. So the first epoch counts,
+        as long as the saved model's own figure points the same way.
+        """
+        in_training = learning.length_baseline if learning else None
+        is_ahead = in_training is not None and in_training.difference.is_above(0) and self.difference.mean > 0
+        return self.explains_model and not is_ahead
 
     def describe(self) -> str:
         return (
@@ -113,6 +123,8 @@ class Learning:
     is_learned: bool
     would_more_labels_help: bool | None
     text: str
+    length_baseline: LengthBaseline | None = None
+    """On the rows of ``estimate``, if the preference was learned."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -74,6 +74,8 @@ def judge_model(
     """
     verdict = _judge_objective(run, first, last, ALPHA / num_tried)  # Bonferroni's correction.
     _add_learning(run, verdict, learning)
+    if verdict.length_baseline is not None and verdict.length_baseline.raises_doubt(learning):
+        verdict.warnings.append(f"{verdict.length_baseline.describe()}.")
     if check is not None and check.judgement is not None:
         _follow_judge(run, verdict, check.judgement)
     is_confirmed = check is not None and check.judged_result is Result.IMPROVED
@@ -153,8 +155,6 @@ def _judge_objective(run: Run, first: Row | None, last: Row | None, alpha: float
     )
 
     verdict.length_baseline = compare_with_length(first, last)
-    if verdict.length_baseline is not None and verdict.length_baseline.explains_model:
-        verdict.warnings.append(f"{verdict.length_baseline.describe()}.")
     return verdict
 
 

@@ -104,19 +104,22 @@ class FirstEpoch:
     def _list_predictions(self, scored: _Scored) -> dict[int, list[Prediction]]:
         batch = scored.batch
         values = scored.scores.float().cpu()
+        lengths = response_lengths(batch)
         if isinstance(batch, PreferenceBatch):
             values = values[batch.chosen] - values[batch.rejected]
+            lengths = lengths[batch.chosen] - lengths[batch.rejected]
         positions = to_list(batch.group[batch.chosen]) if isinstance(batch, RankingBatch) else range(len(values))
         labels = to_list(batch.label) if isinstance(batch, LabelledBatch) else [None] * len(values)
         if not isinstance(batch, RankingBatch) and len(values) != len(batch.examples):
             return {}  # A custom algorithm arranges its batches in its own way.
 
         predictions: dict[int, list[Prediction]] = {}
-        for position, value, label in zip(positions, to_list(values), labels, strict=True):
+        for position, value, label, length in zip(positions, to_list(values), labels, to_list(lengths), strict=True):
             example = batch.examples[position]
             if math.isfinite(value) and example < len(self._records):
                 prompt = keyed_hash(0, prompt_key(self._openers[example])) >> 16
-                predictions.setdefault(example, []).append(Prediction(example, prompt, float(f"{value:.4g}"), label))
+                prediction = Prediction(example, prompt, float(f"{value:.4g}"), label, length)
+                predictions.setdefault(example, []).append(prediction)
         return predictions
 
     @cached_property
