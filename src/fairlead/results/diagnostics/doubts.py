@@ -13,7 +13,7 @@ import numpy as np
 
 from fairlead.errors import RunError
 from fairlead.results.diagnostics.heldout import compare_rows, measure_length_baseline
-from fairlead.results.diagnostics.outcome import LengthBaseline, read_verdict
+from fairlead.results.diagnostics.outcome import LengthBaseline, Verdict, read_verdict
 from fairlead.results.diagnostics.runs import Row, as_mapping
 from fairlead.results.diagnostics.statistics import correctness
 from fairlead.results.tracking import RunDirectory
@@ -55,9 +55,10 @@ def list_doubts(folder: Path) -> list[Doubt]:
     directory = RunDirectory(folder)
     try:
         rows = {row["step"]: row for row in directory.read_jsonl("heldout.jsonl")}
-        verdict = as_mapping(directory.read_json("summary.json").get("verdict"))
+        summary = directory.read_json("summary.json")
     except RunError:
         return []
+    verdict = as_mapping(summary.get("verdict"))
     first = rows.get(0)
     last = rows.get(verdict.get("step"))
     if first is None or last is None:
@@ -72,7 +73,7 @@ def list_doubts(folder: Path) -> list[Doubt]:
         )
         return [Doubt(text, is_decisive=True)]
     baseline = compare_with_length(first, last)
-    if baseline is not None and baseline.raises_doubt(read_verdict(folder).learning):
+    if baseline is not None and baseline.raises_doubt(Verdict.from_summary(summary).learning):
         return [Doubt(f"For the reward model {folder}, {baseline.describe()}.", is_decisive=False)]
     return []
 
