@@ -176,7 +176,10 @@ def train_long_thinker(folder, settings=()):
 def test_an_automatic_limit_is_raised_and_the_same_command_resumes_with_it(tmp_path, capsys):
     with stop_after_step(1), pytest.raises(Terminated):
         train_long_thinker(tmp_path)
-    assert "cut off at 128 tokens, so the run uses rloo.max_new_tokens=512" in capsys.readouterr().err
+    printed = capsys.readouterr().err
+    assert "cut off at 128 tokens, so the run uses rloo.max_new_tokens=512" in printed
+    first_peak, second_peak = (line.split(": ")[1] for line in printed.splitlines() if "at the peak" in line)
+    assert first_peak != second_peak
     path = train_long_thinker(tmp_path).path
     recipe = yaml.safe_load((path / "recipe.yaml").read_text())
     assert (recipe["rloo"]["max_new_tokens"], recipe["data"]["max_length"]) == (512, 384 + 512)

@@ -335,12 +335,12 @@
 - name: the last micro-batch alone has a gradient
   file: training/gradient.py
   old: '            (loss * loss_scale).backward()'
-  new: "            models.zero_grad()\n            (loss * loss_scale).backward()"
+  new: "            models.zero_grad()\n                (loss * loss_scale).backward()"
 
 - name: backward runs outside the role
   file: training/gradient.py
   old: (loss * loss_scale).backward()
-  new: "with models.use(models.roles[0]):\n                (loss * loss_scale).backward()"
+  new: "with models.use(models.roles[0]):\n                    (loss * loss_scale).backward()"
   peers: 11
 
 - name: a batch of masked tokens is learned

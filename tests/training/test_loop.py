@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from contextlib import nullcontext
 from dataclasses import replace
 from typing import Any
 
@@ -16,7 +17,7 @@ from fairlead.config import AdapterSection, OptimSection
 from fairlead.data.pack import token_batch
 from fairlead.errors import TrainingError
 from fairlead.models.roles import Models
-from fairlead.training.gradient import backward, evaluate
+from fairlead.training.gradient import AddedPass, backward, evaluate
 from fairlead.training.loop import Clock, run
 from fairlead.training.optim import Optimizer
 from fairlead.types import Mean, Metrics, Outputs, Pace, Pass, Progress, Term, TokenBatch
@@ -31,6 +32,21 @@ def test_a_fully_masked_batch_raises_with_the_step_number() -> None:
     with pytest.raises(TrainingError, match=r"step 7: .*no token in the batch contributes to the loss"):
         backward(role_models, PASSES, [masked], step=7)
     assert backward(role_models, PASSES, [masked, batch])["loss"] > 0
+
+
+def test_the_progress_of_a_step_counts_every_pass():
+    batch = token_batch(TREES, packed=True, pad_id=0)
+    phases = []
+    completed = []
+
+    def show_progress(*phase):
+        phases.append(phase)
+        return nullcontext(completed.append)
+
+    added = AddedPass(PASSES[0], [batch])
+    backward(build_tiny_models(("policy",)), PASSES * 2, [batch] * 2, added=added, progress=show_progress)
+    assert phases == [("training", 5, "passes")]
+    assert completed == [1] * 5
 
 
 def test_the_host_does_not_synchronise_during_a_step() -> None:

@@ -17,6 +17,7 @@ from fairlead.results.diagnostics.damage import NEARLY_ALL, TOLERANCE
 from fairlead.results.diagnostics.remedies import MIN_FINISHED_SHARE
 from fairlead.rollout.settings import GenerationSettings
 from fairlead.run.data_length import is_length_automatic
+from fairlead.run.memory.show import describe_peak
 from fairlead.run.memory_planner import MemoryPlanner
 from fairlead.run.rendering import build_renderer
 
@@ -59,6 +60,9 @@ def raise_length_limit(stage: RunContext, resolved: ResolvedRecipe, memory: Memo
             f"tokens, so the run uses {key}={chosen.recipe.common.max_new_tokens} "
             f"data.max_length={chosen.recipe.data.max_length}, with {chosen.recovery.describe()}"
         )
+        _, plan = memory.forecast(chosen.recipe, chosen.renderer)
+        if plan is not None:
+            chosen.notes.append(f"memory with these limits: {describe_peak(plan)}")
     return chosen
 
 

@@ -273,6 +273,7 @@ class TrainingRun:
                 stop=self._stopping.is_due,
                 ranks=stage.ranks,
                 regulariser=self._retention,
+                show_progress=stage.progress,
             )
 
     def _end_training(self) -> str:

@@ -19,7 +19,7 @@ from fairlead.data.pack import token_batch
 from fairlead.data.rendering.render import Tree
 from fairlead.errors import TrainingError
 from fairlead.models.roles import Models
-from fairlead.types import Mean, Metrics, Outputs, Pass, Ranks, TokenBatch
+from fairlead.types import Advance, Mean, Metrics, Outputs, Pass, Ranks, ShowProgress, TokenBatch, no_progress
 
 SINGLE_PROCESS = Ranks()
 DUMMY_BATCH = token_batch([Tree((0,), ((0,),))], packed=True, pad_id=0)
@@ -44,6 +44,7 @@ def backward(
     step: int = 0,
     loss_scale: float = 1.0,
     added: AddedPass | None = None,
+    progress: ShowProgress = no_progress,
 ) -> dict[str, float]:
     """Accumulate one step's gradient over all ``ranks``, multiplied by ``loss_scale``. Return the step's metrics."""
     added_batches = () if added is None else added.micro_batches
@@ -54,12 +55,13 @@ def backward(
         prepared = _prepare_batches(models, passes, micro_batches, ranks)
         while True:
             try:
-                schedule = _schedule_passes(passes, prepared, ranks)
-                pass_metrics = _accumulate(models, schedule, counts, loss_scale)
-                if added is not None:
-                    with added.measure_time():
-                        schedule = _schedule_passes([added.model_pass], added_batches, ranks)
-                        pass_metrics += _accumulate(models, schedule, counts, loss_scale)
+                schedule = list(_schedule_passes(passes, prepared, ranks))
+                extra = [] if added is None else list(_schedule_passes([added.model_pass], added_batches, ranks))
+                with progress("training", len(schedule) + len(extra), "passes") as advance:
+                    pass_metrics = _accumulate(models, schedule, counts, loss_scale, advance)
+                    if added is not None:
+                        with added.measure_time():
+                            pass_metrics += _accumulate(models, extra, counts, loss_scale, advance)
                 break
             except Exception as error:  # Ranks exchange nothing here unless they are sharded, so one can start again.
                 if ranks.is_sharded or not models.fall_back(error):
@@ -81,18 +83,23 @@ def backward(
 
 
 def _accumulate(
-    models: Models, schedule: Iterable[tuple[Pass, TokenBatch | None]], counts: Mapping[str, float], loss_scale: float
+    models: Models,
+    schedule: Iterable[tuple[Pass, TokenBatch | None]],
+    counts: Mapping[str, float],
+    loss_scale: float,
+    advance: Advance,
 ) -> list[Metrics]:
     pass_metrics: list[Metrics] = []
     for model_pass, batch in schedule:
         with models.use(model_pass.role):
             if batch is None:
                 models(DUMMY_BATCH.to(models.device), model_pass.needs).zero_loss.backward()
-                continue
-            # The outputs are dropped at once, because they would hold memory during the next pass.
-            loss, metrics = _compute_loss(models, model_pass, batch.to(models.device), counts)[:2]
-            (loss * loss_scale).backward()
-            pass_metrics.append(metrics)
+            else:
+                # The outputs are dropped at once, because they would hold memory during the next pass.
+                loss, metrics = _compute_loss(models, model_pass, batch.to(models.device), counts)[:2]
+                (loss * loss_scale).backward()
+                pass_metrics.append(metrics)
+        advance(1)
     return pass_metrics
 
 

@@ -18,7 +18,7 @@ from fairlead.training.gradient import SINGLE_PROCESS, AddedPass, backward
 from fairlead.training.loss_scale import LossScale
 from fairlead.training.optim import Optimizer
 from fairlead.training.recovery import Recovery
-from fairlead.types import Observer, Pace, Pass, Progress, Ranks, Rounds, Source, TokenBatch
+from fairlead.types import Observer, Pace, Pass, Progress, Ranks, Rounds, ShowProgress, Source, TokenBatch, no_progress
 
 
 @dataclass(slots=True)
@@ -61,6 +61,7 @@ def run(
     stop: Callable[[], bool] = lambda: False,
     ranks: Ranks = SINGLE_PROCESS,
     regulariser: Regulariser | None = None,
+    show_progress: ShowProgress = no_progress,
 ) -> None:
     """Train from the current state of ``source`` and ``clock`` until the source is exhausted.
 
@@ -70,6 +71,7 @@ def run(
         scale: With a loss scale, a step whose gradients overflow is skipped. Without one, it raises TrainingError.
         budget: With a budget, a step that runs out of memory is repeated. See `Recovery`.
         stop: Called before each step. Training ends when it returns True.
+        show_progress: Displays the passes within a step, which can take minutes.
     """
     started = time.monotonic() - clock.seconds
 
@@ -92,7 +94,16 @@ def run(
             added = None if regulariser is None else regulariser.build_pass(clock.step)
             rank_key = [ranks.rank] if ranks.rank else []  # Rank 0 has the dropout masks of a single process.
             torch.manual_seed(stream_key(seed, "dropout", clock.step, *rank_key))
-            return backward(models, passes, micro_batches, ranks, step=clock.step, loss_scale=factor, added=added)
+            return backward(
+                models,
+                passes,
+                micro_batches,
+                ranks,
+                step=clock.step,
+                loss_scale=factor,
+                added=added,
+                progress=show_progress,
+            )
 
         if budget is None:
             metrics = accumulate(micro_batches)

@@ -94,7 +94,8 @@ def test_when_piped_phases_and_steps_share_one_line_every_thirty_seconds(monkeyp
     assert third.startswith("run  2/9")
 
 
-def test_in_a_terminal_phases_appear_below_the_step_line(monkeypatch):
+def test_in_a_terminal_phases_appear_below_the_step_line_after_a_delay(monkeypatch):
+    monkeypatch.setattr(progress_module, "PHASE_DELAY_SECONDS", 3600.0)
     monkeypatch.setenv("TERM", "xterm-256color")
     monkeypatch.setenv("COLUMNS", "200")
     stream = Terminal()
@@ -103,6 +104,10 @@ def test_in_a_terminal_phases_appear_below_the_step_line(monkeypatch):
     console.after_step(Progress(step=1, num_steps=2, metrics={}, tokens=0, seconds=1.0))
     with progress("sampling", 8, "responses") as advance:
         advance(2)
+        stream.seek(0)
+        stream.truncate()
+        assert "sampling" not in wait_for(stream, "run  1/2")
+        monkeypatch.setattr(progress_module, "PHASE_DELAY_SECONDS", 0.0)
         output = wait_for(stream, "2/8 responses")
     console.close()
     assert re.search(r"run  1/2.*\n.*  sampling", output)

@@ -23,6 +23,8 @@ PLAIN_INTERVAL_SECONDS = 30.0
 """The default number of seconds between progress lines outside a terminal."""
 SHORT_INTERVAL_UNTIL_SECONDS = 300.0
 """The seconds after which a shorter interval than the default is extended to it, to keep long logs small."""
+PHASE_DELAY_SECONDS = 2.0
+"""A phase appears below the live status only after this long, so that the phases of quick steps do not flicker."""
 
 
 @contextmanager
@@ -179,7 +181,9 @@ class ProgressLines:
         """Return the position, the latest figures and the innermost phase."""
         status = self._status
         lines = [f"{status.position}  {status.times}", status.figures] if isinstance(status, Status) else [status]
-        return [line for line in (*lines, *map(str, self._phases[-1:])) if line]
+        delay = PHASE_DELAY_SECONDS if status else 0.0
+        phases = [phase for phase in self._phases if time.monotonic() - phase.started >= delay]
+        return [line for line in (*lines, *map(str, phases[-1:])) if line]
 
     def _start_live(self) -> Callable[[], None]:
         import rich.console

@@ -30,9 +30,6 @@ def summary(plan: Plan) -> list[str]:
     """Return lines that describe the model, the trainable parameters and the peak memory."""
     base = plan.parts[0]
     trained_roles = ", ".join(part.role for part in plan.parts if part.trainable)
-    device = f"a {format_bytes(plan.size)} GPU with bfloat16" if plan.elsewhere else plan.device
-    qualifier = "at most" if _is_upper_bound(plan) else "about"
-    peak = f"{qualifier} {format_bytes(plan.peak_bytes)}"
     weights = format_bytes(base.weights)
     if plan.gathered:
         weights += " on each rank"
@@ -40,7 +37,7 @@ def summary(plan: Plan) -> list[str]:
     messages = [
         f"model: {plan.architecture}, {plan.layers} layers, {base.parameters:,} parameters ({weights})",
         f"trainable: {plan.trainable:,} of {plan.parameters:,} parameters ({plan.share:.4%}; {trained_roles})",
-        f"memory: {peak} at the peak, {format_bytes(plan.free)} free on {device}",
+        f"memory: {describe_peak(plan)}",
     ]
     if plan.adjusted:
         settings = " ".join(f"{key}={str(value).lower()}" for key, value in plan.adjusted.items())
@@ -57,6 +54,12 @@ def summary(plan: Plan) -> list[str]:
             "to avoid it, install tcmalloc and set LD_PRELOAD=libtcmalloc_minimal.so.4"
         )
     return messages
+
+
+def describe_peak(plan: Plan) -> str:
+    device = f"a {format_bytes(plan.size)} GPU with bfloat16" if plan.elsewhere else plan.device
+    qualifier = "at most" if _is_upper_bound(plan) else "about"
+    return f"{qualifier} {format_bytes(plan.peak_bytes)} at the peak, {format_bytes(plan.free)} free on {device}"
 
 
 def _describe_shortfall(plan: Plan) -> str:
