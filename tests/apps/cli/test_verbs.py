@@ -200,7 +200,7 @@ def test_the_help_of_each_command_lists_its_options(fairlead_command: Command) -
                 "label",
             )
         )
-        assert ("--dry-run" in text) == (verb in ("train", "pipeline", "sweep"))
+        assert ("--dry-run" in text) == (verb in ("align", "train", "pipeline", "sweep"))
         assert ("--json" in text) == (verb not in ("report", "chat", "serve", "studio", "doctor"))
 
 
