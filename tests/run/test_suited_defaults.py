@@ -11,9 +11,10 @@ from tests.released.resume import stop_after_step
 
 import fairlead
 from fairlead._compat.recipes import is_equivalent_recipe
+from fairlead._compat.releases import SHIPPED_2A63DC1
 from fairlead.apps.inspection import inspect
 from fairlead.data.sources.write import write_jsonl
-from fairlead.errors import Terminated
+from fairlead.errors import RunError, Terminated
 from fairlead.run.data_length import list_length_limits
 from fairlead.run.memory import sizes
 from fairlead.run.resolve import resolve
@@ -60,6 +61,8 @@ def test_a_resumed_run_keeps_the_derived_limit(tmp_path, monkeypatch):
     inputs = {"model": save_checkpoint("qwen3", "base"), "data": LONG_ROWS}
     with stop_after_step(1), pytest.raises(Terminated):
         fairlead.train("sft", SHORT, **inputs)
+    with pytest.raises(RunError, match=r"other settings: data.cut_conversations was True and is now False\n"):
+        fairlead.train("sft", SHORT | {"data.cut_conversations": False}, **inputs)
     assert fairlead.train("sft", SHORT, **inputs).summary["tokens"] == 1920 + 1024
     assert (
         fairlead.train("sft", SHORT | {"data.max_length": 1024, "run.name": "typed"}, **inputs).summary["tokens"]
@@ -72,7 +75,7 @@ def test_a_run_that_began_with_the_recipes_own_limit_keeps_it(tmp_path, monkeypa
     monkeypatch.chdir(tmp_path)
     inputs = {"model": save_checkpoint("qwen3", "base"), "data": LONG_ROWS}
     with stop_after_step(1), pytest.raises(Terminated):
-        fairlead.train("sft", SHORT | {"data.max_length": 1024, "data.cut_conversations": False}, **inputs)
+        fairlead.train("sft", SHORT | SHIPPED_2A63DC1["sft"] | {"data.max_length": 1024}, **inputs)
     assert fairlead.train("sft", SHORT, **inputs).summary["tokens"] == 2048
 
 

@@ -95,16 +95,24 @@ def normalise_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
     return flatten(drop_added_defaults(rename_recursively(sections))) | dict.fromkeys(settings.get("auto") or (), AUTO)
 
 
+def get_setting(normalised: Mapping[str, Any], key: str) -> Any:
+    """Return a value of `normalise_settings`, even if it was dropped as the default of an added setting."""
+    return normalised.get(key, ADDED.get(key, ADDED.get(key.rpartition(".")[2])))
+
+
 def is_equivalent_recipe(stored: Mapping[str, Any], resolved: ResolvedRecipe) -> bool:
     """Return whether a recipe stored by any release is equivalent to ``resolved``.
 
     The ``run`` section is compared only if the stored recipe has one.
     """
-    stored_meaning = normalise_settings(stored)
+    return normalise_settings(stored) in list_readings(stored, resolved)
+
+
+def list_readings(stored: Mapping[str, Any], resolved: ResolvedRecipe) -> list[dict[str, Any]]:
+    """Return each release's reading of ``resolved``, normalised for comparison with ``stored``."""
     raised = {key: AUTO for key in stored.get("auto") or () if is_limit(key) and not resolved.is_chosen(key)}
-    for settings in resolve_as_releases(resolved).values():
-        if "run" not in stored:
+    readings = resolve_as_releases(resolved).values()
+    if "run" not in stored:
+        for settings in readings:
             del settings["run"]
-        if stored_meaning == normalise_settings(settings) | raised:
-            return True
-    return False
+    return [normalise_settings(settings) | raised for settings in readings]

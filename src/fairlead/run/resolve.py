@@ -14,7 +14,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from fairlead._compat.recipes import is_equivalent_recipe, normalise_settings, resolve_as_releases
+from fairlead._compat.recipes import get_setting, is_equivalent_recipe, list_readings, normalise_settings
 from fairlead.algorithms import get_settings_class
 from fairlead.config import AdapterSection
 from fairlead.config.files import parse_override, read_mapping
@@ -154,12 +154,9 @@ def match_stored_recipe(path: Path, resolved: ResolvedRecipe) -> ResolvedRecipe:
     if is_equivalent_recipe(stored.as_dict(), resolved):
         return replace(resolved, recipe=stored.recipe)
     old = normalise_settings(stored.as_dict())
-    new = min(
-        map(normalise_settings, resolve_as_releases(resolved).values()),
-        key=lambda reading: len(find_changed_keys(old, reading)),
-    )
+    new = min(list_readings(stored.as_dict(), resolved), key=lambda reading: len(find_changed_keys(old, reading)))
     keys = find_changed_keys(old, new)
-    changes = ", ".join(f"{key} was {old.get(key)} and is now {new.get(key)}" for key in keys[:4])
+    changes = ", ".join(f"{key} was {get_setting(old, key)} and is now {get_setting(new, key)}" for key in keys[:4])
     more = f", and {len(keys) - 4} more" if len(keys) > 4 else ""
     raise RunError(f"{path} contains a run with other settings: {changes}{more}", _suggest_name(path))
 
