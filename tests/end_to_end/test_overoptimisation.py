@@ -186,10 +186,10 @@ def test_a_run_finishes_if_the_earlier_model_cannot_be_kept(run, tmp_path, monke
     else:
         write_model = save._write_model
 
-        def fail_in_best(directory, stage):
+        def fail_in_best(directory, *arguments):
             if directory.path.name == "best":
                 raise RunError("no space left")
-            write_model(directory, stage)
+            write_model(directory, *arguments)
 
         monkeypatch.setattr(save, "_write_model", fail_in_best)
     verdict = resume(copy, ["at=6"]).summary["verdict"]
