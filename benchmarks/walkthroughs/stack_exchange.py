@@ -35,6 +35,7 @@ import fairlead
 from fairlead.results.diagnostics.baselines import compare
 from fairlead.results.diagnostics.statistics import estimate_change
 from fairlead.results.diagnostics.win_rates import Outcome, estimate_controlled_win_rate, estimate_win_rate
+from fairlead.run.resolve import resolve
 
 OUT = results_file.BENCHMARKS / "results" / "stack-exchange.json"
 ENCODER = "sentence-transformers/all-MiniLM-L6-v2"
@@ -120,7 +121,9 @@ def judge_responses(name: str, model: str, top_k: int) -> list[Row]:
     """Respond to the final questions. A link counts as invented unless the question contains it."""
     file = Path(f"{name}.jsonl")
     if not file.exists():
-        fairlead.generate(model, "final-prompts.jsonl", out=file, top_k=top_k, max_new_tokens=MAX_NEW_TOKENS)
+        # Both models get the length limit that PPO chose, so that they respond to the same questions.
+        limit = {"data.max_length": resolve(Path("runs/ppo/recipe.yaml")).recipe.data.max_length}
+        fairlead.generate(model, "final-prompts.jsonl", limit, out=file, top_k=top_k, max_new_tokens=MAX_NEW_TOKENS)
     rows = score_rows("judge", file)
     for row in rows:
         row["sound"] = is_sound(row["response"], has_ended=row["finished"])

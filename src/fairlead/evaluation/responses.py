@@ -41,6 +41,7 @@ from fairlead.rollout.rewards import EnsembleReward, ModelReward, open_reward
 from fairlead.rollout.rewards.settings import RewardLike
 from fairlead.rollout.rewards.validate import fill_missing
 from fairlead.rollout.rows import build_episode_fields, build_reasoning_fields
+from fairlead.run.data_length import extend_length_limit
 from fairlead.types import (
     Advance,
     Demonstration,
@@ -89,12 +90,14 @@ class EvaluatedRun:
     def renderer(self, new_tokens: int = 0) -> Renderer:
         """Return a renderer with the run's template and limits that leaves room for ``new_tokens`` after the prompt."""
         data = self.recipe.data
-        room = data.max_length - max(new_tokens, 1)
+        limit = data.max_length
+        if self.recipe.auto or not self.is_run:
+            limit = extend_length_limit(self.recipe, new_tokens, self.path)
+        room = limit - max(new_tokens, 1)
         if room < 1:
             raise ConfigError(
-                f"data.max_length={data.max_length} of {self.name} leaves no room for a prompt and {new_tokens} new "
-                "tokens",
-                hint=f"lower max_new_tokens below {data.max_length}",
+                f"the limit of {limit} tokens of {self.name} leaves no room for a prompt and {new_tokens} new tokens",
+                hint=f"lower max_new_tokens below {limit}",
             )
         max_prompt_length = room if data.max_prompt_length is None else min(room, data.max_prompt_length)
         arguments = data.chat_template_kwargs
@@ -103,7 +106,7 @@ class EvaluatedRun:
         return create_renderer(
             self.tokenizer,
             template=self.template,
-            max_length=data.max_length,
+            max_length=limit,
             max_prompt_length=max_prompt_length,
             chat_template_kwargs=arguments,
         )

@@ -59,6 +59,18 @@ def list_length_limits(
     return limits if limits and own_room < 1 else [*limits, recipe]
 
 
+def extend_length_limit(trained: Recipe, new_tokens: int, model: str) -> int:
+    """Return the length limit for sampling ``new_tokens`` from a finished run, whose weights are at ``model``.
+
+    Responses that are longer than in training take no room from the prompts, as far as the model's context allows.
+    """
+    limit = trained.data.max_length
+    wanted = limit + new_tokens - (trained.common.max_new_tokens or 0)
+    if wanted <= limit:
+        return limit
+    return max(limit, min(wanted, get_max_positions(model_config(model)) or UNLIMITED))
+
+
 def _with_limit(recipe: Recipe, length: int) -> Recipe:
     return replace_chosen(recipe, {"data.max_length": length})
 

@@ -16,6 +16,7 @@ from pydantic import Field, model_validator
 
 from fairlead.algorithms.shared.episodes import create_toolbox
 from fairlead.config import Recipe
+from fairlead.config.automatic import replace_chosen
 from fairlead.data.records import load_records
 from fairlead.data.rendering.render import Renderer
 from fairlead.data.sources import write_jsonl
@@ -40,7 +41,8 @@ from fairlead.rollout.select import mask_top_k
 from fairlead.rollout.settings import EpisodeSettings, GenerationSettings
 from fairlead.rollout.store import RolloutStore, choose_chunk_size
 from fairlead.run.build import build_renderer
-from fairlead.run.images import list_images, make_room, refuse_unsupported
+from fairlead.run.data_length import UNLIMITED, extend_length_limit
+from fairlead.run.images import refuse_unsupported
 from fairlead.run.preflight import require_packages
 from fairlead.run.resolve import resolve
 from fairlead.types import Prompt, Rollout
@@ -178,10 +180,14 @@ def describe(result: Mapping[str, Any]) -> str:
 def _build_recipe(model: str, settings: Settings) -> Recipe:
     """Apply the settings on top of those that the run was trained with."""
     start: dict[str, Any] = {}
+    trained = None
     if (Path(model) / "recipe.yaml").is_file():
         trained = resolve(open_finished_run(model).recipe).recipe
         start["data"] = trained.data.model_dump(include={"max_length", "max_prompt_length"})
     start["model"] = read_run_settings(model, pick_device("auto")).model_dump(mode="json", exclude_unset=True)
+    if trained is not None and trained.auto:
+        options = parse_command_settings("generate", settings, GenerateSettings, OTHERS, start).settings
+        start["data"]["max_length"] = extend_length_limit(trained, options.max_new_tokens, model)
     return parse_command_settings("generate", settings, GenerateSettings, OTHERS, start)
 
 
@@ -198,8 +204,10 @@ def _sample(
     path = str(recipe.model.path)
     require_policy(path)
     tokenizer, template = load_recipe_tokenizer(recipe.model, (), "policy")
-    if "max_length" not in recipe.data.model_fields_set and list_images(records):
-        recipe = make_room(recipe, tokenizer, read_base_config(path), records)
+    if "max_length" not in recipe.data.model_fields_set:
+        # A short context keeps the default, so that prompts which exceed it get the error below, with its hint.
+        limit = max(get_max_positions(read_base_config(path)) or UNLIMITED, recipe.data.max_length)
+        recipe = replace_chosen(recipe, {"data.max_length": limit})
     renderer = build_renderer(recipe, tokenizer, template)
     fitting, lengths = renderer.prompts(records)
     prompts = [prompt for prompt, _ in fitting]
