@@ -1,4 +1,4 @@
-"""Derives `data.max_length` for a new run of a generic recipe from its records and the model's context."""
+"""Derives `data.max_length` from the records and the model's context, for a generic recipe and for sampling."""
 
 from __future__ import annotations
 
@@ -57,6 +57,24 @@ def list_length_limits(
         limits.append(_with_limit(recipe, room + new_tokens))
         room = room * 3 // 4 // LENGTH_MULTIPLE * LENGTH_MULTIPLE
     return limits if limits and own_room < 1 else [*limits, recipe]
+
+
+def fit_all_prompts(
+    recipe: Recipe,
+    tokenizer: PreTrainedTokenizerBase,
+    template: str | None,
+    prompts: Sequence[Prompt],
+    context_length: int | None,
+) -> Recipe:
+    """Raise the limit until every prompt fits with its response, as far as the model's context allows.
+
+    The context itself would be too high a limit, because vLLM needs the memory for a sequence of that length.
+    """
+    unlimited = build_renderer(_with_limit(recipe, UNLIMITED), tokenizer, template)
+    chunks = (prompts[start : start + SAMPLE_SIZE] for start in range(0, len(prompts), SAMPLE_SIZE))
+    longest = max(len(ids) for chunk in chunks for ids in unlimited.prompt_ids(chunk))
+    needed = min(longest, unlimited.max_prompt_length) + (recipe.common.max_new_tokens or 0)
+    return _with_limit(recipe, max(recipe.data.max_length, min(needed, context_length or UNLIMITED)))
 
 
 def extend_length_limit(trained: Recipe, new_tokens: int, model: str) -> int:

@@ -6,9 +6,10 @@ from tests.end_to_end.rows import ROWS, SCRATCH, build_run_settings
 import fairlead
 from fairlead.errors import ConfigError
 from fairlead.evaluation.opening import open_model
-from fairlead.run.data_length import extend_length_limit
+from fairlead.run.data_length import extend_length_limit, fit_all_prompts
 from fairlead.run.resolve import resolve
 from fairlead.run.train import train
+from fairlead.types import Prompt
 
 CONTEXT = 1024
 TRAINED_LIMIT = 48
@@ -29,6 +30,12 @@ def test_a_model_that_is_not_a_run_responds_to_every_prompt_that_fits_its_contex
     prompts = ["Why?", "~" * 700, "~" * CONTEXT]
     rows = fairlead.generate(run / "model", prompts, max_new_tokens=2)
     assert [row["prompt"] for row in rows] == prompts[:2]
+
+
+def test_the_limit_follows_the_prompts_and_not_a_long_context(run):
+    opened = open_model(run)
+    recipe = fit_all_prompts(opened.recipe, opened.tokenizer, opened.template, [Prompt("~" * 700)], 131_072)
+    assert 700 <= recipe.data.max_length < 750
 
 
 def test_a_run_generates_more_tokens_than_its_rows_had(run):

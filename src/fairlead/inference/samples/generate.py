@@ -16,7 +16,6 @@ from pydantic import Field, model_validator
 
 from fairlead.algorithms.shared.episodes import create_toolbox
 from fairlead.config import Recipe
-from fairlead.config.automatic import replace_chosen
 from fairlead.data.records import load_records
 from fairlead.data.rendering.render import Renderer
 from fairlead.data.sources import write_jsonl
@@ -41,7 +40,7 @@ from fairlead.rollout.select import mask_top_k
 from fairlead.rollout.settings import EpisodeSettings, GenerationSettings
 from fairlead.rollout.store import RolloutStore, choose_chunk_size
 from fairlead.run.build import build_renderer
-from fairlead.run.data_length import UNLIMITED, extend_length_limit
+from fairlead.run.data_length import extend_length_limit, fit_all_prompts
 from fairlead.run.images import refuse_unsupported
 from fairlead.run.preflight import require_packages
 from fairlead.run.resolve import resolve
@@ -205,9 +204,7 @@ def _sample(
     require_policy(path)
     tokenizer, template = load_recipe_tokenizer(recipe.model, (), "policy")
     if "max_length" not in recipe.data.model_fields_set:
-        # A short context keeps the default, so that prompts which exceed it get the error below, with its hint.
-        limit = max(get_max_positions(read_base_config(path)) or UNLIMITED, recipe.data.max_length)
-        recipe = replace_chosen(recipe, {"data.max_length": limit})
+        recipe = fit_all_prompts(recipe, tokenizer, template, records, get_max_positions(read_base_config(path)))
     renderer = build_renderer(recipe, tokenizer, template)
     fitting, lengths = renderer.prompts(records)
     prompts = [prompt for prompt, _ in fitting]
