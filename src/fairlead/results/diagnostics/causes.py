@@ -61,6 +61,9 @@ def _diagnose_unchanged(run: Run, comparison: PairedChange) -> Advice:
             "the preference needs more rows to be learned."
         )
         return cause, f"fairlead inspect {system.quote(str(run.path / 'recipe.yaml'))} --data-only --rows 10"
+    if comparison.metric == "reward" and run.manifest.get("doubts"):
+        cause = "The change of the held-out reward is within its noise. Improve the reward model before a longer run."
+        return cause, suggest_retry(run, {f"{run.algorithm}.reward": "ANOTHER_REWARD"})
     if comparison.metric == "reward":
         cause = (
             "The change of the held-out reward is within its noise. The reward may be too noisy for a run this short."
