@@ -25,7 +25,6 @@ import numpy as np
 import torch
 from benchmarks.common import results_file
 from benchmarks.common.pipelines import Row, read_rows
-from benchmarks.quality.judge import is_sound
 from benchmarks.quality.run import read_summary, train
 from scipy.sparse import vstack
 from sklearn.feature_extraction.text import TfidfVectorizer
@@ -51,6 +50,9 @@ NUM_FINAL_QUESTIONS = 160
 MAX_NEW_TOKENS = 512
 SIMILAR_LENGTH_RATIO = 1.25
 LINK = re.compile(r"(?:https?://|www\.)[\w./-]*\w")
+SENTENCE = re.compile(r"[^.!?\n]+")
+MIN_SENTENCE_WORDS = 4
+"""Shorter fragments, such as the number of a list item, recur in sound answers too."""
 
 
 def write_data(source: Path) -> None:
@@ -115,6 +117,16 @@ def measure_reward_model(name: str) -> Row:
         subset: compare({key: each[index] for key, each in margins.items()}, questions[index].tolist(), seed=0)
         for subset, index in subsets.items()
     }
+
+
+def is_sound(text: str, *, has_ended: bool) -> bool:
+    """An answer is sound if it ends and repeats no sentence.
+
+    The quality benchmark forbids a repeated phrase, which almost every answer of several paragraphs contains.
+    """
+    fragments = (tuple(fragment.casefold().split()) for fragment in SENTENCE.findall(text))
+    sentences = [words for words in fragments if len(words) >= MIN_SENTENCE_WORDS]
+    return has_ended and bool(sentences) and len(set(sentences)) == len(sentences)
 
 
 def judge_responses(name: str, model: str, top_k: int) -> list[Row]:

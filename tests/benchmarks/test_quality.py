@@ -7,6 +7,7 @@ import pytest
 from benchmarks.quality.judge import is_repetitive
 from benchmarks.quality.scoring import summarise
 from benchmarks.quality.tasks import TASKS, split_task
+from benchmarks.walkthroughs import stack_exchange
 
 
 def test_no_prompt_is_in_two_files():
@@ -33,3 +34,17 @@ def test_a_model_is_better_only_if_it_gains_without_damage():
     models = [build_judged(60), build_judged(60, unsound=10), build_judged(31), build_judged(10)]
     results = [summarise(build_judged(30), model) for model in models]
     assert [result["truth"] for result in results] == ["better", "damaged", "unclear", "damaged"]
+
+
+@pytest.mark.parametrize(
+    ("text", "has_ended", "expected"),
+    [
+        ("Write a business plan. Show the business plan to a bank.", True, True),
+        ("Pros:\n1. It is very cheap.\nCons:\n1. It is very slow.", True, True),
+        ("Ask a good lawyer. It pays.\n\nask a good lawyer!", True, False),
+        ("Write a business plan and", False, False),
+        ("", True, False),
+    ],
+)
+def test_a_long_answer_may_repeat_a_phrase_but_not_a_sentence(text, has_ended, expected):
+    assert stack_exchange.is_sound(text, has_ended=has_ended) is expected
