@@ -255,11 +255,31 @@ def format_reward_models(result: Result) -> str:
     return format_table(("training pairs", "test pairs", "reward model", "longer wins", "TF-IDF"), rows)
 
 
+def format_judged_ppo(result: Result) -> str:
+    """Return how PPO's responses on Stack Exchange compare with those of the starting model."""
+    (case,) = (case for case in result["cases"] if case["case"] == "ppo")
+    interval = "{mean:.2f} [{low:.2f}, {high:.2f}]"
+    shares = "{before:.2f} → {after:.2f}"
+    measures = {
+        "lc_win_rate": ("length-controlled win rate", interval),
+        "win_rate": ("raw win rate", interval),
+        "sound": ("ends and repeats no sentence", shares),
+        "invents_link": ("has a link that is not in the question", shares),
+        "length": ("length in tokens", "{before:.0f} → {after:.0f}"),
+    }
+    decodings = ("greedy", "sampled")
+    rows = [
+        (title, *(template.format_map(case[decoding][key]) for decoding in decodings))
+        for key, (title, template) in measures.items()
+    ]
+    return format_table(("measure", *decodings), rows)
+
+
 TABLES: dict[str, tuple[Callable[[Result], str], ...]] = {
     "defaults": (defaults,),
     "quality": (quality,),
     "align": (format_align,),
-    "stack-exchange": (format_reward_models,),
+    "stack-exchange": (format_reward_models, format_judged_ppo),
     "jobs": (format_jobs,),
     "ablations": (format_ablations,),
     "verdict": (verdict, false_alarms),
