@@ -47,3 +47,11 @@ def test_the_run_stores_its_choice(tmp_path, monkeypatch):
     run = train("ppo", build_run_settings("ppo", tmp_path, **overrides), data=PROMPTS)
     stored = yaml.safe_load((run.path / "recipe.yaml").read_text())
     assert stored["ppo"]["generation_batch_size"] == stored["auto"]["ppo.generation_batch_size"] == 2
+
+
+@pytest.mark.slow
+def test_an_explicit_batch_that_does_not_fit_is_lowered_and_named():
+    settings = ["ppo.rollout_size=20000", "ppo.generation_batch_size=20000"]
+    lowered = inspect("stack-llama/ppo", settings, memory="80GB").plan
+    assert 1 < lowered.adjusted["ppo.generation_batch_size"] == lowered.sampling_slots < 20000
+    assert lowered.peak_bytes <= lowered.free
