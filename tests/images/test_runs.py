@@ -24,6 +24,7 @@ from fairlead.images.markers import to_marker
 from fairlead.images.store import store_image
 from fairlead.models import image_inputs
 from fairlead.rollout.endpoint import _build_content
+from fairlead.rollout.engines.packed_linear import prepack_linears
 from tests.census.models import save_checkpoint
 from tests.images.plain import ROWS, compute_plain_logprobs, process
 from tests.images.tiny import FAMILIES, draw
@@ -150,6 +151,16 @@ def test_a_separate_reward_model_shares_the_features_of_its_tower(get_model, mon
     train("reward", get_model("idefics3"))
     train("grpo", get_model("idefics3"), {"model.roles": "separate"}, reward="runs/reward")
     assert len(computed) == len(set(computed)) == 16
+
+
+@pytest.mark.sample("qwen3_vl")
+@pytest.mark.parametrize("family", FAMILIES)
+def test_decoding_repacks_the_text_model_but_not_the_tower(get_model, family):
+    model = AutoModelForImageTextToText.from_pretrained(get_model(family))
+    text_layers = {module for module in model.get_decoder().modules() if isinstance(module, torch.nn.Linear)}
+    with prepack_linears(model):
+        replaced = {module for module in model.modules() if "forward" in vars(module)}
+    assert replaced == text_layers | {model.lm_head}
 
 
 def kill_at_step_three(event):

@@ -16,6 +16,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from fairlead.models.architecture import list_other_modalities
 from fairlead.models.loading.quantize import is_weight_only_int8
 from fairlead.ops import onednn
 from fairlead.rollout.engines.frozen_weights import FrozenWeights, Matmul
@@ -42,9 +43,11 @@ def prepack_linears(network: Any, frozen: FrozenWeights | None = None) -> Iterat
 
     The copies are made on first use, so the weights must not change inside the context.
     """
-    with replace_forwards(
-        {module: _PackedForward(module, frozen) for module in network.modules() if is_packable(module)}, network
-    ):
+    # The features of a vision tower are cached. They must round alike whether sampling or training asks for them
+    # first, because a resumed run can start with either.
+    towers = set(list_other_modalities(network).values()) if hasattr(network, "config") else set()
+    layers = [module for module in network.modules() if is_packable(module) and module.weight not in towers]
+    with replace_forwards({layer: _PackedForward(layer, frozen) for layer in layers}, network):
         yield
 
 
