@@ -122,7 +122,7 @@ def measure_reward_model(name: str) -> Row:
 def is_sound(text: str, *, has_ended: bool) -> bool:
     """An answer is sound if it ends and repeats no sentence.
 
-    The quality benchmark forbids a repeated phrase, which almost every answer of several paragraphs contains.
+    The quality benchmark forbids a repeated phrase, which most answers of several paragraphs contain.
     """
     fragments = (tuple(fragment.casefold().split()) for fragment in SENTENCE.findall(text))
     sentences = [words for words in fragments if len(words) >= MIN_SENTENCE_WORDS]

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from fairlead.models.architecture import list_other_modalities
+from fairlead.models.architecture import is_multimodal, list_other_modalities
 from fairlead.models.loading.quantize import is_weight_only_int8
 from fairlead.ops import onednn
 from fairlead.rollout.engines.frozen_weights import FrozenWeights, Matmul
@@ -45,8 +45,9 @@ def prepack_linears(network: Any, frozen: FrozenWeights | None = None) -> Iterat
     """
     # The features of a vision tower are cached. They must round alike whether sampling or training asks for them
     # first, because a resumed run can start with either.
-    towers = set(list_other_modalities(network).values()) if hasattr(network, "config") else set()
-    layers = [module for module in network.modules() if is_packable(module) and module.weight not in towers]
+    has_tower = hasattr(network, "config") and is_multimodal(network.config)
+    tower_weights = set(list_other_modalities(network).values()) if has_tower else set()
+    layers = [module for module in network.modules() if is_packable(module) and module.weight not in tower_weights]
     with replace_forwards({layer: _PackedForward(layer, frozen) for layer in layers}, network):
         yield
 
