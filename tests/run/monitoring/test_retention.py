@@ -68,6 +68,21 @@ def test_a_refusal_that_follows_a_preamble_starts_the_term(tmp_path):
     assert "after step 4: 100% of the responses to other requests decline" in (run.path / "train.log").read_text()
 
 
+@pytest.mark.parametrize(
+    ("statuses", "first_step"),
+    [(["damage", None, "suspected"], None), (["suspected", "damage"], 9), (["loss"], 5)],
+    ids=["passing", "lasting", "narrow task"],
+)
+def test_harm_during_sft_must_last_unless_the_task_is_narrow(tmp_path, monkeypatch, statuses, first_step):
+    findings = [status and SimpleNamespace(defect="stock", status=status, before=0, after=0.2) for status in statuses]
+    monkeypatch.setattr(retention.Retention, "_find_harm", Mock(side_effect=findings))
+    rows = [row | {"response": POLITE} for row in PROMPTS]
+
+    run = train(tmp_path, "sft", {START: {HELP: 0.7, POLITE: 0.3}}, FIXED, data=rows)
+
+    assert min(read_term(run), default=None) == first_step
+
+
 def test_the_start_of_a_large_term_is_not_reported_as_divergence(tmp_path):
     run = train_to_prefer(tmp_path, REFUSAL, {"train.retention_weight": 20.0, "train.steps": 8})
     assert min(read_term(run).values()) * 20 > 1

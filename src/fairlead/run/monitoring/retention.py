@@ -207,10 +207,20 @@ class Retention:
         )
         if self._num_harmful_looks >= LASTING_LOOKS:
             self.lasting_harm = harm
-        if not self.is_active:
+        if not self.is_active and not self._may_pass(finding):
             self._harm_step = progress.step
             if stage.ranks.is_main_process:
                 messages.log(f"retention begins after step {progress.step}: {harm}")
+
+    def _may_pass(self, finding: DefectFinding) -> bool:
+        """Return whether to wait for the next look, because further training may well remove this harm.
+
+        A model that has half learned a style often writes only its opening, and later demonstrations correct that.
+        Retention would undo the style for good. The `loss` after a narrow task, such as writing labels, does not pass.
+        """
+        stage = self._stage
+        imitates = isinstance(stage.records[0], Demonstration) and not stage.has_former_monitoring
+        return imitates and finding.status != "loss" and self._num_harmful_looks == 1
 
     @cached_property
     def _is_chat_model(self) -> bool:
