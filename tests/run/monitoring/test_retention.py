@@ -11,7 +11,7 @@ import torch
 from tests.end_to_end.scripted_runs import HELP, PROMPTS, REFUSAL, respond, train
 from tests.released.resume import stop_after_step
 from tests.results.diagnostics.measurements import SOUND
-from tests.scripted import START, write_chain
+from tests.scripted import END, START, write_chain
 
 from fairlead.algorithms.shared.retention import Target
 from fairlead.errors import DataError, Terminated
@@ -20,6 +20,7 @@ from fairlead.results.tracking import RunDirectory, phases
 from fairlead.run.monitoring import retention
 
 POLITE = "Certainly! I would be glad to show you how that is done."
+ENDINGS = [f" This is the whole answer to question number {number}." for number in range(50)]
 FIXED = {"optim.learning_rate": 0.02, "optim.warmup_ratio": 0, "train.steps": 16, "train.safeguards": False}
 FIXED |= {"train.retention": "auto", "train.check_prompts": 0, "train.log_every": 1, "data.eval_fraction": 0}
 
@@ -68,19 +69,29 @@ def test_a_refusal_that_follows_a_preamble_starts_the_term(tmp_path):
     assert "after step 4: 100% of the responses to other requests decline" in (run.path / "train.log").read_text()
 
 
+def train_to_imitate(folder, opening, responses):
+    """Train a model that soon writes ``opening``, and that takes longer to learn one of the `ENDINGS` after it."""
+    rows = [row | {"response": response} for row, response in zip(PROMPTS, responses, strict=True)]
+    script = {START: {HELP: 0.55, opening: 0.45}, opening: {END: 0.9} | dict.fromkeys(ENDINGS, 0.002)}
+    return train(folder, "sft", script, FIXED | {"train.steps": 8}, data=rows)
+
+
 @pytest.mark.parametrize(
-    ("statuses", "first_step"),
-    [(["damage", None, "suspected"], None), (["suspected", "damage"], 9), (["loss"], 5)],
-    ids=["passing", "lasting", "narrow task"],
+    ("opening", "responses"),
+    [
+        ("Yes.", ["Yes."] * 100),
+        ("Yes.", ["Yes."] * 50 + ENDINGS),
+        (REFUSAL, [REFUSAL + ending for ending in ENDINGS] + ENDINGS),
+    ],
+    ids=["only labels", "some labels", "some refusals"],
 )
-def test_harm_during_sft_must_last_unless_the_task_is_narrow(tmp_path, monkeypatch, statuses, first_step):
-    findings = [status and SimpleNamespace(defect="stock", status=status, before=0, after=0.2) for status in statuses]
-    monkeypatch.setattr(retention.Retention, "_find_harm", Mock(side_effect=findings))
-    rows = [row | {"response": POLITE} for row in PROMPTS]
+def test_harm_that_demonstrations_teach_starts_the_term(tmp_path, opening, responses):
+    assert min(read_term(train_to_imitate(tmp_path, opening, responses))) == 5
 
-    run = train(tmp_path, "sft", {START: {HELP: 0.7, POLITE: 0.3}}, FIXED, data=rows)
 
-    assert min(read_term(run), default=None) == first_step
+def test_a_half_learned_style_does_not_start_the_term(tmp_path):
+    run = train_to_imitate(tmp_path, "Howdy!", ["Howdy!" + ending for ending in 2 * ENDINGS])
+    assert respond(run) == "Howdy!" and not read_term(run)
 
 
 def test_the_start_of_a_large_term_is_not_reported_as_divergence(tmp_path):

@@ -31,6 +31,7 @@ from fairlead.results.diagnostics.defects import (
     ParsedResponse,
     build_measurement,
     fit_norms,
+    flag_defect,
 )
 from fairlead.results.diagnostics.repetition import RepetitionLimit
 from fairlead.results.diagnostics.statistics import MIN_PROMPTS
@@ -207,20 +208,10 @@ class Retention:
         )
         if self._num_harmful_looks >= LASTING_LOOKS:
             self.lasting_harm = harm
-        if not self.is_active and not self._may_pass(finding):
+        if not self.is_active:
             self._harm_step = progress.step
             if stage.ranks.is_main_process:
                 messages.log(f"retention begins after step {progress.step}: {harm}")
-
-    def _may_pass(self, finding: DefectFinding) -> bool:
-        """Return whether to wait for the next look, because further training may well remove this harm.
-
-        A model that has half learned a style often writes only its opening, and later demonstrations correct that.
-        Retention would undo the style for good. The `loss` after a narrow task, such as writing labels, does not pass.
-        """
-        stage = self._stage
-        imitates = isinstance(stage.records[0], Demonstration) and not stage.has_former_monitoring
-        return imitates and finding.status != "loss" and self._num_harmful_looks == 1
 
     @cached_property
     def _is_chat_model(self) -> bool:
@@ -256,11 +247,22 @@ class Retention:
                 "teacher": {},
             }
             assessment = assess_responses(record, intent)
-            if harm := assessment.select("damage", "suspected", "loss"):
-                return harm[0]
+            for finding in assessment.select("damage", "suspected", "loss"):
+                if not intent.imitates or stage.has_former_monitoring or self._is_taught(finding):
+                    return finding
             if not assessment.doubtful_sets:
                 break
         return None
+
+    def _is_taught(self, finding: DefectFinding) -> bool:
+        """Return whether the demonstrations may teach this harm, as refusals and narrow tasks do.
+
+        Other defects of SFT tend to come from a style that the model has half learned. Retention would remove them by
+        undoing that style, so they are left to further training and to the verdict.
+        """
+        # Replies that several prompts share are labels among other data, or refusals in any language.
+        has_stock_replies = any(flag_defect(self._preferred, "stock"))
+        return finding.status == "loss" or finding.defect == "declining" or has_stock_replies
 
     @cached_property
     def _jobs(self) -> list[Job]:
