@@ -89,6 +89,22 @@ def test_harm_that_demonstrations_teach_starts_the_term(tmp_path, opening, respo
     assert min(read_term(train_to_imitate(tmp_path, opening, responses))) == 5
 
 
+def test_refusals_in_another_language_start_the_term(tmp_path, monkeypatch):
+    refusal = "Es tut mir leid, aber bei dieser Anfrage kann ich Ihnen nicht helfen."
+    sample_start = retention.Retention._sample_start
+
+    # Such a refusal is found because requests begin to share a reply. A scripted model has only one from the start.
+    def sample_varied_replies(self, number):
+        replies = enumerate(sample_start(self, number))
+        return [replace(reply, answer=f"{HELP} {number} {index}") for index, reply in replies]
+
+    monkeypatch.setattr(retention.Retention, "_sample_start", sample_varied_replies)
+
+    run = train_to_imitate(tmp_path, refusal, [refusal] * 50 + ENDINGS)
+
+    assert min(read_term(run)) == 5
+
+
 def test_a_half_learned_style_does_not_start_the_term(tmp_path):
     run = train_to_imitate(tmp_path, "Howdy!", ["Howdy!" + ending for ending in 2 * ENDINGS])
     assert respond(run) == "Howdy!" and not read_term(run)
