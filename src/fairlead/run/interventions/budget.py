@@ -1,0 +1,59 @@
+"""The rules of `optim.kl_budget` that steering, its measurements and the stop at the budget share."""
+
+from __future__ import annotations
+
+import math
+
+from fairlead.algorithms.settings.tuning import KL_BUDGET
+from fairlead.algorithms.shared.context import RunContext
+from fairlead.config.automatic import chosen_values
+from fairlead.results.diagnostics.heldout import MAX_VERIFIABLE_SCORES
+from fairlead.rollout.rewards.settings import has_learned_reward
+from fairlead.run.interventions.evidence import RoundEvidence
+
+MEASUREMENTS = 40
+"""An online run is measured after each round, and about this many times if it has fewer rounds."""
+OFFLINE_MEASUREMENTS = 20
+MAX_OFFLINE_INTERVAL = 25
+"""An offline run is measured about 20 times, but at least every 25 steps."""
+VERIFIED_FACTOR = 0.5
+"""A run with a verifier keeps up to this share of its initial rate when it has used its automatic budget."""
+
+
+def get_budget(stage: RunContext) -> float:
+    return stage.recipe.optim.kl_budget or KL_BUDGET
+
+
+def is_strict(stage: RunContext) -> bool:
+    """Return whether the user chose the budget. Such a budget also limits a run with a verifier."""
+    return stage.recipe.optim.kl_budget is not None and "optim.kl_budget" not in chosen_values(stage.recipe)
+
+
+def is_fast(stage: RunContext) -> bool:
+    """Return whether a run may move at twice the pace. A learned reward would rise as far, but with worse responses."""
+    return stage.recipe.common.pace != "even" and not has_learned_reward(stage.recipe, stage.objects)
+
+
+def exempts_verifier(stage: RunContext) -> bool:
+    """Return whether the budget would not limit the run, however short, if its reward were a verifier."""
+    return is_fast(stage) and not is_strict(stage) and stage.recipe.common.pace == "heldout"
+
+
+def choose_interval(num_steps: int, steps_per_round: int | None) -> int:
+    """Return the number of steps between two measurements of the KL. An offline run has no rounds."""
+    if steps_per_round is None:
+        return min(math.ceil(num_steps / OFFLINE_MEASUREMENTS), MAX_OFFLINE_INTERVAL)
+    return min(math.ceil(num_steps / MEASUREMENTS), steps_per_round)
+
+
+def choose_floor(stage: RunContext, rounds: RoundEvidence, interval: int, num_steps: int) -> float:
+    """Return the factor on the rate that remains when the budget is spent. A verifier's maximum is worth reaching."""
+    if rounds.has_verifier and exempts_verifier(stage):
+        return VERIFIED_FACTOR
+    is_pass_fail = 1 < len(rounds.distinct_scores) <= MAX_VERIFIABLE_SCORES
+    if is_strict(stage) or not is_pass_fail:
+        return 0.0
+
+    # At any other pace, only a run with more than `MEASUREMENTS` rounds goes beyond its budget.
+    later_share = 1 - MEASUREMENTS * interval / num_steps
+    return max(0.0, VERIFIED_FACTOR * later_share)

@@ -1,0 +1,210 @@
+"""Lists the interventions, and chooses those of a run from its settings. This module imports no torch."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import Any, Literal
+
+from fairlead.algorithms import REGISTRY
+from fairlead.algorithms.settings.online import OnlineSettings, SamplingSettings
+from fairlead.algorithms.settings.tuning import get_tuning
+from fairlead.config import Recipe
+from fairlead.config.automatic import has_open_length
+from fairlead.config.interventions import InterventionList
+from fairlead.rollout.rewards.settings import has_learned_reward, is_reward_model, sources
+from fairlead.types import Text
+
+
+@dataclass(frozen=True, slots=True)
+class Job:
+    """What is known about a run before anything is loaded."""
+
+    recipe: Recipe
+    objects: Mapping[str, Any] = field(default_factory=dict[str, Any])
+    """The objects that were passed through the Python API."""
+
+    @property
+    def is_online(self) -> bool:
+        return isinstance(self.recipe.settings, SamplingSettings)
+
+    @property
+    def is_custom(self) -> bool:
+        return self.recipe.algorithm not in REGISTRY
+
+    @property
+    def rewards(self) -> list[Any]:
+        return sources(self.objects.get("reward", self.recipe.common.reward)) if self.is_online else []
+
+    @property
+    def has_reward_model(self) -> bool:
+        return any(map(is_reward_model, self.rewards))
+
+    @property
+    def has_only_reward_models(self) -> bool:
+        """Whether no function, rule, server, judge or environment says what the user wants."""
+        has_environment = self.objects.get("environment_factory") or self.recipe.common.environment_factory
+        return self.has_reward_model and all(map(is_reward_model, self.rewards)) and not has_environment
+
+    @property
+    def has_budget(self) -> bool:
+        return self.recipe.optim.kl_budget is not None or self.recipe.auto.get("optim.kl_budget") == "auto"
+
+    @property
+    def is_steerable(self) -> bool:
+        return "optim.learning_rate" in self.recipe.auto and (self.is_online or self.has_budget)
+
+
+Obstacle = Callable[[Job], str | None]
+"""Returns why an intervention cannot apply to a job, or None."""
+
+
+@dataclass(frozen=True, slots=True)
+class Entry:
+    changes: Literal["reward", "loss", "rate", "length", "weights"]
+    summary: str
+    """For the reward and the loss, this follows "with". For the others, it follows "the run"."""
+    find_obstacle: Obstacle
+    needs_reference: bool = False
+
+
+def _require(condition: Callable[[Job], object], requirement: str) -> Obstacle:
+    return lambda job: None if condition(job) else f"it needs {requirement}"
+
+
+def _lacks_likelihood(job: Job) -> bool:
+    tuning = get_tuning(job.recipe.settings)
+    return job.is_custom or (tuning.contrasts is not None and not tuning.has_likelihood_term(job.recipe.settings))
+
+
+def _trains_responses(job: Job) -> bool:
+    find_record = get_tuning(job.recipe.settings).record
+    return job.recipe.algorithm != "reward" and (find_record is None or find_record(job.recipe.settings) is not Text)
+
+
+def _samples_by_itself(job: Job) -> bool:
+    return job.is_online and not job.recipe.vllm_servers and job.recipe.common.teacher is None
+
+
+_ONLINE = _require(lambda job: job.is_online, "an algorithm that samples responses and scores them")
+_POLICY = _require(_trains_responses, "an algorithm that trains responses to prompts")
+
+CATALOG: dict[str, Entry] = {
+    "reward_bound": Entry("reward", "a bound on the score", _ONLINE),
+    "repetition_penalty": Entry("reward", "a penalty for repetition", _ONLINE),
+    "off_topic_penalty": Entry("reward", "a penalty for ignoring the prompt", _ONLINE, needs_reference=True),
+    "unfinished_penalty": Entry("reward", "a penalty for not ending", _ONLINE),
+    "length_penalty": Entry("reward", "a penalty for being longer than every chosen response", _ONLINE),
+    "preferred_imitation": Entry(
+        "loss",
+        "an SFT term for the chosen responses, if they score above the model's own",
+        _require(lambda job: isinstance(job.recipe.settings, OnlineSettings), "a policy gradient, such as PPO or GRPO"),
+    ),
+    "preferred_likelihood": Entry(
+        "loss",
+        "a likelihood term for the preferred responses",
+        _require(_lacks_likelihood, "DPO, SimPO, KTO or BCO, without an SFT term of your own"),
+    ),
+    "protected_endings": Entry(
+        "loss",
+        "no gradient on an ending that both responses share",
+        _require(lambda job: job.is_custom or get_tuning(job.recipe.settings).contrasts == "pairs", "DPO or SimPO"),
+    ),
+    "retention": Entry("loss", "a KL term that keeps the responses to other prompts", lambda _: None),
+    "kl_steering": Entry(
+        "rate",
+        "adapts the learning rate to optim.kl_budget",
+        _require(lambda job: job.is_steerable, "optim.learning_rate=auto and, offline, optim.kl_budget"),
+    ),
+    "growing_length_limit": Entry(
+        "length",
+        "raises the length limit if more and more responses are cut off",
+        _require(_samples_by_itself, "an online algorithm without vLLM servers or a teacher"),
+    ),
+    "stop_at_budget": Entry(
+        "length",
+        "ends when that budget is nearly spent",
+        _require(lambda job: job.is_online and job.is_steerable, "an online algorithm with optim.learning_rate=auto"),
+    ),
+    "stop_on_harm": Entry("length", "ends on lasting harm to other requests, if the reward is a verifier", _ONLINE),
+    "stop_at_plateau": Entry("length", "ends when the training score has levelled off", _ONLINE),
+    "early_stopping": Entry(
+        "length",
+        "ends when the best metric has stopped improving",
+        _require(lambda job: job.recipe.train.early_stopping_patience, "train.early_stopping_patience"),
+    ),
+    "stop_when_overoptimised": Entry("length", "ends and goes back if the reward is over-optimised", _ONLINE),
+    "save_best": Entry("weights", "saves the checkpoint with the best metric", lambda _: None),
+    "earlier_weights": Entry("weights", "saves earlier weights if the last ones are damaged or worse", _POLICY),
+    "scaled_update": Entry("weights", "saves a weaker update if the last weights are damaged", _POLICY),
+}
+
+CORRECTIONS = ("repetition_penalty", "unfinished_penalty", "length_penalty", "preferred_imitation")
+"""They act on the whole response, so they could oppose any part of the reward that is not a reward model."""
+
+
+def list_defaults(job: Job) -> set[str]:
+    """Return the interventions that the presets and the automatic settings stand for."""
+    recipe = job.recipe
+    train = recipe.train
+    names = {"kl_steering"} if job.is_steerable else set[str]()
+
+    if train.safeguards:
+        names |= {"preferred_likelihood", "protected_endings"}
+    if train.safeguards is True and has_learned_reward(recipe, job.objects):
+        names |= {"reward_bound", "off_topic_penalty", *CORRECTIONS}
+    elif train.safeguards and job.has_reward_model:
+        names |= {"reward_bound", *(CORRECTIONS if job.has_only_reward_models else ())}
+
+    if train.retention:
+        names.add("retention")
+    if train.select_model is True:
+        names |= {"earlier_weights", "scaled_update"}
+    elif train.select_model and job.has_only_reward_models:
+        names.add("earlier_weights")
+
+    if any(key.endswith(".max_new_tokens") for key in recipe.auto):
+        names.add("growing_length_limit")
+    if has_open_length(recipe):
+        names.add("stop_at_plateau")
+    if has_open_length(recipe) and not has_learned_reward(recipe, job.objects):
+        names.add("stop_at_budget")
+        if train.retention == "auto" and recipe.common.pace == "heldout" and job.is_steerable:
+            names.add("stop_on_harm")
+    return names
+
+
+def _list_requested(recipe: Recipe) -> set[str]:
+    """Return the interventions that a setting of their own asks for. No generic recipe has one of these."""
+    switches = {
+        "retention": recipe.train.is_retention_requested,
+        "early_stopping": recipe.train.early_stopping_patience is not None,
+        "stop_when_overoptimised": getattr(recipe.settings, "stop_when_overoptimised", False),
+        "save_best": recipe.train.save_best,
+    }
+    return {name for name, is_on in switches.items() if is_on}
+
+
+def choose_interventions(job: Job, find_defaults: Callable[[Job], set[str]] = list_defaults) -> list[str]:
+    """Return the names of a run's interventions, in their order. Some may yet find that they do not apply."""
+    listed = InterventionList.parse(job.recipe.train.interventions)
+    defaults = find_defaults(job)
+    if "kl_steering" in listed.removed:  # Only a steered run aims at its budget.
+        defaults.discard("stop_at_budget")
+    names = listed.apply(defaults, _list_requested(job.recipe))
+    return [name for name in names if CATALOG[name].find_obstacle(job) is None]
+
+
+def needs_reference(job: Job) -> bool:
+    return any(CATALOG[name].needs_reference for name in choose_interventions(job))
+
+
+def warn_of_obstacles(job: Job) -> list[str]:
+    """Return a warning for each intervention that the user has named, but that the run cannot have."""
+    named = InterventionList.parse(job.recipe.train.interventions).added
+    obstacles = {name: CATALOG[name].find_obstacle(job) for name in sorted(named)}
+    return [describe_obstacle(name, obstacle) for name, obstacle in obstacles.items() if obstacle]
+
+
+def describe_obstacle(name: str, obstacle: str) -> str:
+    return f"the intervention {name} does not apply to this run: {obstacle}"
