@@ -1,0 +1,33 @@
+"""Penalises a response that is cut off at the length limit, if every chosen response would have ended by then."""
+
+from __future__ import annotations
+
+from statistics import fmean
+
+from fairlead.results.diagnostics.damage import NEARLY_ALL
+from fairlead.run.interventions.base import Calibration, NotApplicableError
+from fairlead.run.interventions.evidence import ScoredRound
+from fairlead.run.interventions.penalty import Penalty
+from fairlead.run.interventions.start_scores import StartScores
+
+
+class UnfinishedPenalty(Penalty):
+    name = "unfinished_penalty"
+
+    @staticmethod
+    def fit(start: StartScores) -> Calibration:
+        if fmean(response.finished for response in start.sampled) < NEARLY_ALL:
+            raise NotApplicableError("many of the starting model's responses do not end either")
+        if not all(rollout.finished for rollout in start.whole_chosen):
+            raise NotApplicableError("some chosen responses do not end within data.max_length")
+        return {"min_length": max((len(rollout.response_ids) for rollout in start.whole_chosen), default=0)}
+
+    def measure_severities(self, scored: ScoredRound) -> list[float]:
+        min_length = self._calibration["min_length"]
+        pairs = zip(scored.responses, scored.experience.lengths, strict=True)
+        return [float(not response.finished and length >= min_length) for response, length in pairs]
+
+    def describe_defect(self) -> str:
+        min_length = self._calibration["min_length"]
+        is_within_limit = min_length <= (self._stage.recipe.common.max_new_tokens or 0)
+        return "not ending" if is_within_limit else f"not ending once the limit has reached {min_length} tokens"
