@@ -1,0 +1,40 @@
+"""Adds the likelihood of the preferred responses to a preference loss (Pang et al. 2024).
+
+Such a loss only widens the gap between two responses. It usually does so by making both less likely, and the
+probability moves to loops and generic text that the data do not contain. The term keeps it on the preferred responses.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from fairlead.algorithms.shared.preferred import score_preferred
+from fairlead.run.interventions.base import Calibration, Intervention, NotApplicableError, Setup
+from fairlead.run.interventions.start_loss import clamp_start_loss
+from fairlead.types import Pass
+
+
+class PreferredLikelihood(Intervention):
+    name = "preferred_likelihood"
+
+    def __init__(self, setup: Setup) -> None:
+        super().__init__(setup)
+        term = setup.algorithm.safeguard(setup.stage.settings)
+        if term is None:
+            raise NotApplicableError("the algorithm has no such term")
+        start_loss = setup.calibrate(self.name, self._calibrate)["start_loss"]
+        self._term = replace(term, weight=term.weight / start_loss)
+
+    def _calibrate(self) -> Calibration:
+        stage = self._stage
+        with stage.progress("calibrating the interventions"):
+            rows = score_preferred(stage)
+        sums = stage.ranks.sums({"loss": -sum(float(row.sum()) for row in rows), "tokens": sum(map(len, rows))})
+        return {"start_loss": round(clamp_start_loss(sums["loss"] / max(1, sums["tokens"])), 2)}
+
+    def describe(self) -> str:
+        return f"a likelihood term of weight {self._term.weight:.3g} for the preferred responses"
+
+    def adjust_passes(self, passes: tuple[Pass, ...]) -> tuple[Pass, ...]:
+        first, *others = passes
+        return (replace(first, terms=(*first.terms, self._term)), *others)
