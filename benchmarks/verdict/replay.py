@@ -62,7 +62,7 @@ def replay_checkpoint(evidence: RecordedEvidence, candidate: Candidate) -> Row:
     if result == Result.IMPROVED and evidence.run["is_doubted"]:
         result = Result.UNCONFIRMED
     label = evidence.label(candidate)
-    reported = check.assessment.select("damage", "loss", "suspected")
+    reported = check.assessment.select("damage", "loss", "taught", "suspected")
     return {
         "checkpoint": candidate.describe(),
         "truth": label["truth"],

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from fairlead.models.merge import merge as merge
     from fairlead.results.report import build_report as build_report
     from fairlead.run.callbacks import StepEvent as StepEvent
+    from fairlead.run.salvage import salvage as salvage
     from fairlead.run.train import RunResult as RunResult
     from fairlead.run.train import train as train
     from fairlead.types import Algorithm as Algorithm
@@ -41,6 +42,7 @@ _HOMES = {
     "prepare": "fairlead.data.prepare",
     "run_pipeline": "fairlead.apps.pipeline",
     "train": "fairlead.run.train",
+    "salvage": "fairlead.run.salvage",
     "load": "fairlead.api",
     "generate": "fairlead.api",
     "score": "fairlead.api",
@@ -69,6 +71,7 @@ __all__ = [
     "merge",
     "prepare",
     "run_pipeline",
+    "salvage",
     "score",
     "train",
 ]

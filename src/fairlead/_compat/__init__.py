@@ -4,6 +4,7 @@
 of settings, `releases` the former defaults, and `recipes` recognises the recipes that a release stored. `retired`
 contains released functions that Fairlead itself no longer calls, and `compiled_decoding` and `lora_kernel` the names
 of two former fast paths. `context`, `checkpointer`, `trainer` and `results` keep the former shape of a run's classes.
+`interventions`, `intervention_state` and `intervention_names` have the former behaviour, state and metrics of those.
 """
 
 from __future__ import annotations

@@ -9,13 +9,11 @@ import functools
 import math
 from collections.abc import Callable
 from dataclasses import fields, replace
-from typing import TYPE_CHECKING, Any, TypeVar
-
-if TYPE_CHECKING:
-    from fairlead.algorithms.shared.context import RunContext
-    from fairlead.types import SourceOutline
+from typing import Any, TypeVar
 
 T = TypeVar("T")
+RunContext = Any
+"""That class imports this module, so this module does not import it."""
 
 _POSITIONAL = """recipe models renderer records eval_records folder budget objects counts opened step ranks notes
     progress heldout_prompt_ids record_heldout num_steps num_responses closes_responses is_logging doubts
@@ -25,7 +23,6 @@ _OPENED_KEYS = {
     "_load_main_reward": "reward",
     "_load_eval_rewards": "watch",
     "_compute_preferred_logprobs": "preferred_logprobs",
-    "_find_start_loss": "start_loss",
     "Baseline": "baseline",
     "Teacher": "teacher",
 }
@@ -42,22 +39,20 @@ def _get_opened(stage: RunContext) -> dict[str, Any]:
     return opened
 
 
-def offer_opened(stage: RunContext, key: str, value: object) -> None:
-    """Add an object that is not created through `RunContext.once` to the former field `opened`."""
-    if value is not None:
-        stage._assigned["opened"][key] = value
-
-
 def _get_steps_per_epoch(stage: RunContext) -> float:
     if stage.position.num_steps or "train" not in stage.counts:
         return stage.position.outline.steps_per_epoch
     return math.ceil(stage.counts["train"]["kept"] / stage.recipe.train.batch_size)  # The source is being built.
 
 
-def _get_open_safeguards(stage: RunContext) -> Callable[..., Any] | None:
-    from fairlead.algorithms.shared.online.safeguards import Safeguards, has_safeguards
+def _connect_own_hook(stage: RunContext, *scoring: Any) -> Any:
+    return stage.score_hook.connect(*scoring)
 
-    return Safeguards if has_safeguards(stage.recipe, stage.objects) else None
+
+def connect_score_hook(stage: RunContext, reward: Any, prompts: Any, teacher: Any) -> Any:
+    """Return the run's `ScoreHook`, unless a custom algorithm has assigned something else to `open_safeguards`."""
+    open_safeguards = stage.open_safeguards
+    return None if open_safeguards is None else open_safeguards(stage, reward, prompts, teacher)
 
 
 _FORMER_FIELDS: dict[str, Callable[[RunContext], Any]] = {
@@ -66,7 +61,7 @@ _FORMER_FIELDS: dict[str, Callable[[RunContext], Any]] = {
     "added_passes": lambda stage: stage.position.outline.added_passes,
     "steps_per_epoch": _get_steps_per_epoch,
     "is_logging": lambda stage: stage.heldout.is_logging,
-    "open_safeguards": _get_open_safeguards,
+    "open_safeguards": lambda _: _connect_own_hook,
     "fits_in_memory": lambda _: None,
 }
 """The value of each former field that has not been assigned to."""
@@ -107,7 +102,7 @@ def prefer_assigned(stage: RunContext, name: str, default: T) -> T:
     return stage._assigned.get(name, default)
 
 
-def apply_assigned(stage: RunContext, outline: SourceOutline) -> SourceOutline:
+def apply_assigned(stage: RunContext, outline: Any) -> Any:
     """Return the outline with the values that a custom source has assigned to the context instead."""
     names = [field.name for field in fields(outline) if field.name in stage._assigned]
     return replace(outline, **{name: stage._assigned[name] for name in names})

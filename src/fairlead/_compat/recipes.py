@@ -27,7 +27,11 @@ def resolve_as_releases(resolved: ResolvedRecipe) -> dict[str, dict[str, Any]]:
         }
 
     readings = {"current": resolved.as_dict()}
-    settings = _update(readings["current"], get_shipped_values(releases.SHIPPED_2A63DC1))
+    settings = readings["current"]
+    if not resolved.is_chosen("train.retention"):  # `train.retention_prompts` did not switch it on.
+        settings = _update(settings, {"train.retention": False})
+    readings["f1f64bb"] = settings = _update(settings, get_shipped_values(releases.SHIPPED_F1F64BB))
+    settings = _update(settings, get_shipped_values(releases.SHIPPED_2A63DC1))
     if "model.adapter" in resolved.inherited and resolved.recipe.model.quantize is None:
         settings["model"]["adapter"] = None  # GRPO trained all weights of a model of any size.
     if resolved.recipe.model.path is None:  # Nothing was inherited from a loaded model.

@@ -39,6 +39,7 @@ ADDED: dict[str, Any] = {
     "tools": [],
     "ppo.group_baseline": False,
     "train.accept_defects": [],
+    "train.interventions": None,
     "train.judge": None,
     "train.offload_shards": False,
     "train.compact_checkpoints": None,
@@ -79,6 +80,17 @@ WITH_SAFEGUARDS = (
     *("online-dpo", "raft", "rejection-sampling", "rft"),
 )
 """The built-in recipes that enable `train.safeguards`, which version 0.2.0 did not have."""
+SHIPPED_F1F64BB: dict[str, dict[str, Any]] = {
+    name: {"train.select_model": True, "train.retention": "auto"} for name in (*WITH_SAFEGUARDS, "sft", "cpo", "orpo")
+}
+"""The values of the built-in recipes at f1f64bb, for the settings that have changed since."""
+SHIPPED_F1F64BB["distill"] = {"train.select_model": True}
+for _name in WITH_SAFEGUARDS:
+    SHIPPED_F1F64BB[_name]["train.safeguards"] = True
+for _name in ("raft", "rejection-sampling"):
+    SHIPPED_F1F64BB[_name] |= {"raft.clean": ["first_turn", "strip"], "raft.discard": ["empty", "hashes", "repeats"]}
+SHIPPED_F1F64BB["rft"]["rft.discard"] = ["empty"]
+SHIPPED_F1F64BB["online-dpo"] |= {"online_dpo.discard": ["empty"], "online_dpo.missing_eos_penalty": 1.0}
 SHIPPED_2A63DC1: dict[str, dict[str, Any]] = {
     "sft": {"data.cut_conversations": False, "train.log_every": 10},
     "reward": {"data.truncate_prompts": False, "train.log_every": 10},

@@ -15,7 +15,7 @@ from torch import Tensor
 
 from fairlead.algorithms.settings.bco import Settings
 from fairlead.algorithms.shared.context import RunContext
-from fairlead.algorithms.shared.offline.anchor import build_label_anchor
+from fairlead.algorithms.shared.offline.likelihood_terms import build_label_likelihood
 from fairlead.algorithms.shared.offline.responses import log_ratios
 from fairlead.algorithms.shared.offline.unpaired import label_metrics, label_source
 from fairlead.data.loader import DatasetSource
@@ -68,5 +68,5 @@ ALGORITHM = Algorithm(
     evaluation=evaluation,
     console_metrics=("loss", "rewards/accuracies", "rewards/shift"),
     reference=lambda _: "first",
-    safeguard=lambda settings: build_label_anchor(settings.beta),
+    safeguard=lambda settings: build_label_likelihood(settings.beta),
 )

@@ -16,8 +16,8 @@ from torch import Tensor
 
 from fairlead.algorithms.settings.dpo import LossSettings, Settings
 from fairlead.algorithms.shared.context import RunContext
-from fairlead.algorithms.shared.offline.anchor import build_pair_anchor
 from fairlead.algorithms.shared.offline.dpo_losses import LOSSES, get_loss_settings
+from fairlead.algorithms.shared.offline.likelihood_terms import build_pair_likelihood
 from fairlead.algorithms.shared.offline.reference import ReferenceSyncSource, attach_reference
 from fairlead.algorithms.shared.offline.responses import (
     LengthSettings,
@@ -166,7 +166,9 @@ def loss_pass(settings: LossSettings, *, moves: bool = False, temperature: float
 
 def safeguard(settings: Settings) -> Term | None:
     """Return the likelihood term, unless the user has chosen a weight for it in the loss."""
-    return None if "sft" in settings.weights else build_pair_anchor(settings.beta, per_token=settings.length == "mean")
+    if "sft" in settings.weights:
+        return None
+    return build_pair_likelihood(settings.beta, per_token=settings.length == "mean")
 
 
 def source(stage: RunContext[Settings]) -> DatasetSource | ReferenceSyncSource:

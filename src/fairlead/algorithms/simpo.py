@@ -12,7 +12,7 @@ from functools import partial
 from torch import Tensor
 
 from fairlead.algorithms.settings.simpo import Settings
-from fairlead.algorithms.shared.offline.anchor import build_pair_anchor
+from fairlead.algorithms.shared.offline.likelihood_terms import build_pair_likelihood
 from fairlead.algorithms.shared.offline.pairwise import pair_algorithm
 from fairlead.algorithms.shared.offline.responses import LengthSettings, chosen_nll, pair_metrics, response_logprobs
 from fairlead.ops.preference import simpo
@@ -39,7 +39,7 @@ def passes(settings: Settings) -> tuple[Pass, ...]:
 
 def safeguard(settings: Settings) -> Term | None:
     """Return the likelihood term, unless the user has chosen a weight for it."""
-    return None if settings.sft_weight else build_pair_anchor(settings.beta, per_token=True)
+    return None if settings.sft_weight else build_pair_likelihood(settings.beta, per_token=True)
 
 
 ALGORITHM = replace(pair_algorithm("simpo", Settings, passes, per_token=True), safeguard=safeguard)

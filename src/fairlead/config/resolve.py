@@ -21,6 +21,7 @@ from fairlead._compat.settings import rename_section
 from fairlead.config import Recipe
 from fairlead.config.automatic import AUTO, chosen_values, extract_automatic, is_pending
 from fairlead.config.files import find_file, parse_override, read_mapping, suggest
+from fairlead.config.interventions import InterventionList
 from fairlead.config.names import suggest_equivalent_key
 from fairlead.errors import ConfigError
 
@@ -336,7 +337,19 @@ def _warn_about_unused(recipe: Recipe, origins: Mapping[str, str]) -> list[str]:
     def is_set(key: str) -> bool:
         return any(_is_chosen(origin) for name, origin in origins.items() if name == key or name.startswith(f"{key}."))
 
+    listed = InterventionList.parse(recipe.train.interventions)
+    retention = ["retention"] if recipe.train.retention else []
+    has_retention = "retention" in listed.apply(retention, retention if recipe.train.is_retention_requested else [])
+    replaced = "train.interventions lists all interventions"
     rules = [
+        ("train.safeguards", listed.replaces_defaults and bool(recipe.train.safeguards), replaced),
+        ("train.select_model", listed.replaces_defaults and bool(recipe.train.select_model), replaced),
+        ("train.retention", bool(recipe.train.retention) and not has_retention, "train.interventions leaves it out"),
+        (
+            "optim.kl_budget",
+            recipe.optim.kl_budget is not None and "kl_steering" not in listed.apply(["kl_steering"]),
+            "train.interventions leaves out kl_steering",
+        ),
         (
             "train.epochs",
             recipe.train.steps is not None and "train.steps" not in recipe.auto,
@@ -356,7 +369,7 @@ def _warn_about_unused(recipe: Recipe, origins: Mapping[str, str]) -> list[str]:
         ("optim.min_learning_rate_ratio", recipe.optim.schedule == "constant", "the schedule is constant"),
         ("train.early_stopping_patience", recipe.train.eval_every is None, "it needs train.eval_every"),
         *(
-            (f"train.retention_{name}", recipe.train.retention is False, "it needs train.retention=true")
+            (f"train.retention_{name}", not has_retention, "it needs train.retention=true")
             for name in ("prompts", "weight", "tokens")
         ),
         ("optim.betas", recipe.optim.name == "sgd", "sgd does not use it"),

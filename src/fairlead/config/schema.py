@@ -14,6 +14,7 @@ from typing import Annotated, Any, Literal, cast
 
 from pydantic import Field, field_validator, model_validator
 
+from fairlead.config.interventions import InterventionList
 from fairlead.config.model_section import ModelSection
 from fairlead.config.section import Section
 from fairlead.types.settings import CommonSettings, Defect
@@ -319,17 +320,24 @@ class TrainSection(Section):
     """In a distributed run, how long to wait for an unresponsive process before stopping all of them."""
     early_stopping_patience: int | None = Field(default=None, ge=1)
     """Stop when `best_metric` has not improved for this many evaluations. Requires `train.eval_every`."""
-    safeguards: bool = False
-    """Protect the responses from damage. A learned reward is bounded, and responses that repeat themselves, ignore
-    their prompt or run on are penalised. A preference loss gets a likelihood term for the chosen responses.
-    The recipes named after these algorithms enable this; false gives the textbook objective.
+    interventions: tuple[str, ...] | None = None
+    """What Fairlead may change in the reward, the loss, the learning rate, the length of the run and the saved weights.
+    `[]` gives the published algorithm, and a list of names gives those interventions. `[+retention, -length_penalty]`
+    changes the defaults, which the presets `train.safeguards`, `train.select_model` and `pace` choose.
+    """
+    safeguards: bool | Literal["auto"] = False
+    """A preset of interventions. With `auto`, which the generic recipes set, the errors of a reward model or classifier
+    and the artefacts of a preference loss are corrected. true also treats a judge like a reward model, and penalises
+    responses that ignore their prompt.
     """
     retention: bool | Literal["auto"] = False
     """Keep the starting model's behaviour on other prompts, with a KL term on its own responses to them. With `auto`,
-    which the generic recipes set, a chat model gets the term once its responses to other requests show harm.
+    the run samples responses to other requests, and a chat model gets the term once they show harm.
     """
     retention_prompts: str | None = None
-    """A file of prompts on which the behaviour must stay, from the first step on. The default is a built-in list."""
+    """A file of prompts on which the behaviour must stay, from the first step on. The default is a built-in list.
+    With a file, `train.retention` defaults to true.
+    """
     retention_weight: float = Field(default=0.3, gt=0)
     """The weight of the retention term, which is in nats per response."""
     retention_tokens: int = Field(default=16, ge=1)
@@ -342,9 +350,11 @@ class TrainSection(Section):
     """Compares the content of the checked responses with the starting model's, for the verdict and the selection. It is
     the URL of an LLM judge, `{judge: URL, model: NAME, rubric: TEXT}`, or a reward that the run does not train on.
     """
-    select_model: bool = False
-    """If the last weights are damaged or clearly worse than earlier ones, save the selected model as `model/` and the
-    last weights in `last/`. With false, the selected model is only in `best/`. The generic recipes enable this.
+    select_model: bool | Literal["auto"] = False
+    """A preset for what happens if the last weights are damaged or clearly worse than earlier ones. With `auto`, which
+    the generic recipes set, only a run against a reward model or classifier saves earlier weights as `model/`, and the
+    last ones in `last/`. With true, any run does, and it may also save a weaker update. With false, the run searches
+    in the same way, but saves the result only in `best/`.
     """
     accept_defects: tuple[Defect, ...] = ()
     """Defects that you intend, and that the verdict does not count as damage. For example, use `[declining]` for an
@@ -358,6 +368,11 @@ class TrainSection(Section):
         return self.epochs
 
     @property
+    def is_retention_requested(self) -> bool:
+        """Whether the settings ask for retention from the first step, and not only after harm."""
+        return self.retention is True or (self.retention == "auto" and self.retention_prompts is not None)
+
+    @property
     def tokens_or_default(self) -> int:
         """The micro-batch size in tokens to use when no memory plan is available."""
         return DEFAULT_TOKENS if self.micro_batch_tokens == "auto" else self.micro_batch_tokens
@@ -365,6 +380,25 @@ class TrainSection(Section):
     @property
     def timeout_seconds(self) -> float:
         return parse_interval(self.timeout)[1]
+
+    @model_validator(mode="before")
+    @classmethod
+    def _enable_retention_for_prompts(cls, raw: Any) -> Any:
+        if not isinstance(raw, dict):
+            return raw
+        values = cast(dict[str, Any], raw)
+        return {"retention": True, **values} if values.get("retention_prompts") else values
+
+    @field_validator("interventions", mode="before")
+    @classmethod
+    def _accept_one_intervention(cls, value: Any) -> Any:
+        return (value,) if isinstance(value, str) else value
+
+    @field_validator("interventions")
+    @classmethod
+    def _check_interventions(cls, value: tuple[str, ...] | None) -> tuple[str, ...] | None:
+        InterventionList.parse(value)
+        return value
 
     @field_validator("timeout")
     @classmethod

@@ -22,8 +22,7 @@ train:
   batch_size: auto
   log_every: 1
   eval_every: 100
-  safeguards: true
-  retention: auto
-  select_model: true
+  safeguards: auto
+  select_model: auto
 bco:
   beta: 0.1

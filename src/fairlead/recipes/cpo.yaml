@@ -22,7 +22,6 @@ train:
   batch_size: auto
   log_every: 1
   eval_every: 100
-  retention: auto
-  select_model: true
+  select_model: auto
 cpo:
   beta: 0.1

@@ -137,6 +137,8 @@ stages:
       temperature: 1.0
       epochs: 2
       early_stopping_rounds: null
+      clean: [first_turn, strip]
+      discard: [empty, hashes, repeats]
       num_eval_prompts: 64
       eval_samples: 1
   ppo_no_kl:  # Demonstrates reward hacking: the reward rises, but the gold score does not.

@@ -22,7 +22,7 @@ train:
   batch_size: 16
   log_every: 1
   eval_every: 100
-  select_model: true
+  select_model: auto
 distill:
   generation_batch_size: auto
   max_new_tokens: 256

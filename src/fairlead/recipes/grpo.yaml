@@ -1,6 +1,6 @@
 # Group relative policy optimisation (GRPO). It samples eight responses per prompt and needs no value model. It needs a
-# reference model only with a learned reward, or if kl_coef is above 0. A model of up to about 0.7B parameters is
-# trained in full, and a larger one with LoRA, unless you set model.adapter.
+# reference model only if kl_coef is above 0. A model of up to about 0.7B parameters is trained in full, and a larger
+# one with LoRA, unless you set model.adapter.
 #
 #   fairlead train grpo model.path=runs/sft data.path=prompts.jsonl grpo.reward=runs/reward
 #
@@ -27,9 +27,8 @@ train:
   batch_size: auto
   log_every: 1
   eval_every: 20
-  safeguards: true
-  retention: auto
-  select_model: true
+  safeguards: auto
+  select_model: auto
 grpo:
   reward: rule:numeric_answer
   num_samples: 8

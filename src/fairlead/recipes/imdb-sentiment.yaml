@@ -101,6 +101,8 @@ stages:
       max_new_tokens: 40
       temperature: 1.0
       early_stopping_rounds: null
+      clean: [first_turn, strip]
+      discard: [empty, hashes, repeats]
       num_eval_prompts: 64
       eval_samples: 1
   evaluation:

@@ -23,9 +23,8 @@ train:
   batch_size: auto
   log_every: 1
   eval_every: 100
-  safeguards: true
-  retention: auto
-  select_model: true
+  safeguards: auto
+  select_model: auto
 kto:
   beta: 0.1
   desirable_weight: auto

@@ -29,16 +29,15 @@ train:
   batch_size: auto
   log_every: 1
   eval_every: 20
-  safeguards: true
-  retention: auto
-  select_model: true
+  safeguards: auto
+  select_model: auto
 online_dpo:
   rollout_size: auto
   generation_batch_size: auto
   num_samples: 8
   pairs: max_min
   max_new_tokens: 128
-  missing_eos_penalty: 1.0
+  discard: []
   num_eval_prompts: 128
   eval_samples: auto
   reward_scaling: running

@@ -21,7 +21,6 @@ train:
   batch_size: auto
   log_every: 1
   eval_every: 100
-  retention: auto
-  select_model: true
+  select_model: auto
 orpo:
   weight: 0.1

@@ -23,9 +23,8 @@ train:
   batch_size: auto
   log_every: 1
   eval_every: 40
-  safeguards: true
-  retention: auto
-  select_model: true
+  safeguards: auto
+  select_model: auto
 ppo:
   num_samples: auto
   group_baseline: true

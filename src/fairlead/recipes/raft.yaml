@@ -1,5 +1,5 @@
 # Reward-ranked fine-tuning (RAFT). Each round samples eight responses per prompt and fine-tunes on the one with the
-# highest reward.
+# highest reward. No response is cleaned or discarded; raft/align has the filters of the paper.
 #
 #   fairlead train raft model.path=runs/sft data.path=prompts.jsonl raft.reward=runs/reward
 #
@@ -25,17 +25,15 @@ train:
   batch_size: auto
   log_every: 1
   eval_every: 20
-  safeguards: true
-  retention: auto
-  select_model: true
+  safeguards: auto
+  select_model: auto
 raft:
   rollout_size: auto
   generation_batch_size: auto
   max_new_tokens: 128
   num_samples: 8
   temperature: 1.0  # Imitating samples of a lower temperature sharpens the policy in every round.
-  clean: [first_turn, strip]
-  discard: [empty, hashes, repeats]
+  discard: []
   num_eval_prompts: 128
   eval_samples: auto
   early_stopping_rounds: null

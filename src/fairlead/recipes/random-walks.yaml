@@ -88,6 +88,8 @@ stages:
     raft.kl_coef: 0.0
     raft.temperature: 1.0
     raft.early_stopping_rounds: null
+    raft.clean: [first_turn, strip]
+    raft.discard: [empty, hashes, repeats]
     raft.num_eval_prompts: 64
   online_dpo:  # Iterative DPO on the best and the worst walk from each starting node.
     train: online-dpo
@@ -103,6 +105,7 @@ stages:
     online_dpo.beta: 0.1
     online_dpo.reference: round
     online_dpo.missing_eos_penalty: 0.0
+    online_dpo.discard: [empty]
     online_dpo.num_eval_prompts: 64
     online_dpo.reward_scaling: none
   dpo:  # Offline DPO on pairs of the pretraining walks.

@@ -25,14 +25,12 @@ train:
   batch_size: auto
   log_every: 1
   eval_every: 64
-  safeguards: true
-  retention: auto
-  select_model: true
+  safeguards: auto
+  select_model: auto
 raft:
   rollout_size: all
   num_samples: 8
   max_new_tokens: 128
-  clean: [first_turn, strip]
-  discard: [empty, hashes, repeats]
+  discard: []
   num_eval_prompts: 128
   eval_samples: auto

@@ -25,9 +25,8 @@ train:
   batch_size: auto
   log_every: 1
   eval_every: 64
-  safeguards: true
-  retention: auto
-  select_model: true
+  safeguards: auto
+  select_model: auto
 rft:
   rollout_size: all
   num_samples: 32
@@ -35,5 +34,6 @@ rft:
   start_percentile: 0.7
   end_percentile: 0.95
   max_new_tokens: 128
+  discard: []
   num_eval_prompts: 128
   eval_samples: auto

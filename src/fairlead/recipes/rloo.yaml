@@ -24,9 +24,8 @@ train:
   batch_size: auto
   log_every: 1
   eval_every: 20
-  safeguards: true
-  retention: auto
-  select_model: true
+  safeguards: auto
+  select_model: auto
 rloo:
   num_samples: 4
   rollout_size: auto

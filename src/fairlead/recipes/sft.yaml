@@ -24,5 +24,4 @@ train:
   batch_size: auto
   log_every: 1
   eval_every: 200
-  retention: auto
-  select_model: true
+  select_model: auto

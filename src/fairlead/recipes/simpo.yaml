@@ -22,9 +22,8 @@ train:
   batch_size: auto
   log_every: 1
   eval_every: 100
-  safeguards: true
-  retention: auto
-  select_model: true
+  safeguards: auto
+  select_model: auto
 simpo:
   beta: 2.0
   gamma: 1.0

@@ -10,6 +10,7 @@ from itertools import chain
 import torch
 from torch import Tensor
 
+from fairlead._compat.intervention_names import rename_adjustments
 from fairlead.data.rendering.render import Tree
 from fairlead.rollout.token_data import TokenData
 from fairlead.types import Inserts, Rollout, Support
@@ -36,7 +37,7 @@ class Experience:
     number: int = 0
     """The index of the round."""
     adjustments: dict[str, Tensor] = field(default_factory=dict[str, Tensor])
-    """[S] terms that the safeguards add to the scores, by name."""
+    """[S] terms that the interventions add to the scores, by name."""
 
     def __post_init__(self) -> None:
         if not isinstance(self.tokens, TokenData):
@@ -45,7 +46,8 @@ class Experience:
     @property
     def adjusted_scores(self) -> Tensor:
         """[S] the scores that are optimised. The order of the sum is fixed, so a stored round gives the same bits."""
-        return sum((self.adjustments[name] for name in sorted(self.adjustments)), self.scores)
+        names = sorted(self.adjustments, key=lambda name: (name != "reward_bound", name))
+        return sum((self.adjustments[name] for name in names), self.scores)
 
     @property
     def discarded(self) -> dict[str, float]:
@@ -125,7 +127,7 @@ class Experience:
             with_prefix("part/"),
             Support(**support) if (support := with_prefix("support/")) else None,
             {name: float(value) for name, value in with_prefix("measured/").items()},
-            adjustments=with_prefix("adjustment/"),
+            adjustments=rename_adjustments(with_prefix("adjustment/")),
         )
 
 

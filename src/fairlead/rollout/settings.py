@@ -10,6 +10,8 @@ from fairlead.config import Section
 from fairlead.rollout.filters import FilterSettings
 from fairlead.types import Sampling
 
+MAX_AUTOMATIC_LIMIT = 8192
+"""A run never raises `max_new_tokens` beyond this by itself."""
 TOOL_TIMEOUT = 30.0
 GPU_SHARE = 0.4
 MIN_CACHE_SHARE = 0.12

@@ -49,7 +49,10 @@ def judge_against(folder: Path, origin: str, scratch: Path) -> JudgedModel:
     _store_weights(_load(recipe, str(folder), template, scratch), final)
     release_memory()
 
-    evidence = _SwappedWeights(_load(recipe, origin, template, scratch))
+    stage = _load(recipe, origin, template, scratch)
+    if limit := run.summary.get("raised_limit"):
+        stage.raise_response_limit(limit)
+    evidence = _SwappedWeights(stage)
     first = evidence.evaluate(START)
     last = evidence.evaluate(final)
     check = check_candidate(evidence, final, "verdict")

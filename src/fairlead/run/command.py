@@ -1,4 +1,4 @@
-"""Tells the user how to start a run again with further settings, in the way in which they started it."""
+"""Tells the user how to start a run again or to salvage it, in the way in which they started it."""
 
 from __future__ import annotations
 
@@ -12,7 +12,8 @@ from typing import Any
 from fairlead.config.files import parse_override
 from fairlead.config.resolve import RECIPES, ResolvedRecipe
 from fairlead.errors import ConfigError
-from fairlead.run.data import PythonInputs
+from fairlead.results.tracking import RunDirectory
+from fairlead.run.data import IN_MEMORY, PythonInputs
 from fairlead.run.resolve import find_free_name
 from fairlead.utils import system
 
@@ -55,6 +56,17 @@ def describe_restart(
     launcher = launcher or _describe_present_launcher()
     program = f"{launcher} -m fairlead" if launcher else "fairlead"
     return f":\n  {program} train {' '.join(map(system.quote, arguments))}"
+
+
+def describe_salvage(directory: RunDirectory) -> str:
+    """Return the command that searches a finished run or, for a run on Python objects, the call."""
+    inputs = directory.read_json("manifest.json").get("inputs", {}) if directory.manifest.is_file() else {}
+    if names := [name for name, entry in inputs.items() if entry.get("path") == IN_MEMORY]:
+        arguments = ", ".join(f"{name}={name.upper()}" for name in names)
+        return f"fairlead.salvage({json.dumps(str(directory.path), ensure_ascii=False)}, {arguments})"
+    launcher = _describe_present_launcher()
+    program = f"{launcher} -m fairlead" if launcher else "fairlead"
+    return f"{program} salvage {system.quote(str(directory.path))}"
 
 
 def _describe_present_launcher() -> str:

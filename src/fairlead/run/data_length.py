@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 
 from fairlead.config import Recipe
 from fairlead.config.automatic import replace_chosen
-from fairlead.config.resolve import ResolvedRecipe
 from fairlead.models.architecture import get_max_positions
 from fairlead.run.memory.meta import model_config
 from fairlead.run.rendering import build_renderer
@@ -91,10 +90,6 @@ def extend_length_limit(trained: Recipe, new_tokens: int, model: str) -> int:
 
 def _with_limit(recipe: Recipe, length: int) -> Recipe:
     return replace_chosen(recipe, {"data.max_length": length})
-
-
-def is_length_automatic(resolved: ResolvedRecipe) -> bool:
-    return bool(resolved.recipe.auto) and not resolved.is_chosen("data.max_length")
 
 
 def read_context_length(recipe: Recipe, loaded_model: Any = None) -> int | None:

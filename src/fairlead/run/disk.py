@@ -46,7 +46,7 @@ def count_run_bytes(stage: RunContext, weights: int, optimizer: int, model: int)
         num_pinned = 1 if stage.recipe.common.rollout_size is None else 2
 
     # A run that checks its responses keeps its start and some candidates, and may save a second model.
-    has_candidates = can_check_responses(stage) or bool(train.retention)
+    has_candidates = can_check_responses(stage) or bool(train.retention or train.interventions)
     num_parts = count_parts(stage.recipe) if has_candidates else 0
     num_models = 2 if has_candidates else 1
     if stage.ranks.is_sharded and not stage.models.is_peft:  # The layers pass through temporary files.

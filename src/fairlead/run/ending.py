@@ -8,9 +8,11 @@ from pathlib import Path
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.preferred import save_preferred
 from fairlead.errors import Interrupted, describe_error
+from fairlead.results.diagnostics.actions import list_announced_actions
 from fairlead.results.diagnostics.runs import Row
 from fairlead.results.diagnostics.selection import Candidate, Selection
 from fairlead.results.tracking import RunDirectory
+from fairlead.run.command import describe_salvage
 from fairlead.run.evaluation import Evaluate
 from fairlead.run.judging import VerdictWriter
 from fairlead.run.monitoring.candidates import Candidates
@@ -69,6 +71,9 @@ class Ending:
         with stop_signals(self._checkpointer, messages.log):
             final = self._save_alternatives(decision, VerdictWriter(self._directory, evidence, decision))
             final.verdict.warnings += self._warnings
+            final.verdict.actions = list_announced_actions(stage.folder)
+            if not final.verdict.is_usable and not decision.is_exhaustive:
+                final.verdict.salvage = describe_salvage(self._directory)
             self._save_final(final, decision)
         return stage.ranks.broadcast(final.verdict.as_dict)
 
@@ -81,7 +86,7 @@ class Ending:
         with self._candidates.use(candidate):
             write_model(self._directory, stage)
         if stage.ranks.is_main_process and "policy" not in stage.models.roles:
-            save_preferred(self._directory, stage.records)  # For the safeguards of runs that use this reward model.
+            save_preferred(self._directory, stage.records)  # For the runs that use this reward model.
 
     def _decide_or_skip(self, default: Default, evidence: RunEvidence) -> Decision:
         """Ask the selector. After Ctrl-C or an error, the run keeps its default weights and still finishes."""
@@ -128,6 +133,7 @@ class Ending:
 
         default = verdicts.judge_default(best)
         if decision.replaces_default and self._save_as_run(directory.last, default, directory.model):
+            self._selector.record_replacement(decision)
             return verdicts.judge_replacement(default)
         return default
 
@@ -152,4 +158,4 @@ def _has_tolerated_finding(selection: Selection) -> bool:
     check = selection.checks.get(selection.candidate)
     if check is None or selection.reason:
         return False
-    return bool(check.assessment.select("loss", "outranked", "unverified"))
+    return bool(check.assessment.select("loss", "taught", "outranked", "unverified"))

@@ -14,6 +14,7 @@ from fairlead.errors import ConfigError
 from fairlead.results.tracking import RunDirectory
 from fairlead.run.data import PythonInputs
 from fairlead.types import Algorithm, Source
+from fairlead.utils.devices import keep_random_state
 
 Evaluate = Callable[[], dict[str, float]]
 
@@ -42,7 +43,7 @@ def build_evaluation(algorithm: Algorithm[Any], stage: RunContext, inputs: Pytho
 
 def evaluate_and_log(stage: RunContext, evaluate: Evaluate) -> dict[str, float]:
     """Evaluate the present step, and append the value of each example to heldout.jsonl."""
-    with stage.heldout.collect(is_logging=True) as rows:
+    with stage.heldout.collect(is_logging=True) as rows, keep_random_state(stage.models.device):
         metrics = evaluate()
     if rows and stage.ranks.is_main_process:
         RunDirectory(stage.folder).append("heldout.jsonl", [{"step": stage.step(), **row} for row in rows])

@@ -11,6 +11,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from fairlead._compat.intervention_state import CALIBRATION_FILE
 from fairlead._compat.recipes import normalise_settings
 from fairlead.config.files import parse_override, read_mapping
 from fairlead.config.resolve import ResolvedRecipe
@@ -69,9 +70,7 @@ def resume(path: Path, settings: Sequence[str] = ()) -> RunResult:
             hint=f"fairlead fork {path} at=STEP {' '.join(f'{key}=...' for key in overrides)}",
         )
     require_objects(directory)
-    run = recipe.get("run") or {}
-    location = Path(str(run.get("directory", "runs")), str(run.get("name") or directory.path.resolve().name))
-    with enter_project(directory.path, location) as folder:
+    with enter_project(directory.path, get_location(recipe, directory)) as folder:
         directory = RunDirectory(folder)
         if step is not None:
             rewind(directory, _parse_step(step))
@@ -114,6 +113,12 @@ def fork(path: Path, settings: Sequence[str]) -> RunResult:
         if is_new and [_get_step(folder) for folder in list_checkpoints(child.checkpoints)][-1:] == [step]:
             shutil.rmtree(child.path)  # The fork never started, and the corrected command will need its name.
         raise
+
+
+def get_location(recipe: Mapping[str, Any], directory: RunDirectory) -> Path:
+    """Return where a run is according to its stored recipe."""
+    run = recipe.get("run") or {}
+    return Path(str(run.get("directory", "runs")), str(run.get("name") or directory.path.resolve().name))
 
 
 @contextmanager
@@ -183,7 +188,10 @@ def _copy_run(
         for kept in _list_kept_checkpoints(parent, temporary, checkpoint):
             shutil.copytree(kept, temporary.checkpoints / kept.name)
         parent_reward = resolve(parent.recipe).recipe.common.reward
-        if parent_reward != resolved.recipe.common.reward:
+        if parent_reward == resolved.recipe.common.reward:
+            for calibration in filter(Path.is_file, (parent.calibration, parent.path / CALIBRATION_FILE)):
+                shutil.copy(calibration, temporary.path)
+        else:
             # Scores of different rewards must not be compared in the verdict.
             rows = [row | {"setup": None} for row in temporary.read_jsonl("heldout.jsonl")]
             temporary.write_text("heldout.jsonl", "".join(f"{json.dumps(row)}\n" for row in rows))

@@ -75,7 +75,7 @@ class VerdictWriter:
         elif decision.selection.reason == "past its peak":
             better = decision.selection.candidate.describe()
             verdict.warnings.append(f"the model of {better} was better, but could not be saved.")
-        elif decision.selection.reason:
+        elif decision.selection.reason and decision.is_exhaustive:
             verdict.add_cause("No undamaged model that is better than the start was kept; use the starting model.")
         elif decision.overruled is not None:
             verdict.warnings.append(decision.overruled.evidence)
@@ -92,7 +92,9 @@ class VerdictWriter:
             is_trained = logs.best_step > 0
             mark_overoptimised(self._run, verdict, logs, "model", verdict.result if is_trained else None)
         elif best is None:
-            mark_overoptimised(self._run, verdict, logs, folder=None, result=None)
+            mark_overoptimised(
+                self._run, verdict, logs, folder=None, result=None, was_tried=self._decision.is_exhaustive
+            )
         elif best.candidate.scale == 1:
             logs = replace(logs, best_step=best.candidate.step)
             mark_overoptimised(self._run, verdict, logs, "best", best.verdict.result)

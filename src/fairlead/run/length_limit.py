@@ -1,4 +1,4 @@
-"""Raises the length limit of a generic recipe before the first step, if most responses would be cut off."""
+"""Raises an automatic length limit before the first step, and makes room for one that grows during the run."""
 
 from __future__ import annotations
 
@@ -7,21 +7,20 @@ from collections.abc import Iterator
 from contextlib import nullcontext, suppress
 from statistics import fmean
 
+from fairlead.algorithms import find
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.measurement.baseline import open_baseline
 from fairlead.config.automatic import replace_chosen
+from fairlead.config.length_limits import has_automatic_limit
 from fairlead.config.resolve import ResolvedRecipe
 from fairlead.errors import MemoryLimitError
 from fairlead.models.architecture import get_max_positions
 from fairlead.results.diagnostics.damage import NEARLY_ALL, TOLERANCE
 from fairlead.results.diagnostics.remedies import MIN_FINISHED_SHARE
-from fairlead.rollout.settings import GenerationSettings
-from fairlead.run.data_length import is_length_automatic
+from fairlead.rollout.settings import MAX_AUTOMATIC_LIMIT, GenerationSettings
 from fairlead.run.memory.show import describe_peak
 from fairlead.run.memory_planner import MemoryPlanner
 from fairlead.run.rendering import build_renderer
-
-MAX_NEW_TOKENS = 8192
 
 
 def raise_length_limit(stage: RunContext, resolved: ResolvedRecipe, memory: MemoryPlanner) -> RunContext:
@@ -29,9 +28,7 @@ def raise_length_limit(stage: RunContext, resolved: ResolvedRecipe, memory: Memo
 
     The limit doubles for as long as that helps and fits in memory. Prompts keep the room that they had.
     """
-    key = f"{resolved.section}.max_new_tokens"
-    is_automatic = is_length_automatic(resolved) and not resolved.is_chosen(key)
-    if not is_automatic or not isinstance(stage.settings, GenerationSettings):
+    if not has_automatic_limit(resolved) or not isinstance(stage.settings, GenerationSettings):
         return stage
     shares = [_measure_endings(stage)[0]]
     if shares[0] >= MIN_FINISHED_SHARE:
@@ -42,7 +39,7 @@ def raise_length_limit(stage: RunContext, resolved: ResolvedRecipe, memory: Memo
     helpful: list[RunContext] = []
     # If not even one response fits, a lower limit must do. Other ranks would have ended with that error already.
     with suppress(MemoryLimitError) if stage.ranks.size == 1 else nullcontext():
-        for longer in _double_limit(stage, key, memory):
+        for longer in _double_limit(stage, memory):
             memory.limit_sampling(longer)
             share, is_reasoning = _measure_endings(longer)
             if share >= MIN_FINISHED_SHARE or (is_reasoning and share > shares[-1]):
@@ -56,8 +53,8 @@ def raise_length_limit(stage: RunContext, resolved: ResolvedRecipe, memory: Memo
     chosen = next((longer for longer in reversed(helpful) if _adopt_plan(longer, memory)), stage)
     if chosen is not stage:
         chosen.notes.append(
-            f"{1 - shares[0]:.0%} of the starting model's responses were cut off at {stage.settings.max_new_tokens} "
-            f"tokens, so the run uses {key}={chosen.recipe.common.max_new_tokens} "
+            f"{1 - shares[0]:.0%} of the starting model's responses were cut off at {stage.response_limit} "
+            f"tokens, so the run uses {resolved.section}.max_new_tokens={chosen.recipe.common.max_new_tokens} "
             f"data.max_length={chosen.recipe.data.max_length}, with {chosen.recovery.describe()}"
         )
         _, plan = memory.forecast(chosen.recipe, chosen.renderer)
@@ -84,18 +81,36 @@ def _adopt_plan(stage: RunContext, memory: MemoryPlanner) -> bool:
     return False
 
 
-def _double_limit(stage: RunContext, key: str, memory: MemoryPlanner) -> Iterator[RunContext]:
+def _double_limit(stage: RunContext, memory: MemoryPlanner) -> Iterator[RunContext]:
     """Yield the stage with ever higher limits, for as long as they fit in the model's context and in memory."""
     limit = stage.recipe.settings.max_new_tokens
     prompt_room = stage.recipe.data.max_length - limit
     positions = get_max_positions(stage.models.causal.config) or math.inf
-    while 2 * limit <= min(MAX_NEW_TOKENS, positions - prompt_room):
+    while 2 * limit <= min(MAX_AUTOMATIC_LIMIT, positions - prompt_room):
         limit *= 2
-        recipe = replace_chosen(stage.recipe, {key: limit, "data.max_length": prompt_room + limit})
-        renderer = build_renderer(recipe, stage.renderer.tokenizer, stage.renderer.template)
-        if not all(stage.ranks.gather(memory.fits(recipe, renderer))):
+        longer = _fit_limit(stage, memory, limit)
+        if longer is None:
             return
-        yield stage.with_limits(recipe, renderer)
+        yield longer
+
+
+def _fit_limit(stage: RunContext, memory: MemoryPlanner, limit: int) -> RunContext | None:
+    """Return the stage with responses of ``limit`` tokens, or None if they do not fit in the memory of every rank."""
+    prompt_room = stage.recipe.data.max_length - stage.recipe.settings.max_new_tokens
+    limits = {f"{find(stage.recipe.algorithm).name}.max_new_tokens": limit, "data.max_length": prompt_room + limit}
+    recipe = replace_chosen(stage.recipe, limits)
+    renderer = build_renderer(recipe, stage.renderer.tokenizer, stage.renderer.template)
+    return stage.with_limits(recipe, renderer) if all(stage.ranks.gather(memory.fits(recipe, renderer))) else None
+
+
+def make_room(stage: RunContext, memory: MemoryPlanner | None, limit: int) -> bool:
+    """Adopt the memory plan for responses of ``limit`` tokens in the middle of a run, or return False if none fits."""
+    if memory is None:  # The run still recovers from a step that runs out of memory.
+        return True
+    longer = _fit_limit(stage, memory, limit)
+    if longer is not None:
+        memory.apply(longer)
+    return longer is not None
 
 
 def _measure_endings(stage: RunContext) -> tuple[float, bool]:

@@ -135,6 +135,7 @@ def write_manifest(
     notes: Sequence[str],
     *,
     steps: int,
+    objective: Sequence[str] = (),
 ) -> None:
     """Write manifest.json. A resumed run keeps its creation time, its parent and its earlier fast-path decisions."""
     require_same_inputs(directory, inputs)
@@ -151,6 +152,7 @@ def write_manifest(
             **({"parent": previous["parent"]} if "parent" in previous else {}),
             "seed": stage.recipe.seed,
             "steps": steps,
+            "objective": list(objective),
             "versions": read_versions(),
             "hardware": {
                 "device": str(stage.models.device),

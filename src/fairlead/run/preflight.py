@@ -83,7 +83,7 @@ def estimate_judge_cost(stage: RunContext, source: Source) -> list[str]:
     num_evaluations = 1 + math.ceil(source.num_steps / (stage.recipe.train.eval_every or source.num_steps))
     num_prompts = len(settings.eval_prompts) or min(len(stage.eval_records), settings.num_eval_prompts)
     num_responses = stage.position.outline.num_responses + num_evaluations * num_prompts * settings.eval_samples
-    if stage.recipe.train.safeguards:
+    if stage.score_hook.adjust is not None:  # The interventions are calibrated on the reward's scores.
         num_responses += BATCH_SIZE + min(NUM_SCORED, len(list_preferred(stage)))
 
     lengths = [len(ids) for ids in stage.renderer.prompt_ids(stage.records[:64])]

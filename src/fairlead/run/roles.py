@@ -9,7 +9,6 @@ import torch
 
 from fairlead.algorithms.settings.ppo import ValueSettings
 from fairlead.algorithms.settings.reward import Settings as RewardSettings
-from fairlead.algorithms.shared.online.safeguards import has_safeguards
 from fairlead.config import Recipe
 from fairlead.errors import ConfigError
 from fairlead.models.loading.load import (
@@ -21,6 +20,7 @@ from fairlead.models.precision import choose_autocast_dtype
 from fairlead.models.roles import Models
 from fairlead.models.roles.role_layout import RewardWeights, ValueTrunk
 from fairlead.rollout.rewards import ModelSource, shared_reward, sources
+from fairlead.run.interventions.catalog import Job, needs_reference
 from fairlead.types import Algorithm
 
 
@@ -35,7 +35,7 @@ def build_models(
     settings = recipe.settings
     section = recipe.model
     roles = tuple(algorithm.roles(settings))
-    if "reference" not in roles and has_safeguards(recipe, objects or {}):
+    if "reference" not in roles and needs_reference(Job(recipe, objects or {})):
         roles = (*roles, "reference")
     reference = algorithm.reference(settings)
     copied = "reference" in roles and reference != "first"

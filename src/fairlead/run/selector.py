@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
 from itertools import pairwise
 from statistics import fmean
 
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.results.diagnostics.overoptimisation import Assessment
 from fairlead.results.diagnostics.runs import Run, read_run
-from fairlead.results.diagnostics.selection import Candidate, Evidence, Selection, select
+from fairlead.results.diagnostics.selection import SCALES, Candidate, Evidence, Selection, select
+from fairlead.run.interventions.applied import Interventions
+from fairlead.run.interventions.base import Action
+from fairlead.run.interventions.evidence import CheckpointEvidence
 from fairlead.run.monitoring.candidates import Candidates
 from fairlead.run.monitoring.overoptimisation import OveroptimisationMonitor
 from fairlead.training.early_stopping import BestStep
@@ -22,7 +26,7 @@ class Default:
 
     candidate: Candidate
     is_requested: bool
-    """Whether `train.save_best` or `stop_when_overoptimised` asked for them. Otherwise they are the last ones."""
+    """Whether `save_best` or `stop_when_overoptimised` asked for them. Otherwise they are the last ones."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,18 +40,26 @@ class Decision:
     """The logs' evidence that the reward is over-optimised, if it stands."""
     overruled: Assessment | None
     """That evidence, if it was set aside in favour of the check. The verdict still warns of it."""
+    is_exhaustive: bool = True
+    """Whether all kept weights and all weaker updates could have been selected."""
 
 
 class ModelSelector:
     """An observer that follows the evaluations, and decides at the end. All ranks must use it together.
 
-    It weighs three kinds of evidence: the best value of a metric, signs of over-optimisation, and the responses.
+    It weighs three kinds of evidence: the best value of a metric, signs of over-optimisation, and the responses. Only
+    an intervention can make it hand over other weights than the last ones.
     """
 
-    def __init__(self, stage: RunContext, best: BestStep, monitor: OveroptimisationMonitor) -> None:
+    def __init__(
+        self, stage: RunContext, best: BestStep, monitor: OveroptimisationMonitor, interventions: Interventions
+    ) -> None:
         self._stage = stage
         self._best = best
         self._monitor = monitor
+        self._interventions = interventions
+        self._proposers: dict[Candidate, str] = {}
+        """For each alternative to the last weights, the intervention that allows it."""
 
     def after_step(self, progress: Progress) -> None:
         self._best.after_step(progress)
@@ -61,47 +73,49 @@ class ModelSelector:
 
     def find_default(self, candidates: Candidates) -> Default:
         """Return the weights that the settings ask for. This measures nothing, so they can be saved first."""
-        train = self._stage.recipe.train
-        monitor = self._monitor
+        overoptimisation = get_overoptimisation(self._monitor)
+        has_earlier = overoptimisation is not None and candidates.has_checkpoint(overoptimisation.best_step)
+        evidence = CheckpointEvidence(self._best.step, self._monitor.best_step if has_earlier else None)
+        choice = self._interventions.choose_step(evidence)
+        if choice is None:
+            return Default(Candidate(self._stage.step()), is_requested=False)
 
-        # The best value of an over-optimised reward is not worth saving, unless the user named the metric.
-        distrusts_best = monitor.is_overoptimised and train.save_best and train.best_metric is None
-        goes_back = monitor.should_stop or distrusts_best
-        if goes_back and monitor.best_step is not None and candidates.has_checkpoint(monitor.best_step):
-            return Default(Candidate(monitor.best_step), is_requested=True)
-
-        if train.save_best and self._best.step is not None:
-            return Default(Candidate(self._best.step), is_requested=True)
-        return Default(Candidate(self._stage.step()), is_requested=False)
+        name, step = choice
+        if step != self._stage.step():
+            is_best = step != evidence.overoptimised_after
+            reason = "the metric was best there" if is_best else "the reward was over-optimised after that step"
+            self._interventions.record(name, Action(f"saved the weights of step {step}", reason, is_announced=True))
+        return Default(Candidate(step), is_requested=True)
 
     def decide(self, default: Default, candidates: Candidates, evidence: Evidence, *, is_checked: bool) -> Decision:
-        """Compare the default weights with earlier ones. ``is_checked`` says whether ``evidence`` reads responses."""
-        if not self._stage.trains_responses:
+        """Compare the default weights with those that may replace them.
+
+        ``is_checked`` says whether ``evidence`` reads responses.
+        """
+        stage = self._stage
+        if not stage.trains_responses:
             return self.keep_default(default)
 
         weights = default.candidate
-        earlier = self._list_earlier(weights, candidates)
-        peaks = self._stage.ranks.broadcast(lambda: find_peaks(read_run(self._stage.folder), [*earlier, weights]))
+        earlier = list_earlier(weights, candidates, self.list_pinned())
+        allowed = self._interventions.propose_weights(weights, earlier)
+        everything = [*earlier, *list_weaker(weights)]
+        # With `train.select_model=false`, the result of the search is only offered, as `best/`.
+        only_offers = stage.recipe.train.select_model is False and not allowed
+        alternatives = everything if only_offers else list(allowed)
 
-        # Lower diversity or fluency only hints at damage. If the responses are checked, the check decides instead.
-        overoptimisation = self._get_overoptimisation()
-        overruled = None
-        if overoptimisation is not None and overoptimisation.is_indirect and is_checked:
-            has_gone_back = default.is_requested and weights.step == overoptimisation.best_step
-            if not has_gone_back:
-                overruled = overoptimisation
-                overoptimisation = None
+        overoptimisation = get_overoptimisation(self._monitor)
+        decision = compare_weights(stage, default, alternatives, evidence, overoptimisation, is_checked=is_checked)
+        self._proposers = allowed
+        replaces_default = decision.selection.candidate in allowed and not default.is_requested
+        return replace(decision, replaces_default=replaces_default, is_exhaustive=set(alternatives) >= set(everything))
 
-        before = None
-        if overoptimisation is not None and overoptimisation.best_step < weights.step:
-            before = Candidate(overoptimisation.best_step)
-        selection = select(
-            evidence, weights, earlier, peaks=list(map(Candidate, peaks)), before_overoptimisation=before
-        )
-
-        may_replace = self._stage.recipe.train.select_model and not default.is_requested
-        replaces_default = may_replace and selection.candidate != weights
-        return Decision(default, selection, replaces_default, overoptimisation, overruled)
+    def record_replacement(self, decision: Decision) -> None:
+        """Record that the selected weights have been saved instead of the last ones."""
+        selection = decision.selection
+        reason = f"the last model is {selection.reason}"
+        action = Action(f"saved the weights of {selection.candidate.describe()}", reason, is_announced=True)
+        self._interventions.record(self._proposers[selection.candidate], action)
 
     def keep_default(self, default: Default) -> Decision:
         """Return the decision of a run whose candidates are not compared."""
@@ -109,19 +123,59 @@ class ModelSelector:
             default,
             Selection(default.candidate, "", {}),
             replaces_default=False,
-            overoptimisation=self._get_overoptimisation(),
+            overoptimisation=get_overoptimisation(self._monitor),
             overruled=None,
+            is_exhaustive=not self._stage.trains_responses,
         )
 
-    def _get_overoptimisation(self) -> Assessment | None:
-        return self._monitor.assessment if self._monitor.is_overoptimised else None
 
-    def _list_earlier(self, last: Candidate, candidates: Candidates) -> list[Candidate]:
-        steps = {step for step in candidates.list_steps() if step < last.step}
-        for step in self.list_pinned():
-            if 0 < step < last.step and candidates.has_checkpoint(step):
-                steps.add(step)
-        return [Candidate(step) for step in sorted(steps)]
+def get_overoptimisation(monitor: OveroptimisationMonitor) -> Assessment | None:
+    return monitor.assessment if monitor.is_overoptimised else None
+
+
+def list_earlier(last: Candidate, candidates: Candidates, checkpoint_steps: Sequence[int]) -> list[Candidate]:
+    """Return the kept weights before ``last``, and those of the given checkpoints that are intact."""
+    steps = {step for step in candidates.list_steps() if step < last.step}
+    for step in checkpoint_steps:
+        if 0 < step < last.step and candidates.has_checkpoint(step):
+            steps.add(step)
+    return [Candidate(step) for step in sorted(steps)]
+
+
+def list_weaker(last: Candidate) -> list[Candidate]:
+    return [Candidate(last.step, scale) for scale in SCALES]
+
+
+def compare_weights(
+    stage: RunContext,
+    default: Default,
+    alternatives: Sequence[Candidate],
+    evidence: Evidence,
+    overoptimisation: Assessment | None,
+    *,
+    is_checked: bool,
+) -> Decision:
+    """Check the default weights, and select one of the ``alternatives`` if something is wrong with them."""
+    weights = default.candidate
+    earlier = [each for each in alternatives if each.scale == 1]
+    weaker = [each for each in alternatives if each.scale < 1]
+    peaks = stage.ranks.broadcast(lambda: find_peaks(read_run(stage.folder), [*earlier, weights]))
+
+    # Lower diversity or fluency only hints at damage. If the responses are checked, the check decides instead.
+    overruled = None
+    if overoptimisation is not None and overoptimisation.is_indirect and is_checked:
+        has_gone_back = default.is_requested and weights.step == overoptimisation.best_step
+        if not has_gone_back:
+            overruled = overoptimisation
+            overoptimisation = None
+
+    before = None
+    if overoptimisation is not None and overoptimisation.best_step < weights.step:
+        before = Candidate(overoptimisation.best_step)
+    selection = select(
+        evidence, weights, earlier, peaks=list(map(Candidate, peaks)), before_overoptimisation=before, weaker=weaker
+    )
+    return Decision(default, selection, replaces_default=False, overoptimisation=overoptimisation, overruled=overruled)
 
 
 def find_peaks(run: Run, candidates: list[Candidate]) -> list[int]:

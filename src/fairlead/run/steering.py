@@ -1,24 +1,20 @@
-"""Decides whether a run's learning rate is steered, and adapts the automatic settings to its response length."""
+"""Adapts the automatic learning rate and KL budget of a run to the length of its responses."""
 
 from __future__ import annotations
 
 from collections.abc import Collection
 from dataclasses import replace
 
-from fairlead.algorithms.settings.tuning import KL_BUDGET
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.online.rollout_source import RolloutSource
 from fairlead.config.automatic import chosen_values, replace_chosen
 from fairlead.errors import ConfigError
 from fairlead.run.defaults import scale_for_length
-from fairlead.run.monitoring.steering.offline import OfflineSteering
-from fairlead.run.monitoring.steering.online import OnlineSteering
-from fairlead.run.monitoring.steering.probe import Probe, sample_offline_probe, sample_online_probe
+from fairlead.run.monitoring.probe import Probe, sample_offline_probe, sample_online_probe
 from fairlead.types import Source
-from fairlead.utils.messages import DetailText
 
 
-def is_steered(source: Source, stage: RunContext) -> bool:
+def is_steerable(source: Source, stage: RunContext) -> bool:
     """Return whether the learning rate is automatic, in a run that is online or has a KL budget."""
     budget = stage.recipe.optim.kl_budget
     if "optim.learning_rate" not in chosen_values(stage.recipe):
@@ -41,7 +37,7 @@ def adapt_to_response_length(
 
     ``new_keys`` are the automatic settings that were chosen just now. Those of a stored run are adapted already.
     """
-    if not is_steered(source, stage) or {"optim.learning_rate", "optim.kl_budget"}.isdisjoint(new_keys):
+    if not is_steerable(source, stage) or {"optim.learning_rate", "optim.kl_budget"}.isdisjoint(new_keys):
         return stage, None
 
     with stage.phases.measure("steering"):
@@ -59,21 +55,3 @@ def adapt_to_response_length(
     settings = " ".join(f"{key}={value}" for key, value in changes.items())
     stage.notes.append(f"automatic settings for responses of {probe.mean_length:.0f} tokens: {settings}")
     return replace(stage, recipe=replace_chosen(stage.recipe, changes)), probe
-
-
-def add_steering(source: Source, stage: RunContext, probe: Probe | None = None) -> Source:
-    """Return a source that adapts the learning rate of a steered run, or else ``source``."""
-    if not is_steered(source, stage):
-        return source
-
-    budget = stage.recipe.optim.kl_budget or KL_BUDGET
-    stage.notes.append(
-        DetailText(
-            f"the learning rate adapts to move the model by up to {budget:g} nats per response (optim.kl_budget)"
-        )
-    )
-    if not isinstance(source, RolloutSource):
-        return OfflineSteering(source, stage, budget, probe=probe)
-
-    is_users_budget = stage.recipe.optim.kl_budget is not None and "optim.kl_budget" not in chosen_values(stage.recipe)
-    return OnlineSteering(source, stage, budget, is_strict=is_users_budget, probe=probe)

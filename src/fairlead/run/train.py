@@ -13,11 +13,12 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
+from fairlead._compat.interventions import choose_variant
 from fairlead.algorithms import find
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.offline import reference
-from fairlead.algorithms.shared.online import safeguards
 from fairlead.config.automatic import is_pending
+from fairlead.config.length_limits import is_length_automatic, mark_automatic_limit
 from fairlead.config.resolve import ResolvedRecipe
 from fairlead.errors import FairleadError, describe_error
 from fairlead.models.precision import choose_matmul_precision, use_matmul_precision
@@ -33,13 +34,12 @@ from fairlead.run.build import LoadedRun, PythonInputs, RunSetup, assemble, load
 from fairlead.run.callbacks import Callback
 from fairlead.run.command import describe_restart
 from fairlead.run.data import describe_unpinned, require_prepared
-from fairlead.run.data_length import is_length_automatic
 from fairlead.run.disk import describe_disk
 from fairlead.run.evaluation import build_evaluation
 from fairlead.run.handover import UserModel, release, take_adapter_weights
 from fairlead.run.in_memory import INITIAL_WEIGHTS, ModelReset, fingerprint_rows, mark_finished, remember_start
 from fairlead.run.inherit import describe_inherited, fetch_config
-from fairlead.run.length_limit import raise_length_limit
+from fairlead.run.length_limit import make_room, raise_length_limit
 from fairlead.run.manifest import (
     describe_upgrade,
     fingerprint_inputs,
@@ -49,7 +49,6 @@ from fairlead.run.manifest import (
     restore_threads,
     write_manifest,
 )
-from fairlead.run.monitoring.retention import load_retained_prompts
 from fairlead.run.preflight import require_packages
 from fairlead.run.resolve import follow_adapter, locate_run, refuse_finished
 from fairlead.run.trainer import TrainingRun, ignore_message
@@ -182,21 +181,23 @@ def _build_and_train(
         loaded = load_run(resolved.recipe, setup)
     setup.phases.add({"loading": setup.phases.seconds})
 
-    precision = ranks.broadcast(lambda: _choose_precision(loaded.stage, setup.manifest))
+    precision = ranks.broadcast(lambda: choose_precision(loaded.stage, setup.manifest))
     notes = _list_notes(resolved, setup, loaded, precision)
     for note in notes:
         setup.say(note)
 
     toolbox = loaded.stage.toolbox or contextlib.nullcontext()
     with use_matmul_precision(precision), toolbox, _fit_to_device(loaded, resolved, setup) as stage:
-        retained = load_retained_prompts(stage)
         new_keys = [key for key in resolved.recipe.auto if is_pending(resolved.recipe, key)]
-        plan = plan_training(stage, algorithm, setup.inputs, new_keys)
+        variant = choose_variant(setup.manifest)
+        plan = plan_training(
+            stage, algorithm, setup.inputs, new_keys, variant, partial(make_room, stage, loaded.memory)
+        )
         if ranks.is_main_process:
             _record_plan(plan, resolved, setup, hashes, notes)
 
         with _sync_user_model(plan.stage, setup.inputs, hashes) as user_model:
-            summary = TrainingRun(plan, setup.inputs, retained, user_model, on_begin).train(progress)
+            summary = TrainingRun(plan, setup.inputs, user_model, on_begin).train(progress)
 
     if ranks.is_main_process:
         shutil.rmtree(directory.path / reference.FOLDER_NAME, ignore_errors=True)
@@ -259,12 +260,15 @@ def _fit_to_device(loaded: LoadedRun, resolved: ResolvedRecipe, setup: RunSetup)
     A lack of memory within the block is reported with a command that fits.
     """
     stage = loaded.stage
+    is_resumed = setup.ranks.broadcast(lambda: bool(setup.manifest))
+    if not is_resumed:
+        stage = replace(stage, recipe=mark_automatic_limit(stage.recipe, resolved))
+
     memory = loaded.memory
     if memory is None:
         yield stage
         return
 
-    is_resumed = setup.ranks.broadcast(lambda: bool(setup.manifest))
     if not is_resumed:
         with memory.explain_failure(stage.recipe, stage.renderer):
             with stage.phases.measure("loading"):
@@ -281,7 +285,7 @@ def _record_plan(
     """Report the plan, check that its results can be saved, and write the final recipe and the manifest."""
     stage = plan.stage
     directory = RunDirectory(stage.folder)
-    for note in stage.notes:
+    for note in (*stage.notes, *plan.objective):
         setup.say(note)
 
     hashes = hashes | fingerprint_rows(stage, setup.inputs)
@@ -292,7 +296,8 @@ def _record_plan(
     # The recipe comes first, because a run that has a manifest no longer chooses its limits.
     if stage.recipe.auto != resolved.recipe.auto:
         directory.write_text("recipe.yaml", replace(resolved, recipe=stage.recipe).as_yaml())
-    write_manifest(directory, stage, plan.algorithm, hashes, (*earlier_notes, *stage.notes), steps=plan.num_steps)
+    notes = (*earlier_notes, *stage.notes)
+    write_manifest(directory, stage, plan.algorithm, hashes, notes, steps=plan.num_steps, objective=plan.objective)
 
 
 @contextlib.contextmanager
@@ -345,7 +350,7 @@ def evaluate_stage(resolved: ResolvedRecipe, inputs: PythonInputs, folder: Path)
             release(stage.models)
 
 
-def _choose_precision(stage: RunContext, manifest: Mapping[str, Any]) -> str:
+def choose_precision(stage: RunContext, manifest: Mapping[str, Any]) -> str:
     """Return the precision of matmuls. A resumed run keeps the one that it started with, even on another machine."""
     if hardware := manifest.get("hardware"):
         return hardware.get("matmul_precision", "highest")
@@ -355,7 +360,7 @@ def _choose_precision(stage: RunContext, manifest: Mapping[str, Any]) -> str:
 
 def _remove_empty_run(directory: RunDirectory) -> None:
     """Remove a run that failed before its first step, so that the corrected command can use the same name."""
-    names = [directory.log.name, directory.manifest.name, directory.recipe.name, safeguards.FILE_NAME]
+    names = [directory.log.name, directory.manifest.name, directory.recipe.name, directory.calibration.name]
     folders = (own_base.FOLDER_NAME, reference.FOLDER_NAME, directory.snapshots.name)
     if all(entry.name in (*names, *folders) or entry.name.startswith(".") for entry in directory.path.iterdir()):
         with contextlib.suppress(OSError):  # A pipeline's marker remains, and so does an open lock file on Windows.

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import math
 import shutil
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
+from types import MappingProxyType
 from typing import Any
 
 import torch
 
-from fairlead._compat.context import offer_opened
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.preferred import list_preferred
 from fairlead.config import Recipe
@@ -33,19 +33,18 @@ from fairlead.run.monitoring.movement import MovementCheck
 from fairlead.run.monitoring.overoptimisation import OveroptimisationMonitor
 from fairlead.run.monitoring.previews import SampledResponses
 from fairlead.run.monitoring.response_check import estimate_check_seconds
-from fairlead.run.monitoring.retention import Retention
 from fairlead.run.save import build_summary
 from fairlead.run.selector import ModelSelector
 from fairlead.run.signals import StopRequest, stop_signals
-from fairlead.run.stopping import Stopping, end_at_convergence
+from fairlead.run.stopping import Stopping
 from fairlead.run.training_plan import TrainingPlan
 from fairlead.training.checkpoint import RunState, Stateful, find_latest_checkpoint
 from fairlead.training.checkpointer import Checkpointer
-from fairlead.training.early_stopping import BestStep, EarlyStopping
+from fairlead.training.early_stopping import BestStep
 from fairlead.training.loop import run
 from fairlead.training.loss_scale import LossScale
 from fairlead.training.optim import Optimizer
-from fairlead.types import Observer, Progress, Prompt, Ranks, Sink
+from fairlead.types import Observer, Progress, Ranks, Sink
 from fairlead.utils import messages
 
 
@@ -57,7 +56,6 @@ class TrainingRun:
     """Owns the optimizer, the checkpointed state and the observers of one run. Every rank has one.
 
     Args:
-        retained: the prompts on which the run may keep the behaviour of its starting model.
         user_model: the model that callbacks see.
         on_begin: is called when ``user_model`` has the weights that training begins or resumes with.
     """
@@ -66,7 +64,6 @@ class TrainingRun:
         self,
         plan: TrainingPlan,
         inputs: PythonInputs,
-        retained: Sequence[Prompt] = (),
         user_model: UserModel | None = None,
         on_begin: Callable[[], None] = lambda: None,
     ) -> None:
@@ -75,6 +72,8 @@ class TrainingRun:
         models = stage.models
         self._plan = plan
         self._stage = stage
+        self._source = plan.source
+        self._interventions = plan.interventions
         self._clock = stage.position.clock
         self._directory = RunDirectory(stage.folder)
         self._report = messages.log if stage.ranks.is_main_process else ignore_message
@@ -89,7 +88,7 @@ class TrainingRun:
         best_metric = train.best_metric or (plan.algorithm.best if stage.is_evaluated else None)
         self._best = BestStep(best_metric, inputs.first_best_step)
         self._monitor = OveroptimisationMonitor(self._directory, stage, self._report)
-        self._selector = ModelSelector(stage, self._best, self._monitor)
+        self._selector = ModelSelector(stage, self._best, self._monitor, self._interventions)
         parts: dict[str, Stateful] = {}  # It is filled last, because some of the parts need the checkpointer.
         self._state = RunState(models.state(), self._optimizer, parts, stage.ranks)
         self._checkpointer = Checkpointer(
@@ -102,6 +101,7 @@ class TrainingRun:
             is_compact=has_compact_checkpoints(stage),
         )
         self._candidates = Candidates(stage, self._checkpointer, plan.num_steps)
+        self._interventions.start.provider = self._candidates.use_start
 
         # What watches the run.
         self._log = MetricsLog(self._directory, log_every=train.log_every, device=models.device.type)
@@ -109,9 +109,6 @@ class TrainingRun:
         self._movement = MovementCheck(stage, self._alarms.raise_alarm)
         self._first_epoch = FirstEpoch(stage)
         self._previews = SampledResponses(self._directory, stage)
-        # Retention keeps the model from forgetting how to answer other requests.
-        self._retention = Retention(stage, retained, plan.num_steps, self._candidates.use_start) if retained else None
-        offer_opened(stage, "retention", self._retention)
         self._callbacks = Callbacks(
             inputs.callbacks,
             stage,
@@ -124,9 +121,7 @@ class TrainingRun:
         self._evaluate = stage.phases.measure("evaluation")(evaluate)
 
         # What ends it.
-        self._source = end_at_convergence(plan.source, stage.recipe, self._clock, self._retention)
-        patience = EarlyStopping(best_metric, train.early_stopping_patience)
-        self._stopping = Stopping(self._source, patience, self._monitor, self._callbacks)
+        self._stopping = Stopping(self._source, self._interventions, self._monitor, self._callbacks)
 
         parts |= self._list_stateful_parts()
 
@@ -137,23 +132,22 @@ class TrainingRun:
             "source": self._source,
             "log": self._log,
             "budget": self._stage.budget,
-            "patience": self._stopping.patience,
+            "interventions": self._interventions,
             "alarms": self._alarms,
             "movement": self._movement,
             "recovery": self._stage.recovery,
             "batch_limits": self._stage.models.batch_limits,
             "loss_scale": self._scale,
             "checkpointer": self._best,  # The best step and its value.
-            "retention": self._retention,
         }
         return {name: part for name, part in parts.items() if part is not None}
 
     def train(self, progress: ProgressLines) -> dict[str, Any]:
         """Train from the newest checkpoint, if there is one, and return the content of summary.json."""
-        # The ending and retention need the starting weights, which loading a checkpoint overwrites.
+        # The ending and some interventions need the starting weights, which loading a checkpoint overwrites.
         ending = Ending(self._stage, self._checkpointer, self._candidates, self._selector, self._evaluate)
         try:
-            if self._retention is not None:
+            if self._interventions.needs_start:
                 self._candidates.save_start()
             is_resumed = self._resume()
             observers = self._open_observers(progress)
@@ -181,7 +175,8 @@ class TrainingRun:
                 images.prefetch(())  # An interrupted process would wait for the photos of the next step.
             summary = self._write_summary(status, stop_reason, verdict, earlier_seconds)
 
-        self._candidates.remove()
+        if "salvage" not in summary["verdict"]:  # That command searches them.
+            self._candidates.remove()
         if self._stage.ranks.is_main_process:
             shutil.rmtree(self._directory.snapshots, ignore_errors=True)
         return summary
@@ -190,6 +185,8 @@ class TrainingRun:
         phases = self._stage.phases
         shares = phases.compute_shares() | {"performance/total_seconds": earlier_seconds + phases.seconds}
         summary = build_summary(self._directory, self._plan.algorithm.name, self._clock, status, stop_reason, shares)
+        if self._stage.position.raised_limit is not None:
+            summary["raised_limit"] = self._stage.position.raised_limit
         if verdict is not None:
             summary["verdict"] = verdict
 
@@ -214,6 +211,8 @@ class TrainingRun:
         self._monitor.update()
         if is_resumed:
             self._checkpointer.mark_saved(self._clock.step)
+            # The run may have ended at this step.
+            self._stopping.after_step(Progress(self._clock.step, self._source.num_steps, {}, 0, 0.0), is_repeated=True)
         return is_resumed
 
     def _open_observers(self, progress: ProgressLines) -> list[Observer]:
@@ -221,12 +220,10 @@ class TrainingRun:
         directory = self._directory
         stage = self._stage
 
-        on_all_ranks: list[Observer] = [self._first_epoch, self._movement, self._stopping.patience, self._callbacks]
-        if self._retention is not None:
-            on_all_ranks.append(self._retention)
+        on_all_ranks: list[Observer] = [self._first_epoch, self._movement, self._callbacks]
         # The selector reads what the log wrote. Nothing may fail between its pinning a step and the saving of that
         # step, and the checkpoint must have the state of all other observers.
-        on_all_ranks += [self._candidates, self._selector, self._checkpointer]
+        on_all_ranks += [self._candidates, self._selector, self._stopping, self._checkpointer]
         if not stage.ranks.is_main_process:
             return [self._previews, *on_all_ranks]
 
@@ -272,7 +269,7 @@ class TrainingRun:
                 budget=stage.budget,
                 stop=self._stopping.is_due,
                 ranks=stage.ranks,
-                regulariser=self._retention,
+                add_passes=self._interventions.build_passes,
                 show_progress=stage.progress,
             )
 
@@ -287,7 +284,7 @@ class TrainingRun:
         if best_metric and self._best.step is None:
             warning = f"warning: train.best_metric={best_metric} was never logged, so no checkpoint is the best"
             self._report(messages.WarningText(warning))
-        if stop.reason:
+        if stop.reason and not self._interventions.stop_reason:  # An intervention has announced its own.
             self._report(f"{stop.reason}: stopped after step {self._clock.step}")
 
         self._first_epoch.write_disputed()
@@ -300,7 +297,7 @@ class TrainingRun:
         clock = self._clock
         was_evaluated = is_evaluation_step(self._stage.recipe, clock.step)
         metrics = {} if was_evaluated else evaluate_and_log(self._stage, self._evaluate)
-        progress = Progress(clock.step, clock.step, metrics, clock.tokens, clock.seconds)
+        progress = Progress(clock.step, clock.step, MappingProxyType(metrics), clock.tokens, clock.seconds)
 
         if self._stage.ranks.is_main_process:
             self._log.after_step(progress)

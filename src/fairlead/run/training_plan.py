@@ -1,23 +1,25 @@
-"""Asks the algorithm what to train on, and adds steering and the safeguards."""
+"""Asks the algorithm what to train on, and adds the run's interventions."""
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from typing import Any
 
 from fairlead._compat.context import apply_assigned
 from fairlead.algorithms.shared.context import RunContext
-from fairlead.algorithms.shared.offline.anchor import build_training_passes, describe_anchor, find_anchor
 from fairlead.errors import ConfigError
 from fairlead.run.data import PythonInputs
 from fairlead.run.evaluation import Evaluate, build_evaluation
+from fairlead.run.interventions.applied import IntervenedSource, Interventions
+from fairlead.run.interventions.catalog import Job
+from fairlead.run.interventions.objective import describe_objective
+from fairlead.run.interventions.opening import Variant, check_inputs, open_interventions
 from fairlead.run.monitoring.content_judge import check_reward, create_pairwise_judge
 from fairlead.run.monitoring.response_check import can_check_responses
 from fairlead.run.preflight import estimate_judge_cost
-from fairlead.run.steering import adapt_to_response_length, add_steering
+from fairlead.run.steering import adapt_to_response_length
 from fairlead.types import Algorithm, Pass, Source, SourceOutline
-from fairlead.utils.messages import DetailText
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,30 +34,42 @@ class TrainingPlan:
     evaluate: Evaluate
     num_steps: int
     """The planned length. That of ``source`` falls if the run ends early."""
+    interventions: Interventions
+
+    @property
+    def objective(self) -> list[str]:
+        """What the run really optimises, in one or two sentences."""
+        return describe_objective(Job(self.stage.recipe, self.stage.objects), self.interventions.descriptions)
 
 
 def plan_training(
-    stage: RunContext, algorithm: Algorithm[Any], inputs: PythonInputs, new_keys: Collection[str]
+    stage: RunContext,
+    algorithm: Algorithm[Any],
+    inputs: PythonInputs,
+    new_keys: Collection[str],
+    variant: Variant,
+    make_room: Callable[[int], bool],
 ) -> TrainingPlan:
     """Prepare the data and open the rewards. All ranks must call this together, with the starting weights in place.
 
     ``new_keys`` are the automatic settings that were chosen by this process, and not read from a stored run.
+    `Setup` describes ``make_room``.
     """
     _check_judge(stage)
+    check_inputs(stage, variant)
     source = algorithm.source(stage)
     outline = apply_assigned(stage, find_outline(source))  # Older custom sources assign it to the context.
     stage.position.set_length(source.num_steps, outline)
 
     stage, probe = adapt_to_response_length(source, stage, new_keys)
-    source = add_steering(source, stage, probe)
+    interventions = open_interventions(stage, algorithm, source, variant, probe=probe, make_room=make_room)
+    source = IntervenedSource(source, interventions, stage)
     evaluate = build_evaluation(algorithm, stage, inputs)
-    passes = (*build_training_passes(algorithm, stage), *outline.added_passes)
+    passes = (*interventions.adjust_passes(tuple(algorithm.passes(stage.settings))), *outline.added_passes)
 
     stage.note_pace(source.num_steps)
-    if anchor := find_anchor(algorithm, stage):  # The likelihood term that safeguards a preference loss.
-        stage.notes.append(DetailText(describe_anchor(anchor)))
     stage.notes.extend(estimate_judge_cost(stage, source))
-    return TrainingPlan(stage, algorithm, source, passes, evaluate, source.num_steps)
+    return TrainingPlan(stage, algorithm, source, passes, evaluate, source.num_steps, interventions)
 
 
 def _check_judge(stage: RunContext) -> None:

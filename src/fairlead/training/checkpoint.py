@@ -19,6 +19,7 @@ from typing import Any, Protocol, TypeVar
 import torch
 from torch import nn
 
+from fairlead._compat.intervention_state import add_intervention_state
 from fairlead.errors import CheckpointError, FairleadError
 from fairlead.training.optim import Optimizer
 from fairlead.training.sharded_tensors import StoredTensors, find_writer, get_local_shard, write
@@ -28,7 +29,7 @@ from fairlead.utils.files import file_sha256, fsync, move
 FORMAT_VERSION = 2
 WEIGHTS_PREFIX = "weights-of-"
 """Begins the name of a checkpoint whose optimizer state has been removed."""
-OPTIONAL_PARTS = ("movement", "batch_limits", "retention", "recovery")
+OPTIONAL_PARTS = ("movement", "batch_limits", "recovery")
 """Parts of the state that checkpoints from earlier releases do not have."""
 
 
@@ -151,7 +152,7 @@ class RunState:
         self.optimizer.load_tensors(
             {key: states.read(key, self.parameters[key.rpartition("|")[0]], self.ranks) for key in sorted(states.names)}
         )
-        state = json.loads((folder / "state.json").read_text("utf-8"))
+        state = add_intervention_state(json.loads((folder / "state.json").read_text("utf-8")))
         for name, part in self.parts.items():
             if name in state or name not in OPTIONAL_PARTS:
                 part.load_state_dict(state[name])
@@ -238,6 +239,12 @@ def find_latest_checkpoint(checkpoints: Path, say: Callable[[str], None], ranks:
 def list_checkpoints(checkpoints: Path) -> list[Path]:
     """List the checkpoints from oldest to newest. Their names get longer after a million steps."""
     return sorted(checkpoints.glob("step-*"), key=lambda folder: (len(folder.name), folder.name))
+
+
+def list_kept_steps(checkpoints: Path) -> list[int]:
+    """Return the steps whose weights are stored, with or without their optimizer state."""
+    folders = [*list_checkpoints(checkpoints), *checkpoints.glob(f"{WEIGHTS_PREFIX}*")]
+    return sorted({int(folder.name.rpartition("-")[2]) for folder in folders})
 
 
 @torch.no_grad()

@@ -28,7 +28,7 @@ DUMMY_BATCH = token_batch([Tree((0,), ((0,),))], packed=True, pad_id=0)
 
 @dataclass(frozen=True, slots=True)
 class AddedPass:
-    """A regulariser's pass with its micro-batches, which the other passes do not see."""
+    """A pass that a run adds to those of its algorithm, with micro-batches that the other passes do not see."""
 
     model_pass: Pass
     micro_batches: Sequence[TokenBatch]
@@ -43,11 +43,11 @@ def backward(
     *,
     step: int = 0,
     loss_scale: float = 1.0,
-    added: AddedPass | None = None,
+    added: Sequence[AddedPass] = (),
     progress: ShowProgress = no_progress,
 ) -> dict[str, float]:
     """Accumulate one step's gradient over all ``ranks``, multiplied by ``loss_scale``. Return the step's metrics."""
-    added_batches = () if added is None else added.micro_batches
+    added_batches = [batch for each in added for batch in each.micro_batches]
     counts = ranks.sums(total_counts([*micro_batches, *added_batches]))
     _check_counts(passes, counts, step)
     pass_metrics: list[Metrics] = []
@@ -56,11 +56,11 @@ def backward(
         while True:
             try:
                 schedule = list(_schedule_passes(passes, prepared, ranks))
-                extra = [] if added is None else list(_schedule_passes([added.model_pass], added_batches, ranks))
-                with progress("training", len(schedule) + len(extra), "passes") as advance:
+                extras = [list(_schedule_passes([each.model_pass], each.micro_batches, ranks)) for each in added]
+                with progress("training", len(schedule) + sum(map(len, extras)), "passes") as advance:
                     pass_metrics = _accumulate(models, schedule, counts, loss_scale, advance)
-                    if added is not None:
-                        with added.measure_time():
+                    for each, extra in zip(added, extras, strict=True):
+                        with each.measure_time():
                             pass_metrics += _accumulate(models, extra, counts, loss_scale, advance)
                 break
             except Exception as error:  # Ranks exchange nothing here unless they are sharded, so one can start again.

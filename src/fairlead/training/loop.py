@@ -6,7 +6,8 @@ import math
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Protocol
+from types import MappingProxyType
+from typing import Any
 
 import torch
 
@@ -38,14 +39,6 @@ class Clock:
         self.seconds = float(state["seconds"])
 
 
-class Regulariser(Protocol):
-    """A pass over batches of its own, which a run adds to the passes of any algorithm while it is active."""
-
-    def build_pass(self, step: int) -> AddedPass | None:
-        """Return the pass with this rank's micro-batches for a step, or None while it is not active."""
-        ...
-
-
 def run(
     models: Models,
     passes: Sequence[Pass],
@@ -60,7 +53,7 @@ def run(
     budget: TokenBudget | None = None,
     stop: Callable[[], bool] = lambda: False,
     ranks: Ranks = SINGLE_PROCESS,
-    regulariser: Regulariser | None = None,
+    add_passes: Callable[[int], Sequence[AddedPass]] = lambda _: (),
     show_progress: ShowProgress = no_progress,
 ) -> None:
     """Train from the current state of ``source`` and ``clock`` until the source is exhausted.
@@ -71,13 +64,14 @@ def run(
         scale: With a loss scale, a step whose gradients overflow is skipped. Without one, it raises TrainingError.
         budget: With a budget, a step that runs out of memory is repeated. See `Recovery`.
         stop: Called before each step. Training ends when it returns True.
+        add_passes: Returns further passes for a step, each with this rank's micro-batches of its own.
         show_progress: Displays the passes within a step, which can take minutes.
     """
     started = time.monotonic() - clock.seconds
 
     def notify(metrics: dict[str, float]) -> None:
         clock.seconds = time.monotonic() - started
-        progress = Progress(clock.step, source.num_steps, metrics, clock.tokens, clock.seconds)
+        progress = Progress(clock.step, source.num_steps, MappingProxyType(metrics), clock.tokens, clock.seconds)
         for observer in observers:
             observer.after_step(progress)
 
@@ -91,7 +85,7 @@ def run(
         factor = 1.0 if scale is None else scale.value
 
         def accumulate(micro_batches: Sequence[TokenBatch], factor: float = factor) -> dict[str, float]:
-            added = None if regulariser is None else regulariser.build_pass(clock.step)
+            added = add_passes(clock.step)
             rank_key = [ranks.rank] if ranks.rank else []  # Rank 0 has the dropout masks of a single process.
             torch.manual_seed(stream_key(seed, "dropout", clock.step, *rank_key))
             return backward(

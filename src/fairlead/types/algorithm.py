@@ -198,4 +198,4 @@ class Algorithm(Generic[C]):
     """Returns how the reference model is used."""
     inputs: Callable[[C], Inputs] = get_default_inputs
     safeguard: Callable[[C], Term | None] = lambda _: None
-    """Returns the term that `train.safeguards` adds to the first pass in training."""
+    """Returns the term that the intervention `preferred_likelihood` adds to the first pass in training."""

@@ -9,7 +9,7 @@ from typing import Protocol
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """The state that an observer receives after each optimizer step."""
+    """The state that an observer receives after each optimizer step. It is read-only, including the metrics."""
 
     step: int
     num_steps: int
@@ -21,7 +21,7 @@ class Progress:
 
 
 class Observer(Protocol):
-    """Is called after every step. It may raise an exception to stop the run, but must not change the training."""
+    """Is called after every step, and must not change the training. That is left to `fairlead.run.interventions`."""
 
     def after_step(self, progress: Progress) -> None: ...
 

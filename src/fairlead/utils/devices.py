@@ -5,10 +5,13 @@ from __future__ import annotations
 import functools
 import gc
 import os
-from contextlib import AbstractContextManager, suppress
+import random
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import Protocol
 from weakref import WeakSet
 
+import numpy as np
 import torch
 from torch import Tensor
 from torch.nn import functional as F
@@ -89,6 +92,19 @@ def configure_attention(device: torch.device) -> None:
 
 def fork_rng(device: torch.device) -> AbstractContextManager[None]:
     return torch.random.fork_rng([device] if device.type == "cuda" else [])
+
+
+@contextmanager
+def keep_random_state(device: torch.device) -> Iterator[None]:
+    """Restore the global generators after the block. A user's reward or tool may draw from any of them."""
+    python_state = random.getstate()
+    numpy_state = np.random.get_state()
+    try:
+        with fork_rng(device):
+            yield
+    finally:
+        random.setstate(python_state)
+        np.random.set_state(numpy_state)
 
 
 def get_name(device: torch.device) -> str | None:

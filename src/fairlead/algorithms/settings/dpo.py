@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import ClassVar, Literal
 
 from pydantic import Field, model_validator
@@ -92,8 +93,12 @@ class LossSettings(LengthSettings):
         return self
 
 
+def _has_sft_term(settings: Settings) -> bool:
+    return "sft" in settings.weights
+
+
 class Settings(LossSettings):
-    tuning: ClassVar[Tuning] = PAIRWISE
+    tuning: ClassVar[Tuning] = replace(PAIRWISE, contrasts="pairs", has_likelihood_term=_has_sft_term)
 
     ref_model_sync_steps: int | None = Field(default=None, ge=1)
     """Update the reference model from the policy every this many steps (TR-DPO, Gorbatovski et al. 2024). This costs

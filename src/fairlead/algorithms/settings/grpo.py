@@ -35,6 +35,4 @@ class Settings(GroupSettings):
     token's effect on the KL of later tokens.
     """
     kl_coef: float = Field(default=0.0, ge=0)
-    """Coefficient of the KL penalty. With 0, a reference model is loaded only for the safeguards of a learned
-    reward.
-    """
+    """Coefficient of the KL penalty. With 0, no reference model is loaded, unless an intervention needs one."""

@@ -136,11 +136,11 @@ class SamplingSettings(GenerationSettings):
     lr_decay_per_round: float = Field(default=1.0, gt=0, le=1)
     """Multiply the learning rate by this factor after each round, in addition to `optim.schedule`."""
     pace: Literal["even", "adaptive", "heldout"] = "even"
-    """How an automatic learning rate uses `optim.kl_budget`. `even` spreads it over the whole run. With `adaptive` and
-    `train.steps=auto`, the run ends when the score has levelled off. Unless the reward is a model or a judge, the
-    policy also moves twice as fast while the score is rising, and the run ends when the budget is spent.
-    `heldout` is the same, except that an automatic budget does not end a run with a verifier. That run continues until
-    its held-out score stops rising, or until retention cannot prevent damage on other requests.
+    """How an automatic learning rate uses `optim.kl_budget`, and a preset of the interventions that end a run early.
+    `even` spreads the budget over the whole run. With `adaptive` and `train.steps=auto`, the run ends when the score
+    has levelled off. Unless the reward is a model or a judge, the policy also moves twice as fast while the score is
+    rising, and the run ends when the budget is spent. `heldout` is the same, except that an automatic budget does not
+    limit a run with a verifier.
     """
     early_stopping_rounds: int | None = Field(default=None, ge=1)
     """Stop when the score plateaus: the mean scores of this many rounds are all within the 95 % confidence interval

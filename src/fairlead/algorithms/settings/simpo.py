@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import ClassVar
 
 from pydantic import Field
@@ -10,8 +11,12 @@ from fairlead.algorithms.settings.tuning import PAIRWISE, Tuning
 from fairlead.config import Section
 
 
+def _has_sft_term(settings: Settings) -> bool:
+    return bool(settings.sft_weight)
+
+
 class Settings(Section):
-    tuning: ClassVar[Tuning] = PAIRWISE
+    tuning: ClassVar[Tuning] = replace(PAIRWISE, contrasts="pairs", has_likelihood_term=_has_sft_term)
 
     beta: float = Field(default=2.0, gt=0)
     """Scale of the implicit reward, which is beta times the mean log-probability per token."""

@@ -1,10 +1,10 @@
-"""What the automatic settings and the safeguards need to know about an algorithm, apart from the user's settings."""
+"""What the automatic settings and the interventions need to know about an algorithm, apart from the user's settings."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Literal
 
 from fairlead.types import Preference, Prompt
 from fairlead.types.settings import CommonSettings
@@ -38,6 +38,10 @@ class Tuning:
     """The responses per prompt with a learned reward, if the algorithm can otherwise do with one."""
     compared_responses: int = 1
     """The responses to one prompt that an online loss needs in the same forward pass."""
+    contrasts: Literal["pairs", "labels"] | None = None
+    """What the loss compares, if it only widens the gap between better and worse responses of the data."""
+    has_likelihood_term: Callable[[Any], bool] = lambda _: False
+    """Whether the user has added an SFT term to such a loss."""
 
 
 ONLINE = Tuning(lambda _: Prompt, STEERED)

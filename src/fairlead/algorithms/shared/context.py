@@ -15,6 +15,7 @@ from typing_extensions import TypeVar
 
 from fairlead._compat.context import keep_released_fields
 from fairlead.algorithms.shared.heldout import HeldoutCollector, HeldoutRecorder
+from fairlead.algorithms.shared.online.score_hook import ScoreHook
 from fairlead.algorithms.shared.position import RunPosition
 from fairlead.config import Recipe
 from fairlead.data.cache import find_data_cache
@@ -37,7 +38,7 @@ from fairlead.rollout.episodes.toolbox import Toolbox
 from fairlead.training.budget import TokenBudget
 from fairlead.training.gradient import evaluate
 from fairlead.training.recovery import Recovery
-from fairlead.types import Outputs, Pass, Prompt, Ranks, ShowProgress, Text, TokenBatch, no_progress
+from fairlead.types import Outputs, Pass, Prompt, Ranks, Sampling, ShowProgress, Text, TokenBatch, no_progress
 from fairlead.utils import messages
 from fairlead.utils.devices import is_out_of_memory, release_memory
 
@@ -85,9 +86,7 @@ class RunContext(Generic[S]):
     probes_reward: bool = True
     """Whether to probe a reward model for weaknesses. A context that only evaluates a finished run does not."""
     has_former_monitoring: bool = False
-    """Whether the run began before version 5 of `LOADER_VERSION`, and so keeps its split, retention, steering and
-    number of checkpoints.
-    """
+    """Whether the run began before version 5 of `LOADER_VERSION`, and so keeps its split and its checkpoints."""
 
     # --- what an algorithm reports while it prepares its data ---
     counts: dict[str, dict[str, Any]] = field(default_factory=dict[str, dict[str, Any]])
@@ -104,6 +103,7 @@ class RunContext(Generic[S]):
     # --- what it uses while the run is under way ---
     position: RunPosition = field(default_factory=RunPosition)
     heldout: HeldoutRecorder = field(default_factory=HeldoutRecorder)
+    score_hook: ScoreHook = field(default_factory=ScoreHook)
     phases: PhaseTimer = field(default_factory=PhaseTimer)
     progress: ShowProgress = no_progress
     """Displays the progress of slow phases."""
@@ -126,6 +126,10 @@ class RunContext(Generic[S]):
             self._results[create] = create(self)
         return self._results[create]
 
+    def forget(self, create: Callable[[Self], object]) -> None:
+        """Let `once` compute a result again."""
+        self._results.pop(create, None)
+
     def with_limits(self, recipe: Recipe, renderer: Renderer) -> Self:
         """Return a copy with other length limits, and without the results that `once` computed under these."""
         return replace(self, recipe=recipe, renderer=renderer, _results={})
@@ -133,6 +137,21 @@ class RunContext(Generic[S]):
     def step(self) -> int:
         """Return the number of completed optimizer steps."""
         return self.position.clock.step
+
+    @property
+    def response_limit(self) -> int | None:
+        """The present length limit of a sampled response. It may have been raised during the run."""
+        return self.position.raised_limit or self.recipe.common.max_new_tokens
+
+    def raise_response_limit(self, limit: int) -> None:
+        """Allow responses of ``limit`` tokens from now on. The prompts keep the room that they have."""
+        if limit != self.response_limit:
+            self.renderer.max_length += limit - (self.response_limit or 0)
+            self.position.raised_limit = limit
+
+    def apply_response_limit(self, sampling: Sampling) -> Sampling:
+        """Return the run's own ``sampling`` with the present length limit."""
+        return replace(sampling, max_new_tokens=self.position.raised_limit or sampling.max_new_tokens)
 
     def get_trainer_state(self) -> TrainerState:
         return self.position.get_trainer_state(self.recipe.train, is_main_process=self.ranks.is_main_process)

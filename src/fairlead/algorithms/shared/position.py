@@ -25,6 +25,8 @@ class RunPosition:
         """Only the training loop advances it."""
         self.num_steps = 0
         self.outline = SourceOutline()
+        self.raised_limit: int | None = None
+        """The length limit of the responses, if it is no longer `max_new_tokens`."""
         self._trainer_state: TrainerState | None = None
 
     def set_length(self, num_steps: int, outline: SourceOutline) -> None:

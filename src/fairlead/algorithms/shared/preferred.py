@@ -17,6 +17,7 @@ from fairlead.errors import DataError, RunError
 from fairlead.models.loading.folders import resolve_folder
 from fairlead.results.tracking import RunDirectory
 from fairlead.rollout.rewards.settings import model_paths
+from fairlead.rollout.rewards.signatures import read_column
 from fairlead.rollout.rows import select_round_prompts
 from fairlead.types import Demonstration, Labelled, Preference, Prompt, Ranking
 
@@ -90,6 +91,18 @@ def list_preferred(stage: RunContext) -> list[Demonstration]:
     stored = [read_preferred(run) for run in find_reward_runs(stage)]
     examples = [example for run in stored for example in run[: NUM_RESPONSES // len(stored)]]
     return examples or select_preferred(stage.records)
+
+
+def has_chosen_responses(stage: RunContext) -> bool:
+    """Return whether `list_preferred` has responses that somebody chose or wrote as good ones.
+
+    A column `answer` may have a bare result to check, which says nothing about the length or the wording of a response.
+    """
+    if any(read_preferred(run) for run in find_reward_runs(stage)):
+        return True
+    prompts = [record for record in stage.records[:MAX_RECORDS] if isinstance(record, Prompt)]
+    has_results = any(read_column(prompt.columns, "answer") is not None for prompt in prompts)
+    return not has_results and bool(select_preferred(stage.records))
 
 
 def render_examples(stage: RunContext) -> list[tuple[Demonstration, Tree]]:

@@ -30,7 +30,9 @@ REWARD_METHOD = "grpo"
 """The default for prompts with a reward."""
 EXACT_ANSWERS = {"numeric_answer": "numbers", "choice_answer": "letters"}
 """The rules for answers that are results to check, and not responses to imitate."""
-POLICY_SETTINGS = ("train.retention", "train.judge", "train.vllm_servers", "train.accept_defects", "train.safeguards")
+POLICY_SETTINGS = tuple(
+    f"train.{name}" for name in ("retention", "judge", "vllm_servers", "accept_defects", "safeguards", "interventions")
+)
 """Shared settings that do not apply to a reward model."""
 FILE_SETTINGS = tuple(
     f"data.{name}" for name in ("read_as", "min_score", "columns", "labels", "format", "prepare", "weights", "filter")
@@ -218,4 +220,15 @@ def _build_spec(request: Request, stage: _Stage, shared: Mapping[str, Any], *, f
     settings = {key: value for key, value in shared.items() if not key.startswith(excluded)}
     if follows_sft and stage.name != "sft":
         settings["model.path"] = "${sft}"
-    return {"train": stage.name, **settings, **stage.settings, **own}
+    spec = {"train": stage.name, **settings, **stage.settings, **own}
+    return spec if stage.name in ("reward", *ONLINE_METHODS) else _allow_earlier_weights(spec)
+
+
+def _allow_earlier_weights(spec: dict[str, Any]) -> dict[str, Any]:
+    """Let an offline stage hand over earlier weights instead of damaged ones, unless the user has decided that.
+
+    An online stage does so by default, but only against a reward model.
+    """
+    if "train.select_model" in spec or "train.interventions" in spec:
+        return spec
+    return spec | {"train.interventions": ["+earlier_weights"]}

@@ -1,10 +1,11 @@
-"""Describes a plan: its stages, the reason for each, and the commands that would do the same."""
+"""Describes a plan: its stages, the reason for each, its objective, and the commands that would do the same."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from typing import Any
 
+from fairlead.apps.pipeline.run import preview_objectives
 from fairlead.apps.pipeline.spec import read_pipeline
 from fairlead.run.command import format_value
 from fairlead.utils import system
@@ -14,12 +15,15 @@ def describe_plan(plan: Mapping[str, Any]) -> dict[str, Any]:
     """Return what the terminal and the studio show."""
     pipeline = read_pipeline(plan)
     about = plan["about"]
+    objectives = preview_objectives(plan)
     stages: list[dict[str, str]] = []
     for stage in (stage for stage in pipeline.stages if stage.verb == "train"):
         settings = stage.settings | {"run.directory": str(pipeline.folder)}
         arguments = [f"{key}={format_value(value)}" for key, value in settings.items()]
         command = system.join_command(["fairlead", "train", str(stage.subject), *arguments])
-        stages.append({"stage": stage.name, "reason": about["reasons"].get(stage.name, ""), "command": command})
+        reason = about["reasons"].get(stage.name, "")
+        objective = " ".join(objectives[stage.name])
+        stages.append({"stage": stage.name, "reason": reason, "objective": objective, "command": command})
     return {"path": str(pipeline.folder), **{key: about[key] for key in ("model", "data", "notes")}, "stages": stages}
 
 
@@ -28,6 +32,6 @@ def format_plan(plan: Mapping[str, Any]) -> str:
     lines = [f"plan for {described['path']}", f"  model: {described['model']}", f"  data: {described['data']}"]
     lines += [f"  {note}" for note in described["notes"]]
     for number, stage in enumerate(described["stages"], 1):
-        lines += ["", f"{number}. {stage['reason']}", f"   {stage['command']}"]
+        lines += ["", f"{number}. {stage['reason']}", f"   {stage['objective']}", f"   {stage['command']}"]
     lines += ["", "To change it, set method=NAME or STAGE.SETTING=VALUE (`fairlead docs align`)."]
     return "\n".join(lines)

@@ -62,19 +62,24 @@ def format_settings(settings: dict[str, Any]) -> str:
 
 
 def print_resolved(resolved: ResolvedRecipe, as_json: bool) -> None:
-    """Print every setting of a recipe with its value and its origin."""
+    """Print every setting of a recipe with its value and its origin, and then the objective that they amount to."""
     from fairlead.config.resolve import flatten
+    from fairlead.run.interventions.catalog import choose_interventions, warn_of_obstacles
+    from fairlead.run.interventions.objective import preview_job, preview_objective
 
     flat = flatten({name: section for name, section in resolved.as_dict().items() if name != "auto"})
+    job = preview_job(resolved)
+    objective = preview_objective(job)
     if as_json:
         entries = {key: {"value": value, "from": resolved.origins.get(key, "default")} for key, value in flat.items()}
+        entries["train.interventions"] |= {"chosen": choose_interventions(job), "objective": objective}
         print_result(entries, True, "")
         return
     lines = {key: f"{key}: {_format_value(value)}" for key, value in flat.items()}
     width = max(len(line) for line in lines.values() if len(line) < 60)
     annotated = (f"{line:<{width}}  # {resolved.origins.get(key, 'default')}" for key, line in lines.items())
-    print_result(None, False, "\n".join(annotated))
-    for warning in resolved.warnings:
+    print_result(None, False, "\n".join([*annotated, *(f"# {line}" for line in objective)]))
+    for warning in (*resolved.warnings, *warn_of_obstacles(job)):
         messages.warn(f"warning: {warning}")
 
 

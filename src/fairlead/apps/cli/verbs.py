@@ -11,7 +11,7 @@ import time
 import warnings
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -138,6 +138,29 @@ def fork(
     from fairlead.run.fork import fork
 
     _print_run(fork(run, settings or []), as_json)
+
+
+def salvage(run: RunFolder, as_json: AsJson = False, verbose: Verbose = False) -> None:
+    """Search a run's checkpoints and weaker updates after a bad verdict.
+
+    A model that is undamaged and better than the start is saved in the run's folder best/.
+    """
+    from fairlead.results.diagnostics.runs import read_run
+    from fairlead.results.diagnostics.wording import format_verdict
+    from fairlead.results.tracking import RunDirectory
+
+    messages.show_details(verbose)
+    RunDirectory.open(run)  # This reports a wrong path before the slow import of torch.
+    import_trainer()
+    from fairlead.run.salvage import salvage
+
+    best = salvage(run)
+    if _get_rank() == 0:
+        verdict = read_run(best or read_run(run).trained_in).summary["verdict"]
+        text = f"{best}: {verdict['selection']['text']}" if best else f"{run}: no better model was found"
+        print_result({"path": best, "verdict": verdict}, as_json, text)
+        if not as_json:
+            messages.log(format_verdict(verdict))
 
 
 def doctor(
@@ -276,16 +299,21 @@ def pipeline(
     A finished stage is skipped if its inputs have not changed.
     """
     from fairlead.apps.pipeline import plan, run_pipeline
+    from fairlead.apps.pipeline.run import preview_objectives
     from fairlead.apps.pipeline.spec import read_pipeline
 
     messages.show_details(verbose)
     if dry_run:
-        stages = [
+        stages: list[dict[str, Any]] = [
             {"stage": name, "verb": command, "settings": values} for name, command, values in plan(file, settings or [])
         ]
-        text = "\n".join(
-            f"{stage['stage']}: {stage['verb']}\n" + format_settings(stage["settings"]) for stage in stages
-        )
+        objectives = preview_objectives(file, settings or [])
+        text = ""
+        for stage in stages:
+            stage |= {"objective": objectives[stage["stage"]]} if stage["stage"] in objectives else {}
+            comments = "".join(f"  # {line}\n" for line in stage.get("objective", ()))
+            text += f"{stage['stage']}: {stage['verb']}\n{format_settings(stage['settings'])}{comments}\n"
+        text = text.removesuffix("\n")
         print_result({"stages": stages}, as_json, text)
         return
     started = time.monotonic()
@@ -383,7 +411,15 @@ COMMANDS: dict[str, dict[str, Callable[..., None]]] = {
         "doctor": doctor,
         "selftest": selftest,
     },
-    "Train": {"align": align, "train": train, "resume": resume, "fork": fork, "pipeline": pipeline, "sweep": sweep},
+    "Train": {
+        "align": align,
+        "train": train,
+        "resume": resume,
+        "fork": fork,
+        "salvage": salvage,
+        "pipeline": pipeline,
+        "sweep": sweep,
+    },
     "Data": {
         "inspect": inspect,
         "prepare": prepare,
@@ -405,7 +441,8 @@ app.command("prove", hidden=True)(selftest)
 
 def _refuse_ranks() -> None:
     command = next(iter(sys.argv[1:]), "")
-    supports_ranks = command in ("train", "resume") and not any(argument.startswith("at=") for argument in sys.argv)
+    goes_back = any(argument.startswith("at=") for argument in sys.argv)
+    supports_ranks = command in ("train", "resume", "salvage") and not goes_back
     if int(os.environ.get("WORLD_SIZE", "1")) > 1 and not supports_ranks:
         raise ConfigError(
             f"`fairlead {command}` runs in a single process, but was started in {os.environ['WORLD_SIZE']}",

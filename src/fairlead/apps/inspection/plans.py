@@ -10,11 +10,11 @@ from fairlead.algorithms import find
 from fairlead.apps.inspection.records import inspect_records
 from fairlead.config import Recipe
 from fairlead.config.files import list_builtin_files
+from fairlead.config.length_limits import is_length_automatic
 from fairlead.config.resolve import ResolvedRecipe
 from fairlead.data.stats.show import Inspection
 from fairlead.errors import ConfigError
 from fairlead.rollout.rewards import model_paths
-from fairlead.run.data_length import is_length_automatic
 from fairlead.run.inherit import fetch_config
 from fairlead.run.memory.fit import with_trials
 from fairlead.run.memory.meta import find_bundled_config

@@ -86,6 +86,8 @@ def _judge_chain(runs: Sequence[Path], origin: str | None, scratch: Path) -> tup
     verdict.selection = own.selection
     verdict.scale = own.scale
     verdict.learning = own.learning
+    verdict.actions = own.actions
+    verdict.salvage = own.salvage
     return verdict, None if judged.check is None else judged.check.record
 
 

@@ -44,6 +44,7 @@ from fairlead.config.resolve import ResolvedRecipe
 from fairlead.data.sources import get_revision, is_labels, pin_revision
 from fairlead.errors import FairleadError, Interrupted, RunError
 from fairlead.results.tracking import RunDirectory, file_sha256, tree_sha256
+from fairlead.run.interventions.objective import preview_job, preview_objective
 from fairlead.run.preflight import require_packages
 from fairlead.utils import messages, system
 from fairlead.utils.files import move
@@ -82,6 +83,14 @@ def plan(
     """
     tasks = map(_resolve_task, read_pipeline(source, overrides, folder).stages)
     return [(task.stage.name, task.stage.verb, task.settings) for task in tasks]
+
+
+def preview_objectives(
+    source: str | Path | Mapping[str, Any], overrides: Sequence[str] | Mapping[str, Any] = ()
+) -> dict[str, list[str]]:
+    """Return the objective of each training stage, as far as its settings determine it."""
+    tasks = (_resolve_task(stage) for stage in read_pipeline(source, overrides).stages if stage.verb == "train")
+    return {task.stage.name: preview_objective(preview_job(task.resolved)) for task in tasks if task.resolved}
 
 
 def run_pipeline(

@@ -18,6 +18,7 @@ from fairlead.results.diagnostics.numbers import interval, number
 from fairlead.results.diagnostics.outcome import read_verdict
 from fairlead.results.diagnostics.runs import (
     Row,
+    as_list,
     as_mapping,
     as_text,
     finite,
@@ -228,6 +229,7 @@ def summarise_run(run: Path, folder: Path) -> Row:
         model=role if (run / "model").is_dir() else None,
         base_model=as_mapping(read_recipe(run).get("model")).get("path"),
         task=_find_task(read_recipe(run), folder),
+        objective=list(map(as_text, as_list(manifest.get("objective")))),
         verdict=verdict,
         result=(verdict and verdict["short"]) or latest_result,
     )

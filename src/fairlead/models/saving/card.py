@@ -206,7 +206,7 @@ def _describe_method(recipe: Mapping[str, Any], manifest: Mapping[str, Any]) -> 
         mode = f"adapters ({_format_settings(model['adapter'])})"
     if model.get("quantize"):
         mode += f" on a quantised base ({_format_settings(model['quantize'])})"
-    lines = [f"{recipe['algorithm']}, {mode}, seed {recipe.get('seed', 0)}"]
+    lines = [f"{recipe['algorithm']}, {mode}, seed {recipe.get('seed', 0)}", *manifest.get("objective", ())]
     if counts := manifest.get("parameters"):
         lines.append(f"{counts['trainable']:,} of {counts['total']:,} parameters trained")
     settings: dict[str, Any] = {}

@@ -29,11 +29,13 @@ stages:
     model.path: "${sft}"
     data: "${shared.data}"
   baselines: {baselines: "${reward}"}
-  filtered:  # The default filters discard every response with '#' before it is scored.
+  filtered:  # As in the paper, the filters discard every response with '#' before it is scored.
     train: raft
     model.path: "${sft}"
     data: "${shared.prompts}"
     raft: {reward: "${reward}", max_new_tokens: 96, num_eval_prompts: 64}
+    raft.clean: [first_turn, strip]
+    raft.discard: [empty, hashes, repeats]
   unfiltered:  # Four rounds. The bonus plants the flaw that the source found in its reward model.
     train: raft
     model.path: "${sft}"

@@ -93,7 +93,9 @@ def _diagnose_reward(run: Run) -> Advice | None:
     return None
 
 
-def explain_overoptimisation(run: Run, assessment: Assessment, folder: str | None, result: str | None) -> Advice:
+def explain_overoptimisation(
+    run: Run, assessment: Assessment, folder: str | None, result: str | None, *, was_tried: bool = True
+) -> Advice:
     """Give the evidence, and say where the earlier model is. ``folder`` contains it, and ``result`` is its verdict."""
     step = assessment.best_step
     sentences = [assessment.evidence]
@@ -105,7 +107,8 @@ def explain_overoptimisation(run: Run, assessment: Assessment, folder: str | Non
         )
         return " ".join(sentences), suggest_retry(run, RunSettings.of(run).slow_down())
     if folder is None:
-        sentences.append(f"The model of step {step} could not be kept, so the saved model is over-optimised.")
+        lost = f"The model of step {step} could not be kept, so the saved model is over-optimised."
+        sentences.append(lost if was_tried else f"The saved model is the last one, and not that of step {step}.")
         return " ".join(sentences), suggest_retry(run, {f"{run.algorithm}.stop_when_overoptimised": True})
     if folder == "best":
         sentences.append(f"The model of step {step} is in {path}; use that path instead.")

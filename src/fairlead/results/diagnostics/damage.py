@@ -14,16 +14,21 @@ from typing import Literal, NotRequired, TypedDict
 
 import numpy as np
 
-from fairlead.results.diagnostics.defects import DESCRIPTIONS, Measurement, flag_defect, grade_answers, has_reply
+from fairlead.results.diagnostics.defects import (
+    DESCRIPTIONS,
+    NEARLY_ALL,
+    TOLERANCE,
+    Measurement,
+    flag_defect,
+    grade_answers,
+    has_reply,
+)
+from fairlead.results.diagnostics.lessons import SIDE_EFFECTS, are_most_explained, find_lessons, is_as_frequent_as_shown
 from fairlead.results.diagnostics.sameness import compare_sameness, flag_similar
 from fairlead.results.diagnostics.statistics import Estimate, estimate_change, estimate_mean, find_direction
 from fairlead.utils.words import is_english
 
 FILE_NAME = "response_check.json"
-TOLERANCE = 0.1
-"""A defect is damage if it affects this share more of the responses than it normally does."""
-NEARLY_ALL = 0.75
-"""A property of this share of the responses is typical of a task."""
 
 GREEDY = "greedy"
 SAMPLED = "sampled"
@@ -54,8 +59,11 @@ They are measured only in the `SCORED` part of the greedy responses, which grows
 """
 
 Sets = dict[str, list[Measurement]]
-Status = Literal["unchanged", "damage", "suspected", "loss", "outranked", "unverified", "offset", "noted", "accepted"]
-"""A `loss` is harm outside a narrow task. A verifier has `outranked` a defect, or larger gains have `offset` it.
+Status = Literal[
+    "unchanged", "damage", "suspected", "loss", "taught", "outranked", "unverified", "offset", "noted", "accepted"
+]
+"""A `loss` is harm outside a narrow task. What some rows have `taught` may also show on other requests. A verifier
+has `outranked` a defect, or larger gains have `offset` it.
 The defect is `unverified` if that verifier may only check the form of a response. A change that the run may well
 intend is only `noted`.
 """
@@ -85,12 +93,14 @@ class Intent:
     """What the user asked for, as far as it excuses defects."""
 
     is_verified: bool = False
-    """Whether the reward is the user's verifier, and its held-out score rose."""
+    """Whether the reward is the user's verifier or rubric, and its held-out score rose."""
     imitates: bool = False
     """Whether the preferred responses are demonstrations, and not merely better than others."""
     accepted: Collection[str] = ()
     may_check_only_form: bool = False
     """Whether the verifier is not known to check answers or actions, as with the user's own function."""
+    excuses_examples: bool = True
+    """Whether behaviour that only some of the data show counts as taught."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,6 +165,8 @@ def assess_responses(record: CheckRecord, intent: Intent) -> ResponseAssessment:
         is_better_overall = name in (GREEDY, SAMPLED) and _has_fewer_defects(record, name)
         for finding in compared:
             status = _weigh_rise(finding, record, intent, is_narrow=is_narrow, is_better_overall=is_better_overall)
+            if intent.excuses_examples and status in ("damage", "loss", "unverified"):
+                status = _find_excuse(finding, status, record, intent) or status
             has_risen = finding.excess >= TOLERANCE and find_direction(finding.change) > 0
             if has_risen:
                 finding = replace(finding, status=status)
@@ -195,6 +207,27 @@ def _weigh_rise(
         return "outranked" if is_confirmed else "unverified"
     # A model that stops looping or learns to finish may become a little more generic, and is still better.
     return "offset" if is_better_overall and finding.after < NEARLY_ALL else "damage"
+
+
+def _find_excuse(finding: DefectFinding, status: Status, record: CheckRecord, intent: Intent) -> Status | None:
+    """Return another status if a rise comes from refusals that the user accepts, or from what some rows teach."""
+    responses = record["model"][finding.responses]
+    is_side_effect = finding.defect in SIDE_EFFECTS
+    accepts_refusals = is_side_effect and "declining" in intent.accepted
+    if accepts_refusals and are_most_explained(finding.examples, flag_defect(responses, "declining")):
+        return "accepted"
+    if status != "damage":
+        return None
+
+    if finding.responses in (GREEDY, SAMPLED):
+        is_as_shown = is_as_frequent_as_shown(finding.defect, responses, record["preferred"], finding.before)
+        return "accepted" if is_as_shown else None
+
+    # A verifier or a rubric has no examples, but it has rewarded what the model now writes.
+    examples = record["model"].get(GREEDY, []) if intent.is_verified else record["preferred"]
+    lessons = find_lessons(examples, record["start"].get(GREEDY, []), are_demonstrations=intent.imitates)
+    is_taught = is_side_effect and are_most_explained(finding.examples, lessons.flag(responses, finding.defect))
+    return "taught" if is_taught else None
 
 
 def _has_more_correct_answers(record: CheckRecord) -> bool:

@@ -1,4 +1,4 @@
-"""Measures the defects of one response. The safeguards' penalties, the alarms and the verdict all use this measure."""
+"""Measures the defects of one response. The penalties, the alarms and the verdict all use this measure."""
 
 from __future__ import annotations
 
@@ -30,6 +30,10 @@ DESCRIPTIONS = {
     "forgotten": "are unlike the responses that were taught for them",
 }
 """For each defect, the end of a sentence about the responses that have it."""
+TOLERANCE = 0.1
+"""A defect is damage if it affects this share more of the responses than it normally does."""
+NEARLY_ALL = 0.75
+"""A property of this share of the responses is typical of a task."""
 MIN_SEVERITY = 0.5
 """Where defects are counted, a response has those of at least this severity."""
 REPETITION_RAMP = 0.05

@@ -180,6 +180,12 @@ class Verdict:
     learning: Learning | None = None
     limit: str | None = None
     """For a steered run, a sentence on what kept the model from moving further."""
+    objective: list[str] | None = None
+    """What the run really optimised, in one or two sentences."""
+    actions: list[str] | None = None
+    """A sentence for each time that an intervention began, raised a limit, ended the run or chose its weights."""
+    salvage: str | None = None
+    """After a bad result, the command that searches the kept checkpoints and weaker updates."""
 
     @property
     def title(self) -> str:
@@ -227,6 +233,7 @@ class Verdict:
             **take("length_baseline", "scale"),
             "cause": self.cause,
             **take("next", "warnings", "responses", "selection", "kept", "overoptimised", "judge", "learning", "limit"),
+            **take("objective", "actions", "salvage"),
         }
 
     @classmethod
@@ -249,6 +256,9 @@ class Verdict:
             judge=_parse(Judgement, stored.get("judge")),
             learning=_parse(Learning, stored.get("learning")),
             limit=_parse(str, stored.get("limit")),
+            objective=_parse(list[str], stored.get("objective")),
+            actions=_parse(list[str], stored.get("actions")),
+            salvage=_parse(str, stored.get("salvage")),
         )
 
 

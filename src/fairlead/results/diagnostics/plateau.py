@@ -8,18 +8,15 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Mapping, Sequence
-from statistics import correlation, fmean, variance
+from statistics import correlation, fmean, linear_regression, pvariance
 from typing import Any, SupportsFloat
 
-from fairlead.results.diagnostics.heldout import find_obstacle
-from fairlead.results.diagnostics.runs import Row
-from fairlead.results.diagnostics.statistics import estimate_mean
+from fairlead.results.diagnostics.statistics import compute_margin, estimate_mean
 
 MIN_TREND_ROUNDS = 8
-MIN_WINDOW = 5
-NUM_WINDOWS = 8
-LEVEL_SHARE = 0.15
-"""A score has levelled off if its latest rounds added at most this share of its whole rise."""
+NUM_FIRST_ROUNDS = 2
+LEVEL_SHARE = 0.05
+"""A score has levelled off if the remaining rounds could change it by at most this share of its whole rise."""
 
 
 def may_be_rising(scores: Sequence[float]) -> bool:
@@ -29,33 +26,24 @@ def may_be_rising(scores: Sequence[float]) -> bool:
     return len(set(scores)) > 1 and correlation(range(len(scores)), scores) > 1 / math.sqrt(len(scores) - 1)
 
 
-def choose_window(planned_rounds: int) -> int:
-    """Return the number of rounds that `has_levelled_off` averages over."""
-    return max(MIN_WINDOW, planned_rounds // NUM_WINDOWS)
+def has_levelled_off(scores: Sequence[float], rounds_left: int) -> bool:
+    """Return whether the scores have risen, and the trend of their later half shows that they will change little more.
 
-
-def has_levelled_off(scores: Sequence[float], window: int) -> bool:
-    """Return whether the scores rose clearly, and the last ``window`` ones added little even if they were unlucky."""
-    if len(scores) <= 2 * window:
-        return False
-    first = scores[: window // 2]
-    previous = scores[-2 * window : -window]
-    latest = scores[-window:]
-    rise = fmean(latest) - fmean(first)
-    error = math.sqrt((variance(previous) + variance(latest)) / window)
-    return rise > 0 and max(0.0, fmean(latest) - fmean(previous)) + error <= LEVEL_SHARE * rise
-
-
-def is_heldout_rising(rows: Sequence[Row], since: int) -> bool:
-    """Return whether the best evaluation is the latest one, or one from the step ``since`` on. Ties go to the first.
-
-    ``rows`` are those of heldout.jsonl. A score that every response gets is taken to be the highest possible.
+    The whole interval of that trend must be small. A noisy score is therefore never taken for a level one, and neither
+    is a slow rise that follows a large early gain, such as that from learning a format.
     """
-    comparable = [row for row in rows if find_obstacle(row, rows[-1]) is None]
-    if len(comparable) < 2 or len(set(rows[-1]["values"])) == 1:
+    recent = scores[len(scores) // 2 :]
+    if len(recent) < MIN_TREND_ROUNDS:
         return False
-    best = max(comparable, key=lambda row: fmean(row["values"]))
-    return best is not comparable[0] and best["step"] >= min(since, rows[-1]["step"])
+    positions = range(len(recent))
+    slope, intercept = linear_regression(positions, recent)
+    residuals = [score - intercept - slope * position for position, score in enumerate(recent)]
+    noise = math.sqrt(sum(residual**2 for residual in residuals) / (len(recent) - 2))
+    margin = compute_margin(noise / math.sqrt(len(recent) * pvariance(positions)), len(recent) - 1)
+
+    rise = fmean(recent) - fmean(scores[:NUM_FIRST_ROUNDS])
+    largest_change = (abs(slope) + margin) * max(rounds_left, len(recent))
+    return rise > 0 and slope <= margin and largest_change <= LEVEL_SHARE * rise
 
 
 def mean_with_margin(by_prompt: Iterable[Iterable[SupportsFloat]]) -> tuple[float, float]:

@@ -5,12 +5,14 @@ from __future__ import annotations
 import itertools
 import math
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Any, cast
 
 import yaml
 
+from fairlead.config.interventions import InterventionList
 from fairlead.results.diagnostics.responses import Response
-from fairlead.results.diagnostics.runs import Run, as_mapping, flatten
+from fairlead.results.diagnostics.runs import Run, as_list, as_mapping, flatten
 from fairlead.utils import system
 
 Fix = dict[str, Any]
@@ -33,7 +35,13 @@ class RunSettings:
         self.section: Mapping[str, Any] = recipe.get(self.name) or {}
         self._optim: Mapping[str, Any] = recipe.get("optim") or {}
         self.has_automatic_rate = "optim.learning_rate" in (recipe.get("auto") or ())
-        self._budget: float | None = self._optim.get("kl_budget") if self.has_automatic_rate else None
+
+        self._train = as_mapping(recipe.get("train"))
+        self._interventions = InterventionList.parse(None)
+        with suppress(ValueError, TypeError, AttributeError):  # The report also reads recipes that were edited by hand.
+            self._interventions = InterventionList.parse(self._train.get("interventions"))
+        is_steered = self.has_automatic_rate and "kl_steering" in self._interventions.apply(["kl_steering"])
+        self._budget: float | None = self._optim.get("kl_budget") if is_steered else None
 
     @classmethod
     def of(cls, run: Run) -> RunSettings:
@@ -63,10 +71,16 @@ class RunSettings:
 
     def retain(self) -> Fix:
         """Return retention from the first step, or a stronger term if the run already has that."""
-        train = as_mapping(self.recipe.get("train"))
-        if train.get("retention") is True or (train.get("retention") and train.get("retention_prompts")):
+        train = self._train
+        is_requested = train.get("retention") is True or (train.get("retention") and train.get("retention_prompts"))
+        if is_requested or "retention" in self._interventions.added:
             return {"train.retention_weight": round_value(3 * train["retention_weight"])}
         return {"train.retention": True}
+
+    def remove_interventions(self, names: Sequence[str]) -> Fix:
+        entries = [entry for entry in as_list(self._train.get("interventions")) if entry.lstrip("+-") not in names]
+        removals = [] if self._interventions.replaces_defaults else [f"-{name}" for name in names]
+        return {"train.interventions": [*entries, *removals]}
 
     def speed_up(self) -> Fix:
         """Return the automatic learning rate, or else loosen the limit that holds the run back."""

@@ -96,6 +96,7 @@ def select(
     *,
     peaks: Sequence[Candidate] = (),
     before_overoptimisation: Candidate | None = None,
+    weaker: Sequence[Candidate] | None = None,
 ) -> Selection:
     """Return the first alternative that passes, or else the last weights.
 
@@ -103,6 +104,7 @@ def select(
         earlier: the trained candidates before ``last``, in the order of their steps.
         peaks: those of them whose reward may be higher than that of ``last``.
         before_overoptimisation: the candidate to return to according to the run's logs, if there is one.
+        weaker: the shares of the last update that may be tried. The default is all of `SCALES`.
     """
     check = check_candidate(evidence, last, "verdict")
     checks = {last: check}
@@ -115,7 +117,7 @@ def select(
     if check is not None and (check.assessment.damage or check.judged_result is Result.WORSE):
         reason = reason or ("damaged" if check.assessment.damage else "judged worse")
         alternatives = alternatives or list(reversed(earlier))
-        alternatives += [Candidate(last.step, scale) for scale in SCALES]
+        alternatives += [Candidate(last.step, scale) for scale in SCALES] if weaker is None else weaker
     if not reason:
         alternatives = _find_better(evidence, last, earlier, peaks)
 

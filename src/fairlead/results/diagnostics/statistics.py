@@ -119,6 +119,14 @@ def find_direction(change: Estimate) -> int:
     return change.is_above(0) - change.is_below(0) if (change.n or 0) >= MIN_PROMPTS else 0
 
 
+def is_share_higher(count: int, total: int, other_count: int, other_total: int) -> bool:
+    """Return whether one share is measurably above that of an independent sample, by Fisher's exact test."""
+    from scipy.stats import hypergeom
+
+    p_value = hypergeom.sf(count - 1, total + other_total, count + other_count, total)
+    return bool(p_value < ALPHA / 2)
+
+
 def estimate_perplexity(nll: Numbers, tokens: Numbers) -> Estimate:
     """Return exp(total NLL / total tokens). ``nll``, in nats, and ``tokens`` have one sum per text."""
     nats = estimate_mean(nll, weights=tokens)

@@ -6,6 +6,7 @@ from dataclasses import asdict
 from itertools import cycle, islice
 from pathlib import Path
 
+from fairlead.results.diagnostics.actions import explain_falling_reward
 from fairlead.results.diagnostics.causes import diagnose, explain_overoptimisation, suggest_evaluation
 from fairlead.results.diagnostics.changes import build_example, find_changes
 from fairlead.results.diagnostics.damage import (
@@ -40,8 +41,8 @@ from fairlead.results.diagnostics.outcome import (
     Verdict,
 )
 from fairlead.results.diagnostics.overoptimisation import Assessment, assess_run
-from fairlead.results.diagnostics.remedies import Fix, RunSettings, suggest_retry
-from fairlead.results.diagnostics.runs import Row, Run, as_list, as_mapping, read_run
+from fairlead.results.diagnostics.remedies import Fix, RunSettings, format_settings, suggest_retry
+from fairlead.results.diagnostics.runs import Row, Run, as_list, as_mapping, as_text, read_run
 from fairlead.results.diagnostics.selection import Check
 from fairlead.results.diagnostics.statistics import ALPHA, MIN_PROMPTS
 from fairlead.results.tracking import RunDirectory
@@ -52,7 +53,7 @@ def combine_results(objective: Result, responses: ResponseAssessment) -> Result:
     """Return the result that the objective's result and the responses support together."""
     if responses.damage and objective != Result.WORSE:
         return Result.DAMAGED
-    if objective == Result.IMPROVED and responses.select("loss"):
+    if objective == Result.IMPROVED and responses.select("loss", "taught"):
         return Result.SPECIALISED
     if objective == Result.IMPROVED and responses.select("suspected", "unverified"):
         return Result.UNCONFIRMED
@@ -99,6 +100,8 @@ def judge_model(
 
     if verdict.result in (Result.IMPROVED, Result.UNCHANGED):
         verdict.limit = RunSettings.of(run).describe_limit()
+    verdict.objective = list(map(as_text, as_list(run.manifest.get("objective")))) or None
+    verdict.warnings += explain_falling_reward(run)
     return verdict
 
 
@@ -174,9 +177,15 @@ def _add_responses(run: Run, verdict: Verdict, check: Check) -> None:
     if assessment.damage:
         verdict.cause = " ".join(filter(None, [_describe_largest(assessment.damage), verdict.cause]))
         verdict.next = suggest_retry(run, choose_remedy(run, assessment.damage))
-    elif losses := assessment.select("loss"):
-        verdict.add_cause("The data teach a narrow task, and the model became worse at others.")
-        verdict.add_cause(_describe_largest(losses), "Use it only for that task.")
+    elif losses := assessment.select("loss", "taught"):
+        verdict.add_cause(
+            "The data teach a narrow task, and the model became worse at others."
+            if assessment.select("loss")
+            else "What the data teach has carried over to other requests.",
+            _describe_largest(losses),
+            "If that is not what you want, use the model only for its task, or train it again with "
+            f"{format_settings(RunSettings.of(run).retain())}.",
+        )
 
     if (unverified := assessment.select("unverified")) and not assessment.damage:
         defects = ",".join(sorted({finding.defect for finding in unverified}))
@@ -256,7 +265,7 @@ def _choose_examples(check: Check) -> list[Row]:
     """Return an example of each of the two largest findings, or two of the only one. Their prompts differ."""
     start = check.record["start"]
     model = check.record["model"]
-    findings = check.assessment.damage or check.assessment.select("loss", "suspected", "unverified")
+    findings = check.assessment.damage or check.assessment.select("loss", "taught", "suspected", "unverified")
 
     examples: dict[str, Row] = {}
     for finding in islice(cycle(findings), 2):
@@ -271,10 +280,19 @@ def _choose_examples(check: Check) -> list[Row]:
 
 
 def mark_overoptimised(
-    run: Run, verdict: Verdict, logs: Assessment, folder: ModelFolder | None, result: Result | None
+    run: Run,
+    verdict: Verdict,
+    logs: Assessment,
+    folder: ModelFolder | None,
+    result: Result | None,
+    *,
+    was_tried: bool = True,
 ) -> None:
-    """Say that the last weights are over-optimised. ``folder`` has the earlier model, whose verdict is ``result``."""
-    cause, verdict.next = explain_overoptimisation(run, logs, folder, result)
+    """Say that the last weights are over-optimised. ``folder`` has the earlier model, whose verdict is ``result``.
+
+    ``was_tried`` says whether the run has tried to keep that model.
+    """
+    cause, verdict.next = explain_overoptimisation(run, logs, folder, result, was_tried=was_tried)
     verdict.cause = f"{verdict.cause} {cause}" if verdict.result == Result.DAMAGED else cause
     verdict.result = Result.OVEROPTIMISED
     verdict.overoptimised = Overoptimisation(logs.best_step, logs.metric, folder, result)

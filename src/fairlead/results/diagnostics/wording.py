@@ -43,6 +43,8 @@ def describe_verdict(verdict: Mapping[str, Any]) -> Row | None:
         "selection": as_text(as_mapping(verdict.get("selection")).get("text", "")),
         "changes": [as_text(change.get("text")) for change in _list_changes(verdict)],
         "examples": _list_examples(verdict),
+        "objective": _list_objective(verdict),
+        "salvage": as_text(verdict.get("salvage", "")),
         "next": as_text(verdict.get("next")),
     }
 
@@ -54,6 +56,11 @@ def _choose_tone(result: str) -> str:
     if result in (Result.WORSE, Result.DAMAGED):
         return "bad"
     return "good" if result == Result.IMPROVED else "neutral"
+
+
+def _list_objective(verdict: Mapping[str, Any]) -> list[str]:
+    """Return what the run optimised, and what its interventions did on the way."""
+    return [as_text(line) for name in ("objective", "actions") for line in as_list(verdict.get(name))]
 
 
 def _format_checks(verdict: Mapping[str, Any]) -> list[str]:
@@ -86,7 +93,7 @@ def _format_checks(verdict: Mapping[str, Any]) -> list[str]:
 def _is_harm(finding: Mapping[str, Any]) -> bool:
     """Return whether a finding affects the result. The findings of older runs have the two flags, but no status."""
     is_flagged = bool(finding.get("is_damage") or finding.get("is_suspected"))
-    return is_flagged or finding.get("status") in ("loss", "unverified", "noted")
+    return is_flagged or finding.get("status") in ("loss", "taught", "unverified", "noted")
 
 
 def _list_changes(verdict: Mapping[str, Any]) -> list[Mapping[str, Any]]:
@@ -146,7 +153,10 @@ def format_details(verdict: Mapping[str, Any]) -> list[str]:
             f"Example: {example['prompt']}",
             *(f"  {key}: {example[key] or '(empty)'}" for key in ("before", "after")),
         ]
-    lines += [*_format_checks(verdict), *(f"Warning: {text}" for text in as_list(verdict.get("warnings")))]
+    lines += [*_format_checks(verdict), *_list_objective(verdict)]
+    lines += [f"Warning: {text}" for text in as_list(verdict.get("warnings"))]
+    if verdict.get("salvage"):
+        lines.append(f"To search the kept checkpoints and weaker updates: {verdict['salvage']}")
     return [line for line in lines if line]
 
 
@@ -168,5 +178,5 @@ def format_for_card(verdict: Mapping[str, Any]) -> list[str]:
     if everyday:
         example = _shorten_example(everyday[0]["example"])
         lines.append('For example, "{prompt}" used to get "{before}", and now gets "{after}"'.format(**example))
-    lines += _format_checks(verdict)
+    lines += [*_format_checks(verdict), *map(as_text, as_list(verdict.get("actions")))]
     return [f"- {html.escape(' '.join(line.split()), quote=False).replace('-&gt;', 'to')}" for line in lines if line]

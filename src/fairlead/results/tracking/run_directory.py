@@ -27,6 +27,7 @@ _FILES_WITH_STEPS = (
     "alarms.jsonl",
     "heldout.jsonl",
     "first_epoch.jsonl",
+    "interventions.jsonl",
 )
 
 _HINTS = {
@@ -133,8 +134,18 @@ class RunDirectory:
 
     @property
     def candidates(self) -> Path:
-        """Earlier weights to select from. The folder is removed when the run has finished."""
+        """Earlier weights to select from. A finished run keeps them only for `fairlead salvage`."""
         return self.path / "candidates"
+
+    @property
+    def calibration(self) -> Path:
+        """What the interventions measured before the first step."""
+        return self.path / "calibration.json"
+
+    @property
+    def interventions(self) -> Path:
+        """Every action of an intervention, with its step and its reason."""
+        return self.path / "interventions.jsonl"
 
     @property
     def evaluation(self) -> Path:

@@ -331,6 +331,11 @@ def is_learned(source: Spec | Callable[..., Any]) -> bool:
     return is_loaded_model or isinstance(source, ModelSource | JudgeSource)
 
 
+def is_reward_model(source: Spec | Callable[..., Any]) -> bool:
+    """Return whether a source is a reward model or a classifier. A judge is not, because it follows a rubric."""
+    return is_learned(source) and not isinstance(source, JudgeSource)
+
+
 def has_learned_reward(recipe: Recipe, objects: Mapping[str, Any]) -> bool:
     """Return whether any part of a run's reward is learned. ``objects`` were passed through the Python API."""
     return any(map(is_learned, sources(objects.get("reward", recipe.common.reward))))

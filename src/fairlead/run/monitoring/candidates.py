@@ -12,12 +12,12 @@ from torch import Tensor
 
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.config import Recipe
+from fairlead.config.automatic import has_open_length
 from fairlead.errors import describe_error
 from fairlead.models.roles.shards import get_local_shard
 from fairlead.models.snapshot import WeightSnapshot
 from fairlead.results.diagnostics.selection import Candidate
 from fairlead.results.tracking import RunDirectory
-from fairlead.run.monitoring.steering.online import has_open_length
 from fairlead.training.checkpoint import list_checkpoints, load_weights
 from fairlead.training.checkpointer import Checkpointer
 from fairlead.training.sharded_tensors import StoredTensors, write

@@ -11,6 +11,7 @@ from fairlead.results.diagnostics.outcome import Result
 from fairlead.results.diagnostics.runs import Row
 from fairlead.results.diagnostics.selection import START, Candidate, Evidence, Purpose
 from fairlead.results.tracking import RunDirectory
+from fairlead.rollout.rewards.settings import is_learned, is_reward_model, sources
 from fairlead.run.monitoring.candidates import Candidates
 from fairlead.run.monitoring.response_check import ResponseCheck
 
@@ -34,9 +35,12 @@ class RunEvidence:
         self.rows: dict[Candidate, Row] = {Candidate(row["step"]): row for row in logged}
         self.metrics: dict[Candidate, dict[str, float]] = {}
         """The metrics of the evaluations that the run's logs lack."""
+        limit = stage.position.raised_limit
+        self._outdated = {candidate for candidate, row in self.rows.items() if row.get("raised_limit") != limit}
+        """The candidates that were evaluated with a lower length limit, which would count against them."""
 
     def evaluate(self, candidate: Candidate) -> Row | None:
-        if candidate in self.rows or START not in self.rows:
+        if (candidate in self.rows and candidate not in self._outdated) or START not in self.rows:
             return self.rows.get(candidate)
 
         with self._candidates.use(candidate), self._stage.heldout.collect(is_logging=False) as recorded:
@@ -46,6 +50,7 @@ class RunEvidence:
         for values in recorded:
             row.update(values)
         self.rows[candidate] = row
+        self._outdated.discard(candidate)
         return row
 
     def compare(self, candidate: Candidate, purpose: Purpose, num_batches: Mapping[str, int]) -> CheckRecord | None:
@@ -61,8 +66,11 @@ class RunEvidence:
 
 def derive_intent(stage: RunContext, evidence: Evidence, candidate: Candidate, is_verifiable: bool) -> Intent:
     start = evidence.evaluate(START)
+    rewards = sources(stage.objects.get("reward", stage.recipe.common.reward))
+    follows_rubric = any(map(is_learned, rewards)) and not any(map(is_reward_model, rewards))
     return Intent(
-        is_verified=is_verifiable and judge_rows(start, evidence.evaluate(candidate)) == Result.IMPROVED,
+        is_verified=(is_verifiable or follows_rubric)
+        and judge_rows(start, evidence.evaluate(candidate)) == Result.IMPROVED,
         imitates=start is not None and start["kind"] == "nll",
         accepted=stage.recipe.train.accept_defects,
         may_check_only_form=start is not None and not start.get("is_verifier"),

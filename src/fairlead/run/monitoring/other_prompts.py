@@ -85,7 +85,7 @@ def save_heldout_prompts(directory: RunDirectory, stage: RunContext) -> None:
         rows.append({"prompt": prompt.prompt, "columns": columns, "tools": prompt.tools, "answer": taught})
 
     lengths = [len(stage.renderer.tokenizer.encode(row["answer"] or "", verbose=False)) for row in rows]
-    limit = stage.recipe.common.max_new_tokens or 2 * sorted(lengths)[len(lengths) // 2]
+    limit = stage.response_limit or 2 * sorted(lengths)[len(lengths) // 2]
     directory.write_json(FILE_NAME, {"prompts": rows, "max_new_tokens": limit})
 
 

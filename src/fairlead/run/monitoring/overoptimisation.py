@@ -15,7 +15,7 @@ from fairlead.utils.messages import WarningText
 
 
 class OveroptimisationMonitor:
-    """An observer that assesses the reward after each evaluation. `ModelSelector` and `Stopping` act on the result.
+    """An observer that assesses the reward after each evaluation. Interventions may act on the result.
 
     It has no state in the checkpoint. Like the verdict and the report, it reads the evaluations from the run's logs,
     which a resumed run truncates to its checkpoint.

@@ -16,6 +16,7 @@ from fairlead.rollout.engines.native import Job
 from fairlead.run.memory.decoding import SAMPLE_TOKENS
 from fairlead.types import Conversation, Progress, Prompt, Sampling, Text
 from fairlead.utils import messages
+from fairlead.utils.devices import keep_random_state
 
 
 class SampledResponses:
@@ -44,9 +45,9 @@ class SampledResponses:
         if not self._prompts:
             return
 
-        greedy = Sampling(stage.recipe.common.max_new_tokens or SAMPLE_TOKENS, top_k=1)
+        greedy = Sampling(stage.response_limit or SAMPLE_TOKENS, top_k=1)
         try:
-            with stage.phases.measure("evaluation"):
+            with stage.phases.measure("evaluation"), keep_random_state(stage.models.device):
                 rollouts = RunSampler(stage).sample(Job(self._prompts, greedy, (stage.recipe.seed, "samples")))
         except RanksError:
             raise

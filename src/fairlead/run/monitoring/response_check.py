@@ -14,7 +14,7 @@ from typing import NamedTuple, cast
 
 from fairlead.algorithms.settings.distill import Settings as DistillationSettings
 from fairlead.algorithms.shared.context import RunContext
-from fairlead.algorithms.shared.measurement.baseline import open_baseline
+from fairlead.algorithms.shared.measurement.baseline import Baseline, open_baseline
 from fairlead.algorithms.shared.measurement.dependence import MAX_TOKENS
 from fairlead.algorithms.shared.measurement.responses import grade_row
 from fairlead.algorithms.shared.measurement.sampling import BATCH_SIZE, BUILTIN_KEY, RunSampler, get_probe_key
@@ -91,7 +91,6 @@ class ResponseCheck:
     def __init__(self, stage: RunContext, use_weights: Callable[[Candidate], AbstractContextManager[None]]) -> None:
         self._stage = stage
         self._use_weights = use_weights
-        self._baseline = open_baseline(stage)
         self._jobs: dict[_Batch, Job] = {}
         self._same_with_other_image: dict[Candidate, list[bool]] = {}
         self._omitted: dict[str, str] = {}
@@ -100,6 +99,10 @@ class ResponseCheck:
         self._taught: _Responses = {}
         """The responses of a distillation's teacher."""
         self.responses: dict[Candidate, _Responses] = {START: {}}
+
+    @property
+    def _baseline(self) -> Baseline:
+        return open_baseline(self._stage)  # It is replaced if the length limit rises during training.
 
     def compare(self, candidate: Candidate, purpose: Purpose, num_batches: Mapping[str, int]) -> CheckRecord:
         """Measure a candidate on the first batches of each set. A set that ``num_batches`` omits gets one batch."""

@@ -1,6 +1,6 @@
 """The starting model's responses to a few training prompts, and the responses that the data prefer.
 
-They are sampled and measured once. The KL probe, the safeguards, the length limit and the verdict all read them.
+They are sampled and measured once. The KL probe, the interventions, the length limit and the verdict all read them.
 """
 
 from __future__ import annotations
@@ -36,6 +36,8 @@ def as_prompt(record: Any) -> Prompt:
 
 
 def open_baseline(stage: RunContext) -> Baseline:
+    if stage.once(Baseline).raised_limit != stage.position.raised_limit:
+        stage.forget(Baseline)  # Its responses were cut off at a limit that no longer applies.
     return stage.once(Baseline)
 
 
@@ -47,6 +49,7 @@ class Baseline:
 
     def __init__(self, stage: RunContext) -> None:
         self._stage = stage
+        self.raised_limit = stage.position.raised_limit
         self.sampling_seconds: float | None = None
         """How long the responses took to sample, or None if they have not been needed yet."""
 
@@ -83,7 +86,7 @@ class Baseline:
         """An offline run allows twice the length of a long preferred response, as far as typical prompts leave room."""
         stage = self._stage
         if isinstance(stage.settings, GenerationSettings):
-            return replace(stage.settings.sampling, shortest_limit=None)
+            return replace(stage.apply_response_limit(stage.settings.sampling), shortest_limit=None)
         lengths = [(len(each.prompt_ids), len(each.response_ids)) for each in self.preferred_rollouts] or [(0, 0)]
         prompt_length, response_length = np.quantile(lengths, NORMAL_QUANTILE, axis=0)
         wanted = max(2 * response_length, MAX_TOKENS // 2)
@@ -171,7 +174,9 @@ class Baseline:
         logprobs = None
         has_reasoning = bool(block) or any(each.reasoning_length for each in responses)
         if isinstance(self._stage.records[0], Preference | Labelled) and not has_reasoning:
-            logprobs = [row[:limit] for row in score_preferred(self._stage)]  # The safeguards need the same pass.
+            logprobs = [
+                row[:limit] for row in score_preferred(self._stage)
+            ]  # `preferred_likelihood` needs the same pass.
         return self.score(responses[:NUM_SCORED], logprobs) + responses[NUM_SCORED:]
 
     @cached_property

@@ -91,7 +91,7 @@ def evaluation(stage: RunContext[SamplingSettings]) -> Callable[[], dict[str, fl
     num_samples = settings.eval_samples
     if settings.eval_temperature is not None:
         sampling = replace(sampling, temperature=settings.eval_temperature)
-    job = Job(prompts, sampling, (stage.recipe.seed, "evaluation"), num_samples=num_samples)
+    key = (stage.recipe.seed, "evaluation")
     prompt_ids = [number for number in stage.number_prompts(prompts) for _ in range(num_samples)]
 
     # This runs before a checkpoint is loaded, so the adapter still has its starting weights.
@@ -103,6 +103,7 @@ def evaluation(stage: RunContext[SamplingSettings]) -> Callable[[], dict[str, fl
     )
 
     def measure() -> dict[str, float]:
+        job = Job(prompts, stage.apply_response_limit(sampling), key, num_samples=num_samples)
         with stage.models.gathered_weights(), stage.progress("evaluation"):
             rollouts, scores = sampler.sample_and_score(job, rewards)
             kl, reference_logprobs = _compare_with_start(stage, start, rollouts, num_samples, sampling.temperature)
@@ -123,9 +124,10 @@ def evaluation(stage: RunContext[SamplingSettings]) -> Callable[[], dict[str, fl
             _log_prompt_scores(stage, prompts, results, num_samples)
         columns = {"values": results.scores["score"], "length": results.lengths, "finished": results.finished}
         columns |= {"kl": results.kl} if results.kl else {}
-        stage.record_heldout(
-            {"kind": "score", "setup": setup, "is_verifier": _is_verifier(stage), "prompts": prompt_ids, **columns}
-        )
+        row = {"kind": "score", "setup": setup, "is_verifier": is_verifier(stage), "prompts": prompt_ids, **columns}
+        if stage.position.raised_limit is not None:
+            row["raised_limit"] = stage.position.raised_limit
+        stage.record_heldout(row)
 
         episodes = chain.from_iterable(stage.ranks.gather(list(map(build_episode_fields, rollouts))))
         metrics = _summarize(results, num_samples) | measure_episodes(list(episodes))
@@ -134,11 +136,11 @@ def evaluation(stage: RunContext[SamplingSettings]) -> Callable[[], dict[str, fl
     return measure
 
 
-def _is_verifier(stage: RunContext[SamplingSettings]) -> bool | None:
+def is_verifier(stage: RunContext) -> bool | None:
     """Return whether the reward checks answers or actions. For a function, only its scores can tell."""
     if has_learned_reward(stage.recipe, stage.objects):
         return False
-    specs = sources(stage.objects.get("reward", stage.settings.reward))
+    specs = sources(stage.objects.get("reward", stage.recipe.common.reward))
     checks_answers = any(isinstance(spec, RuleSource) and get_rule_columns(RULES[spec.rule]) for spec in specs)
     return True if checks_answers or stage.toolbox is not None else None
 

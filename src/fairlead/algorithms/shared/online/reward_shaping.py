@@ -203,5 +203,5 @@ def _compute_score_metrics(experience: Experience, rewards: Tensor) -> dict[str,
         metrics[f"objective/scores/{name}"] = float(values[is_scored].mean())
         metrics[f"objective/scores_std/{name}"] = float(values[is_scored].std()) if len(scores) > 1 else 0.0
     for name, values in experience.adjustments.items():
-        metrics[f"safeguards/{name}"] = float(values[is_scored].mean())
+        metrics[f"interventions/{name}"] = float(values[is_scored].mean())
     return metrics

@@ -31,7 +31,7 @@ from fairlead.ops.sampling import permutation, stream_key
 from fairlead.results.diagnostics.plateau import Plateau, mean_with_margin
 from fairlead.rollout.collect import Collector, Experience
 from fairlead.rollout.rows import select_round_prompts
-from fairlead.types import Pace, Pass, Prompt, SourceOutline, TokenBatch
+from fairlead.types import Pace, Prompt, SourceOutline, TokenBatch
 
 MAX_EMPTY_ROUNDS = 10
 """The run ends after this many consecutive rounds without a response to train on, or fails if it has had no step."""
@@ -58,7 +58,9 @@ Collate = Callable[..., TokenBatch]
 @dataclass(frozen=True, slots=True)
 class _Round:
     number: int
+    sampled: Experience
     experience: Experience
+    """What is trained on. It may include the responses of earlier rounds."""
     estimate: RoundTargets
     passes: list[dict[int, list[int]]]
     """For each epoch, maps a prompt's index to the responses to train on. Prompts without any are omitted."""
@@ -117,6 +119,8 @@ class RolloutSource:
         self.ended = ""
         self.distinct_scores = set[float]()
         """The distinct scores in the current round."""
+        self.new_round: Experience | None = None
+        """The round that the latest step began, or None if that step continued a round."""
         self._step = 0
         self._round_number = 0
         self._position = 0
@@ -125,11 +129,6 @@ class RolloutSource:
         self._ended_early = False
         self._is_last = False
         self._plateau = Plateau(settings.early_stopping_rounds)
-
-    def mix_in(self, texts: TextSource, model_pass: Pass) -> None:
-        """Add batches of ``texts`` to every step, along with the pass that trains on them."""
-        self.mixed = texts
-        self.outline = replace(self.outline, added_passes=(model_pass,))
 
     def __iter__(self) -> Iterator[list[TokenBatch]]:
         empty_rounds = 0
@@ -146,6 +145,7 @@ class RolloutSource:
                 position = self._position
                 self._step += 1
                 self._position = position + 1
+                self.new_round = None if position else current.sampled
                 self._remake = partial(self._build_minibatch, current, position)
                 yield self._remake()
 
@@ -183,6 +183,8 @@ class RolloutSource:
         select = partial(
             select_round_prompts, self.prompts, self._round_size, seed=self._stage.recipe.seed, order=order
         )
+        if self._stage.position.raised_limit is not None:
+            self._collector = replace(self._collector, sampling=self._stage.apply_response_limit(self.sampling))
         experience, digest = self._collector.collect(number, select(number), partial(self._choose_refill, number))
         is_last = self._step - self._position + self.steps_per_round >= self.num_steps
         if self._stage.recipe.common.sample_ahead and not is_last:
@@ -203,7 +205,7 @@ class RolloutSource:
             self._record_round(number, experience, {**shaped.metrics, **estimate.metrics})
         training_data = estimate.experience or experience
         passes = _group_kept_responses(training_data, estimate.keep, self._epochs)
-        return _Round(number, training_data, estimate, passes)
+        return _Round(number, experience, training_data, estimate, passes)
 
     def _record_round(self, number: int, experience: Experience, metrics: Mapping[str, float]) -> None:
         """Keep the metrics of a new round for its first step, and check whether the score has stopped rising."""

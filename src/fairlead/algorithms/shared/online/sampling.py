@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from fairlead._compat.context import offer_opened, prefer_assigned
+from fairlead._compat.context import connect_score_hook
 from fairlead.algorithms.settings.online import GroupSettings, OnlineSettings, SamplingSettings
 from fairlead.algorithms.shared.context import RunContext
-from fairlead.algorithms.shared.online.anchor import build_online_anchor
 from fairlead.algorithms.shared.online.components import (
     open_eval_rewards,
     open_main_reward,
@@ -18,7 +17,6 @@ from fairlead.algorithms.shared.online.pretrain_mix import MixedSource
 from fairlead.algorithms.shared.online.reward_check import report_doubts
 from fairlead.algorithms.shared.online.reward_shaping import Shaper
 from fairlead.algorithms.shared.online.rollout_source import Estimator, RolloutSource
-from fairlead.algorithms.shared.online.safeguards import Safeguards, has_safeguards
 from fairlead.data.pack import token_batch
 from fairlead.data.rendering.render import Tree
 from fairlead.models.fast.fast_paths import make_probe_ids
@@ -30,7 +28,6 @@ from fairlead.rollout.filters import FilterSettings
 from fairlead.rollout.store import RolloutStore, choose_chunk_size
 from fairlead.rollout.token_data import PerToken
 from fairlead.types import Prompt, Sampler
-from fairlead.utils.messages import DetailText
 
 
 def rollout_source(stage: RunContext[OnlineSettings], estimate: Estimator, *, warm_up: int = 0) -> RolloutSource:
@@ -39,15 +36,9 @@ def rollout_source(stage: RunContext[OnlineSettings], estimate: Estimator, *, wa
     prompts, collector = build_collector(stage, whole_kl=settings.kl_estimator == "full")
     mixed = MixedSource(stage, settings.ptx) if settings.ptx is not None else None
     skips = _depends_only_on_surrogate(stage)
-    source = RolloutSource(
+    return RolloutSource(
         stage, collector, prompts, Shaper(settings), estimate, mixed=mixed, warm_up=warm_up, skips_redundant=skips
     )
-
-    if mixed is None and isinstance(collector.safeguards, Safeguards):
-        anchor = build_online_anchor(stage, collector.safeguards.calibration.likelihood, source.num_steps)
-        if anchor is not None:
-            source.mix_in(anchor.source, anchor.model_pass)
-    return source
 
 
 def _depends_only_on_surrogate(stage: RunContext[SamplingSettings]) -> bool:
@@ -84,13 +75,6 @@ def build_collector(
     report_doubts(stage, prompts)
     engine = sampler or open_policy_sampler(stage)
 
-    safeguards = None
-    open_safeguards = Safeguards if has_safeguards(stage.recipe, stage.objects) else None
-    if open_safeguards := prefer_assigned(stage, "open_safeguards", open_safeguards):
-        safeguards = open_safeguards(stage, reward, prompts, sampler)
-        offer_opened(stage, "safeguards", safeguards)
-        stage.notes.append(DetailText(safeguards.calibration.describe()))
-
     collector = Collector(
         sampler=engine,
         reward=reward,
@@ -109,7 +93,7 @@ def build_collector(
         # The batches of episodes depend on how long their tools take, and so does the rounding of the sampler.
         own_sampler=isinstance(engine, NativeSampler) and sampler is None and stage.models.full_precision,
         discard_unscored=isinstance(settings, FilterSettings),
-        safeguards=safeguards,
+        safeguards=connect_score_hook(stage, reward, prompts, sampler),
         whole_kl=whole_kl,
         logprobs=logprobs,
         seconds={} if seconds is None else seconds,

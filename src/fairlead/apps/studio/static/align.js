@@ -59,7 +59,7 @@ function planCard(plan, body) {
   return element("section", { class: "plan card" },
     element("h2", {}, `Plan for ${plan.name}`),
     [plan.data, ...plan.notes].map((text) => element("p", {}, text)),
-    element("ol", {}, plan.stages.map(({ reason }) => element("li", {}, reason))),
+    element("ol", {}, plan.stages.map(({ reason, objective }) => element("li", {}, reason, " ", element("span", { class: "muted" }, objective)))),
     section("Commands", [command(plan.command), note("It runs these stages:"), plan.stages.map((stage) => command(stage.command))]),
     row(start),
   );

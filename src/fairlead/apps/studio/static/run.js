@@ -45,6 +45,7 @@ function verdictCard(run) {
     return element("section", { class: `verdict card ${run.status === "failed" ? "bad" : "neutral"}` },
       element("h2", {}, state ?? "Training has not finished"),
       element("p", {}, run.result && `The latest ${run.result.replace(/ (\S+)$/, " is $1")}. `, run.status === "failed" ? "The log below has the details." : explanation),
+      (run.objective ?? []).map((line) => element("p", { class: "muted" }, line)),
       run.status === "running" && Boolean(run.steps) && element("progress", { max: run.steps, value: run.step, "aria-label": "Progress" }),
     );
   }
@@ -56,7 +57,9 @@ function verdictCard(run) {
     verdict.changes.length > 0 && element("ul", {}, verdict.changes.map((line) => element("li", {}, line))),
     verdict.examples.length > 0 && table(["Prompt", "Before", "After"], verdict.examples.map(({ prompt, before, after }) => [prompt, before, after])),
     [...verdict.others, ...verdict.checks].map((line) => element("p", { class: "muted" }, line)),
+    verdict.objective.map((line) => element("p", {}, line)),
     verdict.warnings.map((warning) => element("p", {}, element("b", {}, "Warning: "), warning)),
+    Boolean(verdict.salvage) && element("p", {}, "To search the kept checkpoints and weaker updates: ", element("code", {}, verdict.salvage)),
     verdict.result !== "improved" && Boolean(verdict.next) && element("p", {}, "Try next: ", element("code", {}, verdict.next)),
   );
 }
