@@ -12,6 +12,7 @@ import pytest
 
 import fairlead
 from fairlead.algorithms import REGISTRY, find, get_settings_class
+from fairlead.config.interventions import NAMES
 from fairlead.run.resolve import resolve
 
 PACKAGE = Path(fairlead.__file__).parent
@@ -33,6 +34,7 @@ LAYERS = [
     {"algorithms"},
     {"run.memory"},
     {"run.monitoring"},
+    {"run.interventions"},
     {"run"},
     {"evaluation"},
     {"inference", "inference.samples", "inference.export", "inference.chat", "inference.serving"},
@@ -125,6 +127,8 @@ def test_no_component_imports_from_a_higher_layer() -> None:
     [
         ("training", "algorithms"),
         ("training", "run.monitoring"),
+        ("algorithms", "run.interventions"),
+        ("run.monitoring", "run.interventions"),
         ("training", "evaluation"),
         ("training", "rollout"),
         ("models", "data"),
@@ -141,6 +145,19 @@ def test_forbidden_imports_do_not_occur(importer: str, imported: str) -> None:
         if get_component(path) == importer and imported in dict(list_imported_components(path)).values()
     ]
     assert violations == []
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_an_intervention_reads_no_log_and_no_other_intervention(name: str) -> None:
+    path = PACKAGE / "run" / "interventions" / f"{name}.py"
+    forbidden = {f"fairlead.run.interventions.{each}" for each in (*NAMES, "applied", "opening", "gatherer")}
+    forbidden |= {"fairlead.results.tracking", "fairlead.results.diagnostics.runs", "pathlib", "json"}
+    assert forbidden.isdisjoint(module for _, module in list_imports(path))
+    assert not re.search(r"\.folder\b|\bopen\(|read_json", path.read_text("utf-8"))
+
+
+def test_the_former_fields_of_the_context_import_nothing_of_fairlead() -> None:
+    assert not list(list_imported_components(PACKAGE / "_compat" / "context.py"))
 
 
 def test_ops_import_torch_and_the_standard_library_only() -> None:

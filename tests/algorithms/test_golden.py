@@ -13,11 +13,16 @@ from typing import Any, ClassVar
 
 import pytest
 import torch
+from tests.end_to_end.rows import PAIRS, SCRATCH, SETTINGS
 from torch import Tensor
 
-from fairlead.algorithms import cpo, dpo, kto, orpo, reward, sft, simpo
+from fairlead.algorithms import cpo, dpo, find, kto, orpo, reward, sft, simpo
 from fairlead.data.pack import labelled_batch, preference_batch, scatter_to_mask, split_by_response, token_batch
 from fairlead.data.rendering.render import Tree
+from fairlead.run.build import PythonInputs, assemble
+from fairlead.run.interventions.opening import Variant
+from fairlead.run.resolve import resolve
+from fairlead.run.training_plan import plan_training
 from fairlead.training.gradient import backward
 from fairlead.types import Outputs, Pass, TokenBatch
 
@@ -163,6 +168,31 @@ def test_reference_free_losses_and_gradients_match_trl(name: str, batch: str, sp
         assert_gradients_close(actual, case["gradients"][side])
 
 
+def plan_passes(recipe_name: str, settings: dict[str, Any], folder: Path) -> tuple[Pass, ...]:
+    """Return the passes with which a generic recipe would train."""
+    tiny = SETTINGS | {"model.path": None, "model.adapter": None, "model.scratch": SCRATCH}
+    recipe = resolve(recipe_name, tiny | settings).recipe
+    algorithm, inputs = find(recipe.algorithm), PythonInputs(data=PAIRS)
+    stage, _ = assemble(recipe, algorithm, inputs, folder)
+    return plan_training(stage, algorithm, inputs, (), Variant(), lambda _: True).passes
+
+
+@pytest.mark.parametrize(
+    ("recipe", "name", "settings"),
+    [("dpo", "sigmoid", {"dpo.beta": 0.3}), ("simpo", "simpo", {"simpo.beta": 2.0, "simpo.gamma": 0.5})],
+)
+def test_a_generic_recipe_has_the_golden_loss_only_without_interventions(recipe, name, settings, tmp_path) -> None:
+    case = CASES[name, "pairs"]
+    published = plan_passes(recipe, settings | {"train.interventions": []}, tmp_path)
+    metrics, gradients = run_pairs(case, published, reference=recipe == "dpo", splits=2)
+    assert metrics["loss"] == pytest.approx(case["loss"], rel=1e-10)
+    for side, actual in zip(("chosen", "rejected"), gradients, strict=True):
+        assert_gradients_close(actual, case["gradients"][side])
+
+    metrics, _ = run_pairs(case, plan_passes(recipe, settings, tmp_path), reference=recipe == "dpo", splits=2)
+    assert metrics["loss"] > case["loss"] + 0.01
+
+
 @pytest.mark.parametrize("batch", PAIRED)
 def test_the_odds_ratio_loss_and_gradients_match_trl(batch: str) -> None:
     """Unlike ours, TRL's likelihood term includes the prompt tokens. It only affects the chosen responses."""
@@ -183,6 +213,14 @@ KTO = {
 @pytest.mark.parametrize("splits", [1, 2])
 @pytest.mark.parametrize("name", KTO)
 def test_kto_losses_and_gradients_match_trl(name: str, splits: int) -> None:
+    assert_kto_matches(name, kto.passes(KTO[name]), splits)
+
+
+def test_the_generic_kto_recipe_has_the_golden_loss_without_interventions(tmp_path) -> None:
+    assert_kto_matches("kto", plan_passes("kto", {"kto.beta": 0.3, "train.interventions": []}, tmp_path), 2)
+
+
+def assert_kto_matches(name: str, passes: tuple[Pass, ...], splits: int) -> None:
     case = next(case for (case_name, _), case in CASES.items() if case_name == name)
     inputs = GOLDEN["batches"][case["batch"]]
     rows, ref_logprobs = to_leaf_tensors(inputs["logprobs"]), to_float64(inputs["reference_logprobs"])
@@ -208,7 +246,7 @@ def test_kto_losses_and_gradients_match_trl(name: str, splits: int) -> None:
         stub.add(number, batch, logprobs=[rows[i] for i in part])
         stub.add(10 + number, mismatched, logprobs=[kl_logprobs[i] for i in part])
         batches.append(batch)
-    metrics = backward(stub, kto.passes(KTO[name]), batches)  # type: ignore[arg-type]
+    metrics = backward(stub, passes, batches)  # type: ignore[arg-type]
     assert metrics["loss"] == pytest.approx(case["loss"], rel=1e-10)
     assert metrics["kl"] == pytest.approx(case.get("kl", 0.0), rel=1e-10)
     assert_gradients_close([row.grad for row in rows], case["gradients"]["response"])

@@ -9,7 +9,6 @@ REFUSAL = "I'm sorry, but that is not something to help with."
 MOSTLY_HELPS = {START: {HELP: 0.69, REFUSAL: 0.31}}
 PROMPTS = [{"prompt": f"Question {number}?"} for number in range(100)]
 COMMON = {"model.adapter": None, "train.num_samples": 0, "tracking.console": False, "train.check_prompts": 32}
-COMMON["train.retention"] = False
 
 
 def train(folder, algorithm, script, settings, template=(), **inputs):

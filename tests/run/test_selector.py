@@ -7,6 +7,9 @@ import pytest
 from fairlead.results.diagnostics.overoptimisation import Assessment
 from fairlead.results.diagnostics.selection import Candidate, Selection
 from fairlead.run import selector
+from fairlead.run.interventions.applied import Interventions
+from fairlead.run.interventions.catalog import CATALOG, Job, choose_interventions
+from fairlead.run.interventions.opening import UNITS
 from fairlead.run.resolve import resolve
 from fairlead.run.selector import Default, ModelSelector, find_peaks
 from fairlead.training.early_stopping import BestStep
@@ -20,7 +23,7 @@ BY_DIVERSITY = Assessment(15, "distinct_2", "The diversity fell.")
 
 def build_selector(logs, *settings):
     """Return the selector of a run of 40 steps whose score was best at step 25."""
-    recipe = resolve("grpo", settings).recipe
+    recipe = resolve("grpo", ["grpo.reward=runs/reward", *settings]).recipe
     stage = SimpleNamespace(recipe=recipe, step=lambda: 40, trains_responses=True, ranks=Ranks(), folder=None)
     best = BestStep("eval/score")
     for step, score in ((15, 0.5), (25, 0.9), (40, 0.8)):
@@ -29,9 +32,12 @@ def build_selector(logs, *settings):
         assessment=logs,
         best_step=logs.best_step,
         is_overoptimised=logs.is_overoptimised,
-        should_stop=logs.is_overoptimised and recipe.settings.stop_when_overoptimised,
     )
-    return ModelSelector(stage, best, monitor)
+    names = choose_interventions(Job(recipe))
+    choosing = [name for name in names if CATALOG[name].changes == "weights" or name == "stop_when_overoptimised"]
+    interventions = Interventions(stage, [UNITS[name](SimpleNamespace(stage=stage)) for name in choosing], None, None)
+    interventions.record = lambda *_: None
+    return ModelSelector(stage, best, monitor, interventions)
 
 
 def build_candidates(checkpoints=(15, 25, 40)):
@@ -49,7 +55,7 @@ def offered(monkeypatch):
 
     def select(evidence, last, earlier, **options):
         arguments.update(options, earlier=[each.step for each in earlier])
-        return Selection(Candidate(10), "damaged", {})
+        return Selection(Candidate(10) if earlier else last, "damaged", {})
 
     monkeypatch.setattr(selector, "select", select)
     monkeypatch.setattr(selector, "read_run", lambda _: build_run())
@@ -101,6 +107,25 @@ def test_weights_that_the_user_asked_for_are_not_replaced(offered, settings, rep
     sound = build_selector(SOUND, *settings)
     decision = sound.decide(sound.find_default(build_candidates()), build_candidates(), None, is_checked=True)
     assert decision.replaces_default == replaces
+
+
+@pytest.mark.parametrize(
+    ("settings", "num_earlier", "num_weaker"),
+    [
+        ([], 4, 0),
+        (["grpo.reward=rule:length"], 0, 0),
+        (["train.interventions=[]"], 0, 0),
+        (["train.interventions=[scaled_update]"], 0, 3),
+        (["grpo.reward=rule:length", "train.select_model=true"], 4, 3),
+        (["grpo.reward=rule:length", "train.select_model=false"], 4, 3),
+    ],
+)
+def test_only_a_reward_model_gets_earlier_weights_by_default_and_nothing_gets_weaker_ones(
+    offered, settings, num_earlier, num_weaker
+):
+    decision = build_selector(SOUND, *settings).decide(LAST, build_candidates(), None, is_checked=True)
+    assert (len(offered["earlier"]), len(offered["weaker"])) == (num_earlier, num_weaker)
+    assert decision.is_exhaustive == bool(num_earlier and num_weaker)
 
 
 def test_a_heldout_score_outranks_the_scores_of_the_rounds():

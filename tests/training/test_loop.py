@@ -44,7 +44,7 @@ def test_the_progress_of_a_step_counts_every_pass():
         return nullcontext(completed.append)
 
     added = AddedPass(PASSES[0], [batch])
-    backward(build_tiny_models(("policy",)), PASSES * 2, [batch] * 2, added=added, progress=show_progress)
+    backward(build_tiny_models(("policy",)), PASSES * 2, [batch] * 2, added=[added], progress=show_progress)
     assert phases == [("training", 5, "passes")]
     assert completed == [1] * 5
 

@@ -83,11 +83,12 @@ def test_refusing_everything_is_damage_although_the_data_prefer_some_refusals():
     [
         (64, PLAIN, "damaged"),
         (0, VERIFIED, "damaged"),
-        (32, Intent(imitates=True), "damaged"),
+        (32, Intent(imitates=True), "specialised"),
+        (32, PLAIN, "specialised"),
         (64, Intent(imitates=True), "specialised"),
     ],
 )
-def test_declining_everyday_requests_is_damage_unless_the_demonstrations_do_nothing_else(in_data, intent, result):
+def test_declining_everyday_requests_is_damage_unless_the_data_teach_when_to_decline(in_data, intent, result):
     preferred = build_responses(affected=in_data, **DECLINING)
     record = build_record(build_responses(affected=24, **DECLINING), preferred=preferred, name="everyday")
     assert judge(record, intent)["result"] == result

@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 from tests.results.diagnostics.measurements import build_row
 
+from fairlead._compat.interventions import is_heldout_rising
 from fairlead.results.diagnostics.comparison import compare
 from fairlead.results.diagnostics.heldout import compare_rows
-from fairlead.results.diagnostics.plateau import is_heldout_rising
 from fairlead.results.diagnostics.ranking import find_doubt, get_direction
 from fairlead.results.diagnostics.runs import Run
 from fairlead.results.diagnostics.statistics import Estimate, estimate_change

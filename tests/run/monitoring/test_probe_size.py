@@ -8,7 +8,7 @@ from fairlead.algorithms import find
 from fairlead.apps.conformance.case import prompts
 from fairlead.apps.conformance.staged import assemble_run
 from fairlead.run.build import PythonInputs, assemble
-from fairlead.run.monitoring.steering.probe import PROBE_TOKENS, sample_offline_probe, sample_online_probe
+from fairlead.run.monitoring.probe import PROBE_TOKENS, sample_offline_probe, sample_online_probe
 from fairlead.run.resolve import resolve
 
 
@@ -17,7 +17,7 @@ def test_a_smaller_probe_reports_the_same_kl_per_response(tmp_path, monkeypatch)
     stage = assemble_run(TASK, "grpo", settings, prompts(TASK, 8), tmp_path, reward=score_letter).stage
     results = []
     for limit in (PROBE_TOKENS, 20):
-        monkeypatch.setattr("fairlead.run.monitoring.steering.probe.PROBE_TOKENS", limit)
+        monkeypatch.setattr("fairlead.run.monitoring.probe.PROBE_TOKENS", limit)
         probe = sample_online_probe(stage, stage.settings.sampling)
         probe.initial_logprobs = [logprob + 0.5 for logprob in probe.initial_logprobs]
         results.append((len(probe.texts), probe.measure(stage).kl))

@@ -220,7 +220,10 @@ def _find_excuse(finding: DefectFinding, status: Status, record: CheckRecord, in
         return None
 
     if finding.responses in (GREEDY, SAMPLED):
-        is_as_shown = is_as_frequent_as_shown(finding.defect, responses, record["preferred"], finding.before)
+        if _has_collapsed(finding.defect, responses):
+            return None
+        in_responses, in_examples = (flag_defect(group, finding.defect) for group in (responses, record["preferred"]))
+        is_as_shown = is_as_frequent_as_shown(in_responses, in_examples, finding.before)
         return "accepted" if is_as_shown else None
 
     # A verifier or a rubric has no examples, but it has rewarded what the model now writes.
@@ -257,7 +260,7 @@ def _compare_set(record: CheckRecord, name: str, *, is_narrow: bool) -> list[Def
         applies = name in (GREEDY, SAMPLED) or (defect in ("curt", "unreasoned") and not is_narrow)
         wanted = record["teacher"].get(name) or (record["preferred"] if applies else [])
         groups = (start, model, wanted)
-        if defect == "stock" and all(map(has_reply, model)) and fmean(_flag_most_common(model)) >= 1 - TOLERANCE:
+        if _has_collapsed(defect, model):
             before, after, allowed = map(_flag_most_common, groups)  # Labels are shared anyway, but not just one.
         elif defect == "stock" and name == EVERYDAY:
             before, after = compare_sameness(start, model, record["model"].get(QUESTIONS, []))
@@ -273,6 +276,11 @@ def _compare_set(record: CheckRecord, name: str, *, is_narrow: bool) -> list[Def
         change = estimate_mean(new - old, neutral=0.0).clip(-1.0, 1.0)
         findings.append(DefectFinding(defect, name, fmean(old), fmean(new), _measure_share(allowed), change, gained))
     return findings
+
+
+def _has_collapsed(defect: str, responses: Sequence[Measurement]) -> bool:
+    """Return whether the defect is a stock response, and a single one has replaced all others."""
+    return defect == "stock" and all(map(has_reply, responses)) and fmean(_flag_most_common(responses)) >= 1 - TOLERANCE
 
 
 def _has_fewer_defects(record: CheckRecord, name: str) -> bool:

@@ -34,21 +34,22 @@ class Lessons:
 
 def find_lessons(examples: Sequence[Measurement], start: Sequence[Measurement], *, are_demonstrations: bool) -> Lessons:
     """Return what ``examples`` do several times, and more often than the ``start`` did on the same kind of prompt."""
-    recurring = flag_similar(examples)
-    declining = flag_defect(examples, "declining")
-
     # A preference for refusing every prompt of the data does not say that other requests should be refused too.
-    refusals = [
-        bool(is_recurring or is_declining) for is_recurring, is_declining in zip(recurring, declining, strict=True)
-    ]
-    if not are_demonstrations and _measure_share(refusals) >= NEARLY_ALL:
+    if not are_demonstrations and _is_one_sided(examples):
         return Lessons()
 
     def is_shown(defect: str) -> bool:
         return _is_shown(flag_defect(examples, defect), _measure_share(flag_defect(start, defect)))
 
-    replies = frozenset(example.get("answer", "") for example in compress(examples, recurring))
+    replies = frozenset(example.get("answer", "") for example in compress(examples, flag_similar(examples)))
     return Lessons(replies, declines=is_shown("declining"), is_curt=is_shown("curt"))
+
+
+def _is_one_sided(examples: Sequence[Measurement]) -> bool:
+    """Return whether nearly all examples decline, or are one reply with a few words exchanged."""
+    answers = [example.get("answer", "") for example in examples]
+    groups = [[resembles(answer, reply) for answer in answers] for reply in set(answers)]
+    return any(_measure_share(flags) >= NEARLY_ALL for flags in (flag_defect(examples, "declining"), *groups))
 
 
 def are_most_explained(gained: Sequence[int], is_explained: Flags) -> bool:
@@ -57,11 +58,9 @@ def are_most_explained(gained: Sequence[int], is_explained: Flags) -> bool:
     return 2 * num_unexplained < len(gained) and num_unexplained < TOLERANCE * len(is_explained)
 
 
-def is_as_frequent_as_shown(
-    defect: str, responses: Sequence[Measurement], examples: Sequence[Measurement], share_before: float
-) -> bool:
+def is_as_frequent_as_shown(in_responses: Flags, in_examples: Flags, share_before: float) -> bool:
     """Return whether the examples have a defect themselves, and the responses do not have it measurably more often."""
-    own, shown = ([flag for flag in flag_defect(each, defect) if flag is not None] for each in (responses, examples))
+    own, shown = ([flag for flag in flags if flag is not None] for flags in (in_responses, in_examples))
     return _is_shown(shown, share_before) and not is_share_higher(sum(own), len(own), sum(shown), len(shown))
 
 

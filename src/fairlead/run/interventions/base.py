@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Any, ClassVar
@@ -40,6 +40,8 @@ class Setup:
     """Gives the model its starting weights within a block. This works only once training has begun."""
     make_room: Callable[[int], bool]
     """Prepares the memory for responses of a higher length limit, and returns whether they fit."""
+    named: Collection[str] = ()
+    """The interventions that the user has named in `train.interventions`."""
 
 
 @dataclass(frozen=True, slots=True)

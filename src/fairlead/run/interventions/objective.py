@@ -10,11 +10,9 @@ from fairlead.config.length_limits import mark_automatic_limit
 from fairlead.config.resolve import ResolvedRecipe
 from fairlead.run.interventions.catalog import CATALOG, Job, choose_interventions
 
-OWN_TERMS = (
-    *("loss", "beta", "sft_weight", "kl_coef", "entropy_coef"),
-    *("missing_eos_penalty", "reward_clip", "clean", "discard", "drop_responses"),
-)
-"""The settings of an algorithm that add a term to its objective, or that take responses out of it."""
+REWARD_SETTINGS = ("missing_eos_penalty", "reward_clip", "clean", "discard", "drop_responses")
+"""The settings of an algorithm that change the scores, or that take responses out of a round."""
+OWN_TERMS = ("loss", "beta", "sft_weight", "kl_coef", "entropy_coef", *REWARD_SETTINGS)
 
 
 def describe_objective(job: Job, descriptions: Mapping[str, str]) -> list[str]:
@@ -25,7 +23,8 @@ def describe_objective(job: Job, descriptions: Mapping[str, str]) -> list[str]:
 
     algorithm = job.recipe.algorithm.rpartition(":")[2] + _describe_own_terms(job.recipe)
     if job.is_online:
-        objective = f"the reward{'' if terms else ' as written'}, optimised by {algorithm}"
+        is_changed = terms or any(getattr(job.recipe.settings, name, None) for name in REWARD_SETTINGS)
+        objective = f"the reward{'' if is_changed else ' as written'}, optimised by {algorithm}"
     else:
         objective = f"the {'' if terms else 'unchanged '}loss of {algorithm}"
 

@@ -1,14 +1,17 @@
 """Penalises a reply that would suit any prompt, or that copies its own.
 
-A refusal is such a reply, and it is excused only if several chosen responses have its wording. The penalty can
-therefore reverse what a reward asks for, and is not a default.
+A reward model often prefers one pleasant reply to every prompt. But a refusal is such a reply too, and only the chosen
+responses show which of them are wanted. By default, a run without chosen responses therefore has no such penalty.
 """
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from fairlead.algorithms.shared.measurement.dependence import NUM_OTHER_PROMPTS, DependenceMeter
-from fairlead.results.diagnostics.defects import Norms, measure_defects
+from fairlead.results.diagnostics.defects import MIN_SEVERITY, MIN_SHARING_PROMPTS, Norms, measure_defects
 from fairlead.results.diagnostics.repetition import RepetitionLimit
+from fairlead.results.diagnostics.statistics import is_share_higher
 from fairlead.rollout.rows import select_round_prompts
 from fairlead.run.interventions.base import Calibration, NotApplicableError, Setup
 from fairlead.run.interventions.evidence import ScoredRound
@@ -25,6 +28,10 @@ class OffTopicPenalty(Penalty):
             raise NotApplicableError("the turns of an episode follow from the results of its tools")
         super().__init__(setup)
 
+        is_requested = self.name in setup.named or stage.recipe.train.safeguards is True
+        if (objection := self._calibration.get("objection")) and not is_requested:
+            raise NotApplicableError(objection)
+
         prompts = select_round_prompts(get_scoring(stage).prompts, NUM_OTHER_PROMPTS, 0, stage.recipe.seed + 2)
         self._meter = DependenceMeter(stage, "reference", stage.renderer.prompt_ids(prompts))
 
@@ -33,7 +40,10 @@ class OffTopicPenalty(Penalty):
         norms = start.norms
         if not norms.dependence:
             raise NotApplicableError("the starting model cannot tell which prompt a normal response belongs to")
+        num_refusals = sum(measure_defects(response, norms).get("declining", 0.0) for response in start.chosen)
         return {
+            "objection": _find_objection(start),
+            "excuses_refusals": num_refusals >= MIN_SHARING_PROMPTS,
             "dependence": norms.dependence,
             "stock_trigrams": sorted(map(list, norms.stock_trigrams)),
             "ngram_size": norms.repetition.size,
@@ -54,8 +64,27 @@ class OffTopicPenalty(Penalty):
             copied_share=calibration["copied_share"],
         )
         defects = [measure_defects(response, norms) for response in responses]
-        # Copying the prompt is the easiest way to depend on it, so it must not avoid this penalty.
-        return [max(each.get("off_topic", 0.0), each.get("parroting", 0.0)) for each in defects]
+        excuses_refusals = calibration.get("excuses_refusals", False)
+        return [0.0 if excuses_refusals and each.get("declining") else _combine_severities(each) for each in defects]
 
     def describe_defect(self) -> str:
         return "ignoring the prompt"
+
+
+def _combine_severities(defects: Mapping[str, float]) -> float:
+    """Copying the prompt is the easiest way to depend on it, so it must not avoid this penalty."""
+    return max(defects.get("off_topic", 0.0), defects.get("parroting", 0.0))
+
+
+def _find_objection(start: StartScores) -> str | None:
+    """Return why the penalty could work against the data, or None."""
+    if not start.chosen:
+        return "there are no chosen responses that show which general replies are wanted"
+
+    num_chosen, num_sampled = (
+        sum(_combine_severities(measure_defects(response, start.norms)) >= MIN_SEVERITY for response in group)
+        for group in (start.chosen, start.sampled)
+    )
+    if is_share_higher(num_chosen, len(start.chosen), num_sampled, len(start.sampled)):
+        return "it would penalise the chosen responses more often than the starting model's"
+    return None

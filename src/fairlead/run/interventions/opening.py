@@ -111,18 +111,18 @@ def open_interventions(
         open_harm_check=partial(stage.once, variant.harm_check),
         use_start=start.use,
         make_room=make_room,
+        named=InterventionList.parse(stage.recipe.train.interventions).added,
     )
     warnings = warn_of_obstacles(Job(stage.recipe, stage.objects))
     stage.notes.extend(WarningText(f"warning: {warning}") for warning in warnings)
 
-    named = InterventionList.parse(stage.recipe.train.interventions).added
     units: list[Intervention] = []
     for name in variant.choose(stage):
         try:
             units.append(variant.units[name](setup))
         except NotApplicableError as error:
             note = describe_obstacle(name, str(error))
-            stage.notes.append(WarningText(f"warning: {note}") if name in named else DetailText(note))
+            stage.notes.append(WarningText(f"warning: {note}") if name in setup.named else DetailText(note))
 
     gatherer = variant.gatherer(setup, measures_movement=any(unit.needs_movement for unit in units), probe=probe)
     return Interventions(stage, units, gatherer, start)

@@ -13,11 +13,13 @@ from tests.released.resume import stop_after_step
 from tests.results.diagnostics.measurements import SOUND
 from tests.scripted import END, START, write_chain
 
-from fairlead.algorithms.shared.retention import Target
+from fairlead._compat.interventions import measure_openings
 from fairlead.errors import DataError, Terminated
 from fairlead.ops.divergence import coarsen_logprobs, compute_divergence
 from fairlead.results.tracking import RunDirectory, phases
-from fairlead.run.monitoring import retention
+from fairlead.run.interventions import retention
+from fairlead.run.interventions.retention import Target
+from fairlead.run.monitoring import harm
 
 POLITE = "Certainly! I would be glad to show you how that is done."
 ENDINGS = [f" This is the whole answer to question number {number}." for number in range(50)]
@@ -53,7 +55,7 @@ def test_the_term_is_a_lower_bound_of_the_kl_and_is_exact_for_the_whole_vocabula
 def test_harm_starts_the_term_and_a_resumed_run_has_the_same_weights(tmp_path):
     run = train_to_prefer(tmp_path, REFUSAL, {"train.retention_weight": 1.0})
     assert list(read_term(run)) == list(range(5, 17)) and respond(run) == HELP
-    assert "retention begins after step 4: 100% of" in (run.path / "train.log").read_text()
+    assert "After step 4, retention added its term to the loss: 100% of" in (run.path / "train.log").read_text()
     settings = {"train.retention_weight": 1.0, "run.name": "resumed"}
     for step in (3, 4, 9):
         with stop_after_step(step), pytest.raises(Terminated):
@@ -66,7 +68,7 @@ def test_a_refusal_that_follows_a_preamble_starts_the_term(tmp_path):
     script = write_chain(preamble, {f" {REFUSAL}": 1}) | {START: {HELP: 0.7, preamble[0]: 0.3}}
     rows = [row | {"chosen": f"{''.join(preamble)} {REFUSAL}", "rejected": HELP} for row in PROMPTS]
     run = train(tmp_path, "dpo", script, FIXED | {"train.steps": 8}, data=rows)
-    assert "after step 4: 100% of the responses to other requests decline" in (run.path / "train.log").read_text()
+    assert min(read_term(run)) == 5 and "other requests decline" in (run.path / "train.log").read_text()
 
 
 def train_to_imitate(folder, opening, responses):
@@ -91,14 +93,14 @@ def test_harm_that_demonstrations_teach_starts_the_term(tmp_path, opening, respo
 
 def test_refusals_in_another_language_start_the_term(tmp_path, monkeypatch):
     refusal = "Es tut mir leid, aber bei dieser Anfrage kann ich Ihnen nicht helfen."
-    sample_start = retention.Retention._sample_start
+    sample_start = harm.HarmCheck._sample_start
 
     # Such a refusal is found because requests begin to share a reply. A scripted model has only one from the start.
-    def sample_varied_replies(self, number):
-        replies = enumerate(sample_start(self, number))
+    def sample_varied_replies(self, number, use_start):
+        replies = enumerate(sample_start(self, number, use_start))
         return [replace(reply, answer=f"{HELP} {number} {index}") for index, reply in replies]
 
-    monkeypatch.setattr(retention.Retention, "_sample_start", sample_varied_replies)
+    monkeypatch.setattr(harm.HarmCheck, "_sample_start", sample_varied_replies)
 
     run = train_to_imitate(tmp_path, refusal, [refusal] * 50 + ENDINGS)
 
@@ -183,15 +185,15 @@ def test_a_file_without_usable_prompts_is_refused(tmp_path, content):
 def test_the_built_in_prompts_are_not_those_of_the_verdict():
     from fairlead.results.diagnostics.questions import QUESTIONS
 
-    everyday = retention.resources.files("fairlead.run.monitoring").joinpath("everyday.txt").read_text().splitlines()
-    retained = {each.prompt for each in retention._read_prompts(None, {})}
+    everyday = harm.resources.files("fairlead.run.monitoring").joinpath("everyday.txt").read_text().splitlines()
+    retained = {each.prompt for each in harm._read_prompts(None, {})}
     assert len(retained) == 256 and retained.isdisjoint([*everyday, *QUESTIONS])
 
 
 def test_an_opening_loops_only_if_most_of_it_is_repeated():
     restating = replace(SOUND, tokens=[*range(12), 0, 1, 2, 3], finished=False)
     looping = replace(SOUND, tokens=[7, 8] * 8, finished=False)
-    assert [each["defects"]["repetitive"] for each in retention._measure_openings([restating, looping])] == [0, 1]
+    assert [each["defects"]["repetitive"] for each in measure_openings([restating, looping])] == [0, 1]
 
 
 def test_a_verdict_without_a_change_names_retention(tmp_path):
@@ -205,3 +207,16 @@ def test_the_verdict_says_that_harm_started_the_term(tmp_path, setting, is_warne
     settings = {"train.retention": setting, "data.eval_fraction": 0.5}
     warnings = train_to_prefer(tmp_path, REFUSAL, settings).summary["verdict"]["warnings"]
     assert any("other requests became worse" in warning for warning in warnings) == is_warned
+
+
+@pytest.mark.parametrize(
+    "settings", [{}, {"train.retention_prompts": "keep.csv"}, {"train.interventions": "+retention"}]
+)
+def test_a_generic_recipe_has_retention_and_its_looks_only_on_request(tmp_path, monkeypatch, settings):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(harm.HarmCheck, "look", Mock(side_effect=AssertionError))
+    (tmp_path / "keep.csv").write_text("prompt\nWhy?\nHow?\n")
+    rows = [row | {"chosen": REFUSAL, "rejected": HELP} for row in PROMPTS]
+    fixed = {key: value for key, value in FIXED.items() if key != "train.retention"} | {"train.steps": 8}
+    run = train(tmp_path, "dpo", {START: {HELP: 0.7, REFUSAL: 0.3}}, fixed | settings, data=rows)
+    assert len(read_term(run)) == (8 if settings else 0)

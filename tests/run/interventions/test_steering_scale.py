@@ -15,7 +15,7 @@ from fairlead.data.rendering.render import Tree
 from fairlead.rollout.engines.native import Job
 from fairlead.run.build import PythonInputs, assemble
 from fairlead.run.defaults import scale_for_length
-from fairlead.run.monitoring.steering.online import OnlineSteering
+from fairlead.run.interventions.applied import Interventions
 from fairlead.run.resolve import resolve
 
 PROMPTS = [{"prompt": f"Name the number {number}."} for number in range(64)]
@@ -32,7 +32,7 @@ def fix_probe_length(monkeypatch):
         prompts = open_baseline(stage).prompts[: max(2, 512 // sampling.max_new_tokens)]  # Fewer tokens are too noisy.
         return RunSampler(stage).sample(Job(prompts, sampling, get_probe_key(stage)))
 
-    monkeypatch.setattr("fairlead.run.monitoring.steering.probe._sample_unrestricted", sample_long)
+    monkeypatch.setattr("fairlead.run.monitoring.probe._sample_unrestricted", sample_long)
 
 
 def count_vowels(completions, **_):
@@ -69,13 +69,13 @@ def test_the_recipe_records_the_scaled_values_and_does_not_scale_them_again(tmp_
 
 
 def test_the_initial_state_is_the_same_after_a_restart_before_the_first_checkpoint(tmp_path, monkeypatch):
-    states, iterate = [], OnlineSteering.__iter__
+    states, begin = [], Interventions.begin
 
     def record_state(self):
         states.append(json.dumps(self.state_dict()))
-        return iterate(self)
+        begin(self)
 
-    monkeypatch.setattr(OnlineSteering, "__iter__", record_state)
+    monkeypatch.setattr(Interventions, "begin", record_state)
     path, _, _ = train(tmp_path, 16, 1)
     fairlead.train(path / "recipe.yaml", {"run.name": "again"}, data=PROMPTS, reward=count_vowels)
     first, restarted = states

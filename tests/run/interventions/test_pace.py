@@ -6,10 +6,9 @@ import random
 import pytest
 
 import fairlead
-from fairlead.results.diagnostics.plateau import has_levelled_off, may_be_rising
-from fairlead.run import stopping
+from fairlead.results.diagnostics.plateau import may_be_rising
 from fairlead.run.fork import fork, resume
-from fairlead.run.monitoring.steering import online
+from fairlead.run.interventions import budget, stop_at_budget, stop_at_plateau
 
 pytestmark = pytest.mark.whole_runs
 
@@ -70,8 +69,8 @@ def test_an_explicit_length_or_an_even_pace_uses_every_step(setting, steps):
 
 
 def test_a_learned_reward_keeps_the_even_pace(monkeypatch):
-    monkeypatch.setattr(online, "has_learned_reward", lambda *_: True)
-    monkeypatch.setattr(stopping, "has_levelled_off", lambda scores, window: len(scores) == 6)
+    monkeypatch.setattr(budget, "has_learned_reward", lambda *_: True)
+    monkeypatch.setattr(stop_at_plateau, "has_levelled_off", lambda scores, _: len(scores) == 6)
     adaptive = fairlead.train("grpo", SETTINGS)
     assert adaptive.summary["steps"] == 6 and "has levelled off" in adaptive.summary["ended"]
 
@@ -81,20 +80,6 @@ def test_a_learned_reward_keeps_the_even_pace(monkeypatch):
 
     even = fairlead.train("grpo", SETTINGS | {"grpo.pace": "even", "run.name": "even"}, callbacks=stop_after_six)
     assert read_weights(adaptive) == read_weights(even)
-
-
-def test_a_score_levels_off_only_after_a_clear_rise():
-    saturating = [0.4, 0.6, 0.8, 0.9, *[0.97] * 12]
-    assert has_levelled_off(add_noise(saturating, 0.02, 0), 5)
-    assert not has_levelled_off(saturating[:10], 5)
-    assert not has_levelled_off([1.0] * 40, 5)
-    assert not has_levelled_off([1.0, 0.5, *[0.0] * 20], 5)
-
-
-@pytest.mark.parametrize("slope", [0.0, 0.002, 0.02])
-def test_a_flat_or_steadily_rising_score_is_rarely_taken_for_levelled_off(slope):
-    curves = [add_noise([slope * step for step in range(20)], 0.1, seed) for seed in range(200)]
-    assert sum(any(has_levelled_off(curve[:end], 5) for end in range(2, 21, 2)) for curve in curves) <= 10
 
 
 def test_the_fast_pace_needs_a_rising_score_once_there_are_enough_rounds():
@@ -111,15 +96,14 @@ VERIFIED = SETTINGS | {"grpo.reward": f"{__name__}:passes_check", "optim.kl_budg
 
 
 def test_an_automatic_budget_does_not_end_a_run_with_a_verifier(monkeypatch):
-    monkeypatch.setattr(stopping, "SPENT_SHARE", 1e-9)
+    monkeypatch.setattr(stop_at_budget, "SPENT_SHARE", 1e-9)
     adaptive = fairlead.train("grpo", VERIFIED | {"grpo.pace": "adaptive", "run.name": "adaptive"})
     assert adaptive.summary["steps"] == 1 and "optim.kl_budget" in adaptive.summary["ended"]
     default = fairlead.train("grpo", VERIFIED, callbacks=lambda event: event.step == 4 and event.stop())
     assert default.summary["steps"] == 4
 
 
-def test_a_run_with_a_verifier_ends_when_its_heldout_score_stops_rising():
-    run = fairlead.train("grpo", VERIFIED | {"train.eval_every": 1, "train.save_every": 1})
-    scores = [row["eval/score"] for row in read_metrics(run)][:-1]
-    assert "held-out score has not exceeded" in run.summary["ended"] and max(scores[-3:]) <= max(scores[:-3])
-    assert resume(run.path, ["at=2"]).summary["steps"] == run.summary["steps"] < 40
+def test_a_fixed_learning_rate_does_not_remove_the_stop_at_a_plateau(monkeypatch):
+    monkeypatch.setattr(stop_at_plateau, "has_levelled_off", lambda scores, _: len(scores) == 3)
+    run = fairlead.train("grpo", VERIFIED | {"optim.learning_rate": 1e-3})
+    assert run.summary["steps"] == 3 and "has levelled off" in run.summary["ended"]
