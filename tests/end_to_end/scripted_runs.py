@@ -19,9 +19,10 @@ def train(folder, algorithm, script, settings, template=(), **inputs):
 
 
 def train_to_decline(folder, settings=()):
-    """Each step moves the logits by about 0.16, so the refusal becomes the greedy response in the third quarter."""
+    """Return a run that selects its weights, because the refusal becomes the greedy response in the third quarter."""
     pairs = [row | {"chosen": REFUSAL, "rejected": HELP} for row in PROMPTS]
-    fixed = {"optim.learning_rate": 0.01, "optim.warmup_ratio": 0, "train.steps": 8, "train.safeguards": False}
+    fixed = {"optim.learning_rate": 0.01, "optim.warmup_ratio": 0, "train.steps": 8}  # A step moves a logit by 0.16.
+    fixed |= {"train.safeguards": False, "train.select_model": True}
     return train(folder, "dpo", MOSTLY_HELPS, fixed | dict(settings), data=pairs)
 
 

@@ -172,32 +172,36 @@ def test_a_function_is_optimised_as_written_and_a_sound_result_is_improved(start
     assert not any(name.startswith("safeguards/") for row in read_metrics(result.path) for name in row)
 
 
+def read_calibration(run):
+    return json.loads((run / "calibration.json").read_text())
+
+
 @pytest.mark.sample("raft")
 @pytest.mark.parametrize("algorithm", ONLINE)
 def test_a_learned_reward_gets_safeguards_that_are_logged(start, reward_model, tmp_path, algorithm):
     settings = {"train.steps": 2, "train.check_prompts": 0, f"{algorithm}.temperature": 1.5}
     guarded = train(start, tmp_path, algorithm, settings, reward=reward_model)
-    assert "safeguards: the learned reward is bounded to [" in (guarded.path / "train.log").read_text()
-    assert all(read_series(guarded, f"safeguards/{name}")[0] <= 0 for name in ("repetition", "off_topic", "length"))
-    weight = json.loads((guarded.path / "safeguards.json").read_text())["likelihood"]
-    assert bool(read_series(guarded, "loss/safeguard")) == bool(weight)
+    assert "with the score bounded to [" in (guarded.path / "train.log").read_text()
+    for former, name in (("bound", "reward_bound"), ("repetition", "repetition_penalty"), ("length", "length_penalty")):
+        assert read_series(guarded, f"safeguards/{former}") == read_series(guarded, f"interventions/{name}") != []
+    is_imitating = "weight" in read_calibration(guarded.path).get("preferred_imitation", {})
+    assert bool(read_series(guarded, "loss/safeguard")) == is_imitating
+
     textbook = train(start, tmp_path / "b", algorithm, settings | {"train.safeguards": False}, reward=reward_model)
-    assert "safeguards:" not in (textbook.path / "train.log").read_text() and not read_series(
-        textbook, "safeguards/bound"
-    )
+    assert "bounded" not in (textbook.path / "train.log").read_text() and not read_series(textbook, "safeguards/bound")
     assert read_series(guarded, "objective/scores")[0] == read_series(textbook, "objective/scores")[0]
     assert read_series(guarded, "objective/rlhf_reward") != read_series(textbook, "objective/rlhf_reward")
 
 
-def test_the_length_penalty_begins_at_the_shortest_preferred_responses(start, tmp_path):
+def test_the_length_penalty_begins_at_the_longest_chosen_response(start, tmp_path):
     pairs = [row | {"chosen": row["chosen"] + " fix" * (2 + 2 * (n % 3))} for n, row in enumerate(PAIRS)]
     reward, lengths = train(start, tmp_path, "reward", {"train.steps": 2}, data=pairs).path, {}
     for algorithm in ("raft", "online_dpo"):
         settings = {"train.steps": 1, "train.check_prompts": 0, f"{algorithm}.max_new_tokens": 16}
         run = train(start, tmp_path, algorithm, settings, reward=reward).path
-        lengths[algorithm] = json.loads((run / "safeguards.json").read_text())["lengths"]
+        lengths[algorithm] = read_calibration(run)["length_penalty"]["lengths"]
     # With the end token, the preferred responses have 7, 9 and 11 tokens.
-    assert lengths == {"raft": [7, 27], "online_dpo": [7, 27]}
+    assert lengths == {"raft": [11, 22], "online_dpo": [11, 22]}
 
 
 @pytest.mark.slow
@@ -211,8 +215,8 @@ def test_only_the_learned_part_of_a_weighted_reward_is_bounded(start, reward_mod
     alone = train(start, tmp_path / "alone", "grpo", settings, reward=reward_model)
     mixed = train(start, tmp_path, "grpo", settings, reward=[large, {"path": str(reward_model), "weight": 2}])
     assert len(calls) == 1
-    for name in ("safeguards/bound", "safeguards/off_topic"):
-        assert read_series(mixed, name) == pytest.approx([2 * value for value in read_series(alone, name)], abs=1e-4)
+    name = "interventions/reward_bound"
+    assert read_series(mixed, name) == pytest.approx([2 * value for value in read_series(alone, name)], abs=1e-4)
 
 
 @pytest.mark.slow
@@ -244,10 +248,8 @@ def test_the_safeguards_do_not_depend_on_the_number_of_processes(start, reward_m
 @pytest.mark.parametrize(("algorithm", "weight"), [("dpo", 0.7), ("simpo", 0.7), ("kto", 0.35), ("bco", 0.7)])
 def test_a_preference_loss_gets_a_likelihood_term_in_training_only(start, tmp_path, algorithm, weight):
     result = train(start, tmp_path, algorithm, {"train.steps": 1, "train.check_prompts": 0})
-    weight /= json.loads((result.path / "safeguards.json").read_text())["start_loss"]
-    assert (
-        f"the loss includes {weight:.3g} times the negative log-likelihood" in (result.path / "train.log").read_text()
-    )
+    weight /= read_calibration(result.path)["preferred_likelihood"]["start_loss"]
+    assert f"a likelihood term of weight {weight:.3g} " in (result.path / "train.log").read_text()
     last = read_metrics(result.path)[-1]
     own = last["loss/sigmoid" if algorithm == "dpo" else f"loss/{algorithm}"]
     assert last["loss"] == pytest.approx(own + weight * last["loss/safeguard"]) and last["loss/safeguard"] > 0

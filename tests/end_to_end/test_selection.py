@@ -114,13 +114,14 @@ def test_a_specialist_is_kept_and_its_loss_is_reported(tmp_path):
     assert "the correct answer is in 100% of 20 graded responses (0% before)" in text
 
 
-def test_a_reward_that_collapsed_gives_the_model_of_its_peak(tmp_path):
+def test_earlier_weights_replace_those_of_a_reward_that_collapsed(tmp_path):
     def reward(outputs, trainer_state, prompts):
         is_heldout = ["Other" in prompt for prompt in prompts]
         is_flipped = [trainer_state.global_step >= 4 and not flag for flag in is_heldout]
         return [float((text == "Yes.") != flag) for text, flag in zip(outputs, is_flipped, strict=True)]
 
     settings = {"optim.learning_rate": 0.03, "train.steps": 16, "train.eval_every": 4, "data.eval_fraction": 0}
+    settings |= {"train.interventions": "+earlier_weights"}
     heldout = [{"prompt": f"Other {number}?"} for number in range(64)]
     script = {START: {"Yes.": 0.3, "No.": 0.7}}
     result = train(tmp_path, "grpo", script, settings, data=PROMPTS, eval_data=heldout, reward=reward)

@@ -56,7 +56,10 @@ def test_the_settings_that_other_settings_used_to_reset_are_known():
 @pytest.mark.parametrize("name", ["ppo", "raft", "online-dpo", "reward"])
 @pytest.mark.parametrize("overrides", [[], ["optim.learning_rate=1e-5"]])
 def test_a_copy_of_a_released_recipe_gives_the_values_of_the_current_one(name, overrides):
-    former = ["online_dpo.num_samples=4"] if name == "online-dpo" else []  # A copy keeps the release's group size.
+    former = {  # A copy keeps the release's group size and its filters.
+        "online-dpo": ["online_dpo.num_samples=4", "online_dpo.missing_eos_penalty=1", "online_dpo.discard=[empty]"],
+        "raft": ["raft.clean=[first_turn,strip]", "raft.discard=[empty,hashes,repeats]"],
+    }.get(name, [])
     copy, current = resolve(RECIPES[name], overrides), resolve(name, [*overrides, *former])
     chosen = [choose_settings(r.recipe, r.section, width=64, num_rows=99, num_heldout=9) for r in (copy, current)]
     added = {"group_baseline"}  # It has no effect with the one response per prompt that both recipes sample here.

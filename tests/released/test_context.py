@@ -75,7 +75,7 @@ def test_a_script_trains_a_steered_source_with_the_former_trainer(tmp_path):
     assert [event.step for event in events] == [0, 1, 2]
 
 
-@pytest.mark.parametrize("release", ["5a49e98", "7b97f86", "2a63dc1"])
+@pytest.mark.parametrize("release", ["5a49e98", "7b97f86", "2a63dc1", "f1f64bb"])
 def test_a_stored_verdict_is_read_without_loss(release):
     with tarfile.open(Path(__file__).with_name(f"{release}.tar.gz")) as archive:
         summaries = [json.load(archive.extractfile(each)) for each in archive if each.name.endswith("/summary.json")]
@@ -83,6 +83,6 @@ def test_a_stored_verdict_is_read_without_loss(release):
     assert verdicts
     for stored in verdicts:
         rewritten = Verdict.from_summary({"verdict": stored}).as_dict()
-        if release == "2a63dc1":
+        if release in ("2a63dc1", "f1f64bb"):
             assert json.dumps(rewritten) == json.dumps(stored)
         assert stored.keys() <= rewritten.keys() and rewritten["result"] == stored["result"]

@@ -84,7 +84,7 @@ def find_missing(module, name, arguments):
     return [f"{name}({argument}=)" for argument in arguments if argument not in parameters]
 
 
-@pytest.mark.parametrize("release", ["64bf5cb", "5a49e98", "7b97f86", "2a63dc1"])
+@pytest.mark.parametrize("release", ["64bf5cb", "5a49e98", "7b97f86", "2a63dc1", "f1f64bb"])
 def test_every_name_and_argument_of_a_release_exists(release):
     released = json.loads((Path(__file__).parent / f"{release}-names.json").read_text("utf-8"))
     missing = [

@@ -23,7 +23,7 @@ from tests.released.resume import read_losses, stop_after_step
 HERE = Path(__file__).parent
 
 
-@pytest.fixture(params=["7b97f86", "2a63dc1"])
+@pytest.fixture(params=["7b97f86", "2a63dc1", "f1f64bb"])
 def release(request):
     return request.param
 
@@ -46,7 +46,7 @@ def test_every_shipped_recipe_of_the_release_is_recognised(release):
     assert [name for name, released in recipes.items() if not is_equivalent_recipe(released, resolve(name))] == []
 
 
-@pytest.mark.sample("7b97f86-ppo", "2a63dc1-ppo")
+@pytest.mark.sample("7b97f86-ppo", "f1f64bb-ppo")
 @pytest.mark.parametrize("name", ["dpo", "ppo", "raft", "pretrain"])
 def test_resume_gives_the_losses_of_the_release(project, release, name):
     run = Path(f"runs/{name}-stopped")

@@ -112,7 +112,7 @@ def test_one_argument_switches_on_the_automatic_settings(base):
     trl.DPOTrainer(base, args=args, train_dataset=CHATS).train()
     recipe = yaml.safe_load(Path("out/run/recipe.yaml").read_text())
     assert {"optim.learning_rate", "data.eval_fraction"} < recipe["auto"].keys()
-    assert (recipe["train"]["safeguards"], recipe["dpo"]["beta"], recipe["model"]["adapter"]) == (True, 0.3, None)
+    assert (recipe["train"]["safeguards"], recipe["dpo"]["beta"], recipe["model"]["adapter"]) == ("auto", 0.3, None)
 
 
 class OwnLoss(trl.SFTTrainer):

@@ -33,6 +33,7 @@ VERBS = {
     "train",
     "resume",
     "fork",
+    "salvage",
     "selftest",
     "prepare",
     "docs",
@@ -219,7 +220,7 @@ def test_a_dry_run_prints_every_key_with_its_origin_and_trains_nothing(
     for line in out.splitlines():
         setting, _, origin = line.partition("  # ")
         key, _, value = setting.rstrip().partition(": ")
-        lines[key] = (value, origin.strip())
+        lines[key] = (value, origin.partition(". Objective: ")[0].strip())
     assert lines["algorithm"] == ("dpo", f"{file}:1")
     assert lines["data.path"] == ("pairs.jsonl", f"{file}:4")
     assert lines["dpo.beta"] == ("0.3", f"{file}:5")

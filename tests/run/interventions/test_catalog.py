@@ -137,7 +137,10 @@ def test_the_objective_names_the_algorithms_own_terms_and_filters():
 
 def test_a_dry_run_states_the_objective():
     text = CliRunner().invoke(app, ["train", "dpo", "--dry-run"]).stdout
-    assert "# Objective: the loss of dpo (loss=sigmoid, beta=0.1), with a likelihood term for the preferred" in text
+    assert (
+        "# default. Objective: the loss of dpo (loss=sigmoid, beta=0.1), with a likelihood term for the preferred"
+        in text
+    )
     assert text.endswith("train.interventions=[] gives the published algorithm.\n")
 
     entries = json.loads(CliRunner().invoke(app, ["train", "dpo", "--dry-run", "--json"]).stdout)

@@ -77,8 +77,10 @@ def print_resolved(resolved: ResolvedRecipe, as_json: bool) -> None:
         return
     lines = {key: f"{key}: {_format_value(value)}" for key, value in flat.items()}
     width = max(len(line) for line in lines.values() if len(line) < 60)
-    annotated = (f"{line:<{width}}  # {resolved.origins.get(key, 'default')}" for key, line in lines.items())
-    print_result(None, False, "\n".join([*annotated, *(f"# {line}" for line in objective)]))
+    annotated = {key: f"{line:<{width}}  # {resolved.origins.get(key, 'default')}" for key, line in lines.items()}
+    # Scripts read each line as a setting, so the objective goes into the comment of the last one.
+    last_line = f"{annotated.pop('train.interventions')}. {' '.join(objective)}"
+    print_result(None, False, "\n".join([*annotated.values(), last_line]))
     for warning in (*resolved.warnings, *warn_of_obstacles(job)):
         messages.warn(f"warning: {warning}")
 

@@ -141,9 +141,9 @@ def fork(
 
 
 def salvage(run: RunFolder, as_json: AsJson = False, verbose: Verbose = False) -> None:
-    """Search a run's checkpoints and weaker updates after a bad verdict.
+    """Search a run for better weights after a bad verdict.
 
-    A model that is undamaged and better than the start is saved in the run's folder best/.
+    It tries the kept checkpoints and weaker updates, and saves an undamaged, improved model in the run's folder best/.
     """
     from fairlead.results.diagnostics.runs import read_run
     from fairlead.results.diagnostics.wording import format_verdict
