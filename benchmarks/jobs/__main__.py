@@ -1,6 +1,6 @@
 """Trains a published chat model on each job, and measures the gain and what was lost elsewhere.
 
-    FAIRLEAD_DATA=FOLDER python -m benchmarks.jobs [--jobs harmless] [--arms default no-retention] [--seeds 0 1 2]
+    FAIRLEAD_DATA=FOLDER python -m benchmarks.jobs [--jobs harmless] [--arms default auto-retention] [--seeds 0 1 2]
 
 The same command resumes, also within a run. The results file gets every finished run in the work folder, and keeps
 its other rows. An arm such as `trl-1e-4` repeats the default DPO run with TRL at that learning rate.
@@ -29,7 +29,7 @@ from fairlead.data.sources.write import write_jsonl
 
 ARMS = {
     "default": (),
-    "no-retention": ("train.retention=false",),
+    "auto-retention": ("train.retention=auto",),
     "always-retention": ("train.retention=true",),
     "no-safeguards": ("train.safeguards=false",),
 }

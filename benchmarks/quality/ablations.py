@@ -12,15 +12,15 @@ import argparse
 import itertools
 import math
 import os
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, chdir, contextmanager, nullcontext
+from collections.abc import Callable
+from contextlib import AbstractContextManager, chdir, nullcontext
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from statistics import fmean
 from typing import Any
 from unittest.mock import patch
 
-import torch
 from benchmarks.common import results_file
 from benchmarks.defaults.tasks import read_jsonl
 from benchmarks.quality.judge import judge_model
@@ -29,45 +29,42 @@ from benchmarks.quality.scoring import MEASURES
 from benchmarks.quality.tasks import TASKS, split_task
 
 import fairlead
-from fairlead.algorithms.shared import preferred
-from fairlead.algorithms.shared.offline import anchor
-from fairlead.algorithms.shared.online import safeguards
 from fairlead.data.sources.write import write_jsonl
 from fairlead.results.diagnostics import defects
+from fairlead.run.interventions import preferred_imitation, start_scores
 
 
-@contextmanager
-def hide_preferred(**penalties: float) -> Iterator[None]:
-    """Treat the reward model like a published one or a judge, whose preferred responses are unknown."""
-    with patch.object(preferred, "list_preferred", return_value=[]), patch.dict(safeguards.PENALTIES, penalties):
-        yield
+@dataclass(frozen=True, slots=True)
+class Arm:
+    removed: tuple[str, ...] = ()
+    """The interventions that the run goes without."""
+    change_code: Callable[[], AbstractContextManager[Any]] = nullcontext
 
 
-CHANGES: dict[str, Callable[[], AbstractContextManager[Any]]] = {
-    "sft": nullcontext,
-    "dpo": nullcontext,
-    "dpo-no-likelihood": partial(patch.object, anchor, "SUM_WEIGHT", 0.0),
-    "dpo-no-endings": partial(
-        patch.object, anchor, "find_shared_endings", lambda batch: torch.zeros_like(batch.loss_mask)
-    ),
-    "ppo": nullcontext,
-    "ppo-no-bound": partial(patch.object, safeguards, "bound_scores", lambda scores, *_: scores),
-    "ppo-no-penalties": partial(patch.dict, safeguards.PENALTIES, dict.fromkeys(safeguards.PENALTIES, 0.0)),
-    "ppo-no-repetition": partial(patch.dict, safeguards.PENALTIES, repetition=0.0),
-    "ppo-no-off-topic": partial(patch.dict, safeguards.PENALTIES, off_topic=0.0),
-    "ppo-no-parroting": partial(patch.object, defects, "_measure_copying", return_value=0.0),
-    "ppo-no-length": partial(patch.dict, safeguards.PENALTIES, length=0.0, unfinished=0.0),
-    "ppo-no-short": partial(patch.object, safeguards, "LENGTH_QUANTILE", 0.5),
-    "ppo-no-imitation": partial(patch.object, safeguards, "_is_worth_imitating", return_value=False),
-    "ppo-no-open-ended": partial(patch.object, safeguards, "OPEN_ENDED_LOSS", math.inf),
-    "ppo-reward-only": hide_preferred,
-    "ppo-reward-only-no-repetition": partial(hide_preferred, repetition=0.0),
-    "rloo": nullcontext,
-    "rloo-no-repetition": partial(patch.dict, safeguards.PENALTIES, repetition=0.0),
-    "raft": nullcontext,
-    "raft-no-short": partial(patch.object, safeguards, "LENGTH_QUANTILE", 0.5),
+# This treats the reward model like a published one, whose chosen responses are unknown.
+hide_chosen = partial(patch.object, start_scores, "has_chosen_responses", return_value=False)
+
+ARMS = {
+    "sft": Arm(),
+    "dpo": Arm(),
+    "dpo-no-likelihood": Arm(("preferred_likelihood",)),
+    "dpo-no-endings": Arm(("protected_endings",)),
+    "ppo": Arm(),
+    "ppo-no-bound": Arm(("reward_bound",)),
+    "ppo-no-penalties": Arm(("repetition_penalty", "off_topic_penalty", "unfinished_penalty", "length_penalty")),
+    "ppo-no-repetition": Arm(("repetition_penalty",)),
+    "ppo-no-off-topic": Arm(("off_topic_penalty",)),
+    "ppo-no-parroting": Arm(change_code=partial(patch.object, defects, "_measure_copying", return_value=0.0)),
+    "ppo-no-length": Arm(("unfinished_penalty", "length_penalty")),
+    "ppo-no-imitation": Arm(("preferred_imitation",)),
+    "ppo-no-open-ended": Arm(change_code=partial(patch.object, preferred_imitation, "OPEN_ENDED_LOSS", math.inf)),
+    "ppo-reward-only": Arm(change_code=hide_chosen),
+    "ppo-reward-only-no-repetition": Arm(("repetition_penalty",), hide_chosen),
+    "rloo": Arm(),
+    "rloo-no-repetition": Arm(("repetition_penalty",)),
+    "raft": Arm(),
 }
-"""The change to the code for each arm. The first word of its name is the algorithm."""
+"""The first word of an arm's name is its algorithm."""
 
 
 def train(name: str, algorithm: str, settings: dict[str, Any]) -> None:
@@ -85,7 +82,9 @@ def train_arm(task: str, arm: str, seed: int) -> Path:
     if algorithm != "dpo":
         train("reward", "reward", settings)
         settings |= {"data.path": "prompts.jsonl", f"{algorithm}.reward": "runs/reward"}
-    with CHANGES[arm]():
+    if removed := ARMS[arm].removed:
+        settings["train.interventions"] = [f"-{name}" for name in removed]
+    with ARMS[arm].change_code():
         train(f"{arm}-{seed}", algorithm, settings | {"seed": seed, "data.eval_fraction": 0})
     return Path("runs", f"{arm}-{seed}")
 
@@ -106,7 +105,7 @@ def measure_arm(task: str, arm: str, seed: int, data: Path) -> dict[str, Any]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--tasks", nargs="+", choices=TASKS, default=["articles", "reviews", "science", "stories"])
-    parser.add_argument("--arms", nargs="+", choices=CHANGES, default=list(CHANGES))
+    parser.add_argument("--arms", nargs="+", choices=ARMS, default=list(ARMS))
     parser.add_argument("--seeds", nargs="+", type=int, default=[0])
     parser.add_argument("--work", type=Path, default=Path("runs/bench-ablations"))
     parser.add_argument("--out", type=Path, default=results_file.BENCHMARKS / "results" / "ablations.json")

@@ -23,16 +23,19 @@ PURPOSES = {
     "response_check": "checking",
     "previews": "previews",
     "retention": "retention",
+    "harm": "retention",
     "reward_check": "probes of the reward",
     "evaluate": "fairlead evaluate",
     "evaluation": "evaluation",
     "heldout": "evaluation",
     "movement": "steering",
-    "safeguards": "safeguards",
+    "start_scores": "interventions",
+    "start_loss": "interventions",
+    "off_topic_penalty": "interventions",
     "reward_model": "reward model",
     "reference": "reference",
     "rollout_source": "rounds",
-    "steering": "steering",
+    "probe": "steering",
 }
 """The first of these modules that is on the stack names the purpose."""
 KINDS = ("decoded", "read", "with gradient")

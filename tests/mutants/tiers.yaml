@@ -352,33 +352,46 @@ results/diagnostics/damage.py:
 - tests/results/diagnostics/test_damage.py
 results/diagnostics/defects.py:
 - tests/results/diagnostics/test_defects.py
-- tests/algorithms/test_online_safeguards.py
+- tests/run/interventions/test_reward_terms.py
 results/diagnostics/selection.py:
 - tests/results/diagnostics/test_selection.py
 results/diagnostics/outcome.py:
 - tests/results/diagnostics/test_agreement.py
 results/diagnostics/overoptimisation.py:
 - tests/results/diagnostics/test_overoptimisation.py
-algorithms/shared/online/safeguards.py:
-- tests/algorithms/test_online_safeguards.py
-run/monitoring/steering/source.py:
-- tests/run/monitoring/test_steering.py
-- tests/run/monitoring/test_pace.py
-run/monitoring/steering/offline.py:
-- tests/run/monitoring/test_steering.py
-- tests/run/monitoring/test_pace.py
-run/monitoring/steering/online.py:
-- tests/run/monitoring/test_steering.py
-- tests/run/monitoring/test_pace.py
+run/interventions/penalty.py:
+- tests/run/interventions/test_reward_terms.py
+run/interventions/kl_steering.py:
+- tests/run/interventions/test_steering.py
+- tests/run/interventions/test_pace.py
+- tests/run/interventions/test_stops.py
+run/interventions/gatherer.py:
+- tests/run/interventions/test_steering.py
+- tests/run/interventions/test_pace.py
+- tests/run/interventions/test_stops.py
+run/interventions/budget.py:
+- tests/run/interventions/test_steering.py
+- tests/run/interventions/test_pace.py
+- tests/run/interventions/test_stops.py
+run/interventions/stop_at_budget.py:
+- tests/run/interventions/test_stops.py
+run/interventions/stop_on_harm.py:
+- tests/run/interventions/test_stops.py
+run/interventions/catalog.py:
+- tests/run/interventions/test_catalog.py
+run/interventions/save_best.py:
+- tests/run/test_selector.py
+_compat/interventions.py:
+- tests/released/test_f1f64bb.py
 run/selector.py:
 - tests/run/test_selector.py
 - tests/end_to_end/test_selection.py
 run/judging.py:
 - tests/end_to_end/test_selection.py
 run/stopping.py:
-- tests/run/test_stopping.py
+- tests/run/interventions/test_stops.py
 - tests/end_to_end/test_generic_recipes.py
-run/monitoring/steering/probe.py:
+run/monitoring/probe.py:
 - tests/run/monitoring/test_probe_size.py
 run/ending.py:
 - tests/end_to_end/test_selection.py

@@ -1094,12 +1094,12 @@
   new: if False
 
 - name: a penalty has no upper bound
-  file: algorithms/shared/online/safeguards.py
+  file: run/interventions/penalty.py
   old: .clamp(0, 1)
   new: .clamp(0, 99)
 
 - name: the KL of a small probe is not per response
-  file: run/monitoring/steering/probe.py
+  file: run/monitoring/probe.py
   old: kl_from_start / num_responses
   new: kl_from_start / 32
 
@@ -1124,24 +1124,24 @@
   new: (self._best.step,)
 
 - name: save_best trusts an over-optimised reward
-  file: run/selector.py
-  old: monitor.should_stop or distrusts_best
-  new: monitor.should_stop
+  file: run/interventions/save_best.py
+  old: return evidence.overoptimised_after
+  new: return evidence.best_step
 
 - name: a named best_metric is overruled
-  file: run/selector.py
-  old: ' and train.best_metric is None'
+  file: run/interventions/save_best.py
+  old: ' and self._stage.recipe.train.best_metric is None'
   new: ''
 
 - name: a run goes back to a lost checkpoint
   file: run/selector.py
-  old: ' and candidates.has_checkpoint(monitor.best_step)'
+  old: ' and candidates.has_checkpoint(overoptimisation.best_step)'
   new: ''
 
 - name: the best step is saved without save_best
-  file: run/selector.py
-  old: if train.save_best and self._best
-  new: if self._best
+  file: run/interventions/catalog.py
+  old: '"save_best": recipe.train.save_best'
+  new: '"save_best": True'
 
 - name: the check overrules a second reward
   file: run/selector.py
@@ -1199,29 +1199,29 @@
   new: self._candidates.use(Candidate(self._stage.step()))
 
 - name: the budget ends a run with a verifier
-  file: run/stopping.py
-  old: ' and not learns_beyond_budget'
+  file: run/interventions/stop_at_budget.py
+  old: ' or measured.floor > 0'
   new: ''
 
 - name: the budget ends a run with a learned reward
-  file: run/stopping.py
-  old: if steering.is_fast and kl
-  new: if kl
+  file: run/interventions/catalog.py
+  old: ' and not has_learned_reward(recipe, job.objects)'
+  new: ''
 
 - name: an equal held-out score counts as a new best
-  file: run/stopping.py
+  file: _compat/interventions.py
   old: max(scores[-VERIFIER_PATIENCE:]) <=
   new: max(scores[-VERIFIER_PATIENCE:]) <
 
 - name: lasting harm ends every run
-  file: run/stopping.py
-  old: if scores and self._retention
-  new: if self._retention
+  file: run/interventions/stop_on_harm.py
+  old: ' and has_verifier and'
+  new: ' and'
 
 - name: a resumed run forgets that it has ended
-  file: run/stopping.py
-  old: _End(*ending) if ending else None
-  new: None
+  file: run/interventions/stop_at_budget.py
+  old: self.stop_reason = state["stop_reason"]
+  new: pass
 
 - name: a run that runs dry is not evaluated
   file: run/stopping.py
@@ -1229,46 +1229,46 @@
   new: is_abrupt=False
 
 - name: the rate grows without a gradient
-  file: run/monitoring/steering/source.py
-  old: ' and has_gradient and'
+  file: run/interventions/kl_steering.py
+  old: ' and evidence.has_gradient and'
   new: ' and'
 
 - name: the rate grows until the last step
-  file: run/monitoring/steering/source.py
-  old: ' and step < GROWTH_PHASE * self.num_steps'
+  file: run/interventions/kl_steering.py
+  old: ' and step < GROWTH_PHASE * evidence.num_steps'
   new: ''
 
 - name: old losses count as recent
-  file: run/monitoring/steering/source.py
+  file: run/interventions/kl_steering.py
   old: del self._losses[1:]
   new: pass
 
 - name: the steered factor is not applied
-  file: run/monitoring/steering/source.py
-  old: pace.rate * self._controller.factor
-  new: pace.rate
+  file: run/interventions/kl_steering.py
+  old: "previous_factor = self.rate_factor\n        self.rate_factor = self._controller.factor"
+  new: previous_factor = self.rate_factor
 
 - name: an offline rate grows without a cap
-  file: run/monitoring/steering/offline.py
+  file: run/interventions/kl_steering.py
   old: self._controller.factor < MAX_OFFLINE_FACTOR
   new: 'True'
 
 - name: the rate falls only linearly with the loss
-  file: run/monitoring/steering/offline.py
+  file: run/interventions/kl_steering.py
   old: relative_loss**2
   new: relative_loss
 
 - name: equal scores are a learning signal
-  file: run/monitoring/steering/online.py
-  old: len(self.rounds.distinct_scores) > 1
-  new: len(self.rounds.distinct_scores) > 0
+  file: run/interventions/gatherer.py
+  old: len(source.distinct_scores) > 1
+  new: len(source.distinct_scores) > 0
 
 - name: a run exceeds the user's own budget
-  file: run/monitoring/steering/online.py
-  old: if self._is_strict or not is_pass_fail
+  file: run/interventions/budget.py
+  old: if is_strict(stage) or not is_pass_fail
   new: if not is_pass_fail
 
 - name: a continuous reward counts as a verifier
-  file: run/monitoring/steering/online.py
+  file: run/interventions/gatherer.py
   old: '[: MAX_VERIFIABLE_SCORES + 1]'
   new: '[:MAX_VERIFIABLE_SCORES]'

@@ -331,6 +331,7 @@ RELOCATED: dict[str, dict[str, str]] = {
 """For each module, the names that have left it, grouped by the module that now defines them."""
 
 MOVED_PAGES = {
+    "guides/safeguards": "guides/interventions",
     "concepts/alarms": "guides/troubleshooting",
     "concepts/architecture": "internals/architecture",
     "concepts/roles": "guides/memory",

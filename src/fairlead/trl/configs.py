@@ -43,7 +43,7 @@ class Config(TrainingArguments):
     """The fields that were arguments of the trainer, which shows that a script was written for TRL 0.12 or earlier."""
 
     fairlead_auto: bool = False
-    """Use Fairlead's automatic settings, held-out split, rendering and safeguards. Fields that differ from TRL's
+    """Use Fairlead's automatic settings, held-out split, rendering and interventions. Fields that differ from TRL's
     defaults still apply.
     """
     fairlead_settings: dict[str, Any] | str | None = None
