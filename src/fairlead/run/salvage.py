@@ -80,11 +80,6 @@ def salvage(
     directory = RunDirectory.open(read_run(Path(run)).trained_in)
     update_moved_paths(directory)
     stored, _ = read_mapping(directory.recipe)
-    summary = directory.read_json("summary.json") if directory.summary.is_file() else {}
-    if summary.get("status") != "finished":
-        raise RunError(
-            f"{directory.path} has not finished", hint=f"continue it with `fairlead resume {directory.path}`"
-        )
 
     sources = {"model": model, "tokenizer": tokenizer, "data": data, "eval_data": eval_data}
     episodes = {"tools": tools, "environment_factory": environment_factory}
@@ -93,7 +88,7 @@ def salvage(
     with enter_project(directory.path, get_location(stored, directory)) as folder:
         _require_given(RunDirectory(folder), given)
         resolved, inputs = read_arguments(stored, {}, sources, reward, reward_tokenizer, (), episodes)
-        is_found = _load_and_search(RunDirectory(folder), resolved.recipe, inputs, summary)
+        is_found = _load_and_search(RunDirectory(folder), resolved.recipe, inputs)
     return directory.best if is_found else None
 
 
@@ -104,7 +99,16 @@ def _require_given(directory: RunDirectory, given: Sequence[str]) -> None:
         raise RunError(error.message, hint=f"in Python, call {describe_salvage(directory)}") from error
 
 
-def _load_and_search(directory: RunDirectory, recipe: Recipe, inputs: PythonInputs, summary: Mapping[str, Any]) -> bool:
+def _read_final_summary(directory: RunDirectory) -> dict[str, Any]:
+    summary: dict[str, Any] = directory.read_json("summary.json") if directory.summary.is_file() else {}
+    if summary.get("status") != "finished":
+        raise RunError(
+            f"{directory.path} has not finished", hint=f"continue it with `fairlead resume {directory.path}`"
+        )
+    return summary
+
+
+def _load_and_search(directory: RunDirectory, recipe: Recipe, inputs: PythonInputs) -> bool:
     algorithm = find(recipe.algorithm)
     manifest = read_manifest(directory.path)
     with (
@@ -112,6 +116,8 @@ def _load_and_search(directory: RunDirectory, recipe: Recipe, inputs: PythonInpu
         directory.lock() if ranks.is_main_process else nullcontext(),
         messages.recording_to(directory.log) if ranks.is_main_process else nullcontext(),
     ):
+        # Directly after `train`, the main process may write the summary until the ranks have connected again.
+        summary = _read_final_summary(directory)
         hashes = fingerprint_inputs(recipe, inputs, manifest.get("inputs", {}))
         require_same_inputs(directory, hashes)
         inputs = replace(inputs, revisions=get_revisions(hashes))
