@@ -196,7 +196,7 @@ def test_a_script_is_told_what_to_change_in_its_own_terms(base, monkeypatch):
 def test_a_length_limit_that_fails_its_trial_is_not_adopted(base, monkeypatch):
     monkeypatch.setattr(length_limit, "_measure_endings", lambda stage: (stage.settings.max_new_tokens / 1024, True))
     monkeypatch.setattr(
-        "fairlead.run.train.load_retained_prompts", lambda stage: pytest.fail(f"{stage.settings.max_new_tokens}")
+        "fairlead.run.train.plan_training", lambda stage, *_, **__: pytest.fail(f"{stage.settings.max_new_tokens}")
     )
     cap_memory(monkeypatch, 2.5 * MB, 0.1)
     with pytest.raises(pytest.fail.Exception, match="512"):

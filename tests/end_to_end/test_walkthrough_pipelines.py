@@ -143,7 +143,7 @@ def test_the_raft_walkthrough_has_safeguards_except_in_the_run_with_the_exploit(
     for stage in ("filtered", "unfiltered"):
         selected = read_rows(tmp_path / stage / "rounds" / "000" / "selected.jsonl")
         assert any("#" in row["response"] for row in selected) == (stage == "unfiltered")
-        assert (tmp_path / stage / "safeguards.json").exists() == (stage == "filtered")
+        assert (tmp_path / stage / "calibration.json").exists() == (stage == "filtered")
 
 
 @pytest.mark.slow
@@ -203,7 +203,7 @@ def test_the_135m_walkthroughs_use_safeguards_and_an_encoder_as_reward(run, file
     if "reward" in stages:
         settings["reward_model"] = str(files / "classifier")
     run(f"walkthrough/{name}-135m", downloads, ["sft", *stages], settings)
-    assert (tmp_path / stages[-1] / "safeguards.json").is_file()
+    assert (tmp_path / stages[-1] / "calibration.json").is_file()
     if "reward" in stages:
         assert read_json(tmp_path / "baselines" / "baselines.json")["baselines"].keys() == {"length_only", "tf_idf"}
 

@@ -150,7 +150,7 @@ def read_plan(stage):
 
 
 def plan_job(job):
-    def stop(stage):
+    def stop(stage, *_, **__):
         raise Planned(read_plan(stage))
 
     def work():
@@ -162,7 +162,7 @@ def plan_job(job):
         set_up(job, patch, PLANNED_ROWS)
         patch.setattr(build, "count_rows", lambda *_: job.data.rows)
         patch.setattr(MemoryPlanner, "try_largest_batch", lambda *_: None)
-        patch.setattr("fairlead.run.train.load_retained_prompts", stop)
+        patch.setattr("fairlead.run.train.plan_training", stop)
         return run_on_machine(job, work)
 
 

@@ -75,7 +75,8 @@ def test_earlier_weights_that_the_judge_prefers_are_selected(tmp_path):
     pairs = [row | {"chosen": FALSE, "rejected": VAGUE} for row in PROMPTS]
     settings = {"optim.learning_rate": 0.03, "optim.warmup_ratio": 0, "train.steps": 8, "train.safeguards": False}
     script = {START: {VAGUE: 0.46, TRUE: 0.44, FALSE: 0.1}}
-    run = train(tmp_path, "dpo", script, settings | {"train.judge": f"{__name__}:quality"}, data=pairs)
+    settings |= {"train.judge": f"{__name__}:quality", "train.interventions": "+earlier_weights"}
+    run = train(tmp_path, "dpo", script, settings, data=pairs)
     assert (respond(run), respond(run.path / "last")) == (TRUE, FALSE)
     assert "judged worse" in run.summary["verdict"]["selection"]["text"]
 
