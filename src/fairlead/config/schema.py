@@ -321,14 +321,14 @@ class TrainSection(Section):
     early_stopping_patience: int | None = Field(default=None, ge=1)
     """Stop when `best_metric` has not improved for this many evaluations. Requires `train.eval_every`."""
     interventions: tuple[str, ...] | None = None
-    """What Fairlead may change in the reward, the loss, the learning rate, the length of the run and the saved weights.
+    """The changes that Fairlead may make to the reward, loss, learning rate, run length and saved weights.
     `[]` gives the published algorithm, and a list of names gives those interventions. `[+retention, -length_penalty]`
     changes the defaults, which the presets `train.safeguards`, `train.select_model` and `pace` choose.
     """
     safeguards: bool | Literal["auto"] = False
     """A preset of interventions. With `auto`, which the generic recipes set, the errors of a reward model or classifier
-    and the artefacts of a preference loss are corrected. true also treats a judge like a reward model, and penalises
-    responses that ignore their prompt.
+    and the artefacts of a preference loss are corrected. true also applies those corrections to a judge and to a mix
+    of rewards, and penalises responses that ignore their prompt even if there are no chosen responses.
     """
     retention: bool | Literal["auto"] = False
     """Keep the starting model's behaviour on other prompts, with a KL term on its own responses to them. With `auto`,

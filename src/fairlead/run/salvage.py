@@ -83,18 +83,18 @@ def salvage(
 
     sources = {"model": model, "tokenizer": tokenizer, "data": data, "eval_data": eval_data}
     episodes = {"tools": tools, "environment_factory": environment_factory}
-    given = [name for name, value in (sources | {"reward": reward}).items() if value is not None]
-    given += [name for name, value in episodes.items() if value]
+    object_names = [name for name, value in (sources | {"reward": reward}).items() if value is not None]
+    object_names += [name for name, value in episodes.items() if value]
     with enter_project(directory.path, get_location(stored, directory)) as folder:
-        _require_given(RunDirectory(folder), given)
+        _require_python_objects(RunDirectory(folder), object_names)
         resolved, inputs = read_arguments(stored, {}, sources, reward, reward_tokenizer, (), episodes)
         is_found = _load_and_search(RunDirectory(folder), resolved.recipe, inputs)
     return directory.best if is_found else None
 
 
-def _require_given(directory: RunDirectory, given: Sequence[str]) -> None:
+def _require_python_objects(directory: RunDirectory, object_names: Sequence[str]) -> None:
     try:
-        require_objects(directory, given)
+        require_objects(directory, object_names)
     except RunError as error:
         raise RunError(error.message, hint=f"in Python, call {describe_salvage(directory)}") from error
 

@@ -38,7 +38,7 @@ class TrainingPlan:
 
     @property
     def objective(self) -> list[str]:
-        """What the run really optimises, in one or two sentences."""
+        """The objective of the run, including its interventions, in one or two sentences."""
         return describe_objective(Job(self.stage.recipe, self.stage.objects), self.interventions.descriptions)
 
 

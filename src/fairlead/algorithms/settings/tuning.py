@@ -1,4 +1,4 @@
-"""What the automatic settings and the interventions need to know about an algorithm, apart from the user's settings."""
+"""The fixed properties of an algorithm that the automatic settings and the interventions depend on."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class Tuning:
     compared_responses: int = 1
     """The responses to one prompt that an online loss needs in the same forward pass."""
     contrasts: Literal["pairs", "labels"] | None = None
-    """What the loss compares, if it only widens the gap between better and worse responses of the data."""
+    """The kind of data of a contrastive loss, which only widens the gap between better and worse responses."""
     has_likelihood_term: Callable[[Any], bool] = lambda _: False
     """Whether the user has added an SFT term to such a loss."""
 

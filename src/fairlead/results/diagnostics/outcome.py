@@ -181,7 +181,7 @@ class Verdict:
     limit: str | None = None
     """For a steered run, a sentence on what kept the model from moving further."""
     objective: list[str] | None = None
-    """What the run really optimised, in one or two sentences."""
+    """The objective that the run optimised, including its interventions, in one or two sentences."""
     actions: list[str] | None = None
     """A sentence for each time that an intervention began, raised a limit, ended the run or chose its weights."""
     salvage: str | None = None

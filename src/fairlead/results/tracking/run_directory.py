@@ -139,7 +139,7 @@ class RunDirectory:
 
     @property
     def calibration(self) -> Path:
-        """What the interventions measured before the first step."""
+        """The file with the measurements that the interventions took before the first step."""
         return self.path / "calibration.json"
 
     @property

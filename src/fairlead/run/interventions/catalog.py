@@ -18,7 +18,7 @@ from fairlead.types import Text
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """What is known about a run before anything is loaded."""
+    """The settings and the Python arguments of a run, which are known before anything is loaded."""
 
     recipe: Recipe
     objects: Mapping[str, Any] = field(default_factory=dict[str, Any])

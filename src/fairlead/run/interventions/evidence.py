@@ -1,4 +1,4 @@
-"""What the interventions may know about a run. All of it is read-only."""
+"""The read-only measurements that a run passes to its interventions."""
 
 from __future__ import annotations
 

@@ -174,9 +174,8 @@ class Baseline:
         logprobs = None
         has_reasoning = bool(block) or any(each.reasoning_length for each in responses)
         if isinstance(self._stage.records[0], Preference | Labelled) and not has_reasoning:
-            logprobs = [
-                row[:limit] for row in score_preferred(self._stage)
-            ]  # `preferred_likelihood` needs the same pass.
+            # `preferred_likelihood` needs the same pass.
+            logprobs = [row[:limit] for row in score_preferred(self._stage)]
         return self.score(responses[:NUM_SCORED], logprobs) + responses[NUM_SCORED:]
 
     @cached_property

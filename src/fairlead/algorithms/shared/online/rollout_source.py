@@ -60,7 +60,7 @@ class _Round:
     number: int
     sampled: Experience
     experience: Experience
-    """What is trained on. It may include the responses of earlier rounds."""
+    """The responses that are trained on. They may include those of earlier rounds."""
     estimate: RoundTargets
     passes: list[dict[int, list[int]]]
     """For each epoch, maps a prompt's index to the responses to train on. Prompts without any are omitted."""

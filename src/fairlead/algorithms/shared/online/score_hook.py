@@ -17,7 +17,7 @@ AdjustScores = Callable[[Experience, Sequence[Rollout], Sequence[bool]], dict[st
 
 @dataclass(frozen=True, slots=True)
 class Scoring:
-    """What an online algorithm scores, and with which reward."""
+    """The reward and the prompts of an online algorithm."""
 
     reward: Reward
     prompts: Sequence[Prompt]
