@@ -9,6 +9,7 @@ from typing import Any
 from fairlead.algorithms import get_settings_class
 from fairlead.apps.align.request import ONLINE_METHODS, PAIRWISE_METHODS, UNPAIRED_METHODS, Request
 from fairlead.apps.align.survey import Kind, Survey, describe_split, survey_data
+from fairlead.config.interventions import InterventionList
 from fairlead.config.resolve import load_recipe
 from fairlead.data.formats import RecordType
 from fairlead.data.sources import get_revision, has_revisions, pin_revision
@@ -229,6 +230,9 @@ def _allow_earlier_weights(spec: dict[str, Any]) -> dict[str, Any]:
 
     An online stage does so by default, but only against a reward model.
     """
-    if "train.select_model" in spec or "train.interventions" in spec:
+    value = spec.get("train.interventions")
+    entries = [value] if isinstance(value, str) else value
+    listed = InterventionList.parse(entries)
+    if "train.select_model" in spec or listed.replaces_defaults or "earlier_weights" in listed.added | listed.removed:
         return spec
-    return spec | {"train.interventions": ["+earlier_weights"]}
+    return spec | {"train.interventions": [*(entries or ()), "+earlier_weights"]}
