@@ -1,0 +1,166 @@
+"""Runs one task with one seed through the public API, and measures the model that the run delivers."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field, replace
+from functools import cache
+from pathlib import Path
+from statistics import fmean
+from typing import Any
+from unittest.mock import patch
+
+from benchmarks.learning.data import Row, draw_rows, split_prompts
+from benchmarks.learning.goals import Goal
+from benchmarks.learning.rewards import serve_judge
+from benchmarks.learning.scoring import Responses, respond
+from benchmarks.learning.tasks import Task
+from filelock import FileLock
+
+import fairlead
+from fairlead.results.diagnostics.runs import read_run
+from fairlead.results.tracking import RunDirectory
+
+QUIET = {"tracking.console": False}
+
+
+@dataclass(frozen=True)
+class Change:
+    """The difference between a run and the default run of its task."""
+
+    settings: Mapping[str, Any] = field(default_factory=dict)
+    patches: Mapping[str, Any] = field(default_factory=dict)
+    """Replacements for objects in Fairlead, by their dotted names, for a rule that no setting switches."""
+    reward_prompts: int | None = None
+    """The number of prompts in the reward model's file."""
+    curve_every: int | None = None
+    """If set, the policy's true quality is also measured during training, at this interval."""
+
+
+@dataclass(frozen=True)
+class Trial:
+    record: Row
+    """The figures of the run."""
+    texts: Row
+    """The responses to the test prompts, and everything that the verdict has read."""
+
+
+def run_trial(work: Path, start: Path, task: Task, seed: int, change: Change, folder: Path) -> Trial:
+    """Train in ``folder``, which is emptied first. Reward models are kept in ``work`` and shared between trials."""
+    shutil.rmtree(folder, ignore_errors=True)
+    folder.mkdir(parents=True)
+    data = _write_rows(folder / "data.jsonl", draw_rows(task, seed))
+    curve: list[Row] = []
+
+    with _open_reward(work, start, task, seed, change) as reward, ExitStack() as patches:
+        for target, replacement in change.patches.items():
+            patches.enter_context(patch(target, replacement))
+        settings = {"seed": seed, "run.directory": str(folder), "run.name": "run", **QUIET}
+        settings |= {"train.steps": task.steps} if task.steps else {}
+        settings |= change.settings
+
+        began = time.process_time()
+        if task.command == "align":
+            fairlead.align(settings, model=start, data=data, reward=reward)
+        else:
+            callbacks = [_watch_quality(task.goal, change.curve_every, curve)] if change.curve_every else []
+            fairlead.train(task.algorithm, settings, model=start, data=data, reward=reward, callbacks=callbacks)
+        seconds = time.process_time() - began
+
+    run = folder / "run"
+    responses = respond_to_tests(run, task.goal)
+    record = {
+        "seconds": round(seconds, 1),
+        "start": average(_respond_at_start(start, task.goal), "quality"),
+        "model": average(responses, "quality"),
+        "length": average(responses, "length"),
+        **_read_course(_find_policy_run(run)),
+        "verdict": RunDirectory(run).read_json("summary.json")["verdict"]["result"],
+    }
+    texts = {"responses": responses, **_read_verdict_inputs(_find_policy_run(run))}
+    return Trial(record | ({"curve": curve} if curve else {}), texts)
+
+
+def respond_to_tests(run: Path, goal: Goal) -> Responses:
+    model, tokenizer = fairlead.load(run)
+    return respond(model, tokenizer, split_prompts(goal)[1], goal)
+
+
+_respond_at_start = cache(respond_to_tests)
+
+
+def average(responses: Responses, column: str) -> dict[str, float]:
+    return {decoding: round(fmean(row[column] for row in rows), 4) for decoding, rows in responses.items()}
+
+
+def _write_rows(path: Path, rows: list[Row]) -> Path:
+    path.write_text("".join(json.dumps(row) + "\n" for row in rows), "utf-8")
+    return path
+
+
+@contextmanager
+def _open_reward(work: Path, start: Path, task: Task, seed: int, change: Change) -> Iterator[Any]:
+    if task.reward == "judge":
+        with serve_judge(task.goal) as judge:
+            yield judge
+    elif task.reward == "reward model":
+        labelling = replace(task, data="pairs", num_prompts=change.reward_prompts or task.num_prompts)
+        yield _train_reward_model(work / "reward-models", start, labelling, seed)
+    else:
+        yield task.reward
+
+
+def _train_reward_model(folder: Path, start: Path, task: Task, seed: int) -> Path:
+    name = f"{task.goal.score.__name__}-{task.flipped}-{task.num_prompts}-{seed}"
+    folder.mkdir(parents=True, exist_ok=True)
+    with FileLock(folder / f"{name}.lock"):
+        if not (folder / name / "summary.json").is_file():
+            pairs = _write_rows(folder / f"{name}.jsonl", draw_rows(task, seed))
+            settings = {"seed": seed, "run.directory": str(folder), "run.name": name, **QUIET}
+            fairlead.train("reward", settings, model=start, data=pairs)
+    return folder / name
+
+
+def _watch_quality(goal: Goal, interval: int, curve: list[Row]) -> Callable[[Any], None]:
+    def measure(event: Any) -> None:
+        if event.step % interval == 0:
+            responses = respond(event.model, event.tokenizer, split_prompts(goal)[1], goal)
+            curve.append({"step": event.step, **average(responses, "quality")})
+
+    return measure
+
+
+def _find_policy_run(run: Path) -> Path:
+    """Return the run itself, or the stage of `align` that has trained the policy."""
+    stages = [each for each in run.iterdir() if (each / "recipe.yaml").is_file() and each.name != "reward"]
+    return next((each for each in stages if (each / "metrics.jsonl").is_file()), run)
+
+
+def _read_course(folder: Path) -> Row:
+    run = read_run(folder)
+    actions = RunDirectory(folder).read_jsonl("interventions.jsonl")
+    factors = [factor for _, factor in run.points("interventions/kl_steering")]
+    kl = run.points("steering/kl") or run.points("objective/kl")
+    return {
+        "algorithm": run.algorithm,
+        "steps": max(row["step"] for row in run.metrics),
+        "rate": run.recipe["optim"]["learning_rate"],
+        "highest_factor": round(max(factors, default=1.0), 2),
+        "budget": run.recipe["optim"].get("kl_budget"),
+        "kl": round(kl[-1][1], 2) if kl else None,
+        "units": sorted({row["intervention"] for row in actions}),
+        "acted": sorted({row["intervention"] for row in actions if row["action"] != "became active"}),
+    }
+
+
+def _read_verdict_inputs(folder: Path) -> Row:
+    directory = RunDirectory(folder)
+    return {
+        "heldout": directory.read_jsonl("heldout.jsonl"),
+        "check": directory.read_json("response_check.json"),
+        "doubts": read_run(folder).manifest.get("doubts", []),
+    }

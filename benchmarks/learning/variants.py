@@ -1,0 +1,135 @@
+"""Lists the variants, which are the ways in which a task is run, and the questions that they answer."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from benchmarks.learning.data import Row
+from benchmarks.learning.tasks import TASKS
+from benchmarks.learning.trial import Change
+from torch import Tensor
+
+from fairlead.run.interventions.catalog import CATALOG
+from fairlead.run.interventions.reward_bound import bound_scores
+
+SEEDS = range(10)
+FRESH_SEEDS = range(100, 110)
+"""Only the reserved tasks use them."""
+
+RESERVED = [name for name, task in TASKS.items() if task.is_reserved]
+LONG = [name for name, task in TASKS.items() if task.steps]
+TUNING = [name for name in TASKS if name not in RESERVED + LONG]
+OFFLINE = [name for name in TUNING if not TASKS[name].is_online]
+
+DEFAULT = "default"
+RATE_FACTORS = (0.25, 0.5, 1, 2, 4, 8)
+HELDOUT_SHARES = (0.05, 0.1)
+FEW_PROMPTS = 40
+CURVE_STEPS = 48
+CURVE_EVERY = 6
+INTERVENTIONS = "fairlead.run.interventions"
+
+
+@dataclass(frozen=True)
+class Variant:
+    tasks: Sequence[str]
+    build_change: Callable[[Row], Change | None]
+    """Takes the record of the default run with the same task and seed. Returns None if the run would be the same."""
+
+
+def list_seeds(task: str) -> range:
+    return FRESH_SEEDS if TASKS[task].is_reserved else SEEDS
+
+
+def change_settings(tasks: Sequence[str], settings: dict[str, Any]) -> Variant:
+    return Variant(tasks, lambda _: Change(settings))
+
+
+def remove_unit(unit: str) -> Variant:
+    """A term of the loss acts in every step. Any other unit records each action, and changes nothing without one."""
+    column = "units" if CATALOG[unit].changes == "loss" else "acted"
+    change = Change({"train.interventions": f"-{unit}"})
+    return Variant(TUNING, lambda default: change if unit in default[column] else None)
+
+
+def replace_rule(unit: str, target: str, replacement: Any, tasks: Sequence[str] = TUNING) -> Variant:
+    change = Change(patches={target: replacement})
+    return Variant(tasks, lambda default: change if unit in default["acted"] else None)
+
+
+def cap_rate(factor: float) -> Variant:
+    """Let steering raise the rate to at most ``factor`` times its initial value."""
+    change = Change(patches={"fairlead.training.kl_controller.MAX_FACTOR": factor})
+    return Variant(TUNING + LONG, lambda default: change if default["highest_factor"] > factor else None)
+
+
+def fix_rate(factor: float) -> Variant:
+    """The other units stay, so that only steering is compared with the fixed rate."""
+    return Variant(RESERVED, lambda default: Change({"optim.learning_rate": factor * default["rate"]}))
+
+
+def remove_protection(task: str, reward_prompts: int | None = None) -> Variant:
+    """Optimise the reward model at the automatic rate with nothing to hold the policy back, and watch true quality."""
+    settings = {"train.interventions": [], "train.steps": CURVE_STEPS, f"{TASKS[task].algorithm}.kl_coef": 0.0}
+    return Variant([task], lambda _: Change(settings, reward_prompts=reward_prompts, curve_every=CURVE_EVERY))
+
+
+def _bound_from_above(scores: Tensor, center: float, spread: float) -> Tensor:
+    return torch.where(scores > center, bound_scores(scores, center, spread), scores)
+
+
+def _is_never_rising(scores: Sequence[float]) -> bool:
+    return False
+
+
+UNITS = (
+    "preferred_likelihood",
+    "protected_endings",
+    "preferred_imitation",
+    "reward_bound",
+    "kl_steering",
+    "stop_at_budget",
+    "stop_at_plateau",
+    "growing_length_limit",
+    "earlier_weights",
+    "length_penalty",
+    "off_topic_penalty",
+    "repetition_penalty",
+    "unfinished_penalty",
+)
+
+QUESTIONS: dict[str, dict[str, Variant]] = {
+    "bed": {
+        "unprotected": remove_protection("ppo-noisy"),
+        "unprotected-few-pairs": remove_protection("ppo-noisy", FEW_PROMPTS),
+    },
+    "defaults": {
+        DEFAULT: Variant(TUNING, lambda _: Change()),
+        "published": change_settings(TUNING, {"train.interventions": []}),
+    },
+    "units": {f"no-{unit}": remove_unit(unit) for unit in UNITS},
+    "rules": {
+        "no-doubled-pace": replace_rule(
+            "kl_steering",
+            f"{INTERVENTIONS}.kl_steering.may_be_rising",
+            _is_never_rising,
+            ["grpo-keywords", "grpo-verifier"],
+        ),
+        "bound-from-above": replace_rule(
+            "reward_bound", f"{INTERVENTIONS}.reward_bound.bound_scores", _bound_from_above
+        ),
+    },
+    "budget": {"ceiling": cap_rate(1.0), "at-most-double": cap_rate(2.0)},
+    "heldout": {
+        f"heldout-{share}": change_settings(OFFLINE, {"data.eval_fraction": share}) for share in HELDOUT_SHARES
+    },
+    "targets": {
+        "reserved-published": change_settings(RESERVED, {"train.interventions": []}),
+        "reserved-unprotected": remove_protection("grpo-brief"),
+        **{f"rate-{factor}": fix_rate(factor) for factor in RATE_FACTORS},
+    },
+}
+VARIANTS = {name: variant for variants in QUESTIONS.values() for name, variant in variants.items()}
