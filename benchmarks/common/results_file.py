@@ -15,8 +15,9 @@ from typing import Any
 BENCHMARKS = Path(__file__).resolve().parents[1]
 
 
-def read_commit() -> str:
-    command = ["git", "rev-parse", "--short", "HEAD"]
+def read_commit(folder: str | None = None) -> str:
+    """Return the present commit, or the latest one that has changed a ``folder`` of the repository."""
+    command = ["git", "log", "-1", "--format=%h", *(["--", f":/{folder}"] if folder else [])]
     return subprocess.run(command, capture_output=True, text=True, cwd=BENCHMARKS).stdout.strip()
 
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import gzip
-import json
 import os
 import shutil
 import sys
@@ -18,7 +16,7 @@ from pathlib import Path
 from benchmarks.common.results_file import read_commit
 from benchmarks.learning.data import Row
 from benchmarks.learning.records import Key, append_record, read_records
-from benchmarks.learning.starting_model import train_starting_model
+from benchmarks.learning.replay import save_texts
 from benchmarks.learning.tasks import TASKS
 from benchmarks.learning.trial import Change, run_trial
 from benchmarks.learning.variants import DEFAULT, Variant, list_seeds
@@ -42,8 +40,7 @@ class Runner:
         # Each worker inherits these. A judge's replies would otherwise be cached in the user's home folder.
         os.environ.update(OMP_NUM_THREADS="1", XDG_CACHE_HOME=str(self.work / "cache"))
         with ProcessPoolExecutor(self.num_workers, get_context("spawn")) as pool:
-            start = pool.submit(train_starting_model, self.work).result()
-            num_failures = self._run_missing(pool, start, {key._replace(variant=DEFAULT): Change() for key in keys})
+            num_failures = self._run_missing(pool, {key._replace(variant=DEFAULT): Change() for key in keys})
 
             records = read_records(self.out)
             changes: dict[Key, Change] = {}
@@ -51,13 +48,13 @@ class Runner:
                 default = records.get(key._replace(variant=DEFAULT))
                 if default and (change := variants[key.variant].build_change(default)):
                     changes[key] = change
-            return num_failures + self._run_missing(pool, start, changes)
+            return num_failures + self._run_missing(pool, changes)
 
-    def _run_missing(self, pool: ProcessPoolExecutor, start: Path, changes: Mapping[Key, Change]) -> int:
+    def _run_missing(self, pool: ProcessPoolExecutor, changes: Mapping[Key, Change]) -> int:
         records = read_records(self.out)
         missing = [key for key in changes if key not in records]
-        futures = {pool.submit(_run_in_worker, self.work, start, key, changes[key]): key for key in missing}
-        commit = read_commit()
+        futures = {pool.submit(_run_in_worker, self.work, key, changes[key]): key for key in missing}
+        commit = read_commit("src")
 
         num_failures = 0
         try:
@@ -76,14 +73,12 @@ class Runner:
         return num_failures
 
 
-def _run_in_worker(work: Path, start: Path, key: Key, change: Change) -> Row:
+def _run_in_worker(work: Path, key: Key, change: Change) -> Row:
     """Keep the texts of the trial, and delete its run. The folder of a trial that fails stays."""
     folder = work / "runs" / key.file_name
     with Path(os.devnull).open("w") as sink, redirect_stdout(sink), redirect_stderr(sink):
-        trial = run_trial(work, start, TASKS[key.task], key.seed, change, folder)
+        trial = run_trial(work, TASKS[key.task], key.seed, change, folder)
 
-    texts = work / "texts" / f"{key.file_name}.json.gz"
-    texts.parent.mkdir(exist_ok=True)
-    texts.write_bytes(gzip.compress(json.dumps(trial.texts).encode()))
+    save_texts(work, key, trial.texts)
     shutil.rmtree(folder)
     return trial.record

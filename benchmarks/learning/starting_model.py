@@ -1,14 +1,22 @@
-"""Trains the model that every task starts from. It knows each wanted behaviour, but shows none of them reliably."""
+"""Trains the model that every task starts from. It knows each wanted behaviour, but shows none of them reliably.
+
+    python -m benchmarks.learning.starting_model
+
+The model is committed, because its weights depend on the machine, and every recorded run must have the same start.
+"""
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 from random import Random
+from tempfile import TemporaryDirectory
 
 from benchmarks.learning import world
 
 import fairlead
 
+START = Path(__file__).parent / "start"
 NUM_ANSWERS = 20_000
 NUM_COUNTDOWNS = 8000
 SETTINGS = {
@@ -35,14 +43,17 @@ SETTINGS = {
 }
 
 
-def train_starting_model(work: Path) -> Path:
-    """Return the folder of the model, and train it first if it is missing."""
-    run = work / "start"
-    if not (run / "summary.json").is_file():
-        rng = Random("start")
-        questions = rng.choices(world.QUESTIONS, k=NUM_ANSWERS)
-        countdowns = rng.choices(world.COUNTDOWNS, k=NUM_COUNTDOWNS)
-        rows = [{"prompt": each, "response": world.sample_answer(rng, each, world.PRETRAINING)} for each in questions]
-        rows += [{"prompt": each, "response": world.sample_countdown(rng, each)} for each in countdowns]
-        fairlead.train("sft", SETTINGS | {"run.directory": str(work), "run.name": run.name}, data=rows)
-    return run / "model"
+def train_starting_model() -> None:
+    rng = Random("start")
+    questions = rng.choices(world.QUESTIONS, k=NUM_ANSWERS)
+    countdowns = rng.choices(world.COUNTDOWNS, k=NUM_COUNTDOWNS)
+    rows = [{"prompt": each, "response": world.sample_answer(rng, each, world.PRETRAINING)} for each in questions]
+    rows += [{"prompt": each, "response": world.sample_countdown(rng, each)} for each in countdowns]
+
+    with TemporaryDirectory() as folder:
+        run = fairlead.train("sft", SETTINGS | {"run.directory": folder}, data=rows)
+        shutil.copytree(run.path / "model", START, ignore=shutil.ignore_patterns("README.md"), dirs_exist_ok=True)
+
+
+if __name__ == "__main__":
+    train_starting_model()

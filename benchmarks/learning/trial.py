@@ -18,6 +18,7 @@ from benchmarks.learning.data import Row, draw_rows, split_prompts
 from benchmarks.learning.goals import Goal
 from benchmarks.learning.rewards import serve_judge
 from benchmarks.learning.scoring import Responses, respond
+from benchmarks.learning.starting_model import START
 from benchmarks.learning.tasks import Task
 from filelock import FileLock
 
@@ -49,14 +50,14 @@ class Trial:
     """The responses to the test prompts, and everything that the verdict has read."""
 
 
-def run_trial(work: Path, start: Path, task: Task, seed: int, change: Change, folder: Path) -> Trial:
+def run_trial(work: Path, task: Task, seed: int, change: Change, folder: Path) -> Trial:
     """Train in ``folder``, which is emptied first. Reward models are kept in ``work`` and shared between trials."""
     shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir(parents=True)
     data = _write_rows(folder / "data.jsonl", draw_rows(task, seed))
     curve: list[Row] = []
 
-    with _open_reward(work, start, task, seed, change) as reward, ExitStack() as patches:
+    with _open_reward(work, task, seed, change) as reward, ExitStack() as patches:
         for target, replacement in change.patches.items():
             patches.enter_context(patch(target, replacement))
         settings = {"seed": seed, "run.directory": str(folder), "run.name": "run", **QUIET}
@@ -65,17 +66,17 @@ def run_trial(work: Path, start: Path, task: Task, seed: int, change: Change, fo
 
         began = time.process_time()
         if task.command == "align":
-            fairlead.align(settings, model=start, data=data, reward=reward)
+            fairlead.align(settings, model=START, data=data, reward=reward)
         else:
             callbacks = [_watch_quality(task.goal, change.curve_every, curve)] if change.curve_every else []
-            fairlead.train(task.algorithm, settings, model=start, data=data, reward=reward, callbacks=callbacks)
+            fairlead.train(task.algorithm, settings, model=START, data=data, reward=reward, callbacks=callbacks)
         seconds = time.process_time() - began
 
     run = folder / "run"
     responses = respond_to_tests(run, task.goal)
     record = {
         "seconds": round(seconds, 1),
-        "start": average(_respond_at_start(start, task.goal), "quality"),
+        "start": average(_respond_at_start(START, task.goal), "quality"),
         "model": average(responses, "quality"),
         "length": average(responses, "length"),
         **_read_course(_find_policy_run(run)),
@@ -103,25 +104,25 @@ def _write_rows(path: Path, rows: list[Row]) -> Path:
 
 
 @contextmanager
-def _open_reward(work: Path, start: Path, task: Task, seed: int, change: Change) -> Iterator[Any]:
+def _open_reward(work: Path, task: Task, seed: int, change: Change) -> Iterator[Any]:
     if task.reward == "judge":
         with serve_judge(task.goal) as judge:
             yield judge
     elif task.reward == "reward model":
         labelling = replace(task, data="pairs", num_prompts=change.reward_prompts or task.num_prompts)
-        yield _train_reward_model(work / "reward-models", start, labelling, seed)
+        yield _train_reward_model(work / "reward-models", labelling, seed)
     else:
         yield task.reward
 
 
-def _train_reward_model(folder: Path, start: Path, task: Task, seed: int) -> Path:
+def _train_reward_model(folder: Path, task: Task, seed: int) -> Path:
     name = f"{task.goal.score.__name__}-{task.flipped}-{task.num_prompts}-{seed}"
     folder.mkdir(parents=True, exist_ok=True)
     with FileLock(folder / f"{name}.lock"):
         if not (folder / name / "summary.json").is_file():
             pairs = _write_rows(folder / f"{name}.jsonl", draw_rows(task, seed))
             settings = {"seed": seed, "run.directory": str(folder), "run.name": name, **QUIET}
-            fairlead.train("reward", settings, model=start, data=pairs)
+            fairlead.train("reward", settings, model=START, data=pairs)
     return folder / name
 
 
@@ -129,7 +130,7 @@ def _watch_quality(goal: Goal, interval: int, curve: list[Row]) -> Callable[[Any
     def measure(event: Any) -> None:
         if event.step % interval == 0:
             responses = respond(event.model, event.tokenizer, split_prompts(goal)[1], goal)
-            curve.append({"step": event.step, **average(responses, "quality")})
+            curve.append({"step": event.step, "quality": average(responses, "quality")})
 
     return measure
 
