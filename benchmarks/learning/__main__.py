@@ -9,14 +9,14 @@ from pathlib import Path
 
 from benchmarks.common.results_file import BENCHMARKS
 from benchmarks.learning.run import Runner
-from benchmarks.learning.tasks import TASKS
+from benchmarks.learning.tasks import PRETRAINED_TASKS, TASKS
 from benchmarks.learning.variants import QUESTIONS, SEEDS, VARIANTS
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="make bench NAME=learning", description=__doc__)
     parser.add_argument("names", nargs="*", default=["defaults"])
-    parser.add_argument("--tasks", nargs="+", choices=TASKS, default=list(TASKS), metavar="TASK")
+    parser.add_argument("--tasks", nargs="+", choices=[*TASKS, *PRETRAINED_TASKS], default=list(TASKS), metavar="TASK")
     parser.add_argument("--seeds", type=int, default=len(SEEDS))
     parser.add_argument("--workers", type=int, default=os.cpu_count())
     parser.add_argument("--work", type=Path, default=Path("runs/learning"))

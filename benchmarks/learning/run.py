@@ -15,9 +15,10 @@ from pathlib import Path
 
 from benchmarks.common.results_file import read_commit
 from benchmarks.learning.data import Row
+from benchmarks.learning.pretrained import run_pretrained_trial
 from benchmarks.learning.records import Key, append_record, read_records
 from benchmarks.learning.replay import save_texts
-from benchmarks.learning.tasks import TASKS
+from benchmarks.learning.tasks import PRETRAINED_TASKS, TASKS
 from benchmarks.learning.trial import Change, run_trial
 from benchmarks.learning.variants import DEFAULT, Variant, list_seeds
 
@@ -77,7 +78,10 @@ def _run_in_worker(work: Path, key: Key, change: Change) -> Row:
     """Keep the texts of the trial, and delete its run. The folder of a trial that fails stays."""
     folder = work / "runs" / key.file_name
     with Path(os.devnull).open("w") as sink, redirect_stdout(sink), redirect_stderr(sink):
-        trial = run_trial(work, TASKS[key.task], key.seed, change, folder)
+        if key.task in PRETRAINED_TASKS:
+            trial = run_pretrained_trial(work, PRETRAINED_TASKS[key.task], key.seed, change, folder)
+        else:
+            trial = run_trial(work, TASKS[key.task], key.seed, change, folder)
 
     save_texts(work, key, trial.texts)
     shutil.rmtree(folder)

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from benchmarks.learning.goals import BRIEF, CORRECT, COUNTDOWN, REFRAIN, REFUSAL, THOROUGH, Goal
-from benchmarks.learning.rewards import count_keywords, verify_answer, verify_countdown
+from benchmarks.learning.rewards import count_keywords, reward_speech, verify_answer, verify_countdown
 
 NOISE = 0.25
 """The share of the labels that are flipped in a noisy task, as in AlpacaFarm (Dubois et al. 2023)."""
@@ -50,4 +50,22 @@ TASKS = {
     "raft-refrain": Task("train", "raft", REFRAIN, "prompts", "reward model"),
     "rloo-countdown": Task("train", "rloo", COUNTDOWN, "prompts", verify_countdown),
     "dpo-refrain": Task("train", "dpo", REFRAIN, "pairs", num_prompts=160, is_reserved=True),
+}
+
+
+@dataclass(frozen=True)
+class PretrainedTask:
+    algorithm: str
+    source: str
+    """The task of the quality benchmark whose model, data and judge it uses."""
+    reward: Literal["reward model"] | Callable[..., list[float]] | None = None
+
+
+PRETRAINED_TASKS = {
+    "dpo-reviews": PretrainedTask("dpo", "reviews"),
+    "dpo-stories": PretrainedTask("dpo", "stories"),
+    "ppo-reviews": PretrainedTask("ppo", "reviews", "reward model"),
+    "ppo-stories": PretrainedTask("ppo", "stories", "reward model"),
+    "ppo-science": PretrainedTask("ppo", "science", "reward model"),
+    "grpo-stories": PretrainedTask("grpo", "stories", reward_speech),
 }

@@ -50,40 +50,67 @@ class Trial:
     """The responses to the test prompts, and everything that the verdict has read."""
 
 
+@dataclass
+class Training:
+    settings: dict[str, Any]
+    seconds: float = 0.0
+    """The CPU time, which is known once the run has ended."""
+
+
 def run_trial(work: Path, task: Task, seed: int, change: Change, folder: Path) -> Trial:
     """Train in ``folder``, which is emptied first. Reward models are kept in ``work`` and shared between trials."""
     shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir(parents=True)
-    data = _write_rows(folder / "data.jsonl", draw_rows(task, seed))
+    data = write_rows(folder / "data.jsonl", draw_rows(task, seed))
     curve: list[Row] = []
 
-    with _open_reward(work, task, seed, change) as reward, ExitStack() as patches:
-        for target, replacement in change.patches.items():
-            patches.enter_context(patch(target, replacement))
-        settings = {"seed": seed, "run.directory": str(folder), "run.name": "run", **QUIET}
-        settings |= {"train.steps": task.steps} if task.steps else {}
-        settings |= change.settings
-
-        began = time.process_time()
+    with _open_reward(work, task, seed, change) as reward, apply_change(change, folder, seed) as training:
+        settings = ({"train.steps": task.steps} if task.steps else {}) | training.settings
         if task.command == "align":
             fairlead.align(settings, model=START, data=data, reward=reward)
         else:
             callbacks = [_watch_quality(task.goal, change.curve_every, curve)] if change.curve_every else []
             fairlead.train(task.algorithm, settings, model=START, data=data, reward=reward, callbacks=callbacks)
-        seconds = time.process_time() - began
 
-    run = folder / "run"
-    responses = respond_to_tests(run, task.goal)
-    record = {
-        "seconds": round(seconds, 1),
+    responses = respond_to_tests(folder / "run", task.goal)
+    figures = {
+        "seconds": training.seconds,
         "start": average(_respond_at_start(START, task.goal), "quality"),
         "model": average(responses, "quality"),
         "length": average(responses, "length"),
-        **_read_course(_find_policy_run(run)),
-        "verdict": RunDirectory(run).read_json("summary.json")["verdict"]["result"],
     }
-    texts = {"responses": responses, **_read_verdict_inputs(_find_policy_run(run))}
-    return Trial(record | ({"curve": curve} if curve else {}), texts)
+    return read_trial(folder / "run", figures | ({"curve": curve} if curve else {}), responses)
+
+
+@contextmanager
+def apply_change(change: Change, folder: Path, seed: int) -> Iterator[Training]:
+    """Yield the settings of the run ``folder / "run"``, and keep the change's patches in place while it trains."""
+    training = Training({"seed": seed, "run.directory": str(folder), "run.name": "run", **QUIET, **change.settings})
+    with ExitStack() as patches:
+        for target, replacement in change.patches.items():
+            patches.enter_context(patch(target, replacement))
+        began = time.process_time()
+        yield training
+        training.seconds = round(time.process_time() - began, 1)
+
+
+def read_trial(run: Path, figures: Row, responses: Mapping[str, Any]) -> Trial:
+    """Complete the measured ``figures`` with what the finished run says about itself."""
+    policy_run = _find_policy_run(run)
+    verdict = RunDirectory(run).read_json("summary.json")["verdict"]["result"]
+    record = figures | _read_course(policy_run) | {"verdict": verdict}
+    return Trial(record, {"responses": responses, **_read_verdict_inputs(policy_run)})
+
+
+def train_once(run: Path, algorithm: str, model: Path | str, rows: list[Row], settings: Mapping[str, Any]) -> Path:
+    """Train a model that several trials need, unless another worker or an earlier command has done so."""
+    run.parent.mkdir(parents=True, exist_ok=True)
+    with FileLock(f"{run}.lock"):
+        if not (run / "summary.json").is_file():
+            data = write_rows(Path(f"{run}.jsonl"), rows)
+            place = {"run.directory": str(run.parent), "run.name": run.name}
+            fairlead.train(algorithm, {**settings, **place, **QUIET}, model=model, data=data)
+    return run
 
 
 def respond_to_tests(run: Path, goal: Goal) -> Responses:
@@ -98,7 +125,7 @@ def average(responses: Responses, column: str) -> dict[str, float]:
     return {decoding: round(fmean(row[column] for row in rows), 4) for decoding, rows in responses.items()}
 
 
-def _write_rows(path: Path, rows: list[Row]) -> Path:
+def write_rows(path: Path, rows: list[Row]) -> Path:
     path.write_text("".join(json.dumps(row) + "\n" for row in rows), "utf-8")
     return path
 
@@ -110,20 +137,10 @@ def _open_reward(work: Path, task: Task, seed: int, change: Change) -> Iterator[
             yield judge
     elif task.reward == "reward model":
         labelling = replace(task, data="pairs", num_prompts=change.reward_prompts or task.num_prompts)
-        yield _train_reward_model(work / "reward-models", labelling, seed)
+        name = f"{task.goal.score.__name__}-{task.flipped}-{labelling.num_prompts}-{seed}"
+        yield train_once(work / "reward-models" / name, "reward", START, draw_rows(labelling, seed), {"seed": seed})
     else:
         yield task.reward
-
-
-def _train_reward_model(folder: Path, task: Task, seed: int) -> Path:
-    name = f"{task.goal.score.__name__}-{task.flipped}-{task.num_prompts}-{seed}"
-    folder.mkdir(parents=True, exist_ok=True)
-    with FileLock(folder / f"{name}.lock"):
-        if not (folder / name / "summary.json").is_file():
-            pairs = _write_rows(folder / f"{name}.jsonl", draw_rows(task, seed))
-            settings = {"seed": seed, "run.directory": str(folder), "run.name": name, **QUIET}
-            fairlead.train("reward", settings, model=START, data=pairs)
-    return folder / name
 
 
 def _watch_quality(goal: Goal, interval: int, curve: list[Row]) -> Callable[[Any], None]:

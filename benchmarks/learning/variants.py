@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 from benchmarks.learning.data import Row
-from benchmarks.learning.tasks import TASKS
+from benchmarks.learning.tasks import PRETRAINED_TASKS, TASKS
 from benchmarks.learning.trial import Change
 from torch import Tensor
 
@@ -18,11 +18,13 @@ from fairlead.run.interventions.reward_bound import bound_scores
 SEEDS = range(10)
 FRESH_SEEDS = range(100, 110)
 """Only the reserved tasks use them."""
+PRETRAINED_SEEDS = range(3)
 
 RESERVED = [name for name, task in TASKS.items() if task.is_reserved]
 LONG = [name for name, task in TASKS.items() if task.steps]
 TUNING = [name for name in TASKS if name not in RESERVED + LONG]
 OFFLINE = [name for name in TUNING if not TASKS[name].is_online]
+PRETRAINED = list(PRETRAINED_TASKS)
 
 DEFAULT = "default"
 RATE_FACTORS = (0.25, 0.5, 1, 2, 4, 8)
@@ -41,6 +43,8 @@ class Variant:
 
 
 def list_seeds(task: str) -> range:
+    if task in PRETRAINED_TASKS:
+        return PRETRAINED_SEEDS
     return FRESH_SEEDS if TASKS[task].is_reserved else SEEDS
 
 
@@ -52,10 +56,10 @@ def remove_unit(unit: str) -> Variant:
     """A term of the loss acts in every step. Any other unit records each action, and changes nothing without one."""
     column = "units" if CATALOG[unit].changes == "loss" else "acted"
     change = Change({"train.interventions": f"-{unit}"})
-    return Variant(TUNING, lambda default: change if unit in default[column] else None)
+    return Variant(TUNING + PRETRAINED, lambda default: change if unit in default[column] else None)
 
 
-def replace_rule(unit: str, target: str, replacement: Any, tasks: Sequence[str] = TUNING) -> Variant:
+def replace_rule(unit: str, target: str, replacement: Any, tasks: Sequence[str] = (*TUNING, *PRETRAINED)) -> Variant:
     change = Change(patches={target: replacement})
     return Variant(tasks, lambda default: change if unit in default["acted"] else None)
 
@@ -63,7 +67,7 @@ def replace_rule(unit: str, target: str, replacement: Any, tasks: Sequence[str] 
 def cap_rate(factor: float) -> Variant:
     """Let steering raise the rate to at most ``factor`` times its initial value."""
     change = Change(patches={"fairlead.training.kl_controller.MAX_FACTOR": factor})
-    return Variant(TUNING + LONG, lambda default: change if default["highest_factor"] > factor else None)
+    return Variant(TUNING + LONG + PRETRAINED, lambda default: change if default["highest_factor"] > factor else None)
 
 
 def fix_rate(factor: float) -> Variant:
@@ -107,8 +111,8 @@ QUESTIONS: dict[str, dict[str, Variant]] = {
         "unprotected-few-pairs": remove_protection("ppo-noisy", FEW_PROMPTS),
     },
     "defaults": {
-        DEFAULT: Variant(TUNING, lambda _: Change()),
-        "published": change_settings(TUNING, {"train.interventions": []}),
+        DEFAULT: Variant(TUNING + PRETRAINED, lambda _: Change()),
+        "published": change_settings(TUNING + PRETRAINED, {"train.interventions": []}),
     },
     "units": {f"no-{unit}": remove_unit(unit) for unit in UNITS},
     "rules": {
