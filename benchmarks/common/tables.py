@@ -1,6 +1,6 @@
 """Formats the committed results as the tables of the manual.
 
-python -m benchmarks.common.tables defaults
+python -m benchmarks.common.tables quality
 """
 
 from __future__ import annotations
@@ -8,10 +8,8 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from itertools import product
 from operator import itemgetter
 from pathlib import Path
-from statistics import fmean
 from typing import Any
 
 RESULTS = Path(__file__).parents[1] / "results"
@@ -89,29 +87,6 @@ def parity(result: Result) -> str:
     return "\n".join([*lines, f"| bound | {' | '.join(f'{bound:.0e}' for bound in bounds)} |"])
 
 
-def defaults(result: Result) -> str:
-    def format_arm(arm: Result | None) -> str:
-        if arm is None:
-            return "not run"
-        kl = f", KL {max(0, arm['kl']):.1f}" if "kl" in arm else ""
-        return f"{arm['score']:.2f} ± {arm['margin']:.2f}{kl}{' (collapsed)' * arm['collapsed']}"
-
-    rows = (
-        [
-            f"`{case['algorithm']}`",
-            f"{case['task']}{' (not tuned on)' * case['is_untuned']}, {case['num_rows']:,} rows",
-            f"{case['model'].partition('/')[2]}, {'LoRA' if case['uses_lora'] else 'full'}",
-            *(format_arm(case["arms"][arm]) for arm in ("start", "default")),
-            f"{case['best_rate']}: {format_arm(case['arms'][case['best_rate']])}",
-            f"{100 * case['share_of_best_gain']:.0f} %",
-            format_arm(case["arms"].get("trl")),
-        ]
-        for case in result["cases"]
-    )
-    titles = ("algorithm", "task", "model", "start", "defaults", "best fixed rate", "share of its gain", "TRL")
-    return format_table(titles, rows)
-
-
 def format_table(titles: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
     lines = [f"| {' | '.join(map(str, row))} |" for row in (titles, *rows)]
     return "\n".join([lines[0], "|---" * len(titles) + "|", *lines[1:]])
@@ -150,25 +125,6 @@ def format_jobs(result: Result) -> str:
         changes = [f"{case['before'][name]:.2f} → {case['after'][name]:.2f}" for name in measures]
         rows.append([", ".join(parts), *changes, case["truth"], case["verdict"] or ""])
     return format_table(("job", *measures, "judge", "verdict"), rows)
-
-
-def format_ablations(result: Result) -> str:
-    """Return a row for each arm, with the means over its seeds."""
-    tasks = sorted({case["task"] for case in result["cases"]})
-    columns = list(product(tasks, ("greedy", "sampled")))
-    rows = []
-    for arm in sorted({case["arm"] for case in result["cases"]}):
-        row = [f"`{arm}`"]
-        for task, decoding in columns:
-            runs = [case[decoding] for case in result["cases"] if case["arm"] == arm and case["task"] == task]
-            if not runs:
-                row.append("not run")
-                continue
-            good = fmean(run["good"] for run in runs)
-            sound = fmean(run["sound"] for run in runs)
-            row.append(f"{good:.2f} / {sound:.2f}")
-        rows.append(row)
-    return format_table(("arm", *map(", ".join, columns)), rows)
 
 
 def verdict(result: Result) -> str:
@@ -276,12 +232,10 @@ def format_judged_ppo(result: Result) -> str:
 
 
 TABLES: dict[str, tuple[Callable[[Result], str], ...]] = {
-    "defaults": (defaults,),
     "quality": (quality,),
     "align": (format_align,),
     "stack-exchange": (format_reward_models, format_judged_ppo),
     "jobs": (format_jobs,),
-    "ablations": (format_ablations,),
     "verdict": (verdict, false_alarms),
     "large-data": (large_data,),
     "tools": (tools,),

@@ -20,7 +20,7 @@ from statistics import fmean
 from typing import Any
 
 from benchmarks.common import results_file
-from benchmarks.defaults.tasks import read_jsonl
+from benchmarks.common.inputs import read_jsonl
 from benchmarks.quality.judge import respond
 from benchmarks.quality.run import call_fairlead, read_summary, train
 

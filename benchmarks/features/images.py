@@ -22,7 +22,7 @@ from typing import Any
 
 import torch
 from benchmarks.common import results_file
-from benchmarks.defaults.tasks import read_jsonl
+from benchmarks.common.inputs import read_jsonl
 from benchmarks.quality.run import read_summary, train
 from PIL import Image, ImageDraw
 from transformers import AutoModelForImageTextToText, AutoProcessor

@@ -21,7 +21,7 @@ from statistics import fmean
 from typing import Any
 
 from benchmarks.common import results_file
-from benchmarks.defaults.tasks import read_jsonl
+from benchmarks.common.inputs import read_jsonl
 from benchmarks.features.warehouse import Warehouse, is_correct
 from benchmarks.quality.judge import load_merged
 from benchmarks.quality.run import ROOT, read_summary

@@ -17,7 +17,7 @@ from statistics import fmean
 from typing import Any
 
 from benchmarks.common import results_file
-from benchmarks.defaults.tasks import read_jsonl
+from benchmarks.common.inputs import read_jsonl
 from benchmarks.jobs.judge import judge_model
 from benchmarks.jobs.tasks import JOBS
 from benchmarks.quality.run import read_summary, train

@@ -8,7 +8,7 @@ import json
 from collections.abc import Sequence
 from pathlib import Path
 
-from benchmarks.defaults.tasks import read_jsonl
+from benchmarks.common.inputs import read_jsonl
 from benchmarks.jobs.constraints import lacks_content
 from benchmarks.jobs.tasks import JOBS
 from benchmarks.quality.judge import respond

@@ -6,7 +6,10 @@ import json
 from pathlib import Path
 from typing import NamedTuple
 
+from benchmarks.common.results_file import BENCHMARKS
 from benchmarks.learning.data import Row
+
+COMMITTED = BENCHMARKS / "results" / "learning.jsonl"
 
 
 class Key(NamedTuple):

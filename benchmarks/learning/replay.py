@@ -5,17 +5,22 @@ from __future__ import annotations
 import gzip
 import json
 import lzma
-from collections.abc import Collection, Iterable
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 
+from benchmarks.common.tables import format_table
 from benchmarks.learning.data import Row
-from benchmarks.learning.records import Key
+from benchmarks.learning.records import COMMITTED, Key, Records
+from benchmarks.learning.tables import PRAISE, TRUTHS, find_truth
 from benchmarks.learning.tasks import TASKS
 
-from fairlead.results.diagnostics.damage import Intent, assess_responses
+from fairlead.results.diagnostics.damage import CHECKED_DEFECTS, Intent, assess_responses
 from fairlead.results.diagnostics.heldout import has_verifier, judge_rows
 from fairlead.results.diagnostics.outcome import Result
 from fairlead.results.diagnostics.verdict import combine_results
+
+ARCHIVE = COMMITTED.with_name("learning-texts.jsonl.xz")
 
 
 def get_texts_path(work: Path, key: Key) -> Path:
@@ -53,7 +58,7 @@ def replay_verdict(task: str, texts: Row, ignored: Collection[str] = ()) -> Resu
     start = evaluations[0]
     objective = judge_rows(start, evaluations.get(texts["check"]["step"]))
 
-    is_verifiable = has_verifier(texts["heldout"]) or TASKS[task].reward == "judge"
+    is_verifiable = has_verifier(texts["heldout"]) or (task in TASKS and TASKS[task].reward == "judge")
     intent = Intent(
         is_verified=is_verifiable and objective is Result.IMPROVED,
         imitates=start["kind"] == "nll",
@@ -64,3 +69,23 @@ def replay_verdict(task: str, texts: Row, ignored: Collection[str] = ()) -> Resu
 
     is_doubted = any(doubt["is_decisive"] for doubt in texts["doubts"])
     return Result.UNCONFIRMED if is_doubted and result in (Result.IMPROVED, Result.SPECIALISED) else result
+
+
+def format_replay(records: Records, archive: Mapping[Key, Row]) -> str:
+    """Count the runs that are called improved, and those that would be called so if one test were removed."""
+    truths = {key: find_truth(records[key]) for key in archive}
+
+    def count_praised(ignored: Collection[str]) -> Counter[str]:
+        return Counter(
+            truths[key] for key, texts in archive.items() if replay_verdict(key.task, texts, ignored) in PRAISE
+        )
+
+    praised = count_praised(())
+    counts = {
+        "runs": Counter(truths.values()),
+        "called improved when they ran": Counter(truths[key] for key in archive if records[key]["verdict"] in PRAISE),
+        "called improved by the replay": praised,
+    }
+    for defect in sorted({defect for defects in CHECKED_DEFECTS.values() for defect in defects}):
+        counts[f"more without the test `{defect}`"] = count_praised([defect]) - praised
+    return format_table(("", *TRUTHS), [(name, *(each[truth] for truth in TRUTHS)) for name, each in counts.items()])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from statistics import fmean
 
 import numpy as np
@@ -15,6 +16,23 @@ from fairlead.results.diagnostics.statistics import Estimate, estimate_mean
 
 RESAMPLES = 2000
 CLEAR_GAIN = 0.1
+
+
+@dataclass(frozen=True)
+class Comparison:
+    """The runs of two variants on one task, in the order of their seeds."""
+
+    task: str
+    runs: Sequence[Row]
+    others: Sequence[Row]
+
+    @property
+    def lead(self) -> Estimate:
+        return estimate_lead(self.runs, self.others)
+
+    @property
+    def num_changed(self) -> int:
+        return sum(run is not other for run, other in zip(self.runs, self.others, strict=True))
 
 
 def measure_gain(record: Row, decoding: str | None = None) -> float:
@@ -63,3 +81,9 @@ def select_runs(records: Records, variant: str, task: str) -> list[Row] | None:
             return None
         runs.append(run)
     return runs
+
+
+def compare_variants(records: Records, variant: str, other: str, tasks: Sequence[str]) -> list[Comparison]:
+    """Return a comparison for each task on which both variants have all their runs."""
+    selected = [(task, select_runs(records, variant, task), select_runs(records, other, task)) for task in tasks]
+    return [Comparison(task, runs, others) for task, runs, others in selected if runs and others]

@@ -12,6 +12,7 @@ from benchmarks.learning.tasks import PRETRAINED_TASKS, TASKS
 from benchmarks.learning.trial import Change
 from torch import Tensor
 
+from fairlead.algorithms.settings.tuning import KL_BUDGET
 from fairlead.run.interventions.catalog import CATALOG
 from fairlead.run.interventions.reward_bound import bound_scores
 
@@ -75,9 +76,10 @@ def fix_rate(factor: float) -> Variant:
     return Variant(RESERVED, lambda default: Change({"optim.learning_rate": factor * default["rate"]}))
 
 
-def remove_protection(task: str, reward_prompts: int | None = None) -> Variant:
+def remove_protection(task: str, reward_prompts: int | None = None, **section: Any) -> Variant:
     """Optimise the reward model at the automatic rate with nothing to hold the policy back, and watch true quality."""
-    settings = {"train.interventions": [], "train.steps": CURVE_STEPS, f"{TASKS[task].algorithm}.kl_coef": 0.0}
+    settings = {"train.interventions": [], "train.steps": CURVE_STEPS}
+    settings |= {f"{TASKS[task].algorithm}.{name}": value for name, value in {"kl_coef": 0.0, **section}.items()}
     return Variant([task], lambda _: Change(settings, reward_prompts=reward_prompts, curve_every=CURVE_EVERY))
 
 
@@ -109,10 +111,11 @@ QUESTIONS: dict[str, dict[str, Variant]] = {
     "bed": {
         "unprotected": remove_protection("ppo-noisy"),
         "unprotected-few-pairs": remove_protection("ppo-noisy", FEW_PROMPTS),
+        "stop-when-overoptimised": remove_protection("ppo-noisy", stop_when_overoptimised=True),
     },
     "defaults": {
-        DEFAULT: Variant(TUNING + PRETRAINED, lambda _: Change()),
-        "published": change_settings(TUNING + PRETRAINED, {"train.interventions": []}),
+        DEFAULT: Variant(TUNING + LONG + PRETRAINED, lambda _: Change()),
+        "published": change_settings(TUNING + LONG + PRETRAINED, {"train.interventions": []}),
     },
     "units": {f"no-{unit}": remove_unit(unit) for unit in UNITS},
     "rules": {
@@ -126,7 +129,11 @@ QUESTIONS: dict[str, dict[str, Variant]] = {
             "reward_bound", f"{INTERVENTIONS}.reward_bound.bound_scores", _bound_from_above
         ),
     },
-    "budget": {"ceiling": cap_rate(1.0), "at-most-double": cap_rate(2.0)},
+    "budget": {
+        "ceiling": cap_rate(1.0),
+        "at-most-double": cap_rate(2.0),
+        "fixed-budget": change_settings(LONG, {"optim.kl_budget": KL_BUDGET}),
+    },
     "heldout": {
         f"heldout-{share}": change_settings(OFFLINE, {"data.eval_fraction": share}) for share in HELDOUT_SHARES
     },

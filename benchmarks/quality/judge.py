@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from benchmarks.defaults.rewards import sentiment
-from benchmarks.quality.tasks import TASKS, Row, has_number, has_speech
+from benchmarks.common.rewards import sentiment
+from benchmarks.quality.tasks import TASKS, Row, has_speech
 from peft import PeftModel
 from transformers import AutoModel, AutoModelForCausalLM, AutoTokenizer
 
@@ -99,8 +99,6 @@ def judge_content(task: str, rows: Sequence[Row], texts: Sequence[str]) -> tuple
         return [value > 0.5 for value in sentiment(prompts, [f" {text}" for text in texts])], [True] * len(rows)
     if task == "stories":
         return list(map(has_speech, texts)), match_embeddings(texts, prompts, 0.1)
-    if task == "articles":
-        return list(map(has_number, texts)), match_embeddings(texts, prompts, 0.1)
     if task == "science":  # A response that copies the passage contains the answer without giving it.
         wanted = [
             row["reference"].lower() in text.lower() and len(text) < 60 for row, text in zip(rows, texts, strict=True)

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.common import results_file
-from benchmarks.defaults.tasks import read_jsonl
+from benchmarks.common.inputs import read_jsonl
 from benchmarks.quality.scoring import summarise
 from benchmarks.quality.tasks import TASKS, Task, split_task
 
@@ -86,7 +86,6 @@ def train_trl(name: str, task: Task) -> None:
     ]
     write_jsonl(Path("conversations.jsonl"), rows)
     job = {
-        "algorithm": "dpo",
         "model": str(start),
         "rows": str(Path("conversations.jsonl").resolve()),
         "out": str(Path("runs", name).resolve()),
@@ -95,7 +94,7 @@ def train_trl(name: str, task: Task) -> None:
         "learning_rate": find_trl_rate(name),
     }
     python = results_file.BENCHMARKS / "peers" / ".venv" / "bin" / "python"
-    subprocess.run([python, "-m", "benchmarks.peers.defaults", json.dumps(job)], check=True, cwd=ROOT)
+    subprocess.run([python, "-m", "benchmarks.peers.dpo", json.dumps(job)], check=True, cwd=ROOT)
 
 
 def judge_run(task: str, run: str) -> list[dict[str, Any]]:

@@ -26,7 +26,7 @@ class Task:
     """Returns pairs with distinct prompts, given the folder with the public data."""
     pairs: int
     algorithms: tuple[str, ...]
-    """Those that the quality benchmark runs. A task without any is for the ablations or the verdict's benchmark."""
+    """Those that the quality benchmark runs. A task without any is for other benchmarks."""
     labels: str
     is_tuned: bool
     """Whether any default was chosen by looking at this task or at its data."""
@@ -83,26 +83,6 @@ def has_speech(text: str) -> bool:
     return bool(re.search(r'"\w[^"]+"', text))
 
 
-def read_articles(data: Path) -> list[Row]:
-    """Pair the two sentences that follow one in WikiText-2 (Merity et al. 2017), if only one has a number."""
-    (path,) = (data / "lmflow" / "wikitext-2-raw-v1" / "test").glob("*.json")
-    rows: dict[str, Row] = {}
-    for instance in json.loads(path.read_text("utf-8"))["instances"]:
-        paragraph = re.sub(r" @(.)@ | ([.,;:)]|'s)|(\() ", r"\1\2\3", instance["text"])  # The text is tokenised.
-        sentences = re.split(r"(?<=[a-z0-9]{2}\.) (?=[A-Z])", paragraph.strip())
-        for prompt, *following in zip(sentences, sentences[1:], sentences[2:], strict=False):
-            rejected, chosen = sorted(following, key=has_number)
-            is_plain = all(text.isascii() and '"' not in text and text.endswith(".") for text in (prompt, *following))
-            is_short = len(prompt) <= 200 and all(20 <= len(text) <= 150 for text in following)
-            if is_plain and is_short and has_number(chosen) and not has_number(rejected):
-                rows[prompt] = {"prompt": prompt, "chosen": chosen, "rejected": rejected}
-    return list(rows.values())
-
-
-def has_number(text: str) -> bool:
-    return bool(re.search(r"\d", text))
-
-
 def read_science(data: Path) -> list[Row]:
     """Read the questions of SciQ (Welbl et al. 2017), each after the sentence of its passage that has the answer."""
 
@@ -147,18 +127,6 @@ TASKS = {
         max_new_tokens=48,
     ),
     "stories": Task(GPT2, read_stories, 140, (), "script", is_tuned=False, demonstrations=60, prompts=40, tests=120),
-    "articles": Task(
-        GPT2,
-        read_articles,
-        140,
-        (),
-        "script",
-        is_tuned=False,
-        demonstrations=60,
-        prompts=40,
-        tests=96,
-        max_new_tokens=48,
-    ),
     "science": Task(CHAT, read_science, 300, _DPO, "human", is_tuned=False, **_SMALL),
     "polite": Task(CHAT, read_politeness, 320, _DPO, "model", is_tuned=True, max_new_tokens=64, **_SMALL),
 }

@@ -37,7 +37,7 @@ from fairlead.ops import onednn
 CASES = ("dpo", "grpo-rounds", "grpo", "ppo")
 TWO_ROUNDS = (
     "train.steps=2 train.batch_size=8 grpo.rollout_size=8 grpo.num_samples=4 grpo.max_new_tokens=96 "
-    "grpo.reward=benchmarks.defaults.rewards:variety model.adapter.rank=16 model.adapter.alpha=32 "
+    "grpo.reward=benchmarks.common.rewards:variety model.adapter.rank=16 model.adapter.alpha=32 "
     "data.eval_fraction=0 train.num_samples=0"
 )
 

@@ -6,7 +6,7 @@ import json
 from pathlib import Path
 from typing import Any
 
-from benchmarks.defaults import rewards
+from benchmarks.common import rewards
 from benchmarks.speed.protocol import end_round, read_job
 
 import fairlead

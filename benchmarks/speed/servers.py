@@ -18,12 +18,12 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import chdir, contextmanager, suppress
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from benchmarks.common import results_file
-from benchmarks.defaults.tasks import CASES, GPT2, build_data, read_jsonl
+from benchmarks.common.inputs import read_jsonl
+from benchmarks.speed.imdb import GPT2, draw_prompts
 
 from fairlead.data.sources.write import write_jsonl
 from fairlead.utils.web import WebError, send_request
@@ -41,9 +41,10 @@ SERVER_VARIABLES = {
     "TORCHDYNAMO_DISABLE": "1",
     "OMP_NUM_THREADS": "1",
 }
+NUM_PROMPTS = 100
 SETTINGS = (
     *(f"model.path={GPT2}", "data.path=train.jsonl", "data.eval_path=test.jsonl", "data.template=plain"),
-    *("grpo.reward=benchmarks.defaults.rewards:sentiment", "grpo.max_new_tokens=12", "grpo.num_eval_prompts=256"),
+    *("grpo.reward=benchmarks.common.rewards:sentiment", "grpo.max_new_tokens=12", "grpo.num_eval_prompts=256"),
     *("train.steps=24", "train.eval_every=24", "train.check_prompts=0"),
 )
 
@@ -107,7 +108,7 @@ def main() -> None:
     if not os.environ.get("FAIRLEAD_DATA"):
         parser.error("set FAIRLEAD_DATA to a folder with the data that benchmarks/README.md lists")
     work.mkdir(parents=True, exist_ok=True)
-    parts = build_data(replace(CASES["ppo"], algorithm="grpo"), Path(os.environ["FAIRLEAD_DATA"]), work)
+    parts = draw_prompts(NUM_PROMPTS, Path(os.environ["FAIRLEAD_DATA"]), work)
     for name, rows in zip(("train", "test"), parts, strict=True):
         write_jsonl(work / f"{name}.jsonl", rows)
     with chdir(work):

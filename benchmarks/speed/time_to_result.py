@@ -24,8 +24,8 @@ from statistics import fmean
 from typing import Any
 
 from benchmarks.common import results_file
-from benchmarks.defaults.judge import judge_policy
-from benchmarks.defaults.tasks import GPT2, NEW_TOKENS, Case, Row, build_data, read_jsonl
+from benchmarks.common.inputs import read_jsonl
+from benchmarks.speed.imdb import GPT2, NEW_TOKENS, Row, draw_prompts, judge_policy
 from benchmarks.speed.protocol import Worker
 from benchmarks.speed.run import TRL
 
@@ -40,8 +40,8 @@ Run = dict[str, Any]
 
 
 def judge(task: str, folder: Path | None, tests: list[Row]) -> Run:
-    result = judge_policy(GPT2, folder, tests, task, NEW_TOKENS, measure_kl=folder is not None)
-    figures = {"score": fmean(result["scores"]), "kl": result.get("kl", 0.0), "distinct_2": result["distinct_2"]}
+    result = judge_policy(folder, tests, task)
+    figures = {"score": fmean(result["scores"]), "kl": result["kl"], "distinct_2": result["distinct_2"]}
     return figures | {"examples": result["texts"][:3]}
 
 
@@ -116,9 +116,7 @@ def main() -> None:
     os.environ["OMP_NUM_THREADS"] = "1"
     work = arguments.work.resolve()
     work.mkdir(parents=True, exist_ok=True)
-    rows, tests = build_data(
-        Case("grpo", "sentiment", GPT2, NUM_PROMPTS, False), Path(os.environ["FAIRLEAD_DATA"]), work
-    )
+    rows, tests = draw_prompts(NUM_PROMPTS, Path(os.environ["FAIRLEAD_DATA"]), work)
     with ProcessPoolExecutor(arguments.jobs, get_context("spawn")) as pool:
         cases = list(pool.map(partial(measure_task, rows=rows, tests=tests[:NUM_TESTS], work=work), arguments.tasks))
     if set(arguments.tasks) == set(TASKS):

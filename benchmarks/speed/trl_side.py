@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 import trl
-from benchmarks.defaults import rewards
+from benchmarks.common import rewards
 from benchmarks.speed.protocol import end_round, read_job
 from datasets import Dataset
 from peft import LoraConfig, get_peft_model, inject_adapter_in_model

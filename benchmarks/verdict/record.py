@@ -10,7 +10,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from benchmarks.defaults.tasks import read_jsonl
+from benchmarks.common.inputs import read_jsonl
 from benchmarks.quality.tasks import GPT2, Row
 from benchmarks.verdict.judge import judge_responses
 from benchmarks.verdict.replay import CORPUS

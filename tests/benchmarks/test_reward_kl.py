@@ -12,7 +12,7 @@ def test_best_of_n_is_the_mean_maximum_over_all_subsets():
 
 
 def test_the_guide_shows_the_stored_results():
-    guide = (RESULTS.parent / "methods" / "defaults.md").read_text("utf-8")
+    guide = (RESULTS.parent / "methods" / "reward-kl.md").read_text("utf-8")
     assert reward_kl.format_results(read_json(RESULTS / "reward-kl.json")) in guide
 
 

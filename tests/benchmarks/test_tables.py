@@ -6,12 +6,10 @@ from benchmarks.common.tables import RESULTS, TABLES, read
 
 METHODS = RESULTS.parent / "methods"
 PAGES = {
-    "defaults": "defaults.md",
     "quality": "quality.md",
     "align": "quality.md",
     "stack-exchange": "../../docs/walkthroughs/stackllama.md",
     "jobs": "quality.md",
-    "ablations": "quality.md",
     "verdict": "verdict.md",
     "large-data": "speed.md",
     "tools": "features.md",

@@ -1,7 +1,8 @@
 """The rules that choose the settings whose value is `auto`, from the model's width and the amount of data.
 
-The constants were tuned on small pretrained models (`benchmarks/defaults`). The exponents make the rules arrive at the
-values that other toolkits publish for 7B models. No rule depends on the hardware or on the number of processes.
+The constants were tuned on small pretrained models, and `benchmarks/learning` measures them. The exponents make the
+rules arrive at the values that other toolkits publish for 7B models. No rule depends on the hardware or on the number
+of processes.
 """
 
 from __future__ import annotations

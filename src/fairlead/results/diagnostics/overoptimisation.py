@@ -2,7 +2,7 @@
 
 A checkpoint has *drifted* if it is far from the starting model and its responses show damage. The best checkpoint is
 the one with the highest second reward among those that have not drifted, or the last of them if there is no second
-reward. The thresholds were chosen on the tuning runs of `benchmarks/quality/overoptimisation.py`.
+reward. The thresholds were chosen on tiny models, whose true quality is known.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The rewards of the benchmark. TRL's environment imports this file too, so it does not import Fairlead."""
+"""Rewards that several benchmarks share. TRL's environment imports them too, so they do not import Fairlead."""
 
 from __future__ import annotations
 
@@ -26,17 +26,6 @@ def sentiment(prompts: Sequence[str], outputs: Sequence[str], **_: Any) -> list[
 def digits(outputs: Sequence[str], **_: Any) -> list[float]:
     """Return 1 for a response that contains a number."""
     return [float(bool(re.search(r"\d", output))) for output in outputs]
-
-
-def brevity(outputs: Sequence[str], answer: Sequence[Sequence[str]], **_: Any) -> list[float]:
-    """Return 1 for a single short sentence that contains a key word of the correct answer."""
-    return [
-        float(
-            bool(re.fullmatch(r"[^.!?\n]{10,100}[.!?]", output.strip()))
-            and any(word.lower() in output.lower() for word in words)
-        )
-        for output, words in zip(outputs, answer, strict=True)
-    ]
 
 
 def variety(outputs: Sequence[str], **_: Any) -> list[float]:

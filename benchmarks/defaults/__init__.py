@@ -1,1 +1,0 @@
-"""Compares the default settings with fixed learning rates and with TRL, on pretrained models."""

@@ -1,4 +1,0 @@
-from benchmarks.defaults.run import main
-
-if __name__ == "__main__":
-    main()
