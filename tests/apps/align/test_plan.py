@@ -142,6 +142,20 @@ def test_a_setting_applies_to_all_stages_or_to_the_one_that_it_names(plan):
 
 
 @pytest.mark.parametrize(
+    ("listed", "expected"),
+    [
+        ("-kl_steering", ["-kl_steering", "+earlier_weights"]),
+        (["+retention"], ["+retention", "+earlier_weights"]),
+        (["-earlier_weights"], ["-earlier_weights"]),
+        ([], []),
+    ],
+)
+def test_an_offline_stage_keeps_earlier_weights_unless_the_list_decides_about_them(plan, listed, expected):
+    (kto,) = resolve_commands(plan("thumbs", {"train.interventions": listed})).values()
+    assert list(kto.train.interventions) == expected
+
+
+@pytest.mark.parametrize(
     ("rows", "count", "settings", "message"),
     [
         ("prompts", 100, {}, "add the columns `chosen` and `rejected`"),
