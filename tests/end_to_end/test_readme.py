@@ -151,7 +151,7 @@ def test_a_command_in_a_code_block_parses_with_known_settings(
         settings = [word for word in [params["source"], *(params["settings"] or [])] if word and "=" in word]
         check_options(params["kind"], dict(map(parse_override, settings)))
     if verb == "pipeline" and not (params["file"].endswith(".yaml") and not Path(params["file"]).is_file()):
-        monkeypatch.setattr(pipeline, "require_inputs", lambda settings, folder: None)
+        monkeypatch.setattr("fairlead.apps.pipeline.task.require_inputs", lambda settings, folder: None)
         assert pipeline.plan(params["file"], params["settings"] or [])
 
 

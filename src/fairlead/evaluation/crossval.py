@@ -15,7 +15,6 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fairlead._compat.recipes import is_equivalent_recipe
 from fairlead.algorithms import find
 from fairlead.config import DataSection, Recipe
 from fairlead.config.resolve import ResolvedRecipe
@@ -35,6 +34,7 @@ from fairlead.results.diagnostics.statistics import (
 from fairlead.results.tracking import RunDirectory
 from fairlead.rollout.rewards import open_model
 from fairlead.run.data import PythonInputs, prepare_data
+from fairlead.run.identity import find_changes
 from fairlead.run.resolve import resolve
 from fairlead.run.train import run_stage
 from fairlead.types import Preference
@@ -230,7 +230,7 @@ def _save_or_check_plan(out: Path, resolved: ResolvedRecipe, data: Mapping[str, 
     path = out / "plan.json"
     if path.is_file():
         saved = json.loads(path.read_text("utf-8"))
-        changed = [] if is_equivalent_recipe(saved.get("recipe", {}), resolved) else ["recipe"]
+        changed = [change.key for change in find_changes(saved.get("recipe", {}), resolved)]
         changed += [name for name in data if saved.get(name) != data[name]]
         if changed:
             raise RunError(

@@ -22,6 +22,7 @@ from fairlead.results.diagnostics.runs import read_run
 from fairlead.results.tracking import RunDirectory, tree_sha256
 from fairlead.results.tracking.moved import update_moved_paths
 from fairlead.run.data import PythonInputs
+from fairlead.run.identity import is_free
 from fairlead.run.manifest import fingerprint_inputs, format_now, require_objects
 from fairlead.run.resolve import resolve
 from fairlead.run.train import RunResult, run_stage
@@ -57,24 +58,24 @@ CHANGEABLE_SETTINGS = ("data.workers", "data.cache", "data.eval_path")
 def resume(path: Path, settings: Sequence[str] = ()) -> RunResult:
     """Resume a run from its last checkpoint. With ``at=STEP``, remove everything after that step and resume there.
 
-    Raises ConfigError for any other setting, and RunError for a step without a checkpoint.
+    Raises ConfigError for a setting that could affect the result, and RunError for a step without a checkpoint.
     """
     directory = RunDirectory.open(path)
     update_moved_paths(directory)
     recipe, _ = read_mapping(directory.recipe)
     overrides = dict(map(parse_override, settings))
     step = overrides.pop("at", None)
-    if overrides:
+    if fixed := [key for key in overrides if not is_free(key)]:
         raise ConfigError(
-            f"resume takes no settings, got {', '.join(overrides)}",
-            hint=f"fairlead fork {path} at=STEP {' '.join(f'{key}=...' for key in overrides)}",
+            f"resume takes no settings that could affect the result, got {', '.join(fixed)}",
+            hint=f"fairlead fork {path} at=STEP {' '.join(f'{key}=...' for key in fixed)}",
         )
     require_objects(directory)
     with enter_project(directory.path, get_location(recipe, directory)) as folder:
         directory = RunDirectory(folder)
         if step is not None:
             rewind(directory, _parse_step(step))
-        return run_stage(_filter_warnings(resolve(recipe), directory), folder=folder)
+        return run_stage(_filter_warnings(resolve(recipe, overrides), directory), folder=folder)
 
 
 def fork(path: Path, settings: Sequence[str]) -> RunResult:

@@ -24,12 +24,12 @@ from fairlead.data.sources import get_revision, has_revisions
 from fairlead.errors import RunError
 from fairlead.images.processor import SIZE_KEY
 from fairlead.models.fast.fast_paths import FastPaths
-from fairlead.models.loading.load import resolve_folder
 from fairlead.models.twin import make_twin
 from fairlead.ops.onednn import cpu_name
-from fairlead.results.tracking import RunDirectory, file_sha256, tree_sha256
+from fairlead.results.tracking import RunDirectory
 from fairlead.rollout.rewards import model_paths
 from fairlead.run.data import IN_MEMORY, PythonInputs
+from fairlead.run.input_hashes import Entry, identify_input, identify_named_inputs, list_changed_inputs
 from fairlead.run.starting_model import LOADER_VERSION
 from fairlead.training.budget import TokenBudget
 from fairlead.types import Algorithm, Progress
@@ -45,14 +45,14 @@ def read_manifest(folder: Path) -> dict[str, Any]:
 
 
 def fingerprint_inputs(
-    recipe: Recipe, given: PythonInputs, begun: Mapping[str, Mapping[str, str]] = MappingProxyType({})
-) -> dict[str, dict[str, str]]:
-    """Return the hash of each file, folder and loaded model that the run reads, by setting.
+    recipe: Recipe, given: PythonInputs, begun: Mapping[str, Entry] = MappingProxyType({})
+) -> dict[str, Entry]:
+    """Return the hash of each file, folder, function and loaded model that the run reads, by setting.
 
     Hub data sets and studio labels get a revision instead. ``begun`` is the `inputs` of an existing manifest, whose
     revisions are kept.
     """
-    entries: dict[str, dict[str, str]] = {}
+    entries: dict[str, Entry] = {}
     inputs = find(recipe.algorithm).inputs(recipe.settings)
     locations = {
         "data.path": recipe.data.path if given.data is None else None,
@@ -65,15 +65,17 @@ def fingerprint_inputs(
     }
     for key, location in locations.items():
         for name in (location,) if isinstance(location, str) else location or ():
-            path = Path(name)
-            if (key == "model.path" or key in inputs.rewards or key in inputs.models) and path.is_dir():
-                path = resolve_folder(name) or path
             setting = key if isinstance(location, str) else f"{key}: {name}"
             if key.startswith("data.") and has_revisions(name):
                 if revision := begun.get(setting, {}).get("revision") or get_revision(name):
                     entries[setting] = {"path": name, "revision": revision}
-            elif path.exists():
-                entries[setting] = {"path": name, "sha256": tree_sha256(path) if path.is_dir() else file_sha256(path)}
+            elif entry := identify_input(name):
+                entries[setting] = entry
+
+    settings = recipe.model_dump(mode="json") | {recipe.algorithm: recipe.settings.model_dump(mode="json")}
+    replaced = {"path": given.data, "eval_path": given.eval_data}
+    settings["data"] |= {name: None for name, rows in replaced.items() if rows is not None}
+    entries |= identify_named_inputs(settings, known=[entry["path"] for entry in entries.values()])
     if given.model is not None:
         entries["model"] = {"path": IN_MEMORY, "sha256": given.model_sha256 or hash_weights(view_base(given))}
     # These cannot be hashed. Recording them keeps a resumed run from falling back to the recipe's values.
@@ -106,7 +108,7 @@ def get_revisions(inputs: Mapping[str, Mapping[str, str]]) -> dict[str, str]:
 def require_same_inputs(directory: RunDirectory, inputs: Mapping[str, Any]) -> None:
     """Raise RunError if an input has changed since the run in this directory was started."""
     original = directory.read_json("manifest.json")["inputs"] if directory.manifest.is_file() else {}
-    if changed := [name for name in inputs if original.get(name, inputs[name]) != inputs[name]]:
+    if changed := list_changed_inputs(original, inputs):
         raise RunError(
             f"{directory.path} was started with different content of {', '.join(changed)}",
             hint="restore the old content, or start a new run under another run.name",

@@ -14,15 +14,23 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from fairlead._compat.recipes import get_setting, is_equivalent_recipe, list_readings, normalise_settings
 from fairlead.algorithms import get_settings_class
 from fairlead.config import AdapterSection
 from fairlead.config.files import parse_override, read_mapping
-from fairlead.config.resolve import ResolvedRecipe, find_changed_keys, load_recipe
+from fairlead.config.resolve import ResolvedRecipe, find_changed_keys, flatten, load_recipe, set_value
 from fairlead.errors import ConfigError, RunError
 from fairlead.results.tracking import RunDirectory
 from fairlead.results.tracking.moved import update_moved_paths
+from fairlead.run.identity import Change, describe_changes, find_changes, list_free_values
 from fairlead.run.inherit import SIZE_DEPENDENT_RECIPE, inherit_settings
+from fairlead.run.input_hashes import has_same_content, identify_input
+from fairlead.utils import messages
+
+
+class RecipeChangedError(RunError):
+    def __init__(self, path: Path, changes: list[Change]) -> None:
+        super().__init__(f"{path} contains a run with other settings: {describe_changes(changes)}", _suggest_name(path))
+        self.changes = changes
 
 
 def resolve(
@@ -138,9 +146,10 @@ def locate_run(resolved: ResolvedRecipe, folder: Path | None = None) -> tuple[Pa
 
 
 def match_stored_recipe(path: Path, resolved: ResolvedRecipe) -> ResolvedRecipe:
-    """Return the recipe stored in ``path`` if it is equivalent to ``resolved``, whichever release wrote it.
+    """Return the recipe stored in ``path`` if it is the same run as ``resolved``, whichever release wrote it.
 
-    Without a stored recipe, return ``resolved``. Raises a RunError that names the differences if there are any.
+    It takes the settings of ``resolved`` that cannot affect the result, and other paths with the same content. Without
+    a stored recipe, return ``resolved``. Raises a RunError that names the differences if there are any others.
     """
     recipe_file = RunDirectory(path).recipe
     if not recipe_file.is_file():
@@ -151,14 +160,35 @@ def match_stored_recipe(path: Path, resolved: ResolvedRecipe) -> ResolvedRecipe:
     except ConfigError as error:
         message = f"{path} contains a run whose recipe cannot be read: {error.message}"
         raise RunError(message, _suggest_name(path)) from error
-    if is_equivalent_recipe(stored.as_dict(), resolved):
-        return replace(resolved, recipe=stored.recipe)
-    old = normalise_settings(stored.as_dict())
-    new = min(list_readings(stored.as_dict(), resolved), key=lambda reading: len(find_changed_keys(old, reading)))
-    keys = find_changed_keys(old, new)
-    changes = ", ".join(f"{key} was {get_setting(old, key)} and is now {get_setting(new, key)}" for key in keys[:4])
-    more = f", and {len(keys) - 4} more" if len(keys) > 4 else ""
-    raise RunError(f"{path} contains a run with other settings: {changes}{more}", _suggest_name(path))
+
+    settings = stored.as_dict()
+    changes = find_changes(settings, resolved)
+    renamed = {change.key: change.new for change in changes if _is_renamed_input(RunDirectory(path), change)}
+    if others := [change for change in changes if change.key not in renamed]:
+        raise RecipeChangedError(path, others)
+
+    if values := list_free_values(settings, resolved) | renamed:
+        for key, value in values.items():
+            set_value(settings, key, value)
+        stored = load_recipe(settings, settings_of=get_settings_class)
+    return replace(resolved, recipe=stored.recipe)
+
+
+def _is_renamed_input(directory: RunDirectory, change: Change) -> bool:
+    if not change.key.startswith("data.") or not isinstance(change.new, str) or not directory.manifest.is_file():
+        return False
+    old = directory.read_json("manifest.json").get("inputs", {}).get(change.key, {})
+    new = identify_input(change.new) if "sha256" in old else None
+    return new is not None and has_same_content(old, new)
+
+
+def store_changed_settings(directory: RunDirectory, resolved: ResolvedRecipe) -> None:
+    """Write the settings that `match_stored_recipe` has let a resumed run change, and say which they are."""
+    old = flatten(load_recipe(directory.recipe, settings_of=get_settings_class).as_dict())
+    new = flatten(resolved.as_dict())
+    if keys := [key for key in find_changed_keys(old, new) if key in new]:
+        directory.write_text(directory.recipe.name, resolved.as_yaml())
+        messages.log(f"the run continues with {', '.join(f'{key}={new[key]}' for key in keys)}")
 
 
 def find_free_name(path: Path) -> str:

@@ -39,6 +39,7 @@ from fairlead.run.evaluation import build_evaluation
 from fairlead.run.handover import UserModel, release, take_adapter_weights
 from fairlead.run.in_memory import INITIAL_WEIGHTS, ModelReset, fingerprint_rows, mark_finished, remember_start
 from fairlead.run.inherit import describe_inherited, fetch_config
+from fairlead.run.input_hashes import Entry, list_edited_functions
 from fairlead.run.length_limit import make_room, raise_length_limit
 from fairlead.run.manifest import (
     describe_upgrade,
@@ -50,7 +51,7 @@ from fairlead.run.manifest import (
     write_manifest,
 )
 from fairlead.run.preflight import require_packages
-from fairlead.run.resolve import follow_adapter, locate_run, refuse_finished
+from fairlead.run.resolve import follow_adapter, locate_run, refuse_finished, store_changed_settings
 from fairlead.run.trainer import TrainingRun, ignore_message
 from fairlead.run.training_plan import TrainingPlan, plan_training
 from fairlead.training.distributed import start
@@ -64,7 +65,7 @@ if TYPE_CHECKING:
     from transformers import PreTrainedModel, PreTrainedTokenizerBase
 
 
-Hashes = dict[str, dict[str, str]]
+Hashes = dict[str, Entry]
 """The path and hash of each input of a run, as in the manifest's `inputs`."""
 
 
@@ -154,6 +155,7 @@ def run_stage(resolved: ResolvedRecipe, given: PythonInputs | None = None, *, fo
         with directory.lock(), messages.recording_to(directory.log):
             refuse_finished(directory)  # Another process may have finished it before we got the lock.
             directory.clear_leftovers()
+            store_changed_settings(directory, resolved)
             restore_threads(directory, messages.log)
             try:
                 # A loaded model that an interrupted call has changed must first get its initial weights back.
@@ -224,6 +226,8 @@ def _set_up(
         with progress("hashing data and model"):
             hashes = fingerprint_inputs(resolved.recipe, inputs, manifest.get("inputs", {}))
         require_same_inputs(directory, hashes)
+        for name in list_edited_functions(manifest.get("inputs", {}), hashes):
+            messages.log(f"{name} was edited after the run began; the run continues with the new code")
         if describe_upgrade(manifest):  # A round must not mix the samples of two versions.
             RolloutStore(directory.rounds).drop_unfinished_chunks()
     inputs = replace(inputs, revisions=ranks.broadcast(lambda: get_revisions(hashes)))

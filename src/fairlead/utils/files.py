@@ -9,7 +9,7 @@ import os
 import platform
 import secrets
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path, PureWindowsPath
 from typing import IO
@@ -123,10 +123,14 @@ def tree_sha256(path: Path | str) -> str:
     root = Path(path)
     if not root.is_dir():
         raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), str(root))
-    digest = hashlib.sha256()
-    for name in sorted(file.relative_to(root).as_posix() for file in root.rglob("*") if file.is_file()):
-        digest.update(f"{name}\0{file_sha256(root / name)}\n".encode("utf-8", "surrogateescape"))
-    return digest.hexdigest()
+    names = (file.relative_to(root).as_posix() for file in root.rglob("*") if file.is_file())
+    return combine_hashes({name: file_sha256(root / name) for name in names})
+
+
+def combine_hashes(hashes: Mapping[str, str]) -> str:
+    """Return one hash for several files, given the hash of each by its name."""
+    lines = "".join(f"{name}\0{hashes[name]}\n" for name in sorted(hashes))
+    return hashlib.sha256(lines.encode("utf-8", "surrogateescape")).hexdigest()
 
 
 def get_cache_folder(name: str) -> Path:

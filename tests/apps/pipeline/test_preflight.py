@@ -8,10 +8,10 @@ import pytest
 
 from fairlead.apps.pipeline import plan, run_pipeline
 from fairlead.apps.pipeline.processes import find_dependencies
-from fairlead.apps.pipeline.run import _replace_paths
 from fairlead.apps.pipeline.spec import COMMANDS, read_pipeline
 from fairlead.config.files import parse_yaml
 from fairlead.errors import ConfigError
+from fairlead.run.input_hashes import hash_input
 
 GUIDE = (Path(__file__).parents[3] / "docs" / "guides" / "pipelines.md").read_text("utf-8")
 EXAMPLE = parse_yaml("".join(re.findall(r"```yaml\n(.*?)```", GUIDE, re.DOTALL)), "pipelines.md")
@@ -45,7 +45,7 @@ def test_the_guide_lists_every_command():
 )
 def test_a_built_in_reward_keeps_the_hash_of_its_released_file(reward, released_hash):
     """The expected values are from `git show 64bf5cb:FILE | sha256sum`."""
-    assert _replace_paths(reward, "reward", {}).startswith(released_hash)
+    assert hash_input(reward).startswith(released_hash)
 
 
 def test_a_missing_extra_is_reported_before_the_first_stage(tmp_path, monkeypatch):

@@ -9,6 +9,7 @@ from typing import Any
 from fairlead.algorithms import get_settings_class
 from fairlead.apps.align.request import ONLINE_METHODS, PAIRWISE_METHODS, UNPAIRED_METHODS, Request
 from fairlead.apps.align.survey import Kind, Survey, describe_split, survey_data
+from fairlead.apps.pipeline.spec import escape_references
 from fairlead.config.interventions import InterventionList
 from fairlead.config.resolve import load_recipe
 from fairlead.data.formats import RecordType
@@ -76,6 +77,7 @@ def build_plan(request: Request, progress: ShowProgress = no_progress) -> dict[s
     specs = {stage.name: _build_spec(request, stage, shared, follows_sft=bool(first_stages)) for stage in stages}
     specs["result"] = {"result": [name for name in names if name != "reward"]}
     specs["report"] = {"report": names, "title": request.folder.name}
+    specs = escape_references(specs, kept=names)
     about = {
         "model": request.model,
         "data": description,

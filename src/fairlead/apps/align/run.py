@@ -8,8 +8,9 @@ from typing import Any
 
 from fairlead.apps.align.plan import build_plan
 from fairlead.apps.align.request import read_request
-from fairlead.apps.pipeline.run import list_trained_stages, run_pipeline
+from fairlead.apps.pipeline.guards import list_trained_stages
 from fairlead.apps.pipeline.run import plan as resolve_stages
+from fairlead.apps.pipeline.run import run_pipeline
 from fairlead.config.files import read_mapping
 from fairlead.errors import ConfigError, FairleadError, Interrupted, RunError
 from fairlead.results.tracking import ProgressLines, RunDirectory

@@ -11,7 +11,7 @@ import yaml
 from fairlead.apps.pipeline.markers import list_subject_runs, read_omitted
 from fairlead.apps.pipeline.spec import PipelineStage, read_pipeline
 from fairlead.config.files import read_mapping
-from fairlead.errors import FairleadError, Interrupted, describe_error
+from fairlead.errors import FairleadError, Interrupted, RunError, describe_error
 from fairlead.results.diagnostics import damage
 from fairlead.results.diagnostics.outcome import Result, Verdict, read_verdict
 from fairlead.results.diagnostics.runs import Row
@@ -40,10 +40,16 @@ def publish_result(stage: PipelineStage) -> None:
         verdict.next = f"fairlead chat {system.quote(str(stage.home))}"
 
     home = RunDirectory(stage.home)
-    _copy_run(RunDirectory(final), home, origin)
-    if record is not None:
-        home.write_json(damage.FILE_NAME, record)
-    _link_model(RunDirectory(final), home, verdict)
+    try:
+        _copy_run(RunDirectory(final), home, origin)
+        if record is not None:
+            home.write_json(damage.FILE_NAME, record)
+        _link_model(RunDirectory(final), home, verdict)
+    except OSError as error:
+        raise RunError(
+            f"cannot write the result to {home.path}: {error.strerror or error}",
+            hint=f"free some disk space or fix the permissions, and run the same command; the model is in {final}",
+        ) from error
 
     summary = RunDirectory(final).read_json("summary.json")
     summary |= {"stage": home.path.name, "model_stage": final.relative_to(home.path).as_posix()}

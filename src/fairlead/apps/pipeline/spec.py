@@ -6,7 +6,7 @@ This module runs nothing and does not import torch. Each stage's command validat
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -16,6 +16,7 @@ from fairlead.config.resolve import flatten
 from fairlead.data.prepare.download import is_url
 from fairlead.data.sources import get_format_suffix, require
 from fairlead.errors import ConfigError
+from fairlead.run.input_hashes import INPUTS
 
 COMMANDS = (
     *("prepare", "train", "merge", "cross_validate", "baselines", "evaluate", "result", "report"),
@@ -36,13 +37,8 @@ ROUND_VALUES = ("previous", "round")
 """Additional references inside a repeat: the last stage of the previous round, and the number of the round."""
 BEGINNING = "beginning"
 """The value of an evaluation's `reference` that selects the model from which the runs started."""
-INPUTS = (
-    *("path", "eval_path", "retention_prompts", "text", "tokenizer", "reward", "eval_rewards", "watch"),
-    *("prompts", "pairs", "demonstrations", "scores"),
-    *("merge", "baselines"),
-    *WRITES_FILE,
-)
-"""Settings that name files, folders or functions. A name matches any part of a dotted key."""
+ESCAPED_DOLLAR = "${$}"
+"""It stands for a dollar sign, so `${$}{name}` is the text `${name}`."""
 _FORMATS = (".jsonl", ".ndjson", ".json", ".txt", ".xml")
 _NON_FILE_REWARD_KEYS = ("function", "rule", "url")
 """If a reward has one of these keys, none of its values is a file."""
@@ -136,9 +132,9 @@ def read_pipeline(
 
     name = str(raw.get("name", default_name))
     seed = raw.get("seed")
-    if not _NAME.fullmatch(name):
+    if not name.strip(".") or not name.isprintable() or Path(name).name != name:
         raise ConfigError(
-            f"{source_name}: name={name!r} is not a valid folder name", hint="use only letters, digits, - and _"
+            f"{source_name}: name={name!r} is not a valid folder name", hint="put parent folders into directory=..."
         )
     if seed is not None and (isinstance(seed, bool) or not isinstance(seed, int) or seed < 0):
         raise ConfigError(f"{source_name}: seed must be a non-negative integer, got {seed!r}")
@@ -385,6 +381,17 @@ def _resolve_runs(command: str, subject: Any, settings: dict[str, Any], scope: _
     return [runs[run] for run in requested]
 
 
+def escape_references(value: Any, kept: Collection[str] = ()) -> Any:
+    """Return settings whose text a pipeline leaves as it is, except for whole references to the ``kept`` names."""
+    if isinstance(value, Mapping):
+        return {key: escape_references(item, kept) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [escape_references(item, kept) for item in value]
+    if not isinstance(value, str) or ((whole := _REFERENCE.fullmatch(value)) and whole[1] in kept):
+        return value
+    return value.replace("${", ESCAPED_DOLLAR + "{")
+
+
 def _substitute(value: Any, lookup: Callable[[str, bool], Any]) -> Any:
     """Substitute the references in ``value``. A reference that makes up a whole string keeps the type of its target."""
     if isinstance(value, Mapping):
@@ -405,6 +412,8 @@ def _create_lookup(scope: _Scope, upstream: dict[str, None], location: str) -> C
     values = scope.values
 
     def find(name: str, whole: bool, trail: tuple[str, ...] = ()) -> Any:
+        if name == "$":
+            return name
         if (stage := scope.earlier.get(name)) is not None:
             upstream[stage.name] = None
             return str(stage.result)

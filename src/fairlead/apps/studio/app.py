@@ -24,6 +24,7 @@ from fairlead.apps.studio.chat import ChatWorker
 from fairlead.apps.studio.dashboard import plan_charts
 from fairlead.apps.studio.markup import render_markdown
 from fairlead.apps.studio.processes import stop
+from fairlead.apps.studio.request_size import RequestSizeMiddleware
 from fairlead.apps.studio.responses import read_responses
 from fairlead.apps.studio.task_routes import TaskRoutes, get_person
 from fairlead.apps.studio.uploads import MAX_UPLOAD_BYTES, SUFFIXES
@@ -72,6 +73,7 @@ def create_app(folder: Path, token: str, hosts: Sequence[str], *, device: str = 
     for error_type in (FairleadError, ValueError, KeyError):
         app.add_exception_handler(error_type, _report_error)
     app.add_middleware(AuthMiddleware, token=token, hosts=hosts, people=people)
+    app.add_middleware(RequestSizeMiddleware)
     return app
 
 

@@ -11,7 +11,6 @@ from typing import IO, Any
 import yaml
 from filelock import lock_descriptor
 
-from fairlead._compat.recipes import is_equivalent_recipe
 from fairlead._compat.settings import rename_recursively
 from fairlead.apps.pipeline.spec import require_inputs
 from fairlead.apps.sweep.space import Space, read_space
@@ -19,8 +18,11 @@ from fairlead.config.files import find_file, list_builtin_files, parse_override,
 from fairlead.config.resolve import ResolvedRecipe, find_changed_keys, flatten, set_value
 from fairlead.errors import ConfigError, RunError
 from fairlead.results.tracking import RunDirectory
+from fairlead.run.identity import find_changes, list_free_values
+from fairlead.run.input_hashes import Entry, identify_named_inputs, list_changed_inputs, list_edited_functions
 from fairlead.run.preflight import require_packages
 from fairlead.run.resolve import resolve
+from fairlead.utils import messages
 
 FORMAT_VERSION = 1
 CHANGEABLE_ON_RESUME = ("trials", "max_failures")
@@ -156,12 +158,15 @@ def save_plan(plan: SweepPlan) -> None:
         "keys in order": list(plan.space.space),
     }
     del current["recipe"]["run"]
+    inputs = identify_named_inputs(current["recipe"])
     with lock_sweep(plan.folder):
         if (plan.folder / "plan.json").is_file():
             stored = directory.read_json("plan.json")
-            if is_equivalent_recipe(stored.get("recipe", {}), plan.resolved):
+            if not find_changes(stored.get("recipe", {}), plan.resolved):
                 current["recipe"] = stored["recipe"]
             _check_unchanged(stored, json.loads(json.dumps(current)), plan.folder)
+            _check_same_inputs(stored.get("inputs", {}), inputs, plan.folder)
+            _store_free_values(directory, list_free_values(stored["recipe"], plan.resolved))
             return
         unrelated = {path.name for path in plan.folder.iterdir() if path.name[0] != "."} - {"base.yaml", "trials"}
         if unrelated:
@@ -179,7 +184,27 @@ def save_plan(plan: SweepPlan) -> None:
         if plan.resolved.recipe.model.adapter is not None:  # The adapter may have been inherited from model.path.
             set_value(base, "model.adapter", plan.resolved.recipe.model.adapter.model_dump(mode="json"))
         directory.write_text("base.yaml", yaml.safe_dump(base, sort_keys=False, allow_unicode=True))
-        directory.write_json("plan.json", {"format_version": FORMAT_VERSION, **current})
+        directory.write_json("plan.json", {"format_version": FORMAT_VERSION, **current, "inputs": inputs})
+
+
+def _check_same_inputs(stored: Mapping[str, Entry], inputs: Mapping[str, Entry], folder: Path) -> None:
+    """Trials that have read different data cannot be compared."""
+    if changed := list_changed_inputs(stored, inputs):
+        raise RunError(
+            f"{folder} contains a sweep that was started with different content of {', '.join(changed)}",
+            "restore the old content, or choose a different --out",
+        )
+    for name in list_edited_functions(stored, inputs):
+        messages.warn(f"warning: {name} was edited after the sweep began, so later trials use other code")
+
+
+def _store_free_values(directory: RunDirectory, values: Mapping[str, Any]) -> None:
+    if not values:
+        return
+    base, _ = read_mapping(directory.path / "base.yaml")
+    for key, value in values.items():
+        set_value(base, key, value)
+    directory.write_text("base.yaml", yaml.safe_dump(base, sort_keys=False, allow_unicode=True))
 
 
 def _check_unchanged(stored: Mapping[str, Any], current: Mapping[str, Any], folder: Path) -> None:

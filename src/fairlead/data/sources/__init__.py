@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import os
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from fairlead.data.sources.containers import open_container
 from fairlead.data.sources.files import find_files, get_format_suffix, open_bytes, require, require_file
-from fairlead.data.sources.folders import container_rows
+from fairlead.data.sources.folders import container_rows, list_data_files
 from fairlead.data.sources.hub import HubId, could_be_hub_id, get_hub_revision, hub_rows, is_saved_dataset, saved_rows
 from fairlead.data.sources.labels import get_labels_revision, is_labels, label_rows, pin_labels
 from fairlead.data.sources.readers import detect_reader
@@ -28,10 +29,12 @@ __all__ = [
     "could_be_hub_id",
     "decode",
     "find_files",
+    "find_workbook",
     "get_format_suffix",
     "get_revision",
     "has_revisions",
     "is_labels",
+    "list_data_files",
     "open_bytes",
     "pin_revision",
     "read_rows",
@@ -64,9 +67,8 @@ def read_source(
         return label_rows(name, prefer)
     if not path.exists() and could_be_hub_id(name):
         return hub_rows(name, notes, heldout=heldout, prefer=prefer)
-    book, _, sheet = name.rpartition(":")
-    if not path.exists() and book.endswith(".xlsx") and Path(book).is_file():
-        return _read_sheet(Path(book), notes, sheet)
+    if not path.exists() and (book := find_workbook(name)):
+        return _read_sheet(book, notes, name.rpartition(":")[2])
     require(path)
     if path.suffix.lower() == ".xlsx":
         return read_rows(path, notes)
@@ -75,6 +77,12 @@ def read_source(
     if (container := open_container(path)) is not None:
         return container_rows(container, name, notes, heldout=heldout, prefer=prefer)
     return read_rows(path, notes)
+
+
+def find_workbook(name: str) -> Path | None:
+    """Return the file that `book.xlsx` or `book.xlsx:sheet` names."""
+    books = (Path(each) for each in (name, name.rpartition(":")[0]) if os.path.isfile(each))
+    return next((book for book in books if book.suffix.lower() == ".xlsx"), None)
 
 
 def has_revisions(name: str) -> bool:

@@ -6,15 +6,17 @@ import io
 import re
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from pathlib import PurePosixPath
+from pathlib import Path, PurePosixPath
 
-from fairlead.data.sources.containers import Container
+from fairlead.data.sources.containers import Container, open_container
 from fairlead.data.sources.files import get_format_suffix, translate_read_errors
+from fairlead.data.sources.hub import is_saved_dataset
 from fairlead.data.sources.readers import ARCHIVES, READERS, detect_reader
 from fairlead.data.sources.rows import Row
 from fairlead.data.sources.splits import choose_split, detect_split
 from fairlead.data.sources.text_rows import decode, remove_nul
 from fairlead.errors import DataError
+from fairlead.images.rows import SUFFIXES as IMAGE_SUFFIXES
 
 SKIPPED_FILES_NOTE = "files skipped"
 """The prefix of the notes that count the files that were not read."""
@@ -61,6 +63,16 @@ def container_rows(
                 yield row
     if is_empty:
         raise DataError(f"{source} contains no rows", "check that its files were written completely")
+
+
+def list_data_files(folder: Path) -> list[str]:
+    """Return the relative names of the files that reading a folder may open, including images that its rows name."""
+    container = open_container(folder)
+    assert container is not None
+    if is_saved_dataset(folder):  # `Dataset.map` leaves its cached results in that folder.
+        names = [name for name in container.names if name.endswith((".arrow", ".json"))]
+        return [name for name in names if not PurePosixPath(name).name.startswith("cache-")]
+    return [name for name in container.names if _is_data(name) or name.lower().endswith(IMAGE_SUFFIXES)]
 
 
 def _is_data(name: str) -> bool:

@@ -12,6 +12,7 @@ from typing import Any
 from jinja2 import Environment, StrictUndefined, Template
 from markupsafe import Markup
 
+from fairlead.errors import RunError
 from fairlead.images.markers import hide_markers
 from fairlead.images.store import list_thumbnails
 from fairlead.results.diagnostics.numbers import duration, interval, number, signed
@@ -50,8 +51,12 @@ def _compile_template(package: str, template: str) -> Template:
 def write(out: Path, page: str) -> Path:
     """Write a page atomically and return its path. If ``out`` is a folder, the file is `report.html` inside it."""
     path = out / "report.html" if out.is_dir() else out
-    with atomic_write(path) as file:
-        file.write(escape_control_characters(page).encode())
+    try:
+        with atomic_write(path) as file:
+            file.write(escape_control_characters(page).encode())
+    except OSError as error:
+        hint = "free some disk space or choose another folder, and run the same command"
+        raise RunError(f"cannot write {path}: {error.strerror}", hint) from error
     return path
 
 

@@ -23,7 +23,7 @@ def find_moved_inputs(run: RunDirectory) -> dict[str, str]:
     with suppress(RunError, OSError):
         for entry in run.read_json("manifest.json").get("inputs", {}).values():
             if "sha256" in entry and not os.path.exists(entry["path"]):
-                matches = (path for path in find_moved(entry["path"], run.path) if _has_hash(path, entry["sha256"]))
+                matches = (path for path in find_moved(entry["path"], run.path) if _has_content(path, entry))
                 if match := next(matches, None):
                     moved[entry["path"]] = str(match)
     return moved
@@ -31,7 +31,15 @@ def find_moved_inputs(run: RunDirectory) -> dict[str, str]:
 
 def update_moved_paths(run: RunDirectory) -> None:
     """Write the new locations of moved inputs into the run's recipe and manifest."""
-    if not (moved := find_moved_inputs(run)):
+    moved = find_moved_inputs(run)
+    replace_input_paths(run, moved)
+    for old, new in moved.items():
+        messages.log(f"{old} has moved to {new}")
+
+
+def replace_input_paths(run: RunDirectory, moved: Mapping[str, str]) -> None:
+    """``moved`` maps the path of an input to another one with the same content."""
+    if not moved:
         return
     recipe = _replace_paths(read_mapping(run.recipe)[0], moved)
     if PureWindowsPath(recipe["run"]["directory"]).root:
@@ -40,14 +48,19 @@ def update_moved_paths(run: RunDirectory) -> None:
     # The manifest is written last, so that an interrupted update is repeated.
     run.write_text("recipe.yaml", yaml.safe_dump(recipe, sort_keys=False, allow_unicode=True))
     run.write_json("manifest.json", _replace_paths(run.read_json("manifest.json"), moved))
-    for old, new in moved.items():
-        messages.log(f"{old} has moved to {new}")
 
 
-def _has_hash(path: Path, digest: str) -> bool:
+def _has_content(path: Path, entry: Mapping[str, Any]) -> bool:
+    folders = [path.parent] if path.is_file() else [path / "model", path]
+    if files := entry.get("files"):
+        return any(all(_has_hash(folder / name, digest) for name, digest in files.items()) for folder in folders)
     if path.is_file():
-        return file_sha256(path) == digest
-    return any(folder.is_dir() and tree_sha256(folder) == digest for folder in (path / "model", path))
+        return _has_hash(path, entry["sha256"])
+    return any(folder.is_dir() and tree_sha256(folder) == entry["sha256"] for folder in folders)
+
+
+def _has_hash(file: Path, digest: str) -> bool:
+    return file.is_file() and file_sha256(file) == digest
 
 
 def _replace_paths(value: Any, moved: Mapping[str, str]) -> Any:
