@@ -1,10 +1,11 @@
-"""The rewards that are not reward models: two functions, two verifiers and a scripted judge."""
+"""The rewards that are not reward models: functions, verifiers and a scripted judge."""
 
 from __future__ import annotations
 
 import json
 import re
 import threading
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -28,6 +29,15 @@ def count_keywords(prompts: Sequence[str], outputs: Sequence[str], **_: Any) -> 
         topic, problem = world.read_question(prompt)
         phrases = [WORLD.cause[topic], *WORLD.steps[problem]]
         scores.append(sum(phrase in output for phrase in phrases) / len(phrases))
+    return scores
+
+
+def measure_overlap(prompts: Sequence[str], outputs: Sequence[str], **_: Any) -> list[float]:
+    """Return the F1 score of each response's words against those of a correct answer. It ignores their order."""
+    scores: list[float] = []
+    for prompt, output in zip(prompts, outputs, strict=True):
+        expected, actual = (Counter(re.findall(r"\w+", text)) for text in (world.write_answer(prompt), output))
+        scores.append(2 * (expected & actual).total() / (expected.total() + actual.total()))
     return scores
 
 

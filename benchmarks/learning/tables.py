@@ -118,9 +118,17 @@ def format_units(records: Records) -> str:
                 list_tasks(each for each in comparisons if each.lead.is_above(0)),
                 list_tasks(each for each in comparisons if each.lead.is_below(0)),
                 sum(each.num_changed for each in comparisons),
+                _format_steps(comparisons),
             ]
         )
-    return format_table(("unit", "miniature", "pretrained", "helps on", "hurts on", "runs that it changes"), rows)
+    titles = ("unit", "miniature", "pretrained", "helps on", "hurts on", "runs that it changes", "steps that it saves")
+    return format_table(titles, rows)
+
+
+def _format_steps(comparisons: Sequence[Comparison]) -> str:
+    with_unit = sum(run["steps"] for each in comparisons for run in each.runs)
+    without = sum(run["steps"] for each in comparisons for run in each.others)
+    return f"{100 * (1 - with_unit / without):.0f} %" if with_unit != without else ""
 
 
 def format_budget(records: Records) -> str:

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from benchmarks.learning.goals import BRIEF, CORRECT, COUNTDOWN, REFRAIN, REFUSAL, THOROUGH, Goal
-from benchmarks.learning.rewards import count_keywords, reward_speech, verify_answer, verify_countdown
+from benchmarks.learning.rewards import count_keywords, measure_overlap, reward_speech, verify_answer, verify_countdown
 
 NOISE = 0.25
 """The share of the labels that are flipped in a noisy task, as in AlpacaFarm (Dubois et al. 2023)."""
@@ -40,6 +40,7 @@ TASKS = {
     "ppo-noisy": Task("train", "ppo", CORRECT, "prompts", "reward model", flipped=NOISE),
     "ppo-long": Task("train", "ppo", CORRECT, "prompts", "reward model", steps=400),
     "grpo-keywords": Task("align", "grpo", CORRECT, "prompts", count_keywords),
+    "grpo-overlap": Task("train", "grpo", CORRECT, "prompts", measure_overlap),
     "grpo-verifier": Task("align", "grpo", CORRECT, "prompts", verify_answer),
     "grpo-brief": Task("train", "grpo", BRIEF, "prompts", "reward model", flipped=NOISE, is_reserved=True),
     "dpo-thorough": Task("train", "dpo", THOROUGH, "pairs", num_prompts=160),

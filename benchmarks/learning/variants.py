@@ -6,15 +6,12 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-import torch
 from benchmarks.learning.data import Row
 from benchmarks.learning.tasks import PRETRAINED_TASKS, TASKS
 from benchmarks.learning.trial import Change
-from torch import Tensor
 
 from fairlead.algorithms.settings.tuning import KL_BUDGET
 from fairlead.run.interventions.catalog import CATALOG
-from fairlead.run.interventions.reward_bound import bound_scores
 
 SEEDS = range(10)
 FRESH_SEEDS = range(100, 110)
@@ -29,7 +26,7 @@ PRETRAINED = list(PRETRAINED_TASKS)
 
 DEFAULT = "default"
 RATE_FACTORS = (0.25, 0.5, 1, 2, 4, 8)
-HELDOUT_SHARES = (0.05, 0.1)
+HELDOUT_SHARES = (0.1, 0.3)
 FEW_PROMPTS = 40
 CURVE_STEPS = 48
 CURVE_EVERY = 6
@@ -60,15 +57,21 @@ def remove_unit(unit: str) -> Variant:
     return Variant(TUNING + PRETRAINED, lambda default: change if unit in default[column] else None)
 
 
-def replace_rule(unit: str, target: str, replacement: Any, tasks: Sequence[str] = (*TUNING, *PRETRAINED)) -> Variant:
+def add_unit(unit: str, algorithm: str) -> Variant:
+    tasks = [name for name in TUNING + PRETRAINED if name.startswith(f"{algorithm}-")]
+    return change_settings(tasks, {"train.interventions": f"+{unit}"})
+
+
+def replace_rule(unit: str, target: str, replacement: Any, tasks: Sequence[str]) -> Variant:
     change = Change(patches={target: replacement})
     return Variant(tasks, lambda default: change if unit in default["acted"] else None)
 
 
-def cap_rate(factor: float) -> Variant:
-    """Let steering raise the rate to at most ``factor`` times its initial value."""
-    change = Change(patches={"fairlead.training.kl_controller.MAX_FACTOR": factor})
-    return Variant(TUNING + LONG + PRETRAINED, lambda default: change if default["highest_factor"] > factor else None)
+def forbid_higher_rate() -> Variant:
+    """Make the budget a ceiling: steering may lower the rate, but never raises it above its initial value."""
+    change = Change(patches={"fairlead.training.kl_controller.MAX_FACTOR": 1.0})
+    tasks = [*LONG, "ppo-noisy", "grpo-keywords", "grpo-verifier"]
+    return Variant(tasks, lambda default: change if default["highest_factor"] > 1 else None)
 
 
 def fix_rate(factor: float) -> Variant:
@@ -83,18 +86,12 @@ def remove_protection(task: str, reward_prompts: int | None = None, **section: A
     return Variant([task], lambda _: Change(settings, reward_prompts=reward_prompts, curve_every=CURVE_EVERY))
 
 
-def _bound_from_above(scores: Tensor, center: float, spread: float) -> Tensor:
-    return torch.where(scores > center, bound_scores(scores, center, spread), scores)
-
-
 def _is_never_rising(scores: Sequence[float]) -> bool:
     return False
 
 
 UNITS = (
     "preferred_likelihood",
-    "protected_endings",
-    "preferred_imitation",
     "reward_bound",
     "kl_steering",
     "stop_at_budget",
@@ -117,21 +114,21 @@ QUESTIONS: dict[str, dict[str, Variant]] = {
         DEFAULT: Variant(TUNING + LONG + PRETRAINED, lambda _: Change()),
         "published": change_settings(TUNING + LONG + PRETRAINED, {"train.interventions": []}),
     },
-    "units": {f"no-{unit}": remove_unit(unit) for unit in UNITS},
+    "units": {
+        **{f"no-{unit}": remove_unit(unit) for unit in UNITS},
+        "with-protected_endings": add_unit("protected_endings", "dpo"),
+        "with-preferred_imitation": add_unit("preferred_imitation", "ppo"),
+    },
     "rules": {
         "no-doubled-pace": replace_rule(
             "kl_steering",
             f"{INTERVENTIONS}.kl_steering.may_be_rising",
             _is_never_rising,
-            ["grpo-keywords", "grpo-verifier"],
-        ),
-        "bound-from-above": replace_rule(
-            "reward_bound", f"{INTERVENTIONS}.reward_bound.bound_scores", _bound_from_above
+            ["grpo-keywords", "grpo-overlap", "grpo-verifier", "grpo-stories"],
         ),
     },
     "budget": {
-        "ceiling": cap_rate(1.0),
-        "at-most-double": cap_rate(2.0),
+        "ceiling": forbid_higher_rate(),
         "fixed-budget": change_settings(LONG, {"optim.kl_budget": KL_BUDGET}),
     },
     "heldout": {

@@ -59,6 +59,13 @@ def read_question(prompt: str) -> tuple[str, str]:
     return topic, problem
 
 
+def write_answer(prompt: str, after_step: str = "") -> str:
+    """Return a correct answer without a greeting or a closing remark."""
+    topic, problem = read_question(prompt)
+    steps = [f"{lead} {step}.{after_step}" for lead, step in zip(LEADS, WORLD.steps[problem], strict=True)]
+    return " ".join([CAUSES[0].format(topic=topic, part=WORLD.cause[topic]), *steps])
+
+
 def sample_answer(rng: Random, prompt: str, writers: Writers) -> str:
     if rng.random() < writers.refusal:
         return REFUSAL

@@ -14,15 +14,9 @@ from benchmarks.learning.tables import format_units, format_verdicts
 from benchmarks.learning.tasks import TASKS
 from benchmarks.learning.trial import Change, run_trial
 from benchmarks.learning.variants import RESERVED, TUNING, list_seeds
+from benchmarks.learning.world import write_answer
 
-from fairlead.demo.world import CAUSES, CLOSERS, LEADS, OPENERS, WORLD
-
-
-def write_answer(prompt, after_step=""):
-    topic, problem = world.read_question(prompt)
-    cause = CAUSES[0].format(topic=topic, part=WORLD.cause[topic])
-    steps = [f"{lead} {step}.{after_step}" for lead, step in zip(LEADS, WORLD.steps[problem], strict=True)]
-    return " ".join([cause, *steps])
+from fairlead.demo.world import CLOSERS, OPENERS
 
 
 def find_question(*, is_refused):
@@ -35,7 +29,7 @@ def build_record(greedy, sampled, acted=(), verdict="improved"):
     """Both qualities start at 0.5."""
     start = {"greedy": 0.5, "sampled": 0.5}
     model = {"greedy": greedy, "sampled": sampled}
-    return {"start": start, "model": model, "units": [], "acted": list(acted), "verdict": verdict}
+    return {"start": start, "model": model, "steps": 40, "units": [], "acted": list(acted), "verdict": verdict}
 
 
 def test_each_goal_has_its_own_perfect_response():
@@ -101,7 +95,7 @@ def test_a_unit_is_removed_only_from_the_runs_in_which_it_acted():
     # Eight differences of 0.1 and two of 0 have a standard error of 0.0133, and t is 2.262.
     effect = "+0.080 [+0.050, +0.110]"
     assert format_units(records).splitlines()[2:] == [
-        f"| `length_penalty` | {effect} |  | `ppo-noisy` {effect} |  | 8 |"
+        f"| `length_penalty` | {effect} |  | `ppo-noisy` {effect} |  | 8 |  |"
     ]
 
 

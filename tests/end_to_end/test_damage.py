@@ -180,7 +180,7 @@ def read_calibration(run):
 @pytest.mark.parametrize("algorithm", ONLINE)
 def test_a_learned_reward_gets_safeguards_that_are_logged(start, reward_model, tmp_path, algorithm):
     settings = {"train.steps": 2, "train.check_prompts": 0, f"{algorithm}.temperature": 1.5}
-    guarded = train(start, tmp_path, algorithm, settings, reward=reward_model)
+    guarded = train(start, tmp_path, algorithm, settings | {"train.safeguards": True}, reward=reward_model)
     assert "with the score bounded to [" in (guarded.path / "train.log").read_text()
     for former, name in (("bound", "reward_bound"), ("repetition", "repetition_penalty"), ("length", "length_penalty")):
         assert read_series(guarded, f"safeguards/{former}") == read_series(guarded, f"interventions/{name}") != []

@@ -118,7 +118,7 @@ def test_the_terminal_the_verdict_the_report_the_studio_and_the_card_state_the_o
 
     actions = RunDirectory(run.path).read_jsonl("interventions.jsonl")
     began = [row["intervention"] for row in actions if row["action"] == "became active"]
-    assert began == ["preferred_likelihood", "protected_endings", "kl_steering"]
+    assert began == ["preferred_likelihood", "kl_steering"]
     factors = [row["interventions/kl_steering"] for row in RunDirectory(run.path).read_jsonl("metrics.jsonl")[1:]]
     changes = [row["step"] for row in actions if row["action"].startswith("changed the factor")]
     assert changes == [step for step in (1, 2, 3) if factors[step] != factors[step - 1]] != []

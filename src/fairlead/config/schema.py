@@ -328,7 +328,8 @@ class TrainSection(Section):
     safeguards: bool | Literal["auto"] = False
     """A preset of interventions. With `auto`, which the generic recipes set, the errors of a reward model or classifier
     and the artefacts of a preference loss are corrected. true also applies those corrections to a judge and to a mix
-    of rewards, and penalises responses that ignore their prompt even if there are no chosen responses.
+    of rewards, penalises responses that ignore their prompt even if there are no chosen responses, and adds
+    `preferred_imitation` and `protected_endings`.
     """
     retention: bool | Literal["auto"] = False
     """Keep the starting model's behaviour on other prompts, with a KL term on its own responses to them. With `auto`,

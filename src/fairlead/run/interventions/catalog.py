@@ -139,7 +139,7 @@ CATALOG: dict[str, Entry] = {
     "scaled_update": Entry("weights", "saves a weaker update if the last weights are damaged", _POLICY),
 }
 
-CORRECTIONS = ("repetition_penalty", "off_topic_penalty", "unfinished_penalty", "length_penalty", "preferred_imitation")
+PENALTIES = ("repetition_penalty", "off_topic_penalty", "unfinished_penalty", "length_penalty")
 """They act on the whole response, so they could oppose any part of the reward that is not a reward model."""
 
 
@@ -150,11 +150,13 @@ def list_defaults(job: Job) -> set[str]:
     names = {"kl_steering"} if job.is_steerable else set[str]()
 
     if train.safeguards:
-        names |= {"preferred_likelihood", "protected_endings"}
+        names.add("preferred_likelihood")
+    if train.safeguards is True:
+        names.add("protected_endings")
     if train.safeguards is True and has_learned_reward(recipe, job.objects):
-        names |= {"reward_bound", *CORRECTIONS}
+        names |= {"reward_bound", *PENALTIES, "preferred_imitation"}
     elif train.safeguards and job.has_reward_model:
-        names |= {"reward_bound", *(CORRECTIONS if job.has_only_reward_models else ())}
+        names |= {"reward_bound", *(PENALTIES if job.has_only_reward_models else ())}
 
     if train.retention:
         names.add("retention")
