@@ -98,6 +98,9 @@ class LabelAudit:
         data = {key: value for key, value in row.data.items() if key in keep or to_snake_case(key) not in self._ignored}
         return replace(row, data=data)
 
+    def skips(self, value: Any) -> bool:
+        return value is not None and self._mapping.get(normalise(value)) == "skip"
+
     def map_labels(self, row: Row) -> Row | Dropped:
         """Replace the row's label or verdict according to `data.labels`, or return the reason to skip the row."""
         if not self._mapping:

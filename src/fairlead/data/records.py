@@ -9,13 +9,16 @@ from collections.abc import Callable, Collection, Generator, Iterator, Mapping, 
 from contextlib import closing, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
-from itertools import chain, compress, islice, repeat
+from itertools import compress, islice, repeat
 from pathlib import Path
 from typing import Any, Literal, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
 
+from fairlead.data.columns.sample import RowSample
+from fairlead.data.columns.usage import account_for_columns
+from fairlead.data.columns.wording import warn_of_doubts
 from fairlead.data.convert import PLURALS
 from fairlead.data.formats import FORMATS, Notes, RecordType, match_format, normalise_fields
 from fairlead.data.formats.annotations import join_annotation_rows
@@ -44,7 +47,6 @@ from fairlead.data.row_parser import (
 )
 from fairlead.data.sources import Counts, Dropped, Row
 from fairlead.data.splits import keyed_hash
-from fairlead.data.unused import warn_of_unused_content, watch_for_images
 from fairlead.errors import ConfigError, DataError
 from fairlead.images.locations import get_image_settings
 from fairlead.images.markers import MARKER
@@ -56,8 +58,6 @@ Tag = TypeVar("Tag")
 
 AUDIT_LOOKAHEAD = 1000
 """The number of rows after `data.limit` that are still audited if labels or verdicts are numbers."""
-NUM_CHECKED_ROWS = 8
-"""The number of rows of each source that are checked for unused content."""
 BOTH_TRUNCATED_NOTE = "both responses are truncated"
 MinScore = float | Literal["best"] | None
 
@@ -184,10 +184,9 @@ def load_tagged(
     store = MappedStore[Any](cache)
     for origin, rows in open_sources(source, record, heldout, counts.notes):
         audit = LabelAudit(labels, ignore_columns) if audited else None
-        first_rows = list(islice(rows, min(NUM_CHECKED_ROWS, limit or NUM_CHECKED_ROWS)))
-        rows_with_images: list[Row] = []
-        rows = _count_rows(chain(first_rows, watch_for_images(rows, rows_with_images)), progress)
-        items = _normalise_rows(rows, record, columns, audit, counts.notes, min_score)
+        sample = RowSample()
+        rows = _count_rows(rows, progress)
+        items = _normalise_rows(rows, record, columns, audit, counts.notes, min_score, sample)
         first = len(tags)
         selection = _Selection()
         with closing(rows), collect_problems() as problems:
@@ -202,10 +201,11 @@ def load_tagged(
             tags[first:] = compress(tags[first:], keep)
         counts.kept += len(records)
         parts.append(records)
-        options = {"format": format, "columns": columns, "labels": labels, "ignore_columns": ignore_columns}
-        counts.warnings += (
-            warn_of_unused_content(first_rows + rows_with_images, record, **options) if record is not Text else []
-        )
+        if record is not Text:
+            options = {"format": format, "columns": columns, "labels": labels, "ignore_columns": ignore_columns}
+            uses = account_for_columns(sample.rows, record, **options)
+            counts.columns += [use for use in uses if use not in counts.columns]
+            counts.warnings += warn_of_doubts(uses, record, columns or {}, ignore_columns)
         if limit is not None and len(tags) >= limit:
             break
     _require_records(tags, source, counts)
@@ -289,19 +289,29 @@ def _normalise_rows(
     audit: LabelAudit | None,
     notes: Notes,
     min_score: MinScore,
+    sample: RowSample,
 ) -> Iterator[NormalisedRow]:
     """Normalise the rows of one source, and join those that belong together."""
     rows = flatten_message_trees(
         join_annotation_rows(rows), as_rankings=record in (Preference, Ranking), skip_spam=audit is not None
     )
+    rows = sample.watch(rows)
     if record is Preference and audit is None:
         rows = join_consecutive_rows(rows, normalise_fields)
     items = (normalise_row(row, columns, audit, notes, reads_thumbs=record not in (Text, Prompt)) for row in rows)
     if isinstance(min_score, int | float) and record in (Demonstration, Labelled):
-        return (i if isinstance(i.row, Dropped) else i._replace(row=apply_threshold(i.row, min_score)) for i in items)
+        return (item._replace(row=_label_by_score(item.row, min_score, audit)) for item in items)
     if audit is None or record not in (Preference, Ranking):
         return items
     return _group_by_prompt(items, audit, record)
+
+
+def _label_by_score(row: Row | Dropped, min_score: float, audit: LabelAudit | None) -> Row | Dropped:
+    if isinstance(row, Dropped):
+        return row
+    if audit is not None and audit.skips(score := read_score(row)):
+        return Dropped(f"the score is {score:g}, which data.labels skips")
+    return apply_threshold(row, min_score)
 
 
 def _group_by_prompt(items: Iterator[NormalisedRow], audit: LabelAudit, record: RecordType) -> Iterator[NormalisedRow]:

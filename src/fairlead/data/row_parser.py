@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
 from typing import Any, NamedTuple
 
@@ -26,6 +26,7 @@ from fairlead.data.formats import (
 )
 from fairlead.data.formats.annotations import flatten_annotations
 from fairlead.data.formats.context import join_context
+from fairlead.data.formats.mapped_fields import complete_fields
 from fairlead.data.formats.scores import convert_thumbs, find_score_column
 from fairlead.data.formats.turns import as_turns, attach_template_arguments
 from fairlead.data.label_audit import LabelAudit
@@ -88,6 +89,8 @@ def normalise_row(
         named = flattened
     named = rename_columns(named, columns) if columns else named
     result = normalise_fields(named, notes)
+    if not isinstance(result, Dropped):
+        result = complete_fields(result, columns or ())
     if columns and "context" in columns and not isinstance(result, Dropped):
         result = join_context(result)
     if audit is not None and not isinstance(result, Dropped):
@@ -149,7 +152,7 @@ def _build_records(
             columns = {**format.columns(row.data), **outcome.columns}
             original_spellings = {name: columns[plain] for name in names if (plain := to_snake_case(name)) in columns}
             outcome = replace(outcome, columns=columns | original_spellings, place=row.place)
-        if not isinstance(outcome, Dropped) and any("<" in text or "[" in text for text in _iter_texts(outcome)):
+        if not isinstance(outcome, Dropped) and any("<" in text or "[" in text for text in iter_record_texts(outcome)):
             outcome = _read_markup(outcome, row.place, notes, ignores_images=ignores_images)
         outcomes[index] = outcome
     return outcomes
@@ -161,8 +164,8 @@ def _read_markup(record: Record, place: str, notes: Notes, *, ignores_images: bo
         record = replace(record, prompt=resolve_references(record.prompt, place, ignores_images=ignores_images))
         if _has_reference(record):
             notes[REFERENCE_NOTE] += 1
-    if any(_SPECIAL_TOKEN.search(text) for text in _iter_texts(record)):
-        if any(BROKEN_MARKER in text for text in _iter_texts(record)):
+    if any(_SPECIAL_TOKEN.search(text) for text in iter_record_texts(record)):
+        if any(BROKEN_MARKER in text for text in iter_record_texts(record)):
             return Dropped(BROKEN_IMAGE)
         _note_special_tokens(record, place, notes)
     return record
@@ -174,7 +177,7 @@ def _has_reference(record: Record) -> bool:
 
 def _note_special_tokens(record: Record, place: str, notes: Notes) -> None:
     """Count a record that has special tokens, or the markers of images, which look like them."""
-    texts = list(_iter_texts(record))
+    texts = list(iter_record_texts(record))
     turns = () if isinstance(record, Text) else as_turns(record.prompt)
     responses = [turn["content"] for turn in turns if turn["role"] == "assistant"] + texts[len(turns) :]
     text = "\n".join(texts)
@@ -250,8 +253,9 @@ def rename_columns(row: Row, columns: Mapping[str, str]) -> Row:
     """Return the row with its columns renamed. ``columns`` maps each field to the column that contains it.
 
     An existing column with the name of a mapped field is removed. The field ``attributes.clear`` is stored as the key
-    ``clear`` of the field ``attributes``.
+    ``clear`` of the field ``attributes``. The column ``meta.rating`` is the key ``rating`` of the column ``meta``.
     """
+    row = _lift_nested(row, columns.values())
     fields = dict[str, Any]()
     used = set[str]()
     for field, column in columns.items():
@@ -272,7 +276,20 @@ def rename_columns(row: Row, columns: Mapping[str, str]) -> Row:
     return replace(row, data={**fields, **others})
 
 
-def _iter_texts(record: Record) -> Iterator[str]:
+def _lift_nested(row: Row, names: Iterable[str]) -> Row:
+    """Copy each nested field in ``names`` to the top level. It is null if its column lacks the key."""
+    nested: dict[str, Any] = {}
+    for name in names:
+        column, *keys = name.split(".")
+        if keys and name not in row.data and isinstance(row.data.get(column, ""), Mapping | None):
+            value = row.data[column]
+            for key in keys:
+                value = value.get(key) if isinstance(value, Mapping) else None
+            nested[name] = value
+    return replace(row, data=row.data | nested) if nested else row
+
+
+def iter_record_texts(record: Record) -> Iterator[str]:
     if isinstance(record, Text):
         yield record.text
         return

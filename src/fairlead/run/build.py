@@ -16,6 +16,8 @@ from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.episodes import create_toolbox
 from fairlead.config import Recipe
 from fairlead.config.automatic import fill_pending, is_pending, replace_chosen
+from fairlead.data.columns.example import describe_example
+from fairlead.data.columns.wording import describe_columns
 from fairlead.data.filters import check_trainable
 from fairlead.data.records import summarise_counts
 from fairlead.data.rendering.render import Renderer
@@ -237,7 +239,10 @@ def _describe_data(data: _Data, recipe: Recipe, setup: RunSetup) -> list[str]:
 
     record = setup.algorithm.record(recipe.settings)
     prefixes = {"eval": "held out: "}
-    return [prefixes.get(split, "") + summarise_counts(each, record) for split, each in data.counts.items()] + warnings
+    lines = [prefixes.get(split, "") + summarise_counts(each, record) for split, each in data.counts.items()]
+    if columns := data.counts["train"].columns:
+        lines.append(describe_columns(columns))
+    return lines + warnings
 
 
 def _check_rendering(recipe: Recipe, setup: RunSetup, renderer: Renderer, records: Sequence[Any]) -> None:
@@ -251,6 +256,8 @@ def _check_rendering(recipe: Recipe, setup: RunSetup, renderer: Renderer, record
         return
     if not setup.manifest:
         refuse_rendered_prompts(renderer, records)
+        if example := describe_example(renderer, records):
+            setup.say(f"the model sees a row as {example}")
     if setup.algorithm.record(recipe.settings) is not Prompt:
         check_trainable(renderer, records)
 

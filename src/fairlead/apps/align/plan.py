@@ -7,8 +7,10 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from fairlead.algorithms import get_settings_class
+from fairlead.apps.align.answers import TEXT, AnswerColumn
+from fairlead.apps.align.columns import review_columns, show_example
 from fairlead.apps.align.request import ONLINE_METHODS, PAIRWISE_METHODS, UNPAIRED_METHODS, Request
-from fairlead.apps.align.survey import Kind, Survey, describe_split, survey_data
+from fairlead.apps.align.survey import Kind, Survey, read_split, survey_data
 from fairlead.apps.pipeline.spec import escape_references
 from fairlead.config.interventions import InterventionList
 from fairlead.config.resolve import load_recipe
@@ -30,8 +32,6 @@ METHODS_BY_KIND = {
 """The methods that can learn from each kind of data without a reward. The first one is the default."""
 REWARD_METHOD = "grpo"
 """The default for prompts with a reward."""
-EXACT_ANSWERS = {"numeric_answer": "numbers", "choice_answer": "letters"}
-"""The rules for answers that are results to check, and not responses to imitate."""
 POLICY_SETTINGS = tuple(
     f"train.{name}" for name in ("retention", "judge", "vllm_servers", "accept_defects", "safeguards", "interventions")
 )
@@ -62,14 +62,18 @@ def build_plan(request: Request, progress: ShowProgress = no_progress) -> dict[s
 
     record = _choose_record(request, survey, stages, reward)
     shared = survey.settings | request.shared | _pin_data(request)
-    if record is Demonstration and survey.kind is Kind.PROMPTS:  # An `answer` such as 42 is no response by default.
+    answers = survey.answers
+    if record is Demonstration and answers and not answers.has_only_strings:  # 42 is no response by default.
         shared["data.columns"] = {"response": "answer"} | shared.get("data.columns", {})
     if read_as := next((name for name, kind in READ_TYPES.items() if kind is record), None):
         shared["data.read_as"] = read_as
-    description = describe_split(request.build_recipe(shared), record, progress)
+    recipe = request.build_recipe(shared)
+    split = read_split(recipe, record, progress)
+    notes += review_columns(recipe, split.columns, record, reward, answers if request.reward is None else None)
 
     # The model comes last, because reading its tokenizer needs the slow import of transformers.
     first_stages, model_notes = _plan_sft(request, survey, method, record)
+    model_notes += show_example(recipe, split.training)
     stages = first_stages + stages
     _refuse_unused_settings(request, stages)
 
@@ -80,7 +84,7 @@ def build_plan(request: Request, progress: ShowProgress = no_progress) -> dict[s
     specs = escape_references(specs, kept=names)
     about = {
         "model": request.model,
-        "data": description,
+        "data": split.description,
         "reasons": {stage.name: stage.reason for stage in stages},
         "notes": notes + model_notes,
     }
@@ -97,16 +101,8 @@ def _choose_method(request: Request, survey: Survey) -> tuple[str, Any, list[str
         notes = [f"You gave a reward, so only the prompts of the {survey.kind} are used."] if has_labels else []
         return method or REWARD_METHOD, request.reward, notes
 
-    rule = survey.answer_rule
-    if rule is not None and method in (None, "sft", *ONLINE_METHODS):
-        is_checkable = rule in EXACT_ANSWERS or survey.kind is Kind.PROMPTS
-        method = method or (REWARD_METHOD if is_checkable else "sft")
-        content = f"The column `answer` has {EXACT_ANSWERS.get(rule, 'text')}"
-        if method == "sft":
-            change = "To reward responses that match it instead (GRPO), set method=grpo."
-            return method, None, [f"{content}, and is read as the response to imitate. {change}"]
-        change = "To imitate it instead (SFT), set method=sft."
-        return method, f"rule:{rule}", [f"{content}, and is read as the result to check. {change}"]
+    if survey.answers is not None and method in (None, "sft", *ONLINE_METHODS):
+        return _choose_use_of_answers(survey.answers, method, is_ground_truth="answer" not in survey.columns)
 
     possible = METHODS_BY_KIND[survey.kind]
     if not possible:
@@ -124,10 +120,23 @@ def _choose_method(request: Request, survey: Survey) -> tuple[str, Any, list[str
             f"method={method} cannot learn from the {survey.kind} of {request.shared['data.path']}",
             hint=f"{missing}, or choose one of {', '.join(possible)}",
         )
-    notes = []
-    if survey.kind is Kind.RATINGS:
-        notes.append(f"A rating of at least {survey.settings['data.min_score']:g} counts as good (data.min_score).")
-    return method or possible[0], None, notes
+    return method or possible[0], None, list(survey.notes)
+
+
+def _choose_use_of_answers(
+    answers: AnswerColumn, method: str | None, *, is_ground_truth: bool
+) -> tuple[str, Any, list[str]]:
+    """Text is a response to imitate, and anything else is a result to check."""
+    method = method or (REWARD_METHOD if is_ground_truth or answers.content != TEXT else "sft")
+    content = f"The column `answer` has {answers.content}"
+    if method == "sft":
+        change = "To reward responses that match it instead (GRPO), set method=grpo."
+        return method, None, [f"{content}, and is read as the response to imitate. {change}"]
+
+    unreadable = answers.find_unreadable()
+    reward = {"rule": answers.rule, "skip_unreadable": True} if unreadable else f"rule:{answers.rule}"
+    note = f"{content}, and is read as the result to check. To imitate it instead (SFT), set method=sft."
+    return method, reward, [note, *answers.describe_odd_cells(unreadable)]
 
 
 def _list_stages(request: Request, survey: Survey, method: str, reward: Any) -> list[_Stage]:

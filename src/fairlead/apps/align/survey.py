@@ -4,19 +4,23 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import StrEnum
-from itertools import accumulate, islice
+from itertools import chain, islice
 from typing import Any
 
+from fairlead.apps.align.answers import AnswerColumn
+from fairlead.apps.align.ratings import divide_ratings
 from fairlead.apps.align.request import Request
 from fairlead.apps.inspection.records import detect_record_kind
 from fairlead.config import Recipe
+from fairlead.data.columns.usage import ColumnUse
 from fairlead.data.filters import NUM_DETECTION_ROWS
-from fairlead.data.formats import Notes, RecordType
+from fairlead.data.formats import Notes, RecordType, match_format
 from fairlead.data.formats.attributes import is_rated
+from fairlead.data.formats.base import is_list_of
 from fairlead.data.formats.scores import read_score
 from fairlead.data.heldout import prompt_key
 from fairlead.data.label_audit import LabelAudit
@@ -28,7 +32,6 @@ from fairlead.errors import DataError
 from fairlead.images.locations import use_image_settings
 from fairlead.results.diagnostics.heldout import MIN_PER_LABEL
 from fairlead.results.diagnostics.statistics import MIN_PROMPTS
-from fairlead.rollout.rewards.numbers import read_only_number
 from fairlead.rollout.rewards.signatures import read_column
 from fairlead.run.data import PythonInputs, load_splits, prepare_data
 from fairlead.run.defaults import choose_heldout_size
@@ -36,6 +39,7 @@ from fairlead.types import Demonstration, Labelled, Preference, Prompt, ShowProg
 
 MIN_FILE_PROMPTS = next(size for size in range(1000) if choose_heldout_size(size) >= MIN_PROMPTS)
 """With fewer distinct prompts, the automatic split holds out too few for a verdict."""
+_RESPONSE_FIELDS = ("response", "completion", "output")
 
 
 class Kind(StrEnum):
@@ -64,9 +68,10 @@ class Survey:
     kind: Kind
     settings: dict[str, Any] = field(default_factory=dict[str, Any])
     """The data settings with which the rows are read as this kind."""
-    answer_rule: str | None = None
-    """If the rows have an `answer` column, the rule that can compare a response with it."""
+    answers: AnswerColumn | None = None
+    """The column `answer`, if the rows have it instead of a response."""
     columns: tuple[str, ...] = ()
+    notes: tuple[str, ...] = ()
 
 
 def survey_data(request: Request) -> Survey:
@@ -78,7 +83,8 @@ def survey_data(request: Request) -> Survey:
         return Survey(kind)
 
     scores = Counter[float]()
-    rules = set[str]()
+    answers = AnswerColumn()
+    shapes = Counter[str]()
     columns: tuple[str, ...] = ()
     for row in _iter_rows(recipe, Demonstration if kind is Kind.DEMONSTRATIONS else Prompt):
         columns = columns or tuple(map(str, row.data))
@@ -88,13 +94,40 @@ def survey_data(request: Request) -> Survey:
             return Survey(Kind.COMPARISONS)
         if (score := read_score(row)) is not None:
             scores[score] += 1
-        has_other_response = not row.data.keys().isdisjoint(("response", "completion", "output"))
-        if (answer := read_column(row.data, "answer")) not in (None, "") and not has_other_response:
-            rules.add(_choose_rule(answer))
+        shapes[_find_shape(row)] += 1
+        if row.data.keys().isdisjoint(_RESPONSE_FIELDS):
+            answers.add(row, read_column(row.data, "answer"))
 
     if len(scores) > 1:
         return _survey_ratings(recipe, scores)
-    return Survey(kind, answer_rule="text_answer" if len(rules) > 1 else next(iter(rules), None), columns=columns)
+    if request.method != "sft" and request.reward is None:
+        _refuse_imitating_comparisons(recipe, shapes)
+    has_answers = answers.content is not None and 2 * answers.num_rows > shapes.total()
+    return Survey(kind, answers=answers if has_answers else None, columns=columns)
+
+
+def _find_shape(row: Row) -> str:
+    """Return `pair`, the name of a column that lists several responses, or an empty string."""
+    if (format := match_format(row)) is not None and format.record is Preference:
+        return "pair"
+    values = ((name, row.data.get(name)) for name in _RESPONSE_FIELDS)
+    return next((name for name, value in values if is_list_of(value, str) and len(value) > 1), "")
+
+
+def _refuse_imitating_comparisons(recipe: Recipe, shapes: Counter[str]) -> None:
+    """Raise DataError if SFT would lose the comparisons that most rows may have."""
+    shape, count = shapes.most_common(1)[0]
+    if shape == "pair":
+        raise DataError(
+            f"{count:,} of the {shapes.total():,} rows of {recipe.data.path} are pairs, but the first ones are not",
+            hint="put the pairs into a file of their own; to learn from the demonstrations first, add sft=true and "
+            "sft.data.path=FILE; to only imitate the good responses, set method=sft",
+        )
+    if shape:
+        raise DataError(
+            f"the column {shape} of {recipe.data.path} lists several responses, but not which of them are good",
+            hint=f"if the best comes first, set 'data.columns={{responses: {shape}}}'; if all are good, set method=sft",
+        )
 
 
 def _iter_rows(recipe: Recipe, record: RecordType) -> Iterator[Row]:
@@ -108,29 +141,33 @@ def _iter_rows(recipe: Recipe, record: RecordType) -> Iterator[Row]:
         yield from (row for row in normalised if isinstance(row, Row))
 
 
-def _choose_rule(answer: Any) -> str:
-    text = str(answer).rpartition("####")[2].strip()  # GSM8K puts the result after its worked solution.
-    if len(text.split()) == 1 and read_only_number(text) is not None:
-        return "numeric_answer"
-    return "choice_answer" if len(text) == 1 and text.isascii() and text.isupper() else "text_answer"
-
-
 def _survey_ratings(recipe: Recipe, scores: Mapping[float, int]) -> Survey:
     """Ratings are compared within a prompt if most prompts allow that, and otherwise with one threshold."""
     if isinstance(recipe.data.min_score, float):
-        return Survey(Kind.RATINGS, {"data.min_score": recipe.data.min_score})
+        note = f"A rating of at least {recipe.data.min_score:g} counts as good (data.min_score)."
+        return Survey(Kind.RATINGS, {"data.min_score": recipe.data.min_score}, notes=(note,))
     with suppress(DataError):  # No prompt has two responses. Any other problem is reported when they are read again.
         counts = load_splits(recipe, Preference, PythonInputs())[3]["train"]
         if 2 * counts.kept >= counts.read:
             return Survey(Kind.COMPARISONS)
 
-    ordered = sorted(scores)
-    num_below = dict(zip(ordered[1:], accumulate(scores[score] for score in ordered), strict=False))
-    half = sum(scores.values()) / 2
-    return Survey(Kind.RATINGS, {"data.min_score": min(num_below, key=lambda score: abs(num_below[score] - half))})
+    division = divide_ratings(scores)
+    settings: dict[str, Any] = {"data.min_score": division.min_score}
+    note = f"{division.reason} A rating of at least {division.min_score:g} counts as good (data.min_score)."
+    if division.neutral is not None and not recipe.data.labels:
+        settings["data.labels"] = {f"{division.neutral:g}": "skip"}
+        note += f" The {scores[division.neutral]:,} ratings of {division.neutral:g} are left out (data.labels)."
+    return Survey(Kind.RATINGS, settings, notes=(note,))
 
 
-def describe_split(recipe: Recipe, record: RecordType, progress: ShowProgress) -> str:
+@dataclass(frozen=True, slots=True)
+class Split:
+    description: str
+    columns: Sequence[ColumnUse]
+    training: Sequence[Any]
+
+
+def read_split(recipe: Recipe, record: RecordType, progress: ShowProgress) -> Split:
     """Read all rows, and describe them and their split. Raises DataError if they are too few to train and judge."""
     _, training, heldout, counts = load_splits(recipe, record, PythonInputs(), progress)
     if not any(each.prompt for each in islice(training, NUM_DETECTION_ROWS)):
@@ -151,18 +188,40 @@ def describe_split(recipe: Recipe, record: RecordType, progress: ShowProgress) -
             hint=hint,
         )
     if record is Labelled:
-        _require_both_labels(training, heldout)
-    return f"{summarise_counts(counts['train'], record)}. All stages hold out the same {num_heldout:,} prompts."
+        _require_both_labels(training, heldout, are_rated=isinstance(recipe.data.min_score, float))
+
+    sentences = [
+        f"{summarise_counts(counts['train'], record)}.",
+        f"All stages hold out the same {num_heldout:,} prompts.",
+    ]
+    if record is Preference:
+        sentences += describe_repeated_pairs(chain(training, heldout))
+    return Split(" ".join(sentences), counts["train"].columns, training)
 
 
-def _require_both_labels(training: Sequence[Labelled], heldout: Sequence[Labelled]) -> None:
+def describe_repeated_pairs(pairs: Iterable[Preference]) -> list[str]:
+    """Count the pairs that occur again, and those that also occur with their sides exchanged."""
+    keys = Counter((hash(prompt_key(pair)), hash(pair.chosen), hash(pair.rejected)) for pair in pairs)
+    num_duplicates = keys.total() - len(keys)
+    num_contradicted = sum(count for (prompt, first, second), count in keys.items() if (prompt, second, first) in keys)
+
+    sentences: list[str] = []
+    if num_duplicates:
+        sentences.append(f"{num_duplicates:,} pairs are duplicates of others (data.filter.dedupe=exact removes them).")
+    if num_contradicted:
+        sentences.append(f"{num_contradicted:,} pairs contradict another pair, which prefers their rejected response.")
+    return sentences
+
+
+def _require_both_labels(training: Sequence[Labelled], heldout: Sequence[Labelled], *, are_rated: bool) -> None:
     for label, name in ((True, "good"), (False, "bad")):
         num_training, num_heldout = (sum(each.label is label for each in side) for side in (training, heldout))
         if min(num_training, num_heldout) < MIN_PER_LABEL:
             missing = math.ceil(max(1, MIN_PER_LABEL - num_heldout) * (1 + len(training) / len(heldout)))
             alternative = "" if label else ", or set method=sft to learn from the good ones alone"
+            threshold = "; data.min_score sets the lowest good rating" if are_rated else ""
             raise DataError(
                 f"there are too few {name} responses: {num_training} to train on and {num_heldout} to hold out, but "
                 f"each needs at least {MIN_PER_LABEL}",
-                hint=f"add about {missing} more responses that are labelled {name}{alternative}",
+                hint=f"add about {missing} more responses that are labelled {name}{alternative}{threshold}",
             )

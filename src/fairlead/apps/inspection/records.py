@@ -10,17 +10,15 @@ from typing import TYPE_CHECKING, Any
 
 from fairlead.config import Recipe
 from fairlead.config.resolve import flatten
+from fairlead.data.columns.usage import IGNORED, UNUSED
 from fairlead.data.convert import get_target_types
-from fairlead.data.filters import NUM_DETECTION_ROWS, detect_record_type
+from fairlead.data.filters import detect_record_type
 from fairlead.data.formats import find_format, to_snake_case
-from fairlead.data.formats.scores import SCORE_FIELDS
 from fairlead.data.prepare import MANIFEST
-from fairlead.data.records import LABELS
 from fairlead.data.sources import read_rows
 from fairlead.data.stats.measure import get_kind_name, measure
 from fairlead.data.stats.rows import build_examples
 from fairlead.data.stats.show import Inspection, Prepared
-from fairlead.data.unused import find_unused_columns
 from fairlead.images.locations import use_image_settings
 from fairlead.images.problems import collect_problems
 from fairlead.results.tracking.progress import ProgressLines
@@ -68,7 +66,7 @@ def inspect_records(
         build_examples(records, measures, renderer, rows),
         _read_manifest(recipe),
         others=tuple(get_kind_name(other) for other in get_target_types(record)[1:]),
-        unused=_find_unused_columns(recipe, record, has_labels=bool(counts["train"].meanings)),
+        unused=tuple(use.name for use in counts["train"].columns if use.role in (UNUSED, IGNORED)),
     )
     return inspection, renderer
 
@@ -95,22 +93,6 @@ def _get_first_path(recipe: Recipe) -> Path:
 def _find_prepared_file(folder: Path, kind: str) -> Path | None:
     candidates = [folder / f"{PREPARED[kind]}{suffix}" for suffix in (".jsonl", ".parquet")]
     return next((file for file in candidates if file.is_file()), None)
-
-
-def _find_unused_columns(recipe: Recipe, record: type[Any], *, has_labels: bool) -> tuple[str, ...]:
-    """Return the columns of a file that have no effect on the records of its first rows.
-
-    With ``has_labels``, the label column counts as used even if it happens to filter none of these rows.
-    """
-    if not _get_first_path(recipe).is_file():
-        return ()
-    data = recipe.data
-    rows = islice(read_rows(_get_first_path(recipe)), NUM_DETECTION_ROWS)
-    with use_image_settings(data.image_folder):
-        unused = find_unused_columns(rows, record, **data.reading_options)
-    ignored = set(map(to_snake_case, data.ignore_columns))
-    label_columns = {*(LABELS if has_labels else ()), *(() if data.min_score is None else SCORE_FIELDS)} - ignored
-    return tuple(name for name in unused if to_snake_case(name) not in label_columns)
 
 
 def _read_scores(recipe: Recipe, kind: str) -> dict[str, list[float]]:

@@ -306,7 +306,7 @@ KNOWN_FIELDS = frozenset(
     )
 )
 """The field names that formats use. Columns are matched to them regardless of case."""
-_RENAMED_FIELDS = KNOWN_FIELDS | {*SCORE_FIELDS, *THUMB_FIELDS}
+_RENAMED_FIELDS = KNOWN_FIELDS | {*SCORE_FIELDS, *THUMB_FIELDS, "problem"}
 
 UNSUPPORTED_LMFLOW_TYPES = {
     "float_only": "its rows are numbers, so there is no text to train on",

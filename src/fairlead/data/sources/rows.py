@@ -44,6 +44,8 @@ class Counts:
     meanings: list[str] = field(default_factory=list[str], compare=False)
     """How the values of each label or verdict column were read."""
     warnings: list[str] = field(default_factory=list[str], compare=False)
+    columns: list[Any] = field(default_factory=list[Any], compare=False)
+    """A `ColumnUse` for each column that has content."""
     first_image: str = field(default="", compare=False)
     """The place of the first row that has an image."""
 

@@ -13,6 +13,7 @@ from itertools import groupby
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from fairlead.data.columns.wording import describe_columns
 from fairlead.data.convert import PLURALS
 from fairlead.data.records import summarise_counts
 from fairlead.data.sources import Counts, atomic_write
@@ -98,11 +99,13 @@ def build_sections(inspection: Inspection) -> Iterator[TextSection]:
     if prepared := inspection.prepared:
         for title, head, numbers in (("Files", "file", prepared.files), ("Preparation counts", "", prepared.counts)):
             yield TextSection(title, head=(head, "rows"), table=[(name, f"{n:,}") for name, n in numbers.items()])
+    read_columns = [use for use in counts.columns if use.name not in inspection.unused]
     yield TextSection(
         f"Records: {measures.kind}",
         [
             summarise_counts(replace(counts, dropped=Counter(), meanings=[]), KINDS[measures.kind]),
             *(f"label mapping of column {mapping}" for mapping in counts.meanings),
+            *([describe_columns(read_columns)] if read_columns else []),
             *([f"columns not used: {', '.join(inspection.unused)}"] if inspection.unused else []),
             *counts.warnings,
         ],

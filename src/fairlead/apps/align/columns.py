@@ -1,0 +1,83 @@
+"""States in the plan what each column is used for, and asks about one that may matter but would not be used."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+from itertools import islice
+from typing import Any
+
+from fairlead.apps.align.answers import AnswerColumn
+from fairlead.config import Recipe
+from fairlead.data.columns.example import NUM_TRIED_RECORDS, describe_example
+from fairlead.data.columns.usage import FOR_REWARD, UNUSED, ColumnUse
+from fairlead.data.columns.wording import describe_columns, describe_doubts, suggest_mappings
+from fairlead.data.formats import RecordType, to_snake_case
+from fairlead.errors import DataError, FairleadError
+from fairlead.rollout.rewards.rules import RULES, get_rule_columns
+from fairlead.rollout.rewards.settings import FunctionSource, RuleSource, UrlSource, sources
+
+SOLUTION_ROLE = "worked solution, to check the rule"
+MIN_ACCEPTED_SHARE = 0.9
+"""If the rule accepts fewer of the worked solutions, it will also give 0 to correct responses."""
+
+
+def review_columns(
+    recipe: Recipe, uses: Sequence[ColumnUse], record: RecordType, reward: Any, answers: AnswerColumn | None
+) -> list[str]:
+    """Return the plan's notes on the columns. Raises DataError if the user has to decide about one."""
+    notes: list[str] = []
+    uses = [_follow_reward(use, reward, recipe) for use in uses]
+    if answers is not None and reward is not None:
+        uses, notes = _check_rule(answers, uses)
+
+    if doubtful := [use for use in uses if use.doubt and (use.role == UNUSED or use.doubt != "text")]:
+        hint = suggest_mappings(doubtful, record, recipe.data.columns, recipe.data.ignore_columns)
+        raise DataError(f"{recipe.data.path}: {describe_doubts(doubtful)}", hint)
+    return [*notes, describe_columns(uses)]
+
+
+def _follow_reward(use: ColumnUse, reward: Any, recipe: Recipe) -> ColumnUse:
+    """A function or a server can read any column of the prompts, but a rule reads only its own."""
+    specs = sources(reward)
+    if use.role != FOR_REWARD or any(isinstance(spec, FunctionSource | UrlSource) for spec in specs):
+        return use
+
+    rules = [spec for spec in specs if isinstance(spec, RuleSource)]
+    read = {rule.columns.get(name, name) for rule in rules for name in get_rule_columns(RULES[rule.rule])}
+    read |= {"reward_model", "ground_truth"} if "answer" in read else set[str]()  # As in verl's files.
+    read |= {column for field, column in recipe.data.columns.items() if field in read}
+    is_read = to_snake_case(use.name.partition(".")[0]) in {to_snake_case(name.partition(".")[0]) for name in read}
+    return replace(use, doubt=None) if is_read else replace(use, role=UNUSED)
+
+
+def _check_rule(answers: AnswerColumn, uses: Sequence[ColumnUse]) -> tuple[list[ColumnUse], list[str]]:
+    """A column has worked solutions if its name says so, or if the rule accepts most of its texts."""
+    results = answers.check_solutions([use.name for use in uses if use.doubt == "text"])
+    solutions = {
+        name: (num_accepted, num_tried)
+        for name, (num_accepted, num_tried) in results.items()
+        if to_snake_case(name) in ("answer", "solution") or 2 * num_accepted > num_tried
+    }
+
+    notes: list[str] = []
+    for name, (num_accepted, num_tried) in solutions.items():
+        note = f"The rule {answers.rule} accepts {num_accepted} of the first {num_tried} worked solutions in `{name}`."
+        if num_accepted < MIN_ACCEPTED_SHARE * num_tried:
+            note += (
+                " It may also give 0 to correct responses, so compare it with your answers (`fairlead docs rewards`)."
+            )
+        notes.append(note)
+    return [ColumnUse(use.name, SOLUTION_ROLE) if use.doubt and use.name in solutions else use for use in uses], notes
+
+
+def show_example(recipe: Recipe, records: Sequence[Any]) -> list[str]:
+    """This loads the tokenizer."""
+    from fairlead.apps.inspection.tokenizer import load_renderer
+
+    first_records = list(islice(records, NUM_TRIED_RECORDS))
+    with suppress(FairleadError):  # The first stage reports what is wrong with the template.
+        if example := describe_example(load_renderer(recipe, first_records), first_records):
+            return [f"The model sees a row as {example}."]
+    return []
