@@ -165,7 +165,7 @@ def _read_course(folder: Path) -> Row:
     kl = run.points("steering/kl") or run.points("objective/kl")
     return {
         "algorithm": run.algorithm,
-        "steps": max(row["step"] for row in run.metrics),
+        "steps": max(row["step"] for row in RunDirectory(folder).read_jsonl("metrics.jsonl")),
         "rate": run.recipe["optim"]["learning_rate"],
         "highest_factor": round(max(factors, default=1.0), 2),
         "budget": run.recipe["optim"].get("kl_budget"),

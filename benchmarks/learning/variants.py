@@ -10,7 +10,6 @@ from benchmarks.learning.data import Row
 from benchmarks.learning.tasks import PRETRAINED_TASKS, TASKS
 from benchmarks.learning.trial import Change
 
-from fairlead.algorithms.settings.tuning import KL_BUDGET
 from fairlead.run.interventions.catalog import CATALOG
 
 SEEDS = range(10)
@@ -31,6 +30,7 @@ FEW_PROMPTS = 40
 CURVE_STEPS = 48
 CURVE_EVERY = 6
 INTERVENTIONS = "fairlead.run.interventions"
+STEERING = f"{INTERVENTIONS}.kl_steering.KLSteering"
 
 
 @dataclass(frozen=True)
@@ -70,7 +70,7 @@ def replace_rule(unit: str, target: str, replacement: Any, tasks: Sequence[str])
 def forbid_higher_rate() -> Variant:
     """Make the budget a ceiling: steering may lower the rate, but never raises it above its initial value."""
     change = Change(patches={"fairlead.training.kl_controller.MAX_FACTOR": 1.0})
-    tasks = [*LONG, "ppo-noisy", "grpo-keywords", "grpo-verifier"]
+    tasks = ["ppo-noisy", "grpo-keywords", "grpo-verifier"]
     return Variant(tasks, lambda default: change if default["highest_factor"] > 1 else None)
 
 
@@ -129,7 +129,7 @@ QUESTIONS: dict[str, dict[str, Variant]] = {
     },
     "budget": {
         "ceiling": forbid_higher_rate(),
-        "fixed-budget": change_settings(LONG, {"optim.kl_budget": KL_BUDGET}),
+        "target": Variant(LONG, lambda _: Change(patches={f"{STEERING}.limits_long_runs": False})),
     },
     "heldout": {
         f"heldout-{share}": change_settings(OFFLINE, {"data.eval_fraction": share}) for share in HELDOUT_SHARES

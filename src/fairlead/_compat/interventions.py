@@ -44,7 +44,7 @@ def choose_variant(manifest: Mapping[str, Any]) -> Variant:
     """Return the interventions of the version that began a run. A new run has an empty manifest."""
     if not began_before(manifest, 6):
         return Variant()
-    former = (_EndingsWithLikelihood, _StopWithoutHeldoutGain, _StopOnHarmAtMeasurement)
+    former = (_EndingsWithLikelihood, _SpendingSteering, _StopWithoutHeldoutGain, _StopOnHarmAtMeasurement)
     units = UNITS | {unit.name: unit for unit in former}
     if not began_before(manifest, 5):
         return Variant(_list_former_defaults, units, _HeldoutGatherer, _HarmCheckByDefect)
@@ -68,6 +68,12 @@ VERIFIER_PATIENCE = 3
 MIN_WINDOW = 5
 NUM_WINDOWS = 8
 LEVEL_SHARE = 0.15
+
+
+class _SpendingSteering(KLSteering):
+    """Raises the rate of a long run, too, until its budget is spent."""
+
+    limits_long_runs = False
 
 
 class _EndingsWithLikelihood(ProtectedEndings):
@@ -171,7 +177,7 @@ OPENING_NORMS = Norms(RepetitionLimit(size=2, share=0.2))
 """In a few tokens, a phrase that occurs twice is ordinary. With this limit, a loop repeats half of an opening."""
 
 
-class _UnsaturatedSteering(KLSteering):
+class _UnsaturatedSteering(_SpendingSteering):
     """Slows down even far below its budget, and ignores retention."""
 
     saturates_offline = False

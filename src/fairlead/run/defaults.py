@@ -11,7 +11,7 @@ import math
 from collections.abc import Sequence
 from typing import Any
 
-from fairlead.algorithms.settings.tuning import Rates, get_tuning
+from fairlead.algorithms.settings.tuning import ROUNDS, Rates, get_tuning
 from fairlead.config import Recipe
 from fairlead.config.automatic import FIXED_AUTO_VALUES, fill_pending, is_pending
 
@@ -22,10 +22,9 @@ SHORT_RUN_STEPS = 100
 MIN_STEPS = 60
 MAX_EPOCHS = 3
 """An offline run repeats its data until it reaches one of these."""
-ROUNDS = 40
 RESPONSES = 1536
 MAX_PROMPT_EPOCHS = 8
-"""An online run repeats its prompts until it reaches one of these."""
+"""An online run repeats its prompts until it reaches one of these, or `ROUNDS` rounds."""
 MAX_LABEL_RATIO = 4 / 3
 """The imbalance of good and bad responses that KTO tolerates (Ethayarajh et al. 2024)."""
 BASE_LENGTH = 32

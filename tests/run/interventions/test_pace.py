@@ -107,3 +107,12 @@ def test_a_fixed_learning_rate_does_not_remove_the_stop_at_a_plateau(monkeypatch
     monkeypatch.setattr(stop_at_plateau, "has_levelled_off", lambda scores, _: len(scores) == 3)
     run = fairlead.train("grpo", VERIFIED | {"optim.learning_rate": 1e-3})
     assert run.summary["steps"] == 3 and "has levelled off" in run.summary["ended"]
+
+
+@pytest.mark.parametrize(
+    ("is_strict", "num_rounds", "factor"),
+    [(False, 12, 10), (False, 40, 10), (False, 100, 4), (False, 900, 1), (True, 900, 10)],
+)
+def test_the_automatic_budget_of_a_long_run_is_only_a_ceiling(monkeypatch, is_strict, num_rounds, factor):
+    monkeypatch.setattr(budget, "is_strict", lambda _: is_strict)
+    assert budget.choose_max_factor(None, num_rounds) == factor

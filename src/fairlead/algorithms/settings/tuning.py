@@ -11,6 +11,8 @@ from fairlead.types.settings import CommonSettings
 
 KL_BUDGET = 8.0
 """Nats per response for a short run with short responses."""
+ROUNDS = 40
+"""The usual length of an online run. A longer one gets a larger budget."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import math
 
-from fairlead.algorithms.settings.tuning import KL_BUDGET
+from fairlead.algorithms.settings.tuning import KL_BUDGET, ROUNDS
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.config.automatic import chosen_values
 from fairlead.results.diagnostics.heldout import MAX_VERIFIABLE_SCORES
 from fairlead.rollout.rewards.settings import has_learned_reward
 from fairlead.run.interventions.evidence import RoundEvidence
+from fairlead.training.kl_controller import MAX_FACTOR
 
 MEASUREMENTS = 40
 """An online run is measured after each round, and about this many times if it has fewer rounds."""
@@ -37,6 +38,15 @@ def is_fast(stage: RunContext) -> bool:
 def exempts_verifier(stage: RunContext) -> bool:
     """Return whether the budget would not limit the run, however short, if its reward were a verifier."""
     return is_fast(stage) and not is_strict(stage) and stage.recipe.common.pace == "heldout"
+
+
+def choose_max_factor(stage: RunContext, num_rounds: float) -> float:
+    """Return how far the rate may rise. For a long run, an automatic budget is only a ceiling.
+
+    A higher rate gets a short run to its goal in time. A long run gets there anyway, and a rate that then rises to
+    spend the rest of its budget only adds noise.
+    """
+    return MAX_FACTOR if is_strict(stage) else max(1.0, MAX_FACTOR * ROUNDS / max(num_rounds, ROUNDS))
 
 
 def choose_interval(num_steps: int, steps_per_round: int | None) -> int:

@@ -45,6 +45,7 @@ class KLSteering(Intervention):
     name = "kl_steering"
     needs_movement = True
     saturates_offline: ClassVar[bool] = True
+    limits_long_runs: ClassVar[bool] = True
 
     def __init__(self, setup: Setup) -> None:
         super().__init__(setup)
@@ -112,9 +113,11 @@ class KLSteering(Intervention):
     def _bound_online(self, rounds: RoundEvidence) -> RateBounds:
         """Without a learning signal, a higher rate would only add noise."""
         stage = self._stage
+        num_rounds = self._setup.num_steps / rounds.steps_per_round
         is_at_cap = self._is_capped and self._controller.factor >= MAX_OFFLINE_FACTOR
         return RateBounds(
             may_grow=rounds.has_signal and not is_at_cap,
+            limit=budget.choose_max_factor(stage, num_rounds) if self.limits_long_runs else math.inf,
             doubles_pace=budget.is_fast(stage) and has_open_length(stage.recipe) and may_be_rising(rounds.means),
         )
 
