@@ -125,8 +125,9 @@ class ModelSection(Section):
     tokenizer: str | None = None
     """The folder or Hub ID of the tokenizer. Defaults to the model's own tokenizer."""
     add_tokens: tuple[str, ...] = ()
-    """Special tokens to add to the tokenizer if they are missing, for example those of a chat template. Their
-    embeddings are initialised to the mean of the existing embeddings.
+    """Tokens to add to the tokenizer if they are missing. Those of the template become special tokens, and any others,
+    such as the tags in your responses, remain text. Their embeddings are
+    initialised to the mean of the existing embeddings.
     """
     adapter: AdapterSection | None = None
     """Train adapters instead of all weights. Set it to `lora` for the defaults, or to null for full fine-tuning."""

@@ -118,7 +118,7 @@ class DataSection(Section):
     """
     system_prompt: str | None = None
     """A system message for the prompts that have none. It is saved with the model, so later stages, `chat` and `serve`
-    use it too. An empty string removes a saved one.
+    use it too. The default is the one that all rows share, if there is one. An empty string saves none.
     """
     eval_path: str | None = None
     """The held-out data for evaluation. If it is not set, `data.eval_fraction` of the training data is held out."""

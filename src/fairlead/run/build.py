@@ -48,7 +48,9 @@ from fairlead.run.rendering import (
     build_renderer,
     choose_template,
     describe_template,
+    find_shared_system_prompt,
     refuse_rendered_prompts,
+    set_system_prompt,
     warn_of_unread_arguments,
 )
 from fairlead.run.roles import build_models
@@ -170,6 +172,7 @@ def load_run(recipe: Recipe, setup: RunSetup) -> LoadedRun:
         objects=inputs.objects,
         ranks=setup.ranks,
         toolbox=toolbox,
+        is_trl_script=inputs.is_trl_script,
         given_splits=inputs.splits,
         closes_responses=is_causal_reward_model and not setup.predates_checks and not inputs.splits,
         has_former_monitoring=began_before(setup.manifest, 5),
@@ -215,6 +218,11 @@ def _read_data(recipe: Recipe, setup: RunSetup, *, has_tools: bool) -> _Data:
         counts["train"].warnings += images.warn_of_coordinates(records, choose_image_size(tokenizer))
         if chooses_length:
             recipe = images.make_room(recipe, tokenizer, _read_config(recipe, inputs), chain(records, heldout))
+
+    # A TRL script saves its tokenizer as it is, and a run of an earlier version resumes as it began.
+    may_adopt = recipe.data.system_prompt is None and not inputs.is_trl_script and not began_before(manifest, 6)
+    if may_adopt and (system_prompt := find_shared_system_prompt(records)):
+        set_system_prompt(tokenizer, system_prompt)
 
     # A resumed run keeps its template and its length limit.
     template = manifest.get("template")

@@ -13,7 +13,8 @@ from fairlead.config.files import parse_override
 from fairlead.config.resolve import RECIPES, ResolvedRecipe
 from fairlead.errors import ConfigError
 from fairlead.results.tracking import RunDirectory
-from fairlead.run.data import IN_MEMORY, PythonInputs
+from fairlead.results.tracking.run_directory import IN_MEMORY
+from fairlead.run.data import PythonInputs
 from fairlead.run.resolve import find_free_name
 from fairlead.utils import system
 

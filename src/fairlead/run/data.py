@@ -35,8 +35,6 @@ if TYPE_CHECKING:
 
     from fairlead.models.lora.given import GivenAdapter
 
-IN_MEMORY = "given in Python"
-"""The manifest's `path` of an input that was passed as an object."""
 READ_TYPES: dict[str, RecordType] = {"preference": Preference, "ranking": Ranking, "labelled": Labelled}
 """The values of `data.read_as`."""
 
@@ -76,6 +74,7 @@ class PythonInputs:
     """Returns further `eval/` metrics of `model` at each evaluation."""
     reads_as_released: bool = False
     """True for a run that began before all votes and all references to images were read."""
+    is_trl_script: bool = False
     keeps_conversations: bool = True
     """False for a run that began before the rows of a conversation were kept in one split."""
     first_best_step: int = 0

@@ -22,7 +22,8 @@ from fairlead.algorithms.shared.context import RunContext
 from fairlead.errors import RunError
 from fairlead.models.lora.given import GivenAdapter
 from fairlead.models.roles import Models
-from fairlead.run.data import IN_MEMORY, PythonInputs
+from fairlead.results.tracking.run_directory import IN_MEMORY
+from fairlead.run.data import PythonInputs
 from fairlead.run.images import fingerprint_images, list_images
 from fairlead.utils import messages
 from fairlead.utils.files import move

@@ -65,7 +65,7 @@ def identify_input(name: str) -> Entry | None:
 
 def hash_input(name: str) -> str | None:
     entry = identify_input(name)
-    return entry and (entry.get("sha256") or entry["source"])
+    return None if entry is None else entry.get("sha256") or entry["source"]
 
 
 def _hash_rows(name: str) -> str:

@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
+from fairlead.results.diagnostics.callers import Caller
 from fairlead.results.diagnostics.heldout import take_half
 from fairlead.results.diagnostics.learning import read_learning
 from fairlead.results.diagnostics.outcome import KeptModel, Result, SavedModel
-from fairlead.results.diagnostics.remedies import format_settings
 from fairlead.results.diagnostics.runs import read_run
 from fairlead.results.diagnostics.selection import START, Candidate
 from fairlead.results.diagnostics.verdict import choose_remedy, judge_model, mark_overoptimised
@@ -111,7 +111,7 @@ class VerdictWriter:
         model.verdict.kept = last.verdict.kept
         model.verdict.limit = None  # Its advice to move further would lead to the weights that were rejected.
         if last.check is not None and last.check.assessment.damage:
-            remedy = format_settings(choose_remedy(self._run, last.check.assessment.damage))
+            remedy = Caller.of(self._run).format_change(choose_remedy(self._run, last.check.assessment.damage))
             model.verdict.limit = f"To avoid the damage of the last weights in a new run, set {remedy}."
         if last.verdict.overoptimised is not None:
             model.verdict.overoptimised = replace(last.verdict.overoptimised, folder="model")

@@ -27,8 +27,9 @@ from fairlead.models.fast.fast_paths import FastPaths
 from fairlead.models.twin import make_twin
 from fairlead.ops.onednn import cpu_name
 from fairlead.results.tracking import RunDirectory
+from fairlead.results.tracking.run_directory import IN_MEMORY
 from fairlead.rollout.rewards import model_paths
-from fairlead.run.data import IN_MEMORY, PythonInputs
+from fairlead.run.data import PythonInputs
 from fairlead.run.input_hashes import Entry, identify_input, identify_named_inputs, list_changed_inputs
 from fairlead.run.starting_model import LOADER_VERSION
 from fairlead.training.budget import TokenBudget
@@ -152,6 +153,7 @@ def write_manifest(
             "name": directory.path.name,
             "created": previous.get("created") or format_now(),
             **({"parent": previous["parent"]} if "parent" in previous else {}),
+            **({"caller": "trl"} if stage.is_trl_script else {}),
             "seed": stage.recipe.seed,
             "steps": steps,
             "objective": list(objective),

@@ -9,9 +9,11 @@ from typing import TYPE_CHECKING
 from fairlead.config import Recipe
 from fairlead.data.rendering.jinja import find_template_arguments, with_system_prompt
 from fairlead.data.rendering.render import SYSTEM_PROMPT_KEY, Renderer
+from fairlead.data.rendering.templates import TEMPLATES
 from fairlead.data.rendering.text_pair import create_renderer
 from fairlead.data.sources import clip
 from fairlead.errors import ConfigError, DataError
+from fairlead.images.markers import MARKER
 from fairlead.images.processor import SIZE_KEY
 from fairlead.types import PAIR_TEMPLATE, Record, Text
 from fairlead.utils import messages
@@ -78,12 +80,16 @@ def build_renderer(
     if recipe.data.image_size is not None:
         tokenizer.init_kwargs[SIZE_KEY] = recipe.data.image_size
     if recipe.data.system_prompt is not None:
-        tokenizer.init_kwargs[SYSTEM_PROMPT_KEY] = recipe.data.system_prompt
-        if isinstance(tokenizer.chat_template, str):
-            tokenizer.chat_template = with_system_prompt(tokenizer.chat_template, "")
+        set_system_prompt(tokenizer, recipe.data.system_prompt)
+
+    template = choose_template(recipe, tokenizer, trained, records)
+    if template in TEMPLATES and (
+        marks := [each for each in recipe.model.add_tokens if each in TEMPLATES[template].marks]
+    ):
+        tokenizer.add_tokens(marks, special_tokens=True)  # They were added as text.
     renderer = create_renderer(
         tokenizer,
-        template=choose_template(recipe, tokenizer, trained, records),
+        template=template,
         max_length=recipe.data.max_length,
         max_prompt_length=max_prompt,
         loss_on=recipe.data.loss_on,
@@ -93,6 +99,25 @@ def build_renderer(
     )
     renderer.truncates_prompts = recipe.data.truncate_prompts
     return renderer
+
+
+def set_system_prompt(tokenizer: PreTrainedTokenizerBase, text: str) -> None:
+    """Make ``text`` the system message of the prompts that have none. It is saved with the tokenizer."""
+    tokenizer.init_kwargs[SYSTEM_PROMPT_KEY] = text
+    if isinstance(tokenizer.chat_template, str):
+        tokenizer.chat_template = with_system_prompt(tokenizer.chat_template, "")
+
+
+def find_shared_system_prompt(records: Iterable[Record]) -> str | None:
+    """Return the system message that all records have. The trained model has never answered without it."""
+    shared = None
+    for record in records:
+        turns = () if isinstance(record, Text) or isinstance(record.prompt, str) else record.prompt
+        text = turns[0]["content"] if turns and turns[0]["role"] == "system" else None
+        if not text or shared not in (None, text):
+            return None
+        shared = text
+    return None if shared is None or MARKER.search(shared) else shared
 
 
 def warn_of_unread_arguments(renderer: Renderer, records: Sequence[Record]) -> Iterator[str]:

@@ -6,7 +6,6 @@ This module imports no torch, so that mistakes are reported immediately.
 from __future__ import annotations
 
 import contextlib
-import itertools
 import json
 import os
 from collections.abc import Mapping, Sequence
@@ -19,6 +18,7 @@ from fairlead.config import AdapterSection
 from fairlead.config.files import parse_override, read_mapping
 from fairlead.config.resolve import ResolvedRecipe, find_changed_keys, flatten, load_recipe, set_value
 from fairlead.errors import ConfigError, RunError
+from fairlead.results.diagnostics.callers import find_free_name
 from fairlead.results.tracking import RunDirectory
 from fairlead.results.tracking.moved import update_moved_paths
 from fairlead.run.identity import Change, describe_changes, find_changes, list_free_values
@@ -189,10 +189,6 @@ def store_changed_settings(directory: RunDirectory, resolved: ResolvedRecipe) ->
     if keys := [key for key in find_changed_keys(old, new) if key in new]:
         directory.write_text(directory.recipe.name, resolved.as_yaml())
         messages.log(f"the run continues with {', '.join(f'{key}={new[key]}' for key in keys)}")
-
-
-def find_free_name(path: Path) -> str:
-    return next(name for number in itertools.count(2) if not (path.parent / (name := f"{path.name}-{number}")).exists())
 
 
 def _suggest_name(path: Path) -> str:

@@ -312,6 +312,7 @@ def _build_alarms(stage: RunContext) -> Alarms:
         max_mismatch=_choose_max_mismatch(stage),
         read_preferred=lambda: [str(each.response) for each in list_preferred(stage)],
         retention_weight=stage.recipe.train.retention_weight,
+        is_trl_script=stage.is_trl_script,
     )
 
 

@@ -50,7 +50,8 @@ class Config(TrainingArguments):
     """Fairlead's own settings by dotted key, which override all others."""
     learning_rate: float = 1e-6
     logging_steps: float = 10
-    bf16: bool | None = None  # pyright: ignore[reportIncompatibleVariableOverride]  # None means where it is fast.
+    bf16: bool = None  # pyright: ignore[reportAssignmentType]
+    """None means where it is fast. With that in its type, the flag `--bf16` would need a value."""
     model_init_kwargs: dict[str, Any] | str | None = None
     trust_remote_code: bool = False
     router_aux_loss_coef: float | None = None

@@ -85,7 +85,7 @@ def build_job(
         keeps_adapter=True,
         start=start,
     )
-    inputs = replace(inputs, splits=job.splits, eval_sets=job.eval_sets)
+    inputs = replace(inputs, splits=job.splits, eval_sets=job.eval_sets, is_trl_script=True)
     if not args.fairlead_auto:
         inputs = replace(inputs, first_best_step=find_first_evaluation(args, epoch_steps))
     if trainer.compute_metrics is not None and datasets["eval"] is not None and not args.prediction_loss_only:
@@ -161,7 +161,7 @@ class _Job:
         reader = self._open_reader(datasets["train"], "train") if trains else next(iter(readers.values()))
         training = self.splits["train"] = reader.read() if trains else self.splits["eval"]
         self.num_rows = training.epoch_size or len(training.records)
-        self._notes += [*sorted(reader.tokenizer.notes), *_describe_overlap(self.splits)]
+        self._notes += [*sorted(reader.tokenizer.notes), *reader.describe_columns(), *_describe_overlap(self.splits)]
         has_template = is_conversational(reader.first_row) and trainer.processing_class.chat_template
         settings["data.template"] = "chat" if has_template else "plain"
         self._choose_lengths([training, *named.values()])

@@ -137,7 +137,8 @@ def add_older_fields(config_class: type[T]) -> type[T]:
     Assigning to a renamed field also assigns to its successor, because scripts change their configurations later.
     """
     for name, older in OLDER_FIELDS[config_class.__name__].items():
-        config_class.__annotations__[name] = older.kind | None
+        # HfArgumentParser accepts a flag without a value only if its type is exactly bool.
+        config_class.__annotations__[name] = bool if older.kind is bool else older.kind | None
         setattr(config_class, name, None)
     renamed = {name: older for name, older in list_older_fields(config_class).items() if older.renamed}
 

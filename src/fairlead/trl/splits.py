@@ -12,9 +12,11 @@ from typing import Any, TypeVar
 import numpy as np
 import torch
 
+from fairlead.data.columns.sample import has_content
 from fairlead.data.rendering.trees import GivenSplit, LengthCounts, Tree, count_tokens
 from fairlead.errors import ConfigError, DataError, describe_error
 from fairlead.images.markers import has_image_ids, keep_last
+from fairlead.images.rows import COLUMNS as IMAGE_COLUMNS
 from fairlead.images.rows import leave_undecoded, make_portable
 from fairlead.run.arguments import as_rows
 from fairlead.trl.collators import ConstantLengthDataset, PaddingCollator
@@ -96,6 +98,11 @@ class SplitReader:
         function = self._trainer.formatting_func
         if (getattr(self._args, "dataset_kwargs", None) or {}).get("skip_prepare_dataset") and self._has_collator:
             return [row]
+        if function is not None and "input_ids" in row:
+            self.tokenizer.notes.add(
+                "warning: as in TRL, formatting_func is not called, because the rows already have input_ids; "
+                "remove that column to train on the formatted text"
+            )
         if function is None or "input_ids" in row:
             return [make_portable(row, place) if self._args.fairlead_auto else inline_images(row, place)]
         if images := {"image", "images"} & row.keys():
@@ -130,6 +137,28 @@ class SplitReader:
         order = partial(self._order, count_tokens(trees))
         mismatched = list(self._mismatch(trees)) if is_kto else []
         return GivenSplit([record for record, _ in examples], trees, self.counts, order, mismatched, epoch_size)
+
+    def describe_columns(self) -> list[str]:
+        """Name the columns of the first row that the model does not see. Call this after `read`."""
+        row = {name: value for name, value in self.first_row.items() if has_content(value)}
+        if isinstance(self._args, OnlineConfig):
+            others = [name for name in row if name not in ("prompt", *IMAGE_COLUMNS)]
+            return [f"columns for the reward only: {', '.join(others)}"] if others else []
+        if self._has_collator:  # It may read any column, and need not be deterministic.
+            return []
+
+        original = self._try_reading(self.first_row)
+        rests = {name: {key: value for key, value in self.first_row.items() if key != name} for name in row}
+        unused = [name for name, rest in rests.items() if self._try_reading(rest) == original]
+        return [f"columns not used: {', '.join(unused)}"] if unused else []
+
+    def _try_reading(self, row: Row) -> list[Any] | None:
+        tokenizer = self.tokenizer
+        readers = {"sft": tokenizer.read_demonstration, "kto": tokenizer.read_labelled}
+        try:
+            return list(readers.get(self._trainer.algorithm, tokenizer.read_pair)(row))
+        except (LookupError, TypeError, ValueError, DataError):
+            return None
 
     def _take_needed(self, examples: Iterator[Example]) -> Iterator[Example]:
         remaining: float | None = self._count_needed_rows()

@@ -105,7 +105,7 @@ def test_a_rare_correction_needs_a_decision_and_can_become_the_chosen_response(p
     assert "columns: prompt, response (rejected response), edit (chosen response)" in text
 
 
-@pytest.mark.parametrize("body", ["A baker has {} rolls in the morning.", "面包师早上有{}个面包，卖掉了七个。"])
+@pytest.mark.parametrize("body", ["A baker has {} rolls in the morning.", "面包师早上有{}个面包。卖掉了七个。"])
 def test_facts_outside_the_question_need_a_decision_and_then_reach_the_model(plan, body):
     def build_row(number):
         return {"Body": body.format(number + 20), "Question": f"How many has baker {number}?", "Answer": number + 13}
@@ -147,7 +147,7 @@ def test_one_odd_answer_is_named_and_changes_neither_method_nor_rule(plan, cell,
 @pytest.mark.parametrize(
     ("kind", "cells"),
     [
-        ("numbers", [7, -2.5, "1 000", "１２", "3/4", "50%", "$5", "1e-3", "Add them.\n#### 18"]),
+        ("numbers", [7, -2.5, "1 000", "\uff11\uff12", "3/4", "50%", "$5", "1e-3", "Add them.\n#### 18"]),
         ("mathematical expressions", [r"\frac{14}{3}", r"3\sqrt{13}", "x=2", "(3, 4)", "6 - 5i", r"90^\circ"]),
         ("text", ["Paris", "It has 3 legs.", "and/or", "北京", "C++"]),
         ("truth values", [True, "FALSE"]),

@@ -4,13 +4,14 @@ from pathlib import Path
 
 import pytest
 
+from fairlead.results.diagnostics.callers import format_settings
 from fairlead.results.diagnostics.causes import diagnose
 from fairlead.results.diagnostics.comparison import compare
 from fairlead.results.diagnostics.drift import list_warnings
 from fairlead.results.diagnostics.heldout import compare_rows
 from fairlead.results.diagnostics.overoptimisation import assess
 from fairlead.results.diagnostics.ranking import find_doubt, select_best_run
-from fairlead.results.diagnostics.remedies import RunSettings, format_settings
+from fairlead.results.diagnostics.remedies import RunSettings
 from fairlead.results.diagnostics.responses import RoundReader
 from fairlead.results.diagnostics.rules.catalog import RULES
 from fairlead.results.diagnostics.rules.rule import History

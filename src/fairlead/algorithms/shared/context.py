@@ -30,9 +30,10 @@ from fairlead.data.splits import keyed_hash
 from fairlead.errors import MemoryLimitError, describe_error
 from fairlead.models.architecture import get_max_positions
 from fairlead.models.roles import Models
+from fairlead.results.diagnostics.callers import Caller
 from fairlead.results.diagnostics.causes import FEW_STEPS
 from fairlead.results.diagnostics.doubts import Doubt
-from fairlead.results.diagnostics.remedies import RunSettings, format_settings
+from fairlead.results.diagnostics.remedies import RunSettings
 from fairlead.results.tracking.phases import PhaseTimer
 from fairlead.rollout.episodes.toolbox import Toolbox
 from fairlead.training.budget import TokenBudget
@@ -77,6 +78,8 @@ class RunContext(Generic[S]):
     """The processes that train this run."""
     toolbox: Toolbox | None = None
     """The tools and environments of a run whose responses are episodes."""
+    is_trl_script: bool = False
+    """Whether a trainer of `fairlead.trl` has started the run. Its advice then uses TRL's names."""
     given_splits: Mapping[str, GivenSplit] = field(default_factory=dict[str, GivenSplit])
     """The splits that the caller rendered itself."""
     closes_responses: bool = False
@@ -300,6 +303,10 @@ class RunContext(Generic[S]):
                 "train.batch_size or raise train.epochs"
             )
 
+    @property
+    def caller(self) -> Caller:
+        return Caller(self.folder, self.is_trl_script)
+
     def explain_truncation(self, finished_share: float) -> tuple[str, str] | None:
         """Return a sentence and a hint if most sampled responses were cut off."""
         recipe = self.recipe
@@ -308,7 +315,7 @@ class RunContext(Generic[S]):
         if truncation is None:
             return None
         sentence, remedy = truncation
-        return sentence, f"train with {format_settings(remedy)}"
+        return sentence, f"train with {self.caller.format_change(remedy)}"
 
     def warn_of_truncation(self, finished_share: float) -> None:
         if self.ranks.is_main_process and (truncation := self.explain_truncation(finished_share)):

@@ -110,7 +110,7 @@ def _find_shape(row: Row) -> str:
     """Return `pair`, the name of a column that lists several responses, or an empty string."""
     if (format := match_format(row)) is not None and format.record is Preference:
         return "pair"
-    values = ((name, row.data.get(name)) for name in _RESPONSE_FIELDS)
+    values = ((name, row.data.get(name, ())) for name in _RESPONSE_FIELDS)
     return next((name for name, value in values if is_list_of(value, str) and len(value) > 1), "")
 
 

@@ -139,7 +139,8 @@ def _find_result(folder: Path, stages: Sequence[Row]) -> Row:
     order = {name: position for position, name in enumerate(list_pipeline_runs(folder))}
     ordered = sorted(stages, key=lambda stage: (order.get(stage["name"], -1), stage["changed"]))
     fields = {"opens": ordered[-1]["name"], "base_model": ordered[0]["base_model"]} if ordered else {}
-    if judged := [stage for stage in ordered if stage["verdict"]]:
+    is_finished = read_json(folder / "summary.json").get("status") == "finished"
+    if is_finished and (judged := [stage for stage in ordered if stage["verdict"]]):
         last = judged[-1]
         fields |= {"verdict": last["verdict"], "result": f"{last['name'].partition('/')[2]}: {last['result']}"}
     return fields

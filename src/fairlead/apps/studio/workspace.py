@@ -51,6 +51,8 @@ class Workspace:
     def build_align_arguments(self, body: Mapping[str, Any]) -> list[str]:
         """Return the settings of `fairlead align` for a new run in this folder."""
         name = (body.get("name") or "").strip() or self._pick_free_name("align")
+        if (self.folder / name).is_relative_to(self.labels_folder):
+            raise ConfigError(f"the studio keeps its labels in the folder {name}", hint="choose another name")
         values = {"model.path": self.resolve_model(body["model"].strip()), "data.path": body["file"].strip()}
         if body.get("method"):
             values["method"] = body["method"]

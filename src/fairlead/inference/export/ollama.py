@@ -6,6 +6,7 @@ The text around each turn is discovered by rendering test conversations with the
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 from typing import Any
 
@@ -63,6 +64,9 @@ def build_go_template(tokenizer: Any) -> str:
     except (TemplateError, ModelError):  # The template rejects or drops system messages.
         before_system = opening  # Gemma's authors advise putting it before the first question.
         after_system = "\n\n"
+    opening, after_question, after_answer, closing, before_system, after_system = map(
+        _quote_text, (opening, after_question, after_answer, closing, before_system, after_system)
+    )
     return (
         "{{ range $i, $_ := .Messages }}"
         f'{{{{ if eq .Role "system" }}}}{before_system}{{{{ .Content }}}}'
@@ -71,6 +75,14 @@ def build_go_template(tokenizer: Any) -> str:
         f"{{{{ else if and $.System (eq $i 1) }}}}{after_system}{{{{ .Content }}}}"
         f"{{{{ else }}}}{after_answer}{{{{ .Content }}}}{{{{ end }}}}{{{{ end }}}}{closing}"
     )
+
+
+def _quote_text(text: str) -> str:
+    """Write text as a string literal if it could begin an action of the template, or end it in the Modelfile."""
+    if not re.search(r'\{\{|""|[{"]$', text):
+        return text
+    escapes = {"\\": r"\\", '"': r"\x22", "\n": r"\n", "\r": r"\r"}
+    return f'{{{{ "{text.translate(str.maketrans(escapes))}" }}}}'
 
 
 def _split_at_markers(text: str, *markers: str) -> list[str]:

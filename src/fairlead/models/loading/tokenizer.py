@@ -7,6 +7,8 @@ import re
 from pathlib import Path
 from typing import Any
 
+from tokenizers import AddedToken
+
 from fairlead.config import ModelSection
 from fairlead.errors import ConfigError, ModelError
 from fairlead.models.loading.folders import is_adapter, list_chain, resolve_folder
@@ -59,7 +61,10 @@ def _find_eos_token(origin: str, tokenizer: Any) -> str | None:
 
 
 def add_tokens(tokenizer: Any, section: ModelSection) -> None:
-    """Add the recipe's special tokens that the tokenizer lacks. Raises ConfigError if they would never be trained."""
+    """Add the recipe's tokens that the tokenizer lacks. Raises ConfigError if they would never be trained.
+
+    Servers remove special tokens from responses, so only those of the chat template become special.
+    """
     vocabulary = tokenizer.get_vocab()
     missing = [token for token in section.add_tokens if token not in vocabulary]
     trained = () if section.adapter is None else section.adapter.modules_to_save
@@ -69,4 +74,7 @@ def add_tokens(tokenizer: Any, section: ModelSection) -> None:
             hint="add the tokens in a full fine-tuning stage (model.adapter=null), or train the embeddings too, for "
             "example with model.adapter.modules_to_save=[embed_tokens,lm_head]",
         )
-    tokenizer.add_tokens(missing, special_tokens=True)
+    template = str(tokenizer.chat_template or "")
+    for token in missing:
+        is_special = token in template
+        tokenizer.add_tokens([AddedToken(token, special=is_special, normalized=False)], special_tokens=is_special)

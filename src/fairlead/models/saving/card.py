@@ -19,6 +19,7 @@ _GENERAL_SECTIONS = ("algorithm", "run", "model", "data", "tracking", "seed", "t
 _SETTINGS = (
     "optim.name",
     "optim.learning_rate",
+    "optim.kl_budget",
     "optim.schedule",
     "train.epochs",
     "train.steps",
@@ -219,7 +220,10 @@ def _describe_method(recipe: Mapping[str, Any], manifest: Mapping[str, Any]) -> 
     settings |= {
         f"{algorithm_section}.{name}": value for name, value in (recipe.get(algorithm_section or "") or {}).items()
     }
+    settings.pop(f"{algorithm_section}.vllm_server_timeout", None)
     lines += [f"`{key}: {_format_value(value)}`" for key, value in settings.items() if value not in (None, {}, [])]
+    if any("(kl_steering)" in line for line in manifest.get("objective", ())):
+        lines.append("The learning rate is the initial one, which steering has changed during the run.")
     return lines
 
 
@@ -290,4 +294,4 @@ def _format_section(title: str, lines: list[str]) -> str:
     if not lines:
         return ""
     is_table = lines[0].startswith("|")
-    return f"## {title}\n\n" + "".join(f"{'' if is_table else '- '}{line}\n" for line in lines)
+    return f"## {title}\n\n" + "".join(f"{'' if is_table or line.startswith('- ') else '- '}{line}\n" for line in lines)

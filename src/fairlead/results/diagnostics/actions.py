@@ -8,8 +8,9 @@ from statistics import fmean
 
 from fairlead.config.interventions import NAMES
 from fairlead.errors import RunError
+from fairlead.results.diagnostics.callers import Caller
 from fairlead.results.diagnostics.heldout import compare_rows, find_obstacle
-from fairlead.results.diagnostics.remedies import RunSettings, format_settings
+from fairlead.results.diagnostics.remedies import RunSettings
 from fairlead.results.diagnostics.runs import Row, Run
 from fairlead.results.diagnostics.statistics import ALPHA, find_direction
 from fairlead.results.tracking import RunDirectory
@@ -57,7 +58,7 @@ def explain_falling_reward(run: Run) -> list[str]:
         cause = f"The objective also had {' and '.join(suspects)}, which may be the cause."
     else:
         return []
-    remedy = format_settings(RunSettings.of(run).remove_interventions(suspects))
+    remedy = Caller.of(run).format_change(RunSettings.of(run).remove_interventions(suspects))
     return [f"{figures} {cause} To train without these terms, set {remedy}."]
 
 

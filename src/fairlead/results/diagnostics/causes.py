@@ -9,7 +9,7 @@ from fairlead.results.diagnostics.outcome import Result
 from fairlead.results.diagnostics.overoptimisation import Assessment
 from fairlead.results.diagnostics.remedies import RunSettings, suggest_retry
 from fairlead.results.diagnostics.runs import Run, flatten
-from fairlead.results.diagnostics.statistics import MIN_PROMPTS
+from fairlead.results.diagnostics.statistics import MIN_PROMPTS, find_direction
 from fairlead.utils import system
 
 SPARSE_SHARE = 0.05
@@ -51,7 +51,10 @@ def diagnose(run: Run, result: str, comparison: PairedChange | None) -> Advice:
 def _diagnose_unchanged(run: Run, comparison: PairedChange) -> Advice:
     steps = int(run.metrics[-1]["step"]) if run.metrics else 0
     if steps < FEW_STEPS:
-        return f"Training ended after step {steps}, which is too early.", suggest_retry(run, {"train.steps": 60})
+        cause = f"Training ended after step {steps}, which is too early."
+        if comparison.is_negligible and find_direction(comparison.change):
+            cause = f"The {comparison.metric} changed, but by margins too small to affect any response. {cause}"
+        return cause, suggest_retry(run, {"train.steps": 60})
     if comparison.is_negligible or any(alarm.get("alarm") == "not_moving" for alarm in run.alarms):
         cause = "The model hardly moved from its starting point, because the learning rate was too low."
         return cause, suggest_retry(run, RunSettings.of(run).speed_up())

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import lru_cache, partial
 from statistics import fmean
 
 import numpy as np
+from numpy.typing import NDArray
 
 from fairlead.results.diagnostics.damage import EARLIER, EVERYDAY, GREEDY, SAMPLED, TOLERANCE, CheckRecord
 from fairlead.results.diagnostics.defects import MIN_WORDS, Measurement, grade_answers
@@ -33,12 +35,15 @@ class Change:
 
 @dataclass(frozen=True, slots=True)
 class _Feature:
-    """A value for each response of the starting model, followed by one for each of the trained model."""
-
     kind: str
     subject: str
-    values: Sequence[float | None]
+    measure: Callable[[Sequence[Measurement]], Sequence[float | None]]
+    """Returns a value for each response, or None where it cannot be told."""
     phrase: str = ""
+
+
+def _for_each(measure: Callable[[Measurement], float | None]) -> Callable[[Sequence[Measurement]], list[float | None]]:
+    return lambda responses: list(map(measure, responses))
 
 
 def find_changes(record: CheckRecord) -> list[Change]:
@@ -50,7 +55,7 @@ def find_changes(record: CheckRecord) -> list[Change]:
             continue
         start = record["start"][name]
         model = record["model"][name]
-        measured = [(each, _measure_change(each, name, start, model)) for each in _list_features(start, model)]
+        measured = [(each, _measure_change(each, name, record)) for each in _list_features(start, model)]
         ranked = [(feature, change) for feature, change in measured if change is not None]
         ranked.sort(key=lambda pair: (pair[1].kind != "accuracy", -pair[1].size))
         phrases: list[str] = []
@@ -64,26 +69,37 @@ def find_changes(record: CheckRecord) -> list[Change]:
 
 
 def _list_features(start: Sequence[Measurement], model: Sequence[Measurement]) -> Iterator[_Feature]:
-    responses = [*start, *model]
-    answers = [each["answer"] for each in responses]
-    yield _Feature("accuracy", "the correct answer is in", grade_answers(responses))
-    yield _Feature("reasoning", "the model reasons in", [each["reasoning_length"] > 0 for each in responses])
-    yield _Feature("tools", "the model calls a tool in", [each["num_calls"] > 0 for each in responses])
-    languages = list(map(identify_language, answers))
-    for language in sorted(set(filter(None, languages[len(start) :]))):
-        values = [None if each is None else each == language for each in languages]
-        yield _Feature("language", f"the language is {language} in", values, phrase="<language>")
-    before = answers[: len(start)]
-    after = answers[len(start) :]
+    yield _Feature("accuracy", "the correct answer is in", grade_answers)
+    yield _Feature("reasoning", "the model reasons in", _for_each(lambda each: each["reasoning_length"] > 0))
+    yield _Feature("tools", "the model calls a tool in", _for_each(lambda each: each["num_calls"] > 0))
+
+    before = [each["answer"] for each in start]
+    after = [each["answer"] for each in model]
+    for language in sorted(set(filter(None, map(identify_language, after)))):
+        measure = _for_each(partial(_has_language, language))
+        yield _Feature("language", f"the language is {language} in", measure, phrase="<language>")
     for side in (after, before):
         for opening in _find_openings(side):
-            pattern = re.compile(re.escape(opening) + r"(?![a-z'])")
-            yield _Feature("opening", f'"{opening}" opens', [bool(pattern.match(each)) for each in answers], opening)
+            yield _Feature("opening", f'"{opening}" opens', _for_each(partial(_has_opening, opening)), opening)
     for side, other_side in ((after, before), (before, after)):
         if phrase := find_common_phrase(side, 2, other_side):
-            yield _Feature("phrase", f'"{phrase}" occurs in', [phrase in each for each in answers], phrase)
-    yield _Feature("length", "an answer has", [each["length"] or None for each in responses])
-    yield _Feature("length", "the reasoning has", [each["reasoning_length"] or None for each in responses])
+            yield _Feature("phrase", f'"{phrase}" occurs in', _for_each(partial(_has_phrase, phrase)), phrase)
+
+    yield _Feature("length", "an answer has", _for_each(lambda each: each["length"] or None))
+    yield _Feature("length", "the reasoning has", _for_each(lambda each: each["reasoning_length"] or None))
+
+
+def _has_language(language: str, response: Measurement) -> bool | None:
+    identified = identify_language(response["answer"])
+    return None if identified is None else identified == language
+
+
+def _has_opening(opening: str, response: Measurement) -> bool:
+    return bool(re.match(re.escape(opening) + r"(?![a-z'])", response["answer"]))
+
+
+def _has_phrase(phrase: str, response: Measurement) -> bool:
+    return phrase in response["answer"]
 
 
 def _find_openings(texts: Sequence[str]) -> Iterator[str]:
@@ -95,6 +111,7 @@ def _find_openings(texts: Sequence[str]) -> Iterator[str]:
         yield from (opening for opening, _ in counts.most_common(2) if opening)
 
 
+@lru_cache(maxsize=1024)
 def identify_language(text: str) -> str | None:
     """Return the ISO 639-1 code of a text that is long enough to tell."""
     letters = [each for each in text if each.isalpha()]
@@ -103,11 +120,29 @@ def identify_language(text: str) -> str | None:
     return f"'{load_language_identifier().classify(text)[0]}'"
 
 
-def _measure_change(
-    feature: _Feature, name: str, start: Sequence[Measurement], model: Sequence[Measurement]
-) -> Change | None:
-    values = np.array(feature.values, float).reshape(2, -1)
-    graded = np.flatnonzero(~np.isnan(values).any(0))
+def _measure_both(feature: _Feature, name: str, record: CheckRecord) -> tuple[NDArray[np.float64], NDArray[np.intp]]:
+    """Return the values [2, prompts] of the starting and the trained model, and the prompts that have both."""
+    values = np.array(feature.measure([*record["start"][name], *record["model"][name]]), float).reshape(2, -1)
+    return values, np.flatnonzero(~np.isnan(values).any(0))
+
+
+def _describe_sampled(feature: _Feature, record: CheckRecord) -> str:
+    """A saved model samples by default, and a habit that its greedy responses have lost may well remain."""
+    if SAMPLED not in record["model"]:
+        return ""
+    values, graded = _measure_both(feature, SAMPLED, record)
+    if len(graded) < MIN_PROMPTS:
+        return ""
+    before, after = values[:, graded].mean(1)
+    if feature.kind == "length":
+        return f", and {after:.0f} if it is sampled ({before:.0f} before)"
+    return f", and {after:.0%} of the sampled ones ({before:.0%} before)"
+
+
+def _measure_change(feature: _Feature, name: str, record: CheckRecord) -> Change | None:
+    start = record["start"][name]
+    model = record["model"][name]
+    values, graded = _measure_both(feature, name, record)
     if len(graded) < MIN_PROMPTS:
         return None
     differences = values[1, graded] - values[0, graded]
@@ -118,10 +153,15 @@ def _measure_change(
     direction = find_direction(estimate_mean(differences, neutral=0.0, alpha=ALPHA / 5))
     if feature.kind != "accuracy" and (not direction or size < TOLERANCE):
         return None
-    total = "the responses" if len(graded) == len(model) else f"{len(graded)} graded responses"
+
+    decoding = SAMPLED if name == SAMPLED else GREEDY
+    total = f"the {decoding} responses" if len(graded) == len(model) else f"{len(graded)} graded {decoding} responses"
     figures = f"{after:.0%} of {total} ({before:.0%} before)"
     if feature.kind == "length":
-        figures = f"{after:.0f} tokens on average ({before:.0f} before)"
+        figures = f"{after:.0f} tokens on average if it is {decoding} ({before:.0f} before)"
+    if name == GREEDY:
+        figures += _describe_sampled(feature, record)
+
     typical = int(graded[np.argmax(np.sign(differences) == np.sign(after - before))])
     example = build_example(start[typical], model[typical])
     place = PLACES.get(name, "On the run's prompts")

@@ -39,9 +39,9 @@ EARLIER = "earlier"
 SET_NAMES = {
     GREEDY: "greedy responses",
     SAMPLED: "sampled responses",
-    EVERYDAY: "responses to everyday requests",
-    QUESTIONS: "answers to general questions",
-    EARLIER: "responses to the earlier run's prompts",
+    EVERYDAY: "greedy responses to everyday requests",
+    QUESTIONS: "greedy answers to general questions",
+    EARLIER: "greedy responses to the earlier run's prompts",
 }
 _COMMON_DEFECTS = ("repetitive", "stock", "empty", "unreasoned")
 CHECKED_DEFECTS = {

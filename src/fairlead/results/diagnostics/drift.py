@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections import Counter
 
+from fairlead.results.diagnostics.callers import Caller
 from fairlead.results.diagnostics.defects import MIN_SHARING_PROMPTS
-from fairlead.results.diagnostics.remedies import RunSettings, format_settings
+from fairlead.results.diagnostics.remedies import RunSettings
 from fairlead.results.diagnostics.runs import Run
 
 MAX_TRUSTED_KL = 6.0
@@ -56,7 +57,7 @@ def list_warnings(run: Run, step: int) -> list[str]:
         )
     if chosen.get(step, 0.0) < -compute_chosen_limit(logprobs.get(step, 0.0)):
         warnings.append("the preferred responses became much less likely too. Read the model's responses")
-    fix = format_settings(RunSettings.of(run).slow_down())
+    fix = Caller.of(run).format_change(RunSettings.of(run).slow_down())
     return [f"{warning} before you use it, or train again with {fix}." for warning in warnings]
 
 

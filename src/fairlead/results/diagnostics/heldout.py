@@ -12,6 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fairlead.results.diagnostics import statistics
+from fairlead.results.diagnostics.extremes import Extremes, find_extremes
 from fairlead.results.diagnostics.outcome import LengthBaseline, Result
 from fairlead.results.diagnostics.runs import Row
 from fairlead.results.diagnostics.statistics import ALPHA, MIN_PROMPTS, Estimate, correctness, find_direction
@@ -28,6 +29,9 @@ MIN_RELATIVE_CHANGE = 0.005
 """A loss that changes by less than this share is unchanged for practical purposes, however narrow the interval."""
 LOSS_NAMES = {"nll": "loss", "squared_error": "squared error", "divergence": "divergence from the teacher"}
 
+PART_PREFIX = "reward part "
+"""A row has a column with this prefix for each part of a combined reward, with its unweighted scores."""
+
 estimate_effect = partial(statistics.estimate_mean, neutral=0.0)
 
 
@@ -43,6 +47,8 @@ class PairedChange:
     is_at_chance: bool = False
     """The final model does not rank the held-out examples measurably better than guessing."""
     is_reward_model: bool = False
+    extremes: Extremes | None = None
+    """If set, the scores were compared within its limits."""
 
 
 def compare_column(first: Row, last: Row, column: str, metric: str, *, alpha: float = ALPHA) -> PairedChange:
@@ -54,7 +60,9 @@ def compare_column(first: Row, last: Row, column: str, metric: str, *, alpha: fl
     start = float(before.sum() / weights.sum())
     if metric in ("reward", "finished") and statistics.are_shares(before, after):
         change = change.clip_to_share(start)
-    elif metric not in ("reward", "kl"):  # A loss or a length cannot fall below zero.
+    elif metric not in ("reward", "kl") and not metric.startswith(
+        PART_PREFIX
+    ):  # A loss or a length cannot fall below zero.
         change = change.clip(-start, np.inf)
     return PairedChange(metric, start, float(after.sum() / weights.sum()), change)
 
@@ -65,8 +73,7 @@ def compare_rows(first: Row, last: Row, *, alpha: float = ALPHA) -> PairedChange
     before = np.array(first["values"], float)
     after = np.array(last["values"], float)
     if kind == "score":
-        result = compare_column(first, last, "values", "reward", alpha=alpha)
-        return replace(result, is_negligible=bool(np.abs(after - before).mean() <= 1e-3 * before.std()))
+        return _compare_scores(first, last, alpha)
     if kind in LOSS_NAMES:
         result = compare_column(first, last, "values", LOSS_NAMES[kind], alpha=alpha)
         largest = max(abs(result.change.mean), abs(result.change.low or 0), abs(result.change.high or 0))
@@ -101,6 +108,21 @@ def compare_rows(first: Row, last: Row, *, alpha: float = ALPHA) -> PairedChange
         is_at_chance=is_at_chance,
         is_reward_model=kind.startswith("reward"),
     )
+
+
+def _compare_scores(first: Row, last: Row, alpha: float) -> PairedChange:
+    """A few extreme scores widen the interval until it hides any gain. If that happens, they are limited."""
+    before, after = (np.array(row["values"], float) for row in (first, last))
+    result = compare_column(first, last, "values", "reward", alpha=alpha)
+    extremes = None if find_direction(result.change) else find_extremes([*first["values"], *last["values"]])
+    if extremes is not None:
+        limited_before, limited_after = before.clip(*extremes.limits), after.clip(*extremes.limits)
+        # Limiting them must not hide that the policy earns more penalties than it did.
+        if (after < limited_after).sum() <= (before < limited_before).sum():
+            before, after = limited_before, limited_after
+            rows = (first | {"values": before}, last | {"values": after})
+            result = replace(compare_column(*rows, "values", "reward", alpha=alpha), extremes=extremes)
+    return replace(result, is_negligible=bool(np.abs(after - before).mean() <= 1e-3 * before.std()))
 
 
 def split_auc(scores: Array, labels: Array) -> Array:

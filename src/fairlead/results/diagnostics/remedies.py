@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-import itertools
 import math
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any, cast
 
-import yaml
-
 from fairlead.config.interventions import InterventionList
+from fairlead.results.diagnostics.callers import Caller, find_free_name, format_settings
 from fairlead.results.diagnostics.responses import Response
-from fairlead.results.diagnostics.runs import Run, as_list, as_mapping, flatten
+from fairlead.results.diagnostics.runs import Run, as_list, as_mapping
+from fairlead.results.tracking.run_directory import IN_MEMORY
 from fairlead.utils import system
 
 Fix = dict[str, Any]
@@ -99,14 +98,14 @@ class RunSettings:
     def _is_budget_binding(self) -> bool:
         return self.kl is None or self.kl >= BINDING_SHARE * (self._budget or 0.0)
 
-    def describe_limit(self) -> str | None:
+    def describe_limit(self, caller: Caller) -> str | None:
         """Name the limit that decided how far a steered run moved."""
         if not self._budget or self.kl is None or self.kl > self._budget / BINDING_SHARE:  # A verifier lifts it.
             return None
         moved = f"On its starting responses, the model moved by {self.kl:.1f} nats of optim.kl_budget={self._budget:g}"
         if not self._is_budget_binding:
             moved += ", so its loss and its number of steps held it back, and not the budget"
-        return f"{moved}. To move it further, set {format_settings(self.speed_up())}."
+        return f"{moved}. To move it further, set {caller.format_change(self.speed_up())}."
 
     def explain_truncation(self, finished_share: float) -> tuple[str, Fix] | None:
         """Return a sentence and a fix if most responses were cut off, which can hide their answers from the reward."""
@@ -145,31 +144,17 @@ def round_value(value: float) -> float:
     return float(f"{value:.2g}")
 
 
-def format_fix(fix: Mapping[str, Any]) -> list[str]:
-    """Return the settings as `key=value` strings, which the command line and `fairlead.train` accept."""
-    options: dict[str, Any] = {"default_flow_style": True, "width": math.inf, "sort_keys": False, "allow_unicode": True}
-    # Inside a list, a scalar is written without YAML's end-of-document marker.
-    return [f"{key}={yaml.safe_dump([value], **options).strip()[1:-1]}" for key, value in fix.items()]
-
-
-def format_settings(fix: Mapping[str, Any]) -> str:
-    """Return the settings as they are typed in a shell."""
-    return system.join_command(format_fix(fix))
-
-
 def suggest_retry(run: Run, changes: Fix) -> str:
-    """Return a command that trains the same recipe with some changes, under a name that is still free."""
-    names = (f"{run.path.name}-{count}" for count in itertools.count(2))
-    name = next(name for name in names if not (run.path.parent / name).exists())
-    placeholders = {"data.path": "ROWS.jsonl", "model.path": "MODEL"}  # For objects that were passed in Python.
-    if run.points("objective/scores"):
-        placeholders[f"{run.algorithm}.reward"] = "REWARD"
-    if as_mapping(run.recipe.get("model")).get("scratch"):
-        del placeholders["model.path"]
-    recipe_keys = {".".join(key.split(".")[:2]) for key, value in flatten(run.recipe) if value is not None}
-    missing = {key: value for key, value in placeholders.items() if key not in recipe_keys}
-    settings = format_settings({"run.name": name, **missing, **changes})
-    return f"fairlead train {system.quote(str(run.path / 'recipe.yaml'))} {settings}"
+    """Return how to train the same recipe with some changes, under a name that is still free."""
+    caller = Caller.of(run)
+    if caller.is_trl_script:
+        return f"run the script again with {caller.format_change(changes)}"
+
+    settings = {"run.name": find_free_name(run.path), **changes}
+    inputs = as_mapping(run.manifest.get("inputs")).values()
+    if any(as_mapping(entry).get("path") == IN_MEMORY for entry in inputs):
+        return f"repeat the call of fairlead.train, and add {settings} to its settings"
+    return f"fairlead train {system.quote(str(run.path / 'recipe.yaml'))} {format_settings(settings)}"
 
 
 def _drop_defaults(source: Any) -> Any:

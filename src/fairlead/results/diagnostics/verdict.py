@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from dataclasses import asdict
-from itertools import cycle, islice
+from itertools import compress, cycle, islice
 from pathlib import Path
 
 from fairlead.results.diagnostics.actions import explain_falling_reward
+from fairlead.results.diagnostics.callers import Caller
 from fairlead.results.diagnostics.causes import diagnose, explain_overoptimisation, suggest_evaluation
 from fairlead.results.diagnostics.changes import build_example, find_changes
 from fairlead.results.diagnostics.damage import (
@@ -22,6 +23,7 @@ from fairlead.results.diagnostics.damage import (
 from fairlead.results.diagnostics.doubts import Doubt, compare_with_length
 from fairlead.results.diagnostics.drift import list_warnings
 from fairlead.results.diagnostics.heldout import (
+    PART_PREFIX,
     compare_column,
     compare_rows,
     decide,
@@ -41,7 +43,7 @@ from fairlead.results.diagnostics.outcome import (
     Verdict,
 )
 from fairlead.results.diagnostics.overoptimisation import Assessment, assess_run
-from fairlead.results.diagnostics.remedies import Fix, RunSettings, format_settings, suggest_retry
+from fairlead.results.diagnostics.remedies import Fix, RunSettings, suggest_retry
 from fairlead.results.diagnostics.runs import Row, Run, as_list, as_mapping, as_text, read_run
 from fairlead.results.diagnostics.selection import Check
 from fairlead.results.diagnostics.statistics import ALPHA, MIN_PROMPTS
@@ -99,7 +101,7 @@ def judge_model(
             verdict.next = suggest_retry(run, {f"{run.algorithm}.reward": "ANOTHER_REWARD"})
 
     if verdict.result in (Result.IMPROVED, Result.UNCHANGED):
-        verdict.limit = RunSettings.of(run).describe_limit()
+        verdict.limit = RunSettings.of(run).describe_limit(Caller.of(run))
     verdict.objective = list(map(as_text, as_list(run.manifest.get("objective")))) or None
     verdict.warnings += explain_falling_reward(run)
     return verdict
@@ -148,7 +150,11 @@ def _judge_objective(run: Run, first: Row | None, last: Row | None, alpha: float
             "requests unlike those that were checked, so try some of your own."
         )
 
-    other_metrics: list[MetricChange] = []
+    if comparison.extremes is not None:
+        low, high = comparison.extremes.limits
+        verdict.add_cause(f"{comparison.extremes.describe()}, so the figures count them as {low:.4g} or {high:.4g}.")
+
+    other_metrics = _compare_parts(verdict, first, last)
     for name in ("kl", "length", "finished"):
         if name in first and name in last:
             other = compare_column(first, last, name, name)
@@ -159,6 +165,25 @@ def _judge_objective(run: Run, first: Row | None, last: Row | None, alpha: float
 
     verdict.length_baseline = compare_with_length(first, last)
     return verdict
+
+
+def _compare_parts(verdict: Verdict, first: Row, last: Row) -> list[MetricChange]:
+    """Return the change of each part of a combined reward, and name one that has fallen."""
+    changes: list[MetricChange] = []
+    for column in (name for name in last if name.startswith(PART_PREFIX) and name in first):
+        # A function may leave some responses unscored.
+        is_scored = [None not in pair for pair in zip(first[column], last[column], strict=True)]
+        if not any(is_scored):
+            continue
+        rows = [{name: list(compress(row[name], is_scored)) for name in (column, "prompts")} for row in (first, last)]
+        part = compare_column(rows[0], rows[1], column, column)
+        changes.append(MetricChange(column, part.before, part.after, part.change))
+        if part.change.is_below(0):
+            verdict.add_cause(
+                f"The {column} fell from {part.before:.3g} to {part.after:.3g}. Unless its weight is negative, the "
+                "policy has given it up for the other parts, which a higher weight would prevent."
+            )
+    return changes
 
 
 def _has_retention_after_harm(run: Run) -> bool:
@@ -184,7 +209,7 @@ def _add_responses(run: Run, verdict: Verdict, check: Check) -> None:
             else "What the data teach has carried over to other requests.",
             _describe_largest(losses),
             "If that is not what you want, use the model only for its task, or train it again with "
-            f"{format_settings(RunSettings.of(run).retain())}.",
+            f"{Caller.of(run).format_change(RunSettings.of(run).retain())}.",
         )
 
     if (unverified := assessment.select("unverified")) and not assessment.damage:

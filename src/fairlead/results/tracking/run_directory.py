@@ -20,6 +20,9 @@ from typing import Any, Self
 from fairlead.errors import RunError
 from fairlead.utils import files
 
+IN_MEMORY = "given in Python"
+"""In the manifest, this is the path of an input that was passed as an object."""
+
 _FILES_WITH_STEPS = (
     "metrics.jsonl",
     "samples.jsonl",

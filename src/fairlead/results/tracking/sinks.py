@@ -55,6 +55,12 @@ class _WandB:
     def __init__(self, run: RunDirectory, project: str, name: str, settings: Mapping[str, Any]) -> None:
         import wandb
 
+        self._owns_run = wandb.run is None
+        if wandb.run is not None:  # The user's program has started a run, and will finish it.
+            self._run = wandb.run
+            self._run.config.update({"fairlead": dict(settings)}, allow_val_change=True)
+            return
+
         requested_mode: Any = os.environ.get("WANDB_MODE")
         has_key = requested_mode in (None, "online") and bool(wandb.login(prompt=False, verify=False))
         mode = requested_mode or ("online" if has_key else "offline")
@@ -79,10 +85,14 @@ class _WandB:
         )
 
     def log(self, metrics: Mapping[str, float], step: int) -> None:
-        self._run.log(dict(metrics), step=step)
+        if self._owns_run:
+            self._run.log(dict(metrics), step=step)
+        else:  # The program may have logged further steps, and wandb drops a row whose step is not the latest.
+            self._run.log({**metrics, "train/global_step": step})
 
     def close(self) -> None:
-        self._run.finish()
+        if self._owns_run:
+            self._run.finish()
 
 
 class _MLflow:

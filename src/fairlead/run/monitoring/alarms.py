@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import math
-import shlex
 from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
 from typing import Any
 
 from fairlead.config.files import read_mapping
 from fairlead.errors import describe_error
+from fairlead.results.diagnostics.callers import Caller, format_fix
 from fairlead.results.diagnostics.heldout import has_verifier
-from fairlead.results.diagnostics.remedies import format_fix
 from fairlead.results.diagnostics.responses import RoundReader
 from fairlead.results.diagnostics.rules.catalog import MAX_MISMATCH, RULES, build_mismatch_rule
 from fairlead.results.diagnostics.rules.phrases import ReadTexts, build_phrase_rule
@@ -39,7 +38,9 @@ class Alarms:
         max_mismatch: float = MAX_MISMATCH,
         read_preferred: ReadTexts = list,
         retention_weight: float = 0.0,
+        is_trl_script: bool = False,
     ) -> None:
+        self._caller = Caller(directory.path, is_trl_script)
         self._directory = directory
         self._print = say
         self._retention_weight = retention_weight
@@ -127,7 +128,7 @@ class Alarms:
         row = {"step": step, "alarm": name, "cause": cause, "message": str(finding), "evidence": list(evidence)}
         self._directory.append("alarms.jsonl", [row | {"fix": fix, "help": f"{GUIDE}#{cause}"}])
         lines = [f"alarm at step {step}: {name}: {finding}", *(f"evidence: {line}" for line in evidence)]
-        lines += [f"fix: {shlex.join(fix)}"] if fix else []
+        lines += [f"fix: {self._caller.format_change(finding.fix)}"] if fix else []
         self._print("\n  ".join([*lines, f"help: {GUIDE}#{cause}"]))
 
     def close(self) -> None: ...

@@ -25,6 +25,7 @@ from fairlead.models.snapshot import WeightSnapshot
 from fairlead.ops.convert import to_list
 from fairlead.ops.kl import k1
 from fairlead.results.diagnostics.diversity import measure_diversity
+from fairlead.results.diagnostics.heldout import PART_PREFIX
 from fairlead.results.diagnostics.plateau import mean_with_margin
 from fairlead.results.tracking.run_directory import RunDirectory
 from fairlead.rollout.buffer import group_by_prompt, select_support, support_of
@@ -47,6 +48,8 @@ class _Results:
 
     scores: dict[str, list[float]]
     """Scores by reward name. The reward that is optimised is named ``score``."""
+    parts: dict[str, list[float]]
+    """The unweighted scores of each part of that reward, if it has several."""
     kl: list[float]
     reference_logprobs: list[float]
     """The reference model's log-probability of each response. Like ``kl``, it is empty without a reference."""
@@ -60,7 +63,9 @@ class _Results:
     def gather(self, ranks: Ranks) -> _Results:
         """Concatenate the results of all ranks."""
         parts = [_Results(**part) for part in ranks.gather(asdict(self))]
+        names = dict.fromkeys(name for part in parts for name in part.parts)  # A rank may have no prompts.
         return _Results(
+            parts={name: [score for part in parts for score in part.parts.get(name, ())] for name in names},
             scores={name: [score for part in parts for score in part.scores[name]] for name in self.scores},
             kl=[kl for part in parts for kl in part.kl],
             reference_logprobs=[logprob for part in parts for logprob in part.reference_logprobs],
@@ -109,6 +114,7 @@ def evaluation(stage: RunContext[SamplingSettings]) -> Callable[[], dict[str, fl
             kl, reference_logprobs = _compare_with_start(stage, start, rollouts, num_samples, sampling.temperature)
             local = _Results(
                 scores={name: list(fill_missing(each, rollouts, stage.ranks).values) for name, each in scores.items()},
+                parts={name: list(values) for name, values in scores["score"].parts.items()},
                 kl=kl,
                 reference_logprobs=reference_logprobs,
                 lengths=[len(rollout.response_ids) for rollout in rollouts],
@@ -124,6 +130,7 @@ def evaluation(stage: RunContext[SamplingSettings]) -> Callable[[], dict[str, fl
             _log_prompt_scores(stage, prompts, results, num_samples)
         columns = {"values": results.scores["score"], "length": results.lengths, "finished": results.finished}
         columns |= {"kl": results.kl} if results.kl else {}
+        columns |= {PART_PREFIX + name: values for name, values in results.parts.items() if len(results.parts) > 1}
         row = {"kind": "score", "setup": setup, "is_verifier": is_verifier(stage), "prompts": prompt_ids, **columns}
         if stage.position.raised_limit is not None:
             row["raised_limit"] = stage.position.raised_limit

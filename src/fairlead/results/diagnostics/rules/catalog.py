@@ -8,10 +8,19 @@ from statistics import fmean
 from typing import Any
 
 from fairlead.results.diagnostics.drift import compute_chosen_limit
+from fairlead.results.diagnostics.extremes import find_extremes
+from fairlead.results.diagnostics.remedies import round_value
 from fairlead.results.diagnostics.responses import MAX_ROUNDS
 from fairlead.results.diagnostics.rules import collapse
 from fairlead.results.diagnostics.rules.losses import check_loss
-from fairlead.results.diagnostics.rules.rule import NUM_BASELINE_VALUES, Finding, History, Rule, Values
+from fairlead.results.diagnostics.rules.rule import (
+    NUM_BASELINE_VALUES,
+    NUM_RECENT_VALUES,
+    Finding,
+    History,
+    Rule,
+    Values,
+)
 
 MAX_SCORE_JUMP = 2.0
 """The largest expected rise of the mean score between two rounds, in standard deviations of the scores."""
@@ -55,6 +64,23 @@ def _check_constant_reward(now: Values, history: History) -> Finding | None:
     )
     message = f"every response of {rounds} has the score {score:.4g}, so there is nothing to learn"
     return Finding(f"{message}. {remedy}", fix=fix)
+
+
+def _check_extreme_scores(_: Values, history: History) -> Finding | None:
+    """Algorithms that rank the responses to a prompt, or scale them by their own deviation, are not affected."""
+    settings = history.settings
+    if settings.name not in ("ppo", "rloo", "reinforce") or settings.section.get("reward_clip") is not None:
+        return None
+    responses = history.reader.read_latest(history.round_number)
+    extremes = find_extremes([response.score for response in responses if response.score is not None])
+    if extremes is None:
+        return None
+    return Finding(
+        f"{extremes.describe()}. They dominate the updates, so the policy hardly learns from the differences between "
+        "the others. Make them milder, or limit the scores",
+        evidence=[response.quote() for response in responses if response.score == extremes.example][:1],
+        fix=settings.set(reward_scaling="none", reward_clip=list(map(round_value, extremes.limits))),
+    )
 
 
 def _check_constant_component(now: Values, history: History) -> Finding | None:
@@ -241,5 +267,6 @@ RULES: Sequence[Rule] = (
     Rule("entropy", ("policy/entropy",), collapse.check_entropy, explained_by=_TEXT_CAUSES),
     Rule("reward_jump", ("objective/scores",), _check_reward_jump, explained_by=_TEXT_CAUSES),
     Rule("reward_constant", ("objective/scores", "objective/scores_std"), _check_constant_reward, 1, _TEXT_CAUSES),
+    Rule("extreme_scores", ("objective/scores",), _check_extreme_scores, patience=NUM_RECENT_VALUES),
     Rule("component_constant", (), _check_constant_component, explained_by=("reward_constant",)),
 )
