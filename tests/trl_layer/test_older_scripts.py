@@ -2,6 +2,7 @@
 
 import re
 import textwrap
+from pathlib import Path
 
 import peft
 import pytest
@@ -128,3 +129,18 @@ def test_the_call_that_replaces_the_ppo_loop_runs(base):
     names = {"model_name": base, "dataset": STRINGS, "score": len}
     exec(code.replace("settings = {", 'settings = {"train.steps": 1,').replace("128", "32"), names)
     assert names["result"].summary["steps"] == 1
+
+
+@pytest.mark.parametrize("flag", ["bf16", "group_by_length", "overwrite_output_dir"])
+def test_a_boolean_flag_needs_no_value(flag):
+    arguments = ["--output_dir", "out", f"--{flag}", "--use_cpu"]
+    (config,) = trl.TrlParser(trl.SFTConfig).parse_args_into_dataclasses(arguments)
+    assert getattr(config, flag) is True
+
+
+def test_a_function_that_is_not_called_and_columns_that_are_not_read_are_named(base):
+    rows = [{"input_ids": IDS[0].tolist(), "author": "Ada"}] * 8
+    trl.SFTTrainer(base, trl.SFTConfig("out", **SHORT), train_dataset=rows, formatting_func=str).train()
+    log = next(Path("out").rglob("train.log")).read_text()
+    assert "formatting_func is not called" in log
+    assert "columns not used: author" in log

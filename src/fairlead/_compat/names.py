@@ -324,6 +324,8 @@ RELOCATED: dict[str, dict[str, str]] = {
     },
     "apps.studio.outcome": {"results.diagnostics.statistics": "RESAMPLES"},
     "results.tracking.run_directory": {"utils.files": "file_sha256 tree_sha256"},
+    "results.diagnostics.remedies": {"results.diagnostics.callers": "format_fix"},
+    "run.data": {"results.tracking.run_directory": "IN_MEMORY"},
     "training.fsdp": {"_compat.retired": "HOOKS"},
     "training.budget": {"utils.devices": "is_out_of_memory"},
     "types": {"types.progress": "counted"},

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import shutil
 import os
 import time
 from collections.abc import Generator, Iterator
@@ -345,3 +346,23 @@ def test_a_downloaded_backup_keeps_a_chat_label_with_its_truncated_response(clie
     (tmp_path / "backup" / FILE).write_bytes(client.get("/api/backup").content)
     (record,), _ = load_records(f"studio:{tmp_path}/backup/chat", Preference)
     assert (record.chosen, record.finished) == ("Because of the", (False, True))
+
+
+@pytest.mark.parametrize(("route", "size"), [("/enter", 20_000), ("/api/markdown", 17_000_000)])
+def test_a_request_that_is_too_large_is_refused(client: TestClient, route: str, size: int) -> None:
+    response = client.post(route, content=iter([b"x" * size]))  # A chunked request does not state its length.
+    assert response.status_code == 413
+    assert "larger than the limit" in response.json()["error"]
+
+
+def test_a_pipeline_shows_a_verdict_only_once_it_has_finished(runs: Runs, tmp_path: Path) -> None:
+    folder = tmp_path / "runs" / "chain"
+    shutil.copytree(runs.policy, folder / "first")
+    (folder / "pipeline.yaml").write_text("stages: {first: {train: sft}, second: {train: dpo}}")
+
+    def read_verdict() -> str | None:
+        return next(entry for entry in list_runs(tmp_path / "runs") if entry["name"] == "chain")["verdict"]
+
+    assert not read_verdict()
+    (folder / "summary.json").write_text('{"status": "finished"}')
+    assert read_verdict()

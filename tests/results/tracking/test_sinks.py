@@ -138,6 +138,19 @@ def test_tensorboard_discards_values_logged_after_the_checkpoint_on_resume(tmp_p
 
 
 @pytest.mark.slow
+def test_wandb_logs_to_the_run_of_the_program_and_leaves_it_open(tmp_path):
+    code = """
+        import wandb
+
+        own = wandb.init(dir=sys.argv[1], settings=wandb.Settings(console="off"))
+        write("wandb", {1: {"loss": 0.5}})
+        print(json.dumps([wandb.run is own, own.summary["loss"]]))
+        own.finish()
+        """
+    assert run_isolated(tmp_path, code, WANDB_MODE="offline") == [True, 0.5]
+
+
+@pytest.mark.slow
 def test_wandb_writes_an_offline_run_and_a_resumed_run_keeps_its_id(tmp_path):
     contacted_hosts = run_isolated(
         tmp_path,

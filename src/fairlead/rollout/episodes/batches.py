@@ -39,11 +39,21 @@ def sample_and_score(
         )
         for name, reward in rewards.items():
             added = reward(batch)
-            missing = [len(rollouts) + index for index in added.missing]
-            scores[name] = Scores((*scores[name].values, *added.values), missing=(*scores[name].missing, *missing))
+            scores[name] = _join_scores(scores[name], added)
         batch = list(map(_release_environment, batch))
         rollouts += batch
     return rollouts, scores
+
+
+def _join_scores(earlier: Scores, added: Scores) -> Scores:
+    """A part of the reward is kept only if both have it."""
+    offset = len(earlier.values)
+    names = [name for name in added.parts if name in earlier.parts or not offset]
+    return Scores(
+        (*earlier.values, *added.values),
+        parts={name: (*earlier.parts.get(name, ()), *added.parts[name]) for name in names},
+        missing=(*earlier.missing, *(offset + index for index in added.missing)),
+    )
 
 
 def _release_environment(rollout: Rollout) -> Rollout:

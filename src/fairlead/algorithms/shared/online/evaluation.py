@@ -130,7 +130,7 @@ def evaluation(stage: RunContext[SamplingSettings]) -> Callable[[], dict[str, fl
             _log_prompt_scores(stage, prompts, results, num_samples)
         columns = {"values": results.scores["score"], "length": results.lengths, "finished": results.finished}
         columns |= {"kl": results.kl} if results.kl else {}
-        columns |= {PART_PREFIX + name: values for name, values in results.parts.items() if len(results.parts) > 1}
+        columns |= _list_parts(results)
         row = {"kind": "score", "setup": setup, "is_verifier": is_verifier(stage), "prompts": prompt_ids, **columns}
         if stage.position.raised_limit is not None:
             row["raised_limit"] = stage.position.raised_limit
@@ -150,6 +150,13 @@ def is_verifier(stage: RunContext) -> bool | None:
     specs = sources(stage.objects.get("reward", stage.recipe.common.reward))
     checks_answers = any(isinstance(spec, RuleSource) and get_rule_columns(RULES[spec.rule]) for spec in specs)
     return True if checks_answers or stage.toolbox is not None else None
+
+
+def _list_parts(results: _Results) -> dict[str, list[float]]:
+    """A name with a slash is a detail within one of the rewards."""
+    count = len(results.scores["score"])
+    parts = {name: values for name, values in results.parts.items() if "/" not in name and len(values) == count}
+    return {PART_PREFIX + name: values for name, values in parts.items()} if len(parts) > 1 else {}
 
 
 def _summarize(results: _Results, num_samples: int) -> dict[str, float]:

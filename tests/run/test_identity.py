@@ -1,0 +1,106 @@
+"""A resumed run may change what cannot affect its result, and a refusal names what else has changed."""
+
+import shutil
+import sys
+from pathlib import Path
+
+import pytest
+import yaml
+from tests.apps.align.files import KIND, QUICK, prefer_kind, save_model, write_rows
+
+import fairlead
+from fairlead.errors import FairleadError, RunError
+from fairlead.run.identity import find_changes
+from fairlead.run.input_hashes import identify_input, list_changed_inputs
+from fairlead.run.resolve import resolve
+
+SHORT = QUICK | {"train.steps": 2, "train.check_prompts": 0}
+
+
+@pytest.fixture(autouse=True)
+def _work_in_tmp_path(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    save_model(Path("chat"))
+    write_rows(Path("rows.jsonl"), prefer_kind)
+
+
+def read_recipe(run):
+    return yaml.safe_load(Path(run, "recipe.yaml").read_text())
+
+
+@pytest.mark.parametrize(
+    ("reward", "keys"),
+    [
+        ([{"function": "my:score", "timeout": 30, "workers": 2}], []),
+        ([{"function": "my:score", "timeout": 30, "timeout_score": 0}], ["grpo.reward"]),
+        ("my:other", ["grpo.reward"]),
+    ],
+)
+def test_a_timeout_is_free_unless_it_decides_a_score(reward, keys):
+    stored = resolve("grpo", {"grpo.reward": "my:score"}).as_dict()
+    changes = find_changes(stored, resolve("grpo", {"grpo.reward": reward, "train.keep_checkpoints": 9}))
+    assert [change.key for change in changes] == keys
+
+
+def test_a_changed_model_is_named_by_its_file_and_other_files_do_not_count():
+    before = {"model.path": identify_input("chat")}
+    for name in ("README.md", ".DS_Store", "rows.jsonl"):
+        Path("chat", name).write_text("stray")
+    assert list_changed_inputs(before, {"model.path": identify_input("chat")}) == []
+
+    Path("chat/generation_config.json").write_text("{}")
+    changed = list_changed_inputs(before, {"model.path": identify_input("chat")})
+    assert changed == ["model.path (generation_config.json in chat)"]
+
+
+def test_a_corrected_function_and_renamed_data_continue_with_a_notice(monkeypatch):
+    source = "def score(outputs, trainer_state):\n    return [len(text) / {} for text in outputs]\n"
+    Path("my_rewards.py").write_text(source.format("(trainer_state.global_step != 1)"))
+    monkeypatch.syspath_prepend(Path.cwd())
+    settings = SHORT | {"grpo.reward": "my_rewards:score", "grpo.max_new_tokens": 4, "train.save_every": 1}
+    with pytest.raises(FairleadError, match="division by zero"):
+        fairlead.train("grpo", settings, model="chat", data="rows.jsonl")
+
+    Path("my_rewards.py").write_text(source.format("10"))
+    del sys.modules["my_rewards"]
+    shutil.move("rows.jsonl", "renamed.jsonl")
+    run = fairlead.train("grpo", settings | {"train.keep_checkpoints": 1}, model="chat", data="renamed.jsonl")
+    del sys.modules["my_rewards"]
+
+    log = (run.path / "train.log").read_text()
+    assert "my_rewards:score was edited after the run began" in log
+    assert "the run continues with data.path=renamed.jsonl, train.keep_checkpoints=1" in log
+    assert read_recipe(run)["train"]["keep_checkpoints"] == 1
+
+
+def test_all_stages_read_the_rows_that_the_first_one_read():
+    def edit_after_first_stage(message):
+        if message.startswith("[1/2] first: ") and message.endswith(" s"):
+            write_rows(Path("rows.jsonl"), prefer_kind, 200)
+
+    stage = SHORT | {"train": "dpo", "model.path": "chat", "data.path": "rows.jsonl"}
+    original = Path("rows.jsonl").read_bytes()
+    fairlead.run_pipeline({"stages": {"first": stage, "second": stage}}, say=edit_after_first_stage)
+
+    (copy,) = {read_recipe(f"runs/pipeline/{name}")["data"]["path"] for name in ("first", "second")}
+    assert Path(copy).read_bytes() == original != Path("rows.jsonl").read_bytes()
+
+    fairlead.run_pipeline({"stages": {"first": stage, "second": stage}})
+    assert not Path("runs/pipeline/.inputs").exists()
+
+
+@pytest.mark.parametrize("model", ["runs/align", "runs/align/model", "runs/adapter"])
+def test_align_never_replaces_the_model_that_it_starts_from(model):
+    fairlead.align(SHORT | {"model.adapter": None}, model="chat", data="rows.jsonl", method="sft")
+    fairlead.train("sft", SHORT | {"run.name": "adapter"}, model="runs/align", data="rows.jsonl")
+    shutil.rmtree("runs/align/sft")
+
+    with pytest.raises(RunError, match=r"this run would replace .*runs/align/model\nhint: set run\.name=align-2"):
+        fairlead.align(SHORT, model=model, data="rows.jsonl", method="dpo")
+
+
+def test_text_and_names_reach_the_stages_of_align_unchanged():
+    data = write_rows(Path("cost ${x}.jsonl"), lambda _: {"response": KIND})
+    text = "Dear ${name}, ${sft} costs $5 or ${$}."
+    result = fairlead.align(SHORT | {"data.system_prompt": text, "run.name": "Übung 2.5"}, model="chat", data=data)
+    assert read_recipe(result.path / "sft")["data"]["system_prompt"] == text
