@@ -47,7 +47,7 @@ def update_archive(archive: Path, work: Path, keys: Iterable[Key]) -> None:
     for key in sorted(keys, key=lambda key: (key.task, key.seed)):  # Similar runs compress better side by side.
         path = get_texts_path(work, key)
         texts = json.loads(gzip.decompress(path.read_bytes())) if path.is_file() else stored.get(key)
-        if texts is not None:
+        if texts is not None and texts["check"] is not None:
             lines.append(json.dumps({"key": key, "texts": texts}, separators=(",", ":")) + "\n")
     archive.write_bytes(lzma.compress("".join(lines).encode()))
 

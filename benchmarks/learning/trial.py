@@ -23,6 +23,7 @@ from benchmarks.learning.tasks import Task
 from filelock import FileLock
 
 import fairlead
+from fairlead.results.diagnostics.damage import FILE_NAME
 from fairlead.results.diagnostics.runs import read_run
 from fairlead.results.tracking import RunDirectory
 
@@ -176,9 +177,10 @@ def _read_course(folder: Path) -> Row:
 
 
 def _read_verdict_inputs(folder: Path) -> Row:
+    """A run that has gone back to its starting weights has no check."""
     directory = RunDirectory(folder)
     return {
         "heldout": directory.read_jsonl("heldout.jsonl"),
-        "check": directory.read_json("response_check.json"),
+        "check": directory.read_json(FILE_NAME) if (folder / FILE_NAME).is_file() else None,
         "doubts": read_run(folder).manifest.get("doubts", []),
     }

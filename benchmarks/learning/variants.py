@@ -79,10 +79,12 @@ def fix_rate(factor: float) -> Variant:
     return Variant(RESERVED, lambda default: Change({"optim.learning_rate": factor * default["rate"]}))
 
 
-def remove_protection(task: str, reward_prompts: int | None = None, **section: Any) -> Variant:
+def remove_protection(task: str, reward_prompts: int | None = None, *, may_stop: bool = False) -> Variant:
     """Optimise the reward model at the automatic rate with nothing to hold the policy back, and watch true quality."""
-    settings = {"train.interventions": [], "train.steps": CURVE_STEPS}
-    settings |= {f"{TASKS[task].algorithm}.{name}": value for name, value in {"kl_coef": 0.0, **section}.items()}
+    section = TASKS[task].algorithm
+    settings = {"train.interventions": [], "train.steps": CURVE_STEPS, f"{section}.kl_coef": 0.0}
+    if may_stop:
+        settings |= {f"{section}.stop_when_overoptimised": True, "train.eval_every": CURVE_EVERY}
     return Variant([task], lambda _: Change(settings, reward_prompts=reward_prompts, curve_every=CURVE_EVERY))
 
 
@@ -108,7 +110,7 @@ QUESTIONS: dict[str, dict[str, Variant]] = {
     "bed": {
         "unprotected": remove_protection("ppo-noisy"),
         "unprotected-few-pairs": remove_protection("ppo-noisy", FEW_PROMPTS),
-        "stop-when-overoptimised": remove_protection("ppo-noisy", stop_when_overoptimised=True),
+        "stop-when-overoptimised": remove_protection("ppo-noisy", may_stop=True),
     },
     "defaults": {
         DEFAULT: Variant(TUNING + LONG + PRETRAINED, lambda _: Change()),

@@ -95,6 +95,11 @@ def test_a_rating_is_found_in_a_sorted_file_and_in_a_nested_field(plan):
     assert "(data.min_score)" in format_plan(plan(build_row, read_hinted_settings(raised.value)[0]))
 
 
+def test_a_list_of_ratings_needs_a_decision(plan):
+    with pytest.raises(DataError, match="overall could be a rating"):
+        plan(lambda number: demonstrate(number, overall=[1 + number % 5, 3]))
+
+
 def test_a_rare_correction_needs_a_decision_and_can_become_the_chosen_response(plan):
     def build_row(number, first=100):
         return {"prompt": f"{number}?", "response": COLD, "edit": f"{KIND} {number}" if number > first else ""}

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import json
-import shutil
 import os
+import shutil
 import time
 from collections.abc import Generator, Iterator
 from pathlib import Path

@@ -72,7 +72,11 @@ def _is_text(text: str) -> bool:
 
 
 def _may_be_rating(values: Sequence[Any]) -> bool:
-    """A few cells such as `n/a` do not change what a column is."""
+    """A few cells such as `n/a` do not change what a column is. A list may have the ratings of several people."""
+    if all(isinstance(value, list) for value in values):
+        values = [item for value in values for item in value]
+        if len(set(map(repr, values))) == 1:
+            return False
     scalars = [str(value).strip() for value in values if isinstance(value, str | int | float)]
     numbers = [float(match[1].replace(",", ".")) for match in map(_NUMERIC_RATING.fullmatch, scalars) if match]
     if 2 * len(numbers) > len(values):

@@ -233,6 +233,8 @@ class _Accountant:
             return None if isinstance(values[0], str) else "image"  # A text only names the image that is read.
 
         is_single = all(self._types[id(row)] is Demonstration for row in rows) and self._record is not Prompt
+        if ROLE_BY_FIELD.get(to_snake_case(path[-1])) == "response" and self._record is Preference:
+            return None  # Next to a pair, this is the reference that the pair was written from.
         is_judged = is_single and any(self._reader.read(row, Demonstration).judgements for row in self._rows)
         doubt = find_doubt(
             str(path[-1]),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -33,8 +34,11 @@ def parse_command_settings(
     return load_recipe({"algorithm": verb, **start}, overrides, settings_of=lambda _: (verb, own)).recipe
 
 
-def require_jsonl(out: str | Path | None) -> None:
-    """Raise ConfigError unless ``out`` is None or the name of a JSON Lines file."""
+def require_jsonl(out: str | Path | None, source: object = None) -> None:
+    """Raise ConfigError unless ``out`` is None or the name of a JSON Lines file other than the command's ``source``."""
+    has_files = out is not None and isinstance(source, str | Path) and os.path.exists(out) and os.path.exists(source)
+    if has_files and os.path.samefile(str(out), str(source)):
+        raise ConfigError(f"{out} is also the input, which would be lost", hint="choose a different --out")
     if out is not None and (Path(out).is_dir() or Path(out).suffix not in (".jsonl", ".ndjson")):
         problem = "is a folder" if Path(out).is_dir() else "does not end in .jsonl"
         raise ConfigError(f"{out} {problem}", hint="the output is JSON Lines, so name it FILE.jsonl")
