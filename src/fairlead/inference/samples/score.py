@@ -97,7 +97,8 @@ def score_file(
                 hint="score it without them, then keep the best with `fairlead select`",
             )
         return score_samples(reward, data, settings, out=out)
-    recipe = _parse_settings(settings, out, min_score, top_share)
+    require_jsonl(out, data)
+    recipe = _parse_settings(settings, min_score, top_share)
     tally = _Tally()
     reading = recipe.data
     rows = read_responses(str(data), notes=tally.counts.notes, **reading.reading_options)
@@ -146,15 +147,12 @@ def describe(result: dict[str, Any]) -> str:
     )
 
 
-def _parse_settings(
-    settings: Sequence[str], out: str | Path | None, min_score: float | None, top_share: float | None
-) -> Any:
+def _parse_settings(settings: Sequence[str], min_score: float | None, top_share: float | None) -> Any:
     """Validate the options, and return a recipe with the settings."""
     if min_score is not None and not math.isfinite(min_score):
         raise ConfigError(f"min-score must be a number, got {min_score}")
     if top_share is not None and not 0 < top_share <= 1:
         raise ConfigError(f"top-share must be above 0 and at most 1, got {top_share:g}")
-    require_jsonl(out)
     return parse_command_settings("score", settings, Section, SETTINGS)
 
 
