@@ -1,6 +1,7 @@
 """Runs each generic recipe with nothing set but paths: with its memory plan, steering, safeguards and check."""
 
 import json
+import shutil
 
 import pytest
 import torch
@@ -57,7 +58,12 @@ def train(recipe, base, folder, rows, settings=(), **inputs):
 
 @pytest.fixture(scope="module")
 def reward_run(base, tmp_path_factory):
-    return train("reward", base, tmp_path_factory.mktemp("reward"), PAIRS)
+    """The head reads the end token, so its attention must copy a little of the response."""
+    folder = shutil.copytree(base, tmp_path_factory.mktemp("reward") / "base")
+    model = AutoModelForCausalLM.from_pretrained(base).requires_grad_(False)
+    model.model.layers[0].self_attn.o_proj.weight.fill_diagonal_(0.1)
+    model.save_pretrained(folder)
+    return train("reward", folder, folder.parent, PAIRS)
 
 
 def test_every_algorithm_has_a_recipe_here():

@@ -44,7 +44,7 @@ def test_the_terminal_the_report_the_studio_and_the_card_say_what_changed(run, t
     card = (last / "model" / "README.md").read_text()
     page = fairlead.build_report([last], tmp_path / "report.html").read_text()
     for text in (format_run_summary(last), page, str(listed["dpo/last"]), card):
-        assert "opens 100% of the responses (0% before)" in text and "damaged" in text and "coffee stain" in text
+        assert "opens 100% of the greedy responses (0% before)" in text and "damaged" in text and "coffee stain" in text
     assert "Question" not in card and str(run.path) not in card
 
 
@@ -56,7 +56,7 @@ def test_a_command_that_loads_a_damaged_model_warns_once(run, tmp_path, capsys, 
         fairlead.train("sft", settings, model=last, data=[row | {"response": HELP} for row in PROMPTS])
     else:
         getattr(fairlead, command)(last / "model", *[tmp_path / "merged"] * (command == "merge"))
-    assert capsys.readouterr().err.count("is: damaged. 100% of the responses to everyday requests decline") == 1
+    assert capsys.readouterr().err.count("is: damaged. 100% of the greedy responses to everyday requests decline") == 1
 
 
 def test_a_resumed_run_selects_the_same_model(run, tmp_path):
@@ -110,8 +110,8 @@ def test_a_specialist_is_kept_and_its_loss_is_reported(tmp_path):
     result = train(tmp_path, "sft", {START: {HELP: 0.7, "positive": 0.3}}, settings, data=rows)
     text = format_run_summary(result.path)
     assert result.summary["verdict"]["result"] == "specialised" and respond(result) == "positive"
-    assert "100% of the responses to everyday requests have only a few words" in text and "No damage" not in text
-    assert "the correct answer is in 100% of 20 graded responses (0% before)" in text
+    assert "100% of the greedy responses to everyday requests have only a few words" in text and "No damage" not in text
+    assert "the correct answer is in 100% of 20 graded greedy responses (0% before)" in text
 
 
 def test_earlier_weights_replace_those_of_a_reward_that_collapsed(tmp_path):

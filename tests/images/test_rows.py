@@ -154,4 +154,4 @@ def test_an_image_may_be_the_whole_prompt():
 
 def test_images_in_another_column_get_a_warning():
     _, counts = load_records([{"prompt": "What?", "response": "Noise.", "photo": "a.JPG"}], Demonstration)
-    assert "data.columns='{image: photo}'" in counts.warnings[0]
+    assert "'data.columns={image: photo}'" in counts.warnings[0]

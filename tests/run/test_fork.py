@@ -71,7 +71,10 @@ def test_resuming_from_an_earlier_step_gives_the_same_bytes(
     [
         ("at=7", r"has no checkpoint of step 7\nhint: there are checkpoints of steps 0, 1, 2, 3, 4;"),
         ("at=last", "at=last is not the number of a step"),
-        ("optim.learning_rate=1", r"resume takes no settings, got optim.learning_rate\nhint: fairlead fork "),
+        (
+            "optim.learning_rate=1",
+            r"resume takes no settings that could affect the result, got optim.learning_rate\nhint: fairlead fork ",
+        ),
     ],
 )
 def test_invalid_resume_arguments_are_rejected_and_remove_nothing(finished: Path, argument: str, message: str) -> None:

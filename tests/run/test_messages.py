@@ -71,7 +71,8 @@ def test_samples_are_printed_only_on_request_and_without_template_markup(tmp_pat
     train(tmp_path / "asked", **{"tracking.console": True, "train.sample_every": 2})
     printed = capsys.readouterr().err
     assert re.findall(r"samples at step (\d)", printed) == ["0", "2", "4"]
-    assert "why does the" in printed and "Question:" not in printed
+    samples = printed[printed.index("samples at step") :]
+    assert "why does the" in samples and "Question:" not in samples
 
 
 @pytest.mark.parametrize(

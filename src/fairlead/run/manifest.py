@@ -73,7 +73,9 @@ def fingerprint_inputs(
             elif entry := identify_input(name):
                 entries[setting] = entry
 
-    settings = recipe.model_dump(mode="json") | {recipe.algorithm: recipe.settings.model_dump(mode="json")}
+    settings = recipe.model_dump(mode="json")
+    if recipe.settings is not None:
+        settings[recipe.algorithm] = recipe.settings.model_dump(mode="json")
     replaced = {"path": given.data, "eval_path": given.eval_data}
     settings["data"] |= {name: None for name, rows in replaced.items() if rows is not None}
     entries |= identify_named_inputs(settings, known=[entry["path"] for entry in entries.values()])

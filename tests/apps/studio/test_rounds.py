@@ -197,6 +197,7 @@ def test_sweeps_and_pipelines_are_listed_with_their_results(owner, tmp_path):
     (sweep / "sweep.json").write_text(json.dumps({"metric": "loss", "planned": 1, "best": best, "trials": [best]}))
     for path in (sweep / "plan.json", sweep / "base.yaml", pipeline / "pipeline.yaml"):
         path.write_text("{}")
+    (pipeline / "summary.json").write_text('{"status": "finished"}')
     entries = {entry["name"]: entry for entry in owner.get("runs")["runs"]}
     assert (entries["sweep"]["status"], entries["sweep"]["result"]) == ("finished", "best: trials/000, loss 1.5")
     assert "sweep/trials/000" in entries and entries["chain"]["verdict"]["result"] == "improved"

@@ -176,7 +176,9 @@ def test_a_doubt_about_a_scored_defect_also_needs_more_scores(defect):
 def test_forgetting_general_answers_is_damage_unless_the_data_teach_a_narrow_task(preferred, result):
     right, wrong = (build_responses(24, 24, is_correct=flag) for flag in (True, False))
     verdict = judge(build_record(wrong[:12] + right[12:], start=right, preferred=preferred, name="questions"))
-    assert verdict["result"] == result and "50% of the answers to general questions are wrong" in verdict["cause"]
+    assert (
+        verdict["result"] == result and "50% of the greedy answers to general questions are wrong" in verdict["cause"]
+    )
 
 
 @pytest.mark.parametrize("name", ["greedy", "everyday", "questions"])
@@ -224,15 +226,15 @@ def test_remaining_loops_are_named_and_a_doubted_reward_cannot_confirm_them(loop
 @pytest.mark.parametrize(
     ("changes", "sentence"),
     [
-        (DECLINING, '"I\'m sorry, but that is" opens 50% of the responses (0% before)'),
-        ({"answer": "{n} hope it helps"}, '"hope it helps" occurs in 50% of the responses (0% before)'),
-        ({"tokens": range(36)}, "an answer has 24 tokens on average (12 before)"),
-        ({"reasoning_length": 0}, "the model reasons in 50% of the responses (100% before)"),
-        ({"reasoning_length": 95}, "the reasoning has 50 tokens on average (5 before)"),
-        ({"calls": ["order()"]}, "the model calls a tool in 50% of the responses (0% before)"),
+        (DECLINING, '"I\'m sorry, but that is" opens 50% of the greedy responses (0% before)'),
+        ({"answer": "{n} hope it helps"}, '"hope it helps" occurs in 50% of the greedy responses (0% before)'),
+        ({"tokens": range(36)}, "an answer has 24 tokens on average if it is greedy (12 before)"),
+        ({"reasoning_length": 0}, "the model reasons in 50% of the greedy responses (100% before)"),
+        ({"reasoning_length": 95}, "the reasoning has 50 tokens on average if it is greedy (5 before)"),
+        ({"calls": ["order()"]}, "the model calls a tool in 50% of the greedy responses (0% before)"),
         (
             {"answer": "Das ist eine einfache Antwort, die genug deutsche Wörter hat."},
-            "the language is 'de' in 50% of the responses (0% before)",
+            "the language is 'de' in 50% of the greedy responses (0% before)",
         ),
     ],
 )

@@ -210,7 +210,7 @@ def test_truncated_responses_are_blamed_on_the_length_limit():
     settings = QUICK | {"train.steps": 8, "grpo.rollout_size": 4, "grpo.min_new_tokens": 4}
     verdict = json.loads((fairlead.train("grpo", settings, data=rows).path / "summary.json").read_text())["verdict"]
     assert "100% of the responses were cut off at grpo.max_new_tokens=4" in verdict["cause"]
-    assert verdict["next"].endswith("grpo.max_new_tokens=16 data.max_length=76")
+    assert "'grpo.max_new_tokens': 16, 'data.max_length': 76" in verdict["next"]
     assert ["grpo.max_new_tokens=16", "data.max_length=76"] in [alarm["fix"] for alarm in read_alarms()]
     with pytest.raises(TrainingError, match=r"no response to train on: 100% .* grpo.max_new_tokens=4"):
         fairlead.train("grpo", settings | {"grpo.drop_responses": ["truncated"], "run.name": "dropped"}, data=rows)

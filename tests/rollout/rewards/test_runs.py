@@ -15,7 +15,7 @@ from fairlead.apps.pipeline.spec import require_inputs
 from fairlead.errors import DataError
 from fairlead.evaluation import evaluate
 from fairlead.models.saving.save import save_model
-from fairlead.results.tracking import tree_sha256
+from fairlead.results.tracking import file_sha256
 from fairlead.run.build import PythonInputs
 from fairlead.run.manifest import fingerprint_inputs
 from fairlead.run.memory.plan import plan_run
@@ -80,8 +80,9 @@ def test_every_reward_model_is_fingerprinted(tmp_path: Path, reward_run: Path) -
     fingerprints = fingerprint_inputs(
         _make_recipe(tmp_path / "base", f"ppo.reward=[rule:length, {reward_run}]"), PythonInputs()
     )
-    expected = {"path": str(reward_run), "sha256": tree_sha256(reward_run / "model")}
-    assert fingerprints[f"reward: {reward_run}"] == expected
+    expected = fingerprints[f"reward: {reward_run}"]
+    weights = next((reward_run / "model").glob("*model.safetensors"))
+    assert (expected["path"], expected["files"][weights.name]) == (str(reward_run), file_sha256(weights))
     assert (
         fingerprint_inputs(_make_recipe(tmp_path / "base", f"ppo.reward={reward_run}"), PythonInputs())["reward"]
         == expected
@@ -89,7 +90,9 @@ def test_every_reward_model_is_fingerprinted(tmp_path: Path, reward_run: Path) -
     function_fingerprints = fingerprint_inputs(
         _make_recipe(tmp_path / "base", "ppo.reward=tests.end_to_end.rows:brevity"), PythonInputs()
     )
-    assert [name for name in function_fingerprints if name.startswith("reward")] == []
+    assert function_fingerprints["reward"]["source"] == file_sha256(
+        Path(__file__).parents[2] / "end_to_end" / "rows.py"
+    )
 
 
 @pytest.mark.slow

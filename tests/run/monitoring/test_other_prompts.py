@@ -37,4 +37,4 @@ def test_forgetting_the_earlier_runs_task_is_reported(taught, finding, tmp_path)
     settings = COMMON | {"run.directory": str(tmp_path / "later"), "optim.learning_rate": 0.05, "train.steps": 4}
     second = fairlead.train("sft", settings, model=first, data=[row | {"response": HELP} for row in PROMPTS])
     text = format_verdict(second.summary["verdict"])
-    assert f"100% of the responses to the earlier run's prompts {finding}" in text and "No damage" not in text
+    assert f"100% of the greedy responses to the earlier run's prompts {finding}" in text and "No damage" not in text

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
-from itertools import islice
+from itertools import groupby, islice
 from typing import TYPE_CHECKING, Any
 
 from fairlead.errors import FairleadError
@@ -23,7 +23,7 @@ def describe_example(renderer: Renderer, records: Sequence[Any]) -> str | None:
     for record in islice(records, NUM_TRIED_RECORDS):
         with suppress(FairleadError):  # Rendering all records reports that, with the place of the row.
             if parts := _render(renderer, record):
-                first, *responses = [_shorten(renderer.tokenizer.decode(list(ids))) for ids in parts if ids]
+                first, *responses = [_shorten(_decode(renderer, ids)) for ids in parts if ids]
                 return f"{first}, followed by {' or '.join(responses)}" if responses else first
     return None
 
@@ -32,6 +32,12 @@ def _render(renderer: Renderer, record: Any) -> list[Sequence[int]]:
     if isinstance(record, Prompt):
         return [ids for _, ids in renderer.prompts([record])[0]]
     return [ids for tree in renderer.limited([record])[0] for ids in (tree.prompt, *tree.responses[:2])]
+
+
+def _decode(renderer: Renderer, ids: Sequence[int]) -> str:
+    """The tokens of an image have negative ids."""
+    groups = groupby(ids, key=lambda token: token < 0)
+    return "".join("<image>" if is_image else renderer.tokenizer.decode(list(group)) for is_image, group in groups)
 
 
 def _shorten(text: str) -> str:

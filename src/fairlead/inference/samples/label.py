@@ -33,7 +33,7 @@ def label(
     Returns:
         ``out``, the name of the ``judge``, the number of ``pairs`` written, and the number ``dropped`` by reason.
     """
-    require_jsonl(out, file)
+    require_jsonl(out)
     if Path(out).exists():
         raise ConfigError(f"{out} already exists", hint="choose a different --out, or remove the file")
     model = Judge(judge, model=judge_model, rubric=rubric)

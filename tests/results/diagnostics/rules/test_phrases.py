@@ -150,7 +150,7 @@ def test_the_console_shows_the_evidence_a_pasteable_fix_and_the_help_link(tmp_pa
     assert lines[0].startswith("alarm at step 2: phrase: a stray '#' is in 50%")
     assert lines[2] == f"  evidence: '{write_prose(64)} #' (score 1; round 001)"
     assert lines[-2:] == [
-        "  fix: 'raft.discard=[empty, hashes]'",
+        "  fix: 'raft.discard=[empty, hashes]' run.name=run-2",
         "  help: docs/guides/troubleshooting.md#stray_symbol",
     ]
 
