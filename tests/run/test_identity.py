@@ -7,8 +7,10 @@ from pathlib import Path
 import pytest
 import yaml
 from tests.apps.align.files import KIND, QUICK, prefer_kind, save_model, write_rows
+from typer.testing import CliRunner
 
 import fairlead
+from fairlead.apps.cli import app
 from fairlead.errors import FairleadError, RunError
 from fairlead.run.identity import find_changes
 from fairlead.run.input_hashes import identify_input, list_changed_inputs
@@ -104,3 +106,11 @@ def test_text_and_names_reach_the_stages_of_align_unchanged():
     text = "Dear ${name}, ${sft} costs $5 or ${$}."
     result = fairlead.align(SHORT | {"data.system_prompt": text, "run.name": "Übung 2.5"}, model="chat", data=data)
     assert read_recipe(result.path / "sft")["data"]["system_prompt"] == text
+
+
+@pytest.mark.parametrize("command", [["select"], ["score", "rule:length"]])
+def test_a_command_never_writes_over_the_file_that_it_reads(command):
+    rows = Path("rows.jsonl").read_bytes()
+    result = CliRunner().invoke(app, [*command, "rows.jsonl", "--out", "./rows.jsonl"])
+    assert "is also the input" in str(result.exception)
+    assert Path("rows.jsonl").read_bytes() == rows
