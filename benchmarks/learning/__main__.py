@@ -10,6 +10,7 @@ from pathlib import Path
 from benchmarks.learning.records import COMMITTED, read_records
 from benchmarks.learning.replay import ARCHIVE, format_replay, read_archive, update_archive
 from benchmarks.learning.run import Runner
+from benchmarks.learning.statistics import is_worse
 from benchmarks.learning.tables import TABLES, format_change
 from benchmarks.learning.tasks import PRETRAINED_TASKS, TASKS
 from benchmarks.learning.variants import DEFAULT, QUESTIONS, SEEDS, VARIANTS, Variant
@@ -72,7 +73,9 @@ def main() -> int:
         return 0
     if options.publish:
         COMMITTED.write_bytes(out.read_bytes())
-        update_archive(ARCHIVE, work, read_records(COMMITTED))
+        # The other variants add many similar good models, and the archive is committed.
+        keys = [key for key, run in read_records(COMMITTED).items() if key.variant == DEFAULT or is_worse(run)]
+        update_archive(ARCHIVE, work, keys)
         return 0
 
     tasks = [task for name in options.tasks for task in TASK_GROUPS.get(name, [name])]

@@ -48,6 +48,7 @@ def update_archive(archive: Path, work: Path, keys: Iterable[Key]) -> None:
         path = get_texts_path(work, key)
         texts = json.loads(gzip.decompress(path.read_bytes())) if path.is_file() else stored.get(key)
         if texts is not None and texts["check"] is not None:
+            texts.pop("responses", None)  # The verdict never reads the responses to the test prompts.
             lines.append(json.dumps({"key": key, "texts": texts}, separators=(",", ":")) + "\n")
     archive.write_bytes(lzma.compress("".join(lines).encode()))
 

@@ -1,22 +1,22 @@
 """Tests the learning benchmark's goals, data, statistics and tables, and runs one of its trials."""
 
-import json
-
 import pytest
 from benchmarks.learning import goals, world
 from benchmarks.learning.__main__ import select_variants
 from benchmarks.learning.data import draw_rows, split_prompts
-from benchmarks.learning.records import Key, append_record, read_records
-from benchmarks.learning.replay import read_archive, replay_verdict, save_texts, update_archive
+from benchmarks.learning.records import COMMITTED, Key, append_record, read_records
+from benchmarks.learning.replay import ARCHIVE, format_replay, read_archive, replay_verdict, save_texts, update_archive
 from benchmarks.learning.rewards import count_keywords, verify_answer
 from benchmarks.learning.statistics import compare_variants, estimate_iqm, is_clear_gain, is_worse
-from benchmarks.learning.tables import format_units, format_verdicts
+from benchmarks.learning.tables import TABLES, format_units, format_verdicts
 from benchmarks.learning.tasks import TASKS
 from benchmarks.learning.trial import Change, run_trial
 from benchmarks.learning.variants import RESERVED, TUNING, list_seeds
 from benchmarks.learning.world import write_answer
 
 from fairlead.demo.world import CLOSERS, OPENERS
+
+PAGE = COMMITTED.parents[1] / "methods" / "learning.md"
 
 
 def find_question(*, is_refused):
@@ -109,6 +109,21 @@ def test_verdicts_are_counted_by_the_true_result():
     assert table.splitlines()[2:] == ["| improved | 1 | 0 | 1 |", "| over-optimised | 1 | 0 | 0 |"]
 
 
+def test_the_page_shows_the_committed_records_which_all_come_from_one_commit():
+    records = read_records(COMMITTED)
+    assert len({record["commit"] for record in records.values()}) == 1
+    page = PAGE.read_text("utf-8")
+    for name, format_question in TABLES.items():
+        table = format_question(records)
+        has_rows = table.count("\n") > 1
+        assert not has_rows or table in page, name
+
+
+@pytest.mark.slow
+def test_the_page_shows_the_present_verdict_on_the_committed_texts():
+    assert format_replay(read_records(COMMITTED), read_archive(ARCHIVE)) in PAGE.read_text("utf-8")
+
+
 def test_a_repeated_run_replaces_its_record(tmp_path):
     path = tmp_path / "learning.jsonl"
     key = Key("default", "dpo-noisy", 0)
@@ -134,5 +149,5 @@ def test_a_trial_gains_true_quality_and_its_archived_texts_give_the_same_verdict
     save_texts(tmp_path, key, trial.texts)
     update_archive(tmp_path / "texts.xz", tmp_path, [key])
     texts = read_archive(tmp_path / "texts.xz")[key]
-    assert texts == json.loads(json.dumps(trial.texts))
+    assert texts["check"] == trial.texts["check"]
     assert replay_verdict(name, texts) == trial.record["verdict"]
