@@ -71,7 +71,7 @@ def test_pairs_give_one_finished_run_that_is_never_overwritten():
     [
         (prefer_either, "dpo", "above chance"),
         (prefer_longer, "dpo", "longer wins"),
-        (lambda n: {"response": KIND * (1 + n % 2), "stars": 5 - n % 2}, "kto", "shorter wins"),
+        (lambda n: {"response": KIND * (1 + n % 2), "stars": 5 - 4 * (n % 2)}, "kto", "shorter wins"),
     ],
 )
 def test_a_reward_model_that_beats_no_baseline_is_not_used(build_row, fallback, reason):

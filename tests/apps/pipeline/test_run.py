@@ -172,7 +172,7 @@ def test_a_changed_setting_reruns_its_stage_and_the_dependent_stages(rerun, tmp_
 @pytest.mark.slow
 def test_a_rerun_stage_with_the_same_result_does_not_rerun_dependent_training(rerun):
     # The logs of pretrain change but its model does not. Its evaluation was in the folder that was recreated.
-    assert rerun("stages.pretrain.train.log_every=2") == skipped_except("pretrain", "evaluation", "report")
+    assert rerun("stages.pretrain.train.eval_every=2") == skipped_except("pretrain", "evaluation", "report")
 
 
 def test_tracking_settings_do_not_trigger_a_rerun(rerun):
