@@ -1,5 +1,7 @@
 """A long run with an adapter computes its reference step by step, and gets the result of computing it first."""
 
+import shutil
+
 import pytest
 from safetensors.torch import load_file
 from tests.census.models import save_checkpoint
@@ -10,6 +12,7 @@ import fairlead
 from fairlead.algorithms.shared.offline import reference
 from fairlead.errors import Terminated
 
+ADAPTER = "adapter_model.safetensors"
 PAIRS = [{"prompt": f"{number}?", "chosen": "yes" * (1 + number % 3), "rejected": "no"} for number in range(10)]
 SETTINGS = {
     "train.epochs": 2,
@@ -29,7 +32,7 @@ SETTINGS = {
 def test_each_text_is_computed_once_when_its_step_begins(tmp_path, monkeypatch, algorithm, num_trees, is_saved):
     def train(name):
         path = fairlead.train(algorithm, SETTINGS | {"run.name": name}, model=base, data=PAIRS).path
-        return load_file(path / "model" / "adapter_model.safetensors")
+        return load_file(path / "model" / ADAPTER)
 
     monkeypatch.chdir(tmp_path)
     base = save_checkpoint("qwen3", "base")
@@ -60,3 +63,36 @@ def test_a_run_that_has_precomputed_its_reference_resumes_with_it(tmp_path, monk
     monkeypatch.setattr(reference, "MAX_PRECOMPUTED", 4)
     monkeypatch.setattr(reference, "measure", lambda *_: pytest.fail("the reference was computed again"))
     assert fairlead.train("dpo", SETTINGS, **inputs).summary["steps"] == 6
+
+
+@pytest.mark.parametrize("is_killed", [False, True], ids=["Ctrl-C", "killed"])
+def test_an_interrupted_reference_pass_continues_after_its_last_micro_batch(tmp_path, monkeypatch, is_killed):
+    def train(name):
+        settings = SETTINGS | {"run.name": name, "train.micro_batch_tokens": 32, "train.epochs": 1}
+        return load_file(fairlead.train("dpo", settings, model=base, data=PAIRS).path / "model" / ADAPTER)
+
+    def measure_until_interrupted(models, batches, trees):
+        if len(sizes) == num_passes:
+            if is_killed:  # A killed process cannot save anything at the end.
+                shutil.copytree("runs/stopped", "runs/at-the-kill")
+            raise KeyboardInterrupt
+        sizes.append(len(trees))
+        return measure(models, batches, trees)
+
+    monkeypatch.chdir(tmp_path)
+    base = save_checkpoint("qwen3", "base")
+    expected = train("whole")
+
+    sizes, measure, num_passes = [], reference.measure, 2
+    monkeypatch.setattr(reference, "measure", measure_until_interrupted)
+    monkeypatch.setattr(reference, "MIN_CACHED_FLOPS", 0)
+    monkeypatch.setattr(reference, "SAVE_SECONDS", 0 if is_killed else 3600)
+    with pytest.raises(KeyboardInterrupt):
+        train("stopped")
+    if is_killed:
+        shutil.rmtree("runs/stopped")
+        shutil.move("runs/at-the-kill", "runs/stopped")
+
+    num_passes = None
+    assert_close(train("stopped"), expected, atol=0, rtol=0)
+    assert len(sizes) > 2 and sum(sizes) == len(PAIRS)

@@ -7,11 +7,11 @@ from __future__ import annotations
 
 import hashlib
 import json
+import time
 from array import array
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from itertools import accumulate
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +21,8 @@ from torch import Tensor
 
 from fairlead import __version__
 from fairlead.algorithms.shared.context import RunContext
-from fairlead.data.cache import cache_folder, read_with_checksum, write_with_checksum
+from fairlead.algorithms.shared.offline import reference_files as files
+from fairlead.data.cache import cache_folder, read_with_checksum
 from fairlead.data.codec import decode_value, encode_value
 from fairlead.data.lazy import derive, select
 from fairlead.data.loader import DatasetSource
@@ -29,18 +30,18 @@ from fairlead.data.mapped import MappedStore
 from fairlead.data.pack import micro_batches, split_by_response, token_batch
 from fairlead.data.rendering.render import Tree
 from fairlead.data.rendering.trees import count_tokens
-from fairlead.data.sources import atomic_write
 from fairlead.errors import DataError
 from fairlead.models.roles import Models
 from fairlead.models.roles.shards import is_sharded
 from fairlead.ops import onednn
 from fairlead.training.sharded_tensors import gather_whole
 from fairlead.types import Advance, TokenBatch
-from fairlead.utils import messages
 
 FOLDER_NAME = "reference"
 SHARD_SIZE = 4096
-"""Examples per cache file. An interrupted run recomputes at most this many."""
+"""Examples per cache file."""
+SAVE_SECONDS = 20.0
+"""The finished part of a shard is saved at this interval, so a killed run repeats no more than that."""
 MAX_PRECOMPUTED = 512
 """A run with an adapter does not wait for more examples than this before its first step."""
 MIN_CACHED_FLOPS = 1e14
@@ -187,7 +188,7 @@ def _open_folders(stage: RunContext, trees: Sequence[Tree]) -> list[Path]:
         for parent in parents
     ]
     if stage.ranks.is_main_process and parents[-1] != stage.folder:
-        _check_cache_entry(folders[-1], facts)
+        files.check_cache_entry(folders[-1], facts)
     return folders
 
 
@@ -204,41 +205,67 @@ def _load_shard(
 ) -> list[list[Tensor]]:
     """Read the values of ``trees`` from one of ``paths``, or compute them. Write them to the paths that lack them."""
     num_responses = [tree.num_responses for tree in trees]
-    shard = next(filter(None, (_read_shard(path, num_responses) for path in paths)), None)
+    shard = next(filter(None, (files.read_shard(path, num_responses) for path in paths)), None)
     if all(stage.ranks.gather(shard is not None)):
         advance(sum(num_responses))
     else:
-        shard = _compute_shard(stage, trees, num_responses, advance)
+        shard = _compute_shard(stage, trees, num_responses, advance, _locate_part(stage, paths))
     assert shard is not None
     for path in paths if stage.ranks.is_main_process else ():
         if read_with_checksum(path) is None:
             with suppress(DataError):  # The values are in memory, so the run can do without the file.
-                _write_shard(path, shard)
+                files.write_shard(path, shard)
     return shard
 
 
+def _locate_part(stage: RunContext, paths: Sequence[Path]) -> Path | None:
+    """Return the file in the run's folder in which this rank keeps its part of an unfinished shard."""
+    ranks = stage.ranks
+    own = [path for path in paths if path.parent.parent == stage.folder / FOLDER_NAME]
+    return own[0].with_suffix(f".part-{ranks.rank}-of-{ranks.size}") if own else None
+
+
+def has_stored_values(run: Path) -> bool:
+    return any((run / FOLDER_NAME).glob("*/*"))
+
+
 def _compute_shard(
-    stage: RunContext, trees: Sequence[Tree], num_responses: Sequence[int], advance: Advance
+    stage: RunContext, trees: Sequence[Tree], num_responses: Sequence[int], advance: Advance, part_file: Path | None
 ) -> list[list[Tensor]]:
     """Compute the log-probabilities of ``trees``. The ranks share the work, and all get the result."""
     part = stage.ranks.split_range(len(trees))
     local_trees = trees[part.start : part.stop]
+    logprobs = [] if part_file is None else files.read_part(part_file, num_responses[part.start : part.stop])
 
-    def batches() -> Iterator[TokenBatch]:
+    def save_part() -> None:
+        if part_file is not None and logprobs:
+            with suppress(DataError):
+                files.write_shard(part_file, logprobs)
+
+    def compute_rest() -> None:
+        """Only whole micro-batches are skipped, so the others keep their rows and their rounding."""
+        saved_at = time.monotonic()
         for group in micro_batches(count_tokens(local_trees), stage.budget.tokens, packed=stage.packed):
-            batch = token_batch([local_trees[index] for index in group], packed=stage.packed, pad_id=stage.pad_id)
-            yield batch
-            advance(batch.num_sequences * stage.ranks.size)
+            members = [local_trees[index] for index in group]
+            if group[-1] >= len(logprobs):
+                batch = token_batch(members, packed=stage.packed, pad_id=stage.pad_id)
+                logprobs[group[0] :] = measure(stage.models, iter([batch]), members)
+            advance(sum(tree.num_responses for tree in members) * stage.ranks.size)
+            if time.monotonic() - saved_at >= SAVE_SECONDS:
+                save_part()
+                saved_at = time.monotonic()
 
-    with stage.models.gathered_weights():
-        logprobs = stage.run_within_memory(
-            "computing the reference of", lambda: list(measure(stage.models, batches(), local_trees))
-        )
+    try:
+        with stage.models.gathered_weights():
+            stage.run_within_memory("computing the reference of", compute_rest)
+    except KeyboardInterrupt:
+        save_part()
+        raise
     if stage.ranks.size == 1:
         return logprobs
-    parts = stage.ranks.gather_tensors(_flatten(logprobs) if logprobs else {})
-    flat = [values for part in parts if part for values in _unflatten(part)]
-    return _group_by_tree(flat, num_responses)
+    parts = stage.ranks.gather_tensors(files.flatten(logprobs) if logprobs else {})
+    flat = [values for part in parts if part for values in files.unflatten(part)]
+    return files.group_by_tree(flat, num_responses)
 
 
 @torch.no_grad()
@@ -330,57 +357,3 @@ def _hash_trees(trees: Sequence[Tree]) -> str:
     for tree in trees:
         digest.update(repr((tree.prompt, tree.responses, tree.prompt_mask)).encode())
     return digest.hexdigest()
-
-
-# --- files ---------------------------------------------------------------------------------------------------------
-
-
-def _check_cache_entry(folder: Path, facts: dict[str, Any]) -> None:
-    """Write ``facts`` to a new cache entry, or check them against an existing one."""
-    path = folder / "facts.json"
-    if path.is_file():
-        stored: dict[str, Any] = {}
-        with suppress(ValueError):
-            stored = dict(json.loads(path.read_text("utf-8")))
-        if stored != facts:
-            differing = sorted(name for name in facts if stored.get(name) != facts[name])
-            raise DataError(
-                f"{folder} contains log-probabilities of another reference: {', '.join(differing)} differ",
-                hint=f"remove {folder}, or set data.cache to another folder",
-            )
-        return
-    try:
-        with atomic_write(path) as file:
-            file.write(json.dumps(facts, indent=1).encode())
-    except DataError as error:
-        messages.warn(f"warning: the reference log-probabilities are not cached: {error.message}")
-
-
-def _write_shard(path: Path, shard: Sequence[Sequence[Tensor]]) -> None:
-    from safetensors.torch import save
-
-    write_with_checksum(path, save(_flatten(shard)))
-
-
-def _read_shard(path: Path, num_responses: Sequence[int]) -> list[list[Tensor]] | None:
-    """Load a shard. Return None if it is missing or corrupt."""
-    from safetensors.torch import load
-
-    content = read_with_checksum(path)
-    if content is None:
-        return None
-    flat = _unflatten(load(content))
-    return _group_by_tree(flat, num_responses) if len(flat) == sum(num_responses) else None
-
-
-def _flatten(shard: Sequence[Sequence[Tensor]]) -> dict[str, Tensor]:
-    flat = [values for tree_logprobs in shard for values in tree_logprobs]
-    return {"logprobs": torch.cat(flat), "lengths": torch.tensor([len(values) for values in flat])}
-
-
-def _unflatten(stored: Mapping[str, Tensor]) -> Sequence[Tensor]:
-    return torch.split(stored["logprobs"], [int(length) for length in stored["lengths"]])
-
-
-def _group_by_tree(flat: Sequence[Tensor], num_responses: Sequence[int]) -> list[list[Tensor]]:
-    return [list(flat[end - size : end]) for end, size in zip(accumulate(num_responses), num_responses, strict=True)]
