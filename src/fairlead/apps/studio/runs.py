@@ -190,7 +190,7 @@ def _read_stage_names(folder: Path, modified: int) -> tuple[str, ...]:
     from fairlead.apps.pipeline.spec import read_pipeline
 
     try:
-        return tuple(stage.name for stage in read_pipeline(folder / "pipeline.yaml", folder=folder).stages)
+        return tuple(stage.name for stage in read_pipeline(folder / "pipeline.yaml", folder=folder).numbered_stages)
     except FairleadError:
         return ()
 

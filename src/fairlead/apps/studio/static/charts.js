@@ -55,7 +55,13 @@ function buildTraces({ metric, points, margins, label, colour, isHeldOut, isDash
   const [x, y, color] = [points.map(([step]) => step), points.map(([, value]) => value), cssColour(colour)];
   const isSmoothed = smoothing > 0 && !isHeldOut && metric !== "learning_rate" && points.length > 2;
   const decoration = { x, mode: "lines", hoverinfo: "skip" };
+  const hovertemplate = `${escapeLabel(label)}: %{y:.4~g}<extra></extra>`;
   const traces = [];
+  if (isHeldOut && points.length === 2 && x[1] - x[0] > 1) {
+    // A line from the first step to the last would show a course that nobody has measured.
+    const error_y = margins && { array: x.map((step) => margins.get(step) ?? 0), color, thickness: 1 };
+    return [{ x, y, mode: "markers", marker: { color, size: 8 }, error_y, hovertemplate }];
+  }
   if (margins?.size > 1) {
     const bound = (sign) => points.map(([step, value]) => value + sign * (margins.get(step) ?? 0));
     traces.push({ ...decoration, y: bound(-1), line: { width: 0 } });
@@ -68,7 +74,7 @@ function buildTraces({ metric, points, margins, label, colour, isHeldOut, isDash
     line: { color, width: isSmoothed ? 1 : 2, dash: isDashed ? "dash" : "solid" },
     marker: { color, size: 6 },
     opacity: isSmoothed ? 0.35 : 1,
-    hovertemplate: `${escapeLabel(label)}: %{y:.4~g}<extra></extra>`,
+    hovertemplate,
   });
   if (isSmoothed) traces.push({ ...decoration, y: smooth(y, smoothing), line: { color, width: 2, dash: isDashed ? "dash" : "solid" } });
   return traces;

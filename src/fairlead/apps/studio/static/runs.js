@@ -108,7 +108,8 @@ export async function showRuns(view, signal) {
 
 function runRow(run, runs, isSelected, onchange) {
   const hasPage = !(run.algorithm in GROUP_UNITS) && run.status !== "starting";
-  const checkbox = element("input", { type: "checkbox", checked: isSelected, disabled: !hasPage, "aria-label": `Select ${run.name}`, onchange });
+  const isComparable = hasPage || run.opens === run.name; // A pipeline with a result is a run of its own.
+  const checkbox = element("input", { type: "checkbox", checked: isSelected, disabled: !isComparable, "aria-label": `Select ${run.name}`, onchange });
   const members = runs.filter((each) => each.name.startsWith(`${run.name}/`) && each.status !== "starting").map((each) => each.name);
   const href = hasPage || run.opens ? runUrl(run.opens ?? run.name) : members.length > 0 && `#/compare?${query({ name: members })}`;
   const name = element("div", {}, href ? element("a", { href }, run.name) : run.name, note(run.algorithm, run.task && " on the ", taskLink(run)));
