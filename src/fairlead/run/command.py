@@ -12,19 +12,13 @@ from typing import Any
 from fairlead.config.files import parse_override
 from fairlead.config.resolve import RECIPES, ResolvedRecipe
 from fairlead.errors import ConfigError
+from fairlead.results.diagnostics.callers import format_for_trl
 from fairlead.results.tracking import RunDirectory
 from fairlead.results.tracking.run_directory import IN_MEMORY
 from fairlead.run.data import PythonInputs
 from fairlead.run.resolve import find_free_name
 from fairlead.utils import system
 
-TRL_EQUIVALENTS = {
-    "model.adapter": 'peft_config=LoraConfig(target_modules="all-linear")',
-    "optim.name": 'optim="adamw_8bit"',
-    "data.max_length": "max_length={}",
-    "max_new_tokens": "max_completion_length={}",
-    "engine": "use_vllm=False",
-}
 LOAD_IN_4_BITS = (
     'load the model with quantization_config=BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4")'
 )
@@ -82,10 +76,7 @@ def _describe_for_trl(section: str, changes: dict[str, Any]) -> list[str]:
     actions: list[str] = []
     if new_tokens := changes.get(f"{section}.max_new_tokens"):  # TRL's online trainers have no limit for prompts.
         actions.append(f"remove prompts of more than {changes.pop('data.max_length') - new_tokens} tokens")
-    for key, value in changes.items():
-        equivalent = TRL_EQUIVALENTS.get(key.removeprefix(f"{section}."))
-        actions.append(f"pass {equivalent.format(value)}" if equivalent else f"set {key}={value} in fairlead_settings")
-    return actions
+    return [*actions, f"pass {format_for_trl(changes)}"] if changes else actions
 
 
 def format_value(value: Any) -> str:

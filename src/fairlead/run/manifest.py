@@ -170,6 +170,7 @@ def write_manifest(
             "inputs": inputs,
             "data": stage.counts,
             "template": stage.renderer.template,
+            "context_length": stage.context_length,
             **({"image_size": image_size} if image_size else {}),
             "parameters": stage.models.parameter_counts(),
             "micro_batch_tokens": stage.budget.tokens,

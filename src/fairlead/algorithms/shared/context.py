@@ -187,6 +187,10 @@ class RunContext(Generic[S]):
         return find_data_cache(self.recipe.data.cache)
 
     @property
+    def context_length(self) -> int | None:
+        return get_max_positions(self.models.causal.config)
+
+    @property
     def pad_id(self) -> int:
         return self.renderer.eos
 
@@ -279,7 +283,7 @@ class RunContext(Generic[S]):
         if limit is LengthLimit.PROMPT and data.max_prompt_length is not None:
             return f"; raise data.max_prompt_length ({data.max_prompt_length})"
         alternative = f" or lower {self.recipe.algorithm}.max_new_tokens ({max_new_tokens})" if max_new_tokens else ""
-        if data.max_length == get_max_positions(self.models.causal.config):
+        if data.max_length == self.context_length:
             remedy = "lower data.image_size" if self.models.images else "shorten them"
             return f"; the model reads at most {data.max_length} tokens, so {remedy}{alternative}"
         return f"; raise data.max_length ({data.max_length}){alternative}"
@@ -310,8 +314,8 @@ class RunContext(Generic[S]):
     def explain_truncation(self, finished_share: float) -> tuple[str, str] | None:
         """Return a sentence and a hint if most sampled responses were cut off."""
         recipe = self.recipe
-        settings = RunSettings(recipe.model_dump() | {recipe.algorithm: recipe.settings.model_dump()})
-        truncation = settings.explain_truncation(finished_share)
+        stored = recipe.model_dump() | {recipe.algorithm: recipe.settings.model_dump()}
+        truncation = RunSettings(stored, context_length=self.context_length).explain_truncation(finished_share)
         if truncation is None:
             return None
         sentence, remedy = truncation

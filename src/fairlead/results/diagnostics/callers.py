@@ -32,6 +32,12 @@ TRL_ALGORITHM_FIELDS = {
     "reward": "reward_funcs",
     "temperature": "temperature",
 }
+TRL_ARGUMENTS = {
+    "model.adapter=lora": 'peft_config=LoraConfig(target_modules="all-linear")',
+    "optim.name=adamw-8bit": 'optim="adamw_8bit"',
+    "engine=native": "use_vllm=False",
+}
+"""The changes that TRL expresses with other values."""
 
 
 def format_fix(fix: Mapping[str, Any]) -> list[str]:
@@ -64,7 +70,7 @@ class Caller:
     def format_change(self, fix: Mapping[str, Any]) -> str:
         """Return what the user adds to their command or configuration, to train again with the ``fix``."""
         if self.is_trl_script:
-            return _format_for_trl(fix)
+            return format_for_trl(fix)
 
         stage = self.folder.name
         match self._read_pipeline():
@@ -85,7 +91,7 @@ class Caller:
         return None
 
 
-def _format_for_trl(fix: Mapping[str, Any]) -> str:
+def format_for_trl(fix: Mapping[str, Any]) -> str:
     """A setting that TRL has no field for goes into `fairlead_settings`."""
     arguments: list[str] = []
     others: dict[str, Any] = {}
@@ -96,7 +102,9 @@ def _format_for_trl(fix: Mapping[str, Any]) -> str:
         section, _, name = key.partition(".")
         field = TRL_FIELDS.get(key) if section in ("data", "optim", "train") else TRL_ALGORITHM_FIELDS.get(name)
         is_placeholder = isinstance(value, str) and value.partition(".")[0].isupper()
-        if field and (is_placeholder or isinstance(value, int | float)):
+        if argument := TRL_ARGUMENTS.get(f"{key}={value}") or TRL_ARGUMENTS.get(f"{name}={value}"):
+            arguments.append(argument)
+        elif field and (is_placeholder or isinstance(value, int | float)):
             arguments.append(f"{field}={str(value).removesuffix('.jsonl')}")
         else:
             others[key] = value

@@ -25,8 +25,11 @@ BINDING_SHARE = 0.5
 class RunSettings:
     """The stored recipe of a run. A fix contains only settings that the run's algorithm has."""
 
-    def __init__(self, recipe: Mapping[str, Any], kl: float | None = None, steps: int = 0) -> None:
-        """``kl`` is how far a steered run has moved in its ``steps``."""
+    def __init__(
+        self, recipe: Mapping[str, Any], kl: float | None = None, steps: int = 0, context_length: int | None = None
+    ) -> None:
+        """``kl`` is how far a steered run has moved in its ``steps``. The model reads ``context_length`` tokens."""
+        self._context_length = context_length
         self.kl = kl
         self._steps = steps
         self.recipe = recipe
@@ -44,8 +47,8 @@ class RunSettings:
 
     @classmethod
     def of(cls, run: Run) -> RunSettings:
-        points = run.points("steering/kl")
-        return cls(run.recipe, points[-1][1], int(points[-1][0])) if points else cls(run.recipe)
+        step, kl = (run.points("steering/kl") or [(0, None)])[-1]
+        return cls(run.recipe, kl, int(step), run.manifest.get("context_length"))
 
     @property
     def rewards(self) -> list[Any]:
@@ -112,13 +115,18 @@ class RunSettings:
         limit = self.section.get("max_new_tokens")
         if finished_share >= MIN_FINISHED_SHARE or not isinstance(limit, int):
             return None
-        length = as_mapping(self.recipe.get("data")).get("max_length")
-        room = {"data.max_length": length + 3 * limit} if isinstance(length, int) else {}
         sentence = (
             f"{1 - finished_share:.0%} of the responses were cut off at {self.name}.max_new_tokens={limit}, possibly "
             "before their answer"
         )
-        return sentence, self.set(max_new_tokens=4 * limit) | room
+        length = as_mapping(self.recipe.get("data")).get("max_length")
+        if not isinstance(length, int):
+            return sentence, self.set(max_new_tokens=4 * limit)
+
+        added_tokens = min(3 * limit, (self._context_length or math.inf) - length)
+        if added_tokens <= 0:  # The context is full, so the responses can only get a part of the prompts' room.
+            return sentence, self.set(max_new_tokens=(limit + length) // 2)
+        return sentence, self.set(max_new_tokens=limit + added_tokens) | {"data.max_length": length + added_tokens}
 
     def reject(self, responses: Sequence[Response], discard: Any, penalty: Mapping[str, Any]) -> Fix:
         """Return a fix that adds a ``discard`` rule, or for algorithms without that setting a ``penalty`` reward."""

@@ -189,7 +189,8 @@ def _format_next_commands(run: Run, line_width: int) -> Iterator[str]:
     """Yield the commands that a user is likely to run next."""
     path = system.quote(str(_find_best_run(run)))
     eval_data = as_mapping(as_mapping(run.manifest.get("data")).get("eval"))
-    has_eval_data = bool(eval_data.get("kept"))
+    # `evaluate` reads the held-out rows from the run's file, which rows that were passed in memory do not have.
+    has_eval_data = bool(eval_data.get("kept") and as_mapping(run.recipe.get("data")).get("path"))
 
     if run.algorithm.startswith("reward"):
         option = "" if has_eval_data else " --pairs FILE"

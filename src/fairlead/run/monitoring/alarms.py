@@ -39,6 +39,7 @@ class Alarms:
         read_preferred: ReadTexts = list,
         retention_weight: float = 0.0,
         is_trl_script: bool = False,
+        context_length: int | None = None,
     ) -> None:
         self._caller = Caller(directory.path, is_trl_script)
         self._directory = directory
@@ -49,7 +50,7 @@ class Alarms:
             build_phrase_rule(directory.rounds, read_preferred),
             *rules,
         ]
-        self._history = History(RoundReader(directory.rounds), self._read_recipe, _is_handwritten)
+        self._history = History(RoundReader(directory.rounds), self._read_recipe, _is_handwritten, context_length)
 
     def _read_recipe(self) -> Mapping[str, Any]:
         return read_mapping(self._directory.recipe)[0]

@@ -51,7 +51,9 @@ class History(Mapping[str, float]):
         reader: RoundReader,
         read_recipe: Callable[[], Mapping[str, Any]],
         is_handwritten: Callable[[list[Any]], bool] = lambda _: False,
+        context_length: int | None = None,
     ) -> None:
+        self._context_length = context_length
         self.is_handwritten = is_handwritten
         """Returns whether the sources of a reward are all functions or rules, and not models."""
         self.reader = reader
@@ -72,7 +74,7 @@ class History(Mapping[str, float]):
     @property
     def settings(self) -> RunSettings:
         measured = self.recent.get("steering/kl")
-        return RunSettings(self._recipe, measured[-1] if measured else None, self.step)
+        return RunSettings(self._recipe, measured[-1] if measured else None, self.step, self._context_length)
 
     def add(self, metrics: Values) -> None:
         """Start a step. Its values become starting values only in `finish_step`, after the rules have run."""
