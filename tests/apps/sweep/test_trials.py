@@ -5,6 +5,7 @@ from __future__ import annotations
 import fcntl
 import json
 import os
+import random
 import signal
 import sys
 import threading
@@ -366,3 +367,43 @@ def test_a_damaged_trial_is_not_the_best(write_files: Files, stub: Stub) -> None
     for trial in first["trials"]:
         Path(first["folder"], trial["run"], "summary.json").write_text(json.dumps(summary))
     assert sweep_quietly(*write_files(trials=2))["best"] is None
+
+
+@pytest.mark.sample("0")
+@pytest.mark.parametrize("seed", range(6))
+def test_after_any_edits_and_kills_a_sweep_continues_on_its_own_inputs_or_names_the_change(
+    write_files: Files, tmp_path: Path, stub: Stub, monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
+    """`tests/end_to_end/test_same_run.py` checks the same property for the other commands."""
+    rng = random.Random(seed)
+    rows = tmp_path / "rows.jsonl"
+    started_with = None
+
+    def die(*_: Any) -> None:
+        raise SystemExit
+
+    for num_trials in range(1, 9):
+        inputs = {"has_new_row": rng.random() < 0.3, "train.steps": rng.choice([3, 3, 3, 4])}
+        changes = {"train.steps": inputs["train.steps"], "train.keep_checkpoints": rng.randint(1, 3)}
+        files = write_files(recipe=changes, trials=num_trials)
+        content = rows.read_text()
+        content += content.splitlines(keepends=True)[0] * inputs["has_new_row"]
+        rows.write_text(content)
+        (tmp_path / ".DS_Store").write_text(str(rng.random()))
+        started_with = started_with or inputs
+
+        is_killed = rng.random() < 0.3
+        monkeypatch.setattr(run_module, "_record_result", die if is_killed else RECORD_RESULT)
+        if inputs != started_with:
+            change = "train.steps" if inputs["train.steps"] != started_with["train.steps"] else "rows.jsonl"
+            with pytest.raises(RunError, match=change):
+                sweep_quietly(*files)
+        elif is_killed:
+            with pytest.raises(SystemExit):
+                sweep_quietly(*files)
+        else:
+            assert get_column(sweep_quietly(*files), "state") == ["finished"] * num_trials
+        assert rows.read_text() == content
+
+    started_trials = read_started_trials(tmp_path / "sft-sweep")
+    assert started_trials == sorted(set(started_trials))
