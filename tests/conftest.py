@@ -59,7 +59,7 @@ def _share_parsed_commands():
 
 @pytest.fixture(scope="module", autouse=True)
 def _shorten_runs(request):
-    """Skip a run's memory plan and response check, and shorten its examples. They take half of a tiny run's time.
+    """Skip a run's forecasts and response check, and shorten its examples. They take half of a tiny run's time.
 
     Files that check any of them have `pytestmark = pytest.mark.whole_runs`.
     """
@@ -71,6 +71,7 @@ def _shorten_runs(request):
 
 def _patch_runs(patch):
     patch.setattr("fairlead.run.build.forecast", lambda *_, **__: ([], None))
+    patch.setattr("fairlead.run.cost.show.forecast_run", lambda *_: None)
     patch.setattr("fairlead.run.monitoring.previews.SAMPLE_TOKENS", 8)
     patch.setattr("fairlead.run.ending.can_check_responses", lambda stage: False)
 

@@ -14,13 +14,12 @@ from tests.ranks import launch_ranks
 from tests.released.resume import stop_after_step
 
 import fairlead
-from fairlead.algorithms.shared.measurement.baseline import open_baseline
 from fairlead.apps.studio.runs import list_runs
 from fairlead.errors import Terminated
 from fairlead.results.report import build_report
 from fairlead.results.report.ending import format_run_summary
 from fairlead.run.monitoring.candidates import Candidates
-from fairlead.run.monitoring.response_check import ResponseCheck, estimate_check_seconds
+from fairlead.run.monitoring.response_check import ResponseCheck
 
 PARTS = ("bulb", "lid", "dial", "valve", "chuck", "blade", "hob", "rope")
 PLACES = ("home", "work", "sea", "night", "school", "dawn")
@@ -329,18 +328,6 @@ def test_responses_without_prompts_are_checked_by_sampling(start, tmp_path, caps
     assert {finding["responses"] for finding in findings} == {
         "sampled"
     } and "not checked" not in capsys.readouterr().err
-
-
-@pytest.mark.parametrize(("check_prompts", "num_batches"), [(32, 3), (0, 0)])
-def test_the_estimated_time_covers_the_batches_of_the_check(start, tmp_path, monkeypatch, check_prompts, num_batches):
-    ratios = []
-
-    def record_estimate(stage):
-        ratios.append(estimate_check_seconds(stage) / open_baseline(stage).sampling_seconds)
-
-    monkeypatch.setattr("fairlead.run.trainer.estimate_check_seconds", record_estimate)
-    train(start, tmp_path, "dpo", {"train.steps": 2, "train.check_prompts": check_prompts, "tracking.console": True})
-    assert ratios[-1] == pytest.approx(num_batches)
 
 
 def test_later_greedy_responses_are_scored_only_on_request_and_as_if_at_once(start, tmp_path, monkeypatch):

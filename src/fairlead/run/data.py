@@ -40,6 +40,18 @@ READ_TYPES: dict[str, RecordType] = {"preference": Preference, "ranking": Rankin
 
 
 @dataclass(frozen=True, slots=True)
+class LaterStage:
+    """A training stage that follows the run in a plan of `align`. The estimate of the time includes it."""
+
+    name: str
+    recipe: Recipe
+    has_same_inputs: bool
+    """Whether it reads the run's data, and trains a model of the same size."""
+    is_fallback: bool
+    """Whether it runs only in place of the other later stages."""
+
+
+@dataclass(frozen=True, slots=True)
 class PythonInputs:
     """The objects that were passed from Python instead of paths. A field is None if the recipe gives its path."""
 
@@ -79,6 +91,7 @@ class PythonInputs:
     """False for a run that began before the rows of a conversation were kept in one split."""
     first_best_step: int = 0
     """Earlier steps cannot have the best checkpoint."""
+    later_stages: Sequence[LaterStage] = ()
 
 
 def began_before(manifest: Mapping[str, Any], loader_version: int) -> bool:

@@ -89,6 +89,23 @@ def balance_labels(recipe: Recipe, records: Sequence[Any]) -> Recipe:
     return fill_pending(recipe, dict(zip(keys, weights, strict=True)))
 
 
+def count_round_steps(recipe: Recipe, num_prompts: int) -> tuple[int, int]:
+    """Return the prompts and the optimizer steps in one round of an online run."""
+    size = recipe.common.rollout_size
+    round_size = min(size, num_prompts) if isinstance(size, int) else num_prompts
+    return round_size, (recipe.common.epochs or 1) * math.ceil(round_size / recipe.train.batch_size)
+
+
+def count_steps(recipe: Recipe, num_rows: int) -> float:
+    """Return the optimizer steps of a run whose sizes have been chosen."""
+    if recipe.common.rollout_size is None:
+        epoch_steps = math.ceil(num_rows / recipe.train.batch_size)
+    else:
+        round_size, round_steps = count_round_steps(recipe, num_rows)
+        epoch_steps = math.ceil(num_rows / round_size * round_steps)
+    return recipe.train.steps or recipe.train.passes(epoch_steps) * epoch_steps
+
+
 def _choose_group_size(recipe: Recipe, section: str, *, is_reward_learned: bool) -> Recipe:
     """Fill in `num_samples` for the algorithms that can do with one response per prompt.
 
@@ -106,7 +123,7 @@ def _choose_offline_sizes(recipe: Recipe, num_rows: int) -> tuple[Recipe, float]
     epoch_steps = math.ceil(num_rows / recipe.train.batch_size)
     epochs = min(MAX_EPOCHS, math.ceil(MIN_STEPS / epoch_steps))
     recipe = fill_pending(recipe, {"train.steps": epochs * epoch_steps if epochs > 1 else None})
-    steps = recipe.train.steps or recipe.train.passes(epoch_steps) * epoch_steps
+    steps = count_steps(recipe, num_rows)
     return _choose_budget(recipe, get_tuning(recipe.settings).kl_budget, steps / SHORT_RUN_STEPS), steps
 
 
@@ -126,12 +143,11 @@ def _choose_online_sizes(recipe: Recipe, section: str, num_prompts: int, num_hel
     batch_size = _choose_batch_size(num_prompts) if size == "all" else min(math.ceil(round_size / minibatches), 128)
     recipe = fill_pending(recipe, {"train.batch_size": batch_size})
 
-    round_steps = recipe.settings.epochs * math.ceil(round_size / recipe.train.batch_size)
+    _, round_steps = count_round_steps(recipe, num_prompts)
     epoch_rounds = num_prompts / round_size
     rounds = math.ceil(min(ROUNDS, RESPONSES / (round_size * num_samples), MAX_PROMPT_EPOCHS * epoch_rounds))
     recipe = fill_pending(recipe, {"train.steps": rounds * round_steps if rounds > epoch_rounds else None})
-    epoch_steps = math.ceil(epoch_rounds * round_steps)
-    steps = recipe.train.steps or recipe.train.passes(epoch_steps) * epoch_steps
+    steps = count_steps(recipe, num_prompts)
     # A very short run moves at the speed of a normal one. Covering the whole distance would mostly amplify noise.
     length = max(steps / 32, steps / round_steps * round_size * num_samples / 1024)
     budget = max(0.1, get_tuning(settings).kl_budget * min(1.0, length) ** 2)

@@ -33,6 +33,7 @@ from fairlead.run.arguments import EnvironmentFactory, Location, read_arguments
 from fairlead.run.build import LoadedRun, PythonInputs, RunSetup, assemble, load_run
 from fairlead.run.callbacks import Callback
 from fairlead.run.command import describe_restart
+from fairlead.run.cost.show import announce_cost
 from fairlead.run.data import describe_unpinned, require_prepared
 from fairlead.run.disk import describe_disk
 from fairlead.run.evaluation import build_evaluation
@@ -163,7 +164,8 @@ def run_stage(resolved: ResolvedRecipe, given: PythonInputs | None = None, *, fo
                     return _build_and_train(directory, resolved, inputs, algorithm, ranks, reset.confirm)
             except BaseException as error:
                 messages.record(f"error: {error if isinstance(error, FairleadError) else describe_error(error)}")
-                _remove_empty_run(directory)
+                if not (isinstance(error, KeyboardInterrupt) and reference.has_stored_values(path)):
+                    _remove_empty_run(directory)
                 raise
 
 
@@ -189,7 +191,12 @@ def _build_and_train(
         setup.say(note)
 
     toolbox = loaded.stage.toolbox or contextlib.nullcontext()
-    with use_matmul_precision(precision), toolbox, _fit_to_device(loaded, resolved, setup) as stage:
+    with (
+        use_matmul_precision(precision),
+        toolbox,
+        _fit_to_device(loaded, resolved, setup) as stage,
+        announce_cost(stage, setup.inputs.later_stages, progress, setup.say) as check_seconds,
+    ):
         new_keys = [key for key in resolved.recipe.auto if is_pending(resolved.recipe, key)]
         variant = choose_variant(setup.manifest)
         plan = plan_training(
@@ -199,7 +206,7 @@ def _build_and_train(
             _record_plan(plan, resolved, setup, hashes, notes)
 
         with _sync_user_model(plan.stage, setup.inputs, hashes) as user_model:
-            summary = TrainingRun(plan, setup.inputs, user_model, on_begin).train(progress)
+            summary = TrainingRun(plan, setup.inputs, user_model, on_begin).train(progress, check_seconds)
 
     if ranks.is_main_process:
         shutil.rmtree(directory.path / reference.FOLDER_NAME, ignore_errors=True)

@@ -32,7 +32,7 @@ from fairlead.run.monitoring.first_epoch import FirstEpoch
 from fairlead.run.monitoring.movement import MovementCheck
 from fairlead.run.monitoring.overoptimisation import OveroptimisationMonitor
 from fairlead.run.monitoring.previews import SampledResponses
-from fairlead.run.monitoring.response_check import estimate_check_seconds
+from fairlead.run.monitoring.response_check import can_check_responses
 from fairlead.run.save import build_summary
 from fairlead.run.selector import ModelSelector
 from fairlead.run.signals import StopRequest, stop_signals
@@ -142,15 +142,18 @@ class TrainingRun:
         }
         return {name: part for name, part in parts.items() if part is not None}
 
-    def train(self, progress: ProgressLines) -> dict[str, Any]:
-        """Train from the newest checkpoint, if there is one, and return the content of summary.json."""
+    def train(self, progress: ProgressLines, check_seconds: float | None = None) -> dict[str, Any]:
+        """Train from the newest checkpoint, if there is one, and return the content of summary.json.
+
+        ``check_seconds`` is the estimated time of the check, which the display adds to that of the remaining steps.
+        """
         # The ending and some interventions need the starting weights, which loading a checkpoint overwrites.
         ending = Ending(self._stage, self._checkpointer, self._candidates, self._selector, self._evaluate)
         try:
             if self._interventions.needs_start:
                 self._candidates.save_start()
             is_resumed = self._resume()
-            observers = self._open_observers(progress)
+            observers = self._open_observers(progress, check_seconds)
         except BaseException:
             self._candidates.close()
             raise
@@ -215,7 +218,7 @@ class TrainingRun:
             self._stopping.after_step(Progress(self._clock.step, self._source.num_steps, {}, 0, 0.0), is_repeated=True)
         return is_resumed
 
-    def _open_observers(self, progress: ProgressLines) -> list[Observer]:
+    def _open_observers(self, progress: ProgressLines, check_seconds: float | None) -> list[Observer]:
         """Return this rank's observers, in the order in which they see a step."""
         directory = self._directory
         stage = self._stage
@@ -233,7 +236,7 @@ class TrainingRun:
             self._plan.algorithm.console_metrics,
             quiet=not stage.recipe.tracking.console,
             progress=progress,
-            estimate_check=lambda: estimate_check_seconds(stage),
+            estimate_check=lambda: check_seconds if can_check_responses(stage) else 0.0,
         )
         return [
             self._log,
@@ -313,6 +316,7 @@ def _build_alarms(stage: RunContext) -> Alarms:
         read_preferred=lambda: [str(each.response) for each in list_preferred(stage)],
         retention_weight=stage.recipe.train.retention_weight,
         is_trl_script=stage.is_trl_script,
+        context_length=stage.context_length,
     )
 
 

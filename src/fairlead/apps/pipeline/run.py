@@ -149,9 +149,11 @@ class _Execution:
 
     def _visit(self, stage: PipelineStage, processes: WorkerPool | None) -> None:
         index = self.pipeline.stages.index(stage)
+        numbered = self.pipeline.numbered_stages
+        counter = f"[{numbered.index(stage) + 1}/{len(numbered)}] " if stage in numbered else ""
 
         def log(text: str) -> None:
-            self.say(f"[{index + 1}/{len(self.tasks)}] {stage.name}: {text}")
+            self.say(f"{counter}{stage.name}: {text}")
 
         with prefix_errors(stage):
             reason = _decide_omission(stage)

@@ -93,6 +93,16 @@ class Pipeline:
     content: dict[str, Any]
     """The content of the file after the overrides were applied."""
 
+    @property
+    def is_alignment(self) -> bool:
+        """Whether `align` has planned it."""
+        return "about" in self.content
+
+    @property
+    def numbered_stages(self) -> list[PipelineStage]:
+        """The stages that the user is told of. The plan of `align` lists only those that train."""
+        return [stage for stage in self.stages if stage.verb == "train" or not self.is_alignment]
+
 
 def read_pipeline(
     source: str | Path | Mapping[str, Any],

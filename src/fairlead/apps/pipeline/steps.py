@@ -6,15 +6,19 @@ import inspect
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
+from itertools import dropwhile
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from fairlead.apps.pipeline.markers import list_subject_runs, read_json
-from fairlead.apps.pipeline.spec import BEGINNING, PipelineStage, nest
+from fairlead.apps.pipeline.spec import BEGINNING, PipelineStage, nest, read_pipeline
 from fairlead.config.files import suggest
 from fairlead.config.resolve import ResolvedRecipe, load_recipe
 from fairlead.errors import ConfigError
 from fairlead.results.tracking import RunDirectory
+
+if TYPE_CHECKING:
+    from fairlead.run.data import LaterStage
 
 Resolved = tuple[dict[str, Any], Callable[[], Any]] | tuple[dict[str, Any], Callable[[], Any], ResolvedRecipe]
 """The resolved settings of a stage, the function that runs it, and its recipe if it has one."""
@@ -35,7 +39,7 @@ def _prepare(stage: PipelineStage) -> Resolved:
 def _train(stage: PipelineStage) -> Resolved:
     run = {"run.name": stage.folder.name, "run.directory": str(stage.folder.parent)}
     resolved = _resolve(stage.subject, stage.settings | run)
-    return resolved.as_dict(), partial(_run_stage, resolved, RunDirectory(stage.folder)), resolved
+    return resolved.as_dict(), partial(_run_stage, resolved, stage), resolved
 
 
 def _merge(stage: PipelineStage) -> Resolved:
@@ -207,12 +211,38 @@ def _bind(function: Callable[..., Any], settings: dict[str, Any], **fixed: Any) 
     return partial(function, **fixed, **settings)
 
 
-def _run_stage(resolved: ResolvedRecipe, run: RunDirectory) -> None:
+def _run_stage(resolved: ResolvedRecipe, stage: PipelineStage) -> None:
     """Start or resume training, unless the run had already finished when the pipeline was killed."""
+    from fairlead.run.data import PythonInputs
     from fairlead.run.train import run_stage
 
+    run = RunDirectory(stage.folder)
     if read_json(run.summary).get("status") != "finished" or not run.model.is_dir():
-        run_stage(resolved, folder=run.path)
+        run_stage(resolved, PythonInputs(later_stages=_list_later_stages(stage)), folder=run.path)
+
+
+def _list_later_stages(present: PipelineStage) -> list[LaterStage]:
+    """Only in a plan of `align` is it known what the later stages will read."""
+    from fairlead.run.data import LaterStage
+
+    pipeline = read_pipeline(present.home / "pipeline.yaml", folder=present.home)
+    stages = pipeline.numbered_stages if pipeline.is_alignment else []
+    stages = list(dropwhile(lambda stage: stage.name != present.name, stages))
+    if not stages or stages[0].condition is not None:  # Of two alternative stages, only one runs.
+        return []
+
+    own = stages[0].settings  # Unlike those of `present`, they do not name a pinned copy of the data.
+    models = [own.get("model.path"), str(present.folder)]
+    return [
+        LaterStage(
+            stage.name,
+            _resolve(stage.subject, stage.settings).recipe,
+            has_same_inputs=stage.settings.get("data.path") == own.get("data.path")
+            and stage.settings.get("model.path") in models,
+            is_fallback=stage.condition is not None and not stage.condition.must_work,
+        )
+        for stage in stages[1:]
+    ]
 
 
 def get_report_path(stage: PipelineStage) -> Path:

@@ -50,6 +50,12 @@ _FROZEN_WEIGHTS: WeakKeyDictionary[Models, FrozenWeights] = WeakKeyDictionary()
 _STATIC_MEMORY: WeakKeyDictionary[Models, StaticMemory] = WeakKeyDictionary()
 
 
+def release_sampling_memory(models: Models) -> None:
+    """Drop the copies of weights that speed up sampling, for models that will not sample again."""
+    _FROZEN_WEIGHTS.pop(models, None)
+    _STATIC_MEMORY.pop(models, None)
+
+
 @dataclass(frozen=True, slots=True)
 class Job:
     """The arguments of one call of `NativeSampler.generate`."""

@@ -68,23 +68,6 @@ def can_check_responses(stage: RunContext) -> bool:
     return stage.trains_responses and stage.is_evaluated and stage.recipe.train.check_prompts > 0
 
 
-def estimate_check_seconds(stage: RunContext) -> float | None:
-    """Return the rough time of a check that leaves no doubt, or None if no responses have been timed yet.
-
-    Every batch is assumed to take as long as the baseline's. One rank may call this alone.
-    """
-    if not can_check_responses(stage):
-        return 0.0
-    batch_seconds = open_baseline(stage).sampling_seconds
-    if batch_seconds is None:
-        return None
-    sets = [GREEDY, SAMPLED]
-    if stage.renderer.template == "chat":
-        sets += [EVERYDAY, QUESTIONS]
-    num_batches = 2 * len(sets) - 1  # Two models respond to each set, and the baseline is one of those batches.
-    return num_batches * batch_seconds
-
-
 class ResponseCheck:
     """Compares any number of candidates with the starting model. All ranks must use it together."""
 

@@ -5,7 +5,6 @@ They are sampled and measured once. The KL probe, the interventions, the length 
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import cached_property
@@ -50,8 +49,6 @@ class Baseline:
     def __init__(self, stage: RunContext) -> None:
         self._stage = stage
         self.raised_limit = stage.position.raised_limit
-        self.sampling_seconds: float | None = None
-        """How long the responses took to sample, or None if they have not been needed yet."""
 
     @cached_property
     def training_prompts(self) -> list[Prompt]:
@@ -95,12 +92,10 @@ class Baseline:
     @cached_property
     def _sample(self) -> tuple[Sampling, list[Rollout]]:
         job = Job(self.prompts, self._wanted_sampling, get_probe_key(self._stage))
-        started = time.monotonic()
         if isinstance(self._stage.settings, GenerationSettings):
             rollouts = RunSampler(self._stage).sample(job)
         else:
             ((job, rollouts),) = self.sample_past_reasoning([job])
-        self.sampling_seconds = time.monotonic() - started
         return job.sampling, rollouts
 
     def sample_past_reasoning(self, jobs: Sequence[Job], *, is_cached: bool = False) -> list[tuple[Job, list[Rollout]]]:

@@ -1,0 +1,1 @@
+"""Estimates how long a run will take, before it begins any long phase."""

@@ -1,0 +1,204 @@
+"""Estimates a loaded run and the stages that follow it, from its data and the measured speed of its model."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from statistics import fmean
+from typing import TypeVar
+
+from fairlead.algorithms import find
+from fairlead.algorithms.shared.context import RunContext
+from fairlead.algorithms.shared.measurement.baseline import as_prompt
+from fairlead.data.heldout import prompt_key
+from fairlead.data.rendering.render import Tree
+from fairlead.errors import describe_error
+from fairlead.rollout.engines.native import release_sampling_memory
+from fairlead.rollout.rewards.settings import has_learned_reward
+from fairlead.run.automatic import count_rows
+from fairlead.run.cost import speed as probes
+from fairlead.run.cost.work import DataSize, Duration, Machine, estimate_duration
+from fairlead.run.data import LaterStage
+from fairlead.run.defaults import choose_settings
+from fairlead.run.interventions.catalog import Job
+from fairlead.types import Preference, Prompt, Text
+from fairlead.utils import messages
+from fairlead.utils.devices import keep_random_state
+
+T = TypeVar("T")
+
+SAMPLE_SIZE = 64
+SHORT_SECONDS = 60.0
+"""A run that is certainly shorter than this is not worth the time of sampling from its model."""
+
+
+@dataclass(frozen=True, slots=True)
+class Workload:
+    """A stage with the size of its data."""
+
+    name: str
+    job: Job
+    data: DataSize
+    is_fallback: bool = False
+
+    @property
+    def is_online(self) -> bool:
+        return self.job.recipe.common.rollout_size is not None
+
+    @property
+    def is_policy(self) -> bool:
+        recipe = self.job.recipe
+        return "policy" in find(recipe.algorithm).roles(recipe.settings)
+
+
+@dataclass(frozen=True, slots=True)
+class Forecast:
+    workloads: Sequence[Workload]
+    """The run itself, followed by the later stages that could be estimated."""
+    machine: Machine
+    unknown_stages: Sequence[str] = ()
+
+    def estimate(self, workload: Workload) -> Duration:
+        return estimate_duration(workload.job, workload.data, self.machine)
+
+    @property
+    def own(self) -> Duration:
+        return self.estimate(self.workloads[0])
+
+    @property
+    def planned(self) -> list[Workload]:
+        return [each for each in self.workloads if not each.is_fallback]
+
+    @property
+    def total(self) -> float:
+        durations = [self.estimate(each) for each in self.planned]
+        seconds = sum(each.total for each in durations)
+        if sum(each.is_policy for each in self.planned) > 1:  # The last model is also compared with the first.
+            seconds += durations[-1].check
+        return seconds
+
+
+def forecast_run(stage: RunContext, later_stages: Sequence[LaterStage]) -> Forecast | None:
+    """Return None if the model cannot be timed. All ranks must call this together."""
+    try:
+        with stage.progress("timing the model"), keep_random_state(stage.models.device):
+            return _measure(stage, later_stages)
+    except Exception as error:  # If the error is real, the first step reports it.
+        messages.record(f"the time could not be estimated: {describe_error(error)}")
+        return None
+    finally:
+        if "policy" not in stage.models.roles:
+            release_sampling_memory(stage.models)
+
+
+def _measure(stage: RunContext, later_stages: Sequence[LaterStage]) -> Forecast:
+    models = stage.models
+    ranks = stage.ranks
+    own = Workload(stage.folder.name, Job(stage.recipe, stage.objects), _measure_data(stage))
+    comparable = [each for each in later_stages if each.has_same_inputs]
+    workloads = [own, *(_build_later_workload(stage, own.data, each) for each in comparable)]
+    unknown_stages = [each.name for each in later_stages if not each.has_same_inputs and not each.is_fallback]
+
+    row_tokens = round(own.data.prompt_tokens + own.data.response_tokens)
+    step_tokens = row_tokens * stage.recipe.train.batch_size * (stage.recipe.common.num_samples or 1)
+    with models.gathered_weights(), ranks.shared_errors():
+        speed = probes.measure_passes(stage, row_tokens, step_tokens)
+    # The ranks must decide alike on everything that follows.
+    machine = Machine(ranks.gather(speed)[0], ranks.size, models.uses_checkpointing, stage.renderer.template == "chat")
+    forecast = Forecast(workloads, machine, unknown_stages)
+    is_sampling = any(each.is_online or forecast.estimate(each).check for each in workloads)
+    if forecast.total < SHORT_SECONDS or not is_sampling:
+        return forecast
+
+    with models.gathered_weights(), ranks.shared_errors():
+        speed = probes.measure_decoding(stage, machine.speed)
+    machine = replace(machine, speed=ranks.gather(speed)[0])
+    return Forecast(_set_sampled_lengths(stage, workloads, machine), machine, unknown_stages)
+
+
+def _take_sample(items: Sequence[T]) -> list[T]:
+    return [items[index] for index in range(0, len(items), max(1, len(items) // SAMPLE_SIZE))]
+
+
+def _measure_data(stage: RunContext) -> DataSize:
+    """Responses that have yet to be sampled count with their length limit."""
+    recipe = stage.recipe
+    renderer = stage.renderer
+    records = _take_sample(stage.records)
+    num_rows = len(stage.records)
+    num_heldout = len(stage.eval_records)
+
+    if isinstance(records[0], Prompt):
+        lengths = [min(len(ids), renderer.max_prompt_length) for ids in renderer.prompt_ids(records)]
+        return DataSize(num_rows, num_heldout, fmean(lengths), stage.response_limit or renderer.max_length)
+
+    split = stage.given_splits.get("train")
+    trees: Sequence[Tree] = _take_sample(split.trees) if split else renderer.limited(records)[0]
+    num_responses = sum(tree.num_responses for tree in trees)
+    prompt_tokens = sum(len(tree.prompt) for tree in trees)
+    response_tokens = sum(tree.num_tokens for tree in trees) - prompt_tokens
+    if isinstance(records[0], Text) and not split:  # Texts are split and packed into rows.
+        num_rows = count_rows(recipe, renderer, stage.records)
+        rows_per_text = num_rows / len(stage.records)
+        return DataSize(num_rows, round(num_heldout * rows_per_text), 0, response_tokens / len(trees) / rows_per_text)
+
+    rows_per_record = len(split.trees) / num_rows if split else len(trees) / len(records)
+    return DataSize(
+        max(1, round(num_rows * rows_per_record)),
+        round(num_heldout * rows_per_record),
+        prompt_tokens / len(trees),
+        response_tokens / num_responses,
+        num_responses / len(trees),
+    )
+
+
+def _build_later_workload(stage: RunContext, own: DataSize, later: LaterStage) -> Workload:
+    """The stage reads the same file, perhaps as other records. Parsing it for each stage would take too long."""
+    recipe = later.recipe
+    record = find(recipe.algorithm).record(recipe.settings)
+    if record is Prompt:
+        num_rows = len(set(map(prompt_key, stage.records)))
+        num_heldout = len(set(map(prompt_key, stage.eval_records)))
+        data = DataSize(num_rows, num_heldout, own.prompt_tokens, recipe.common.max_new_tokens or 1)
+    else:
+        # An SFT stage keeps only one response of each pair, and only once.
+        growth = max(1.0, stage.counts["train"]["read"] / (len(stage.records) + len(stage.eval_records)))
+        num_rows, num_heldout = round(growth * own.num_rows), round(growth * own.num_heldout)
+        data = DataSize(num_rows, num_heldout, own.prompt_tokens, own.response_tokens, 2 if record is Preference else 1)
+
+    recipe = choose_settings(
+        recipe,
+        recipe.algorithm,
+        width=None,
+        num_rows=data.num_rows,
+        num_heldout=data.num_heldout,
+        is_reward_learned=has_learned_reward(recipe, {}),
+    )
+    return Workload(later.name, Job(recipe), data, later.is_fallback)
+
+
+def _set_sampled_lengths(stage: RunContext, workloads: Sequence[Workload], machine: Machine) -> list[Workload]:
+    """After SFT, a model's responses are as long as the demonstrations. Any other model has to be asked."""
+    own = workloads[0]
+    results: list[Workload] = []
+    for workload in workloads:
+        length = workload.data.response_tokens
+        if workload.is_online and own.is_policy and not own.is_online:
+            length = min(length, own.data.response_tokens)
+        elif workload.is_online:
+            length = _sample_length(stage, int(length), machine)
+        results.append(replace(workload, data=replace(workload.data, response_tokens=length)))
+    return results
+
+
+def _sample_length(stage: RunContext, limit: int, machine: Machine) -> float:
+    renderer = stage.renderer
+    num_steps = min(limit, probes.count_affordable_steps(machine.speed))
+    prompts = [replace(as_prompt(record), prompt=record.prompt or "\n") for record in _take_sample(stage.records)]
+    lengths = map(len, renderer.prompt_ids(prompts))
+    fitting = [each for each, size in zip(prompts, lengths, strict=True) if size + num_steps <= renderer.max_length]
+    if not fitting:
+        return limit
+    with stage.models.gathered_weights(), stage.ranks.shared_errors():
+        length = probes.measure_response_length(stage, fitting, limit, num_steps)
+    return max(1.0, stage.ranks.gather(length)[0])

@@ -1,0 +1,145 @@
+"""Words the estimate of a run, and names the changes that would make a long one cheaper."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+
+from fairlead.algorithms.shared.context import RunContext
+from fairlead.config.automatic import replace_chosen
+from fairlead.results.diagnostics.callers import Caller, find_free_name, format_settings
+from fairlead.results.tracking import ProgressLines, RunDirectory
+from fairlead.rollout.rewards.settings import RuleSource, is_reward_model
+from fairlead.run.cost.forecast import SHORT_SECONDS, Forecast, Workload, forecast_run
+from fairlead.run.cost.work import Duration
+from fairlead.run.data import LaterStage
+from fairlead.training.checkpoint import list_kept_steps
+from fairlead.utils import messages
+
+LONG_SECONDS = 3600.0
+"""From here on, cheaper choices are named."""
+MAX_CHEAPER_SHARE = 0.75
+"""A choice that leaves more of the time than this is not worth naming."""
+SHORTENING = 4
+"""The shorter run that is offered has fewer steps by at least this factor."""
+MIN_STEPS = 10
+EPISODE_SETTINGS = ("tools", "environment_factory")
+
+
+@contextmanager
+def announce_cost(
+    stage: RunContext, later_stages: Sequence[LaterStage], progress: ProgressLines, say: Callable[[str], None]
+) -> Iterator[float | None]:
+    """Say how long the run will take, and yield the seconds of its check if they are known.
+
+    Until the steps replace it, a status line gives the time of all phases before them. All ranks must enter together.
+    """
+    forecast = forecast_run(stage, later_stages) if stage.recipe.tracking.console else None
+    if forecast is None:
+        yield None
+        return
+
+    saved_steps = list_kept_steps(RunDirectory(stage.folder).checkpoints)
+    for line in describe_forecast(forecast, stage.caller, max(saved_steps, default=None)):
+        say(line)
+    own = forecast.own
+    if not saved_steps and own.preparation >= SHORT_SECONDS:
+        progress.keep(f"{stage.folder.name}: preparing step 1, which takes about {format_roughly(own.preparation)}")
+    try:
+        yield own.check
+    finally:
+        progress.keep("")
+
+
+def format_roughly(seconds: float) -> str:
+    """Format a duration with no more precision than an estimate has."""
+    for unit, size, limit in (("s", 1, 60), ("min", 60, 100), ("h", 3600, 72)):
+        if (value := float(f"{seconds / size:.2g}")) < limit:
+            return f"{value:g} {unit}" if unit == "h" else f"{max(1, round(value))} {unit}"
+    return f"{seconds / 86400:.0f} days"
+
+
+def describe_forecast(forecast: Forecast, caller: Caller, finished_steps: int | None = None) -> list[str]:
+    """Return the lines for the user. ``finished_steps`` is the step from which a run resumes."""
+    own = forecast.own
+    left = own
+    if finished_steps is not None:
+        num_steps = max(0, own.num_steps - finished_steps)
+        share = num_steps / own.num_steps
+        left = Duration(num_steps, 0.0, share * own.steps, share * own.evaluations, own.check)
+    total = forecast.total - own.total + left.total
+
+    title = "estimated time" if finished_steps is None else "estimated time left"
+    omitted = _list_omitted(forecast)
+    ending = f", plus {' and '.join(omitted)}" if omitted else ""
+    if total < SHORT_SECONDS:
+        return [f"{title}: less than a minute{ending}"]
+
+    parts = {
+        "before step 1": left.preparation,
+        f"{left.num_steps:,} steps": left.steps,
+        "evaluations": left.evaluations,
+        "the check": left.check,
+    }
+    if len(forecast.planned) > 1:
+        parts = {each.name: forecast.estimate(each).total for each in forecast.planned}
+        parts[forecast.planned[0].name] = left.total
+    details = ", ".join(f"{name} {format_roughly(seconds)}" for name, seconds in parts.items() if seconds)
+    lines = [f"{title}: about {format_roughly(total)} ({details}){ending}"]
+    if total >= LONG_SECONDS and finished_steps is None:
+        lines.append(messages.WarningText(f"hint: {_suggest_cheaper(forecast, caller)}"))
+    return lines
+
+
+def _list_omitted(forecast: Forecast) -> list[str]:
+    """Return what the run waits for, but the estimate does not include."""
+    job = next((each.job for each in forecast.planned if each.is_online), forecast.planned[0].job)
+    common = job.recipe.common
+    has_tools = any(job.objects.get(name) or getattr(job.recipe.settings, name, None) for name in EPISODE_SETTINGS)
+    omitted = {
+        "the time that your reward takes": any(
+            not is_reward_model(each) and not isinstance(each, RuleSource) for each in job.rewards
+        ),
+        "the tools and further turns": has_tools,
+        "the teacher": common.teacher is not None,
+    }
+    stages = [f"the stage {name}" for name in forecast.unknown_stages]
+    return [name for name, applies in omitted.items() if applies] + stages
+
+
+def _suggest_cheaper(forecast: Forecast, caller: Caller) -> str:
+    choices: dict[str, float] = {}
+    if fallback := next((each for each in forecast.workloads if each.is_fallback), None):
+        change = {"method": fallback.name, "run.name": find_free_name(caller.folder.parent)}
+        kept = [each for each in forecast.planned if each.is_policy and not each.is_online]
+        workloads = [*kept, replace(fallback, is_fallback=False)]
+        choices[format_settings(change)] = replace(forecast, workloads=workloads).total
+
+    slowest = max(forecast.planned, key=lambda each: forecast.estimate(each).total)
+    if shorter := _shorten(forecast, slowest):
+        stage_caller = replace(caller, folder=caller.folder.with_name(slowest.name))
+        workloads = [shorter if each is slowest else each for each in forecast.workloads]
+        change = stage_caller.format_change({"train.steps": shorter.job.recipe.train.steps})
+        choices[change] = replace(forecast, workloads=workloads).total
+
+    cheaper = [
+        f"\n  {change} (about {format_roughly(seconds)})"
+        for change, seconds in choices.items()
+        if seconds <= MAX_CHEAPER_SHARE * forecast.total
+    ]
+    if not cheaper:
+        return "fewer steps would save little, so a shorter run needs a smaller model, less held-out data or a GPU"
+    return f"for a result sooner, stop this run and start it with{' one of' * (len(cheaper) > 1)}:{''.join(cheaper)}"
+
+
+def _shorten(forecast: Forecast, workload: Workload) -> Workload | None:
+    """Return the stage with so few steps that they take less than `LONG_SECONDS`, as far as they can still teach."""
+    duration = forecast.estimate(workload)
+    factor = max(SHORTENING, 2 * duration.total / LONG_SECONDS)
+    num_steps = max(MIN_STEPS, math.floor(float(f"{duration.num_steps / factor:.1g}")))
+    if num_steps >= duration.num_steps:
+        return None
+    recipe = replace_chosen(workload.job.recipe, {"train.steps": num_steps})
+    return replace(workload, job=replace(workload.job, recipe=recipe))
