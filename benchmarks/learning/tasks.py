@@ -39,6 +39,7 @@ TASKS = {
     "kto-correct": Task("train", "kto", CORRECT, "thumbs", num_prompts=160),
     "ppo-noisy": Task("train", "ppo", CORRECT, "prompts", "reward model", flipped=NOISE),
     "ppo-long": Task("train", "ppo", CORRECT, "prompts", "reward model", steps=400),
+    "grpo-noisy": Task("train", "grpo", CORRECT, "prompts", "reward model", flipped=NOISE),
     "grpo-keywords": Task("align", "grpo", CORRECT, "prompts", count_keywords),
     "grpo-overlap": Task("train", "grpo", CORRECT, "prompts", measure_overlap),
     "grpo-verifier": Task("align", "grpo", CORRECT, "prompts", verify_answer),

@@ -13,20 +13,21 @@ from benchmarks.learning.trial import Change
 from fairlead.run.interventions.catalog import CATALOG
 
 SEEDS = range(10)
-FRESH_SEEDS = range(100, 110)
-"""Only the reserved tasks use them."""
+FRESH_SEEDS = range(110, 120)
+"""Only the reserved tasks use them. Take the next ten if their results have led to a change of a default."""
 PRETRAINED_SEEDS = range(3)
 
 RESERVED = [name for name, task in TASKS.items() if task.is_reserved]
 LONG = [name for name, task in TASKS.items() if task.steps]
 TUNING = [name for name in TASKS if name not in RESERVED + LONG]
 OFFLINE = [name for name in TUNING if not TASKS[name].is_online]
+WITH_FUNCTIONS = ["grpo-keywords", "grpo-overlap", "grpo-verifier"]
 PRETRAINED = list(PRETRAINED_TASKS)
 
 DEFAULT = "default"
 RATE_FACTORS = (0.25, 0.5, 1, 2, 4, 8)
 HELDOUT_SHARES = (0.1, 0.3)
-FEW_PROMPTS = 40
+FEW_PROMPTS = 10
 CURVE_STEPS = 48
 CURVE_EVERY = 6
 INTERVENTIONS = "fairlead.run.interventions"
@@ -62,16 +63,18 @@ def add_unit(unit: str, algorithm: str) -> Variant:
     return change_settings(tasks, {"train.interventions": f"+{unit}"})
 
 
-def replace_rule(unit: str, target: str, replacement: Any, tasks: Sequence[str]) -> Variant:
-    change = Change(patches={target: replacement})
-    return Variant(tasks, lambda default: change if unit in default["acted"] else None)
-
-
 def forbid_higher_rate() -> Variant:
     """Make the budget a ceiling: steering may lower the rate, but never raises it above its initial value."""
     change = Change(patches={"fairlead.training.kl_controller.MAX_FACTOR": 1.0})
     tasks = ["ppo-noisy", "grpo-keywords", "grpo-verifier"]
     return Variant(tasks, lambda default: change if default["highest_factor"] > 1 else None)
+
+
+def spend_budget() -> Variant:
+    """Make the budget a target also where it is none by default: in a long run, and against a reward model."""
+    change = Change(patches={f"{STEERING}.limits_rate": False})
+    tasks = ["grpo-noisy", "ppo-noisy", "ppo-thorough", *LONG]
+    return Variant(tasks, lambda _: change)
 
 
 def fix_rate(factor: float) -> Variant:
@@ -88,16 +91,10 @@ def remove_protection(task: str, reward_prompts: int | None = None, *, may_stop:
     return Variant([task], lambda _: Change(settings, reward_prompts=reward_prompts, curve_every=CURVE_EVERY))
 
 
-def _is_never_rising(scores: Sequence[float]) -> bool:
-    return False
-
-
 UNITS = (
     "preferred_likelihood",
     "reward_bound",
     "kl_steering",
-    "stop_at_budget",
-    "stop_at_plateau",
     "growing_length_limit",
     "earlier_weights",
     "length_penalty",
@@ -120,18 +117,17 @@ QUESTIONS: dict[str, dict[str, Variant]] = {
         **{f"no-{unit}": remove_unit(unit) for unit in UNITS},
         "with-protected_endings": add_unit("protected_endings", "dpo"),
         "with-preferred_imitation": add_unit("preferred_imitation", "ppo"),
+        "with-stop_at_budget": change_settings(WITH_FUNCTIONS, {"train.interventions": "+stop_at_budget"}),
+        "with-stop_at_plateau": change_settings(WITH_FUNCTIONS, {"train.interventions": "+stop_at_plateau"}),
     },
     "rules": {
-        "no-doubled-pace": replace_rule(
-            "kl_steering",
-            f"{INTERVENTIONS}.kl_steering.may_be_rising",
-            _is_never_rising,
-            ["grpo-keywords", "grpo-overlap", "grpo-verifier", "grpo-stories"],
+        "with-doubled-pace": change_settings(
+            WITH_FUNCTIONS, {"grpo.pace": "heldout", "train.interventions": ["-stop_at_budget", "-stop_at_plateau"]}
         ),
     },
     "budget": {
         "ceiling": forbid_higher_rate(),
-        "target": Variant(LONG, lambda _: Change(patches={f"{STEERING}.limits_long_runs": False})),
+        "target": spend_budget(),
     },
     "heldout": {
         f"heldout-{share}": change_settings(OFFLINE, {"data.eval_fraction": share}) for share in HELDOUT_SHARES

@@ -71,9 +71,9 @@ LEVEL_SHARE = 0.15
 
 
 class _SpendingSteering(KLSteering):
-    """Raises the rate of a long run, too, until its budget is spent."""
+    """Raises the rate until the budget is spent, also in a long run and against a reward model."""
 
-    limits_long_runs = False
+    limits_rate = False
 
 
 class _EndingsWithLikelihood(ProtectedEndings):

@@ -89,6 +89,7 @@ for _name in WITH_SAFEGUARDS:
     SHIPPED_F1F64BB[_name]["train.safeguards"] = True
 for _name in ("raft", "rejection-sampling"):
     SHIPPED_F1F64BB[_name] |= {"raft.clean": ["first_turn", "strip"], "raft.discard": ["empty", "hashes", "repeats"]}
+SHIPPED_F1F64BB["grpo"]["grpo.pace"] = "heldout"
 SHIPPED_F1F64BB["rft"]["rft.discard"] = ["empty"]
 SHIPPED_F1F64BB["online-dpo"] |= {"online_dpo.discard": ["empty"], "online_dpo.missing_eos_penalty": 1.0}
 SHIPPED_2A63DC1: dict[str, dict[str, Any]] = {

@@ -123,4 +123,4 @@ def replace_chosen(recipe: Recipe, values: Mapping[str, Any]) -> Recipe:
 
 def has_open_length(recipe: Recipe) -> bool:
     """Return whether the number of steps is only an upper bound, because the user has not asked for it."""
-    return recipe.common.pace != "even" and "train.steps" in recipe.auto
+    return recipe.common.pace in ("adaptive", "heldout") and "train.steps" in recipe.auto

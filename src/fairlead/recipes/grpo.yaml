@@ -33,7 +33,7 @@ grpo:
   reward: rule:numeric_answer
   num_samples: 8
   rollout_size: auto
-  pace: heldout
+  pace: auto
   generation_batch_size: auto
   max_new_tokens: 512
   num_eval_prompts: 128

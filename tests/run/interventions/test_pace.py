@@ -4,6 +4,7 @@ import json
 import random
 
 import pytest
+from tests.run.interventions.units import build_setup
 
 import fairlead
 from fairlead.results.diagnostics.plateau import may_be_rising
@@ -15,6 +16,7 @@ pytestmark = pytest.mark.whole_runs
 SETTINGS = {"model.path": None, "tracking.console": False, "train.check_prompts": 0, "train.num_samples": 0}
 SETTINGS |= {"model.scratch": {"hidden_size": 32, "num_layers": 1, "num_heads": 2, "vocab_size": 280}}
 SETTINGS |= {"data.path": "prompts.jsonl", "data.max_length": 64, "optim.kl_budget": 0.005}
+SETTINGS |= {"grpo.pace": "heldout"}
 SETTINGS |= {"grpo.max_new_tokens": 4, "grpo.reward": f"{__name__}:count_low_tokens", "train.keep_checkpoints": 50}
 
 
@@ -41,7 +43,7 @@ def add_noise(scores, spread, seed):
     return [score + rng.gauss(0, spread) for score in scores]
 
 
-def test_a_default_run_ends_with_its_budget_and_resumes_to_the_same_end():
+def test_an_adaptive_run_ends_with_its_budget_and_resumes_to_the_same_end():
     run = fairlead.train("grpo", SETTINGS | {"train.save_every": 1})
     steps, metrics, weights = run.summary["steps"], read_metrics(run), read_weights(run)
     assert 8 < steps < 40 and "of the 0.005 nats of optim.kl_budget" in run.summary["ended"]
@@ -61,6 +63,7 @@ def test_a_default_run_ends_with_its_budget_and_resumes_to_the_same_end():
         ({"train.steps": 24}, 24),
         ({"train.epochs": 2}, 24),
         pytest.param({"grpo.pace": "even"}, 40, marks=pytest.mark.slow),
+        pytest.param({"grpo.pace": "auto"}, 40, marks=pytest.mark.slow),
     ],
 )
 def test_an_explicit_length_or_an_even_pace_uses_every_step(setting, steps):
@@ -99,8 +102,8 @@ def test_an_automatic_budget_does_not_end_a_run_with_a_verifier(monkeypatch):
     monkeypatch.setattr(stop_at_budget, "SPENT_SHARE", 1e-9)
     adaptive = fairlead.train("grpo", VERIFIED | {"grpo.pace": "adaptive", "run.name": "adaptive"})
     assert adaptive.summary["steps"] == 1 and "optim.kl_budget" in adaptive.summary["ended"]
-    default = fairlead.train("grpo", VERIFIED, callbacks=lambda event: event.step == 4 and event.stop())
-    assert default.summary["steps"] == 4
+    exempt = fairlead.train("grpo", VERIFIED, callbacks=lambda event: event.step == 4 and event.stop())
+    assert exempt.summary["steps"] == 4
 
 
 def test_a_fixed_learning_rate_does_not_remove_the_stop_at_a_plateau(monkeypatch):
@@ -110,9 +113,19 @@ def test_a_fixed_learning_rate_does_not_remove_the_stop_at_a_plateau(monkeypatch
 
 
 @pytest.mark.parametrize(
-    ("is_strict", "num_rounds", "factor"),
-    [(False, 12, 10), (False, 40, 10), (False, 100, 4), (False, 900, 1), (True, 900, 10)],
+    ("settings", "num_rounds", "factor"),
+    [
+        ({}, 12, 10),
+        ({}, 40, 10),
+        ({}, 100, 4),
+        ({}, 900, 1),
+        ({"optim.kl_budget": 8}, 900, 10),
+        ({"grpo.reward": "runs/reward"}, 40, 2),
+        ({"grpo.reward": ["runs/reward", "rule:numeric_answer"]}, 40, 2),
+        ({"grpo.reward": "runs/reward"}, 900, 1),
+        ({"grpo.reward": "runs/reward", "optim.kl_budget": 8}, 40, 10),
+        ({"grpo.reward": [{"judge": "http://127.0.0.1:1/v1", "rubric": "Be kind."}]}, 40, 10),
+    ],
 )
-def test_the_automatic_budget_of_a_long_run_is_only_a_ceiling(monkeypatch, is_strict, num_rounds, factor):
-    monkeypatch.setattr(budget, "is_strict", lambda _: is_strict)
-    assert budget.choose_max_factor(None, num_rounds) == factor
+def test_the_rate_rises_less_for_an_automatic_budget_in_a_long_run_or_with_a_reward_model(settings, num_rounds, factor):
+    assert budget.choose_max_factor(build_setup("grpo", settings).stage, num_rounds) == factor

@@ -135,12 +135,12 @@ class SamplingSettings(GenerationSettings):
     """Reset the optimizer state at the start of each round."""
     lr_decay_per_round: float = Field(default=1.0, gt=0, le=1)
     """Multiply the learning rate by this factor after each round, in addition to `optim.schedule`."""
-    pace: Literal["even", "adaptive", "heldout"] = "even"
+    pace: Literal["even", "auto", "adaptive", "heldout"] = "even"
     """How an automatic learning rate uses `optim.kl_budget`, and a preset of the interventions that end a run early.
-    `even` spreads the budget over the whole run. With `adaptive` and `train.steps=auto`, the run ends when the score
-    has levelled off. Unless the reward is a model or a judge, the policy also moves twice as fast while the score is
-    rising, and the run ends when the budget is spent. `heldout` is the same, except that an automatic budget does not
-    limit a run with a verifier.
+    `even` spreads the budget over the whole run. So does `auto`, but a run with a verifier may then exceed an automatic
+    budget. With `adaptive` and `train.steps=auto`, the run ends when the score has levelled off. Unless the reward is a
+    model or a judge, the policy also moves twice as fast while the score is rising, and the run ends when the budget is
+    spent. `heldout` is `adaptive` with the exception for a verifier.
     """
     early_stopping_rounds: int | None = Field(default=None, ge=1)
     """Stop when the score plateaus: the mean scores of this many rounds are all within the 95 % confidence interval

@@ -9,6 +9,7 @@ from fairlead.algorithms.shared.context import RunContext
 from fairlead.config.automatic import chosen_values
 from fairlead.results.diagnostics.heldout import MAX_VERIFIABLE_SCORES
 from fairlead.rollout.rewards.settings import has_learned_reward
+from fairlead.run.interventions.catalog import Job
 from fairlead.run.interventions.evidence import RoundEvidence
 from fairlead.training.kl_controller import MAX_FACTOR
 
@@ -17,6 +18,8 @@ MEASUREMENTS = 40
 OFFLINE_MEASUREMENTS = 20
 MAX_OFFLINE_INTERVAL = 25
 """An offline run is measured about 20 times, but at least every 25 steps."""
+MAX_REWARD_MODEL_FACTOR = 2.0
+"""A reward model is right only near the responses that it was trained on, so a run should not hurry away."""
 VERIFIED_FACTOR = 0.5
 """A run with a verifier keeps up to this share of its initial rate when it has used its automatic budget."""
 
@@ -37,16 +40,19 @@ def is_fast(stage: RunContext) -> bool:
 
 def exempts_verifier(stage: RunContext) -> bool:
     """Return whether the budget would not limit the run, however short, if its reward were a verifier."""
-    return is_fast(stage) and not is_strict(stage) and stage.recipe.common.pace == "heldout"
+    return is_fast(stage) and not is_strict(stage) and stage.recipe.common.pace != "adaptive"
 
 
 def choose_max_factor(stage: RunContext, num_rounds: float) -> float:
-    """Return how far the rate may rise. For a long run, an automatic budget is only a ceiling.
+    """Return how far the rate may rise. An automatic budget is not worth spending at any price.
 
     A higher rate gets a short run to its goal in time. A long run gets there anyway, and a rate that then rises to
     spend the rest of its budget only adds noise.
     """
-    return MAX_FACTOR if is_strict(stage) else max(1.0, MAX_FACTOR * ROUNDS / max(num_rounds, ROUNDS))
+    if is_strict(stage):
+        return MAX_FACTOR
+    factor = max(1.0, MAX_FACTOR * ROUNDS / max(num_rounds, ROUNDS))
+    return min(factor, MAX_REWARD_MODEL_FACTOR) if Job(stage.recipe, stage.objects).has_reward_model else factor
 
 
 def choose_interval(num_steps: int, steps_per_round: int | None) -> int:

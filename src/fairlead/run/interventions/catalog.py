@@ -171,8 +171,10 @@ def list_defaults(job: Job) -> set[str]:
         names.add("stop_at_plateau")
     if has_open_length(recipe) and not has_learned_reward(recipe, job.objects):
         names.add("stop_at_budget")
-        if train.retention == "auto" and recipe.common.pace == "heldout" and job.is_steerable:
-            names.add("stop_on_harm")
+
+    may_exceed_budget = recipe.common.pace in ("auto", "heldout") and not has_learned_reward(recipe, job.objects)
+    if train.retention == "auto" and may_exceed_budget and "train.steps" in recipe.auto and job.is_steerable:
+        names.add("stop_on_harm")
     return names
 
 

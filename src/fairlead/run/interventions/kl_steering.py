@@ -45,7 +45,7 @@ class KLSteering(Intervention):
     name = "kl_steering"
     needs_movement = True
     saturates_offline: ClassVar[bool] = True
-    limits_long_runs: ClassVar[bool] = True
+    limits_rate: ClassVar[bool] = True
 
     def __init__(self, setup: Setup) -> None:
         super().__init__(setup)
@@ -117,7 +117,7 @@ class KLSteering(Intervention):
         is_at_cap = self._is_capped and self._controller.factor >= MAX_OFFLINE_FACTOR
         return RateBounds(
             may_grow=rounds.has_signal and not is_at_cap,
-            limit=budget.choose_max_factor(stage, num_rounds) if self.limits_long_runs else math.inf,
+            limit=budget.choose_max_factor(stage, num_rounds) if self.limits_rate else math.inf,
             doubles_pace=budget.is_fast(stage) and has_open_length(stage.recipe) and may_be_rising(rounds.means),
         )
 
