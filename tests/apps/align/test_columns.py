@@ -218,3 +218,46 @@ def test_a_list_of_outputs_is_not_imitated_without_a_decision(plan):
         plan(build_row)
     assert list_stages(plan(build_row, read_hinted_settings(raised.value)[0])) == ["reward", "ppo", "dpo"]
     assert list_stages(plan(build_row, {"method": "sft"})) == ["sft"]
+
+
+@pytest.mark.parametrize("suffix", [".jsonl", ".csv", ".xlsx"])
+@pytest.mark.parametrize(
+    ("odd_row", "note"),
+    [
+        ({"rating": 55}, r"Ratings far outside the scale are left out \(data.labels\): \S+:\d+ \(55"),
+        ({"rating": -99}, r"Ratings far outside the scale are left out"),
+        ({"rating": None}, r"Rows without a rating are left out: \S+:\d+ \(empty\)"),
+        ({"prompt": "Total", "response": None, "rating": 357}, r"dropped 1"),
+    ],
+    ids=["typo", "code", "missing", "total"],
+)
+def test_one_odd_rating_is_named_and_does_not_change_the_scale(plan, suffix, odd_row, note):
+    def build_row(number):
+        row = {"prompt": f"Question {number}?", "response": f"Reply {number}", "rating": (1, 2, 4, 5, 5, 5)[number % 6]}
+        return row | odd_row if number == NUM_ROWS - 1 else row
+
+    text = format_plan(plan(build_row, suffix=suffix))
+    assert "on a scale from 1 to 5" in text and "A rating of at least 4 counts as good" in text
+    assert "119 labelled texts" in text and re.search(note, text)
+
+
+def test_a_row_of_totals_below_the_answers_is_named(plan):
+    def build_row(number):
+        is_last = number == NUM_ROWS - 1
+        return {"prompt": f"Question {number}?", "answer": sum(range(number)) if is_last else number}
+
+    assert "may be a total: rows.jsonl:120 (7021)" in format_plan(plan(build_row))
+
+
+def test_a_few_demonstrations_before_the_pairs_do_not_turn_the_plan_into_sft(plan):
+    def build_row(number):
+        responses = {"response": KIND} if number < 15 else {"chosen": KIND, "rejected": COLD}
+        return {"prompt": f"Question {number}?", **responses}
+
+    with pytest.raises(DataError, match=r"105 of the 120 rows of rows\.jsonl are pairs, but the first ones are not"):
+        plan(build_row)
+
+
+def test_an_empty_prompt_column_of_a_workbook_is_named(plan):
+    with pytest.raises(DataError, match="the column prompt is empty"):
+        plan(lambda number: {"prompt": None, "response": f"Reply {number}", "rating": number % 5}, suffix=".xlsx")

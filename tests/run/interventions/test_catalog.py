@@ -58,7 +58,8 @@ def test_a_function_a_rule_a_server_or_a_judge_is_optimised_as_written(recipe, r
         ("ppo", {"ppo.reward": "runs/reward"}, [*CORRECTIONS, *STEERED, "earlier_weights"]),
         ("ppo", {"ppo.reward": ["runs/reward", JUDGE]}, ["reward_bound", *STEERED]),
         ("ppo", {"ppo.reward": ["runs/reward", "rule:length"]}, ["reward_bound", *STEERED]),
-        ("grpo", {}, [*STEERED, "stop_at_budget", "stop_at_plateau"]),
+        ("grpo", {}, STEERED),
+        ("grpo", {"grpo.pace": "heldout"}, [*STEERED, "stop_at_budget", "stop_at_plateau"]),
         ("grpo", {"grpo.max_new_tokens": 64, "train.steps": 9}, ["kl_steering"]),
         ({"algorithm": "ppo"}, {"ppo.reward": "runs/reward"}, []),
     ],
@@ -75,7 +76,7 @@ def test_the_defaults_correct_only_reward_models_and_losses(recipe, settings, na
         ({"train.select_model": True}, {"earlier_weights", "scaled_update"}, set()),
         ({"train.retention": "auto"}, {"retention", "stop_on_harm"}, set()),
         ({"train.retention": True}, {"retention"}, set()),
-        ({"grpo.pace": "even"}, set(), {"stop_at_budget", "stop_at_plateau"}),
+        ({"grpo.pace": "adaptive"}, {"stop_at_budget", "stop_at_plateau"}, set()),
     ],
 )
 def test_the_released_settings_are_presets(settings, added, removed):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 import unicodedata
 from collections import Counter, defaultdict
@@ -121,10 +122,19 @@ class AnswerColumn:
 
         notes: list[str] = []
         if unreadable:
-            notes.append(f"Rows whose answer {self.rule} cannot read get no reward: {_list_cells(unreadable)}.")
+            notes.append(f"Rows whose answer {self.rule} cannot read get no reward: {list_cells(unreadable)}.")
         if odd:
-            notes.append(f"Some answers are not plain {self.content}, so check how they are read: {_list_cells(odd)}.")
+            notes.append(f"Some answers are not plain {self.content}, so check how they are read: {list_cells(odd)}.")
+        if total := self._find_total():
+            notes.append(f"The last answer is the sum of all others, and may be a total: {list_cells(total)}.")
         return notes
+
+    def _find_total(self) -> list[tuple[str, Any]]:
+        cells = self.cells.get(NUMBERS, [])
+        with suppress(ValueError, TypeError):
+            *others, last = (float(value) for _, value in cells)
+            return cells[-1:] if last and math.isclose(last, math.fsum(others)) else []
+        return []
 
     def check_solutions(self, columns: Sequence[str]) -> dict[str, tuple[int, int]]:
         """For each column, return how many of its texts the rule accepts as responses, and how many were tried."""
@@ -141,6 +151,7 @@ def _list_texts(data: Mapping[str, Any], answer: Any, columns: Sequence[str]) ->
     return {name: text for name, text in texts.items() if isinstance(text, str) and text.strip()}
 
 
-def _list_cells(cells: Sequence[tuple[str, Any]]) -> str:
-    named = ", ".join(f"{place} ({clip(answer, 30)})" for place, answer in cells[:MAX_NAMED_CELLS])
+def list_cells(cells: Sequence[tuple[str, Any]]) -> str:
+    texts = [f"{place} ({'empty' if value is None else clip(value, 30)})" for place, value in cells[:MAX_NAMED_CELLS]]
+    named = ", ".join(texts)
     return f"{named} and {len(cells) - MAX_NAMED_CELLS:,} more" if len(cells) > MAX_NAMED_CELLS else named

@@ -2,14 +2,29 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import accumulate
 
 COMMON_SCALES = ((0, 1), (-1, 1), (1, 5), (0, 5), (1, 10), (0, 10), (0, 100))
 """Ratings need not reach both ends of these. The first that contains them all is their scale."""
 RARE_SCALES = ((0, 2), (1, 3), (0, 3), (1, 4), (0, 4), (1, 6), (1, 7), (-2, 2), (-3, 3), (-5, 5), (-10, 10))
 """They are recognised only from whole numbers that reach both ends."""
+MAX_OUTLIER_SHARE = 0.02
+"""Up to this share of the ratings, at each end, can be mistakes that say nothing about the scale."""
+
+
+@dataclass
+class RatingColumn:
+    """Collects the ratings of the rows that have a response."""
+
+    places: defaultdict[float | None, list[str]] = field(default_factory=lambda: defaultdict(list))
+    """The rows with each rating. None stands for those that lack one."""
+
+    @property
+    def counts(self) -> dict[float, int]:
+        return {score: len(places) for score, places in self.places.items() if score is not None}
 
 
 @dataclass(frozen=True, slots=True)
@@ -19,6 +34,17 @@ class Division:
     neutral: float | None
     """A rating exactly in the middle of the scale is neither good nor bad."""
     reason: str
+
+
+def find_outliers(scores: Mapping[float, int]) -> list[float]:
+    """Return the few ratings, such as a 55 or a 999, that lie further outside the bulk than its whole range."""
+    ordered = [score for score in sorted(scores) for _ in range(scores[score])]
+    margin = int(MAX_OUTLIER_SHARE * len(ordered))
+    low, high = ordered[margin], ordered[-1 - margin]
+    if low == high or not find_scale({score: 1 for score in scores if low <= score <= high}):
+        return []
+    width = high - low
+    return [score for score in sorted(scores) if not low - width <= score <= high + width]
 
 
 def find_scale(scores: Mapping[float, int]) -> tuple[int, int] | None:

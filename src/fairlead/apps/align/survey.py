@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import StrEnum
 from itertools import chain, islice
 from typing import Any
 
-from fairlead.apps.align.answers import AnswerColumn
-from fairlead.apps.align.ratings import divide_ratings
+from fairlead.apps.align.answers import AnswerColumn, list_cells
+from fairlead.apps.align.ratings import RatingColumn, divide_ratings, find_outliers
 from fairlead.apps.align.request import Request
 from fairlead.apps.inspection.records import detect_record_kind
 from fairlead.config import Recipe
@@ -21,7 +21,7 @@ from fairlead.data.filters import NUM_DETECTION_ROWS
 from fairlead.data.formats import Notes, RecordType, match_format
 from fairlead.data.formats.attributes import is_rated
 from fairlead.data.formats.base import is_list_of
-from fairlead.data.formats.scores import read_score
+from fairlead.data.formats.scores import find_score_column, read_score
 from fairlead.data.heldout import prompt_key
 from fairlead.data.label_audit import LabelAudit
 from fairlead.data.record_sources import open_sources
@@ -82,7 +82,7 @@ def survey_data(request: Request) -> Survey:
     if kind not in (Kind.DEMONSTRATIONS, Kind.PROMPTS):
         return Survey(kind)
 
-    scores = Counter[float]()
+    ratings = RatingColumn()
     answers = AnswerColumn()
     shapes = Counter[str]()
     columns: tuple[str, ...] = ()
@@ -92,14 +92,14 @@ def survey_data(request: Request) -> Survey:
             return Survey(Kind.THUMBS)
         if "helpfulness" in row.data or is_rated(row.data):  # Scores per attribute, as in HelpSteer.
             return Survey(Kind.COMPARISONS)
-        if (score := read_score(row)) is not None:
-            scores[score] += 1
+        if find_score_column(row.data) and match_format(row) is not None:  # A row of totals has no response.
+            ratings.places[read_score(row)].append(row.place)
         shapes[_find_shape(row)] += 1
         if row.data.keys().isdisjoint(_RESPONSE_FIELDS):
             answers.add(row, read_column(row.data, "answer"))
 
-    if len(scores) > 1:
-        return _survey_ratings(recipe, scores)
+    if len(ratings.counts) > 1:
+        return _survey_ratings(recipe, ratings)
     if request.method != "sft" and request.reward is None:
         _refuse_imitating_comparisons(recipe, shapes)
     has_answers = answers.content is not None and 2 * answers.num_rows > shapes.total()
@@ -141,7 +141,7 @@ def _iter_rows(recipe: Recipe, record: RecordType) -> Iterator[Row]:
         yield from (row for row in normalised if isinstance(row, Row))
 
 
-def _survey_ratings(recipe: Recipe, scores: Mapping[float, int]) -> Survey:
+def _survey_ratings(recipe: Recipe, ratings: RatingColumn) -> Survey:
     """Ratings are compared within a prompt if most prompts allow that, and otherwise with one threshold."""
     if isinstance(recipe.data.min_score, float):
         note = f"A rating of at least {recipe.data.min_score:g} counts as good (data.min_score)."
@@ -151,13 +151,24 @@ def _survey_ratings(recipe: Recipe, scores: Mapping[float, int]) -> Survey:
         if 2 * counts.kept >= counts.read:
             return Survey(Kind.COMPARISONS)
 
-    division = divide_ratings(scores)
-    settings: dict[str, Any] = {"data.min_score": division.min_score}
-    note = f"{division.reason} A rating of at least {division.min_score:g} counts as good (data.min_score)."
+    scores = ratings.counts
+    outliers = [] if recipe.data.labels else find_outliers(scores)  # Those say what each rating means.
+    division = divide_ratings({score: count for score, count in scores.items() if score not in outliers})
+    notes = [f"{division.reason} A rating of at least {division.min_score:g} counts as good (data.min_score)."]
+    skipped = list(outliers)
     if division.neutral is not None and not recipe.data.labels:
-        settings["data.labels"] = {f"{division.neutral:g}": "skip"}
-        note += f" The {scores[division.neutral]:,} ratings of {division.neutral:g} are left out (data.labels)."
-    return Survey(Kind.RATINGS, settings, notes=(note,))
+        skipped.append(division.neutral)
+        notes[0] += f" The {scores[division.neutral]:,} ratings of {division.neutral:g} are left out (data.labels)."
+    if outliers:
+        cells = [(place, score) for score in outliers for place in ratings.places[score]]
+        notes.append(f"Ratings far outside the scale are left out (data.labels): {list_cells(cells)}.")
+    if places := ratings.places[None]:
+        notes.append(f"Rows without a rating are left out: {list_cells([(place, None) for place in places])}.")
+
+    settings: dict[str, Any] = {"data.min_score": division.min_score}
+    if skipped:
+        settings["data.labels"] = {f"{score:g}": "skip" for score in skipped}
+    return Survey(Kind.RATINGS, settings, notes=tuple(notes))
 
 
 @dataclass(frozen=True, slots=True)

@@ -407,6 +407,11 @@ def build_unknown_format_error(row: Row, wanted: Format | None = None) -> DataEr
             f"{row.place}: this file is LLaMA-Factory's index of data sets and contains no data",
             f"pass one of the data sets that it lists: {', '.join(list(row.data)[:5])}",
         )
+    if empty := [name for name in ("prompt", "response") if row.data.get(name, "") is None]:
+        return DataError(
+            f"{row.place}: the column {empty[0]} is empty",
+            f"fill it in, or name another column with data.columns='{{{empty[0]}: COLUMN}}'",
+        )
     missing = [name for name in ("prompt", "response") if name not in row.data] or ["prompt", "response"]
     columns = ", ".join(f"{name}: {find_misspelt_column(row, name)}" for name in missing)
     return DataError(

@@ -188,7 +188,7 @@ def parse_number(row: Row, name: str, value: object) -> float:
         with suppress(ValueError):
             value = float(_COMMA.sub(r"\1.\2", value.strip()))
     if isinstance(value, bool) or not isinstance(value, int | float) or not math.isfinite(value):
-        raise DataError(f"{row.place}: {name} must be a number, got {value!r}")
+        raise DataError(f"{row.place}: {name} must be a number, got {value!r}", "correct the value, or remove the row")
     return float(value)
 
 
