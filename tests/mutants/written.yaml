@@ -1205,8 +1205,8 @@
 
 - name: the budget ends a run with a learned reward
   file: run/interventions/catalog.py
-  old: ' and not has_learned_reward(recipe, job.objects)'
-  new: ''
+  old: 'has_open_length(recipe) and not has_learned_reward(recipe, job.objects)'
+  new: 'has_open_length(recipe)'
 
 - name: an equal held-out score counts as a new best
   file: _compat/interventions.py

@@ -4,6 +4,8 @@ A fixed speed replaces the clock wherever a test reads a figure.
 """
 
 import re
+import subprocess
+import sys
 from dataclasses import replace
 from pathlib import Path
 
@@ -172,3 +174,14 @@ def test_a_model_that_cannot_be_timed_is_trained_without_an_estimate(monkeypatch
 )
 def test_a_duration_has_at_most_two_digits(seconds, text):
     assert format_roughly(seconds) == text
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("shard", ["none", "full"])
+def test_two_ranks_time_and_sample_their_model_together(shard):
+    """The plan has so many steps that the model is sampled, but the invalid metric ends the run at step 0."""
+    settings = [f"train.shard={shard}", "ppo.train.steps=1000000", "reward.train.best_metric=eval/missing"]
+    command = [sys.executable, "-m", "fairlead", "align", "model.path=chat", "data.path=pairs.jsonl", "--ranks", "2"]
+    output = subprocess.run([*command, *settings], capture_output=True, text=True, timeout=200, check=False).stderr
+    assert re.search(r"estimated time: about .* \(reward .*, ppo .*\)", output), output
+    assert "eval/missing" in output

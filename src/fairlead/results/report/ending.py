@@ -190,7 +190,7 @@ def _format_next_commands(run: Run, line_width: int) -> Iterator[str]:
     path = system.quote(str(_find_best_run(run)))
     eval_data = as_mapping(as_mapping(run.manifest.get("data")).get("eval"))
     # `evaluate` reads the held-out rows from the run's file, which rows that were passed in memory do not have.
-    has_eval_data = bool(eval_data.get("kept") and as_mapping(run.recipe.get("data")).get("path"))
+    has_eval_data = bool(eval_data.get("kept")) and as_mapping(run.recipe.get("data")).get("path", "") is not None
 
     if run.algorithm.startswith("reward"):
         option = "" if has_eval_data else " --pairs FILE"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from statistics import fmean
 from typing import TypeVar
 
@@ -103,8 +103,7 @@ def _measure(stage: RunContext, later_stages: Sequence[LaterStage]) -> Forecast:
     step_tokens = row_tokens * stage.recipe.train.batch_size * (stage.recipe.common.num_samples or 1)
     with models.gathered_weights(), ranks.shared_errors():
         speed = probes.measure_passes(stage, row_tokens, step_tokens)
-    # The ranks must decide alike on everything that follows.
-    machine = Machine(ranks.gather(speed)[0], ranks.size, models.uses_checkpointing, stage.renderer.template == "chat")
+    machine = Machine(_agree_on(stage, speed), ranks.size, models.uses_checkpointing, stage.renderer.template == "chat")
     forecast = Forecast(workloads, machine, unknown_stages)
     is_sampling = any(each.is_online or forecast.estimate(each).check for each in workloads)
     if forecast.total < SHORT_SECONDS or not is_sampling:
@@ -112,8 +111,13 @@ def _measure(stage: RunContext, later_stages: Sequence[LaterStage]) -> Forecast:
 
     with models.gathered_weights(), ranks.shared_errors():
         speed = probes.measure_decoding(stage, machine.speed)
-    machine = replace(machine, speed=ranks.gather(speed)[0])
+    machine = replace(machine, speed=_agree_on(stage, speed))
     return Forecast(_set_sampled_lengths(stage, workloads, machine), machine, unknown_stages)
+
+
+def _agree_on(stage: RunContext, speed: probes.Speed) -> probes.Speed:
+    """Return the main rank's speed. It decides what is measured next, which all ranks must do together."""
+    return probes.Speed(**stage.ranks.broadcast(lambda: asdict(speed)))
 
 
 def _take_sample(items: Sequence[T]) -> list[T]:
