@@ -8,6 +8,7 @@ from benchmarks.alarms.cases import FAULTS, SENTIMENT, function, offline, online
 from benchmarks.alarms.record import record
 
 from fairlead.config.files import parse_override
+from fairlead.results.diagnostics.callers import Caller
 from fairlead.results.diagnostics.remedies import RunSettings
 from fairlead.results.diagnostics.runs import read_run
 from fairlead.results.tracking import RunDirectory
@@ -54,8 +55,9 @@ def read_share(text):
     ids=["dpo below its budget", "dpo at its budget", "grpo"],
 )
 def test_the_named_limit_moves_the_model_further_and_the_suggested_budget_less_far(case, setting, train):
-    settings = RunSettings.of(train(case))
-    assert f"set {setting}=" in settings.describe_limit()
+    run = train(case)
+    settings = RunSettings.of(run)
+    assert f"set {setting}=" in settings.describe_limit(Caller.of(run))
     further = RunSettings.of(train(case, settings.speed_up(), "further")).kl
     less = RunSettings.of(train(case, settings.slow_down(), "less")).kl
     print(f"KL {less:.2f} < {settings.kl:.2f} < {further:.2f}")

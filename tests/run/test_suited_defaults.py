@@ -11,7 +11,7 @@ from tests.released.resume import stop_after_step
 
 import fairlead
 from fairlead._compat.recipes import is_equivalent_recipe
-from fairlead._compat.releases import SHIPPED_2A63DC1
+from fairlead._compat.releases import SHIPPED_2A63DC1, SHIPPED_F1F64BB
 from fairlead.apps.inspection import inspect
 from fairlead.data.sources.write import write_jsonl
 from fairlead.errors import RunError, Terminated
@@ -75,7 +75,8 @@ def test_a_run_that_began_with_the_recipes_own_limit_keeps_it(tmp_path, monkeypa
     monkeypatch.chdir(tmp_path)
     inputs = {"model": save_checkpoint("qwen3", "base"), "data": LONG_ROWS}
     with stop_after_step(1), pytest.raises(Terminated):
-        fairlead.train("sft", SHORT | SHIPPED_2A63DC1["sft"] | {"data.max_length": 1024}, **inputs)
+        former_defaults = SHIPPED_F1F64BB["sft"] | SHIPPED_2A63DC1["sft"]
+        fairlead.train("sft", former_defaults | SHORT | {"data.max_length": 1024}, **inputs)
     assert fairlead.train("sft", SHORT, **inputs).summary["tokens"] == 2048
 
 
