@@ -185,3 +185,14 @@ def test_two_ranks_time_and_sample_their_model_together(shard):
     output = subprocess.run([*command, *settings], capture_output=True, text=True, timeout=200, check=False).stderr
     assert re.search(r"estimated time: about .* \(reward .*, ppo .*\)", output), output
     assert "eval/missing" in output
+
+
+def test_a_large_file_is_offered_fewer_rows_for_all_stages(read_estimate):
+    write_rows(Path("pairs.jsonl"), prefer_kind, 5000)
+    ((settings, hours),) = re.findall(
+        r"^  (data.limit.*) \(about (.*) h\)$", read_estimate(fairlead.align), re.MULTILINE
+    )
+    assert settings == "data.limit=300 run.name=align-2"
+
+    limited = re.match(r"estimated time: about (.*?) h", read_estimate(fairlead.align, system.split_command(settings)))
+    assert float(limited[1]) == pytest.approx(float(hours), rel=0.2)

@@ -67,8 +67,11 @@ class Caller:
     def of(cls, run: Run) -> Caller:
         return cls(run.path, run.manifest.get("caller") == "trl")
 
-    def format_change(self, fix: Mapping[str, Any]) -> str:
-        """Return what the user adds to their command or configuration, to train again with the ``fix``."""
+    def format_change(self, fix: Mapping[str, Any], *, is_shared: bool = False) -> str:
+        """Return what the user adds to their command or configuration, to train again with the ``fix``.
+
+        With ``is_shared``, it applies to all stages of `align`.
+        """
         if self.is_trl_script:
             return format_for_trl(fix)
 
@@ -78,7 +81,9 @@ class Caller:
                 return format_settings({**fix, "run.name": find_free_name(self.folder)})
             case {"about": _}:  # It is a plan of `align`, which never replaces a trained stage.
                 settings = {key if key.startswith(f"{stage}.") else f"{stage}.{key}": fix[key] for key in fix}
-                return format_settings(settings | {"run.name": find_free_name(self.folder.parent)})
+                return format_settings(
+                    {**(fix if is_shared else settings), "run.name": find_free_name(self.folder.parent)}
+                )
             case _:
                 return format_settings({f"stages.{stage}.{key}": value for key, value in fix.items()})
 

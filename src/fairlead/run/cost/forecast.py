@@ -10,6 +10,7 @@ from typing import TypeVar
 from fairlead.algorithms import find
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.measurement.baseline import as_prompt
+from fairlead.config import Recipe
 from fairlead.data.heldout import prompt_key
 from fairlead.data.rendering.render import Tree
 from fairlead.errors import describe_error
@@ -39,7 +40,21 @@ class Workload:
     name: str
     job: Job
     data: DataSize
+    requested: Recipe
+    """The recipe before its automatic sizes were chosen."""
     is_fallback: bool = False
+
+    def resize(self, data: DataSize) -> Workload:
+        """Return the stage with other data, and with the automatic sizes that follow from them."""
+        recipe = choose_settings(
+            self.requested,
+            self.requested.algorithm,
+            width=None,
+            num_rows=data.num_rows,
+            num_heldout=data.num_heldout,
+            is_reward_learned=has_learned_reward(self.requested, self.job.objects),
+        )
+        return replace(self, job=replace(self.job, recipe=recipe), data=data)
 
     @property
     def is_online(self) -> bool:
@@ -56,6 +71,8 @@ class Forecast:
     workloads: Sequence[Workload]
     """The run itself, followed by the later stages that could be estimated."""
     machine: Machine
+    num_file_rows: int
+    """The records of the file, as `data.limit` counts them."""
     unknown_stages: Sequence[str] = ()
 
     def estimate(self, workload: Workload) -> Duration:
@@ -78,11 +95,11 @@ class Forecast:
         return seconds
 
 
-def forecast_run(stage: RunContext, later_stages: Sequence[LaterStage]) -> Forecast | None:
+def forecast_run(stage: RunContext, requested: Recipe, later_stages: Sequence[LaterStage]) -> Forecast | None:
     """Return None if the model cannot be timed. All ranks must call this together."""
     try:
         with stage.progress("timing the model"), keep_random_state(stage.models.device):
-            return _measure(stage, later_stages)
+            return _measure(stage, requested, later_stages)
     except Exception as error:  # If the error is real, the first step reports it.
         messages.record(f"the time could not be estimated: {describe_error(error)}")
         return None
@@ -91,10 +108,10 @@ def forecast_run(stage: RunContext, later_stages: Sequence[LaterStage]) -> Forec
             release_sampling_memory(stage.models)
 
 
-def _measure(stage: RunContext, later_stages: Sequence[LaterStage]) -> Forecast:
+def _measure(stage: RunContext, requested: Recipe, later_stages: Sequence[LaterStage]) -> Forecast:
     models = stage.models
     ranks = stage.ranks
-    own = Workload(stage.folder.name, Job(stage.recipe, stage.objects), _measure_data(stage))
+    own = Workload(stage.folder.name, Job(stage.recipe, stage.objects), _measure_data(stage), requested)
     comparable = [each for each in later_stages if each.has_same_inputs]
     workloads = [own, *(_build_later_workload(stage, own.data, each) for each in comparable)]
     unknown_stages = [each.name for each in later_stages if not each.has_same_inputs and not each.is_fallback]
@@ -104,7 +121,7 @@ def _measure(stage: RunContext, later_stages: Sequence[LaterStage]) -> Forecast:
     with models.gathered_weights(), ranks.shared_errors():
         speed = probes.measure_passes(stage, row_tokens, step_tokens)
     machine = Machine(_agree_on(stage, speed), ranks.size, models.uses_checkpointing, stage.renderer.template == "chat")
-    forecast = Forecast(workloads, machine, unknown_stages)
+    forecast = Forecast(workloads, machine, stage.counts["train"]["read"], unknown_stages)
     is_sampling = any(each.is_online or forecast.estimate(each).check for each in workloads)
     if forecast.total < SHORT_SECONDS or not is_sampling:
         return forecast
@@ -112,7 +129,7 @@ def _measure(stage: RunContext, later_stages: Sequence[LaterStage]) -> Forecast:
     with models.gathered_weights(), ranks.shared_errors():
         speed = probes.measure_decoding(stage, machine.speed)
     machine = replace(machine, speed=_agree_on(stage, speed))
-    return Forecast(_set_sampled_lengths(stage, workloads, machine), machine, unknown_stages)
+    return replace(forecast, workloads=_set_sampled_lengths(stage, workloads, machine), machine=machine)
 
 
 def _agree_on(stage: RunContext, speed: probes.Speed) -> probes.Speed:
@@ -170,15 +187,7 @@ def _build_later_workload(stage: RunContext, own: DataSize, later: LaterStage) -
         num_rows, num_heldout = round(growth * own.num_rows), round(growth * own.num_heldout)
         data = DataSize(num_rows, num_heldout, own.prompt_tokens, own.response_tokens, 2 if record is Preference else 1)
 
-    recipe = choose_settings(
-        recipe,
-        recipe.algorithm,
-        width=None,
-        num_rows=data.num_rows,
-        num_heldout=data.num_heldout,
-        is_reward_learned=has_learned_reward(recipe, {}),
-    )
-    return Workload(later.name, Job(recipe), data, later.is_fallback)
+    return Workload(later.name, Job(recipe), data, recipe, later.is_fallback).resize(data)
 
 
 def _set_sampled_lengths(stage: RunContext, workloads: Sequence[Workload], machine: Machine) -> list[Workload]:

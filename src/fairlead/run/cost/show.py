@@ -1,42 +1,38 @@
-"""Words the estimate of a run, and names the changes that would make a long one cheaper."""
+"""Tells the user how long a run will take."""
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import replace
 
 from fairlead.algorithms.shared.context import RunContext
-from fairlead.config.automatic import replace_chosen
-from fairlead.results.diagnostics.callers import Caller, find_free_name, format_settings
+from fairlead.config import Recipe
+from fairlead.results.diagnostics.callers import Caller
 from fairlead.results.tracking import ProgressLines, RunDirectory
 from fairlead.rollout.rewards.settings import RuleSource, is_reward_model
-from fairlead.run.cost.forecast import SHORT_SECONDS, Forecast, Workload, forecast_run
+from fairlead.run.cost.cheaper import LONG_SECONDS, list_cheaper_choices
+from fairlead.run.cost.forecast import SHORT_SECONDS, Forecast, forecast_run
 from fairlead.run.cost.work import Duration
 from fairlead.run.data import LaterStage
 from fairlead.training.checkpoint import list_kept_steps
 from fairlead.utils import messages
 
-LONG_SECONDS = 3600.0
-"""From here on, cheaper choices are named."""
-MAX_CHEAPER_SHARE = 0.75
-"""A choice that leaves more of the time than this is not worth naming."""
-SHORTENING = 4
-"""The shorter run that is offered has fewer steps by at least this factor."""
-MIN_STEPS = 10
 EPISODE_SETTINGS = ("tools", "environment_factory")
 
 
 @contextmanager
 def announce_cost(
-    stage: RunContext, later_stages: Sequence[LaterStage], progress: ProgressLines, say: Callable[[str], None]
+    stage: RunContext,
+    requested: Recipe,
+    later_stages: Sequence[LaterStage],
+    progress: ProgressLines,
+    say: Callable[[str], None],
 ) -> Iterator[float | None]:
     """Say how long the run will take, and yield the seconds of its check if they are known.
 
     Until the steps replace it, a status line gives the time of all phases before them. All ranks must enter together.
     """
-    forecast = forecast_run(stage, later_stages) if stage.recipe.tracking.console else None
+    forecast = forecast_run(stage, requested, later_stages) if stage.recipe.tracking.console else None
     if forecast is None:
         yield None
         return
@@ -110,36 +106,9 @@ def _list_omitted(forecast: Forecast) -> list[str]:
 
 
 def _suggest_cheaper(forecast: Forecast, caller: Caller) -> str:
-    choices: dict[str, float] = {}
-    if fallback := next((each for each in forecast.workloads if each.is_fallback), None):
-        change = {"method": fallback.name, "run.name": find_free_name(caller.folder.parent)}
-        kept = [each for each in forecast.planned if each.is_policy and not each.is_online]
-        workloads = [*kept, replace(fallback, is_fallback=False)]
-        choices[format_settings(change)] = replace(forecast, workloads=workloads).total
-
-    slowest = max(forecast.planned, key=lambda each: forecast.estimate(each).total)
-    if shorter := _shorten(forecast, slowest):
-        stage_caller = replace(caller, folder=caller.folder.with_name(slowest.name))
-        workloads = [shorter if each is slowest else each for each in forecast.workloads]
-        change = stage_caller.format_change({"train.steps": shorter.job.recipe.train.steps})
-        choices[change] = replace(forecast, workloads=workloads).total
-
-    cheaper = [
-        f"\n  {change} (about {format_roughly(seconds)})"
-        for change, seconds in choices.items()
-        if seconds <= MAX_CHEAPER_SHARE * forecast.total
-    ]
-    if not cheaper:
+    choices = list_cheaper_choices(forecast, caller)
+    if not choices:
         return "fewer steps would save little, so a shorter run needs a smaller model, less held-out data or a GPU"
-    return f"for a result sooner, stop this run and start it with{' one of' * (len(cheaper) > 1)}:{''.join(cheaper)}"
-
-
-def _shorten(forecast: Forecast, workload: Workload) -> Workload | None:
-    """Return the stage with so few steps that they take less than `LONG_SECONDS`, as far as they can still teach."""
-    duration = forecast.estimate(workload)
-    factor = max(SHORTENING, 2 * duration.total / LONG_SECONDS)
-    num_steps = max(MIN_STEPS, math.floor(float(f"{duration.num_steps / factor:.1g}")))
-    if num_steps >= duration.num_steps:
-        return None
-    recipe = replace_chosen(workload.job.recipe, {"train.steps": num_steps})
-    return replace(workload, job=replace(workload.job, recipe=recipe))
+    lines = [f"  {change} (about {format_roughly(seconds)})" for change, seconds in choices.items()]
+    ending = "with one of:" if len(lines) > 1 else "with:"
+    return "\n".join([f"for a result sooner, stop this run and start it {ending}", *lines])

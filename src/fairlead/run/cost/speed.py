@@ -25,7 +25,7 @@ MIN_TOKENS = 32
 NUM_ROWS = 8
 """The number of responses that are sampled at a time."""
 NUM_TIMED_STEPS = 8
-MAX_SAMPLING_SECONDS = 8.0
+MAX_SAMPLING_SECONDS = 5.0
 """Responses are sampled for about this long, to see how long they become."""
 
 
