@@ -162,8 +162,9 @@ def test_timing_the_model_leaves_the_weights_as_they_would_be(method, monkeypatc
     assert "estimated time" in capsys.readouterr().err
 
 
-def test_a_model_that_cannot_be_timed_is_trained_without_an_estimate(monkeypatch):
-    monkeypatch.setattr(speed, "measure_passes", lambda *_: 1 / 0)
+@pytest.mark.parametrize("target", ["speed.measure_passes", "show.describe_forecast"])
+def test_a_run_whose_estimate_fails_is_trained_without_one(monkeypatch, target):
+    monkeypatch.setattr(f"fairlead.run.cost.{target}", lambda *_: 1 / 0)
     path = fairlead.train("sft", ["train.steps=1", "train.check_prompts=0"], model="chat", data="pairs.jsonl").path
     assert "the time could not be estimated: ZeroDivisionError" in (path / "train.log").read_text()
 

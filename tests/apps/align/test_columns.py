@@ -10,7 +10,7 @@ import pytest
 from tests.apps.align.files import COLD, KIND, save_model
 
 from fairlead.apps.align.answers import classify_answer
-from fairlead.apps.align.ratings import divide_ratings
+from fairlead.apps.align.ratings import divide_ratings, find_outliers
 from fairlead.apps.align.run import plan_alignment
 from fairlead.apps.align.show import format_plan
 from fairlead.config.files import parse_override
@@ -261,3 +261,16 @@ def test_a_few_demonstrations_before_the_pairs_do_not_turn_the_plan_into_sft(pla
 def test_an_empty_prompt_column_of_a_workbook_is_named(plan):
     with pytest.raises(DataError, match="the column prompt is empty"):
         plan(lambda number: {"prompt": None, "response": f"Reply {number}", "rating": number % 5}, suffix=".xlsx")
+
+
+@pytest.mark.parametrize(
+    ("scores", "outliers"),
+    [
+        ({1.0: 10, 4.0: 500, 5.0: 490}, []),
+        ({1.0: 500, 2.0: 490, 5.0: 10}, []),
+        ({0.0: 5, 9.0: 500, 10.0: 495}, []),
+        ({1.0: 10, 4.0: 500, 5.0: 489, 55.0: 1}, [55.0]),
+    ],
+)
+def test_a_rare_rating_within_the_scale_is_no_outlier(scores, outliers):
+    assert find_outliers(scores) == outliers

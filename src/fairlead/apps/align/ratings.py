@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from itertools import accumulate
@@ -37,12 +37,17 @@ class Division:
 
 
 def find_outliers(scores: Mapping[float, int]) -> list[float]:
-    """Return the few ratings, such as a 55 or a 999, that lie further outside the bulk than its whole range."""
+    """Return the few ratings, such as a 55 or a 999, that lie further outside the scale of the bulk than its range.
+
+    A rare rating within that scale is no outlier. It may be one of the only bad responses.
+    """
     ordered = [score for score in sorted(scores) for _ in range(scores[score])]
     margin = int(MAX_OUTLIER_SHARE * len(ordered))
-    low, high = ordered[margin], ordered[-1 - margin]
-    if low == high or not find_scale({score: 1 for score in scores if low <= score <= high}):
+    bulk = Counter(ordered[margin : len(ordered) - margin])
+    if len(bulk) == 1 or (scale := find_scale(bulk)) is None:
         return []
+
+    low, high = scale
     width = high - low
     return [score for score in sorted(scores) if not low - width <= score <= high + width]
 

@@ -152,7 +152,7 @@ def _survey_ratings(recipe: Recipe, ratings: RatingColumn) -> Survey:
             return Survey(Kind.COMPARISONS)
 
     scores = ratings.counts
-    outliers = [] if recipe.data.labels else find_outliers(scores)  # Those say what each rating means.
+    outliers = [] if recipe.data.labels else find_outliers(scores)  # The user's own labels decide what is skipped.
     division = divide_ratings({score: count for score, count in scores.items() if score not in outliers})
     notes = [f"{division.reason} A rating of at least {division.min_score:g} counts as good (data.min_score)."]
     skipped = list(outliers)

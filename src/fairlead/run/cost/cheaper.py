@@ -19,7 +19,7 @@ STEP_LIMITS = (3000, 1000, 300, 100, 30, 10)
 """The values that are offered. A run learns little from less."""
 
 Choice = tuple[str, Forecast]
-"""What the user adds to their command, and the run that results."""
+"""The settings to add to the command, and the forecast of the run with them."""
 
 
 def list_cheaper_choices(forecast: Forecast, caller: Caller) -> dict[str, float]:

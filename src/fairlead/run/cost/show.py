@@ -7,6 +7,7 @@ from contextlib import contextmanager
 
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.config import Recipe
+from fairlead.errors import describe_error
 from fairlead.results.diagnostics.callers import Caller
 from fairlead.results.tracking import ProgressLines, RunDirectory
 from fairlead.rollout.rewards.settings import RuleSource, is_reward_model
@@ -38,8 +39,14 @@ def announce_cost(
         return
 
     saved_steps = list_kept_steps(RunDirectory(stage.folder).checkpoints)
-    for line in describe_forecast(forecast, stage.caller, max(saved_steps, default=None)):
+    try:
+        lines = describe_forecast(forecast, stage.caller, max(saved_steps, default=None))
+    except Exception as error:  # An estimate must not end the run.
+        messages.record(f"the time could not be estimated: {describe_error(error)}")
+        lines = []
+    for line in lines:
         say(line)
+
     own = forecast.own
     if not saved_steps and own.preparation >= SHORT_SECONDS:
         progress.keep(f"{stage.folder.name}: preparing step 1, which takes about {format_roughly(own.preparation)}")
@@ -90,7 +97,7 @@ def describe_forecast(forecast: Forecast, caller: Caller, finished_steps: int | 
 
 
 def _list_omitted(forecast: Forecast) -> list[str]:
-    """Return what the run waits for, but the estimate does not include."""
+    """Return the parts of the run that the estimate does not include."""
     job = next((each.job for each in forecast.planned if each.is_online), forecast.planned[0].job)
     common = job.recipe.common
     has_tools = any(job.objects.get(name) or getattr(job.recipe.settings, name, None) for name in EPISODE_SETTINGS)

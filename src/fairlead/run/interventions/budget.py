@@ -34,7 +34,7 @@ def is_strict(stage: RunContext) -> bool:
 
 
 def is_fast(stage: RunContext) -> bool:
-    """Return whether a run may move at twice the pace. A learned reward would rise as far, but with worse responses."""
+    """Return whether the exceptions of `pace` apply. With a learned reward, they would give worse responses."""
     return stage.recipe.common.pace != "even" and not has_learned_reward(stage.recipe, stage.objects)
 
 
