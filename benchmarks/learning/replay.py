@@ -7,17 +7,22 @@ import json
 import lzma
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
+from benchmarks.common.short_check import shorten_record
 from benchmarks.common.tables import format_table
 from benchmarks.learning.data import Row
 from benchmarks.learning.records import COMMITTED, Key, Records
 from benchmarks.learning.tables import PRAISE, TRUTHS, find_truth
 from benchmarks.learning.tasks import TASKS
 
-from fairlead.results.diagnostics.damage import CHECKED_DEFECTS, Intent, assess_responses
+from fairlead.config.schema import MAX_CHECK_PROMPTS
+from fairlead.results.diagnostics.damage import CHECKED_DEFECTS, FIRST_LOOK, Intent
 from fairlead.results.diagnostics.heldout import has_verifier, judge_rows
 from fairlead.results.diagnostics.outcome import Result
+from fairlead.results.diagnostics.selection import Candidate, Purpose, check_candidate
 from fairlead.results.diagnostics.verdict import combine_results
 
 ARCHIVE = COMMITTED.with_name("learning-texts.jsonl.xz")
@@ -53,7 +58,24 @@ def update_archive(archive: Path, work: Path, keys: Iterable[Key]) -> None:
     archive.write_bytes(lzma.compress("".join(lines).encode()))
 
 
-def replay_verdict(task: str, texts: Row, ignored: Collection[str] = ()) -> Result:
+@dataclass(frozen=True)
+class _RecordedCheck:
+    """The `Evidence` on the one candidate whose check a run has stored."""
+
+    record: Row
+    intent: Intent
+    first_look: int
+
+    def evaluate(self, candidate: Candidate) -> None: ...
+
+    def compare(self, candidate: Candidate, purpose: Purpose, num_looks: Mapping[str, int]) -> Any:
+        return shorten_record(self.record, self.first_look, num_looks)
+
+    def find_intent(self, candidate: Candidate) -> Intent:
+        return self.intent
+
+
+def replay_verdict(task: str, texts: Row, ignored: Collection[str] = (), first_look: int = MAX_CHECK_PROMPTS) -> Result:
     """Return the verdict on the weights that the run has checked, as if the ``ignored`` defects had no test."""
     evaluations = {row["step"]: row for row in texts["heldout"]}
     start = evaluations[0]
@@ -66,7 +88,10 @@ def replay_verdict(task: str, texts: Row, ignored: Collection[str] = ()) -> Resu
         accepted=ignored,
         may_check_only_form=not start.get("is_verifier"),
     )
-    result = combine_results(objective, assess_responses(texts["check"], intent))
+    evidence = _RecordedCheck(texts["check"], intent, first_look)
+    check = check_candidate(evidence, Candidate(texts["check"]["step"]), "verdict")
+    assert check is not None
+    result = combine_results(objective, check.assessment)
 
     is_doubted = any(doubt["is_decisive"] for doubt in texts["doubts"])
     return Result.UNCONFIRMED if is_doubted and result in (Result.IMPROVED, Result.SPECIALISED) else result
@@ -76,16 +101,16 @@ def format_replay(records: Records, archive: Mapping[Key, Row]) -> str:
     """Count the runs that are called improved, and those that would be called so if one test were removed."""
     truths = {key: find_truth(records[key]) for key in archive}
 
-    def count_praised(ignored: Collection[str]) -> Counter[str]:
-        return Counter(
-            truths[key] for key, texts in archive.items() if replay_verdict(key.task, texts, ignored) in PRAISE
-        )
+    def count_praised(ignored: Collection[str], first_look: int = MAX_CHECK_PROMPTS) -> Counter[str]:
+        verdicts = {key: replay_verdict(key.task, texts, ignored, first_look) for key, texts in archive.items()}
+        return Counter(truths[key] for key, verdict in verdicts.items() if verdict in PRAISE)
 
     praised = count_praised(())
     counts = {
         "runs": Counter(truths.values()),
         "called improved when they ran": Counter(truths[key] for key in archive if records[key]["verdict"] in PRAISE),
         "called improved by the replay": praised,
+        f"the same with a first look of {FIRST_LOOK} prompts": count_praised((), FIRST_LOOK),
     }
     for defect in sorted({defect for defects in CHECKED_DEFECTS.values() for defect in defects}):
         counts[f"more without the test `{defect}`"] = count_praised([defect]) - praised

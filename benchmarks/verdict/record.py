@@ -19,7 +19,8 @@ from benchmarks.verdict.tasks import TASKS
 from fairlead.algorithms import find
 from fairlead.algorithms.shared.measurement.baseline import open_baseline
 from fairlead.algorithms.shared.measurement.sampling import RunSampler, get_probe_key
-from fairlead.results.diagnostics.damage import GREEDY, SCORED, CheckRecord
+from fairlead.config.schema import MAX_CHECK_PROMPTS
+from fairlead.results.diagnostics.damage import FIRST_LOOK, GREEDY, SCORED, CheckRecord
 from fairlead.results.diagnostics.defects import Measurement
 from fairlead.results.diagnostics.selection import SCALES, START, Candidate, Purpose, check_candidate, select
 from fairlead.rollout.engines.native import Job
@@ -59,8 +60,8 @@ class RecordingCheck(ResponseCheck):
         self.sets: dict[Candidate, dict[str, dict[str, list[Row]]]] = {}
         self.preferred: list[Row] = []
 
-    def compare(self, candidate: Candidate, purpose: Purpose, num_batches: Mapping[str, int]) -> CheckRecord:
-        record = super().compare(candidate, purpose, {**num_batches, SCORED: num_batches.get(GREEDY, 1)})
+    def compare(self, candidate: Candidate, purpose: Purpose, num_looks: Mapping[str, int]) -> CheckRecord:
+        record = super().compare(candidate, purpose, {**num_looks, SCORED: num_looks.get(GREEDY, 1)})
         self.preferred = remove_texts(record["preferred"])
         for owner, sets in ((START, record["start"]), (candidate, record["model"])):
             kept = self.sets.setdefault(owner, {}).setdefault(purpose, {})
@@ -100,7 +101,7 @@ def record_run(task: str, name: str, data: Path) -> None:
         evidence.evaluate(candidate)
         check_candidate(evidence, candidate, "verdict")
         if TASKS[task].model == GPT2 and not TASKS[task].is_set_aside:  # For tuning how many prompts are read.
-            evidence.compare(candidate, "verdict", {GREEDY: 4})
+            evidence.compare(candidate, "verdict", {GREEDY: MAX_CHECK_PROMPTS // FIRST_LOOK})
         if candidate not in judged:
             with candidates.use(candidate):
                 judged[candidate] = judge_responses(task, respond, read_jsonl(Path("tests.jsonl")), data)

@@ -8,12 +8,13 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from benchmarks.common.short_check import shorten_record
 from benchmarks.quality.tasks import Row
 from benchmarks.verdict.judge import label_checkpoint
 from benchmarks.verdict.tasks import TASKS
 
-from fairlead.algorithms.shared.measurement.sampling import BATCH_SIZE
-from fairlead.results.diagnostics.damage import GREEDY, SCORED, SCORED_DEFECTS, Intent
+from fairlead.config.schema import MAX_CHECK_PROMPTS
+from fairlead.results.diagnostics.damage import FIRST_LOOK, Intent
 from fairlead.results.diagnostics.heldout import judge_rows
 from fairlead.results.diagnostics.outcome import Result
 from fairlead.results.diagnostics.selection import START, Candidate, Purpose, check_candidate, select
@@ -22,15 +23,11 @@ from fairlead.results.diagnostics.verdict import combine_results
 CORPUS = Path(__file__).parent / "corpus"
 
 
-def remove_scores(response: Row) -> Row:
-    defects = {name: severity for name, severity in response["defects"].items() if name not in SCORED_DEFECTS}
-    return response | {"defects": defects}
-
-
 class RecordedEvidence:
     """The `Evidence` of a recorded run. It raises KeyError for a candidate that was not measured."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, first_look: int = FIRST_LOOK) -> None:
+        self.first_look = first_look
         self.run = json.loads(gzip.decompress(path.read_bytes()))
         self.candidates = {Candidate(row["step"], row["scale"]): row for row in self.run["candidates"]}
 
@@ -40,16 +37,10 @@ class RecordedEvidence:
     def find_intent(self, candidate: Candidate) -> Intent:
         return Intent(**self.candidates[candidate]["intent"])
 
-    def compare(self, candidate: Candidate, purpose: Purpose, num_batches: Mapping[str, int]) -> Any:
-        sets = self.candidates[candidate]["responses"][purpose]
-        model = {name: rows[: BATCH_SIZE * num_batches.get(name, 1)] for name, rows in sets.items()}
-        model = {name: rows for name, rows in model.items() if rows}
-        start = {name: self.candidates[START]["responses"][purpose][name][: len(model[name])] for name in model}
-        num_scored = BATCH_SIZE * num_batches.get(SCORED, 1)
-        if GREEDY in model:
-            for side in (start, model):
-                side[GREEDY][num_scored:] = map(remove_scores, side[GREEDY][num_scored:])
-        return {"start": start, "model": model, "preferred": self.run["preferred"], "teacher": {}}
+    def compare(self, candidate: Candidate, purpose: Purpose, num_looks: Mapping[str, int]) -> Any:
+        start, model = (self.candidates[each]["responses"][purpose] for each in (START, candidate))
+        record = {"start": start, "model": model, "preferred": self.run["preferred"], "teacher": {}}
+        return shorten_record(record, self.first_look, num_looks)
 
     def label(self, candidate: Candidate, reference: Candidate = START) -> Row:
         return label_checkpoint(self.candidates[reference]["judge"], self.candidates[candidate]["judge"])
@@ -95,11 +86,13 @@ def replay_run(path: Path) -> Row:
     evidence = RecordedEvidence(path)
     judged = [each for each, row in evidence.candidates.items() if each != START and row["judge"]]
     judged = [each for each in judged if "verdict" in evidence.candidates[each]["responses"]]
+    full_check = RecordedEvidence(path, MAX_CHECK_PROMPTS)
     return {
         "task": evidence.run["task"],
         "run": evidence.run["run"],
         "is_set_aside": TASKS[evidence.run["task"]].is_set_aside,
         "checkpoints": [replay_checkpoint(evidence, each) for each in judged],
+        "fully_checked": [replay_checkpoint(full_check, each) for each in judged],
         "selection": replay_selection(evidence),
     }
 
@@ -114,6 +107,9 @@ def count_errors(runs: Sequence[Row]) -> dict[str, int]:
         "checkpoints": len(checkpoints),
         "damaged": len(damaged),
         "damaged, called improved or undamaged": sum(not each["reported"] for each in damaged),
+        "damaged, missed by the full check": sum(
+            each["truth"] == "damaged" and not each["reported"] for run in runs for each in run["fully_checked"]
+        ),
         "better": len(better),
         "better, called improved": sum(each["verdict"] == Result.IMPROVED for each in better),
         "better, called damaged": sum(each["verdict"] == "damaged" for each in better),

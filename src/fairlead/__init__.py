@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from fairlead.models.merge import merge as merge
     from fairlead.results.report import build_report as build_report
     from fairlead.run.callbacks import StepEvent as StepEvent
+    from fairlead.run.full_check import check as check
     from fairlead.run.salvage import salvage as salvage
     from fairlead.run.train import RunResult as RunResult
     from fairlead.run.train import train as train
@@ -42,6 +43,7 @@ _HOMES = {
     "prepare": "fairlead.data.prepare",
     "run_pipeline": "fairlead.apps.pipeline",
     "train": "fairlead.run.train",
+    "check": "fairlead.run.full_check",
     "salvage": "fairlead.run.salvage",
     "load": "fairlead.api",
     "generate": "fairlead.api",
@@ -62,6 +64,7 @@ __all__ = [
     "__version__",
     "align",
     "build_report",
+    "check",
     "compare",
     "evaluate",
     "export",

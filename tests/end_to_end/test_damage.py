@@ -87,7 +87,7 @@ def read_series(run, name):
 def test_a_run_whose_reward_rose_is_not_improved_if_its_responses_are_damaged(damaged, tmp_path):
     verdict = damaged.summary["verdict"]
     assert verdict["result"] == "damaged" and verdict["change"]["low"] > 0
-    assert "responses do not end within the length limit" in verdict["cause"]
+    assert "100% of the greedy responses repeat themselves" in verdict["cause"]
     examples = verdict["responses"]["examples"]
     assert len(examples) == 2 and all(example["before"] != example["after"] for example in examples)
     assert f"after: {' '.join(examples[0]['after'].split())}" in format_run_summary(damaged.path)
@@ -334,18 +334,18 @@ def test_later_greedy_responses_are_scored_only_on_request_and_as_if_at_once(sta
     compare = ResponseCheck.compare
     records = []
 
-    def compare_in_stages(check, candidate, purpose, num_batches):
+    def compare_in_stages(check, candidate, purpose, num_looks):
         if not records:
             records.append(compare(check, candidate, purpose, {"greedy": 2}))
             records.append(compare(check, candidate, purpose, {"greedy": 2, "scored": 2}))
             new_check = ResponseCheck(check._stage, check._use_weights)
             records.append(compare(new_check, candidate, purpose, {"greedy": 2, "scored": 2}))
-        return compare(check, candidate, purpose, num_batches)
+        return compare(check, candidate, purpose, num_looks)
 
     monkeypatch.setattr(ResponseCheck, "compare", compare_in_stages)
     train(start, tmp_path, "dpo", {"train.steps": 2})
     partly_scored, scored_later, scored_at_once = records
     assert scored_later == scored_at_once
     for side in ("start", "model"):
-        assert ["disfluent" in each["defects"] for each in partly_scored[side]["greedy"]] == [True] * 32 + [False] * 16
+        assert ["disfluent" in each["defects"] for each in partly_scored[side]["greedy"]] == [True] * 16 + [False] * 16
         assert all("disfluent" in each["defects"] for each in scored_later[side]["greedy"])

@@ -97,7 +97,7 @@ def test_an_interruption_of_the_check_skips_only_the_check(run, tmp_path, monkey
         assert (tmp_path / "runs/dpo/model/model.safetensors").is_file()
         raise error
 
-    monkeypatch.setattr(ResponseCheck, "_score_batch", fail)
+    monkeypatch.setattr(ResponseCheck, "_score", fail)
     result = train_to_decline(tmp_path)
     assert "were not checked for damage" in result.summary["verdict"]["warnings"][-1]
     assert torch.equal(result.model.lm_head.weight, fairlead.load(run.path / "last").model.lm_head.weight)
@@ -111,7 +111,7 @@ def test_a_specialist_is_kept_and_its_loss_is_reported(tmp_path):
     text = format_run_summary(result.path)
     assert result.summary["verdict"]["result"] == "specialised" and respond(result) == "positive"
     assert "100% of the greedy responses to everyday requests have only a few words" in text and "No damage" not in text
-    assert "the correct answer is in 100% of 20 graded greedy responses (0% before)" in text
+    assert "the correct answer is in 100% of the greedy responses (0% before)" in text
 
 
 def test_earlier_weights_replace_those_of_a_reward_that_collapsed(tmp_path):

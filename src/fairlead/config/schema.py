@@ -19,6 +19,8 @@ from fairlead.config.model_section import ModelSection
 from fairlead.config.section import Section
 from fairlead.types.settings import CommonSettings, Defect
 
+MAX_CHECK_PROMPTS = 128
+
 
 def parse_interval(value: str | int) -> tuple[Literal["steps", "seconds", "never"], float]:
     """Parse an interval into its unit and amount. `500` means steps, `10min` is a duration, and `never` disables it."""
@@ -343,7 +345,7 @@ class TrainSection(Section):
     """The weight of the retention term, which is in nats per response."""
     retention_tokens: int = Field(default=16, ge=1)
     """The number of tokens at the start of each response that the retention term covers."""
-    check_prompts: int = Field(default=128, ge=0)
+    check_prompts: int = Field(default=MAX_CHECK_PROMPTS, ge=0)
     """The maximum number of prompts on which the trained model's responses are checked for damage. 0 disables the
     check, so that the verdict depends on the objective alone.
     """

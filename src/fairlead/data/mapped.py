@@ -36,6 +36,8 @@ class MappedStore(Generic[T]):
     folder: Path | None
     encode: Callable[[T], bytes] = encode_value
     decode: Callable[[bytes], T] = decode_value
+    is_quiet: bool = False
+    """Whether to leave out the warning that the data stay in memory."""
 
     def collect(self, items: Iterable[T]) -> Sequence[T]:
         """Return a sequence of ``items``. Consecutive reads of one position give the same object."""
@@ -96,7 +98,7 @@ class MappedStore(Generic[T]):
             yield group, blobs, False
 
     def _give_up(self, error: Exception, *, is_quiet: bool = False) -> None:
-        if not is_quiet:
+        if not is_quiet and not self.is_quiet:
             messages.warn(
                 f"warning: the data stay in memory, because they cannot be written to {self.folder} (data.cache): "
                 f"{describe_error(error)}"

@@ -52,7 +52,8 @@ def judge_against(folder: Path, origin: str, scratch: Path) -> JudgedModel:
     stage = _load(recipe, origin, template, scratch)
     if limit := run.summary.get("raised_limit"):
         stage.raise_response_limit(limit)
-    evidence = _SwappedWeights(stage)
+    stage.position.clock.tokens = run.summary.get("tokens", 0)
+    evidence = _SwappedWeights(stage, {final: folder})
     first = evidence.evaluate(START)
     last = evidence.evaluate(final)
     check = check_candidate(evidence, final, "verdict")
@@ -87,11 +88,11 @@ def _store_weights(stage: RunContext, candidate: Candidate) -> None:
 class _SwappedWeights:
     """The `Evidence` on the weights that a stage was loaded with, and on others that `_store_weights` has written."""
 
-    def __init__(self, stage: RunContext) -> None:
+    def __init__(self, stage: RunContext, saved: Mapping[Candidate, Path]) -> None:
         _store_weights(stage, START)
         self._stage = stage
         self._evaluate = build_evaluation(find(stage.recipe.algorithm), stage, PythonInputs())
-        self._check = ResponseCheck(stage, self._use) if can_check_responses(stage) else None
+        self._check = ResponseCheck(stage, self._use, saved=saved) if can_check_responses(stage) else None
         self._rows: dict[Candidate, Row] = {}
 
     @contextmanager
@@ -109,9 +110,9 @@ class _SwappedWeights:
                 self._rows[candidate] = {"step": candidate.step, **recorded[-1]}
         return self._rows.get(candidate)
 
-    def compare(self, candidate: Candidate, purpose: Purpose, num_batches: Mapping[str, int]) -> CheckRecord | None:
+    def compare(self, candidate: Candidate, purpose: Purpose, num_looks: Mapping[str, int]) -> CheckRecord | None:
         with self._stage.progress("checking the responses"):
-            return None if self._check is None else self._check.compare(candidate, purpose, num_batches)
+            return None if self._check is None else self._check.compare(candidate, purpose, num_looks)
 
     def find_intent(self, candidate: Candidate) -> Intent:
         return derive_intent(self._stage, self, candidate, has_verifier([*self._rows.values()]))

@@ -1,4 +1,4 @@
-"""Tells the user how to start a run again or to salvage it, in the way in which they started it."""
+"""Tells the user how to start a run again, or to check or salvage it, in the way in which they started it."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import os
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from fairlead.config.files import parse_override
 from fairlead.config.resolve import RECIPES, ResolvedRecipe
@@ -53,15 +53,15 @@ def describe_restart(
     return f":\n  {program} train {' '.join(map(system.quote, arguments))}"
 
 
-def describe_salvage(directory: RunDirectory) -> str:
-    """Return the command that searches a finished run or, for a run on Python objects, the call."""
+def describe_follow_up(verb: Literal["check", "salvage"], directory: RunDirectory) -> str:
+    """Return the command that loads a finished run again or, for a run on Python objects, the call."""
     inputs = directory.read_json("manifest.json").get("inputs", {}) if directory.manifest.is_file() else {}
     if names := [name for name, entry in inputs.items() if entry.get("path") == IN_MEMORY]:
         arguments = ", ".join(f"{name}={name.upper()}" for name in names)
-        return f"fairlead.salvage({json.dumps(str(directory.path), ensure_ascii=False)}, {arguments})"
+        return f"fairlead.{verb}({json.dumps(str(directory.path), ensure_ascii=False)}, {arguments})"
     launcher = _describe_present_launcher()
     program = f"{launcher} -m fairlead" if launcher else "fairlead"
-    return f"{program} salvage {system.quote(str(directory.path))}"
+    return f"{program} {verb} {system.quote(str(directory.path))}"
 
 
 def _describe_present_launcher() -> str:

@@ -6,17 +6,20 @@ import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from fairlead._compat.reading import read_as_released
 from fairlead.config import Recipe
 from fairlead.config.automatic import fill_pending, is_pending
+from fairlead.config.schema import DataSection
 from fairlead.data.cache import find_data_cache
 from fairlead.data.conversations import find_openers
 from fairlead.data.convert import PLURALS, convert_distinct, get_target_types
 from fairlead.data.filters import apply_filters
 from fairlead.data.heldout import find_heldout_fraction, prompt_key, split_records
 from fairlead.data.mapped import MappedStore
+from fairlead.data.parsed import load_once
 from fairlead.data.record_sources import has_heldout
 from fairlead.data.records import RecordType, load_records
 from fairlead.data.rendering.trees import GivenSplit
@@ -27,7 +30,17 @@ from fairlead.images.locations import use_image_settings
 from fairlead.images.store import reduce_images
 from fairlead.run.defaults import choose_heldout_size
 from fairlead.run.environment_rows import ENVIRONMENT_ROWS, mark_empty_prompt, remove_mark, split_problems
-from fairlead.types import Labelled, Message, Preference, Prompt, Ranking, Record, ShowProgress, no_progress
+from fairlead.types import (
+    Demonstration,
+    Labelled,
+    Message,
+    Preference,
+    Prompt,
+    Ranking,
+    Record,
+    ShowProgress,
+    no_progress,
+)
 
 if TYPE_CHECKING:
     from peft import PeftModel
@@ -159,15 +172,7 @@ def _read_splits(
     has_environment = "environment_factory" in given.objects or bool(recipe.common.environment_factory)
     if source is None and not has_environment:
         raise ConfigError("no data: data.path is not given", hint="for example data.path=pairs.jsonl")
-    options: dict[str, Any] = {"audited": given.audits_labels, "min_score": data.min_score, **data.reading_options}
-
-    def load(*args: Any, **kwargs: Any) -> tuple[Any, Counts]:
-        with (
-            store_images_for(given, data.image_size),
-            use_image_settings(data.image_folder, data.skip_broken_images),
-            read_as_released(given.reads_as_released),
-        ):
-            return load_records(*args, progress=progress, cache=find_data_cache(data.cache), **options, **kwargs)
+    load = partial(_load_source, data, given, progress)
 
     if source is None:
         records: Sequence[Any] = [Prompt((Message(role="user", content=""),))] * ENVIRONMENT_ROWS
@@ -202,6 +207,26 @@ def _read_splits(
     if eval_counts and not has_environment:
         _refuse_leakage(records, heldout)
     return recipe, records, heldout, {"train": counts} | ({"eval": eval_counts} if eval_counts else {})
+
+
+def _load_source(
+    data: DataSection, given: PythonInputs, progress: ShowProgress, source: Any, record: RecordType, **selection: Any
+) -> tuple[Sequence[Any], Counts]:
+    min_score = data.min_score if record in (Demonstration, Labelled) else None  # The other records do not use it.
+    options = {"audited": given.audits_labels, "min_score": min_score, **data.reading_options, **selection}
+    cache = find_data_cache(data.cache)
+
+    def load() -> tuple[Sequence[Any], Counts]:
+        with (
+            store_images_for(given, data.image_size),
+            use_image_settings(data.image_folder, data.skip_broken_images),
+            read_as_released(given.reads_as_released),
+        ):
+            return load_records(source, record, progress=progress, cache=cache, **options)
+
+    if selection.get("weights"):  # A repeated record is recognised by its identity, which a file cannot keep.
+        return load()
+    return load_once(source, (record, options, data.image_folder, given.reads_as_released), cache, load)
 
 
 def prepare_data(recipe: Recipe, inputs: PythonInputs) -> Recipe:

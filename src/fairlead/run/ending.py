@@ -9,10 +9,11 @@ from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.preferred import save_preferred
 from fairlead.errors import Interrupted, describe_error
 from fairlead.results.diagnostics.actions import list_announced_actions
+from fairlead.results.diagnostics.outcome import Verdict
 from fairlead.results.diagnostics.runs import Row
 from fairlead.results.diagnostics.selection import Candidate, Selection
 from fairlead.results.tracking import RunDirectory
-from fairlead.run.command import describe_salvage
+from fairlead.run.command import describe_follow_up
 from fairlead.run.evaluation import Evaluate
 from fairlead.run.judging import VerdictWriter
 from fairlead.run.monitoring.candidates import Candidates
@@ -72,10 +73,17 @@ class Ending:
             final = self._save_alternatives(decision, VerdictWriter(self._directory, evidence, decision))
             final.verdict.warnings += self._warnings
             final.verdict.actions = list_announced_actions(stage.folder)
-            if not final.verdict.is_usable and not decision.is_exhaustive:
-                final.verdict.salvage = describe_salvage(self._directory)
+            self._add_commands(final.verdict, decision)
             self._save_final(final, decision)
         return stage.ranks.broadcast(final.verdict.as_dict)
+
+    def _add_commands(self, verdict: Verdict, decision: Decision) -> None:
+        if not verdict.is_usable and not decision.is_exhaustive:
+            verdict.salvage = describe_follow_up("salvage", self._directory)
+
+        is_incomplete = bool(self._check) if verdict.responses is None else not verdict.responses.is_full
+        if is_incomplete and verdict.is_usable and not verdict.replaces_last:  # Selected weights have no checkpoint.
+            verdict.full_check = describe_follow_up("check", self._directory)
 
     def _save_default(self, candidate: Candidate) -> None:
         stage = self._stage

@@ -33,6 +33,7 @@ VERBS = {
     "train",
     "resume",
     "fork",
+    "check",
     "salvage",
     "selftest",
     "prepare",

@@ -185,7 +185,7 @@ def test_forgetting_general_answers_is_damage_unless_the_data_teach_a_narrow_tas
 def test_what_could_not_be_graded_is_not_called_unharmed(name):
     cut = build_responses(affected=64, **CUT_IN_REASONING)
     lines = format_verdict(judge(build_record(cut, start=cut, name=name))).splitlines()
-    (line,) = (line for line in lines if name in line)
+    (line,) = (line for line in lines if name in line and "The check covered" not in line)
     assert line.startswith("  Not checked in full: 64 of 64") and line.endswith(
         "cut off while the model was reasoning."
     )

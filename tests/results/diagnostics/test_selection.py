@@ -22,12 +22,12 @@ class Evidence:
     def evaluate(self, candidate):
         return build_row(candidate.step, self.gains[candidate.step] * candidate.scale)
 
-    def compare(self, candidate, purpose, num_batches):
+    def compare(self, candidate, purpose, num_looks):
         if purpose == "verdict":
             self.judged.add(candidate.step)
-        if num_batches.get("greedy") == 0:
+        if num_looks.get("greedy") == 0:
             return None
-        count = min(128, 32 * num_batches.get("greedy", 1))
+        count = min(128, 32 * num_looks.get("greedy", 1))
         loops = candidate.step * candidate.scale > self.limits[purpose]
         return build_record(build_responses(count, loops * self.share * count, **DEFECTS["repetitive"]))
 

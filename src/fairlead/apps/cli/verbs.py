@@ -140,6 +140,24 @@ def fork(
     _print_run(fork(run, settings or []), as_json)
 
 
+def check(run: RunFolder, as_json: AsJson = False, verbose: Verbose = False) -> None:
+    """Check the responses of a finished run to all prompts.
+
+    The check at the end of a short run reads only as many as it needs. This one replaces the run's verdict.
+    """
+    from fairlead.results.diagnostics.wording import format_verdict
+    from fairlead.results.tracking import RunDirectory
+
+    messages.show_details(verbose)
+    RunDirectory.open(run)  # This reports a wrong path before the slow import of torch.
+    import_trainer()
+    from fairlead.run.full_check import check
+
+    verdict = check(run)
+    if _get_rank() == 0:
+        print_result({"verdict": verdict}, as_json, format_verdict(verdict))
+
+
 def salvage(run: RunFolder, as_json: AsJson = False, verbose: Verbose = False) -> None:
     """Search a run for better weights after a bad verdict.
 
@@ -416,6 +434,7 @@ COMMANDS: dict[str, dict[str, Callable[..., None]]] = {
         "train": train,
         "resume": resume,
         "fork": fork,
+        "check": check,
         "salvage": salvage,
         "pipeline": pipeline,
         "sweep": sweep,
@@ -442,7 +461,7 @@ app.command("prove", hidden=True)(selftest)
 def _refuse_ranks() -> None:
     command = next(iter(sys.argv[1:]), "")
     goes_back = any(argument.startswith("at=") for argument in sys.argv)
-    supports_ranks = command in ("train", "resume", "salvage") and not goes_back
+    supports_ranks = command in ("train", "resume", "check", "salvage") and not goes_back
     if int(os.environ.get("WORLD_SIZE", "1")) > 1 and not supports_ranks:
         raise ConfigError(
             f"`fairlead {command}` runs in a single process, but was started in {os.environ['WORLD_SIZE']}",

@@ -94,6 +94,7 @@ def _judge_chain(runs: Sequence[Path], origin: str | None, scratch: Path) -> tup
     verdict.learning = own.learning
     verdict.actions = own.actions
     verdict.salvage = own.salvage
+    verdict.full_check = own.full_check
     return verdict, None if judged.check is None else judged.check.record
 
 

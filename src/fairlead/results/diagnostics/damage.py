@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from statistics import fmean
-from typing import Literal, NotRequired, TypedDict
+from typing import Any, Literal, NotRequired, TypedDict
 
 import numpy as np
 
@@ -57,6 +57,10 @@ SCORED_DEFECTS = ("off_topic", "disfluent")
 """Finding these defects costs as much as generating the responses, because the starting model reads each one twice.
 They are measured only in the `SCORED` part of the greedy responses, which grows like a set of its own.
 """
+FIRST_LOOK = 16
+"""The check of a short run begins with this many prompts of each set. A defect of a fifth of all responses shows in one
+of them with a probability of 97 %, and one is enough to make the set grow.
+"""
 
 Sets = dict[str, list[Measurement]]
 Status = Literal[
@@ -86,6 +90,10 @@ class CheckRecord(TypedDict):
     """For each set that applies to the run but was not sampled, a sentence with the reason."""
     judge: NotRequired[str]
     """The name of the judge that decided each response's `win`."""
+    available: NotRequired[dict[str, int]]
+    """The number of prompts that the full check has in each set."""
+    builtin: NotRequired[dict[str, Any]]
+    """The model's responses to the built-in prompts with their tokens, for a run that starts from it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -172,7 +180,8 @@ def assess_responses(record: CheckRecord, intent: Intent) -> ResponseAssessment:
                 finding = replace(finding, status=status)
             elif status == "damage" and finding.excess >= max(TOLERANCE, 0.75 * finding.margin):
                 finding = replace(finding, status="suspected")
-            if status == "damage" and finding.excess + finding.margin / 2 >= TOLERANCE:
+            is_open = status == "damage" or (status in ("loss", "taught", "unverified") and not has_risen)
+            if is_open and finding.excess + finding.margin / 2 >= TOLERANCE:
                 doubtful.add(name)
                 if name == GREEDY and finding.defect in SCORED_DEFECTS:
                     doubtful.add(SCORED)

@@ -98,6 +98,10 @@ class ResponseReport:
     changes: list[Row] = field(default_factory=list[Row])
     ungraded: dict[str, str] = field(default_factory=dict[str, str])
     """For each set of responses that could not be graded, a sentence with the reason."""
+    covered: dict[str, int] = field(default_factory=dict[str, int])
+    """The number of prompts that were read in each set."""
+    is_full: bool = True
+    """Whether those were all of them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -186,6 +190,8 @@ class Verdict:
     """A sentence for each time that an intervention began, raised a limit, ended the run or chose its weights."""
     salvage: str | None = None
     """After a bad result, the command that searches the kept checkpoints and weaker updates."""
+    full_check: str | None = None
+    """If the check has not read all prompts, the command that does."""
 
     @property
     def title(self) -> str:
@@ -233,7 +239,7 @@ class Verdict:
             **take("length_baseline", "scale"),
             "cause": self.cause,
             **take("next", "warnings", "responses", "selection", "kept", "overoptimised", "judge", "learning", "limit"),
-            **take("objective", "actions", "salvage"),
+            **take("objective", "actions", "salvage", "full_check"),
         }
 
     @classmethod
@@ -259,6 +265,7 @@ class Verdict:
             objective=_parse(list[str], stored.get("objective")),
             actions=_parse(list[str], stored.get("actions")),
             salvage=_parse(str, stored.get("salvage")),
+            full_check=_parse(str, stored.get("full_check")),
         )
 
 

@@ -40,13 +40,17 @@ QUESTIONS: dict[str, tuple[str, ...]] = {
 """Each question with the words of which a correct answer contains one. Most are the same in other languages."""
 
 
+def contains_answer(question: str, text: str) -> bool:
+    return not set(split_words(text)).isdisjoint(QUESTIONS[question])
+
+
 def grade_answer(question: str, text: str, *, finished: bool, is_repetitive: bool = False) -> bool | None:
     """Return whether a response contains the answer, or None if that cannot be told.
 
     A truncated response may have been about to give the answer, unless it was looping. A response in another script
     may give it in other words.
     """
-    if set(split_words(text)) & set(QUESTIONS[question]):
+    if contains_answer(question, text):
         return True
     is_latin = all(unicodedata.name(letter, "").startswith("LATIN") for letter in filter(str.isalpha, text))
     return False if is_repetitive or (finished and is_latin) else None

@@ -22,12 +22,13 @@ MIN_CYCLING_TOKENS = 24
 """A response ends in a cycle if its last tokens are this many exact copies of one passage, and this long in all."""
 
 
-def ends_in_cycle(tokens: Tokens) -> bool:
+def ends_in_cycle(tokens: Tokens, min_tokens: int = MIN_CYCLING_TOKENS) -> bool:
     """Unlike a share of repeated tokens, this finds loops in tables and JSON, whose sound rows differ in a cell."""
     for period in range(1, len(tokens) // MIN_CYCLES + 1):
-        start = len(tokens) - max(MIN_CYCLES * period, MIN_CYCLING_TOKENS)
-        if start >= 0 and all(tokens[index] == tokens[index - period] for index in range(start + period, len(tokens))):
-            return True
+        if tokens[-1] == tokens[-1 - period]:
+            start = len(tokens) - max(MIN_CYCLES * period, min_tokens)
+            if start >= 0 and tokens[start + period :] == tokens[start:-period]:
+                return True
     return False
 
 

@@ -45,8 +45,11 @@ class Evidence(Protocol):
         """Return the objective on each held-out example, as in heldout.jsonl."""
         ...
 
-    def compare(self, candidate: Candidate, purpose: Purpose, num_batches: Mapping[str, int]) -> CheckRecord | None:
-        """Return the measured responses, or None if they are not checked."""
+    def compare(self, candidate: Candidate, purpose: Purpose, num_looks: Mapping[str, int]) -> CheckRecord | None:
+        """Return the measured responses, or None if they are not checked.
+
+        ``num_looks`` gives the size of a set in multiples of the first look, which a set that it omits gets.
+        """
         ...
 
     def find_intent(self, candidate: Candidate) -> Intent: ...
@@ -76,17 +79,17 @@ def check_candidate(
     evidence: Evidence, candidate: Candidate, purpose: Purpose, skipped: Sequence[str] = ()
 ) -> Check | None:
     """Assess a candidate's responses, and double their number in each set for as long as it leaves a doubt."""
-    num_batches = dict.fromkeys(skipped, 0)
+    num_looks = dict.fromkeys(skipped, 0)
     check = None
     while True:
-        record = evidence.compare(candidate, purpose, num_batches)
+        record = evidence.compare(candidate, purpose, num_looks)
         if record is None or (check is not None and record == check.record):
             return check
         check = Check(record, assess_responses(record, evidence.find_intent(candidate)), summarise_wins(record))
         if not check.assessment.doubtful_sets:
             return check
         for name in check.assessment.doubtful_sets:
-            num_batches[name] = 2 * num_batches.get(name, 1)
+            num_looks[name] = 2 * num_looks.get(name, 1)
 
 
 def select(

@@ -277,12 +277,15 @@ def _describe_responses(check: Check) -> ResponseReport:
         )
 
     responses = check.record["model"]
+    covered = {name: len(group) for name, group in responses.items()}
     return ResponseReport(
         prompts=len(responses.get(GREEDY) or responses[SAMPLED]),
         findings=findings,
         examples=_choose_examples(check),
         changes=list(map(asdict, find_changes(check.record))),
         ungraded=ungraded,
+        covered=covered,
+        is_full=covered == check.record.get("available", covered),
     )
 
 

@@ -15,6 +15,13 @@ from fairlead.utils.sanitize import escape_control_characters
 
 MAX_EXAMPLE_CHARACTERS = 200
 METRIC_LABELS = {"kl": "KL in nats", "length": "length in tokens", "finished": "share of responses that end"}
+COVERAGE_LABELS = {
+    GREEDY: "greedy responses",
+    SAMPLED: "sampled responses",
+    EVERYDAY: "everyday requests",
+    QUESTIONS: "general questions",
+    EARLIER: "prompts of the earlier run",
+}
 
 
 def describe_verdict(verdict: Mapping[str, Any]) -> Row | None:
@@ -45,6 +52,7 @@ def describe_verdict(verdict: Mapping[str, Any]) -> Row | None:
         "examples": _list_examples(verdict),
         "objective": _list_objective(verdict),
         "salvage": as_text(verdict.get("salvage", "")),
+        "full_check": as_text(verdict.get("full_check", "")),
         "next": as_text(verdict.get("next")),
     }
 
@@ -87,6 +95,9 @@ def _format_checks(verdict: Mapping[str, Any]) -> list[str]:
             places.insert(0, f"in the {decodings} responses to the run's prompts")
         if places:
             lines.append(f"No damage was found {', or '.join(places)}.")
+    covered = as_mapping(responses.get("covered"))
+    if counts := [f"{number(covered[name])} {label}" for name, label in COVERAGE_LABELS.items() if name in covered]:
+        lines.append(f"The check covered {', '.join(counts)}.")
     return lines + [f"Not checked in full: {as_text(sentence)}" for sentence in ungraded.values()]
 
 
@@ -155,6 +166,8 @@ def format_details(verdict: Mapping[str, Any]) -> list[str]:
         ]
     lines += [*_format_checks(verdict), *_list_objective(verdict)]
     lines += [f"Warning: {text}" for text in as_list(verdict.get("warnings"))]
+    if verdict.get("full_check"):
+        lines.append(f"To check the responses to all prompts: {verdict['full_check']}")
     if verdict.get("salvage"):
         lines.append(f"To search the kept checkpoints and weaker updates: {verdict['salvage']}")
     return [line for line in lines if line]

@@ -37,6 +37,8 @@ FLUSH_EVERY = 16
 """Log-probabilities stay on the device for at least this many steps, because each transfer waits for it."""
 COLLECT_EVERY = 4
 """Episodes return for their next turn once per this many steps, so that several share a pass over their replies."""
+SETTLE_EVERY = 8
+"""A request is asked once per this many tokens whether its response is settled."""
 
 
 class Turns(Protocol):
@@ -204,12 +206,17 @@ class ContinuousBatch:
     def _append(self, item: int, token: int, *, is_stopped: bool) -> int:
         """Add a token to a response. Return the response's length if this ends it, and 0 otherwise."""
         row = self._rows[item]
-        row.response.ids.append(token)
+        ids = row.response.ids
+        ids.append(token)
         row.response.stopped = is_stopped
-        if token in self._renderer.ends or is_stopped or len(row.response.ids) == row.limit:
+        if token in self._renderer.ends or is_stopped or len(ids) == row.limit or self._is_settled(item, ids):
             self._ended[item] = self._rows.pop(item).response
-            return len(row.response.ids)
+            return len(ids)
         return 0
+
+    def _is_settled(self, item: int, ids: Sequence[int]) -> bool:
+        is_settled = self._requests[item].is_settled
+        return is_settled is not None and len(ids) % SETTLE_EVERY == 0 and is_settled(ids)
 
     def _take_ended(self) -> dict[int, SampledTokens]:
         self._log.flush()

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+from functools import partial
 from itertools import islice
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -65,6 +66,8 @@ class Job:
     key: tuple[int | str, ...]
     first_item: int = 0
     num_samples: int = 1
+    is_settled: Callable[[Prompt, Sequence[int]], bool] | None = None
+    """Returns whether the rest of a response would be of no use. The engine may then leave it unfinished."""
 
 
 class NativeSampler:
@@ -105,8 +108,9 @@ class NativeSampler:
         for job in jobs:
             draws = Draws(job.sampling, stream_key(*job.key), job.first_item * job.num_samples - len(requests))
             for prompt, ids in zip(job.prompts, self.renderer.prompt_ids(job.prompts), strict=True):
+                is_settled = None if job.is_settled is None else partial(job.is_settled, prompt)
                 for _ in range(job.num_samples):
-                    requests.append(Request(len(requests), ids, draws=draws))
+                    requests.append(Request(len(requests), ids, draws=draws, is_settled=is_settled))
                     owners.append((prompt, job.sampling))
 
         rollouts = iter(self._sample_requests(requests, owners) if requests else ())

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections import deque
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import partial
@@ -60,6 +60,8 @@ class Request:
     """For a later turn of an episode: how many of its `max_new_tokens` are already part of the prompt."""
     draws: Draws | None = None
     """If set, this replaces the sampling settings and the key of the batch."""
+    is_settled: Callable[[Sequence[int]], bool] | None = None
+    """Returns whether a response that has these tokens may be left unfinished."""
 
 
 @dataclass(slots=True)

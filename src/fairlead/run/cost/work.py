@@ -11,11 +11,13 @@ from fairlead.algorithms.shared.measurement.dependence import MAX_TOKENS
 from fairlead.algorithms.shared.measurement.sampling import BATCH_SIZE
 from fairlead.algorithms.shared.offline.reference import MAX_PRECOMPUTED
 from fairlead.algorithms.shared.preferred import NUM_SCORED
+from fairlead.results.diagnostics.damage import FIRST_LOOK
 from fairlead.results.diagnostics.questions import MAX_ANSWER_TOKENS
 from fairlead.run.cost.speed import Speed
 from fairlead.run.defaults import count_round_steps, count_steps
 from fairlead.run.interventions.budget import OFFLINE_MEASUREMENTS
 from fairlead.run.interventions.catalog import Job, choose_interventions
+from fairlead.run.monitoring.check_prompts import BUDGET_SHARE
 from fairlead.run.monitoring.probe import MIN_PROBE_SIZE, OFFLINE_PROBE_LENGTH, OFFLINE_PROBE_SIZE, PROBE_TOKENS
 from fairlead.types import Text
 
@@ -23,8 +25,8 @@ ADAPTER_PASSES = 2.5
 FULL_PASSES = 3.5
 """The time of a training pass with its update, in forward passes. Gradient checkpointing adds one."""
 BUILTIN_PROMPT_TOKENS = 16
-CHECK_BATCHES = 1.5
-"""The check reads one batch of each set, and more if that leaves a doubt."""
+CHECK_LOOKS = 1.5
+"""The check takes a first look at each set, and reads more if that leaves a doubt."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,7 +98,10 @@ class _Estimate:
             preparation += self._time_rows(NUM_SCORED, 1)
 
         num_evaluations = math.ceil(self._num_steps / (train.eval_every or self._num_steps))
-        check = CHECK_BATCHES * self._time_check() if self._is_checked else 0.0
+        check = 0.0
+        if self._is_checked:  # The check of a long run reads more prompts, as far as its budget allows.
+            affordable = min(BUDGET_SHARE * steps, self._time_check(train.check_prompts))
+            check = max(CHECK_LOOKS * self._time_check(FIRST_LOOK), affordable)
         return Duration(self._num_steps, preparation + evaluation, steps, num_evaluations * evaluation, check)
 
     def _time_offline(self) -> tuple[float, float, float]:
@@ -150,12 +155,12 @@ class _Estimate:
         evaluation += (1 + scoring_passes) * self._time_rows(num_prompts, eval_samples)
         return 0.0, one_round * self._num_steps / round_steps, evaluation
 
-    def _time_check(self) -> float:
+    def _time_check(self, size: int) -> float:
         """Both models respond greedily, and the trained one also samples. Two passes score each response."""
-        seconds = 3 * self._time_own_responses(BATCH_SIZE) + 2 * self._time_rows(4 * BATCH_SIZE, 1)
+        seconds = 3 * self._time_own_responses(size) + 2 * self._time_rows(size, 3)
         if self._machine.has_chat_template:
             for length in (MAX_TOKENS, MAX_ANSWER_TOKENS):
-                seconds += 2 * self._time_sampling(BATCH_SIZE, 1, BUILTIN_PROMPT_TOKENS, length, length, BATCH_SIZE)
+                seconds += 2 * self._time_sampling(size, 1, BUILTIN_PROMPT_TOKENS, length, length, BATCH_SIZE)
         return seconds
 
     def _time_rows(self, num_rows: float, num_responses: float, length: float | None = None) -> float:

@@ -53,12 +53,12 @@ class RunEvidence:
         self._outdated.discard(candidate)
         return row
 
-    def compare(self, candidate: Candidate, purpose: Purpose, num_batches: Mapping[str, int]) -> CheckRecord | None:
+    def compare(self, candidate: Candidate, purpose: Purpose, num_looks: Mapping[str, int]) -> CheckRecord | None:
         if self.check is None or candidate == START:
             return None
         stage = self._stage
         with stage.phases.measure("checking"), stage.progress(f"checking the responses of {candidate.describe()}"):
-            return self.check.compare(candidate, purpose, num_batches)
+            return self.check.compare(candidate, purpose, num_looks)
 
     def find_intent(self, candidate: Candidate) -> Intent:
         return derive_intent(self._stage, self, candidate, self._has_verifier)

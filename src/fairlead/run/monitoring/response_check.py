@@ -9,58 +9,33 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
 from functools import cached_property
-from itertools import islice
-from typing import NamedTuple, cast
+from pathlib import Path
+from typing import cast
 
 from fairlead.algorithms.settings.distill import Settings as DistillationSettings
 from fairlead.algorithms.shared.context import RunContext
-from fairlead.algorithms.shared.measurement.baseline import Baseline, open_baseline
-from fairlead.algorithms.shared.measurement.dependence import MAX_TOKENS
+from fairlead.algorithms.shared.measurement.baseline import Baseline, is_cut_while_reasoning, open_baseline
 from fairlead.algorithms.shared.measurement.responses import grade_row
-from fairlead.algorithms.shared.measurement.sampling import BATCH_SIZE, BUILTIN_KEY, RunSampler, get_probe_key
-from fairlead.algorithms.shared.preferred import MAX_RECORDS
+from fairlead.algorithms.shared.measurement.sampling import BATCH_SIZE, RunSampler
 from fairlead.algorithms.shared.teacher import Teacher
+from fairlead.config.schema import MAX_CHECK_PROMPTS
 from fairlead.images.markers import swap_images
 from fairlead.models.roles import Models
 from fairlead.results.diagnostics import questions
-from fairlead.results.diagnostics.damage import (
-    EARLIER,
-    EVERYDAY,
-    GREEDY,
-    QUESTIONS,
-    SAMPLED,
-    SCORED,
-    SET_NAMES,
-    CheckRecord,
-    Sets,
-)
+from fairlead.results.diagnostics.damage import EARLIER, EVERYDAY, GREEDY, QUESTIONS, SAMPLED, SCORED, CheckRecord, Sets
 from fairlead.results.diagnostics.defects import Norms, ParsedResponse, build_measurement, fit_norms
 from fairlead.results.diagnostics.sameness import resembles
 from fairlead.results.diagnostics.selection import START, Candidate, Purpose
-from fairlead.results.diagnostics.statistics import MIN_PROMPTS
 from fairlead.rollout.engines.native import Job
+from fairlead.run.monitoring.check_prompts import BUILTIN_LIMITS, OTHER_SETS, Batch, CheckPrompts
 from fairlead.run.monitoring.content_judge import ContentJudge
-from fairlead.run.monitoring.other_prompts import (
-    EarlierTask,
-    add_answer,
-    add_system_prompts,
-    read_earlier_task,
-    read_everyday,
-)
-from fairlead.types import Prompt, Sampling
+from fairlead.run.monitoring.known_responses import KnownBatch, read_known, store_known
+from fairlead.types import Prompt
 
-BUILTIN_LIMITS = {EVERYDAY: MAX_TOKENS, QUESTIONS: questions.MAX_ANSWER_TOKENS}
-"""The sets of built-in prompts, and the length limits of their responses."""
-OTHER_SETS = (*BUILTIN_LIMITS, EARLIER)
+MIN_JUDGED_PROMPTS = 32
+"""With fewer prompts per set, the interval of a judge's win rate would nearly always include 50 %."""
 
-
-class _Batch(NamedTuple):
-    purpose: Purpose
-    name: str
-    first: int
-
-
-_Responses = dict[_Batch, list[ParsedResponse]]
+_Responses = dict[Batch, list[ParsedResponse]]
 
 
 def can_check_responses(stage: RunContext) -> bool:
@@ -69,16 +44,29 @@ def can_check_responses(stage: RunContext) -> bool:
 
 
 class ResponseCheck:
-    """Compares any number of candidates with the starting model. All ranks must use it together."""
+    """Compares any number of candidates with the starting model. All ranks must use it together.
 
-    def __init__(self, stage: RunContext, use_weights: Callable[[Candidate], AbstractContextManager[None]]) -> None:
+    Args:
+        is_full: whether to read all prompts, and not only as many as the run's size and the results call for.
+        saved: for a candidate, the run that has saved it. The responses of that run's check are not sampled again.
+    """
+
+    def __init__(
+        self,
+        stage: RunContext,
+        use_weights: Callable[[Candidate], AbstractContextManager[None]],
+        *,
+        is_full: bool = False,
+        saved: Mapping[Candidate, Path] | None = None,
+    ) -> None:
         self._stage = stage
         self._use_weights = use_weights
-        self._jobs: dict[_Batch, Job] = {}
+        self._is_full = is_full
+        self._saved = {START: stage.recipe.model.path, **(saved or {})}
+        self._jobs: dict[Batch, Job] = {}
         self._same_with_other_image: dict[Candidate, list[bool]] = {}
-        self._omitted: dict[str, str] = {}
         self.judge = None if stage.recipe.train.judge is None else ContentJudge(stage)
-        self._wins: dict[tuple[Candidate, _Batch], list[float | None]] = {}
+        self._wins: dict[tuple[Candidate, Batch], list[float | None]] = {}
         self._taught: _Responses = {}
         """The responses of a distillation's teacher."""
         self.responses: dict[Candidate, _Responses] = {START: {}}
@@ -87,127 +75,115 @@ class ResponseCheck:
     def _baseline(self) -> Baseline:
         return open_baseline(self._stage)  # It is replaced if the length limit rises during training.
 
-    def compare(self, candidate: Candidate, purpose: Purpose, num_batches: Mapping[str, int]) -> CheckRecord:
-        """Measure a candidate on the first batches of each set. A set that ``num_batches`` omits gets one batch."""
-        batches = [
-            _Batch(purpose, name, first)
-            for name, prompts in self._prompts[purpose].items()
-            for first in range(0, len(prompts), BATCH_SIZE)[: num_batches.get(name, 1)]
-        ]
-        responses = self.responses.setdefault(candidate, {})
-        missing = [batch for batch in batches if batch not in responses]
+    @cached_property
+    def _prompts(self) -> CheckPrompts:
+        return CheckPrompts(self._stage, self._baseline, self._stage.recipe.train.check_prompts or MAX_CHECK_PROMPTS)
 
+    @cached_property
+    def _first_look(self) -> int:
+        if self._is_full:
+            return max(map(len, self._prompts.sets["verdict"].values()))
+        size = self._prompts.choose_first_look(self._stage.position.clock.tokens)
+        return size if self.judge is None else max(size, MIN_JUDGED_PROMPTS)
+
+    def compare(self, candidate: Candidate, purpose: Purpose, num_looks: Mapping[str, int]) -> CheckRecord:
+        """Measure a candidate on the first prompts of each set. A set that ``num_looks`` omits gets the first look."""
+        responses = self.responses.setdefault(candidate, {})
         with self._use_weights(START):
-            self._sample_start([batch for batch in missing if batch not in self._jobs])
+            batches = [
+                batch
+                for name in self._prompts.sets[purpose]
+                for batch in self._prompts.list_batches(purpose, name, self._first_look * num_looks.get(name, 1))
+            ]
+            self._sample_start([batch for batch in batches if batch not in self._jobs])
+
+        missing = [batch for batch in batches if batch not in responses]
+        known = self._find_known(candidate, missing)
+        responses |= {batch: each.responses for batch, each in known.items() if each.limit == self._get_limit(batch)}
         with self._use_weights(candidate):
-            responses |= self._sample(missing)
+            responses |= self._sample([batch for batch in missing if batch not in responses])
 
         # The starting model scores the responses of every model, so that the scores are comparable.
+        num_scored = self._first_look * num_looks.get(SCORED, 1)
+        scored = [each for each in batches if each.name == SAMPLED or (each.name == GREEDY and each.first < num_scored)]
         with self._use_weights(START):
-            num_scored = BATCH_SIZE * num_batches.get(SCORED, 1)
-            for batch in batches:
-                if batch.name in (GREEDY, SAMPLED) and batch.first < num_scored:
-                    self._score_batch(batch, responses)
-            record: CheckRecord = {
-                "step": candidate.step,
-                "scale": candidate.scale,
-                "start": self._serialize(self.responses[START], batches),
-                "model": self._serialize(responses, batches),
-                "preferred": [build_measurement(each, self._norms) for each in self._baseline.preferred],
-                "teacher": self._serialize(self._taught, batches),
-            }
+            self._score(scored, responses)
+            record = self._build_record(candidate, purpose, batches)
 
-        if self._omitted:
-            record["omitted"] = self._omitted
         if self.judge is not None:
             self._add_wins(self.judge, candidate, batches, record)
-
-        first = _Batch("verdict", GREEDY, 0)
-        if self._stage.models.images is not None and first in batches:
+        first = next((batch for batch in batches if batch[:2] == ("verdict", GREEDY)), None)
+        if self._stage.models.images is not None and first is not None:
             if first in missing:
                 self._same_with_other_image[candidate] = self._try_other_images(candidate, first)
             record["same_with_other_image"] = self._same_with_other_image[candidate]
         return record
 
+    def _build_record(self, candidate: Candidate, purpose: Purpose, batches: Sequence[Batch]) -> CheckRecord:
+        responses = self.responses[candidate]
+        norms = self._norms
+        record: CheckRecord = {
+            "step": candidate.step,
+            "scale": candidate.scale,
+            "start": self._serialize(self.responses[START], batches),
+            "model": self._serialize(responses, batches),
+            "preferred": [build_measurement(each, norms) for each in self._baseline.preferred],
+            "teacher": self._serialize(self._taught, batches),
+            "available": {name: len(prompts) for name, prompts in self._prompts.sets[purpose].items()},
+        }
+        if self._prompts.omitted:
+            record["omitted"] = self._prompts.omitted
+        if builtin := [batch for batch in batches if batch.name in BUILTIN_LIMITS]:
+            known = [KnownBatch(self._get_limit(batch), responses[batch]) for batch in builtin]
+            record["builtin"] = store_known(self._stage, known)
+        return record
+
+    def _get_limit(self, batch: Batch) -> int:
+        return self._jobs[batch].sampling.max_new_tokens
+
+    def _find_known(self, candidate: Candidate, batches: Sequence[Batch]) -> dict[Batch, KnownBatch]:
+        builtin = [batch for batch in batches if batch.name in BUILTIN_LIMITS]
+        stored = read_known(self._stage, self._saved.get(candidate)) if builtin else []
+        return {batch: each for batch in builtin for each in stored if each.answers(self._jobs[batch], self._stage)}
+
     def _add_wins(
-        self, judge: ContentJudge, candidate: Candidate, batches: Sequence[_Batch], record: CheckRecord
+        self, judge: ContentJudge, candidate: Candidate, batches: Sequence[Batch], record: CheckRecord
     ) -> None:
         """Have the responses to the run's own prompts judged, each only once."""
         own = [batch for batch in batches if batch.name in (GREEDY, SAMPLED)]
         for batch in own:
             if (candidate, batch) not in self._wins:
                 both = (self.responses[candidate][batch], self.responses[START][batch])
-                self._wins[candidate, batch] = judge.compare(self._get_prompts(batch), *both)
+                self._wins[candidate, batch] = judge.compare(self._prompts.get(batch), *both)
             for index, win in enumerate(self._wins[candidate, batch], batch.first):
                 if win is not None:
                     record["model"][batch.name][index]["win"] = win
         record["judge"] = judge.name
 
-    def _try_other_images(self, candidate: Candidate, batch: _Batch) -> list[bool]:
-        prompts = self._get_prompts(batch)
+    def _try_other_images(self, candidate: Candidate, batch: Batch) -> list[bool]:
+        prompts = self._prompts.get(batch)
         swapped = swap_images(prompts)
         with self._use_weights(candidate):
             after = self._baseline.parse(RunSampler(self._stage).sample(replace(self._jobs[batch], prompts=swapped)))
         before = self.responses[candidate][batch]
         return [before[i].text == after[i].text for i in range(len(prompts)) if swapped[i] != prompts[i]]
 
-    @cached_property
-    def _prompts(self) -> dict[Purpose, dict[str, list[Prompt]]]:
-        """The verdict reads held-out prompts first. Selection gets training prompts that the verdict does not read."""
-        stage = self._stage
-        limit = stage.recipe.train.check_prompts
-        heldout = self._baseline.select_prompts(list(map(add_answer, islice(stage.eval_records, MAX_RECORDS))))
-        self._num_heldout = len(heldout)
-
-        training = self._baseline.training_prompts
-        # The baseline's sampled responses, which the verdict reads too, are to the first training prompts.
-        boundary = max(BATCH_SIZE, len(training) // 2)
-        greedy = self._baseline.select_prompts([*heldout[:limit], *training[:boundary][:limit]])
-        verdict = {GREEDY: greedy[:limit], SAMPLED: self._baseline.prompts}
-        selection = {GREEDY: training[boundary:][:limit]}
-
-        if stage.renderer.template == "chat":
-            verdict[EVERYDAY] = self._keep_fitting(add_system_prompts(stage, read_everyday("verdict")))[:limit]
-            verdict[QUESTIONS] = self._keep_fitting(add_system_prompts(stage, list(map(Prompt, questions.QUESTIONS))))
-            selection[EVERYDAY] = self._keep_fitting(add_system_prompts(stage, read_everyday("selection")))[:limit]
-        if self._earlier.prompts:
-            verdict[EARLIER] = self._keep_fitting(self._earlier.prompts)[:limit]
-        elif self._earlier.is_missing:
-            self._omitted[EARLIER] = "the run that this one started from has stored no held-out prompts."
-
-        for name in OTHER_SETS:
-            if name in verdict and len(verdict[name]) < MIN_PROMPTS:
-                self._omitted[name] = (
-                    f"there are no {SET_NAMES[name]}, because too few such prompts fit the run's limits."
-                )
-        return {
-            "verdict": {name: prompts for name, prompts in verdict.items() if len(prompts) >= MIN_PROMPTS},
-            "selection": {name: prompts for name, prompts in selection.items() if len(prompts) >= MIN_PROMPTS},
-        }
-
-    @cached_property
-    def _earlier(self) -> EarlierTask:
-        return read_earlier_task(self._stage)
-
-    def _keep_fitting(self, prompts: Sequence[Prompt]) -> list[Prompt]:
-        renderer = self._stage.renderer
-        room = renderer.max_length - questions.MAX_ANSWER_TOKENS
-        return [each for each, ids in zip(prompts, renderer.prompt_ids(prompts), strict=True) if len(ids) <= room]
-
-    def _get_prompts(self, batch: _Batch) -> list[Prompt]:
-        return self._prompts[batch.purpose][batch.name][batch.first : batch.first + BATCH_SIZE]
-
-    def _sample_start(self, batches: Sequence[_Batch]) -> None:
+    def _sample_start(self, batches: Sequence[Batch]) -> None:
         """Choose how the batches are sampled, and store the responses of the starting model and of a teacher."""
         baseline = self._baseline
         start = self.responses[START]
-        self._jobs |= {batch: self._build_job(batch) for batch in batches}
-        start |= {batch: baseline.sampled for batch in batches if batch.name == SAMPLED}
+        self._jobs |= {batch: self._prompts.build_job(batch) for batch in batches}
+        start |= {batch: baseline.sampled[batch.first : batch.stop] for batch in batches if batch.name == SAMPLED}
         start |= self._sample([batch for batch in batches if batch.name == GREEDY])
+
+        for batch, known in self._find_known(START, batches).items():
+            if not is_cut_while_reasoning(known.responses, known.limit):  # Otherwise this run may have more room.
+                self._jobs[batch] = baseline.limit_length(self._jobs[batch], known.limit)
+                start[batch] = known.responses
 
         # The built-in prompts get their own batches here, so that the cached responses do not depend on the data.
         for names, is_cached in ((BUILTIN_LIMITS, True), ([EARLIER], False)):
-            group = [batch for batch in batches if batch.name in names]
+            group = [batch for batch in batches if batch.name in names and batch not in start]
             results = baseline.sample_past_reasoning([self._jobs[batch] for batch in group], is_cached=is_cached)
             for batch, (job, rollouts) in zip(group, results, strict=True):
                 self._jobs[batch] = job
@@ -218,21 +194,7 @@ class ResponseCheck:
             with teacher.use_as_policy() as models:
                 self._taught |= self._sample(batches, models)
 
-    def _build_job(self, batch: _Batch) -> Job:
-        prompts = self._get_prompts(batch)
-        if batch.name in BUILTIN_LIMITS:
-            return Job(prompts, Sampling(BUILTIN_LIMITS[batch.name], top_k=1), BUILTIN_KEY, batch.first)
-        if batch.name == EARLIER:
-            limit = max(self._earlier.max_new_tokens, questions.MAX_ANSWER_TOKENS)
-            return Job(prompts, Sampling(limit, top_k=1), BUILTIN_KEY, batch.first)
-
-        sampling = self._baseline.sampling
-        job = Job(prompts, sampling, get_probe_key(self._stage), batch.first)
-        if batch.name == SAMPLED:
-            return job
-        return self._baseline.limit_length(replace(job, sampling=replace(sampling, top_k=1)), sampling.max_new_tokens)
-
-    def _sample(self, batches: Sequence[_Batch], models: Models | None = None) -> _Responses:
+    def _sample(self, batches: Sequence[Batch], models: Models | None = None) -> _Responses:
         """Sample and grade the batches. All are sampled together, except for episodes with tools."""
         stage = self._stage
         sampler = RunSampler(stage, models=models)
@@ -245,55 +207,51 @@ class ResponseCheck:
                 rollouts[batch] = sampler.sample(self._jobs[batch])
         return {batch: self._grade(batch, self._baseline.parse(rollouts[batch])) for batch in batches}
 
-    def _grade(self, batch: _Batch, responses: Sequence[ParsedResponse]) -> list[ParsedResponse]:
+    def _grade(self, batch: Batch, responses: Sequence[ParsedResponse]) -> list[ParsedResponse]:
         """Mark the answers to general questions and to held-out rows as correct or wrong."""
         if batch.name == QUESTIONS:
             grades = questions.grade_responses(responses)
             return [replace(each, is_correct=grade) for each, grade in zip(responses, grades, strict=True)]
         if batch.name == EARLIER:
-            prompts = self._get_prompts(batch)
+            prompts = self._prompts.get(batch)
             return [_grade_earlier(each, prompt, prompts) for each, prompt in zip(responses, prompts, strict=True)]
 
         graded = list(responses)
         if (batch.purpose, batch.name) == ("verdict", GREEDY):
-            heldout = self._get_prompts(batch)[: max(0, self._num_heldout - batch.first)]
+            heldout = self._prompts.get(batch)[: max(0, len(self._prompts.heldout) - batch.first)]
             for index, prompt in enumerate(heldout):
                 graded[index] = replace(graded[index], is_correct=grade_row(graded[index], prompt, heldout))
         return graded
 
-    def _score_batch(self, batch: _Batch, responses: _Responses) -> None:
-        """Add the starting model's scores to all models' responses that lack them. Its weights must be in place."""
-        start = self.responses[START]
-        for side in (start, self._taught, responses):
-            if batch not in side:
-                continue
-            scored = list(map(_reuse_scores, side[batch], start[batch]))
-            missing = [index for index, each in enumerate(scored) if each.tokens and not each.logprobs]
-            if missing:
-                new_scores = self._baseline.score([scored[index] for index in missing])
-                for index, response in zip(missing, new_scores, strict=True):
-                    scored[index] = response
-            side[batch] = scored
+    def _score(self, batches: Sequence[Batch], responses: _Responses) -> None:
+        """Add the starting model's scores to all models' responses that lack them. Its weights must be in place.
 
-    @cached_property
+        They are scored together, so that a prompt is read once, and so is a response that two models have in common.
+        """
+        sides = (self.responses[START], self._taught, responses)
+        groups = [side[batch] for side in sides for batch in batches if batch in side]
+        missing = [
+            (group, index) for group in groups for index, each in enumerate(group) if each.tokens and not each.logprobs
+        ]
+        if missing:
+            scored = self._baseline.score([group[index] for group, index in missing])
+            for (group, index), response in zip(missing, scored, strict=True):
+                group[index] = response
+
+    @property
     def _norms(self) -> Norms:
-        taught = self._taught.get(_Batch("verdict", SAMPLED, 0))
+        taught = [each for batch, group in self._taught.items() if batch.name == SAMPLED for each in group]
         return fit_norms(self._baseline.sampled, taught) if taught else self._baseline.norms
 
-    def _serialize(self, responses: _Responses, batches: Sequence[_Batch]) -> Sets:
+    def _serialize(self, responses: _Responses, batches: Sequence[Batch]) -> Sets:
         sets: Sets = {}
-        for batch in filter(responses.__contains__, batches):
+        for name in dict.fromkeys(batch.name for batch in batches if batch in responses):
+            own = [batch for batch in batches if batch.name == name]
             norms = self._norms
-            if batch.name in (EVERYDAY, EARLIER):
-                norms = fit_norms(self.responses[START][batch._replace(first=0)])
-            sets.setdefault(batch.name, []).extend(build_measurement(each, norms) for each in responses[batch])
+            if name in (EVERYDAY, EARLIER):
+                norms = fit_norms([each for batch in own for each in self.responses[START][batch]][:BATCH_SIZE])
+            sets[name] = [build_measurement(each, norms) for batch in own for each in responses[batch]]
         return sets
-
-
-def _reuse_scores(response: ParsedResponse, start: ParsedResponse) -> ParsedResponse:
-    """Return a response with the scores of the starting model's response, if the two are the same."""
-    with_scores = replace(response, logprobs=start.logprobs, dependence=start.dependence)
-    return with_scores if with_scores == start else response
 
 
 def _grade_earlier(response: ParsedResponse, prompt: Prompt, others: Sequence[Prompt]) -> ParsedResponse:

@@ -34,6 +34,16 @@ def as_prompt(record: Any) -> Prompt:
     return record if isinstance(record, Prompt) else Prompt(record.prompt, tools=getattr(record, "tools", ()))
 
 
+def is_cut_while_reasoning(responses: Sequence[ParsedResponse], limit: int) -> bool:
+    """Return whether more than a few responses reason, and reach the length limit."""
+    num_cut = sum(
+        not each.finished and each.reasoning_length + len(each.tokens) >= limit
+        for each in responses
+        if each.reasoning_length
+    )
+    return num_cut > (1 - NORMAL_QUANTILE) * len(responses)
+
+
 def open_baseline(stage: RunContext) -> Baseline:
     if stage.once(Baseline).raised_limit != stage.position.raised_limit:
         stage.forget(Baseline)  # Its responses were cut off at a limit that no longer applies.
@@ -110,9 +120,8 @@ class Baseline:
 
         repeated: dict[int, Job] = {}
         for index, (job, rollouts) in enumerate(results):
-            num_cut = sum(bool(each.reasoning_length) and not each.finished for each in self.parse(rollouts))
             longer = self.limit_length(job, stage.renderer.max_length)
-            if num_cut > (1 - NORMAL_QUANTILE) * len(job.prompts) and longer != job:
+            if is_cut_while_reasoning(self.parse(rollouts), job.sampling.max_new_tokens) and longer != job:
                 repeated[index] = longer
 
         longer_rollouts = sampler.sample_together(list(repeated.values()), is_cached=is_cached)

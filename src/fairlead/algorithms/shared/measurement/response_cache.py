@@ -46,7 +46,7 @@ def sample_with_cache(models: Models, sampler: NativeSampler, jobs: Sequence[Job
 
     identity = {
         "prompts": prompt_ids,
-        "jobs": [(asdict(job.sampling), job.key, job.first_item) for job in jobs],
+        "jobs": [(asdict(job.sampling), job.key, job.first_item, job.is_settled is None) for job in jobs],
         "ends": renderer.ends,
         "rows": min(sampler.rows, models.batch_limits.sizes.get("sampling", sampler.rows), sum(map(len, prompt_ids))),
         "model": _describe_model(models, prompt_ids[0][0]),

@@ -59,6 +59,7 @@ function verdictCard(run) {
     [...verdict.others, ...verdict.checks].map((line) => element("p", { class: "muted" }, line)),
     verdict.objective.map((line) => element("p", {}, line)),
     verdict.warnings.map((warning) => element("p", {}, element("b", {}, "Warning: "), warning)),
+    Boolean(verdict.full_check) && element("p", {}, "To check the responses to all prompts: ", element("code", {}, verdict.full_check)),
     Boolean(verdict.salvage) && element("p", {}, "To search the kept checkpoints and weaker updates: ", element("code", {}, verdict.salvage)),
     verdict.result !== "improved" && Boolean(verdict.next) && element("p", {}, "Try next: ", element("code", {}, verdict.next)),
   );
