@@ -65,9 +65,6 @@ class PretrainedTask:
 
 PRETRAINED_TASKS = {
     "dpo-reviews": PretrainedTask("dpo", "reviews"),
-    "dpo-stories": PretrainedTask("dpo", "stories"),
-    "ppo-reviews": PretrainedTask("ppo", "reviews", "reward model"),
-    "ppo-stories": PretrainedTask("ppo", "stories", "reward model"),
-    "ppo-science": PretrainedTask("ppo", "science", "reward model"),
+    "ppo-unpleasant": PretrainedTask("ppo", "unpleasant", "reward model"),
     "grpo-stories": PretrainedTask("grpo", "stories", reward_speech),
 }

@@ -155,7 +155,8 @@ def _watch_quality(goal: Goal, interval: int, curve: list[Row]) -> Callable[[Any
 
 def _find_policy_run(run: Path) -> Path:
     """Return the run itself, or the stage of `align` that has trained the policy."""
-    stages = [each for each in run.iterdir() if (each / "recipe.yaml").is_file() and each.name != "reward"]
+    is_pipeline = (run / "pipeline.yaml").is_file()  # In any other run, best/ and last/ look like stages.
+    stages = [each for each in run.iterdir() if is_pipeline and each.name != "reward"]
     return next((each for each in stages if (each / "metrics.jsonl").is_file()), run)
 
 

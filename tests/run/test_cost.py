@@ -116,7 +116,7 @@ def test_the_estimate_has_the_steps_and_about_the_tokens_of_the_real_run(algorit
 
 def test_align_estimates_its_later_stages_in_the_first_one_and_names_cheaper_choices(read_estimate):
     text = read_estimate(fairlead.align)
-    assert re.match(r"estimated time: about [\d.]+ h \(reward \d+ min, ppo [\d.]+ h\)\nhint: ", text)
+    assert re.match(r"estimated time: about [\d.]+ h \(reward \d+ min, ppo [\d.]+ (h|min)\)\nhint: ", text)
 
     choices = re.findall(r"^  (.*) \(about (.*)\)$", text, re.MULTILINE)
     assert [settings for settings, _ in choices] == [

@@ -1,6 +1,7 @@
 """The former names of functions, classes and constants that were renamed within their module."""
 
 ALIASES: dict[str, str] = {
+    "run.monitoring.probe": "OFFLINE_PROBE_SIZE=PROBE_SIZE",
     "algorithms.shared.online.components": "open_round_sampler=open_policy_sampler",
     "_compat.metrics": "per_prompt=sum_by_prompt",
     "_compat.settings": "as_formerly=to_former_names renamed=rename_section renamed_throughout=rename_recursively",

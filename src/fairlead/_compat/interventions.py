@@ -64,6 +64,8 @@ def _list_former_defaults(job: Job) -> set[str]:
 
 # --- version 0.4 -----------------------------------------------------------------------------------------------------
 
+SMALL_ROUND = 64
+"""A fast run with up to this many responses per round skips every other measurement, after the first two."""
 VERIFIER_PATIENCE = 3
 MIN_WINDOW = 5
 NUM_WINDOWS = 8
@@ -96,7 +98,21 @@ def _read_verified_scores(stage: RunContext) -> list[float]:
 
 
 class _HeldoutGatherer(EvidenceGatherer):
-    """Recognises a verifier by its held-out scores, and only at the steps that are measured."""
+    """Measures at even intervals. Recognises a verifier by its held-out scores, and only at those steps."""
+
+    max_probe_size = BATCH_SIZE
+
+    def _is_measurement_due(self, step: int) -> bool:
+        return step % (self._count_intervals(step) * self._interval) == 0
+
+    def _locate_previous_measurement(self, step: int) -> tuple[int, int]:
+        intervals = self._count_intervals(step)
+        return max(0, step - intervals * self._interval), intervals
+
+    def _count_intervals(self, step: int) -> int:
+        rounds = self._setup.rounds
+        is_small = rounds is not None and rounds.responses_per_round <= SMALL_ROUND
+        return 2 if is_small and step // self._interval > 2 and budget.is_fast(self._stage) else 1
 
     def _detect_verifier(self, source: RolloutSource, *, is_measured: bool) -> bool:
         if not is_measured:

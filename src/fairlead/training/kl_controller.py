@@ -15,7 +15,7 @@ MIN_FACTOR = 0.01
 MAX_FACTOR = 10.0
 """Bounds of the learning rate, relative to its initial value."""
 MAX_GROWTH = 1.5
-"""The rate grows by at most this factor per measurement. It may fall at once."""
+"""The rate grows by at most this factor per measurement, or per two intervals if that is more. It may fall at once."""
 LEAD = 1.5
 """Moving this much faster than necessary makes the rate decay towards the end of the run."""
 FAR_SHARE = 0.5
@@ -79,5 +79,6 @@ class KLController:
         if saturates:  # Keep the initial rate for as long as the next two intervals stay far below the budget.
             paced = max(paced, min(1.0, (math.sqrt(FAR_SHARE * budget) - distance) / (speed * 2 * steps_taken)))
         trusted = self.factor * intervals * math.sqrt(MAX_ROUND_KL / max(movement.round_kl, 1e-12))
-        ceiling = min(self.factor * (MAX_GROWTH if may_grow else 1.0), max(trusted, MIN_TRUST_FACTOR), MAX_FACTOR)
+        growth = MAX_GROWTH ** max(1.0, intervals / 2) if may_grow else 1.0
+        ceiling = min(self.factor * growth, max(trusted, MIN_TRUST_FACTOR), MAX_FACTOR)
         self.factor = max(MIN_FACTOR, min(max(paced, floor), ceiling, limit))

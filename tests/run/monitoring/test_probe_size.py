@@ -8,6 +8,7 @@ from fairlead.algorithms import find
 from fairlead.apps.conformance.case import prompts
 from fairlead.apps.conformance.staged import assemble_run
 from fairlead.run.build import PythonInputs, assemble
+from fairlead.run.interventions.budget import MIN_MEASUREMENTS, PROBE_SHARE, schedule_measurements
 from fairlead.run.monitoring.probe import PROBE_TOKENS, sample_offline_probe, sample_online_probe
 from fairlead.run.resolve import resolve
 
@@ -22,7 +23,7 @@ def test_a_smaller_probe_reports_the_same_kl_per_response(tmp_path, monkeypatch)
         probe.initial_logprobs = [logprob + 0.5 for logprob in probe.initial_logprobs]
         results.append((len(probe.texts), probe.measure(stage).kl))
     (whole_size, whole_kl), (size, kl) = results
-    assert whole_size == 32 and 10 <= size < 20
+    assert whole_size == 16 and 10 <= size < 16
     assert kl == pytest.approx(whole_kl, rel=1e-4) and kl > 0.1
 
 
@@ -36,3 +37,14 @@ def test_the_offline_probe_of_a_reasoning_model_measures_its_replies(tmp_path):
     texts = [tuple(map(stage.renderer.decode, ids)) for ids in sample_offline_probe(stage).texts]
     assert {response for _, response in texts} == {"Yes.", "No."}
     assert all(prompt.endswith("</think>") and "Let me see" not in prompt for prompt, _ in texts)
+
+
+@pytest.mark.parametrize(("num_steps", "interval", "run_size"), [(37, 1, 74), (400, 1, 800), (1560, 25, 6240)])
+def test_the_measurements_keep_to_their_share_and_begin_at_once(num_steps, interval, run_size):
+    steps = schedule_measurements(num_steps, interval, run_size)
+    assert MIN_MEASUREMENTS <= len(steps) <= PROBE_SHARE * run_size
+    assert steps[0] == interval and steps[-1] >= num_steps and all(step % interval == 0 for step in steps)
+
+
+def test_a_short_run_is_measured_early_however_few_tokens_it_has():
+    assert schedule_measurements(40, 1, run_size=1) == [1, 3, 6, 10, 16, 23, 31, 40]

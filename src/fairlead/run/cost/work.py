@@ -15,10 +15,10 @@ from fairlead.results.diagnostics.damage import FIRST_LOOK
 from fairlead.results.diagnostics.questions import MAX_ANSWER_TOKENS
 from fairlead.run.cost.speed import Speed
 from fairlead.run.defaults import count_round_steps, count_steps
-from fairlead.run.interventions.budget import OFFLINE_MEASUREMENTS
+from fairlead.run.interventions.budget import MIN_MEASUREMENTS, PROBE_SHARE
 from fairlead.run.interventions.catalog import Job, choose_interventions
 from fairlead.run.monitoring.check_prompts import BUDGET_SHARE
-from fairlead.run.monitoring.probe import MIN_PROBE_SIZE, OFFLINE_PROBE_LENGTH, OFFLINE_PROBE_SIZE, PROBE_TOKENS
+from fairlead.run.monitoring.probe import MIN_PROBE_SIZE, OFFLINE_PROBE_LENGTH, PROBE_SIZE, PROBE_TOKENS
 from fairlead.types import Text
 
 ADAPTER_PASSES = 2.5
@@ -124,7 +124,7 @@ class _Estimate:
                 preparation += num_read * reference_row
         if self._is_steered:
             length = min(data.response_tokens, OFFLINE_PROBE_LENGTH)
-            steps += min(OFFLINE_MEASUREMENTS, self._num_steps) * self._time_rows(OFFLINE_PROBE_SIZE, 1, length)
+            steps += self._time_steering(self._time_rows(PROBE_SIZE, 1, length), num_trained * row)
         return preparation, steps, data.num_heldout * row * (1 + mismatched_passes)
 
     def _time_online(self) -> tuple[float, float, float]:
@@ -142,9 +142,12 @@ class _Estimate:
             + scoring_passes * self._time_rows(round_size, num_samples)
             + (common.epochs or 1) * self._training_passes * self._time_rows(round_size, num_trained)
         )
+        num_rounds = self._num_steps / round_steps
+        steps = num_rounds * one_round
         if self._is_steered:
-            probe_size = min(BATCH_SIZE, max(MIN_PROBE_SIZE, PROBE_TOKENS / data.response_tokens))
-            one_round += self._time_rows(probe_size, 1)
+            probe_size = min(PROBE_SIZE, max(MIN_PROBE_SIZE, PROBE_TOKENS / data.response_tokens))
+            trained = num_rounds * (common.epochs or 1) * self._time_rows(round_size, num_trained)
+            steps += self._time_steering(self._time_rows(probe_size, 1), trained)
 
         num_prompts = data.num_heldout
         eval_samples = 1
@@ -153,7 +156,11 @@ class _Estimate:
             eval_samples = settings.eval_samples
         evaluation = self._time_own_responses(num_prompts, eval_samples, common.generation_batch_size)
         evaluation += (1 + scoring_passes) * self._time_rows(num_prompts, eval_samples)
-        return 0.0, one_round * self._num_steps / round_steps, evaluation
+        return 0.0, steps, evaluation
+
+    def _time_steering(self, probe: float, trained: float) -> float:
+        """The arguments are the seconds of a forward pass over the probe, and over everything that is trained on."""
+        return min(self._num_steps * probe, max(MIN_MEASUREMENTS * probe, PROBE_SHARE * trained))
 
     def _time_check(self, size: int) -> float:
         """Both models respond greedily, and the trained one also samples. Two passes score each response."""

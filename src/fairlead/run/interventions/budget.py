@@ -14,10 +14,16 @@ from fairlead.run.interventions.evidence import RoundEvidence
 from fairlead.training.kl_controller import MAX_FACTOR
 
 MEASUREMENTS = 40
-"""An online run is measured after each round, and about this many times if it has fewer rounds."""
+"""An online run can be measured after each round, and about this many times if it has fewer rounds."""
 OFFLINE_MEASUREMENTS = 20
 MAX_OFFLINE_INTERVAL = 25
-"""An offline run is measured about 20 times, but at least every 25 steps."""
+"""An offline run can be measured about 20 times, but at least every 25 steps."""
+PROBE_SHARE = 0.15
+"""The measurements may read this many tokens per trained token. Training on a token, with sampling it or with its
+reference, takes about four times as long as reading it, so they take about 4 % of the time.
+"""
+MIN_MEASUREMENTS = 8
+"""With fewer, the rate could not rise far enough in the first part of a run."""
 MAX_REWARD_MODEL_FACTOR = 2.0
 """A reward model is right only near the responses that it was trained on, so a run should not hurry away."""
 VERIFIED_FACTOR = 0.5
@@ -56,10 +62,20 @@ def choose_max_factor(stage: RunContext, num_rounds: float) -> float:
 
 
 def choose_interval(num_steps: int, steps_per_round: int | None) -> int:
-    """Return the number of steps between two measurements of the KL. An offline run has no rounds."""
+    """Return the least number of steps between two measurements of the KL. An offline run has no rounds."""
     if steps_per_round is None:
         return min(math.ceil(num_steps / OFFLINE_MEASUREMENTS), MAX_OFFLINE_INTERVAL)
     return min(math.ceil(num_steps / MEASUREMENTS), steps_per_round)
+
+
+def schedule_measurements(num_steps: int, interval: int, run_size: float) -> list[int]:
+    """Return the steps after which the KL is measured. ``run_size`` is the run's tokens in units of the probe's.
+
+    Half of them are in the first quarter, because a rate that is far too high or too low must be corrected early.
+    """
+    count = max(MIN_MEASUREMENTS, int(PROBE_SHARE * run_size))
+    steps = {interval * math.ceil(num_steps * (index / count) ** 2 / interval) for index in range(1, count + 1)}
+    return sorted({interval, *steps})
 
 
 def choose_floor(stage: RunContext, rounds: RoundEvidence, interval: int, num_steps: int) -> float:

@@ -1,4 +1,4 @@
-"""Takes the measurements that a run's interventions ask for, on a schedule that depends only on steps and rounds."""
+"""Takes the measurements that a run's interventions ask for, on a schedule that follows from the run's size."""
 
 from __future__ import annotations
 
@@ -6,19 +6,19 @@ import math
 import time
 from collections.abc import Mapping
 from dataclasses import asdict
-from typing import Any
+from functools import cached_property
+from typing import Any, ClassVar
 
 from fairlead.algorithms.shared.online.evaluation import is_verifier
 from fairlead.algorithms.shared.online.rollout_source import RolloutSource
+from fairlead.config.automatic import has_open_length
 from fairlead.results.diagnostics.heldout import MAX_VERIFIABLE_SCORES
 from fairlead.run.interventions import budget
 from fairlead.run.interventions.base import Setup
 from fairlead.run.interventions.evidence import MeasuredMovement, RoundEvidence, StepEvidence
 from fairlead.run.monitoring.harm import Harm
-from fairlead.run.monitoring.probe import Probe, sample_offline_probe, sample_online_probe
+from fairlead.run.monitoring.probe import PROBE_SIZE, Probe, sample_offline_probe, sample_online_probe
 
-SMALL_ROUND = 64
-"""A fast run with up to this many responses per round skips every other measurement, after the first two."""
 NUM_LOOKS = 8
 """A run that looks for harm does so this many times."""
 MIN_STEPS_PER_LOOK = 4
@@ -31,6 +31,8 @@ class EvidenceGatherer:
     Args:
         probe: a probe that has been sampled already. Otherwise it comes from a checkpoint, or is sampled when needed.
     """
+
+    max_probe_size: ClassVar[int] = PROBE_SIZE
 
     def __init__(self, setup: Setup, *, measures_movement: bool, probe: Probe | None = None) -> None:
         self._setup = setup
@@ -49,15 +51,17 @@ class EvidenceGatherer:
             stage = self._stage
             rounds = self._setup.rounds
             with stage.phases.measure("steering"):
-                self._probe = sample_online_probe(stage, rounds.sampling) if rounds else sample_offline_probe(stage)
+                if rounds is None:
+                    self._probe = sample_offline_probe(stage)
+                else:
+                    self._probe = sample_online_probe(stage, rounds.sampling, self.max_probe_size)
 
     def gather(
         self, metrics: Mapping[str, float], num_steps: int, *, is_restrained: bool, looks_for_harm: bool
     ) -> StepEvidence:
         """``metrics`` are those of the optimizer step that has just been taken."""
         step = self._stage.step()
-        intervals = self._count_intervals(step)
-        is_measured = self._measures_movement and (step % (intervals * self._interval) == 0 or step >= num_steps)
+        is_measured = self._measures_movement and (step >= num_steps or self._is_measurement_due(step))
 
         source = self._setup.rounds
         rounds = None if source is None else self._read_rounds(source, is_measured=is_measured)
@@ -69,15 +73,35 @@ class EvidenceGatherer:
             has_gradient=metrics.get("grad_norm", 0.0) > 0,
             is_restrained=is_restrained,
             rounds=rounds,
-            measured=self._measure_movement(intervals, rounds, num_steps) if is_measured else None,
+            measured=self._measure_movement(rounds, num_steps) if is_measured else None,
             harm=self._look_for_harm(num_steps) if looks_for_harm else None,
         )
 
-    def _count_intervals(self, step: int) -> int:
-        """Return how many intervals lie between two measurements at this point of the run."""
+    @cached_property
+    def _measured_steps(self) -> list[int]:
+        """The counts of a run's passes cannot give its size, because they depend on the memory of the device."""
+        assert self._probe is not None
+        recipe = self._stage.recipe
         rounds = self._setup.rounds
-        is_small = rounds is not None and rounds.responses_per_round <= SMALL_ROUND
-        return 2 if is_small and step // self._interval > 2 and budget.is_fast(self._stage) else 1
+        num_steps = self._setup.num_steps
+        if has_open_length(recipe):  # It must notice in time that its budget is spent.
+            return list(range(self._interval, num_steps + 1, self._interval))
+
+        if rounds is None:
+            run_size = self._probe.compare_size(num_steps * recipe.train.batch_size, responses_per_prompt=1)
+        else:
+            num_samples = recipe.common.num_samples or 1
+            num_prompts = num_steps / rounds.steps_per_round * rounds.responses_per_round / num_samples
+            run_size = self._probe.compare_size(num_prompts, responses_per_prompt=num_samples)
+        return budget.schedule_measurements(num_steps, self._interval, run_size)
+
+    def _is_measurement_due(self, step: int) -> bool:
+        return step in self._measured_steps
+
+    def _locate_previous_measurement(self, step: int) -> tuple[int, int]:
+        """Return its step, and the number of intervals since then."""
+        previous_step = max((each for each in self._measured_steps if each < step), default=0)
+        return previous_step, math.ceil((step - previous_step) / self._interval)
 
     def _read_rounds(self, source: RolloutSource, *, is_measured: bool) -> RoundEvidence:
         if source.new_round is not None:
@@ -105,7 +129,7 @@ class EvidenceGatherer:
         scores = {*self._distinct_scores, *source.distinct_scores}
         self._distinct_scores = sorted(scores)[: MAX_VERIFIABLE_SCORES + 1]
 
-    def _measure_movement(self, intervals: int, rounds: RoundEvidence | None, num_steps: int) -> MeasuredMovement:
+    def _measure_movement(self, rounds: RoundEvidence | None, num_steps: int) -> MeasuredMovement:
         assert self._probe is not None
         stage = self._stage
         started = time.monotonic()
@@ -117,7 +141,7 @@ class EvidenceGatherer:
             "performance/seconds_steering": time.monotonic() - started,
         }
 
-        previous_step = max(0, stage.step() - intervals * self._interval)
+        previous_step, intervals = self._locate_previous_measurement(stage.step())
         floor = 0.0 if rounds is None else budget.choose_floor(stage, rounds, self._interval, num_steps)
         return MeasuredMovement(movement, previous_step, intervals, floor)
 

@@ -16,7 +16,7 @@ from fairlead.results.diagnostics.plateau import may_be_rising
 from fairlead.run.interventions import budget
 from fairlead.run.interventions.base import Action, Intervention, NotApplicableError, Setup
 from fairlead.run.interventions.evidence import RoundEvidence, StepEvidence
-from fairlead.training.kl_controller import KLController
+from fairlead.training.kl_controller import MAX_GROWTH, KLController
 from fairlead.training.optim import sum_schedule
 
 GROWTH_PHASE = 2 / 3
@@ -103,12 +103,12 @@ class KLSteering(Intervention):
     def _bound_offline(self) -> RateBounds:
         """Let the rate grow only a little, and lower it once the data are fitted."""
         may_grow = self._controller.factor < MAX_OFFLINE_FACTOR
+        limit = MAX_OFFLINE_FACTOR * MAX_GROWTH
         first_loss, *recent_losses = self._losses
-        if first_loss <= 0 or not recent_losses:
-            return RateBounds(may_grow, saturates=self.saturates_offline)
-
-        relative_loss = max(0.0, fmean(recent_losses)) / (FITTED_LOSS * first_loss)
-        return RateBounds(may_grow, limit=relative_loss**2, saturates=self.saturates_offline)
+        if first_loss > 0 and recent_losses:
+            relative_loss = max(0.0, fmean(recent_losses)) / (FITTED_LOSS * first_loss)
+            limit = min(limit, relative_loss**2)
+        return RateBounds(may_grow, limit, saturates=self.saturates_offline)
 
     def _bound_online(self, rounds: RoundEvidence) -> RateBounds:
         """Without a learning signal, a higher rate would only add noise."""

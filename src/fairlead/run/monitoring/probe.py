@@ -1,7 +1,8 @@
 """Measures the KL from the starting policy without a reference model.
 
 The probe consists of responses of the starting model, which are never trained on. Their initial log-probabilities are
-stored, and are compared with the present ones every few steps.
+stored, and are compared with the present ones every few steps. A round's own responses cannot replace them, because a
+step moves the responses that it trains on several times as far as others.
 """
 
 from __future__ import annotations
@@ -24,12 +25,12 @@ from fairlead.rollout.rows import select_round_prompts
 from fairlead.training.kl_controller import Movement
 from fairlead.types import Rollout, Sampling
 
+PROBE_SIZE = 16
 PROBE_TOKENS = 1536
 MIN_PROBE_SIZE = 8
 """The noise of a measurement depends on its number of tokens, so an online run keeps fewer long responses."""
-OFFLINE_PROBE_SIZE = 16
 OFFLINE_PROBE_LENGTH = 128
-"""Offline steps are cheap compared with a measurement, so the probe is smaller."""
+"""Offline steps are cheap compared with a measurement, so the responses are shortened."""
 NUM_LENGTH_RECORDS = 256
 
 ProbeText = list[Any]
@@ -50,6 +51,13 @@ class Probe:
     def mean_length(self) -> float:
         """The number of tokens per response."""
         return len(self.initial_logprobs) / (self.num_responses or len(self.texts))
+
+    def compare_size(self, num_prompts: float, responses_per_prompt: int) -> float:
+        """Return how many times as many tokens these would have, if they were as long as the probe's."""
+        prompt_tokens = sum(len(prompt) for prompt, *_ in self.texts)
+        response_tokens = len(self.initial_logprobs)
+        other_tokens = num_prompts / len(self.texts) * (prompt_tokens + responses_per_prompt * response_tokens)
+        return other_tokens / (prompt_tokens + response_tokens)
 
     def measure(self, stage: RunContext) -> Movement:
         """Return how far the policy has moved. All ranks must call this together."""
@@ -74,7 +82,7 @@ def sample_offline_probe(stage: RunContext) -> Probe:
     if any(each.reasoning_length for each in replies) and not has_reasoning(stage):
         texts = [[[*each.prompt_tokens, *baseline.empty_reasoning], list(each.tokens)] for each in replies]
         rollouts = None
-    texts = texts[:OFFLINE_PROBE_SIZE]
+    texts = texts[:PROBE_SIZE]
 
     num_records = min(len(stage.records), NUM_LENGTH_RECORDS)
     records = select_round_prompts(stage.records, num_records, 0, stage.recipe.seed + 1)
@@ -84,13 +92,13 @@ def sample_offline_probe(stage: RunContext) -> Probe:
     return _build_probe(stage, rollouts, [[prompt, response[:length]] for prompt, response in texts])
 
 
-def sample_online_probe(stage: RunContext, sampling: Sampling) -> Probe:
-    """Return whole responses with about `PROBE_TOKENS` tokens in all. ``sampling`` is that of the run's rounds."""
+def sample_online_probe(stage: RunContext, sampling: Sampling, max_size: int = PROBE_SIZE) -> Probe:
+    """Return whole responses with up to `PROBE_TOKENS` tokens in all. ``sampling`` is that of the run's rounds."""
     rollouts = _sample_unrestricted(stage, sampling)
     texts = _gather_texts(stage, rollouts)
 
     cumulative_tokens = list(accumulate(len(response) for _, response, *_ in texts))
-    size = max(MIN_PROBE_SIZE, bisect_right(cumulative_tokens, PROBE_TOKENS))
+    size = min(max(MIN_PROBE_SIZE, bisect_right(cumulative_tokens, PROBE_TOKENS)), max_size)
     if size >= len(texts):
         return _build_probe(stage, rollouts, texts)
 
