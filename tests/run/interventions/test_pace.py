@@ -48,7 +48,7 @@ def test_an_adaptive_run_ends_with_its_budget_and_resumes_to_the_same_end():
     steps, metrics, weights = run.summary["steps"], read_metrics(run), read_weights(run)
     assert 8 < steps < 40 and "of the 0.005 nats of optim.kl_budget" in run.summary["ended"]
     assert 0.85 <= metrics[-1]["steering/kl"] / 0.005 < 1.3 and "eval/score" in metrics[-1]
-    assert [row["step"] for row in metrics if "steering/kl" in row] == [1, *range(2, steps + 1, 2)]
+    assert [row["step"] for row in metrics if "steering/kl" in row] == list(range(1, steps + 1))
     for step in (steps, steps - 3):
         resumed = resume(run.path, [f"at={step}"])
         assert (resumed.summary["steps"], resumed.summary["ended"]) == (steps, run.summary["ended"])

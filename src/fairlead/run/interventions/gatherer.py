@@ -84,7 +84,7 @@ class EvidenceGatherer:
         recipe = self._stage.recipe
         rounds = self._setup.rounds
         num_steps = self._setup.num_steps
-        if has_open_length(recipe):  # It must notice in time that its budget is spent.
+        if has_open_length(recipe) and budget.is_fast(self._stage):  # It must notice when its budget is spent.
             return list(range(self._interval, num_steps + 1, self._interval))
 
         if rounds is None:
