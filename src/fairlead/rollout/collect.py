@@ -106,6 +106,8 @@ class Collector:
     Algorithms that select responses need this."""
     safeguards: Callable[[Experience, Sequence[Rollout], Sequence[bool]], dict[str, Tensor]] | None = None
     """Returns `Experience.adjustments`, given the rollouts and whether each response finished before it was cleaned."""
+    measures_policy: bool = True
+    """If False, nothing needs the trainer's log-probabilities, so it only spot-checks those of any sampler."""
 
     def collect(
         self, round_number: int, prompts: Sequence[Prompt], refill: Refill = lambda *_: ()
@@ -270,8 +272,9 @@ class Collector:
         if not self.logprobs:
             return experience
         # A cleaned response differs from the one that was sampled, so its sampler log-probabilities are NaN.
-        trust_sampler = self.own_sampler and not any(row.isnan().any() for row in sampler_logprobs)
-        has_values = trust_sampler and all(rollout.values is not None for rollout in rollouts)
+        is_exact = self.own_sampler and not any(row.isnan().any() for row in sampler_logprobs)
+        trust_sampler = is_exact or not self.measures_policy
+        has_values = is_exact and all(rollout.values is not None for rollout in rollouts)
         tokens = measure_tokens(
             self.models,
             experience.trees,

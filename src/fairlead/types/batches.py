@@ -154,6 +154,10 @@ class RolloutBatch(TokenBatch):
     """[B, T] the targets of the value model."""
     weights: Tensor | None = None
     """[B, T] truncated importance weights that correct for differences between the trainer and the sampler, if any."""
+    sampler_logprobs: Tensor | None = None
+    """[B, T] the sampler's log-probabilities, if this is the round's only step and the trainer has not measured the
+    responses before it. The policy's own output then replaces ``behaviour_logprobs``, and gives the ``weights``.
+    """
 
 
 @dataclass(frozen=True, slots=True, eq=False)

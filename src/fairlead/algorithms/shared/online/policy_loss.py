@@ -8,7 +8,7 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from fairlead.algorithms.settings.online import PolicySettings
+from fairlead.algorithms.settings.online import OnlineSettings, PolicySettings
 from fairlead.ops.kl import k2, k3
 from fairlead.ops.masked import masked_sum
 from fairlead.ops.policy import clipped_surrogate, is_clipped, sequence_ratio, token_ratio
@@ -49,6 +49,15 @@ def _sum_of_means(values: Tensor, batch: RolloutBatch) -> Tensor:
     return (values[batch.loss_mask] / lengths[sequence_ids]).sum()
 
 
+def compute_importance_weights(trainer: Tensor, sampler: Tensor, settings: OnlineSettings) -> Tensor:
+    """Return the truncated weights that correct for the log-probabilities of another engine."""
+    return (trainer - sampler).exp().clamp(max=settings.importance_sampling_clip_max)
+
+
+def corrects_sampler(settings: OnlineSettings) -> bool:
+    return settings.engine != "native" and settings.importance_sampling_clip_max is not None
+
+
 def surrogate_term(
     outputs: Outputs, batch: RolloutBatch, *, settings: PolicySettings, reduce: Reduce
 ) -> tuple[Tensor, Metrics]:
@@ -57,13 +66,18 @@ def surrogate_term(
     low, high = settings.clip
     new = outputs.logprobs
     old = batch.behaviour_logprobs
+    weights = batch.weights
+    if batch.sampler_logprobs is not None:
+        old = new.detach()
+        if isinstance(settings, OnlineSettings) and corrects_sampler(settings):
+            weights = compute_importance_weights(old, batch.sampler_logprobs, settings)
     token_ratios = token_ratio(new, old)
     ratio = token_ratios
     if settings.importance_sampling_level == "sequence":
         ratio = sequence_ratio(new, old, mask, batch.sequence_ids, batch.num_sequences)
     loss = clipped_surrogate(ratio, batch.advantages, low, high, dual_clip=settings.dual_clip)
-    if batch.weights is not None:
-        loss = loss * batch.weights
+    if weights is not None:
+        loss = loss * weights
     exceeds_threshold = torch.zeros_like(mask)
     if settings.ratio_threshold is not None:
         exceeds_threshold = ~(ratio.detach() <= settings.ratio_threshold)  # This is also true for NaN.

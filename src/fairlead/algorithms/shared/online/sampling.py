@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
 
 from fairlead._compat.context import connect_score_hook
+from fairlead.algorithms import REGISTRY
 from fairlead.algorithms.settings.online import GroupSettings, OnlineSettings, SamplingSettings
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.online.components import (
@@ -13,10 +16,11 @@ from fairlead.algorithms.shared.online.components import (
     open_policy_sampler,
     open_response_filter,
 )
+from fairlead.algorithms.shared.online.policy_loss import compute_importance_weights, corrects_sampler
 from fairlead.algorithms.shared.online.pretrain_mix import MixedSource
 from fairlead.algorithms.shared.online.reward_check import report_doubts
-from fairlead.algorithms.shared.online.reward_shaping import Shaper
-from fairlead.algorithms.shared.online.rollout_source import Estimator, RolloutSource
+from fairlead.algorithms.shared.online.reward_shaping import ShapedRewards, Shaper
+from fairlead.algorithms.shared.online.rollout_source import Estimator, RolloutSource, RoundTargets
 from fairlead.data.pack import token_batch
 from fairlead.data.rendering.render import Tree
 from fairlead.models.fast.fast_paths import make_probe_ids
@@ -36,9 +40,31 @@ def rollout_source(stage: RunContext[OnlineSettings], estimate: Estimator, *, wa
     prompts, collector = build_collector(stage, whole_kl=settings.kl_estimator == "full")
     mixed = MixedSource(stage, settings.ptx) if settings.ptx is not None else None
     skips = _depends_only_on_surrogate(stage)
+    if not collector.own_sampler and collector.screen is None and _needs_no_old_logprobs(stage, len(prompts)):
+        collector = replace(collector, measures_policy=False)
+        estimate = partial(_estimate_on_policy, estimate)
     return RolloutSource(
         stage, collector, prompts, Shaper(settings), estimate, mixed=mixed, warm_up=warm_up, skips_redundant=skips
     )
+
+
+def _needs_no_old_logprobs(stage: RunContext[OnlineSettings], num_prompts: int) -> bool:
+    """Return whether a round has a single step, before which nothing reads the policy's log-probabilities.
+
+    That step's own pass computes them. A custom algorithm may have another use for them.
+    """
+    settings = stage.settings
+    round_size = num_prompts if settings.rollout_size == "all" else min(settings.rollout_size, num_prompts)
+    if stage.recipe.algorithm not in REGISTRY or not isinstance(settings, GroupSettings):
+        return False
+    has_one_step = settings.epochs == 1 and round_size <= stage.recipe.train.batch_size and not settings.max_refills
+    return has_one_step and "reference" not in stage.models.roles and not stage.models.embedding_noise
+
+
+def _estimate_on_policy(estimate: Estimator, experience: Experience, shaped: ShapedRewards) -> RoundTargets:
+    targets = estimate(experience, shaped)
+    assert experience.tokens.sampler_logprobs is not None
+    return replace(targets, tokens={**targets.tokens, "sampler_logprobs": experience.tokens.sampler_logprobs})
 
 
 def _depends_only_on_surrogate(stage: RunContext[SamplingSettings]) -> bool:
@@ -109,10 +135,8 @@ def loss_inputs(experience: Experience, settings: OnlineSettings) -> dict[str, P
     if settings.use_kl_loss and settings.kl_coef:
         assert tokens.reference_logprobs is not None
         inputs["reference_logprobs"] = tokens.reference_logprobs
-    if settings.engine != "native" and settings.importance_sampling_clip_max is not None:
+    if corrects_sampler(settings):
         assert tokens.sampler_logprobs is not None
         pairs = zip(tokens.behaviour_logprobs, tokens.sampler_logprobs, strict=True)
-        inputs["weights"] = [
-            (trainer - sampler).exp().clamp(max=settings.importance_sampling_clip_max) for trainer, sampler in pairs
-        ]
+        inputs["weights"] = [compute_importance_weights(trainer, sampler, settings) for trainer, sampler in pairs]
     return inputs
