@@ -2,9 +2,10 @@
 
     FAIRLEAD_DATA=FOLDER make bench NAME=commands ARGS="--cases dpo"
 
-Fairlead runs twice, first with empty caches. TRL only trains, with and without gradient checkpointing. Every side runs
-to its end, which takes TRL many hours for `grpo` and `ppo` unless `--steps` shortens them. The models that PPO starts
-from are kept in the working folder, and the results file keeps the cases that were not run.
+Fairlead starts with empty caches. TRL only trains, without its gradient checkpointing, except in a second run of
+`grpo-rounds` that gives its smallest peak. Every side runs to its end, which takes TRL hours for the large files and
+the online cases, unless `--steps` shortens them. The models that PPO starts from are kept in the working folder, and
+the results file keeps the cases that were not run.
 """
 
 from __future__ import annotations
@@ -25,16 +26,17 @@ import torch
 from benchmarks.common import results_file
 from benchmarks.quality.run import read_summary, train
 from benchmarks.quality.tasks import CHAT, TASKS, split_task
+from benchmarks.speed.command_rows import READERS
 from benchmarks.speed.protocol import ROOT
 from benchmarks.speed.repeat import repeat_with_trl
 from benchmarks.speed.table import format_commands
-from benchmarks.verdict.tasks import read_helpful, write_problems
 from huggingface_hub.constants import HF_HOME
 
 from fairlead.data.sources.write import write_jsonl
 from fairlead.ops import onednn
 
-CASES = ("dpo", "grpo-rounds", "grpo", "ppo")
+CASES = ("sft", "dpo", "grpo-rounds", "grpo", "sft-large", "dpo-large", "grpo-large", "ppo")
+LARGE_SCALE = 10
 TWO_ROUNDS = (
     "train.steps=2 train.batch_size=8 grpo.rollout_size=8 grpo.num_samples=4 grpo.max_new_tokens=96 "
     "grpo.reward=benchmarks.common.rewards:variety model.adapter.rank=16 model.adapter.alpha=32 "
@@ -44,16 +46,14 @@ TWO_ROUNDS = (
 
 def prepare_inputs(case: str, model: str, data: Path) -> list[str]:
     """Write a command's data, train the models that it starts from, and return its settings."""
-    if case == "dpo":
-        write_jsonl(Path("pairs.jsonl"), read_helpful(data)["pairs"])
-        return [f"model.path={model}", "data.path=pairs.jsonl"]
     if case == "grpo-rounds":
         rows = json.loads((data / "alpaca" / "alpaca_data_first_145.json").read_bytes())
         write_jsonl(Path("prompts.jsonl"), [{"prompt": row["instruction"]} for row in rows if not row["input"]][:16])
         return [f"model.path={model}", "data.path=prompts.jsonl", *TWO_ROUNDS.split()]
-    if case == "grpo":
-        write_jsonl(Path("prompts.jsonl"), write_problems(data)["prompts"])
-        return [f"model.path={model}", "data.path=prompts.jsonl"]
+    algorithm, _, size = case.partition("-")
+    if algorithm in READERS:
+        write_jsonl(Path("rows.jsonl"), READERS[algorithm](data, LARGE_SCALE if size else 1))
+        return [f"model.path={model}", "data.path=rows.jsonl"]
     for name, rows in split_task(TASKS["polite"], data, seed=0).items():
         write_jsonl(Path(f"{name}.jsonl"), rows)
     train("sft", "sft", f"model.path={model}", "data.path=demonstrations.jsonl")
@@ -82,20 +82,20 @@ def measure_case(name: str, model: str, data: Path, steps: int | None) -> dict[s
     if steps is not None:
         settings.append(f"train.steps={steps}")
 
-    sides: dict[str, dict[str, Any]] = {}
-    is_checked = name != "grpo-rounds"  # Without the check, a later run has nothing to reuse.
+    shutil.rmtree(run, ignore_errors=True)
     with tempfile.TemporaryDirectory() as cache:
-        for side in ("fairlead", "fairlead-later") if is_checked else ("fairlead",):
-            shutil.rmtree(run, ignore_errors=True)
-            figures = time_command(["train", algorithm, *settings], cache)
-            summary = read_summary(algorithm)
-            shares = {metric: value["mean"] for metric, value in summary["metrics"].items() if "/share_" in metric}
-            sides[side] = {**figures, "shares": shares, "verdict": summary.get("verdict", {}).get("result")}
-            print(side, sides[side], flush=True)
+        figures = time_command(["train", algorithm, *settings], cache)
+    summary = read_summary(algorithm)
+    shares = {metric: value["mean"] for metric, value in summary["metrics"].items() if "/share_" in metric}
+    sides: dict[str, dict[str, Any]] = {}
+    sides["fairlead"] = {**figures, "shares": shares, "verdict": summary["verdict"]["result"]}
+    print("fairlead", sides["fairlead"], flush=True)
 
-    reward = {"reward": "variety"} if name == "grpo-rounds" else {}
-    for side, checkpointing in (("trl", False), ("trl-checkpointing", True)):
-        rounds = repeat_with_trl(run, checkpointing=checkpointing, **reward)
+    peers: dict[str, dict[str, Any]] = {"trl": {}}
+    if name == "grpo-rounds":
+        peers = {"trl": {"reward": "variety"}, "trl-checkpointing": {"reward": "variety", "checkpointing": True}}
+    for side, options in peers.items():
+        rounds = repeat_with_trl(run, **options)
         sides[side] = {"seconds": sum(each["seconds"] for each in rounds), "peak": rounds[-1]["peak"]}
         print(side, sides[side], flush=True)
 
@@ -113,7 +113,7 @@ def measure_case(name: str, model: str, data: Path, steps: int | None) -> dict[s
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--cases", nargs="+", choices=CASES, default=CASES[:2])
+    parser.add_argument("--cases", nargs="+", choices=CASES, default=CASES[:3])
     parser.add_argument("--model", default=CHAT, help="a Hub ID or an absolute path")
     parser.add_argument("--steps", type=int, help="shorten both sides, which favours TRL: the checks take as long")
     parser.add_argument("--work", type=Path, default=Path("runs/bench-commands"))

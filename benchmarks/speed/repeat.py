@@ -1,4 +1,4 @@
-"""Repeats a finished DPO, GRPO or PPO run with TRL, on the same training rows and with the same steps and adapter."""
+"""Repeats a finished run with TRL, on the same training rows and with the same steps and adapter."""
 
 from __future__ import annotations
 
@@ -18,10 +18,13 @@ from fairlead.rollout.rewards.settings import model_paths
 from fairlead.rollout.rows import select_round_prompts
 from fairlead.run.data import PythonInputs, load_splits
 from fairlead.run.resolve import resolve
-from fairlead.types import Preference, Prompt
+from fairlead.types import Demonstration, Preference, Prompt
 
 
 def read_training_rows(recipe: Recipe) -> list[dict[str, Any]]:
+    if recipe.algorithm == "sft":
+        _, examples, _, _ = load_splits(recipe, Demonstration, PythonInputs())
+        return [{"prompt": example.prompt, "response": example.response} for example in examples]
     if recipe.algorithm == "dpo":
         _, pairs, _, _ = load_splits(recipe, Preference, PythonInputs())
         return [{"prompt": pair.prompt, "chosen": pair.chosen, "rejected": pair.rejected} for pair in pairs]
@@ -47,7 +50,7 @@ def build_job(run: Path) -> dict[str, Any]:
         "learning_rate": recipe.optim.learning_rate,
         "schedule": recipe.optim.schedule,
     }
-    if recipe.algorithm != "dpo":
+    if recipe.algorithm in ("grpo", "ppo"):
         job["samples"] = recipe.settings.num_samples
         job["max_new_tokens"] = recipe.settings.max_new_tokens
         job["reward"] = "answer"

@@ -29,9 +29,13 @@ SAMPLING_TITLES = {"sampling": "135M", "sampling-4bit": "135M in 4 bits", "sampl
 TRL_SIDES = ("trl", "trl-checkpointing")
 PHASES = ("sampling", "scoring", "measuring", "training", "steering", "evaluation", "checking")
 COMMANDS = {
-    "dpo": "DPO on 320 pairs",
+    "sft": "SFT on 184 short rows",
+    "sft-large": "SFT on 1,840 short rows",
+    "dpo": "DPO on 200 short pairs",
+    "dpo-large": "DPO on 2,000 short pairs",
+    "grpo": "GRPO on 200 word problems",
+    "grpo-large": "GRPO on 2,000 word problems",
     "grpo-rounds": "two rounds of GRPO",
-    "grpo": "GRPO with a verifier",
     "ppo": "PPO with a reward model",
 }
 MONITORING_PHASES = ("checking", "evaluation", "steering")
@@ -41,12 +45,8 @@ def format_command_row(case: Case) -> list[str]:
     """Compare the time with TRL's faster set-up, and the memory with its smaller one."""
     sides = case["sides"]
     ours = sides["fairlead"]
-    peers = [sides[name] for name in TRL_SIDES]
-    monitoring = [
-        sum(side["shares"].get(f"performance/share_{phase}", 0) for phase in MONITORING_PHASES)
-        for side in sides.values()
-        if "shares" in side
-    ]
+    peers = [sides[name] for name in TRL_SIDES if name in sides]
+    monitoring = sum(ours["shares"].get(f"performance/share_{phase}", 0) for phase in MONITORING_PHASES)
     return [
         COMMANDS[case["case"]],
         str(case["steps"]) if case["has_default_length"] else f"{case['steps']} (shortened)",
@@ -54,13 +54,13 @@ def format_command_row(case: Case) -> list[str]:
         f"{min(peer['seconds'] for peer in peers) / ours['seconds']:.1f}x",
         " / ".join(f"{side['peak'] / 1e9:.1f}" for side in (ours, *peers)),
         f"{ours['peak'] / min(peer['peak'] for peer in peers):.2f}",
-        ", later ".join(f"{100 * share:.0f} %" for share in monitoring),
+        f"{100 * monitoring:.0f} %",
     ]
 
 
 def format_commands(commands: Case) -> str:
     titles = ("command", "steps", "minutes", "speedup", "peak GB", "memory", "monitoring")
-    cases = sorted(commands["cases"], key=lambda case: case["case"])
+    cases = sorted(commands["cases"], key=lambda case: list(COMMANDS).index(case["case"]))
     return format_table(titles, [format_command_row(case) for case in cases])
 
 

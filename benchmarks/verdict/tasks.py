@@ -67,11 +67,11 @@ def read_labels(data: Path) -> Files:
     return {"demonstrations": rows[NUM_TESTS : NUM_TESTS + 160], "tests": rows[:NUM_TESTS]}
 
 
-def write_problems(_data: Path) -> Files:
+def write_problems(_data: Path, num_prompts: int = 320) -> Files:
     """Write word problems that need one arithmetic operation."""
     generator = random.Random(0)
     answers: dict[str, int] = {}
-    while len(answers) < 400:
+    while len(answers) < NUM_TESTS + num_prompts:
         many = generator.randint(12, 60)
         few = generator.randint(2, 11)
         things = generator.choice(["bolts", "pears", "stamps", "tiles", "cups", "nails"])
