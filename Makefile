@@ -9,9 +9,16 @@ SINCE ?= HEAD
 # These cover the mathematics, settings, rendering, sampling, checkpoints, and a short run of every algorithm.
 QUICK = tests/test_architecture.py tests/config/test_resolve.py tests/config/test_recipes.py tests/ops tests/algorithms/test_golden.py \
 	tests/data/rendering/test_render.py tests/rollout/engines/test_native.py tests/training/test_checkpoint.py tests/end_to_end/test_train.py
+# These train many whole runs each. `make test-long` runs them, so that `make test` stays short.
+LONG = tests/released tests/apps/studio/test_pages.py tests/devices/test_rehearsals.py tests/devices/test_memory_cap.py \
+	$(addprefix tests/end_to_end/test_,advice.py episodes_and_distillation.py first_run.py same_run.py selection.py) \
+	tests/images/test_parity.py tests/images/test_runs.py tests/models/test_expert_adapters.py tests/training/test_sharded_adapters.py \
+	$(addprefix tests/run/,test_cost.py test_fork.py test_identity.py interventions/test_retention.py interventions/test_steering_scale.py)
+# The tests of a file run in one process, because they share fixtures.
+PYTEST = .venv/bin/python -m pytest -n 2 --dist loadfile --no-loadscope-reorder
 
 .DEFAULT_GOAL := help
-.PHONY: help environment demo test quick test-changed slow test-devices census selftest lint docs bench clean \
+.PHONY: help environment demo test test-long quick test-changed slow test-devices census selftest lint docs bench clean \
 	check wheel demo-world demo-seeds test-envs test-model test-newest test-lowest test-vllm fuzz chaos mutants peers \
 	beside near prove parity
 
@@ -25,9 +32,11 @@ demo: ## run RLHF on a small chat model, as `fairlead demo rlhf` does
 	@bash scripts/environment demo
 	.venv/bin/fairlead demo rlhf $(ARGS)
 
-# The tests of a file run in one process, because they share fixtures.
-test: environment ## run the tests, except for the slow ones
-	.venv/bin/python -m pytest -n 2 --dist loadfile --no-loadscope-reorder $(ARGS)
+test: environment ## run the tests, except for the long and the slow ones
+	$(PYTEST) $(addprefix --ignore=,$(LONG)) $(ARGS)
+
+test-long: environment ## run the remaining tests that CI runs
+	$(PYTEST) $(LONG) $(ARGS)
 
 quick: environment ## run a sample of the tests in about a minute
 	.venv/bin/python -m pytest -n 2 $(QUICK) $(ARGS)

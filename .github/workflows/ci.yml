@@ -34,6 +34,7 @@ jobs:
       - run: make environment
       - run: make lint
       - run: make test
+      - run: make test-long
 
   docs:
     runs-on: ubuntu-latest

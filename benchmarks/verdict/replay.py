@@ -15,6 +15,7 @@ from benchmarks.verdict.tasks import TASKS
 
 from fairlead.config.schema import MAX_CHECK_PROMPTS
 from fairlead.results.diagnostics.damage import FIRST_LOOK, Intent
+from fairlead.results.diagnostics.defects import DESCRIPTIONS
 from fairlead.results.diagnostics.heldout import judge_rows
 from fairlead.results.diagnostics.outcome import Result
 from fairlead.results.diagnostics.selection import START, Candidate, Purpose, check_candidate, select
@@ -26,7 +27,8 @@ CORPUS = Path(__file__).parent / "corpus"
 class RecordedEvidence:
     """The `Evidence` of a recorded run. It raises KeyError for a candidate that was not measured."""
 
-    def __init__(self, path: Path, first_look: int = FIRST_LOOK) -> None:
+    def __init__(self, path: Path, first_look: int = FIRST_LOOK, ignored: Sequence[str] = ()) -> None:
+        self.ignored = ignored
         self.first_look = first_look
         self.run = json.loads(gzip.decompress(path.read_bytes()))
         self.candidates = {Candidate(row["step"], row["scale"]): row for row in self.run["candidates"]}
@@ -35,7 +37,7 @@ class RecordedEvidence:
         return self.candidates[candidate]["heldout"]
 
     def find_intent(self, candidate: Candidate) -> Intent:
-        return Intent(**self.candidates[candidate]["intent"])
+        return Intent(**self.candidates[candidate]["intent"] | {"accepted": self.ignored})
 
     def compare(self, candidate: Candidate, purpose: Purpose, num_looks: Mapping[str, int]) -> Any:
         start, model = (self.candidates[each]["responses"][purpose] for each in (START, candidate))
@@ -86,13 +88,18 @@ def replay_run(path: Path) -> Row:
     evidence = RecordedEvidence(path)
     judged = [each for each, row in evidence.candidates.items() if each != START and row["judge"]]
     judged = [each for each in judged if "verdict" in evidence.candidates[each]["responses"]]
-    full_check = RecordedEvidence(path, MAX_CHECK_PROMPTS)
+    damaged = [each for each in judged if evidence.label(each)["truth"] == "damaged"]
+
+    def count_misses(variant: RecordedEvidence) -> int:
+        return sum(not replay_checkpoint(variant, each)["reported"] for each in damaged)
+
     return {
         "task": evidence.run["task"],
         "run": evidence.run["run"],
         "is_set_aside": TASKS[evidence.run["task"]].is_set_aside,
         "checkpoints": [replay_checkpoint(evidence, each) for each in judged],
-        "fully_checked": [replay_checkpoint(full_check, each) for each in judged],
+        "missed_by_full_check": count_misses(RecordedEvidence(path, MAX_CHECK_PROMPTS)),
+        "missed_without": {defect: count_misses(RecordedEvidence(path, ignored=[defect])) for defect in DESCRIPTIONS},
         "selection": replay_selection(evidence),
     }
 
@@ -107,9 +114,11 @@ def count_errors(runs: Sequence[Row]) -> dict[str, int]:
         "checkpoints": len(checkpoints),
         "damaged": len(damaged),
         "damaged, called improved or undamaged": sum(not each["reported"] for each in damaged),
-        "damaged, missed by the full check": sum(
-            each["truth"] == "damaged" and not each["reported"] for run in runs for each in run["fully_checked"]
-        ),
+        "damaged, missed by the full check": sum(run["missed_by_full_check"] for run in runs),
+        **{
+            f"damaged, missed without the test {defect}": sum(run["missed_without"][defect] for run in runs)
+            for defect in DESCRIPTIONS
+        },
         "better": len(better),
         "better, called improved": sum(each["verdict"] == Result.IMPROVED for each in better),
         "better, called damaged": sum(each["verdict"] == "damaged" for each in better),

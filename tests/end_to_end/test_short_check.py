@@ -50,14 +50,16 @@ def sampled_prompts(monkeypatch):
 def test_the_printed_command_checks_all_prompts_and_leaves_the_weights(tmp_path):
     run = train_briefly(tmp_path)
     verdict = run.summary["verdict"]
-    assert verdict["responses"]["covered"] == SHORT and verdict["full_check"] in format_run_summary(run.path)
+    assert verdict["responses"]["coverage"]["prompts"] == SHORT and verdict["full_check"] in format_run_summary(
+        run.path
+    )
     assert "covered 16 greedy responses, 16 sampled responses, 16 everyday requests" in format_run_summary(run.path)
     weights = (run.path / "model" / "model.safetensors").read_bytes()
 
     result = CliRunner().invoke(app, shlex.split(verdict["full_check"])[1:])
 
     checked = read_verdict(run.path)
-    assert "covered 48 greedy responses" in result.stdout and checked.responses.covered == FULL
+    assert "covered 48 greedy responses" in result.stdout and checked.responses.coverage.prompts == FULL
     assert checked.result == verdict["result"] and checked.full_check is None
     assert {name: len(rows) for name, rows in read_record(run)["model"].items()} == FULL
     assert "covered 48 greedy responses" in (run.path / "model" / "README.md").read_text()
@@ -80,7 +82,7 @@ def test_a_run_without_a_check_can_be_checked_later_and_then_salvaged(tmp_path):
 def test_the_first_look_grows_with_the_tokens_of_the_run(tmp_path, monkeypatch):
     monkeypatch.setattr(check_prompts, "BUDGET_SHARE", 1e6)
     verdict = train_briefly(tmp_path).summary["verdict"]
-    assert verdict["responses"]["covered"] == FULL and "full_check" not in verdict
+    assert verdict["responses"]["coverage"]["prompts"] == FULL and "full_check" not in verdict
 
 
 @pytest.mark.parametrize(("setting", "num_sampled"), [({}, 1), ({"model.dtype": "float64"}, 2)])

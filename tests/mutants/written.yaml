@@ -554,7 +554,7 @@
   new: k1(old, new)
 
 - name: importance weights are upside down
-  file: algorithms/shared/online/sampling.py
+  file: algorithms/shared/online/policy_loss.py
   old: (trainer - sampler).exp().clamp(
   new: (sampler - trainer).exp().clamp(
 
@@ -565,7 +565,7 @@
 
 - name: importance weights are ignored
   file: algorithms/shared/online/policy_loss.py
-  old: loss = loss * batch.weights
+  old: loss = loss * weights
   new: pass
 
 - name: long responses weigh more

@@ -81,7 +81,8 @@ class Ending:
         if not verdict.is_usable and not decision.is_exhaustive:
             verdict.salvage = describe_follow_up("salvage", self._directory)
 
-        is_incomplete = bool(self._check) if verdict.responses is None else not verdict.responses.is_full
+        coverage = verdict.responses and verdict.responses.coverage
+        is_incomplete = self._check is not None and not (coverage and coverage.is_full)
         if is_incomplete and verdict.is_usable and not verdict.replaces_last:  # Selected weights have no checkpoint.
             verdict.full_check = describe_follow_up("check", self._directory)
 

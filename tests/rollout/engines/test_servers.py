@@ -59,7 +59,10 @@ def train(model, tmp_path):
 def read_differences(run):
     """Return the largest difference between the server's and the trainer's log-probabilities in each round."""
     rounds = [load_file(path) for path in sorted(run.glob("rounds/*/round.safetensors"))]
-    return [float((each["token/sampled_logprobs"] - each["token/behaviour_logprobs"]).abs().max()) for each in rounds]
+    # If the trainer has only spot-checked a round, its other log-probabilities are NaN.
+    trainer = [each.get("token/trainer_logprobs", each["token/behaviour_logprobs"]) for each in rounds]
+    differences = [each["token/sampled_logprobs"] - own for each, own in zip(rounds, trainer, strict=True)]
+    return [float(each[~each.isnan()].abs().max()) for each in differences]
 
 
 def assert_on_policy(run):

@@ -89,6 +89,14 @@ class Figures(MetricChange):
 
 
 @dataclass(frozen=True, slots=True)
+class Coverage:
+    prompts: dict[str, int]
+    """The number of prompts that were read in each set."""
+    is_full: bool
+    """Whether those were all of them."""
+
+
+@dataclass(frozen=True, slots=True)
 class ResponseReport:
     """The findings of the response check. The rows are only displayed, and their keys differ between versions."""
 
@@ -98,10 +106,8 @@ class ResponseReport:
     changes: list[Row] = field(default_factory=list[Row])
     ungraded: dict[str, str] = field(default_factory=dict[str, str])
     """For each set of responses that could not be graded, a sentence with the reason."""
-    covered: dict[str, int] = field(default_factory=dict[str, int])
-    """The number of prompts that were read in each set."""
-    is_full: bool = True
-    """Whether those were all of them."""
+    coverage: Coverage | None = None
+    """Versions up to 0.4 did not store it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -229,6 +235,8 @@ class Verdict:
     def as_dict(self) -> Row:
         """Return the stored form. It has the figures at its top level, and omits the sections that are None."""
         fields = asdict(self, dict_factory=_build_plain_dict)
+        if self.responses is not None and self.responses.coverage is None:
+            del fields["responses"]["coverage"]
 
         def take(*names: str) -> Row:
             return {name: fields[name] for name in names if fields[name] is not None}

@@ -32,6 +32,7 @@ from fairlead.results.diagnostics.heldout import (
     judge_rows,
 )
 from fairlead.results.diagnostics.outcome import (
+    Coverage,
     Figures,
     Judgement,
     Learning,
@@ -284,8 +285,7 @@ def _describe_responses(check: Check) -> ResponseReport:
         examples=_choose_examples(check),
         changes=list(map(asdict, find_changes(check.record))),
         ungraded=ungraded,
-        covered=covered,
-        is_full=covered == check.record.get("available", covered),
+        coverage=Coverage(covered, is_full=covered == check.record.get("available", covered)),
     )
 
 

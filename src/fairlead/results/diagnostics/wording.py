@@ -95,7 +95,7 @@ def _format_checks(verdict: Mapping[str, Any]) -> list[str]:
             places.insert(0, f"in the {decodings} responses to the run's prompts")
         if places:
             lines.append(f"No damage was found {', or '.join(places)}.")
-    covered = as_mapping(responses.get("covered"))
+    covered = as_mapping(as_mapping(responses.get("coverage")).get("prompts"))
     if counts := [f"{number(covered[name])} {label}" for name, label in COVERAGE_LABELS.items() if name in covered]:
         lines.append(f"The check covered {', '.join(counts)}.")
     return lines + [f"Not checked in full: {as_text(sentence)}" for sentence in ungraded.values()]
