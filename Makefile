@@ -35,7 +35,7 @@ demo: ## run RLHF on a small chat model, as `fairlead demo rlhf` does
 test: environment ## run the tests, except for the long and the slow ones
 	$(PYTEST) $(addprefix --ignore=,$(LONG)) $(ARGS)
 
-test-long: environment ## run the remaining tests that CI runs
+test-long: environment
 	$(PYTEST) $(LONG) $(ARGS)
 
 quick: environment ## run a sample of the tests in about a minute

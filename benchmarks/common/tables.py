@@ -129,7 +129,19 @@ def format_jobs(result: Result) -> str:
 
 def verdict(result: Result) -> str:
     rows = [(name, str(count), str(result["set_aside"][name])) for name, count in result["tuning"].items()]
-    return format_table(("number of", "tuned on", "set aside"), rows)
+    return format_table(("number of", "tuned on", "set aside"), [row for row in rows if "without" not in row[0]])
+
+
+def verdict_tests(result: Result) -> str:
+    """Group the tests of the responses by the number of damaged checkpoints that only they find."""
+    runs = result["cases"]
+    num_missed = sum(result[part]["damaged, called improved or undamaged"] for part in ("tuning", "set_aside"))
+    by_count: dict[int, list[str]] = {}
+    for defect in sorted(runs[0]["missed_without"]):
+        count = sum(run["missed_without"][defect] for run in runs) - num_missed
+        by_count.setdefault(count, []).append(f"`{defect}`")
+    rows = [(", ".join(defects), str(count)) for count, defects in sorted(by_count.items(), reverse=True)]
+    return format_table(("test", "more misses"), rows)
 
 
 def false_alarms(result: Result) -> str:
@@ -236,7 +248,7 @@ TABLES: dict[str, tuple[Callable[[Result], str], ...]] = {
     "align": (format_align,),
     "stack-exchange": (format_reward_models, format_judged_ppo),
     "jobs": (format_jobs,),
-    "verdict": (verdict, false_alarms),
+    "verdict": (verdict, verdict_tests, false_alarms),
     "large-data": (large_data,),
     "tools": (tools,),
     "distillation": (distillation,),

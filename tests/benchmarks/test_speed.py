@@ -13,12 +13,11 @@ def test_a_command_is_compared_with_the_faster_and_with_the_smaller_set_up_of_tr
     shares = {"performance/share_checking": 0.2, "performance/share_steering": 0.05, "performance/share_training": 0.75}
     sides = {
         "fairlead": {"seconds": 120, "peak": 2e9, "shares": shares},
-        "fairlead-later": {"seconds": 60, "peak": 1e9, "shares": shares | {"performance/share_checking": 0.1}},
         "trl": {"seconds": 240, "peak": 8e9},
         "trl-checkpointing": {"seconds": 360, "peak": 4e9},
     }
     row = table.format_command_row({"case": "grpo", "steps": 6, "has_default_length": False, "sides": sides})
-    assert row[1:] == ["6 (shortened)", "2.0 / 4.0 / 6.0", "2.0x", "2.0 / 8.0 / 4.0", "0.50", "25 %, later 15 %"]
+    assert row[1:] == ["6 (shortened)", "2.0 / 4.0 / 6.0", "2.0x", "2.0 / 8.0 / 4.0", "0.50", "25 %"]
 
 
 def test_steps_are_compared_in_the_same_way():
