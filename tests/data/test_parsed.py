@@ -1,4 +1,4 @@
-"""A large file is parsed once, and its stored records never stand in for other content or other settings."""
+"""A large file is parsed once. It is parsed again if its content or the settings for reading it change."""
 
 import pytest
 from tests.end_to_end.rows import write_jsonl_rows

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -17,6 +18,7 @@ if TYPE_CHECKING:
 Settings = Annotated[
     list[str] | None, typer.Argument(metavar="KEY=VALUE", help="Settings to override, for example seed=1.")
 ]
+RunFolder = Annotated[Path, typer.Argument(help="A run directory.")]
 AsJson = Annotated[bool, typer.Option("--json", help="Print the result as JSON.")]
 Ranks = Annotated[int, typer.Option(min=1, help="Number of GPUs that train each stage together.")]
 Verbose = Annotated[bool, typer.Option("--verbose", "-v", help="Also show the details that go to train.log.")]
@@ -88,3 +90,8 @@ def print_resolved(resolved: ResolvedRecipe, as_json: bool) -> None:
 def _format_value(value: Any) -> str:
     """Format a value as it is written in a recipe or after `key=`."""
     return value if isinstance(value, str) else json.dumps(value, default=str)
+
+
+def get_rank() -> int:
+    """Return this process's rank under torchrun or accelerate, or 0."""
+    return int(os.environ.get("RANK", "0"))

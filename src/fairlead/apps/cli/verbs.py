@@ -19,14 +19,17 @@ from fairlead import __version__
 from fairlead.apps.cli.align import align, print_pipeline
 from fairlead.apps.cli.demo import demo
 from fairlead.apps.cli.docs import docs, recipes
+from fairlead.apps.cli.finished import check, salvage
 from fairlead.apps.cli.output import (
     AsJson,
     Ranks,
+    RunFolder,
     Seed,
     Settings,
     Verbose,
     format_data_kind,
     format_settings,
+    get_rank,
     print_resolved,
     print_result,
 )
@@ -48,7 +51,6 @@ app = typer.Typer(
     "to resume.",
 )
 RecipeName = Annotated[str, typer.Argument(help="A recipe file, or the name of a shipped recipe.")]
-RunFolder = Annotated[Path, typer.Argument(help="A run directory.")]
 
 
 def _print_version(is_requested: bool) -> None:
@@ -140,47 +142,6 @@ def fork(
     _print_run(fork(run, settings or []), as_json)
 
 
-def check(run: RunFolder, as_json: AsJson = False, verbose: Verbose = False) -> None:
-    """Check the responses of a finished run to all prompts.
-
-    The check at the end of a short run reads only as many as it needs. This one replaces the run's verdict.
-    """
-    from fairlead.results.diagnostics.wording import format_verdict
-    from fairlead.results.tracking import RunDirectory
-
-    messages.show_details(verbose)
-    RunDirectory.open(run)  # This reports a wrong path before the slow import of torch.
-    import_trainer()
-    from fairlead.run.full_check import check
-
-    verdict = check(run)
-    if _get_rank() == 0:
-        print_result({"verdict": verdict}, as_json, format_verdict(verdict))
-
-
-def salvage(run: RunFolder, as_json: AsJson = False, verbose: Verbose = False) -> None:
-    """Search a run for better weights after a bad verdict.
-
-    It tries the kept checkpoints and weaker updates, and saves an undamaged, improved model in the run's folder best/.
-    """
-    from fairlead.results.diagnostics.runs import read_run
-    from fairlead.results.diagnostics.wording import format_verdict
-    from fairlead.results.tracking import RunDirectory
-
-    messages.show_details(verbose)
-    RunDirectory.open(run)  # This reports a wrong path before the slow import of torch.
-    import_trainer()
-    from fairlead.run.salvage import salvage
-
-    best = salvage(run)
-    if _get_rank() == 0:
-        verdict = read_run(best or read_run(run).trained_in).summary["verdict"]
-        text = f"{best}: {verdict['selection']['text']}" if best else f"{run}: no better model was found"
-        print_result({"path": best, "verdict": verdict}, as_json, text)
-        if not as_json:
-            messages.log(format_verdict(verdict))
-
-
 def doctor(
     model: Annotated[str | None, typer.Argument(help="A model or a run to test. Default: a tiny random model.")] = None,
     settings: Settings = None,
@@ -198,15 +159,10 @@ def _print_run(result: RunResult, as_json: bool) -> None:
     """Print the result to stdout, and the verdict and next steps to stderr."""
     from fairlead.results.report.ending import format_run_summary
 
-    if _get_rank() == 0:
+    if get_rank() == 0:
         print_result(result.summary, as_json, f"{result.path}: finished after {result.summary['steps']} steps")
         if not as_json:
             print(messages.wrap(f"\n{format_run_summary(result.path)}", sys.stderr), file=sys.stderr)
-
-
-def _get_rank() -> int:
-    """Return this process's rank under torchrun or accelerate, or 0."""
-    return int(os.environ.get("RANK", "0"))
 
 
 def prepare(
@@ -496,7 +452,7 @@ def main() -> None:
         _refuse_dashes()
         app()
     except FairleadError as error:
-        prefix = f"rank {_get_rank()}: " if _get_rank() else ""
+        prefix = f"rank {get_rank()}: " if get_rank() else ""
         print(messages.wrap(f"{prefix}error: {error}", sys.stderr), file=sys.stderr)
         raise SystemExit(error.exit_code) from None
     except KeyboardInterrupt:
