@@ -51,6 +51,7 @@ def test_a_wrong_path_or_column_is_reported_before_torch_is_imported(command, se
 
 @pytest.mark.parametrize("is_verbose", [False, True])
 def test_details_are_always_logged_and_shown_only_on_request(is_verbose, tmp_path, capsys, caplog, monkeypatch):
+    messages.get_logger()  # Its first call sets the level, which caplog would otherwise reset for all later tests.
     caplog.set_level(logging.INFO, "fairlead")  # Both fixtures undo what `show_details` changes.
     monkeypatch.setenv(messages.VERBOSE_VARIABLE, "0")
     monkeypatch.setattr(messages, "_log_files", [tmp_path / "train.log"])
