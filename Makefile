@@ -52,7 +52,7 @@ test-devices: environment ## test simulated GPUs, Macs, Windows and clusters, an
 	.venv/bin/python -m pytest -n 2 -m "" tests/devices $(ARGS)
 
 census: environment ## train, sample and merge every model type of transformers, and update the manual's table
-	OMP_NUM_THREADS=1 HF_HUB_OFFLINE=1 .venv/bin/python -m tests.census --write $(ARGS)
+	OMP_NUM_THREADS=1 HF_HUB_OFFLINE=1 .venv/bin/python -m tests.census --write --gpu-packages $(ARGS)
 
 selftest: environment ## check that the trainers converge to known optima
 	.venv/bin/fairlead selftest $(ARGS)

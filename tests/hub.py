@@ -92,7 +92,7 @@ class Hub(ThreadingHTTPServer):
         super().__init__(("127.0.0.1", 0), Handler)
         self.home, self.url, self.repositories = home, f"http://127.0.0.1:{self.server_port}", {}
 
-    def run(self, *arguments, **variables):
+    def run(self, *arguments, code="from fairlead.apps.cli import main; main()", **variables):
         """Run a Fairlead command with caches of its own. The client reads its settings when it is imported."""
         environment = {name: value for name, value in os.environ.items() if not name.startswith("HF_")}
         environment |= {"HF_ENDPOINT": self.url, "HF_HOME": str(self.home / "hub"), "no_proxy": "127.0.0.1"}
@@ -101,7 +101,7 @@ class Hub(ThreadingHTTPServer):
         command = [
             sys.executable,
             "-c",
-            f"{REPLACE_XET}\nfrom fairlead.apps.cli import main; main()",
+            f"{REPLACE_XET}\n{code}",
             *map(str, arguments),
         ]
         return subprocess.run(command, env=environment, cwd=self.home, capture_output=True, text=True)

@@ -58,6 +58,11 @@ def remove_unit(unit: str) -> Variant:
     return Variant(TUNING + PRETRAINED, lambda default: change if unit in default[column] else None)
 
 
+def remove_units(units: Sequence[str], tasks: Sequence[str]) -> Variant:
+    change = Change({"train.interventions": [f"-{unit}" for unit in units]})
+    return Variant(tasks, lambda default: change if set(units) & set(default["acted"]) else None)
+
+
 def add_unit(unit: str, algorithm: str) -> Variant:
     tasks = [name for name in TUNING + PRETRAINED if name.startswith(f"{algorithm}-")]
     return change_settings(tasks, {"train.interventions": f"+{unit}"})
@@ -102,6 +107,7 @@ UNITS = (
     "repetition_penalty",
     "unfinished_penalty",
 )
+LOSERS = ("length_penalty", "unfinished_penalty", "earlier_weights")
 
 QUESTIONS: dict[str, dict[str, Variant]] = {
     "bed": {
@@ -119,6 +125,9 @@ QUESTIONS: dict[str, dict[str, Variant]] = {
         "with-preferred_imitation": add_unit("preferred_imitation", "ppo"),
         "with-stop_at_budget": change_settings(WITH_FUNCTIONS, {"train.interventions": "+stop_at_budget"}),
         "with-stop_at_plateau": change_settings(WITH_FUNCTIONS, {"train.interventions": "+stop_at_plateau"}),
+    },
+    "losers": {
+        "no-losers": remove_units(LOSERS, TUNING + PRETRAINED + RESERVED),
     },
     "rules": {
         "with-doubled-pace": change_settings(

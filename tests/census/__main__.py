@@ -15,6 +15,7 @@ import transformers
 from fairlead.errors import FairleadError, describe_error
 from tests.census.check import check_model_type, is_trainable
 from tests.census.models import list_model_types
+from tests.devices import gpu_packages
 
 PAGE = Path(__file__).parents[2] / "docs" / "reference" / "families.md"
 COLUMNS = ("packing", "continuous_batching", "chunked_head", "native_sampler", "streaming_merge", "memory_trace")
@@ -27,10 +28,12 @@ def run_census(model_types):
     for model_type in model_types:
         with TemporaryDirectory() as name, contextlib.redirect_stderr(io.StringIO()):
             base = Path(name) / model_type
-            if not is_trainable(model_type, base):
-                continue
+            with gpu_packages.allow_any_device():
+                if not is_trainable(model_type, base):
+                    continue
             try:
                 passed[model_type] = check_model_type(model_type, base, Path(name))
+                gpu_packages.require_only_accelerators()
             except Exception as error:
                 reason = describe_error(error).replace(str(base), "it")
                 (refused if isinstance(error, FairleadError) else failed)[model_type] = reason
@@ -58,7 +61,10 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("types", nargs="*", help="model types; the default is all")
     parser.add_argument("--write", action="store_true", help="replace the table in the manual")
+    parser.add_argument("--gpu-packages", action="store_true", help="install stand-ins for packages of GPU kernels")
     arguments = parser.parse_args()
+    if arguments.gpu_packages:
+        gpu_packages.install()
     warnings.simplefilter("ignore")
     transformers.logging.set_verbosity_error()
     passed, refused, failed = run_census(arguments.types or list_model_types())

@@ -101,7 +101,11 @@ def build_model(model_type, **text_settings):
     return get_auto_class(model_type).from_config(config).eval()
 
 
-def save_checkpoint(model_type, folder, tokenizer=None, **text_settings):
-    build_model(model_type, **text_settings).save_pretrained(folder)
+def save_checkpoint(model_type, folder, tokenizer=None, dtype=None, **text_settings):
+    """With a ``dtype``, the weights are stored as published ones are: a few vectors stay in float32."""
+    model = build_model(model_type, **text_settings)
+    for weight in model.parameters() if dtype else ():
+        weight.data = weight.data.to(dtype) if weight.ndim > 1 else weight.data * 1.001
+    model.save_pretrained(folder)
     (tokenizer or build_tokenizer()).save_pretrained(folder)
     return str(folder)

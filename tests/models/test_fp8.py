@@ -9,12 +9,13 @@ from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM
 
 import fairlead
-from fairlead.config import QuantizeSection
+from fairlead.config import ModelSection, QuantizeSection
 from fairlead.errors import ModelError
+from fairlead.models.loading.load import load_base
 from fairlead.models.loading.pretrained import read_model
 from fairlead.trl import DPOConfig, DPOTrainer
 from tests.census.check import CPU, PAIRS, train
-from tests.census.models import save_checkpoint
+from tests.census.models import build_tokenizer, save_checkpoint
 
 IDS = torch.arange(30, 40)[None]
 
@@ -44,8 +45,9 @@ def save_both(folder, format, family="qwen3"):
     settings, suffix, (height, width) = FORMATS[format]
     for name in ("fp8", "plain"):
         save_checkpoint(family, folder / name)
-    plain = {name: weight.clone() for name, weight in load_file("plain/model.safetensors").items()}
-    coded = dict(plain)
+    # As in published checkpoints, the weights that are not coded are in bfloat16.
+    coded = {name: weight.bfloat16() for name, weight in load_file("plain/model.safetensors").items()}
+    plain = {name: weight.float() for name, weight in coded.items()}
     for name in [name for name in plain if name.endswith("_proj.weight")]:
         codes, scales = [], []
         for band in plain[name].split(height):
@@ -71,6 +73,15 @@ def test_the_loaded_model_has_the_encoded_weights(tmp_path, format, family, quan
     actual, expected = (read_model(name, torch.float32, CPU, section=quantize) for name in ("fp8", "plain"))
     torch.testing.assert_close(actual(IDS).logits, expected(IDS).logits)
     assert actual.name_or_path == "fp8"
+
+
+def test_a_sharded_run_maps_the_weights_and_leaves_their_quantisation_to_the_device(tmp_path):
+    save_both(tmp_path, "blocks")
+    section = ModelSection(path="fp8", adapter={"rank": 2}, quantize={"bits": 4})
+    base = load_base(section, build_tokenizer(), None, seed=0, device=CPU, in_shards=True)
+    assert base.quantize.bits == 4 and base.model.name_or_path == "fp8"
+    weights = {name: weight.float() for name, weight in base.model.state_dict().items()}
+    torch.testing.assert_close(weights, read_model("plain", torch.float32, CPU).state_dict())
 
 
 @pytest.mark.sample("blocks-qwen3-lora")

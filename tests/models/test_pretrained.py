@@ -14,10 +14,13 @@ import torch
 from fairlead.config import ModelSection
 from fairlead.errors import ModelError
 from fairlead.models.loading.load import Base, load_base
-from fairlead.models.loading.pretrained import read_config, read_mapped, read_model
+from fairlead.models.loading.mapped import read_mapped
+from fairlead.models.loading.pretrained import read_config, read_model
 from fairlead.models.roles import Models
 from fairlead.models.saving.save import save_model
+from tests.census.models import save_checkpoint
 from tests.families import build_plain_model
+from tests.hub import serve_hub
 from tests.tiny import CPU, build_tiny_base, build_tiny_tokenizer, randomize_weights
 
 
@@ -213,8 +216,23 @@ def test_a_memory_mapped_model_equals_the_loaded_one_after_casting(tmp_path: Pat
     )
 
 
-def test_a_file_with_mixed_dtypes_is_read_in_the_requested_dtype(tmp_path: Path) -> None:
-    model = build_plain_model("llama", torch.bfloat16)
-    model.model.norm.float()
-    model.save_pretrained(tmp_path)
-    assert {p.dtype for p in read_mapped(str(tmp_path), torch.float32).parameters()} == {torch.float32}
+@pytest.mark.parametrize("family", ["llama", "gpt2"])
+def test_a_file_with_mixed_dtypes_is_mapped_without_rounding_any_tensor(tmp_path: Path, family: str) -> None:
+    folder = save_checkpoint(family, tmp_path, dtype=torch.bfloat16)
+    mapped = read_mapped(folder, torch.float32)
+    assert {weight.dtype for weight in mapped.parameters() if weight.ndim > 1} == {torch.bfloat16}
+    expected = read_model(folder, torch.float32, CPU).state_dict()
+    torch.testing.assert_close(mapped.float().state_dict(), expected, atol=0, rtol=0)
+
+
+@pytest.mark.slow
+def test_the_first_download_of_a_model_is_mapped_too(tmp_path: Path) -> None:
+    published = Path(save_checkpoint("llama", tmp_path / "published", dtype=torch.bfloat16))
+    code = (
+        "import torch; from fairlead.models.loading.mapped import read_mapped; "
+        "print(read_mapped('some/model', torch.float32).dtype)"
+    )
+    with serve_hub(tmp_path) as hub:
+        hub.repositories["some/model"] = {file.name: file.read_bytes() for file in published.iterdir()}
+        process = hub.run(code=code)
+    assert process.stdout.strip() == "torch.bfloat16", process.stderr[-2000:]

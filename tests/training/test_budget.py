@@ -10,10 +10,13 @@ from typing import Any
 import pytest
 import torch
 from tests.end_to_end.rows import ROWS, SCRATCH, build_run_settings
+from tests.tiny import build_tiny_models
 
 import fairlead
 from fairlead.algorithms import find
-from fairlead.errors import TrainingError
+from fairlead.data.pack import token_batch
+from fairlead.data.rendering.render import Tree
+from fairlead.errors import MemoryLimitError, TrainingError
 from fairlead.models.roles import Models
 from fairlead.run.memory.plan import plan_run, with_budget
 from fairlead.run.resolve import resolve
@@ -87,16 +90,27 @@ def test_a_forward_pass_that_cannot_be_split_further_raises(tmp_path: Path, monk
         train_dpo(tmp_path)
 
 
-def test_a_sharded_step_is_not_repeated_because_the_other_ranks_are_inside_it():
-    attempts, ranks = [], type("Sharded", (Ranks,), {"is_sharded": True, "rank": 1})()
+def test_a_sharded_step_is_not_repeated_but_names_the_next_remedy_until_none_is_left():
+    ranks = type("Sharded", (Ranks,), {"is_sharded": True, "rank": 1})()
+    recovery = Recovery(build_tiny_models(("policy",)), TokenBudget(256), ranks)
+    attempts = []
 
-    def accumulate(batches):
-        attempts.append(batches)
-        raise ERRORS[0]
+    def fail(*lengths):
+        def accumulate(batches):
+            attempts.append(batches)
+            raise ERRORS[0]
 
-    with pytest.raises(TrainingError, match=r"(?s)rank 1 ran out of memory.*train.micro_batch_tokens=128"):
-        Recovery(None, TokenBudget(256), ranks).run(accumulate, [], None, 1)
-    assert len(attempts) == 1
+        batch = token_batch([Tree((), ((5,) * length,)) for length in lengths], packed=True, pad_id=0)
+        with pytest.raises(TrainingError, match="rank 1 ran out of memory") as caught:
+            recovery.run(accumulate, [batch], None, 1)
+        recovery.adopt(getattr(caught.value, "remedies", {}))
+        return caught.value
+
+    assert fail(100, 100).hint.endswith("continues with forward passes of 100 tokens")
+    assert fail(3000).hint.endswith("100 tokens and gradient checkpointing")
+    assert fail(3000).hint.endswith("gradient checkpointing and tiles")
+    assert isinstance(fail(3000), MemoryLimitError)
+    assert len(attempts) == 4
 
 
 @pytest.mark.parametrize(

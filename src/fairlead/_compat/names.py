@@ -274,6 +274,7 @@ RELOCATED: dict[str, dict[str, str]] = {
     "run.memory.meta": {"run.memory.bundled": "BUNDLED_CONFIGS"},
     "run.memory.plan": {"run.memory.decoding": "SAMPLE_TOKENS", "run.memory.meta": "list_bundled_configs model_config"},
     "models.fast.attention": {"models.fast.forest": "Segment", "_compat.retired": "FAMILIES MOE_FAMILIES"},
+    "models.loading.pretrained": {"models.loading.mapped": "read_mapped"},
     "models.loading.load": {
         "utils.devices": "pick_device",
         "models.loading.folders": "find_base_origin resembles",

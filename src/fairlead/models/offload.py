@@ -70,8 +70,9 @@ class _OffloadedTensor:
         self._on_host = torch.empty_like(tensor, device="cpu", pin_memory=self._on_cuda)
         copy_stream = _get_copy_stream(self._device)
         copy_stream.wait_stream(self._streams.current_stream())
-        with self._streams.stream(copy_stream):
-            self._on_host.copy_(tensor, non_blocking=True)
+        if not tensor.is_meta:  # A plan has no values to copy.
+            with self._streams.stream(copy_stream):
+                self._on_host.copy_(tensor, non_blocking=True)
         if self._on_cuda:
             tensor.record_stream(copy_stream)  # Its memory can be reused as soon as the copy has finished.
 

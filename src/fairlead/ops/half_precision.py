@@ -1,4 +1,4 @@
-"""Half-precision matmuls that return their fp32 accumulator instead of rounding it."""
+"""Half-precision matmuls that make use of their fp32 accumulator before it is rounded."""
 
 from __future__ import annotations
 
@@ -27,6 +27,16 @@ def add_matmul(total: Tensor, one: Tensor, other: Tensor) -> None:
         _accumulate_in_fp32(total, one, other)
     else:
         total.addmm_(one.to(total.dtype), other.to(total.dtype))
+
+
+def add_to_product(update: Tensor | None, rows: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor:
+    """Return ``update + rows @ weight.T + bias``, such that an update below the rounding step of the product counts.
+
+    The bias is added last, because it would swallow the update. That also happens without an update, so that an update
+    of zero changes no bit.
+    """
+    product = torch.mm(rows, weight.t()) if update is None else torch.addmm(update, rows, weight.t())
+    return product if bias is None else product + bias.to(product.dtype)
 
 
 def _accumulate_in_fp32(total: Tensor, left: Tensor, right: Tensor) -> None:

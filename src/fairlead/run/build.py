@@ -53,6 +53,7 @@ from fairlead.run.rendering import (
     set_system_prompt,
     warn_of_unread_arguments,
 )
+from fairlead.run.restart import adopt_remedies
 from fairlead.run.roles import build_models
 from fairlead.run.starting_model import check_attention, choose_device, handle_untrained_end, load_start
 from fairlead.run.tokenizer import iter_tokenizer_texts, load_run_tokenizer
@@ -146,7 +147,8 @@ def load_run(recipe: Recipe, setup: RunSetup) -> LoadedRun:
     sharding.check_sharding(recipe, setup.ranks, is_resumed=bool(setup.manifest))
     inputs = setup.inputs
     toolbox = create_toolbox(recipe, inputs.objects)
-    data = _read_data(recipe, setup, has_tools=toolbox is not None)
+    with setup.ranks.allow_delays():
+        data = _read_data(recipe, setup, has_tools=toolbox is not None)
 
     device = choose_device(recipe.model, setup.manifest)
     paths = FastPaths(setup.manifest.get("fast_paths"))
@@ -154,7 +156,8 @@ def load_run(recipe: Recipe, setup: RunSetup) -> LoadedRun:
     fit = _plan_memory(data, setup, paths)
 
     with fit.planner.explain_failure(fit.recipe, fit.renderer):
-        models, renderer, model_notes = _load_models(fit.recipe, setup, paths, device, fit.renderer, data.template)
+        with setup.ranks.allow_delays():  # One rank may download or convert the weights while the others wait.
+            models, renderer, model_notes = _load_models(fit.recipe, setup, paths, device, fit.renderer, data.template)
         sharding.distribute(fit.recipe, models, setup.ranks, is_released=began_before(setup.manifest, 4))
         if data.image_digests:
             with models.gathered_weights():
@@ -182,6 +185,7 @@ def load_run(recipe: Recipe, setup: RunSetup) -> LoadedRun:
     )
     fit.planner.apply(stage)
     _restore_batch_sizes(stage, setup.manifest)
+    adopt_remedies(stage)
     memory = fit.planner if all(setup.ranks.gather(fit.plan is not None)) else None
     if memory is not None:
         offer_memory_test(stage, memory.fits)  # Only custom algorithms of earlier releases read it.
@@ -399,7 +403,8 @@ def _load_models(
 
     if is_legacy:
         models.router_loss_coef = 0.0
-    return models, renderer, (*base.notes, *end_notes, *describe_precision_risks(recipe.model, base.model.dtype))
+    dtype = base.model.dtype if base.place is None else base.place.dtype
+    return models, renderer, (*base.notes, *end_notes, *describe_precision_risks(recipe.model, dtype))
 
 
 def _choose_generation_batch(recipe: Recipe, setup: RunSetup, plan: Plan | None) -> Recipe:

@@ -21,7 +21,7 @@ from torch import nn
 
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.models.architecture import convert_model, count_embeddings, find_score_head
-from fairlead.models.fast import attention, experts, kernels
+from fairlead.models.fast import attention, experts, kernels, tiles
 from fairlead.models.loading.quantize import keep_weight_layout
 from fairlead.models.lora.adapters import remove_adapters, save_adapter
 from fairlead.models.lora.given import SCORE_WEIGHT, list_adapter_weights
@@ -289,6 +289,7 @@ def _list_run_weights(models: Models) -> dict[str, nn.Parameter]:
 def _copy_plain_base(models: Models) -> PreTrainedModel:
     """Return a twin of the run's main network, without adapters and fast paths."""
     network = make_twin(models.network)
+    tiles.uninstall(network)
     experts.uninstall(network)
     kernels.uninstall(network)
     base = remove_adapters(network) if models.is_peft else network

@@ -20,7 +20,7 @@ from typing import Any
 from fairlead._compat.releases import BUILTIN_REWARD_HASHES
 from fairlead.data.sources import find_workbook, list_data_files, read_source
 from fairlead.errors import RunError
-from fairlead.utils.files import combine_hashes, file_sha256, tree_sha256
+from fairlead.utils.files import combine_hashes, file_sha256, hash_once, tree_sha256
 
 MODEL_FILES = (
     *("config.json", "*_config.json", "fairlead.json", "preferred.json"),
@@ -87,7 +87,7 @@ def _hash_files(path: Path) -> dict[str, str]:
         return {name: file_sha256(path / name) for name in list_data_files(path)}
     files = {file for pattern in MODEL_FILES for file in folder.glob(pattern) if file.is_file()}
     names = sorted(file.relative_to(folder).as_posix() for file in files if not file.name.startswith("."))
-    return {name: file_sha256(folder / name) for name in names}
+    return {name: hash_once(folder / name) for name in names}
 
 
 def _hash_function(name: str) -> str | None:

@@ -71,7 +71,7 @@ def _adopt_plan(stage: RunContext, memory: MemoryPlanner) -> bool:
     was_offloading = models.offloads_activations
 
     memory.apply(stage)
-    with suppress(MemoryLimitError):
+    with nullcontext() if stage.ranks.is_sharded else suppress(MemoryLimitError):  # The others are inside the pass.
         memory.try_largest_batch(stage)
         return True
 

@@ -29,6 +29,8 @@ from fairlead.run.rendering import build_renderer
 from fairlead.run.resolve import resolve
 from fairlead.run.sharding import find_obstacle
 from fairlead.training.budget import MIN_TOKENS
+from fairlead.training.launch import count_shards
+from fairlead.training.recovery import ACTIVATION_REMEDIES
 from fairlead.types import Algorithm, Prompt, Record, TokenBatch
 from fairlead.utils import devices, messages
 
@@ -89,8 +91,9 @@ class MemoryPlanner:
     def apply(self, stage: RunContext) -> None:
         """Adopt the plan for the stage's length limits. All ranks agree on it, and no earlier remedy is undone."""
         _, plan = self.forecast(stage.recipe, stage.renderer)
-        if any(stage.ranks.gather(plan is not None and plan.checkpointing)):
-            stage.models.enable_checkpointing()
+        remedies = {name: plan is not None and getattr(plan, name) for name in ACTIVATION_REMEDIES}
+        for of_rank in stage.ranks.gather(remedies):
+            stage.recovery.load_state_dict(of_rank)
         tokens = plan.micro_batch_tokens if plan else stage.budget.tokens
         stage.budget.tokens = min(stage.budget.tokens, *stage.ranks.gather(tokens))
         self.limit_sampling(stage)
@@ -104,9 +107,9 @@ class MemoryPlanner:
     def try_largest_batch(self, stage: RunContext) -> None:
         """Run the largest micro-batch forward and backward, so that a wrong plan is corrected before any long phase.
 
-        Raises MemoryLimitError if nothing makes it fit. Sharded ranks cannot repeat a pass, so they try none.
+        Raises MemoryLimitError if nothing makes it fit. Sharded ranks cannot repeat a pass, and raise RestartNeeded.
         """
-        if stage.ranks.is_sharded or all(stage.ranks.gather(self._has_ample_host_memory(stage))):
+        if all(stage.ranks.gather(self._has_ample_host_memory(stage))):
             return
         models = stage.models
         texts = tokenize_sample(stage.renderer, self._sample, self._algorithm.inputs(stage.settings).sampling)
@@ -120,7 +123,7 @@ class MemoryPlanner:
                     try:
                         return self._run_passes(stage, batches[0])
                     except Exception as error:
-                        if devices.is_out_of_memory(error):
+                        if devices.is_out_of_memory(error) or stage.ranks.is_sharded:
                             raise
                         if not models.fall_back(error):  # If the error is real, the first step reports it.
                             messages.record(f"the largest micro-batch could not be tried: {describe_error(error)}")
@@ -145,13 +148,20 @@ class MemoryPlanner:
             parameter.grad = torch.zeros_like(parameter)
         # Apple's GPU limits the size of a single buffer, and a CPU would not back this one with memory.
         is_reserved = devices.has_own_memory(models.device) and not optim.name.startswith("paged")
-        size = sizes.total(sizes.measure_roles(models, optim))["optimizer"] if is_reserved else 0
+        size = self._count_optimizer_bytes(stage) if is_reserved else 0
         placeholder = torch.empty(size, dtype=torch.uint8, device=models.device)
         for each in self._algorithm.passes(stage.settings):
             with models.use(each.role):
                 outputs = models(batch.to(models.device), each.needs, uniform=each.same_weight_per_token)
                 outputs.zero_loss.backward()
         del placeholder
+
+    def _count_optimizer_bytes(self, stage: RunContext) -> int:
+        train = stage.recipe.train
+        num_shards = count_shards(train.shard, stage.ranks.size)
+        is_offloaded = train.offload_shards and num_shards > 1
+        parts = sizes.measure_roles(stage.models, stage.recipe.optim, num_shards, is_offloaded=is_offloaded)
+        return sizes.total(parts)["optimizer"]
 
     # --- when nothing helps ---
 

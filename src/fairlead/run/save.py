@@ -45,7 +45,7 @@ def write_model(directory: RunDirectory, stage: RunContext, saved: Path | None =
 
     ``saved`` is a model folder that has these weights already. The two then share their disk space.
     """
-    with stage.progress("saving the model"), stage.models.gathered_weights():
+    with stage.progress("saving the model"), stage.models.gathered_weights(), stage.ranks.allow_delays():
         if stage.ranks.is_main_process:
             _write_model(directory, stage, saved)
 

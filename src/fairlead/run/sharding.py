@@ -11,7 +11,7 @@ from fairlead.models.roles import Models
 from fairlead.models.roles.shards import GATHERED_SAMPLING
 from fairlead.run.memory.plan import Plan
 from fairlead.run.memory.show import format_bytes
-from fairlead.training.launch import count_shards
+from fairlead.training.launch import count_shards, find_quantisation_obstacle
 from fairlead.types import Ranks
 
 
@@ -29,7 +29,7 @@ def find_obstacle(recipe: Recipe) -> ConfigError | None:
             "train.shard does not support model.adapter.method=dora, which is initialised from whole base weights",
             hint="set model.adapter.method=lora",
         )
-    return None
+    return None if recipe.model.quantize is None else find_quantisation_obstacle()
 
 
 def check_sharding(recipe: Recipe, ranks: Ranks, *, is_resumed: bool) -> None:

@@ -18,7 +18,8 @@ from fairlead.models.architecture import convert_model, find_score_head, get_lm_
 from fairlead.models.fast.device_checks import check_float16
 from fairlead.models.fast.fast_paths import FastPaths
 from fairlead.models.heads import build_label_config
-from fairlead.models.loading.load import Base, ShardTarget, load_base, prepare
+from fairlead.models.loading.load import Base, load_base, prepare
+from fairlead.models.loading.streaming import ShardTarget, stream_layers
 from fairlead.models.precision import tries_float16
 from fairlead.models.roles import Models
 from fairlead.utils import devices
@@ -103,8 +104,11 @@ def load_start(
             f"the given {type(model).__name__} does not have a classification head with {num_labels} outputs",
             hint=f"load it with AutoModelForSequenceClassification and num_labels={num_labels}, or give its path",
         )
+    place = ShardTarget(device, model.dtype) if in_shards else None
     if tries_float16(section, device):
-        paths.check("float16", partial(check_float16, model if in_shards else convert_model(model, device), tokenizer))
+        checked = model if in_shards else convert_model(model, device)
+        with stream_layers(checked, None if is_encoder(model.config) else place):
+            paths.check("float16", partial(check_float16, checked, tokenizer))
     base = prepare(
         model,
         tokenizer,
@@ -114,7 +118,7 @@ def load_start(
         seed=recipe.seed,
         way=section.attention,
         kernel=section.kernels,
-        place=ShardTarget(device, model.dtype) if in_shards else None,
+        place=place,
         fast_paths=paths,
     )
     base = replace(base, quantize=QuantizeSection.from_checkpoint(model.config.to_dict().get("quantization_config")))

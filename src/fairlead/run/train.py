@@ -53,6 +53,7 @@ from fairlead.run.manifest import (
 )
 from fairlead.run.preflight import require_packages
 from fairlead.run.resolve import follow_adapter, locate_run, refuse_finished, store_changed_settings
+from fairlead.run.restart import record_remedies
 from fairlead.run.trainer import TrainingRun, ignore_message
 from fairlead.run.training_plan import TrainingPlan, plan_training
 from fairlead.training.distributed import start
@@ -192,6 +193,7 @@ def _build_and_train(
 
     toolbox = loaded.stage.toolbox or contextlib.nullcontext()
     with (
+        record_remedies(directory.path),
         use_matmul_precision(precision),
         toolbox,
         _fit_to_device(loaded, resolved, setup) as stage,
@@ -202,8 +204,9 @@ def _build_and_train(
         plan = plan_training(
             stage, algorithm, setup.inputs, new_keys, variant, partial(make_room, stage, loaded.memory)
         )
-        if ranks.is_main_process:
-            _record_plan(plan, resolved, setup, hashes, notes)
+        with ranks.allow_delays():
+            if ranks.is_main_process:
+                _record_plan(plan, resolved, setup, hashes, notes)
 
         with _sync_user_model(plan.stage, setup.inputs, hashes) as user_model:
             summary = TrainingRun(plan, setup.inputs, user_model, on_begin).train(progress, check_seconds)
@@ -230,7 +233,7 @@ def _set_up(
     hashes: Hashes = {}
     manifest = read_manifest(directory.path)
     if ranks.is_main_process:
-        with progress("hashing data and model"):
+        with progress("hashing data and model"), ranks.announce_busy():
             hashes = fingerprint_inputs(resolved.recipe, inputs, manifest.get("inputs", {}))
         require_same_inputs(directory, hashes)
         for name in list_edited_functions(manifest.get("inputs", {}), hashes):

@@ -33,6 +33,7 @@ from fairlead.run.monitoring.movement import MovementCheck
 from fairlead.run.monitoring.overoptimisation import OveroptimisationMonitor
 from fairlead.run.monitoring.previews import SampledResponses
 from fairlead.run.monitoring.response_check import can_check_responses
+from fairlead.run.restart import adopt_remedies
 from fairlead.run.save import build_summary
 from fairlead.run.selector import ModelSelector
 from fairlead.run.signals import StopRequest, stop_signals
@@ -45,7 +46,7 @@ from fairlead.training.loop import run
 from fairlead.training.loss_scale import LossScale
 from fairlead.training.optim import Optimizer
 from fairlead.types import Observer, Progress, Ranks, Sink
-from fairlead.utils import messages
+from fairlead.utils import devices, messages
 
 
 def ignore_message(_: str) -> None:
@@ -165,6 +166,7 @@ class TrainingRun:
         try:
             self._run_loop(observers, is_resumed=is_resumed)
             stop_reason = self._end_training()
+            devices.RELEASABLE.add(self._optimizer)  # The check and the judge may need its memory.
             verdict = ending.save_models()
             messages.record(format_verdict(verdict))
             status = "finished"
@@ -207,6 +209,7 @@ class TrainingRun:
         ranks = self._stage.ranks
         is_resumed = _load_checkpoint(directory, self._state, ranks, self._report)
         if is_resumed:
+            adopt_remedies(self._stage)  # They are newer than the checkpoint.
             self._report(f"continuing {directory.path} after step {self._clock.step} of {self._source.num_steps}")
 
         if ranks.is_main_process:
@@ -338,7 +341,9 @@ def _load_checkpoint(directory: RunDirectory, state: RunState, ranks: Ranks, rep
     folder = find_latest_checkpoint(directory.checkpoints, messages.warn, ranks)
     if folder is None:
         return False
-    if warning := state.load(folder):
+    with ranks.allow_delays():
+        warning = state.load(folder)
+    if warning:
         report(messages.WarningText(warning))
     return True
 

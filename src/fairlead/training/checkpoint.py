@@ -12,6 +12,7 @@ import json
 import os
 import shutil
 from collections.abc import Callable, Mapping
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
@@ -79,8 +80,9 @@ class RunState:
         if not (self.ranks.is_main_process or self.ranks.is_sharded):
             return
         writers = self.ranks if self.ranks.is_sharded else Ranks()
-        if writers.broadcast(folder.exists) and verify(folder, writers) is None:
-            return
+        with self.ranks.announce_busy() if writers is not self.ranks else nullcontext():
+            if writers.broadcast(folder.exists) and verify(folder, writers) is None:
+                return
         temporary = folder.with_name(f".writing-{folder.name}")
         try:
             with writers.shared_errors():
@@ -88,7 +90,9 @@ class RunState:
                     shutil.rmtree(temporary, ignore_errors=True)
                     temporary.mkdir(parents=True)
                 writers.gather(None)  # Wait until the folder exists.
-                rank_files = writers.gather(self._write_tensors(temporary, writers))
+                with self.ranks.announce_busy():
+                    own_files = self._write_tensors(temporary, writers)
+                rank_files = writers.gather(own_files)
             if not writers.is_main_process:
                 return
             state = {name: part.state_dict() for name, part in self.parts.items()}
@@ -204,7 +208,9 @@ def verify(folder: Path, ranks: Ranks | None = None) -> str | None:
     With ``ranks``, all of them must call this, and each hashes its own shards.
     """
     ranks = ranks or Ranks()
-    return next(filter(None, ranks.gather(_verify_share(folder, ranks))), None)
+    with ranks.announce_busy():
+        problem = _verify_share(folder, ranks)
+    return next(filter(None, ranks.gather(problem)), None)
 
 
 def _verify_share(folder: Path, ranks: Ranks) -> str | None:

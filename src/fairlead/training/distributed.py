@@ -119,10 +119,11 @@ class Group(Ranks):
         self.rank = rank
         self.size = size
         self._store = store
-        self._timeout = timeout
+        self.timeout = timeout
         self._has_note = False
         self._answer: Callable[[list[Any]], None] | None = None
         self._sending = threading.Lock()
+        """Keeps the exchanges of `announce_busy`, which has a thread of its own, apart from the others."""
         self._device = device
         self._num_collectives = 0
         """The number of collectives that this rank has entered. It shows which ranks are behind."""
@@ -157,17 +158,27 @@ class Group(Ranks):
         return [load(rank_blob) for rank_blob in self._gather_bytes(blob)]
 
     def broadcast(self, say: Callable[[], Any]) -> Any:
-        return self.gather(say() if self.is_main_process else None)[0]
+        return self.gather(self._call_on_main_process(say))[0]
 
     def broadcast_tensors(self, say: Callable[[], dict[str, Tensor]]) -> dict[str, Tensor]:
-        blob = save(say()) if self.is_main_process else b""
+        blob = self._call_on_main_process(lambda: save(say())) or b""
         buffer = torch.frombuffer(bytearray(blob.ljust(self.gather(len(blob))[0], b"\0")), dtype=torch.uint8)
         with self._track_collective():
             dist.broadcast(buffer, 0)
         return load(buffer.numpy().tobytes())
 
+    def _call_on_main_process(self, function: Callable[[], Any]) -> Any:
+        if not self.is_main_process:
+            return None
+        with self.announce_busy():
+            return function()
+
     def _gather_bytes(self, blob: bytes, failure: Exception | None = None) -> list[bytes]:
         """Return the bytes of every rank. If any rank passes a ``failure``, raise the same error on all of them."""
+        with self._sending:
+            return self._exchange_messages(blob, failure)
+
+    def _exchange_messages(self, blob: bytes, failure: Exception | None) -> list[bytes]:
         kind = _VALUE if failure is None else _FAILURE
         heads = self._exchange_heads(kind, blob)
         while any(head.kind in (_REQUEST, _BUSY) for head in heads):  # Some ranks have not arrived here yet.
@@ -224,9 +235,10 @@ class Group(Ranks):
         is_done = threading.Event()
 
         def announce() -> None:
-            while not is_done.wait(self._timeout / 4):
+            while not is_done.wait(self.timeout / 4):
                 with self._sending:
-                    self._exchange_heads(_BUSY, b"")
+                    if not is_done.is_set():
+                        self._exchange_heads(_BUSY, b"")
 
         with ThreadPoolExecutor(1) as pool:
             announcing = pool.submit(announce)
@@ -356,7 +368,7 @@ class Group(Ranks):
             )
         behind = [rank for rank in silent if self._get_collective_count(rank) < self._num_collectives]
         names = ", ".join(map(self._describe_rank, behind or silent))
-        if waited < 0.9 * self._timeout:
+        if waited < 0.9 * self.timeout:
             return RanksError(f"{names} died without an error message", hint)
         return RanksError(
             f"{names} did not respond for {waited:.0f} s (train.timeout)",

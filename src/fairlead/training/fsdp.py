@@ -6,19 +6,23 @@ base is sharded. The adapters are small, so every rank keeps them whole and trea
 
 from __future__ import annotations
 
+from datetime import timedelta
 from functools import partial
+from typing import Any
 
 import torch
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
+from torch.distributed.distributed_c10d import new_subgroups_by_enumeration
 from torch.distributed.fsdp import CPUOffloadPolicy, FSDPModule, MixedPrecisionPolicy, OffloadPolicy, fully_shard
 
-from fairlead.models.loading.load import ShardTarget
 from fairlead.models.loading.placement import Placement
-from fairlead.models.lora.targets import find_decoder_layers, is_linear
+from fairlead.models.loading.streaming import ShardTarget
+from fairlead.models.lora.targets import find_decoder_layers, is_multiplied
 from fairlead.models.roles import Models
 from fairlead.training.distributed import check_same_parameters
 from fairlead.training.gathering import GatheredWeights, list_layers
+from fairlead.training.launch import find_quantisation_obstacle
 from fairlead.types import Ranks
 from fairlead.utils.devices import has_streams
 
@@ -34,29 +38,33 @@ def shard(models: Models, ranks: Ranks, *, num_shards: int | None = None, is_off
     """
     if ranks.size == 1:
         return
+    if models.quantize is not None and (obstacle := find_quantisation_obstacle()):  # The user has loaded it so.
+        raise obstacle
     check_same_parameters(models.trainable, ranks)
     target = models.place or ShardTarget(models.device, models.causal.dtype)
     replicated = models.list_replicated()
     placement = Placement(models, target, replicated)
-    mesh = _build_mesh(target.device, ranks.size, num_shards or ranks.size)
+    mesh = _build_mesh(target.device, ranks, num_shards or ranks.size)
     offload = CPUOffloadPolicy(pin_memory=has_streams(target.device)) if is_offloaded else OffloadPolicy()
     shard_unit = partial(fully_shard, mesh=mesh, ignored_params=replicated, offload_policy=offload)
     models.forget_parameters()
 
-    for layer in list_layers(models):
-        placement.move(layer)
-        linears = [module for module in layer.modules() if _is_base_linear(module, replicated)]
-        if linears and models.multiplies_in not in (None, target.dtype):
-            # Autocast would cast each gathered weight, and keep that copy until the backward pass.
-            policy = MixedPrecisionPolicy(models.multiplies_in, reduce_dtype=target.dtype, cast_forward_inputs=False)
-            shard_unit(linears, mp_policy=policy)
-        shard_unit(layer)
+    with ranks.allow_delays():  # The machines may read the weights at different speeds.
+        for layer in list_layers(models):
+            placement.move(layer)
+            if models.multiplies_in not in (None, target.dtype) and (parts := _list_matmul_parts(layer, replicated)):
+                # Autocast would cast each gathered weight, and keep that copy until the backward pass.
+                policy = MixedPrecisionPolicy(
+                    models.multiplies_in, reduce_dtype=target.dtype, cast_forward_inputs=False
+                )
+                shard_unit(parts, mp_policy=policy)
+            shard_unit(layer)
 
-    if not replicated:  # Heads are always fp32, and the trained weights of a unit must have a single dtype.
-        for head in models.heads.values():
-            shard_unit(head.to(target.device))
-    placement.move(models)
-    shard_unit(models)
+        if not replicated:  # Heads are always fp32, and the trained weights of a unit must have a single dtype.
+            for head in models.heads.values():
+                shard_unit(head.to(target.device))
+        placement.move(models)
+        shard_unit(models)
 
     for module in sharded_modules(models):
         module.set_gradient_divide_factor(1.0)
@@ -78,15 +86,32 @@ def join_shared_layers(models: Models) -> None:
             layers.set_submodule(name, by_weights.setdefault(frozenset(layer.parameters()), layer))
 
 
-def _build_mesh(device: torch.device, num_ranks: int, num_shards: int) -> DeviceMesh:
-    if num_shards == num_ranks:
-        return init_device_mesh(device.type, (num_ranks,))
-    return init_device_mesh(device.type, (num_ranks // num_shards, num_shards), mesh_dim_names=("replicate", "shard"))
+def _build_mesh(device: torch.device, ranks: Ranks, num_shards: int) -> DeviceMesh:
+    if num_shards == ranks.size:
+        return init_device_mesh(device.type, (ranks.size,))
+
+    # `init_device_mesh` would give the groups torch's default timeout instead of `train.timeout`.
+    timeout = None if ranks.timeout is None else timedelta(seconds=ranks.timeout)
+    layout = torch.arange(ranks.size).view(-1, num_shards)
+    groups: list[Any] = [new_subgroups_by_enumeration(members.tolist(), timeout)[0] for members in (layout.T, layout)]
+    return DeviceMesh.from_group(groups, device.type, layout, mesh_dim_names=("replicate", "shard"))
 
 
-def _is_base_linear(module: nn.Module, replicated: set[nn.Parameter]) -> bool:
-    weight = module._parameters.get("weight")
-    return is_linear(module) and weight is not None and weight not in replicated
+def _list_matmul_parts(module: nn.Module, replicated: set[nn.Parameter]) -> list[nn.Module]:
+    """Return the outermost submodules whose sharded weights are all read by matmuls.
+
+    FSDP gathers a part when it is called. Fast paths may call the modules inside one several times, or only read their
+    weights.
+    """
+    parts: list[nn.Module] = []
+    for child in module.children():
+        owners = [each for each in child.modules() if set(each.parameters(recurse=False)) - replicated]
+        is_container = isinstance(child, nn.ModuleList | nn.ModuleDict)
+        if owners and all(map(is_multiplied, owners)) and not is_container:
+            parts.append(child)
+        else:
+            parts += _list_matmul_parts(child, replicated)
+    return parts
 
 
 def sharded_modules(models: Models) -> list[FSDPModule]:

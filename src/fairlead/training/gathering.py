@@ -21,7 +21,7 @@ from safetensors.torch import load_file, save_file
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
-from fairlead.models.lora.targets import find_decoder_layers, is_linear
+from fairlead.models.lora.targets import find_decoder_layers, is_multiplied
 from fairlead.models.roles import Models
 from fairlead.models.roles.shards import Shards
 from fairlead.training.sharded_tensors import gather_whole
@@ -177,7 +177,7 @@ class GatheredWeights(Shards):
 
     def _get_compute_dtype(self, slot: _Slot) -> torch.dtype:
         stored = slot.sharded.dtype
-        if is_linear(slot.module) and stored == torch.float32:
+        if is_multiplied(slot.module) and stored == torch.float32:
             return self._models.multiplies_in or stored
         return stored
 

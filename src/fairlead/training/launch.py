@@ -6,12 +6,15 @@ import os
 import shlex
 import sys
 import time
+from importlib.metadata import version
 from typing import Any
 from uuid import uuid4
 
 from fairlead.errors import ConfigError, RanksError
 
 POLL_SECONDS = 0.02
+SHARDS_INTEGERS_SINCE = (2, 12)
+"""Earlier versions of FSDP2 make every shard require a gradient, which integer codes cannot (pytorch#177844)."""
 
 
 def agree_on_attempt(store: Any, rank: int, size: int, timeout: float) -> str:
@@ -79,3 +82,15 @@ def count_shards(setting: str, num_ranks: int) -> int:
             hint="give every machine the same --nproc-per-node, or set train.shard=full",
         )
     return per_node
+
+
+def find_quantisation_obstacle() -> ConfigError | None:
+    """Return the error for a version of torch that cannot shard quantised weights, or None if this one can."""
+    installed = version("torch")
+    if tuple(map(int, installed.split(".")[:2])) >= SHARDS_INTEGERS_SINCE:
+        return None
+    needed = ".".join(map(str, SHARDS_INTEGERS_SINCE))
+    return ConfigError(
+        f"sharding a quantised model needs torch {needed} or later, but {installed} is installed",
+        hint=f"pip install 'torch>={needed}', or train without quantisation or without sharding",
+    )

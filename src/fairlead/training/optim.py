@@ -74,6 +74,16 @@ class Optimizer:
         """Drop all moments, as if no step had been taken."""
         self._torch.state.clear()
 
+    def give_up(self) -> bool:
+        """Move the state to host memory, and return whether that made room. It can then be saved, but not used."""
+        has_moved = False
+        for state in self._torch.state.values():
+            for field, value in state.items():
+                if isinstance(value, Tensor) and devices.has_own_memory(value.device):
+                    state[field] = value.cpu()
+                    has_moved = True
+        return has_moved
+
     def skip(self) -> float:
         """Clear the gradients without updating anything, and return a learning rate of zero."""
         self._torch.zero_grad(set_to_none=True)

@@ -6,6 +6,7 @@ import copy
 import importlib
 import os
 from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -17,9 +18,10 @@ from fairlead.errors import ConfigError, MemoryLimitError, describe_error
 from fairlead.images.processor import unwrap_processor
 from fairlead.models.architecture import get_classifier_class, get_language_model_class
 from fairlead.models.loading import fp8
-from fairlead.models.loading.quantize import get_stored_quantisation
+from fairlead.models.loading.quantize import get_stored_quantisation, quantise_on
 from fairlead.rollout.rewards.loaded import LoadedReward
 from fairlead.rollout.rewards.signatures import find_convention, get_parameters, has_var_keyword
+from fairlead.training.launch import find_quantisation_obstacle
 from fairlead.trl.chat_formats import clone_chat_template
 from fairlead.trl.launch import convert_sharding, keep_loading_plain
 from fairlead.types import Rollout
@@ -89,12 +91,17 @@ def load_model(
     options.pop("trust_remote_code", None)  # Scripts set it for many models that transformers has built in.
     if quantization_config is not None:
         options["quantization_config"] = quantization_config
+    quantising: AbstractContextManager[None] = nullcontext()
     if is_sharded and args.world_size > 1 and options.get("quantization_config") is not None:
+        if obstacle := find_quantisation_obstacle():
+            raise obstacle
         options["device_map"] = {"": "cpu"}  # bitsandbytes would put the whole model on the GPU.
+        quantising = quantise_on(devices.pick_device(name))
     if is_reward:
         options["num_labels"] = 1
     try:
-        return _read_model(os.fspath(model), options, is_reward=is_reward)
+        with quantising:
+            return _read_model(os.fspath(model), options, is_reward=is_reward)
     except ValueError as error:
         if "trust_remote_code" not in str(error):
             raise
@@ -129,7 +136,7 @@ def _read_model(model: str, options: dict[str, Any], *, is_reward: bool) -> Any:
     is_quantised = getattr(options.get("quantization_config"), "quant_method", None) == "bitsandbytes"
     source, further = fp8.prepare_loading(model, stored, dtype, is_quantised_again=is_quantised, **location)
     loaded = model_class.from_pretrained(source, trust_remote_code=False, **options | further)
-    fp8.finish_loading(loaded, model)
+    fp8.finish_loading(loaded, model, dtype if source == model else None)
     return loaded
 
 

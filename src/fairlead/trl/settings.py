@@ -273,6 +273,8 @@ def _convert_others(algorithm: str, args: Any, changed: Mapping[str, Any]) -> di
     settings: dict[str, Any] = {"train.log_every": 1, "tracking.console": not changed.get("disable_tqdm")}
     if args.use_cpu:
         settings["model.device"] = "cpu"
+    if args.world_size > 1:  # Its default is longer than Fairlead's.
+        settings["train.timeout"] = f"{args.ddp_timeout}s"
     if "project" in changed:
         settings["tracking.project"] = args.project
     for tracker, variable in (("wandb", "WANDB_PROJECT"), ("mlflow", "MLFLOW_EXPERIMENT_NAME")):

@@ -31,6 +31,8 @@ class Ranks:
 
     rank = 0
     size = 1
+    timeout: float | None = None
+    """The seconds for which a rank waits for another that gives no sign of life."""
     has_whole_weights = False
     """Whether no rank can be blocked by FSDP at present, as when they answer each other's requests for weights."""
     is_sharded = False
@@ -102,8 +104,18 @@ class Ranks:
 
     @contextmanager
     def announce_busy(self) -> Generator[None]:
-        """Keep the ranks that wait for this one from timing out during the block. One rank may call this alone."""
+        """Keep the ranks that wait for this one from timing out during the block. One rank may call this alone.
+
+        The others must wait in `gather` or in a method that begins with it, and not in a sharded pass.
+        """
         yield
+
+    @contextmanager
+    def allow_delays(self) -> Generator[None]:
+        """Let each rank take as long as it needs for a block that transfers no weights. All leave it together."""
+        with self.announce_busy():
+            yield
+        self.gather(None)
 
     @property
     def is_blocked_by_errors(self) -> bool:

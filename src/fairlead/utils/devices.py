@@ -125,9 +125,14 @@ def is_accelerator(device: torch.device) -> bool:
     return device.type not in ("cpu", "meta")
 
 
+def is_discrete_gpu(device: torch.device) -> bool:
+    """Return whether the kernels of packages for GPUs, which are written in Triton or CUDA, may run on the device."""
+    return is_accelerator(device) and device.type != "mps"
+
+
 def has_own_memory(device: torch.device) -> bool:
     """Return whether moving tensors to the CPU makes room on the device. Apple's GPU shares the CPU's memory."""
-    return is_accelerator(device) and device.type != "mps"
+    return is_discrete_gpu(device)
 
 
 def has_cuda_kernels(device: torch.device) -> bool:

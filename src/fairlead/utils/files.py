@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import errno
+import functools
 import gc
 import hashlib
 import os
 import platform
+import re
 import secrets
 import time
 from collections.abc import Iterator, Mapping
@@ -18,6 +20,10 @@ from fairlead.utils import messages, system
 
 NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.ENOTSUP)
 """The error numbers with which a file system reports that it has no locks."""
+MIN_REMEMBERED_BYTES = 1 << 26
+"""The hash of a file of at least this size is kept in the user's cache."""
+SETTLING_SECONDS = 2.0
+"""A file system may give two changes within this time the same timestamp."""
 
 
 @contextmanager
@@ -116,6 +122,33 @@ def file_sha256(path: Path | str) -> str:
     """Return the hexadecimal SHA-256 of a file's content."""
     with Path(path).open("rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest()
+
+
+def hash_once(path: Path) -> str:
+    """Return `file_sha256` of a file that is not expected to change, such as a model's weights.
+
+    As in git, a file counts as unchanged while it has the same size and timestamps.
+    """
+    stat = path.stat()
+    return _hash_version(path.resolve(), stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns)
+
+
+@functools.cache
+def _hash_version(path: Path, size: int, modified_ns: int, changed_ns: int) -> str:
+    is_settled = time.time() - max(modified_ns, changed_ns) / 1e9 > SETTLING_SECONDS
+    if size < MIN_REMEMBERED_BYTES or not is_settled:
+        return file_sha256(path)
+
+    key = ascii((str(path), size, modified_ns, changed_ns))
+    entry = get_cache_folder("hashes") / hashlib.sha256(key.encode()).hexdigest()
+    with suppress(OSError, ValueError):
+        if re.fullmatch("[0-9a-f]{64}", digest := entry.read_text("ascii")):
+            return digest
+
+    digest = file_sha256(path)
+    with suppress(OSError), atomic_write(entry, is_durable=False) as file:
+        file.write(digest.encode())
+    return digest
 
 
 def tree_sha256(path: Path | str) -> str:

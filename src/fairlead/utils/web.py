@@ -3,13 +3,25 @@
 from __future__ import annotations
 
 import itertools
+import socket
+import threading
 import time
 from collections.abc import Mapping
-from http.client import HTTPException
+from contextlib import suppress
+from http.client import HTTPConnection, HTTPException
 from typing import Any
 from urllib.error import HTTPError
 from urllib.parse import urlsplit
-from urllib.request import HTTPRedirectHandler, ProxyHandler, Request, build_opener
+from urllib.request import (
+    AbstractHTTPHandler,
+    HTTPHandler,
+    HTTPRedirectHandler,
+    HTTPSHandler,
+    ProxyHandler,
+    Request,
+    build_opener,
+)
+from weakref import WeakSet
 
 TRANSIENT_STATUSES = (408, 429)
 """Status codes below 500 that are transient, and are therefore retried like server errors."""
@@ -41,8 +53,50 @@ class _RedirectHandler(HTTPRedirectHandler):
     http_error_308 = HTTPRedirectHandler.http_error_302
 
 
-_OPENER = build_opener(_RedirectHandler)
-_DIRECT_OPENER = build_opener(_RedirectHandler, ProxyHandler({}))
+class OpenRequests:
+    """Requests that wait without a time limit, until they are answered or another thread aborts them."""
+
+    def __init__(self) -> None:
+        self._connections = WeakSet[HTTPConnection]()
+        self._lock = threading.Lock()
+
+    def track(self, connection: HTTPConnection) -> HTTPConnection:
+        with self._lock:
+            self._connections.add(connection)
+        return connection
+
+    def abort(self) -> None:
+        """Close the connections, which also tells the server to drop their requests."""
+        with self._lock:
+            sockets = [connection.sock for connection in self._connections]
+        for each in filter(None, sockets):
+            with suppress(OSError):
+                each.shutdown(socket.SHUT_RDWR)
+
+
+class _GroupedRequest(Request):
+    group: OpenRequests | None = None
+
+
+class _TrackingHandler(AbstractHTTPHandler):
+    def do_open(self, http_class: Any, req: Request, **options: Any) -> Any:
+        group = req.group if isinstance(req, _GroupedRequest) else None
+
+        def connect(*args: Any, **kwargs: Any) -> Any:
+            connection = http_class(*args, **kwargs)
+            return connection if group is None else group.track(connection)
+
+        return super().do_open(connect, req, **options)
+
+
+class _HTTPHandler(_TrackingHandler, HTTPHandler): ...
+
+
+class _HTTPSHandler(_TrackingHandler, HTTPSHandler): ...
+
+
+_OPENER = build_opener(_RedirectHandler, _HTTPHandler, _HTTPSHandler)
+_DIRECT_OPENER = build_opener(_RedirectHandler, _HTTPHandler, _HTTPSHandler, ProxyHandler({}))
 
 
 def send_request(
@@ -54,6 +108,7 @@ def send_request(
     retries: int = 0,
     backoff: float = 1.0,
     on_this_machine: bool = False,
+    group: OpenRequests | None = None,
 ) -> bytes:
     """POST ``content``, or send a GET request if there is none, and return the response body.
 
@@ -62,6 +117,7 @@ def send_request(
         retries: the number of additional attempts.
         backoff: seconds before the first retry. The pause doubles with each retry.
         on_this_machine: the server is local, so any configured proxy is bypassed.
+        group: if set, it decides how long to wait, instead of ``timeout``.
 
     Raises:
         WebError: if the last attempt fails.
@@ -70,8 +126,9 @@ def send_request(
     for attempt in itertools.count():
         wait = backoff * 2**attempt
         try:
-            request = Request(url, content, dict(headers), method="GET" if content is None else "POST")
-            with opener.open(request, timeout=timeout) as response:
+            request = _GroupedRequest(url, content, dict(headers), method="GET" if content is None else "POST")
+            request.group = group
+            with opener.open(request, timeout=timeout if group is None else None) as response:
                 return response.read()
         except HTTPError as error:
             failure = WebError(f"returned HTTP {error.code} {error.reason}", error.read(), error.code)

@@ -25,6 +25,8 @@ class FakeVllm(ThreadingHTTPServer):
             self.routes |= {"/weight_info": self.read_version, "/update_weight_version": self.set_version}
             self.routes |= {"/collective_rpc": self.reload}
         self.lock, self.num_samples, self.before_sample = threading.Lock(), 0, lambda: None
+        self.has_metrics = True
+        self.count_tokens = lambda: self.num_samples
         self.restart()
         threading.Thread(target=self.serve_forever, args=(0.01,), daemon=True).start()
 
@@ -82,6 +84,8 @@ class FakeVllm(ThreadingHTTPServer):
 
 class Handler(BaseHTTPRequestHandler):
     def do_GET(self):
+        if self.path == "/metrics" and self.server.has_metrics:  # vLLM answers while its engine is busy.
+            return self.send(f'vllm:generation_tokens_total{{engine="0"}} {self.server.count_tokens()}\n'.encode())
         is_get = self.path in ("/v1/models", "/weight_info")
         self.answer(None) if is_get or self.path not in self.server.routes else self.send_error(405)
 
@@ -94,6 +98,9 @@ class Handler(BaseHTTPRequestHandler):
                 reply = json.dumps(self.server.routes[self.path](body)).encode()
         except KeyError:
             return self.send_error(404)
+        self.send(reply)
+
+    def send(self, reply):
         self.send_response(200)
         self.end_headers()
         self.wfile.write(reply)

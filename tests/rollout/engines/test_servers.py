@@ -2,6 +2,7 @@
 
 import json
 import threading
+import time
 
 import pytest
 import torch
@@ -103,6 +104,30 @@ def test_a_server_that_hangs_leaves_its_share_to_the_others(serve, train):
     finally:
         released.set()
     assert good.num_samples == 12
+
+
+def test_a_queue_may_take_longer_than_the_timeout_while_responses_arrive(serve, train):
+    server = serve()
+    server.has_metrics = False
+    server.before_sample = lambda: time.sleep(0.6 if server.num_samples <= 4 else 0)
+    assert_on_policy(train(server.url, vllm_server_timeout=2))
+    assert server.num_samples == 12
+
+
+def test_a_server_that_generates_tokens_for_others_is_not_given_up(serve, train):
+    server = serve()
+    server.count_tokens = time.monotonic
+    server.before_sample = lambda: time.sleep(2.5 if server.num_samples == 1 else 0)
+    assert_on_policy(train(server.url, vllm_server_timeout=1))
+    assert server.num_samples == 12
+
+
+@pytest.mark.parametrize("adapter", [LORA, None])
+def test_only_the_request_that_failed_is_sent_again(adapter, serve, train):
+    server = serve()
+    server.before_sample = lambda: {}["HTTP 404"] if server.num_samples == 4 else None
+    assert_on_policy(train(server.url, adapter=adapter))
+    assert server.num_samples == 13
 
 
 def test_a_run_whose_server_is_gone_stops_and_resumes_with_another(serve, train, monkeypatch):

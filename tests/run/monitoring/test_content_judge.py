@@ -98,11 +98,16 @@ def test_a_missing_reward_is_reported_before_training(judge, message, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_reward_that_does_not_fit_is_loaded_on_the_cpu(tmp_path, monkeypatch, capsys):
+@pytest.mark.parametrize("is_room_made", [True, False])
+def test_a_reward_that_does_not_fit_gets_the_optimizers_memory_or_is_skipped(is_room_made, tmp_path, monkeypatch):
     def fail_once(*_, **__):
         raise torch.OutOfMemoryError("CUDA out of memory")
 
     attempts = iter([open_reward, fail_once, open_reward])  # The first one only checks the setting.
     monkeypatch.setattr(content_judge, "open_reward", lambda *args, **kwargs: next(attempts)(*args, **kwargs))
-    assert teach(tmp_path, TRUE, f"{__name__}:quality").summary["verdict"]["judge"]["result"] == "improved"
-    assert "runs on the CPU" in capsys.readouterr().err
+    monkeypatch.setattr("fairlead.training.optim.Optimizer.give_up", lambda _: is_room_made)
+    verdict = teach(tmp_path, TRUE, f"{__name__}:quality").summary["verdict"]
+    if is_room_made:
+        assert verdict["judge"]["result"] == "improved"
+    else:
+        assert any("does not fit next to the policy" in warning for warning in verdict["warnings"])

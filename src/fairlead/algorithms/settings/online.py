@@ -165,7 +165,7 @@ class SamplingSettings(GenerationSettings):
     able to read the run directory. `$NAME` stands for the comma-separated URLs in an environment variable.
     """
     vllm_server_timeout: float = Field(default=600.0, gt=0)
-    """The seconds that a server may take for a response, and that the run waits while no server works."""
+    """The seconds for which a server may make no progress, and for which the run waits while no server works."""
 
     @model_validator(mode="after")
     def _check_servers(self) -> Self:

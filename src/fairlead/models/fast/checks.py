@@ -22,9 +22,11 @@ from fairlead.models.fast.fast_paths import (
     require_close,
 )
 from fairlead.models.fast.forest import Forest
+from fairlead.models.fast.gpu_packages import route_by_device
 from fairlead.models.fast.packing_check import check_packing
 from fairlead.models.generic import compute_logits, widen
 from fairlead.models.lm_head import check_logits, last_logits
+from fairlead.models.loading.streaming import ShardTarget, stream_layers
 from fairlead.utils import devices
 
 PATHS = ("chunked_head", "packing", "kernels")
@@ -35,13 +37,17 @@ SUBTREE_END = [6, 6, 4, 4, 6, 6, 10, 10, 10, 10]
 POSITIONS = [0, 1, 2, 3, 2, 3, 0, 1, 2, 3]
 
 
-def install_fast_paths(model: Any, paths: FastPaths, device: torch.device, *, way: str, kernel: str) -> None:
+def install_fast_paths(
+    model: Any, paths: FastPaths, device: torch.device, *, way: str, kernel: str, place: ShardTarget | None = None
+) -> None:
     """Decide which of the `PATHS` a language model or sequence classifier uses. ``way`` is `model.attention`.
 
-    Raises ModelError if the model cannot be trained on text at all.
+    With ``place``, the weights are in host memory, and the checks stream them to that device. Raises ModelError if the
+    model cannot be trained on text at all.
     """
     attention.require_device(way, device)
     kernels.require_available(kernel, device)
+    route_by_device(model)
     _disable_unsupported(model, paths, kernel)
     if (
         devices.is_accelerator(device)
@@ -50,8 +56,8 @@ def install_fast_paths(model: Any, paths: FastPaths, device: torch.device, *, wa
     ):
         paths.disable("kernels", reason)
     if not is_encoder(model.config) and model.device.type != "meta":
-        with probe_mode(model):
-            _disable_failing(model, paths, kernel if model.device.type == device.type else "auto")
+        with probe_mode(model), stream_layers(model, place):
+            _disable_failing(model, paths, kernel)
     for name in PATHS:
         paths.enable(name)
     attention.install(model, way, device, packed=paths.allows("packing"))

@@ -12,6 +12,7 @@ from torch.nn import functional as F
 from fairlead.models.architecture import is_encoder
 from fairlead.models.fast import kernels
 from fairlead.models.fast.fast_paths import MismatchError, probe_mode, require_same_gradients
+from fairlead.models.fast.gpu_packages import route_by_device
 from fairlead.models.generic import run_model
 from fairlead.models.loading.quantize import keep_weight_layout
 from fairlead.models.precision import get_half_dtype
@@ -59,6 +60,7 @@ def check_float16(model: Any, tokenizer: Any) -> None:
     """Raise MismatchError if any layer's output on a short text comes close to the largest float16."""
     peaks: list[Tensor] = []
     keep_weight_layout(model)
+    route_by_device(model)
 
     def record(_module: Any, _inputs: Any, output: Any) -> None:
         states = output[0] if isinstance(output, tuple) else output
@@ -68,10 +70,8 @@ def check_float16(model: Any, tokenizer: Any) -> None:
     ids = torch.tensor([tokenizer(TEXT).input_ids[:32]], device=model.device)
     ids = ids.clamp(max=model.get_input_embeddings().weight.shape[0] - 1)
     hooks = [module.register_forward_hook(record) for module in model.modules()]
-    # The weights of a sharded run are still mapped from their file. bfloat16 shows the size of the outputs too.
-    is_mapped = model.device.type == "cpu" and model.dtype == torch.bfloat16
     try:
-        with probe_mode(model), torch.autocast(model.device.type, torch.float16, enabled=not is_mapped):
+        with probe_mode(model), torch.autocast(model.device.type, torch.float16):
             forward = model if is_encoder(model.config) else partial(run_model, model)
             forward(input_ids=ids, attention_mask=torch.ones_like(ids))
     finally:

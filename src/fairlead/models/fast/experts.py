@@ -1,7 +1,8 @@
 """A forward method for fused experts that applies LoRA to the routed activations, and decodes without waiting.
 
 peft adds an adapter to a copy of all experts' weights in every pass, which takes far longer than decoding a token. In
-16 bits, that sum also rounds away most of a small update.
+16 bits, that sum also rounds away most of a small update. transformers ignores autocast, and multiplies by float32
+experts in float32.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from fairlead.models.fast.fast_paths import FastPaths, MismatchError, require_close
+from fairlead.models.precision import get_compute_dtype
 from fairlead.utils import devices
 
 PATH = "routed_experts"
@@ -95,24 +97,27 @@ def _forward(module: Any, hidden_states: Tensor, top_k_index: Tensor, top_k_weig
     experts, wrappers = _unwrap(module)
     device = hidden_states.device
     is_decoding = not torch.is_grad_enabled() and len(hidden_states) <= MAX_STATIC_TOKENS
-    is_static = is_decoding and devices.loops_over_groups(device)
-    if not (wrappers or is_static) or any(wrapper.merged for wrapper in wrappers):
+    # Decoding is bound by reading the weights, so a cast for each token would only slow it down.
+    dtype = experts.down_proj.dtype if is_decoding else get_compute_dtype(experts.down_proj)
+    is_cast = dtype != experts.down_proj.dtype
+    is_static = is_decoding and _loops_over_groups(device, dtype)
+    if not (wrappers or is_static or is_cast) or any(wrapper.merged for wrapper in wrappers):
         return type(module).forward(module, hidden_states, top_k_index, top_k_weights)
     routing = _StaticRouting(top_k_index) if is_static else _GroupedRouting(top_k_index, experts.num_experts)
 
     def project(name: str, rows: Tensor) -> Tensor:
-        weights = getattr(experts, name)
-        rows = rows.to(weights.dtype)
+        weights = getattr(experts, name).to(dtype)
+        rows = rows.to(dtype)
         output = routing.multiply(rows, weights if experts.is_transposed else weights.mT)
         if wrappers:  # A small update would vanish in a 16-bit sum. It survives the rounding of later results.
             output = output.to(torch.promote_types(output.dtype, torch.float32))
         for wrapper in wrappers:
             if wrapper.parameter_name == name and not wrapper.disable_adapters:
-                for down, up, scale in _iter_factors(wrapper, weights.dtype):
+                for down, up, scale in _iter_factors(wrapper, dtype):
                     output = output + routing.multiply(routing.multiply(rows, down) * scale, up)
         return output + getattr(experts, f"{name}_bias")[routing.experts] if experts.has_bias else output
 
-    with torch.autocast(device.type, enabled=False):  # It would copy float32 experts, which transformers does not.
+    with torch.autocast(device.type, enabled=False):  # `project` has chosen the dtype.
         rows = hidden_states[routing.tokens]
         if experts.has_gate:
             rows = experts._apply_gate(project("gate_up_proj", rows))
@@ -125,13 +130,21 @@ def _forward(module: Any, hidden_states: Tensor, top_k_index: Tensor, top_k_weig
     return (outputs * top_k_weights[..., None]).sum(1).to(hidden_states.dtype)
 
 
-def install(network: nn.Module, paths: FastPaths, device: torch.device) -> None:
-    """Use the method wherever it helps, if it agrees with transformers and peft on one of the layers."""
+def _loops_over_groups(device: torch.device, dtype: torch.dtype) -> bool:
+    """Even the GPUs that have a grouped kernel have it only for bfloat16."""
+    return devices.loops_over_groups(device) or (devices.is_accelerator(device) and dtype != torch.bfloat16)
+
+
+def install(network: nn.Module, paths: FastPaths, device: torch.device, *, needs_casts: bool = False) -> None:
+    """Use the method wherever it helps, if it agrees with transformers and peft on one of the layers.
+
+    ``needs_casts`` means that the weights are in float32, and the run multiplies in 16 bits.
+    """
     layers = [
         module
         for name, module in network.named_modules()
-        if not name.endswith(".base_layer") and hasattr(_unwrap(module)[0], "has_gate")
-        if hasattr(module, "parameter_name") or devices.loops_over_groups(device)
+        if not name.endswith(".base_layer") and hasattr(experts := _unwrap(module)[0], "has_gate")
+        if module is not experts or needs_casts or _loops_over_groups(device, experts.down_proj.dtype)
     ]
     if not layers:
         return

@@ -1,7 +1,7 @@
 """Dequantises FP8 checkpoints, whose weights cannot be trained as they are stored.
 
-transformers dequantises its own format while loading, but cannot quantise the result again for QLoRA. For that, and
-for the formats of other libraries, a dequantised copy is written to the cache.
+transformers dequantises its own format while loading, but cannot quantise the result again for QLoRA. For that, for
+sharded runs and for the formats of other libraries, a dequantised copy is written to the cache.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from torch import Tensor
 
 from fairlead.errors import ModelError
 from fairlead.utils import messages
+from fairlead.utils.devices import CPU
 from fairlead.utils.files import get_cache_folder, move
 
 SCALE_SUFFIXES = ("_scale_inv", "_scale")
@@ -45,28 +46,47 @@ def _list_weight_schemes(stored: Mapping[str, Any]) -> list[Mapping[str, Any]]:
 
 
 def prepare_loading(
-    origin: str, stored: Mapping[str, Any], dtype: torch.dtype, *, is_quantised_again: bool, **location: Any
+    origin: str,
+    stored: Mapping[str, Any],
+    dtype: torch.dtype,
+    *,
+    is_quantised_again: bool,
+    helper: torch.device = CPU,
+    **location: Any,
 ) -> tuple[str, dict[str, Any]]:
-    """Return the name and the further arguments with which `from_pretrained` gives dequantised weights."""
+    """Return the name and the further arguments with which `from_pretrained` gives dequantised weights.
+
+    If that needs a copy, it is computed on the device ``helper``.
+    """
     if stored["quant_method"] == "fp8" and not is_quantised_again:
         from transformers import FineGrainedFP8Config
 
         return origin, {"quantization_config": FineGrainedFP8Config(dequantize=True)}
+    return str(open_copy(origin, stored, dtype, helper, **location)), {}
+
+
+def finish_loading(model: Any, origin: str, dtype: torch.dtype | None = None) -> None:
+    """Make a dequantised model an ordinary one, whose adapters name the checkpoint and not a copy of it.
+
+    transformers gives the requested ``dtype`` only to the weights that it dequantises. Published checkpoints store the
+    others in bfloat16.
+    """
+    model.name_or_path = model.config.name_or_path = origin
+    model._weight_conversions = None  # Otherwise save_pretrained would try to restore the format.
+    for parameter in model.parameters():
+        if dtype is not None and parameter.is_floating_point() and parameter.dtype != dtype:
+            parameter.data = parameter.data.to(dtype)
+
+
+def open_copy(
+    origin: str, stored: Mapping[str, Any], dtype: torch.dtype, helper: torch.device, **location: Any
+) -> Path:
+    """Return the folder of the dequantised copy, which is computed on the device ``helper`` unless it exists."""
     from huggingface_hub import snapshot_download
 
     source = Path(origin)
     if not source.is_dir():
         source = Path(snapshot_download(origin, allow_patterns=["*.json", "model*.safetensors"], **location))
-    return str(_open_copy(source, stored, dtype)), {}
-
-
-def finish_loading(model: Any, origin: str) -> None:
-    """Make a dequantised model an ordinary one, whose adapters name the checkpoint and not a copy of it."""
-    model.name_or_path = model.config.name_or_path = origin
-    model._weight_conversions = None  # Otherwise save_pretrained would try to restore the format.
-
-
-def _open_copy(source: Path, stored: Mapping[str, Any], dtype: torch.dtype) -> Path:
     files = sorted(source.glob("model*.safetensors"))
     if not files:
         raise ModelError(f"{source} has no safetensors files", hint="use the unquantised model")
@@ -79,7 +99,7 @@ def _open_copy(source: Path, stored: Mapping[str, Any], dtype: torch.dtype) -> P
         with FileLock(folder.with_suffix(".lock")):  # All ranks of a run get here at once.
             if not folder.is_dir():
                 messages.log(f"writing a dequantised copy of the FP8 weights to {folder}")
-                _write_copy(source, _iter_dequantised(files, stored, dtype), folder)
+                _write_copy(source, _iter_dequantised(files, stored, dtype, helper), folder)
     except (OSError, SafetensorError) as error:
         hint = "check the model's files, or set XDG_CACHE_HOME to a folder with room for the unquantised model"
         raise ModelError(f"cannot write a dequantised copy of {source}: {error}", hint) from error
@@ -119,7 +139,7 @@ def _take_shard(tensors: Iterator[tuple[str, Tensor]]) -> dict[str, Tensor]:
 
 
 def _iter_dequantised(
-    files: Sequence[Path], stored: Mapping[str, Any], dtype: torch.dtype
+    files: Sequence[Path], stored: Mapping[str, Any], dtype: torch.dtype, helper: torch.device
 ) -> Iterator[tuple[str, Tensor]]:
     locations: dict[str, Path] = {}
     for path in files:
@@ -140,8 +160,9 @@ def _iter_dequantised(
         if is_coded != (name in scale_names):
             raise _build_layout_error(name)
         if is_coded:
-            scales = _expand_scales(name, read(scale_names[name]), tensor.shape, next(filter(None, blocks), (1, 1)))
-            tensor = (tensor.float() * scales).to(dtype)
+            block = next(filter(None, blocks), (1, 1))
+            scales = _expand_scales(name, read(scale_names[name]).to(helper), tensor.shape, block)
+            tensor = (tensor.to(helper).float() * scales).to(dtype).cpu()
         yield name, tensor
 
 

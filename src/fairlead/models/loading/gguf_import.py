@@ -18,7 +18,7 @@ from filelock import FileLock
 from fairlead.errors import ModelError
 from fairlead.utils import messages
 from fairlead.utils.extras import require_extra
-from fairlead.utils.files import file_sha256, get_cache_folder, move
+from fairlead.utils.files import get_cache_folder, hash_once, move
 
 ANNOUNCE_AFTER = 5.0
 """The number of seconds after which a conversion is announced."""
@@ -35,8 +35,7 @@ def convert_gguf(file: Path) -> Path:
     """
     cache = get_cache_folder("gguf")
     try:
-        stat = file.stat()
-        folder = cache / _hash_file(file, stat.st_size, stat.st_mtime_ns)[:16]
+        folder = cache / hash_once(file)[:16]
         if not folder.is_dir():
             require_extra("gguf", "reading a GGUF file", "gguf")
             cache.mkdir(parents=True, exist_ok=True)
@@ -50,14 +49,6 @@ def convert_gguf(file: Path) -> Path:
             hint="set XDG_CACHE_HOME to use a different cache folder",
         ) from error
     return folder
-
-
-@functools.cache
-def _hash_file(file: Path, size: int, modified: int) -> str:
-    """Return the hash of a file. The size and modification time are arguments so that a change invalidates the
-    cache.
-    """
-    return file_sha256(file)
 
 
 def _write(file: Path, folder: Path) -> None:

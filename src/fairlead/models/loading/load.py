@@ -25,14 +25,17 @@ from fairlead.models.loading.folders import (
     resolve_folder,
 )
 from fairlead.models.loading.location import read_meta
-from fairlead.models.loading.pretrained import make_load_error, read_config, read_mapped, read_model
+from fairlead.models.loading.mapped import read_mapped
+from fairlead.models.loading.pretrained import make_load_error, read_config, read_model
 from fairlead.models.loading.quantize import is_quantised, prepare_quantised
 from fairlead.models.loading.reward_start import describe_head, limit_encoder_length, load_encoder, read_score
 from fairlead.models.loading.scratch import build, train_tokenizer
 from fairlead.models.loading.shared_weights import share_weights
+from fairlead.models.loading.streaming import ShardTarget, stream_layers
 from fairlead.models.loading.tokenizer import add_tokens, load_tokenizer
 from fairlead.models.lora.adapters import StartAdapter, is_for_text_model
 from fairlead.models.lora.rounding import merge_saved_adapter
+from fairlead.models.lora.targets import get_embeddings
 from fairlead.models.precision import choose_dtype, tries_float16
 from fairlead.ops.sampling import stream_key
 from fairlead.results.diagnostics.outcome import warn_if_unusable
@@ -41,14 +44,6 @@ from fairlead.utils.devices import release_memory
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel, PreTrainedTokenizerBase
-
-
-@dataclass(frozen=True, slots=True)
-class ShardTarget:
-    """The device and dtype to which each rank will move its shards. Until then, the weights stay on the CPU."""
-
-    device: torch.device
-    dtype: torch.dtype
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,10 +153,12 @@ def load_base(
             return load_encoder(origin, reward_heads, dtype, device, seed)
         if place is not None and not is_adapter(origin):
             # `Placement` quantises the weights later. A checkpoint that is quantised already must match the recipe.
-            is_plain = quantize.get_stored_quantisation(config) is None
+            stored = quantize.get_stored_quantisation(config)
+            is_plain = stored is None or fp8.is_fp8(stored)
             return read_mapped(
                 origin,
                 dtype,
+                helper=device,
                 section=None if is_plain else section.quantize,
                 text_only=text_only,
                 needs_head=needs_head,
@@ -172,7 +169,8 @@ def load_base(
 
     model = read(dtype)
     if tries_float16(section, device):
-        is_safe = paths.check("float16", partial(check_float16, model, tokenizer))
+        with stream_layers(model, None if is_encoder(config) else place):
+            is_safe = paths.check("float16", partial(check_float16, model, tokenizer))
         if not is_safe and dtype == torch.float16:
             del model
             release_memory()
@@ -233,7 +231,10 @@ def prepare(
     num_embeddings = count_embeddings(model)
     new_ids = set(range(num_embeddings, len(tokenizer)))
     if new_ids and new_ids <= set(cast(list[int], tokenizer.convert_tokens_to_ids(list(added)))):
-        _resize_embeddings(model if place is None else convert_model(model, place.dtype), len(tokenizer), seed)
+        if place is not None and not is_quantised(model):  # New rows are drawn in the dtype that the run will use.
+            for module in filter(None, get_embeddings(model)):
+                module.to(place.dtype)
+        _resize_embeddings(model, len(tokenizer), seed)
         notes.append(f"{len(new_ids)} tokens added: the embeddings grow from {num_embeddings} to {len(tokenizer)} rows")
     elif new_ids:
         raise ModelError(
@@ -244,7 +245,7 @@ def prepare(
     paths = fast_paths or FastPaths()
     notify = paths.notify
     paths.notify = notes.append
-    install_fast_paths(model, paths, device, way=way, kernel=kernel)
+    install_fast_paths(model, paths, device, way=way, kernel=kernel, place=place)
     paths.notify = notify
     model.config.use_cache = False
     return Base(model, tokenizer, template, paths.allows("packing"), way, tuple(notes), place=place, fast_paths=paths)

@@ -8,9 +8,9 @@ from torch import nn
 from torch.distributed.tensor import DTensor
 
 from fairlead.models.architecture import get_text_prefix
-from fairlead.models.loading.load import ShardTarget
 from fairlead.models.loading.quantised_linear import QuantisedLinear
 from fairlead.models.loading.quantize import CLASSES, is_norm, is_quantised, run_in_fp32
+from fairlead.models.loading.streaming import ShardTarget
 from fairlead.models.roles import Models
 from fairlead.models.roles.role_layout import unwrap_peft
 

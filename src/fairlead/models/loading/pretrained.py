@@ -5,7 +5,6 @@ Missing weights are an error instead of being initialised randomly, and custom c
 
 from __future__ import annotations
 
-import copy
 from logging import ERROR
 from pathlib import Path
 from typing import Any, Literal
@@ -15,8 +14,8 @@ import torch
 from fairlead.config import QuantizeSection
 from fairlead.errors import ModelError
 from fairlead.models.architecture import get_classifier_class, get_language_model_class, get_text_prefix, is_multimodal
+from fairlead.models.fast.gpu_packages import route_by_device
 from fairlead.models.loading import fp8, quantize
-from fairlead.models.loading.weights_hash import find_weights_folder
 from fairlead.models.precision import get_half_dtype
 from fairlead.utils.devices import is_out_of_memory
 
@@ -64,7 +63,9 @@ def read_model(
     source = origin
     is_fp8 = fp8.is_fp8(stored)
     if stored is not None and is_fp8:
-        source, further = fp8.prepare_loading(origin, stored, dtype, is_quantised_again=section is not None)
+        source, further = fp8.prepare_loading(
+            origin, stored, dtype, is_quantised_again=section is not None, helper=device
+        )
         options |= further
         stored = None
     elif quantize.is_mxfp4(config):
@@ -107,7 +108,7 @@ def read_model(
     if missing:
         raise _make_incomplete_error(origin, kind, missing)
     if is_fp8:
-        fp8.finish_loading(model, origin)
+        fp8.finish_loading(model, origin, dtype if source == origin else None)
     if section is not None and stored is not None:
         quantize.set_compute_dtype(model, quantize.compute_dtype(section, device))
     elif section is not None and device.type == "cpu":
@@ -118,6 +119,7 @@ def read_model(
             parameter.data = parameter.data.to(dtype)
     if section and section.compute_dtype == "auto" and dtype == get_half_dtype(device):
         quantize.set_compute_dtype(model, dtype)
+    route_by_device(model)
     return model
 
 
@@ -152,42 +154,6 @@ def _load(loader: Any, is_quiet: bool, origin: str, **options: Any) -> tuple[Any
         return loader.from_pretrained(origin, trust_remote_code=False, **options)
     finally:
         logging.set_verbosity(verbosity)
-
-
-def read_mapped(origin: str, dtype: torch.dtype, **options: Any) -> Any:
-    """Load a causal language model on the CPU, with its weights memory-mapped for a single pass over them.
-
-    If all weights are stored in one dtype, they keep it and stay in the file until they are read. Raises the
-    same errors as `read_model`.
-    """
-    stored_dtype = _read_stored_dtype(origin)
-    cpu = torch.device("cpu")
-    if stored_dtype is None or stored_dtype == dtype:
-        return read_model(origin, dtype, cpu, **options)
-    from accelerate import init_empty_weights
-
-    model = read_model(origin, stored_dtype, cpu, **options)
-    with init_empty_weights(include_buffers=False):  # Rebuild the computed buffers, which were rounded on loading.
-        fresh = type(model)._from_config(copy.deepcopy(model.config), dtype=dtype)
-    saved_names = model.state_dict().keys()
-    for name, buffer in fresh.named_buffers():
-        module_name, _, attribute = name.rpartition(".")
-        module = model.get_submodule(module_name)
-        setattr(module, attribute, getattr(module, attribute).to(buffer.dtype) if name in saved_names else buffer)
-    return model
-
-
-def _read_stored_dtype(origin: str) -> torch.dtype | None:
-    """Return the dtype of a local safetensors checkpoint, or None if its tensors do not all have the same one."""
-    from safetensors import safe_open
-
-    dtypes: set[str] = set()
-    folder = find_weights_folder(origin)
-    for path in () if folder is None else folder.glob("model*.safetensors"):
-        with safe_open(path, framework="pt") as file:
-            dtypes |= {file.get_slice(name).get_dtype() for name in file.keys()}  # noqa: SIM118
-    names = {"BF16": torch.bfloat16, "F16": torch.float16, "F32": torch.float32}
-    return names.get(dtypes.pop()) if len(dtypes) == 1 else None
 
 
 def _detach_from_file(model: Any) -> None:

@@ -22,6 +22,7 @@ class QuantisedLinear(nn.Module):
     def __init__(self, layer: Any, section: QuantizeSection, device: torch.device, dtype: torch.dtype) -> None:
         super().__init__()
         self.compute_dtype = choose_compute_dtype(section, device, dtype)
+        self.bits = section.bits
         self._state: Any = None
         if section.bits == 8:
             codes, scales = _read_8bit(layer, device, dtype)
@@ -43,11 +44,16 @@ class QuantisedLinear(nn.Module):
 
         from bitsandbytes.autograd._functions import matmul_4bit
 
-        state = copy.copy(self._state)
-        state.absmax = self.scales
+        state = self.build_state()
         bias = None if self.bias is None else self.bias.to(self.compute_dtype)
         product: Any = matmul_4bit(states.to(self.compute_dtype), self.weight.t(), bias=bias, quant_state=state)
         return product.to(states.dtype)
+
+    def build_state(self) -> Any:
+        """Return bitsandbytes' description of the 4-bit codes, with the scales that the layer has at present."""
+        state = copy.copy(self._state)
+        state.absmax = self.scales
+        return state
 
 
 def _read_4bit(layer: Any, section: QuantizeSection, device: torch.device, dtype: torch.dtype) -> tuple[Tensor, Any]:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import types
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any
+from unittest.mock import patch
 
 import torch
 from torch import Tensor, nn
@@ -39,6 +41,30 @@ def build_bnb_config(section: QuantizeSection, device: torch.device) -> Any:
         bnb_4bit_use_double_quant=section.double_quant,
         bnb_4bit_compute_dtype=compute_dtype(section, device),
     )
+
+
+@contextmanager
+def quantise_on(device: torch.device) -> Iterator[None]:
+    """Within the block, bitsandbytes quantises weights that stay in host memory on ``device``, one at a time.
+
+    On the one CPU thread that torchrun gives a rank, a 70B model would take more than an hour.
+    """
+    from bitsandbytes import functional
+
+    quantize_4bit = functional.quantize_4bit
+    quantize_8bit = functional.int8_vectorwise_quant
+
+    def compute_4bit(weight: Tensor, *args: Any, **kwargs: Any) -> tuple[Tensor, Any]:
+        codes, state = quantize_4bit(weight.to(device), *args, **kwargs)
+        state.to(weight.device)
+        return codes.to(weight.device), state
+
+    def compute_8bit(weight: Tensor, *args: Any, **kwargs: Any) -> tuple[Tensor | None, ...]:
+        results = quantize_8bit(weight.to(device), *args, **kwargs)
+        return tuple(None if tensor is None else tensor.to(weight.device) for tensor in results)
+
+    with patch.multiple(functional, quantize_4bit=compute_4bit, int8_vectorwise_quant=compute_8bit):
+        yield
 
 
 def compute_dtype(section: QuantizeSection, device: torch.device) -> torch.dtype:
@@ -183,15 +209,15 @@ class Int8Linear(torch.autograd.Function):
         if states.is_cpu and states.dtype == torch.float32 and not torch.is_autocast_enabled("cpu"):
             # Scaling the outputs saves a pass over the weight. In half precision, the unscaled sums could overflow.
             return nn.functional.linear(states, codes.float()) * (scales / 127)
-        return nn.functional.linear(states, _dequantise(codes, scales, states.dtype))
+        return nn.functional.linear(states, dequantise_int8(codes, scales, states.dtype))
 
     @staticmethod
     def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor, None, None]:  # pyright: ignore[reportIncompatibleMethodOverride]
         codes, scales = ctx.saved_tensors
-        return (gradient @ _dequantise(codes, scales, gradient.dtype)).to(ctx.dtype), None, None
+        return (gradient @ dequantise_int8(codes, scales, gradient.dtype)).to(ctx.dtype), None, None
 
 
-def _dequantise(codes: Tensor, scales: Tensor, dtype: torch.dtype) -> Tensor:
+def dequantise_int8(codes: Tensor, scales: Tensor, dtype: torch.dtype) -> Tensor:
     return codes.to(dtype).mul_((scales / 127)[:, None])
 
 

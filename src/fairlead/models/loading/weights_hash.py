@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import functools
 import hashlib
 from pathlib import Path
 
-from fairlead.utils.files import file_sha256
+from fairlead.utils.files import hash_once
 
 WEIGHTS = ("adapter_model.safetensors", "adapter_model.bin", "model*.safetensors", "pytorch_model*.bin")
 """The patterns of weights files. Only the first pattern that matches is used."""
@@ -30,18 +29,7 @@ def weights_sha256(origin: str | Path) -> str | None:
     """Return the SHA-256 of the weights, or None if there are none. For shards, it hashes their `sha256sum` output."""
     folder = find_weights_folder(origin)
     files = next((matches for pattern in WEIGHTS if folder and (matches := sorted(folder.glob(pattern)))), [])
-    lines = [f"{_hash_file(path, *_get_size_and_time(path))}  {path.name}\n" for path in files]
+    lines = [f"{hash_once(path)}  {path.name}\n" for path in files]
     if len(lines) < 2:
         return lines[0].split()[0] if lines else None
     return hashlib.sha256("".join(lines).encode()).hexdigest()
-
-
-def _get_size_and_time(path: Path) -> tuple[int, int]:
-    stat = path.stat()
-    return stat.st_size, stat.st_mtime_ns
-
-
-@functools.cache
-def _hash_file(path: Path, size: int, modified: int) -> str:
-    """Hash a file. The result is cached by size and modification time, because several roles use the same base."""
-    return file_sha256(path)

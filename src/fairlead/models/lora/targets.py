@@ -247,6 +247,11 @@ def is_linear(module: nn.Module) -> bool:
     return isinstance(module, nn.Linear) or type(module).__name__ in LINEAR
 
 
+def is_multiplied(module: nn.Module) -> bool:
+    """Return whether a module's own weights are read in the autocast dtype: a linear layer, or fused experts."""
+    return is_linear(module) or hasattr(module, "has_gate")
+
+
 def _is_in_attention(model: Any, name: str) -> bool:
     parents = name.split(".")[:-1]
     return any(

@@ -16,7 +16,7 @@ from torch import Tensor
 
 from fairlead._compat import formerly
 from fairlead.images.markers import has_image_ids
-from fairlead.models.fast import attention, experts
+from fairlead.models.fast import attention, experts, lora_layers, tiles
 from fairlead.models.fast.attention import build_attention_arguments
 from fairlead.models.fast.forest import Forest
 from fairlead.models.fast.length_groups import compute_by_length
@@ -93,7 +93,7 @@ class Models(RoleNetworks):
     ) -> Outputs:
         """Compute the fields of `Outputs` that ``needs`` names, for the active role. For ``uniform``, see `Pass`."""
         network = self.active_network()
-        offloading = offload_except_shapes(self._shapes) if self.offloads_activations else contextlib.nullcontext()
+        offloading = self.offload_activations()
         if self.is_encoder:
             with offloading, self.autocast():
                 (scores,) = self._compute_in_groups(
@@ -187,6 +187,10 @@ class Models(RoleNetworks):
         """Return a context in which the backbone computes in the same dtype as in training."""
         return contextlib.nullcontext() if self._autocast is None else torch.autocast(self.device.type, self._autocast)
 
+    def offload_activations(self) -> contextlib.AbstractContextManager[Any]:
+        """Return a context in which saved activations move to host memory, if the run offloads them."""
+        return offload_except_shapes(self._shapes) if self.offloads_activations else contextlib.nullcontext()
+
     def plain_attention(self) -> contextlib.AbstractContextManager[Any]:
         """Give the active network transformers' own attention, which its forward method and `generate` expect."""
         if not self.forest:
@@ -196,6 +200,8 @@ class Models(RoleNetworks):
     def restore_attention(self) -> None:
         """Permanently restore transformers' attention and peft's layers, before the model is returned to the user."""
         devices.release_optional_memory()
+        tiles.uninstall(self.network)
+        lora_layers.uninstall(self.network)
         experts.uninstall(self.network)
         if self.forest:
             attention.install(self.causal, "auto", self.device, packed=False)

@@ -12,7 +12,8 @@ from torch import Tensor, nn
 from fairlead.config import AdapterSection
 from fairlead.errors import FairleadError, ModelError, describe_error
 from fairlead.models.architecture import get_router_loss_coef, is_encoder
-from fairlead.models.fast import experts, kernels
+from fairlead.models.fast import experts, kernels, lora_layers, tiles
+from fairlead.models.fast.fast_paths import computes_in_half
 from fairlead.models.heads import RewardHeads, ScalarHead
 from fairlead.models.loading.load import Base
 from fairlead.models.loading.quantised_linear import QuantisedLinear
@@ -133,7 +134,8 @@ class RoleNetworks(nn.Module):
         self.notes = role_notes.describe(networks, base, layout, roles)
         """A description of each role, for the manifest."""
         self._by_role = {role: self._locate_role(role, networks) for role in self.roles}
-        self._prepare_layers(disables_dropout=compared)
+        self._prepare_layers(base, disables_dropout=compared)
+        self.uses_tiles = False
         self.uses_checkpointing = False
         if gradient_checkpointing:
             self.enable_checkpointing()
@@ -146,13 +148,18 @@ class RoleNetworks(nn.Module):
             )
         self.train()
 
-    def _prepare_layers(self, *, disables_dropout: bool) -> None:
-        """Remove needless dropout and casts, and install the fast path of experts."""
+    def _prepare_layers(self, base: Base, *, disables_dropout: bool) -> None:
+        """Remove needless dropout and casts, and install the fast paths of adapters and experts."""
         if disables_dropout:
             role_layout.disable_dropout(self)
         if self._autocast is not None:
             role_layout.disable_input_casting(self)
-        experts.install(self.network, self.fast_paths, self.device)
+
+        dtype = base.model.dtype if base.place is None else base.place.dtype
+        if self.is_peft and (self._autocast is not None or dtype.itemsize == 2 or computes_in_half(base.model)):
+            lora_layers.install(self, self.fast_paths, self._autocast)
+        needs_casts = self._autocast is not None and dtype == torch.float32
+        experts.install(self, self.fast_paths, self.device, needs_casts=needs_casts)
 
     @property
     def can_start_checkpointing(self) -> bool:
@@ -161,6 +168,17 @@ class RoleNetworks(nn.Module):
     @property
     def can_start_offloading(self) -> bool:
         return not self.offloads_activations and devices.has_own_memory(self.device)
+
+    def can_start_tiling(self, num_tokens: int) -> bool:
+        return not self.uses_tiles and num_tokens > tiles.TILE_TOKENS and self.fast_paths.allows(tiles.PATH)
+
+    def enable_tiling(self) -> None:
+        self.uses_tiles = True
+        tiles.install(self, self.fast_paths)
+
+    def disable_tiling(self) -> None:
+        self.uses_tiles = False
+        tiles.uninstall(self)
 
     def enable_offloading(self) -> None:
         self.offloads_activations = True
@@ -366,7 +384,10 @@ class RoleNetworks(nn.Module):
         self._suspect_paths.remove(name)
         self.fast_paths.disable(name, describe_error(error))
         if name == "kernels":
+            tiles.uninstall(self)  # They wrap the kernels.
             kernels.uninstall(self)
+            if self.uses_tiles:
+                self.enable_tiling()
         return True
 
 

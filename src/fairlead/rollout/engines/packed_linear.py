@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import partial
+from functools import partial, reduce
 from typing import Any
 
 import torch
@@ -17,8 +17,10 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from fairlead.models.architecture import is_multimodal, list_other_modalities
+from fairlead.models.fast import lora_layers
 from fairlead.models.loading.quantize import is_weight_only_int8
 from fairlead.ops import onednn
+from fairlead.ops.half_precision import add_to_product
 from fairlead.rollout.engines.frozen_weights import FrozenWeights, Matmul
 from fairlead.rollout.engines.quantised_linear import build_tiled_matmul, can_tile
 
@@ -60,6 +62,7 @@ def replace_forwards(forwards: dict[Any, Any], network: Any) -> Iterator[None]:
     """
     if network is not None and is_too_large(network):
         forwards = {}
+    earlier = {module: module.forward for module in forwards if "forward" in vars(module)}
     for module, forward in forwards.items():
         module.forward = forward
     try:
@@ -67,6 +70,8 @@ def replace_forwards(forwards: dict[Any, Any], network: Any) -> Iterator[None]:
     finally:
         for module in forwards:
             del module.forward
+        for module, forward in earlier.items():
+            module.forward = forward
 
 
 def is_too_large(network: Any) -> bool:
@@ -83,13 +88,13 @@ def is_int8(module: Any) -> bool:
     """Return whether a module is an 8-bit layer, with or without plain LoRA."""
     if not hasattr(module, "lora_A"):
         return is_weight_only_int8(module)
-    is_plain = "forward" not in vars(module) and _has_plain_lora(module, "Linear8bitLt")
+    is_plain = not _has_unknown_forward(module) and _has_plain_lora(module, "Linear8bitLt")
     return is_plain and is_weight_only_int8(module.base_layer)
 
 
 def is_linear(module: Any) -> bool:
     """Return whether a module is a linear layer, with or without plain LoRA."""
-    if "forward" in vars(module):
+    if _has_unknown_forward(module):
         return False
     layer = module.base_layer if hasattr(module, "lora_A") else module
     if type(layer) is not nn.Linear and type(layer).__name__ != "Conv1D":
@@ -101,9 +106,12 @@ def is_tiled(module: Any, dtype: torch.dtype) -> bool:
     """Return whether `build_plain_matmul` can compute a 4-bit layer, with or without plain LoRA."""
     if not hasattr(module, "lora_A"):
         return can_tile(module, dtype)
-    return (
-        "forward" not in vars(module) and can_tile(module.base_layer, dtype) and _has_plain_lora(module, "Linear4bit")
-    )
+    is_plain = not _has_unknown_forward(module) and _has_plain_lora(module, "Linear4bit")
+    return is_plain and can_tile(module.base_layer, dtype)
+
+
+def _has_unknown_forward(module: Any) -> bool:
+    return "forward" in vars(module) and not lora_layers.is_installed(module)
 
 
 def _has_plain_lora(module: Any, class_name: str) -> bool:
@@ -153,19 +161,19 @@ def build_plain_matmul(module: Any, dtype: torch.dtype, cast: Cast = Tensor.to) 
     weight. Their factors are read as ``cast`` returns them, so that a CUDA graph can see later updates.
     """
     layer = module.base_layer if hasattr(module, "lora_A") else module
-    if can_tile(layer, dtype):
-        base = build_tiled_matmul(layer)
-    else:
-        weight = layer.weight.t() if type(layer).__name__ == "Conv1D" else layer.weight
-        base = _build_matmul_in_place(weight, layer.bias)
+    weight = layer.weight.t() if type(layer).__name__ == "Conv1D" else layer.weight
     is_adapted = layer is not module and not module.disable_adapters
     names = [name for name in module.active_adapters if name in module.lora_A] if is_adapted else []
-    if not names:
-        return base
     factors = [
         (cast(module.lora_A[name].weight, dtype), cast(module.lora_B[name].weight, dtype).t(), module.scaling[name])
         for name in names
     ]
+    if lora_layers.is_installed(module) and dtype.itemsize == 2:
+        return partial(_multiply_rounding_once, weight=weight, bias=layer.bias, factors=factors)
+
+    base = build_tiled_matmul(layer) if can_tile(layer, dtype) else _build_matmul_in_place(weight, layer.bias)
+    if not names:
+        return base
 
     def matmul(states: Tensor) -> Tensor:
         outputs = base(states)
@@ -174,6 +182,14 @@ def build_plain_matmul(module: Any, dtype: torch.dtype, cast: Cast = Tensor.to) 
         return outputs
 
     return matmul
+
+
+def _multiply_rounding_once(
+    states: Tensor, weight: Tensor, bias: Tensor | None, factors: list[tuple[Tensor, Tensor, float]]
+) -> Tensor:
+    """Compute a 16-bit layer as `lora_layers` does in training."""
+    updates = [(F.linear(states, down) * scale) @ up for down, up, scale in factors]
+    return add_to_product(reduce(torch.add, updates) if updates else None, states, weight, bias)
 
 
 def _build_matmul_in_place(weight: Tensor, bias: Tensor | None) -> Matmul:

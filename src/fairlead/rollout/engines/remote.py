@@ -87,7 +87,8 @@ class ServerSampler:
         log-probabilities from before the temperature, top-k and top-p, as a server returns them by default.
         """
         if self._ahead is not None:  # No rank's requests may be in flight when the servers get other weights.
-            wait([self._ahead[2]])
+            with self._ranks.announce_busy():
+                wait([self._ahead[2]])
         self._needs_logprobs = needs_logprobs
 
         fingerprint = fingerprint_weights(self._models, self._ranks)
@@ -119,13 +120,16 @@ class ServerSampler:
         if self._ahead is not None:
             ahead_key, items, choices = self._ahead
             if ahead_key == key and first in items:
-                return self._build_rollouts(job, iter(choices.result()[first - items.start :]))
+                with self._ranks.announce_busy():
+                    return self._build_rollouts(job, iter(choices.result()[first - items.start :]))
         return self.generate_together([job])[0]
 
     def generate_together(self, jobs: Sequence[Job]) -> list[list[Rollout]]:
         """Return what `generate` returns for each job. The servers get all requests at once."""
         snapshot = self._get_snapshot([prompt for job in jobs for prompt in job.prompts])
-        choices = iter(self._sample(snapshot, [request for job in jobs for request in self._list_requests(job)]))
+        requests = [request for job in jobs for request in self._list_requests(job)]
+        with self._ranks.announce_busy():  # The servers have a timeout of their own.
+            choices = iter(self._sample(snapshot, requests))
         return [self._build_rollouts(job, choices) for job in jobs]
 
     def sample_ahead(
@@ -140,7 +144,8 @@ class ServerSampler:
         """Sample the open turns of episodes together, and again as their tools reply, until all episodes are over."""
         snapshot = self._get_snapshot(())
         while pending := list(turns.open.values()):
-            choices = self._sample(snapshot, [self._build_turn_request(turn, sampling, key) for turn in pending])
+            with self._ranks.announce_busy():
+                choices = self._sample(snapshot, [self._build_turn_request(turn, sampling, key) for turn in pending])
             for turn, choice in zip(pending, choices, strict=True):
                 turns.submit(turn.item, self._read_tokens(choice, sampling))
             turns.collect(block=True)
@@ -185,7 +190,12 @@ class ServerSampler:
             share = missing[position::num_servers]
             if not share:
                 return None
-            sampled = server.sample(snapshot, [requests[index] for index in share], needs_logprobs=self._needs_logprobs)
+            own_requests = [requests[index] for index in share]
+            try:
+                sampled = server.sample(snapshot, own_requests, needs_logprobs=self._needs_logprobs)
+            except Unavailable as error:
+                error.finished = {share[index]: choice for index, choice in error.finished.items()}
+                raise
             return dict(zip(share, sampled, strict=True))
 
         while missing := [index for index in range(len(requests)) if index not in choices]:
@@ -197,6 +207,7 @@ class ServerSampler:
         """Ask all working servers at once, until at least one answers.
 
         ``ask`` also gets the server's position and the number of servers. It returns None if it has nothing to ask.
+        The responses that a server has finished before it failed count as its answer.
         """
         deadline = None
         failures = dict[str, str]()
@@ -205,14 +216,15 @@ class ServerSampler:
             ready = [each for each in self._servers if self._resting_until.get(each, 0.0) <= started]
             ready = ready or sorted(self._servers, key=lambda each: self._resting_until[each])
             futures = [_start(partial(ask, server, position, len(ready))) for position, server in enumerate(ready)]
-            answers: list[T] = []
+            answers: list[Any] = []
             for server, future in zip(ready, futures, strict=True):
                 try:
                     answers += [] if (answer := future.result()) is None else [answer]
                 except Unavailable as error:
                     if server.url not in failures:
-                        messages.warn(f"warning: the vLLM server {server.url} {error}; its samples are drawn again")
+                        messages.warn(f"warning: the vLLM server {server.url} {error}; its open requests are repeated")
                     failures[server.url] = str(error)
+                    answers += [error.finished] if error.finished else []
                     now = time.monotonic()
                     self._resting_until[server] = now + REST_FACTOR * max(now - started, RETRY_PAUSE)
             if answers:

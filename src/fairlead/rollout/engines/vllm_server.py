@@ -8,11 +8,13 @@ server's log-probabilities of a short text are compared with the trainer's.
 from __future__ import annotations
 
 import json
+import multiprocessing
 import os
 import re
-import threading
+import time
 import uuid
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from multiprocessing.pool import ThreadPool
 from statistics import fmean
 from typing import Any
@@ -20,13 +22,16 @@ from urllib.parse import urlsplit
 
 from fairlead.errors import ConfigError, TrainingError
 from fairlead.rollout.engines.snapshots import Snapshot
-from fairlead.utils.web import TRANSIENT_STATUSES, WebError, send_request
+from fairlead.utils.web import TRANSIENT_STATUSES, OpenRequests, WebError, send_request
 
 KEY_VARIABLE = "VLLM_API_KEY"
 CONCURRENCY = 256
 """The number of requests that one process has open at a server. This is vLLM's default batch size."""
 STATUS_TIMEOUT = 30.0
 """Seconds for a request that computes nothing. A hung server must be noticed before the other ranks stop waiting."""
+LABEL_SECONDS = 5.0
+"""Full weights are confirmed this often during a batch, so that a later failure does not void the earlier responses."""
+TOKEN_COUNTER = re.compile(r"^vllm:generation_tokens_total\S* (\S+)", re.MULTILINE)
 NEUTRAL_PARAMETERS = {"min_p": 0.0, "repetition_penalty": 1.0, "frequency_penalty": 0.0, "presence_penalty": 0.0}
 """A server takes any parameter that is not sent from the model's generation config."""
 Choice = dict[str, Any]
@@ -35,6 +40,11 @@ Choice = dict[str, Any]
 
 class Unavailable(Exception):
     """A failure that another server, or a later attempt, may not have."""
+
+    def __init__(self, problem: str) -> None:
+        super().__init__(problem)
+        self.finished: dict[int, Choice] = {}
+        """The completions that arrived before it, by the index of their request."""
 
 
 class Server:
@@ -55,8 +65,8 @@ class Server:
     ) -> list[Choice]:
         """Return the completion of each request, all from the weights of ``snapshot``.
 
-        Raises Unavailable if the server is down, is too slow or loses the weights, and TrainingError if it is not set
-        up for this run.
+        Raises Unavailable if the server is down, stops making progress or loses the weights, and TrainingError if it
+        is not set up for this run.
         """
         with snapshot.lock(self.url):
             label = self._find_label(snapshot) or self._load(snapshot)
@@ -69,9 +79,23 @@ class Server:
                 "returns log-probabilities from before the temperature, top-k, top-p and min_new_tokens",
                 "start it with --logprobs-mode processed_logprobs",
             )
-        choices = self._complete_all([common | request for request in requests])
-        self._require_label(snapshot, label)
-        return choices
+
+        arrived: dict[int, Choice] = {}
+        confirmed: dict[int, Choice] = {}
+
+        def confirm() -> None:
+            self._require_label(snapshot, label)
+            confirmed.update(arrived)
+
+        try:
+            self._complete_all([common | request for request in requests], arrived, confirm)
+            confirm()
+        except Unavailable as error:
+            with suppress(Unavailable):
+                confirm()
+            error.finished = confirmed
+            raise
+        return [confirmed[index] for index in range(len(requests))]
 
     def _find_label(self, snapshot: Snapshot) -> str | None:
         """Return the label under which the server holds the snapshot, if it does."""
@@ -116,7 +140,9 @@ class Server:
     def _check(self, snapshot: Snapshot, common: dict[str, Any], label: str) -> None:
         """Compare the server's log-probabilities with the trainer's, and find out whether it processes them."""
         request = {"prompt": snapshot.probe_ids, "max_tokens": 1, "temperature": 1.0, "top_k": 1, "top_p": 1.0}
-        choice = self._complete(common | request | {"logprobs": 0, "prompt_logprobs": 0})
+        arrived: dict[int, Choice] = {}  # Even this request may have to wait behind those of other ranks.
+        self._complete_all([common | request | {"logprobs": 0, "prompt_logprobs": 0}], arrived, lambda: None)
+        choice = arrived[0]
         self._require_label(snapshot, label)
         rows = zip(snapshot.probe_ids[1:], choice["prompt_logprobs"][1:], snapshot.probe_logprobs, strict=True)
         difference = fmean(abs(candidates[str(token)]["logprob"] - expected) for token, candidates, expected in rows)
@@ -125,7 +151,8 @@ class Server:
             if snapshot.is_quantised:
                 hint = (
                     f"if it runs {snapshot.base}, then the trainer's quantisation causes this gap: remove "
-                    "model.quantize, start it with --quantization bitsandbytes, or set engine=native"
+                    "model.quantize, set engine=native, or install vllm-bnb-plugin there and start it with "
+                    "--quantization bitsandbytes"
                 )
             raise self._build_error(
                 f"does not compute the policy: its log-probabilities differ by {difference:.2f} nats per token",
@@ -135,22 +162,59 @@ class Server:
         self._processes_logprobs = choice["logprobs"]["token_logprobs"][0] > -1e-6
         self._checked = label
 
-    def _complete_all(self, requests: Sequence[dict[str, Any]]) -> list[Choice]:
-        has_failed = threading.Event()
+    def _complete_all(
+        self, requests: Sequence[dict[str, Any]], arrived: dict[int, Choice], confirm: Callable[[], None]
+    ) -> None:
+        """Put each completion into ``arrived``. After a failure, no request is sent, but the open ones finish."""
+        group = OpenRequests()
+        failures: list[Unavailable] = []
 
-        def complete(request: dict[str, Any]) -> Choice:
+        def complete(index: int) -> tuple[int, Choice | None]:
             try:
-                return {} if has_failed.is_set() else self._complete(request)
-            except Exception:
-                has_failed.set()
-                raise
+                return index, None if failures else self._complete(requests[index], group)
+            except Unavailable as error:
+                failures.append(error)
+                return index, None
 
+        confirmed_at = time.monotonic()
         with ThreadPool(min(CONCURRENCY, len(requests))) as pool:  # Its threads do not delay the process's exit.
-            return pool.map(complete, requests, chunksize=1)
+            results = pool.imap_unordered(complete, range(len(requests)))
+            try:
+                for _ in requests:
+                    index, choice = self._wait_for_next(results)
+                    if choice is not None:
+                        arrived[index] = choice
+                    if time.monotonic() - confirmed_at > LABEL_SECONDS and not failures:
+                        confirm()
+                        confirmed_at = time.monotonic()
+            except BaseException:
+                failures.append(Unavailable("was given up"))
+                group.abort()
+                raise
+        if failures:
+            raise failures[0]
 
-    def _complete(self, request: dict[str, Any]) -> Choice:
+    def _wait_for_next(self, results: Any) -> tuple[int, Choice | None]:
+        """Wait for as long as the server generates tokens. Its queue may be full of the requests of other ranks."""
+        while True:
+            with suppress(multiprocessing.TimeoutError):
+                return results.next(self._timeout / 2)
+            earlier = self._count_generated_tokens()
+            with suppress(multiprocessing.TimeoutError):
+                return results.next(self._timeout / 2)
+            if earlier is None or self._count_generated_tokens() in (None, earlier):
+                raise Unavailable(f"did not respond within {self._timeout:g} seconds")
+
+    def _count_generated_tokens(self) -> float | None:
+        """Return the server's own count, or None if it publishes no metrics."""
+        with suppress(WebError, ValueError):
+            if counts := TOKEN_COUNTER.findall(self._send("/metrics").decode()):
+                return sum(map(float, counts))
+        return None
+
+    def _complete(self, request: dict[str, Any], group: OpenRequests | None = None) -> Choice:
         as_ids = {"return_token_ids": True, "return_tokens_as_token_ids": True}
-        choice = self._call("/v1/completions", request | as_ids)["choices"][0]
+        choice = self._call("/v1/completions", request | as_ids, group=group)["choices"][0]
         if choice["finish_reason"] not in ("stop", "length") or not choice["token_ids"]:
             raise Unavailable(f"ended a response with the reason {choice['finish_reason']!r}")
         if choice["finish_reason"] == "length" and len(choice["token_ids"]) < request.get("max_tokens", 0):
@@ -173,10 +237,12 @@ class Server:
             return error.status == 405
         return True
 
-    def _call(self, route: str, body: dict[str, Any] | None = None, hint: str | None = None) -> Any:
+    def _call(
+        self, route: str, body: dict[str, Any] | None = None, hint: str | None = None, group: OpenRequests | None = None
+    ) -> Any:
         """Return the parsed reply. With a ``hint``, a refusal is a mistake in the setup, and no reply is expected."""
         try:
-            reply = self._send(route, body)
+            reply = self._send(route, body, group)
         except WebError as error:
             if hint is not None and error.status is not None:
                 raise self._build_error(f"{error.what} for {route}{error.begin}", hint) from error
@@ -186,7 +252,7 @@ class Server:
         except ValueError as error:
             raise self._build_error(f"did not answer {route} with JSON: {reply[:200]!r}", "check the URL") from error
 
-    def _send(self, route: str, body: dict[str, Any] | None = None) -> bytes:
+    def _send(self, route: str, body: dict[str, Any] | None = None, group: OpenRequests | None = None) -> bytes:
         key = os.environ.get(KEY_VARIABLE)
         return send_request(
             self.url + route,
@@ -194,6 +260,7 @@ class Server:
             {"Content-Type": "application/json"} | ({"Authorization": f"Bearer {key}"} if key else {}),
             timeout=self._timeout if body else min(self._timeout, STATUS_TIMEOUT),
             on_this_machine=urlsplit(self.url).hostname in ("localhost", "127.0.0.1", "::1"),
+            group=group,
         )
 
     def _explain(self, error: WebError, route: str) -> Exception:

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import torch
 from torch import nn
 
-from fairlead.models.lora.targets import is_linear
+from fairlead.models.lora.targets import is_multiplied
 from fairlead.models.roles import Models
 from fairlead.run.memory.sizes import is_marked_quantised, parameter_sizes
 
@@ -43,7 +43,7 @@ def count_gathered_bytes(models: Models) -> GatheredBytes:
     layers = list_layers(models)
     if models.multiplies_in is not None:
         for module in nn.ModuleList(layers).modules():
-            if is_linear(module) and not is_marked_quantised(module):
+            if is_multiplied(module) and not is_marked_quantised(module):
                 for weight in module.parameters(recurse=False):
                     if weight.dtype == torch.float32:
                         sizes[id(weight)] = weight.numel() * models.multiplies_in.itemsize

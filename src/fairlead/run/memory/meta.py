@@ -54,7 +54,9 @@ def build_meta_base(section: ModelSection, device: torch.device, *, given: Any =
         else:
             model = _build_from_config(model_config(section.path or ""), choose_dtype(section, device))
 
-    quantize = section.quantize or QuantizeSection.from_checkpoint(get_stored_quantisation(model.config))
+    quantize = QuantizeSection.from_checkpoint(get_stored_quantisation(model.config))
+    if given is None:  # The setting has no effect on a loaded model.
+        quantize = section.quantize or quantize
     if quantize is not None:
         sizes.mark_quantised(model, quantize)
         prepare_quantised(model)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
+from functools import partial
 from typing import Any
 
 import torch
@@ -33,6 +34,7 @@ from fairlead.run.memory.step import Step, StepPlanner, count_autocast_bytes
 from fairlead.run.memory.tree import Node, build_tree
 from fairlead.training.launch import count_shards
 from fairlead.types import Algorithm, RoundSizes
+from fairlead.utils import devices
 from fairlead.utils.devices import pick_device
 
 MAX_PASS_TOKENS = 65536
@@ -109,6 +111,15 @@ class Plan:
     """The size of all gathered layers of a sharded run."""
     gathers_layers: bool = False
     """Whether a sharded run has room to keep all layers while it samples. `gathered` then includes them."""
+    tiles: bool = False
+    """Whether MLPs and norms are computed in tiles along the sequence."""
+    offloading: bool = False
+    host_free: int | None = None
+    """This rank's share of the free host memory. It is unknown if the plan is for another machine."""
+
+    @property
+    def offloaded_bytes(self) -> int:
+        return self.step.peaks.offloaded if self.step else 0
 
     @property
     def inference(self) -> int:
@@ -247,6 +258,8 @@ def plan_run(
         micro_batch_tokens=recipe.train.tokens_or_default,
         reuses_freed=memory.reuses_freed(device),
         of_records=bool(texts),
+        offloading=recipe.model.offload_activations,
+        host_free=None if gpu else memory.read_host_share(),
     )
 
     if stops_early and plan.min_peak_bytes > plan.free:
@@ -360,30 +373,56 @@ def _fit_generation_batch(
 def adjust_defaults(plan: Plan, recipe: Recipe, models: Models, step_of: Callable[[int], Step]) -> Plan:
     """Shrink the default micro-batch until it fits. One that the user chose keeps its size.
 
-    Gradient checkpointing is enabled if even the smallest micro-batch would not fit without it.
+    If even the smallest micro-batch would not fit, the run keeps fewer activations.
     """
     room = MAX_MEMORY_FRACTION * (plan.free - plan.static_bytes - memory.total(plan.parts)["gradients"])
     step = plan.step
     if step is None or not 0 < room < step.bytes:
         return plan
 
-    adjusted = dict(plan.adjusted)
     tokens = plan.micro_batch_tokens
     min_tokens = tokens
     if recipe.train.micro_batch_tokens == DEFAULT_TOKENS:
         min_tokens = min(recipe.data.max_length, tokens)
 
-    if models.can_start_checkpointing and step_of(min_tokens).bytes > room:
-        models.enable_checkpointing()
-        plan = replace(plan, checkpointing=True)
+    saving = _keep_fewer_activations(plan, models, partial(step_of, min_tokens), room)
+    if saving is not plan:
+        plan = saving
         step = step_of(tokens)
-        adjusted["model.gradient_checkpointing"] = True
 
+    adjusted = dict(plan.adjusted)
     while step.bytes > room and tokens > min_tokens:
         tokens = max(min_tokens, tokens // 2)
         adjusted["train.micro_batch_tokens"] = tokens
         step = step_of(tokens)
     return replace(plan, step=step, micro_batch_tokens=tokens, adjusted=adjusted)
+
+
+def _keep_fewer_activations(plan: Plan, models: Models, plan_step: Callable[[], Step], room: float) -> Plan:
+    """Enable gradient checkpointing, tiles and offloading, in the order of their cost, until the step fits."""
+    step = plan_step()
+    if step.bytes > room and models.can_start_checkpointing:
+        models.enable_checkpointing()
+        plan = replace(plan, checkpointing=True, adjusted={**plan.adjusted, "model.gradient_checkpointing": True})
+        step = plan_step()
+
+    if step.bytes > room and models.can_start_tiling(step.tokens):
+        models.enable_tiling()
+        tiled = plan_step()
+        if tiled.bytes < step.bytes:
+            plan = replace(plan, tiles=True)
+            step = tiled
+        else:
+            models.disable_tiling()
+
+    if step.bytes > room and not plan.offloading and devices.has_own_memory(torch.device(plan.device)):
+        models.enable_offloading()
+        offloaded = plan_step().peaks.offloaded
+        # The system would end a process that pins too much, without a message.
+        if offloaded and (plan.host_free is None or offloaded <= MAX_MEMORY_FRACTION * plan.host_free):
+            return replace(plan, offloading=True, adjusted={**plan.adjusted, "model.offload_activations": True})
+        models.offloads_activations = False
+    return plan
 
 
 def fitting_tokens(recipe: Recipe, algorithm: Algorithm[Any], build_models: BuildModels, **plan_kwargs: Any) -> int:

@@ -12,6 +12,7 @@ from fairlead.config import Recipe
 from fairlead.data.rendering.render import Renderer
 from fairlead.data.stats.show import TextSection
 from fairlead.models.fast.fast_paths import FastPaths
+from fairlead.models.fast.tiles import TILE_TOKENS
 from fairlead.run.memory.other_models import VLLM
 from fairlead.run.memory.plan import MAX_MEMORY_FRACTION, BuildModels, Plan, plan_run
 from fairlead.run.memory.sizes import total
@@ -42,6 +43,10 @@ def summary(plan: Plan) -> list[str]:
     if plan.adjusted:
         settings = " ".join(f"{key}={str(value).lower()}" for key, value in plan.adjusted.items())
         messages.append(f"to fit in memory, the run uses {settings}")
+    if plan.tiles:
+        messages.append(f"to fit in memory, MLPs and norms are computed in tiles of {TILE_TOKENS:,} tokens")
+    if plan.offloaded_bytes:
+        messages.append(_describe_offloading(plan))
     if plan.untraced:
         messages.append(f"the activations are a cautious estimate: {plan.untraced}")
 
@@ -60,6 +65,13 @@ def describe_peak(plan: Plan) -> str:
     device = f"a {format_bytes(plan.size)} GPU with bfloat16" if plan.elsewhere else plan.device
     qualifier = "at most" if _is_upper_bound(plan) else "about"
     return f"{qualifier} {format_bytes(plan.peak_bytes)} at the peak, {format_bytes(plan.free)} free on {device}"
+
+
+def _describe_offloading(plan: Plan) -> str:
+    line = f"offloaded activations take {format_bytes(plan.offloaded_bytes)} of host memory"
+    if plan.host_free is None or plan.offloaded_bytes <= plan.host_free:
+        return line
+    return WarningText(f"warning: {line}, but only {format_bytes(plan.host_free)} is free; lower data.max_length")
 
 
 def _describe_shortfall(plan: Plan) -> str:
@@ -231,6 +243,8 @@ def _describe_working_memory(plan: Plan) -> TextSection:
             ("log-probabilities", format_bytes(peaks.head), "logits are computed in chunks; the first chunks are kept"),
             ("temporaries", format_bytes(peaks.temporaries), "during the backward pass"),
         ]
+        if peaks.offloaded:
+            rows.append(("offloaded activations", format_bytes(peaks.offloaded), "in pinned host memory"))
         if step.copies:
             rows.append(("autocast copies", format_bytes(step.copies), "copies of the weights in the autocast dtype"))
 

@@ -284,3 +284,8 @@ def reuses_freed(device: torch.device) -> bool:
 def read_available_memory(device: torch.device) -> tuple[int, int]:
     """Return the free and the total memory of the device in bytes."""
     return devices.read_memory(device)
+
+
+def read_host_share() -> int:
+    """Return the free bytes of the host, divided among the ranks on this machine."""
+    return devices.read_memory(devices.CPU)[0] // int(os.environ.get("LOCAL_WORLD_SIZE", "1"))

@@ -13,6 +13,7 @@ from fairlead.algorithms.settings.tuning import get_tuning
 from fairlead.config import Recipe
 from fairlead.data.pack import group_responses, token_batch
 from fairlead.data.rendering.render import Tree
+from fairlead.models.architecture import list_fused_experts
 from fairlead.models.heads import get_hidden_size
 from fairlead.models.roles import Models
 from fairlead.run.memory import trace
@@ -62,6 +63,14 @@ def count_autocast_bytes(models: Models) -> int:
     return num_bytes
 
 
+def _count_expert_copy_bytes(models: Models) -> int:
+    """Return the bytes of the casts of fused experts. With gradient checkpointing, one layer has them at a time."""
+    if models.multiplies_in is None:
+        return 0
+    weights = [weight for weight in list_fused_experts(models.causal).values() if weight.dtype == torch.float32]
+    return sum(weight.numel() for weight in weights) * models.multiplies_in.itemsize
+
+
 class StepPlanner:
     """Plans steps of models on the meta device, which it casts to the dtype of their activations."""
 
@@ -70,6 +79,7 @@ class StepPlanner:
         self._models = models
         self._on_gpu = device.type != "cpu"
         self._copies = count_gathered_bytes(models).in_step if is_sharded else count_autocast_bytes(models)
+        self._expert_copies = 0 if is_sharded else _count_expert_copy_bytes(models)
 
         weight_dtype = models.causal.dtype
         if models.multiplies_in is not None:
@@ -88,13 +98,19 @@ class StepPlanner:
         batch = build_largest_batch(recipe, self._algorithm, self._models, texts)
         rows, length = batch.input_ids.shape
         peaks = self._trace(recipe, batch) or estimate_peaks(self._models, rows, length)
-        peaks = replace(peaks, kept=peaks.kept + self._untraced_bytes_per_token * rows * length)
+        untraced = self._untraced_bytes_per_token * rows * length
+        if peaks.offloaded:
+            peaks = replace(peaks, offloaded=peaks.offloaded + untraced)
+        else:
+            peaks = replace(peaks, kept=peaks.kept + untraced)
+        num_layers = self._models.causal.config.get_text_config().num_hidden_layers
+        expert_copies = self._expert_copies // (num_layers if self._models.uses_checkpointing else 1)
         return Step(
             rows=rows,
             tokens=rows * length,
             texts=batch.num_sequences,
             peaks=peaks,
-            copies=self._copies,
+            copies=self._copies + expert_copies,
             length=int(batch.position_ids.max()) + 1,
         )
 

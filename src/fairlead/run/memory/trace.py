@@ -30,6 +30,7 @@ from fairlead.models.roles import Models
 from fairlead.ops.logprobs import rows_per_chunk
 from fairlead.run.memory.meta_cache import call_operator
 from fairlead.types import Pass, TokenBatch
+from fairlead.utils.devices import CPU
 
 CHUNKS = 8
 """The number of logit chunks to trace. The first chunks are kept for the backward pass, and the rest are identical."""
@@ -46,6 +47,8 @@ class Peaks:
     """The additional memory for computing log-probabilities: a chunk of logits and its intermediate results."""
     temporaries: int
     """The additional memory at the peak of the backward pass."""
+    offloaded: int = 0
+    """The activations in pinned host memory. They are not part of the device's peak."""
 
 
 def training_peaks(models: Models, each: Pass, batch: TokenBatch, *, on_gpu: bool = False) -> Peaks:
@@ -71,10 +74,10 @@ def training_peaks(models: Models, each: Pass, batch: TokenBatch, *, on_gpu: boo
             # With few layers, the embedding gradient can dominate, so temporaries may appear to decrease.
             peaks += num_remaining * np.maximum(per_layer, 0)
 
-    kept, head, temporaries = peaks.tolist()
+    kept, head, temporaries, offloaded = peaks.tolist()
     if on_gpu and each.needs & _OUTPUTS_FROM_LOGITS:
         head += _count_gpu_chunk_bytes(models, batch)
-    return Peaks(kept, head, temporaries)
+    return Peaks(kept, head, temporaries, offloaded)
 
 
 def _count_gpu_chunk_bytes(models: Models, batch: TokenBatch) -> int:
@@ -99,7 +102,8 @@ def _trace_pass(models: Models, forward_pass: Pass, batch: TokenBatch) -> Peaks:
             _MemoryTracker(models) as tracker,
         ):
             network = models.active_network()
-            hidden = models.run_backbone(network, _move_to_meta(models, batch))
+            with models.offload_activations():
+                hidden = models.run_backbone(network, _move_to_meta(models, batch))
             kept = tracker.now
 
             tracker.peak = kept
@@ -110,7 +114,7 @@ def _trace_pass(models: Models, forward_pass: Pass, batch: TokenBatch) -> Peaks:
     finally:
         for hook in hooks:
             hook.remove()
-    return Peaks(kept=kept, head=forward_peak - kept, temporaries=tracker.peak - forward_peak)
+    return Peaks(kept=kept, head=forward_peak - kept, temporaries=tracker.peak - forward_peak, offloaded=tracker.pinned)
 
 
 @contextmanager
@@ -277,6 +281,8 @@ class _MemoryTracker(TorchDispatchMode):
         super().__init__()
         self.now = 0
         self.peak = 0
+        self.pinned = 0
+        """The bytes that offloading has taken. torch rounds each pinned buffer up to a power of two."""
         self._tracked: dict[int, Any] = {}
         # Keep references to these storages, so that their ids cannot be reused.
         self._model_storages = list(_get_storages([*models.parameters(), *models.buffers()]))
@@ -285,6 +291,10 @@ class _MemoryTracker(TorchDispatchMode):
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if func is torch.ops.aten._local_scalar_dense.default and args[0].is_meta and args[0].dtype == torch.bool:
             return False  # Models ask whether they may take a shortcut, such as leaving out a mask without padding.
+
+        if func is torch.ops.aten.empty_like.default and args[0].is_meta and (kwargs or {}).get("device") == CPU:
+            self.pinned += 1 << (args[0].nbytes - 1).bit_length()
+            return torch.empty((), dtype=args[0].dtype, device=CPU).expand(args[0].shape)
 
         if func is torch.ops.aten._grouped_mm.default:  # Its meta kernel, which experts use, accepts only bfloat16.
             left, right, *others = args

@@ -77,7 +77,7 @@ class Candidates:
         temporary = self._stage.folder / ".writing-candidate"
         is_candidate = folder.parent == self._folder
         try:
-            with ranks.independently():
+            with ranks.independently(), ranks.announce_busy():
                 needed = self._count_reserved_copies() * sum(weight.nbytes for weight in weights.values())
                 if is_candidate and shutil.disk_usage(self._stage.folder).free < needed:
                     raise OSError("the free disk space is needed for checkpoints")

@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from functools import cached_property, partial
+from functools import cached_property
 from itertools import chain
 from pathlib import Path
 
-import torch
-
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.config import Recipe
-from fairlead.errors import ConfigError, FairleadError, Interrupted, describe_error
+from fairlead.errors import ConfigError, FairleadError, Interrupted, MemoryLimitError, describe_error
 from fairlead.models.loading.folders import list_chain
 from fairlead.models.loading.pretrained import read_config
 from fairlead.results.diagnostics.defects import ParsedResponse
@@ -21,8 +19,7 @@ from fairlead.rollout.pairwise_judge import Contest, Judge, as_text
 from fairlead.rollout.rewards import open_reward, sources
 from fairlead.rollout.rewards.settings import model_paths
 from fairlead.types import Prompt, Reward, Rollout
-from fairlead.utils import messages
-from fairlead.utils.devices import is_out_of_memory, release_memory
+from fairlead.utils.devices import is_out_of_memory, release_memory, release_optional_memory
 
 JUDGE_KEYS = ("judge", "model", "rubric")
 
@@ -79,7 +76,8 @@ class ContentJudge:
         wins: list[float | None] = [None] * len(share)
         if share and not self.failure:
             try:
-                wins = self._compare_share(prompts[own], ours[own], theirs[own])
+                with ranks.announce_busy():
+                    wins = self._compare_share(prompts[own], ours[own], theirs[own])
             except Interrupted:
                 raise
             except Exception as error:
@@ -105,16 +103,18 @@ class ContentJudge:
     def _reward(self) -> Reward:
         stage = self._stage
         assert stage.recipe.train.judge is not None
-        load = partial(open_reward, stage.recipe.train.judge, stage.renderer)
-        try:
-            return load(device=stage.models.device)
-        except Exception as error:
-            if not is_out_of_memory(error):
-                raise
         # The memory plan leaves this model out, because it reads only a few hundred responses after training.
-        release_memory()
-        messages.log("the reward model of train.judge does not fit next to the policy, so it runs on the CPU")
-        return load(device=torch.device("cpu"))
+        while True:
+            try:
+                return open_reward(stage.recipe.train.judge, stage.renderer, device=stage.models.device)
+            except Exception as error:
+                if not is_out_of_memory(error):
+                    raise
+            if not release_optional_memory():
+                raise MemoryLimitError(
+                    "its reward model does not fit next to the policy; `fairlead evaluate` can apply it afterwards"
+                )
+            release_memory()
 
     def _build_rollout(self, prompt: Prompt, response: ParsedResponse) -> Rollout:
         ids = self._stage.renderer.sampled_ids(prompt, response.text, finished=response.finished)

@@ -1,0 +1,122 @@
+"""In 16 bits, LoRA layers keep an update that is smaller than the rounding step of their output."""
+
+import pytest
+import torch
+
+from fairlead.config import ModelSection
+from fairlead.models.fast import lora_layers
+from fairlead.models.loading.load import load_base
+from fairlead.models.loading.quantised_linear import QuantisedLinear
+from fairlead.models.roles import Models
+from fairlead.ops.rounding import add_small_update
+from fairlead.rollout.engines.packed_linear import build_plain_matmul
+from tests.census.models import build_tokenizer, save_checkpoint
+from tests.tiny import CPU
+
+BASES = {
+    "plain": ("llama", None),
+    "bias": ("qwen2", None),
+    "transposed": ("gpt2", None),
+    "4bit": ("llama", {"bits": 4, "compute_dtype": "bfloat16"}),
+    "8bit": ("qwen2", {"bits": 8}),
+}
+
+
+def build_models(folder, family, quantize, dtype="bfloat16"):
+    section = ModelSection(path=save_checkpoint(family, folder), adapter={"rank": 4}, quantize=quantize, dtype=dtype)
+    base = load_base(section, build_tokenizer(), None, seed=0, device=CPU)
+    return Models(base, ("policy", "reference"), adapter=section.adapter, autocast=getattr(torch, dtype))
+
+
+def find_layer(models):
+    layer = next(module for module in models.modules() if hasattr(module, "lora_A"))
+    if layer.base_layer.bias is not None:
+        layer.base_layer.bias.data.normal_(std=0.3, generator=torch.Generator().manual_seed(2))
+    return layer
+
+
+@torch.no_grad()
+def measure_kept_share(models, layer, call, shape):
+    """Return how much of an update of a twentieth of a rounding step reaches the output of ``call``."""
+    generator = torch.Generator().manual_seed(0)
+    dtype = models.multiplies_in
+    states = torch.randn(*shape, layer.in_features, generator=generator).to(dtype)
+    down, up = layer.lora_A["policy"].weight, layer.lora_B["policy"].weight
+    up.zero_()
+    with models.use("policy"), models.autocast():
+        before = call(states).float()
+    up.normal_(generator=generator)
+    update = states.float() @ down.T @ up.T * layer.scaling["policy"]
+    factor = 0.05 * torch.finfo(dtype).eps * before.std() / update.std()
+    up.mul_(factor)
+    with models.use("policy"), models.autocast():
+        change = call(states).float() - before
+    return float((change * update).sum() / update.square().sum() / factor)
+
+
+@pytest.mark.parametrize("name", BASES)
+def test_a_small_update_reaches_the_output_in_training_and_in_decoding(name, tmp_path):
+    models = build_models(tmp_path, *BASES[name])
+    layer = find_layer(models)
+    assert models.fast_paths.as_dict()["single_rounding"]["used"]
+    assert measure_kept_share(models, layer, layer, (2, 512)) == pytest.approx(1, abs=0.1)
+    assert measure_kept_share(models, layer, layer, (512, 1)) == pytest.approx(1, abs=0.15)
+
+    lora_layers.uninstall(models)
+    assert measure_kept_share(models, layer, layer, (2, 512)) < 0.4
+
+
+@pytest.mark.parametrize("dtype", ["bfloat16", "float16"])
+def test_the_fused_decoder_keeps_it_too(dtype, tmp_path):
+    models = build_models(tmp_path, "qwen2", None, dtype)
+    layer = find_layer(models)
+
+    def decode(states):
+        return build_plain_matmul(layer, models.multiplies_in)(states)
+
+    assert measure_kept_share(models, layer, decode, (1024,)) == pytest.approx(1, abs=0.1)
+
+
+@pytest.mark.parametrize("name", ["4bit", "8bit"])
+def test_the_layers_of_a_sharded_run_give_the_same_outputs_and_gradients(name, tmp_path):
+    models = build_models(tmp_path, *BASES[name])
+    layer = find_layer(models)
+    layer.lora_B["policy"].weight.data.normal_(std=0.01)
+    states = torch.randn(2, 5, layer.in_features, dtype=torch.bfloat16, requires_grad=True)
+
+    def compute():
+        with models.use("policy"), models.autocast():
+            output = layer(states)
+        return output, *torch.autograd.grad(output.sum(), [states, layer.lora_A["policy"].weight])
+
+    expected = compute()
+    layer.base_layer = QuantisedLinear(layer.base_layer, models.quantize, CPU, torch.bfloat16)
+    torch.testing.assert_close(compute(), expected, atol=0, rtol=0)
+
+
+@pytest.mark.parametrize("name", BASES)
+def test_a_new_adapter_gives_exactly_the_outputs_of_the_reference(name, tmp_path):
+    models = build_models(tmp_path, *BASES[name])
+    layer = find_layer(models)
+    for shape in ((2, 9), (9, 1)):
+        states = torch.randn(*shape, layer.in_features, dtype=torch.bfloat16)
+        outputs = []
+        for role in ("policy", "reference"):
+            with torch.no_grad(), models.use(role), models.autocast():
+                outputs.append(layer(states))
+        assert torch.equal(*outputs)
+
+
+def test_a_wrong_result_falls_back_to_peft(tmp_path, monkeypatch):
+    monkeypatch.setattr(lora_layers, "add_to_product", lambda update, rows, weight, bias: rows @ weight.T + 0 * update)
+    models = build_models(tmp_path, "llama", None)
+    assert not models.fast_paths.allows("single_rounding")
+    assert not any(map(lora_layers.is_installed, models.modules()))
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
+def test_adding_to_rounded_values_is_unbiased_for_either_sign(dtype):
+    values = torch.tensor([[1.5], [-1.5], [0.0]], dtype=dtype).expand(3, 4096)
+    for update in (0.0, 1e-4, -1e-4):
+        change = add_small_update(values, torch.full_like(values, update)).float() - values
+        assert change.mean(1).tolist() == pytest.approx([update] * 3, rel=0.1)
