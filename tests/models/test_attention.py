@@ -18,6 +18,7 @@ from fairlead.models.fast.attention import Forest, forest_attention
 from fairlead.models.fast.gpu_attention import BLOCK, build_block_mask
 from fairlead.models.loading.load import load_base
 from fairlead.models.roles import Models
+from fairlead.ops.attention import build_prompt_mask, decode
 from fairlead.types import TokenBatch
 from tests.families import build_plain_model, build_prepared_base
 from tests.tiny import CPU, TREES, build_tiny_tokenizer, separate_responses
@@ -294,3 +295,16 @@ def test_a_sink_takes_its_share_of_the_softmax(backend) -> None:
         actual = forest_attention(None, q, k, v, None, sliding_window=4, forest=forest, s_aux=sinks)[0].transpose(1, 2)
     torch.testing.assert_close(actual, expected)
     torch.testing.assert_close(*(torch.autograd.grad(output.sum(), sinks) for output in (actual, expected)))
+
+
+@pytest.mark.parametrize(("window", "softcap"), [(None, None), (4, None), (64, 5.0)])
+def test_a_long_prompt_is_read_without_its_mask_and_gives_the_same_result(window, softcap, monkeypatch):
+    generator = torch.Generator().manual_seed(0)
+    query, key, value = (torch.randn(3, heads, 12, 8, generator=generator) for heads in (4, 2, 2))
+    results = []
+    for limit in (12, 11):
+        monkeypatch.setattr("fairlead.ops.attention.MAX_MASKED_PROMPT", limit)
+        mask = build_prompt_mask(3, 12, query.device)
+        results.append(decode(query, key, value, mask, None, window, softcap))
+    assert mask.numel() == 1
+    torch.testing.assert_close(*results)

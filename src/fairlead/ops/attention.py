@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import torch
 from torch import Tensor
 from torch.nn import functional as F
 
+MAX_MASKED_PROMPT = 2048
 SINK_FEATURES = 8
 """SDPA gets a sink as one more feature of each head. Its fused kernels need a multiple of this many."""
 
@@ -88,6 +91,21 @@ def explicit_attention(
     return F.dropout(weights, dropout) @ value
 
 
+def build_prompt_mask(num_prompts: int, length: int, device: torch.device) -> Tensor:
+    """Return the mask with which `decode` reads prompts from their beginning.
+
+    The mask of a long prompt would be larger than its keys and values, so a single element stands for it.
+    """
+    if length > MAX_MASKED_PROMPT:
+        return torch.ones(1, 1, 1, 1, dtype=torch.bool, device=device)
+    return _build_causal_mask(length, device).expand(num_prompts, 1, -1, -1)
+
+
+def _build_causal_mask(length: int, device: torch.device) -> Tensor:
+    positions = torch.arange(length, device=device)
+    return positions[:, None] >= positions
+
+
 def decode(
     query: Tensor,
     key: Tensor,
@@ -103,6 +121,11 @@ def decode(
     Returns [B, heads, T, D].
     """
     rows, heads, tokens, width = query.shape
+    is_causal = tokens > 1 and mask is not None and mask.numel() == 1  # See `build_prompt_mask`.
+    if is_causal:
+        is_causal = window is None or tokens <= window
+        mask = None if is_causal else _build_causal_mask(tokens, key.device)
+
     if window is not None and mask is not None and key.shape[2] > window:
         if tokens == 1:
             key = key[:, :, -window:]
@@ -112,7 +135,7 @@ def decode(
             ages = torch.arange(key.shape[2] - 1, -1, -1, device=key.device)
             mask = mask & (ages[None] - ages[-tokens:, None] < window)
     groups = heads // key.shape[1]
-    compute = attend
+    compute = partial(attend, causal=is_causal)
     if tokens == 1:  # Treating grouped heads as several queries of one head avoids repeating the keys.
         query = query.reshape(rows, key.shape[1], groups, width)
         if sinks is not None:  # SDPA would need a copy of the cache, whereas the scores of one token are small.

@@ -83,6 +83,7 @@ def imitate(machine, patch):
         plan, "count_resident_bytes", lambda model, _: 0 if model is None else usage.on_gpu[model.name_or_path]
     )
     patch.setattr(sizes, "read_available_memory", read_memory)
+    patch.setattr(sizes, "read_host_share", lambda: int(machine.ram))
     for module in ("precision", "loading.quantize"):
         patch.setattr(f"fairlead.models.{module}.has_fast_bf16", lambda _: machine.has_bfloat16)
     patch.setattr(devices, "has_only_fast_fp16", lambda _: not machine.has_bfloat16)

@@ -21,6 +21,7 @@ from fairlead.data.rendering.render import Tree
 from fairlead.models.fast.attention import build_attention_arguments
 from fairlead.models.lm_head import LogitTransform, last_logits
 from fairlead.models.roles import Models
+from fairlead.ops.attention import build_prompt_mask
 from fairlead.rollout.engines.cuda_graphs import StepGraphs
 from fairlead.rollout.engines.kv_cache import STEPS
 from fairlead.rollout.engines.slots import (
@@ -283,7 +284,7 @@ class SlotDecoder:
             return hidden[0, places[:, -1]]
         ids = torch.tensor([[*prompt, *[0] * (width - len(prompt))] for prompt in prompts], device=self.device)
         positions = torch.arange(width, device=self.device)
-        causal = (positions[:, None] >= positions).expand(len(prompts), 1, -1, -1)
+        causal = build_prompt_mask(len(prompts), width, self.device)
         hidden = self._run_decoder(
             ids, positions.expand_as(ids), causal, PromptWriter(cache, lambda states: states[rows])
         )

@@ -2,8 +2,8 @@
 
 No values are computed, but every tensor that an operation returns is tracked for as long as it is alive. Architectures,
 adapters and gradient checkpointing therefore need no formulas of their own. Attention is treated as a fused kernel that
-stores no scores, on every device. Only two or three of a group of identical layers are traced, and each further layer
-is assumed to add as much memory as the third.
+stores no scores, on every device. Only the first few of a group of identical layers are traced, and each further layer
+is assumed to add as much memory as the last of them.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from fairlead.models.architecture import get_lm_head
 from fairlead.models.lm_head import head_logprobs, last_logits
 from fairlead.models.lora.targets import find_decoder_layers
 from fairlead.models.roles import Models
+from fairlead.ops.attention import build_prompt_mask
 from fairlead.ops.logprobs import rows_per_chunk
 from fairlead.run.memory.meta_cache import call_operator
 from fairlead.types import Pass, TokenBatch
@@ -56,7 +57,8 @@ def training_peaks(models: Models, each: Pass, batch: TokenBatch, *, on_gpu: boo
     with models.use(each.role):
         network = models.active_network()
         groups = _group_identical_layers(network)
-        counts = [min(2, len(group)) for group in groups]
+        # With offloading, a layer between two others has the highest peak, because the next input is prefetched.
+        counts = [min(3 if models.offloads_activations else 2, len(group)) for group in groups]
         with _skip_layers(network, groups, counts):
             baseline = astuple(_trace_pass(models, each, batch))
 
@@ -197,7 +199,7 @@ def decoding_peak(models: Models, rows: int, length: int) -> int:
         groups = _group_identical_layers(network)
         ids = torch.zeros(rows, length, dtype=torch.long)
         if models.forest:
-            attention_mask = torch.ones(rows, 1, length, length, dtype=torch.bool)
+            attention_mask = build_prompt_mask(rows, length, ids.device).contiguous()
         else:
             attention_mask = torch.ones_like(ids)
 
