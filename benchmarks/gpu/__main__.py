@@ -24,6 +24,7 @@ from typing import Any
 from benchmarks.gpu import processes
 from benchmarks.gpu.plan import BESIDE, CHECKS, SIZES, STAGES, planned
 from benchmarks.gpu.processes import HERE, ROOT, Waiting, say
+from benchmarks.gpu.report import format_report
 from benchmarks.gpu.results import Case, lines, reached, table
 
 PEERS = ROOT / "benchmarks" / "peers" / ".venv" / "bin" / "python"
@@ -36,6 +37,7 @@ LATE = 30.0
 def options() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.gpu", description=(__doc__ or "").partition("\n\n")[0])
     parser.add_argument("--out", type=Path, required=True, help="path of the results file")
+    parser.add_argument("--report", type=Path, help="also write the checks as a Markdown report")
     parser.add_argument("--size", choices=SIZES, default="1B", help="size of the random Llama (default: 1B)")
     parser.add_argument("--device", default="cuda")
     for name, choices in (("only", STAGES), ("checks", CHECKS)):
@@ -92,7 +94,9 @@ class Run:
         settings = {name: getattr(self.given, name) for name in ("size", "device", "seconds")} | overrides
         job = {"stage": stage, "mode": mode, "work": str(self.work), "limits": self.facts.get("limits"), **settings}
         with self._clock(f"{stage} {mode}".strip()):
-            return current.ask(job, min(LONGEST.get(stage, 100.0), self.left + LATE))
+            is_only_stage = self.given.only == [stage]
+            limit = self.left + LATE
+            return current.ask(job, limit if is_only_stage else min(LONGEST.get(stage, 100.0), limit))
 
     def ask_peer(self, process: Waiting, job: Mapping[str, Any]) -> dict[str, Any]:
         with self._clock("peers"):
@@ -127,6 +131,8 @@ class Run:
         temporary = self.given.out.with_name(f".{self.given.out.name}")
         temporary.write_text(json.dumps(result, indent=1) + "\n")
         temporary.replace(self.given.out)
+        if self.given.report is not None:
+            self.given.report.write_text(format_report(result), "utf-8")
 
 
 def commit() -> str:

@@ -30,8 +30,8 @@ WAYS = [
     ("gemma2", "flex", torch.float32),
     ("gemma2", "flash", torch.bfloat16),
 ]
-"""The model family, attention implementation and dtype. bfloat16 means fp32 weights under autocast, as in full
-fine-tuning.
+"""The model family, attention implementation and dtype. bfloat16 means fp32 weights under autocast in the device's
+16-bit type, as in full fine-tuning.
 """
 BOUNDS = {torch.float32: 1e-5, torch.float64: 1e-7}
 """The maximum relative gradient error of any tensor. The norm layers of these families always compute in fp32."""
@@ -76,11 +76,12 @@ def forest(place: Place) -> Iterator[Found | Skipped]:
         exact = gradients_of(policy(family, place.device, way="eager"), separate)
         half = None
         for _, implementation, dtype in (entry for entry in WAYS if entry[0] == family):
-            name = f"{family}, {implementation}, {str(dtype).removeprefix('torch.')}"
+            is_half = dtype == torch.bfloat16
+            name = f"{family}, {implementation}, {place.half_name if is_half else str(dtype).removeprefix('torch.')}"
             if reason := skip_reason(place, implementation, dtype):
                 yield Skipped(name, reason)
                 continue
-            autocast = torch.bfloat16 if dtype == torch.bfloat16 else None
+            autocast = place.half if is_half else None
             weights = torch.float64 if dtype == torch.float64 else torch.float32
             expected = exact
             if weights == torch.float64:
@@ -115,6 +116,8 @@ def compare_gradients(
 def skip_reason(place: Place, implementation: str, dtype: torch.dtype) -> str:
     if implementation in ("flex", "flash") and not place.on_gpu:
         return "needs CUDA"
+    if implementation in ("flex", "flash") and place.half == torch.float16:
+        return "runs use SDPA on this GPU"
     if implementation == "flash" and not attention.has_flash():
         return "flash-attn is not installed"
     if dtype == torch.bfloat16 and not place.on_gpu:
@@ -127,8 +130,8 @@ def compiling(place: Place) -> Iterator[Found | Skipped]:
     and once for a dynamic length, each with and without gradients. Above torch's limit of 8, it would materialise
     all scores.
     """
-    if not place.on_gpu:
-        yield Skipped("flex", "needs CUDA")
+    if reason := skip_reason(place, "flex", place.half):
+        yield Skipped("flex", reason)
         return
     from torch._dynamo.utils import counters
 

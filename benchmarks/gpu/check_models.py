@@ -96,8 +96,8 @@ def sampler(place: Place) -> Iterator[Found | Skipped]:
     """
     kinds = [
         ("float32", torch.float32, None, 1e-4),
-        ("bfloat16", torch.bfloat16, None, 0.05),
-        ("float32, the trainer under bf16 autocast", torch.float32, torch.bfloat16, 0.05),
+        (place.half_name, place.half, None, 0.05),
+        (f"float32, the trainer under {place.half_name} autocast", torch.float32, place.half, 0.05),
     ]
     for name, dtype, autocast, bound in kinds:
         if name != "float32" and not place.on_gpu:

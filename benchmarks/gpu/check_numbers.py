@@ -48,10 +48,10 @@ def head(place: Place) -> Iterator[Found | Skipped]:
         exact = by_name(evaluate(plain, torch.float64, cap))
         yield Found(f"{case}, float64", largest(by_name(evaluate(ours, torch.float64, cap)), exact), 1e-12)
         yield Found(f"{case}, float32", largest(by_name(evaluate(ours, torch.float32, cap)), exact), 1e-5)
-        error = largest(by_name(evaluate(ours, torch.bfloat16, cap)), exact)
-        baseline_error = largest(by_name(evaluate(plain, torch.bfloat16, cap)), exact)
+        error = largest(by_name(evaluate(ours, place.half, cap)), exact)
+        baseline_error = largest(by_name(evaluate(plain, place.half, cap)), exact)
         note = f"error {error:.1e}; with plain logits {baseline_error:.1e}"
-        yield Found(f"{case}, bfloat16: error in that of plain logits", error / baseline_error, 1.5, note)
+        yield Found(f"{case}, {place.half_name}: error in that of plain logits", error / baseline_error, 1.5, note)
 
 
 def by_name(tensors: list[Tensor]) -> dict[str, Tensor]:
@@ -71,15 +71,17 @@ def kernels(place: Place) -> Iterator[Found | Skipped]:
         yield Found(f"{name}, {family}, float32: loss", relative(actual[0], expected[0]), 1e-5)
         yield Found(f"{name}, {family}, float32: gradients", largest(actual[1], expected[1]), 1e-5)
         if not place.on_gpu:
-            yield Skipped(f"{name}, {family}, bfloat16", "needs CUDA")
+            yield Skipped(f"{name}, {family}, {place.half_name}", "needs CUDA")
             continue
         half = [
-            gradients_of(policy(family, place.device, way="sdpa", kernel=kernel, autocast=torch.bfloat16), batch)
+            gradients_of(policy(family, place.device, way="sdpa", kernel=kernel, autocast=place.half), batch)
             for kernel in ("auto", "none")
         ]
         error, baseline_error = (largest(result[1], expected[1]) for result in half)
         note = f"gradient error {error:.1e}; with plain modules {baseline_error:.1e}"
-        yield Found(f"{name}, {family}, bfloat16: error in that of plain modules", error / baseline_error, TIMES, note)
+        yield Found(
+            f"{name}, {family}, {place.half_name}: error in that of plain modules", error / baseline_error, TIMES, note
+        )
 
 
 def memory_savers(place: Place) -> Iterator[Found | Skipped]:

@@ -50,12 +50,12 @@ def precision(place: Place) -> Iterator[Found | Skipped]:
         yield Found("float16 with scaled losses, all steps", max_difference(losses, exact), 0.02, note)
     if place.on_gpu:
         auto = little.logged(little.trained(_build_sft_recipe(place, FULL), "auto", model={"dtype": "auto"}))
-        yield Found("fp32 weights under bf16 autocast", max_difference(auto, exact), 0.02)
+        yield Found("fp32 weights under autocast", max_difference(auto, exact), 0.02)
     else:
-        yield Skipped("fp32 weights under bf16 autocast", "needs CUDA")
+        yield Skipped("fp32 weights under autocast", "needs CUDA")
     adapter = little.logged(little.trained(_build_sft_recipe(place, LORA), "lora fp32", model=EXACT))
-    base = little.logged(little.trained(_build_sft_recipe(place, LORA), "lora bf16", model={"dtype": "bfloat16"}))
-    yield Found("bf16 base under an fp32 adapter", max_difference(base, adapter), 0.02)
+    base = little.logged(little.trained(_build_sft_recipe(place, LORA), "lora half", model={"dtype": place.half_name}))
+    yield Found(f"{place.half_name} base under an fp32 adapter", max_difference(base, adapter), 0.02)
 
 
 def quantised(place: Place) -> Iterator[Found | Skipped]:

@@ -16,6 +16,8 @@ from typing import Any
 import torch
 from benchmarks.gpu.plan import CHECKS
 
+from fairlead.models.precision import get_half_dtype
+
 
 @dataclass(frozen=True, slots=True)
 class Place:
@@ -27,6 +29,15 @@ class Place:
     @property
     def on_gpu(self) -> bool:
         return self.device.startswith("cuda")
+
+    @property
+    def half(self) -> torch.dtype:
+        """The 16-bit type that a run uses on this device, which is float16 on a T4."""
+        return get_half_dtype(torch.device(self.device)) or torch.bfloat16
+
+    @property
+    def half_name(self) -> str:
+        return str(self.half).removeprefix("torch.")
 
 
 @dataclass(frozen=True, slots=True)

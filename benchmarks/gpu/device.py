@@ -15,8 +15,10 @@ from typing import Any
 import torch
 from benchmarks.gpu import formulas
 
-PACKAGES = ("fairlead", "torch", "transformers", "peft", "tokenizers", "safetensors", "triton", "flash-attn",
-            "bitsandbytes", "liger-kernel", "trl")  # fmt: skip
+from fairlead.models.precision import get_half_dtype
+
+PACKAGES = ("fairlead-align", "torch", "transformers", "peft", "tokenizers", "safetensors", "triton", "flash-attn",
+            "bitsandbytes", "liger-kernel", "flash-linear-attention", "vllm", "trl")  # fmt: skip
 
 
 def synchronise(device: str) -> None:
@@ -90,7 +92,7 @@ def peak(device: str) -> int:
 def limits(device: str) -> dict[str, Any]:
     """Return the operations and bytes per second, both measured and from the data sheet."""
     on_gpu = device.startswith("cuda")
-    dtype = torch.bfloat16 if on_gpu else torch.float32
+    dtype = get_half_dtype(torch.device(device)) or torch.float32
     side, copied = (8192, 2 << 30) if on_gpu else (512, 64 << 20)
     a, b = (torch.randn(side, side, device=device, dtype=dtype) for _ in range(2))
     matmul_seconds = statistics.median(seconds(device, lambda: a @ b))

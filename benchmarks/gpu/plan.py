@@ -16,7 +16,11 @@ CHECKS = {
     "keyed sampling": "check_models:keyed_sampling",
     "precision": "check_runs:precision",
     "quantised": "check_runs:quantised",
+    "small updates": "check_first_run:small_updates",
+    "long rows": "check_first_run:long_rows",
+    "kernel packages": "check_first_run:kernel_packages",
     "stages": "check_runs:stages",
+    "vllm": "check_first_run:vllm",
     "sharding": "check_sharding:sharding",
 }
 """Maps the name of each check to its module and function."""

@@ -66,3 +66,19 @@ def test_an_installed_package_trains_generates_reports_and_shows_its_docs(bin_di
     assert len((tmp_path / "responses.jsonl").read_text("utf-8").splitlines()) == len(PROMPTS)
     fairlead("report", "runs/sft")
     assert fairlead("docs", "first-model").startswith("# Your first model")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("bin_directory", ["wheel"], indirect=True)
+def test_an_installed_package_runs_the_gpu_check_and_writes_its_report(bin_directory: Path, tmp_path: Path) -> None:
+    code = (
+        "from fairlead.apps.gpu_check import run_gpu_check; "
+        "assert run_gpu_check('cpu', ['--checks', 'small updates', 'long rows'])"
+    )
+    env = {key: value for key, value in os.environ.items() if key != "PYTHONPATH"}
+    process = subprocess.run([bin_directory / "python", "-c", code], cwd=tmp_path, env=env, capture_output=True)
+    assert process.returncode == 0, process.stderr.decode()[-3000:]
+
+    report = (tmp_path / "fairlead-gpu-check.md").read_text("utf-8")
+    assert report.startswith("### Fairlead's GPU check: 0 failed, 1 skipped, 6 passed")
+    assert "| long rows | tiles and offloading | needs CUDA |" in report

@@ -295,7 +295,10 @@ RELOCATED: dict[str, dict[str, str]] = {
     "trl.events": {"trl.metrics": "TRL_NAMES rename_metrics"},
     "rollout.engines.layer_step": {"_compat.compiled_decoding": "compute_cached_layer get_compiled_layer make_opaque"},
     "rollout.engines.slot_decoder": {"_compat.compiled_decoding": "MIN_COMPILED"},
-    "rollout.engines.vllm": {"rollout.settings": "GPU_SHARE"},
+    "rollout.engines.vllm": {
+        "rollout.engines.merged_weights": "merge_policy_weights save_merged",
+        "rollout.settings": "GPU_SHARE",
+    },
     "training.loop": {"training.gradient": "DUMMY_BATCH evaluate select_passes total_counts"},
     "run.build": {
         "run.data": "load_data",

@@ -34,7 +34,7 @@ class GenerationSettings(Section):
     """Sampling engine: Fairlead's own, transformers' generate (slow, for comparison) or vLLM."""
     vllm_memory_share: float | None = Field(default=None, gt=0, lt=1)
     """The share of the GPU's memory that engine=vllm uses for its copy of the weights and its cache. null gives it 0.4,
-    or more if the weights need that.
+    or more if the weights need that. It gives that memory back whenever it does not sample.
     """
     max_new_tokens: int = Field(default=64, ge=1)
     """Maximum number of tokens in a response."""

@@ -15,15 +15,17 @@ from typing import Any
 
 import pytest
 import torch
+from tests.census.models import build_tokenizer, save_checkpoint
 from tests.families import build_prepared_base
 from tests.tiny import build_tiny_models, build_tiny_tokenizer, randomize_weights
 
 from fairlead.algorithms.shared.online.sampling import SamplingSettings
-from fairlead.config import AdapterSection
+from fairlead.config import AdapterSection, ModelSection
 from fairlead.data.rendering.render import Renderer
 from fairlead.errors import ConfigError
+from fairlead.models.loading.load import load_base
 from fairlead.models.roles import Models
-from fairlead.rollout.engines import open_sampler, vllm
+from fairlead.rollout.engines import merged_weights, open_sampler, vllm
 from fairlead.types import Sampling
 
 INSTALLED = importlib.util.find_spec("vllm")
@@ -65,7 +67,7 @@ def test_the_merged_weights_give_the_logits_of_the_policy(family: str, name: str
     with torch.no_grad():
         before = policy.causal(IDS, attention_mask=torch.ones_like(IDS)).logits
     randomize_weights(policy, 0.2)
-    vllm.save_merged(policy, tmp_path)
+    merged_weights.save_merged(policy, tmp_path)
     loaded = AutoModelForCausalLM.from_pretrained(tmp_path, attn_implementation="sdpa").eval()
     policy.causal.set_attn_implementation("sdpa")
     with torch.no_grad(), policy.use("policy"):
@@ -75,19 +77,39 @@ def test_the_merged_weights_give_the_logits_of_the_policy(family: str, name: str
     assert float((expected - before).abs().max()) > 0.1
 
 
+@pytest.mark.sample("gpt2-4")
+@pytest.mark.parametrize("bits", [4, 8])
+@pytest.mark.parametrize("family", ["qwen2", "gpt2"])
+def test_a_quantised_policy_is_exported_with_the_weights_that_it_computes_with(family, bits, tmp_path) -> None:
+    from transformers import AutoModelForCausalLM
+
+    adapter = {"rank": 2, "last_n_layers": 1}  # The other layers are quantised without an adapter.
+    section = ModelSection(path=save_checkpoint(family, tmp_path / "base"), adapter=adapter, quantize={"bits": bits})
+    base = load_base(section, build_tokenizer(), None, seed=0, device=torch.device("cpu"))
+    policy = Models(base, ("policy",), adapter=section.adapter).eval()
+    randomize_weights(policy, 0.2)
+    merged_weights.save_merged(policy, tmp_path)
+
+    with torch.no_grad(), policy.use("policy"), policy.plain_attention():
+        expected = policy.causal(IDS).logits
+        torch.testing.assert_close(
+            AutoModelForCausalLM.from_pretrained(tmp_path)(IDS).logits, expected, rtol=0, atol=1e-4
+        )
+
+
 def test_a_tied_head_is_exported_untied_so_that_vllm_can_pack_it_on_a_cpu(tmp_path: Path) -> None:
     policy = Models(build_prepared_base("gemma"), ("policy",))
     assert policy.causal.config.tie_word_embeddings
-    vllm._save_config(policy, tmp_path)
-    weights = vllm.merge_policy_weights(policy)
+    merged_weights.save_config(policy, tmp_path)
+    weights = merged_weights.merge_policy_weights(policy)
     assert torch.equal(weights["lm_head.weight"], weights["model.embed_tokens.weight"])
     assert json.loads((tmp_path / "config.json").read_text())["tie_word_embeddings"] is False
 
 
 def test_adapters_are_merged_one_layer_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    merged, merge = list[str](), vllm._merge_layer
-    monkeypatch.setattr(vllm, "_merge_layer", lambda name, module: merged.append(name) or merge(name, module))
-    for name, _ in vllm.iter_policy_weights(build_tiny_models(("policy",), lora=True)):
+    merged, merge = list[str](), merged_weights._merge_layer
+    monkeypatch.setattr(merged_weights, "_merge_layer", lambda name, *args: merged.append(name) or merge(name, *args))
+    for name, _ in merged_weights.iter_policy_weights(build_tiny_models(("policy",), lora=True)):
         assert ".layers.0." not in name or (merged and all(".layers.0." in each for each in merged))
     assert any(".layers.1." in each for each in merged)
 
@@ -177,7 +199,7 @@ def test_every_call_matches_the_signatures_of_the_installed_vllm() -> None:
     (generate_call,) = (call for call in _find_calls("generate") if any(k.arg == "use_tqdm" for k in call.keywords))
     for name, call in (
         ("generate", generate_call),
-        *((n, c) for n in ("collective_rpc", "reset_prefix_cache") for c in _find_calls(n)),
+        *((n, c) for n in ("collective_rpc", "reset_prefix_cache", "sleep", "wake_up") for c in _find_calls(n)),
     ):
         _bind(_get_signature(llm, "LLM", name), call)
     assert {"logprobs", *vllm.list_parameters(_make_renderer(), Sampling(1), (0,), 0, 1)[0]} <= _get_fields(

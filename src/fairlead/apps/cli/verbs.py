@@ -145,10 +145,16 @@ def fork(
 def doctor(
     model: Annotated[str | None, typer.Argument(help="A model or a run to test. Default: a tiny random model.")] = None,
     settings: Settings = None,
+    gpu: Annotated[bool, typer.Option("--gpu", help="Run all checks for an NVIDIA GPU, in up to ten minutes.")] = False,
 ) -> None:
     """Check the installation and print details for a bug report."""
     from fairlead.apps.doctor import run_doctor
+    from fairlead.apps.gpu_check import run_gpu_check
 
+    if gpu:
+        if model:
+            raise ConfigError("--gpu checks models of its own", hint=f"run `fairlead doctor {model}` separately")
+        raise typer.Exit(int(not run_gpu_check()))
     if model and "=" in model and not Path(model).exists():
         model, settings = None, [model, *(settings or ())]
     if not run_doctor(model, settings or ()):

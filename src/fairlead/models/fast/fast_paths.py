@@ -29,6 +29,7 @@ FALLBACKS = {
     "continuous_batching": "responses are sampled in fixed batches",
     "kept_cache": "each turn of an episode reads the earlier turns again",
     "gathered_sampling": "each token of a sharded model gathers every layer again, which is slow",
+    "vllm_sleep": "vLLM keeps its memory during training steps",
     "cuda_graphs": "sampling launches its kernels one by one",
     "batched_cache": "responses are sampled one at a time",
     "cache": "sampling reads the whole text again for each token, which is slow",

@@ -7,7 +7,6 @@ onto it in float32.
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Callable
 from functools import partial
 from types import MethodType
@@ -17,8 +16,8 @@ import torch
 from torch import Tensor, nn
 
 from fairlead.models.fast.fast_paths import FastPaths, probe_mode, require_close
-from fairlead.models.loading.quantised_linear import QuantisedLinear
-from fairlead.models.loading.quantize import dequantise_int8, is_weight_only_int8
+from fairlead.models.loading.quantised_linear import QuantisedLinear, find_dequantiser
+from fairlead.models.loading.quantize import is_weight_only_int8
 from fairlead.models.precision import get_compute_dtype
 from fairlead.ops.half_precision import add_to_product
 from fairlead.ops.rounding import DROPPED_BITS, add_small_update
@@ -72,7 +71,7 @@ def _forward(layer: Any, states: Tensor) -> Tensor:
     update = _compute_update(layer, rows)
     if is_4bit and dtype in DROPPED_BITS and len(rows) <= MAX_FUSED_ROWS and _is_decoding(states):
         output = base(rows) if update is None else add_small_update(base(rows), update)
-    elif (read_weight := _find_dequantiser(base, dtype)) is not None:
+    elif (read_weight := find_dequantiser(base, dtype)) is not None:
         output = _QuantisedProduct.apply(update, rows, read_weight)
         output = output if base.bias is None else output + base.bias.to(dtype)
     else:
@@ -98,27 +97,6 @@ def _compute_update(layer: Any, rows: Tensor) -> Tensor | None:
         update = layer.lora_B[name](down(inputs) * layer.scaling[name])
         total = update if total is None else total + update
     return None if total is None else total.to(rows.dtype)
-
-
-def _find_dequantiser(base: Any, dtype: torch.dtype) -> Callable[[], Tensor] | None:
-    """Return a function that gives the weight [O, I] of a quantised layer, or None for a plain one."""
-    if isinstance(base, QuantisedLinear):
-        if base.bits == 8:
-            return partial(dequantise_int8, base.weight, base.scales, dtype)
-        return partial(_dequantise_4bit, base.weight, base.build_state(), dtype)
-    if type(base).__name__ == "Linear4bit":
-        return partial(_dequantise_4bit, base.weight.data, base.weight.quant_state, dtype)
-    if is_weight_only_int8(base):
-        return partial(dequantise_int8, base.state.CB, base.state.SCB, dtype)
-    return None
-
-
-def _dequantise_4bit(codes: Tensor, state: Any, dtype: torch.dtype) -> Tensor:
-    from bitsandbytes.functional import dequantize_4bit
-
-    state = copy.copy(state)
-    state.dtype = dtype
-    return dequantize_4bit(codes.view(-1, 1), state)
 
 
 class _QuantisedProduct(torch.autograd.Function):

@@ -7,13 +7,21 @@ matmuls are still those of an unsharded run.
 from __future__ import annotations
 
 import copy
+from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from fairlead.config import QuantizeSection
-from fairlead.models.loading.quantize import CLASSES, Int8Linear, choose_compute_dtype
+from fairlead.models.loading.quantize import (
+    CLASSES,
+    Int8Linear,
+    choose_compute_dtype,
+    dequantise_int8,
+    is_weight_only_int8,
+)
 
 
 class QuantisedLinear(nn.Module):
@@ -23,6 +31,8 @@ class QuantisedLinear(nn.Module):
         super().__init__()
         self.compute_dtype = choose_compute_dtype(section, device, dtype)
         self.bits = section.bits
+        self.source_cls: type = getattr(layer, "source_cls", type(layer))
+        """The class that the layer has in its checkpoint. transformers gives its quantised layers this attribute."""
         self._state: Any = None
         if section.bits == 8:
             codes, scales = _read_8bit(layer, device, dtype)
@@ -54,6 +64,27 @@ class QuantisedLinear(nn.Module):
         state = copy.copy(self._state)
         state.absmax = self.scales
         return state
+
+
+def find_dequantiser(layer: Any, dtype: torch.dtype) -> Callable[[], Tensor] | None:
+    """Return a function that gives the weight [O, I] of a quantised layer, or None for any other module."""
+    if isinstance(layer, QuantisedLinear):
+        if layer.bits == 8:
+            return partial(dequantise_int8, layer.weight, layer.scales, dtype)
+        return partial(_dequantise_4bit, layer.weight, layer.build_state(), dtype)
+    if type(layer).__name__ == "Linear4bit" and not hasattr(layer, "base_layer"):  # peft's wrapper has that name too.
+        return partial(_dequantise_4bit, layer.weight.data, layer.weight.quant_state, dtype)
+    if is_weight_only_int8(layer):
+        return partial(dequantise_int8, layer.state.CB, layer.state.SCB, dtype)
+    return None
+
+
+def _dequantise_4bit(codes: Tensor, state: Any, dtype: torch.dtype) -> Tensor:
+    from bitsandbytes.functional import dequantize_4bit
+
+    state = copy.copy(state)
+    state.dtype = dtype
+    return dequantize_4bit(codes.view(-1, 1), state)
 
 
 def _read_4bit(layer: Any, section: QuantizeSection, device: torch.device, dtype: torch.dtype) -> tuple[Tensor, Any]:

@@ -276,6 +276,11 @@ class RoleNetworks(nn.Module):
             "heads": {role: sum(p.numel() for p in head.parameters()) for role, head in self.heads.items()},
         }
 
+    def count_copy_bytes(self) -> int:
+        """Return the size of an unquantised copy of the main network in the dtype that it multiplies in."""
+        counts = dict(_count_weights(self.causal))
+        return sum(counts.values()) * (self.multiplies_in or self.causal.dtype).itemsize
+
     def list_replicated(self) -> set[nn.Parameter]:
         """Return the parameters that every rank keeps whole in a sharded run: all adapters, and the heads with them."""
         if not self.is_peft:

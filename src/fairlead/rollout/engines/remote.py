@@ -16,7 +16,6 @@ from typing import Any, TypeVar
 from fairlead.data.rendering.render import Renderer
 from fairlead.errors import ConfigError, TrainingError
 from fairlead.models.roles import Models
-from fairlead.ops.sampling import stream_key
 from fairlead.rollout.engines.continuous import Turns
 from fairlead.rollout.engines.logits import (
     SampledTokens,
@@ -28,7 +27,7 @@ from fairlead.rollout.engines.logits import (
 from fairlead.rollout.engines.native import Job
 from fairlead.rollout.engines.slot_decoder import Request
 from fairlead.rollout.engines.snapshots import Snapshot, fingerprint_weights, is_plain_lora, take_snapshot
-from fairlead.rollout.engines.vllm import list_parameters
+from fairlead.rollout.engines.vllm import build_turn_parameters, list_parameters
 from fairlead.rollout.engines.vllm_server import Choice, Server, Unavailable
 from fairlead.types import Prompt, Ranks, Rollout, Sampling
 from fairlead.utils import messages
@@ -160,15 +159,8 @@ class ServerSampler:
         ]
 
     def _build_turn_request(self, turn: Request, sampling: Sampling, key: Key) -> dict[str, Any]:
-        (episode,) = list_parameters(self.renderer, sampling, key, turn.item, 1)
-        room = episode["max_tokens"] - turn.used
-        return episode | {
-            "prompt": turn.prompt,
-            "logprobs": sampling.top_k,
-            "max_tokens": room,
-            "min_tokens": min(sampling.min_new_tokens, room),
-            "seed": stream_key(episode["seed"], turn.used) % 2**31,  # Each turn needs its own random numbers.
-        }
+        parameters = build_turn_parameters(self.renderer, sampling, key, turn)
+        return parameters | {"prompt": turn.prompt, "logprobs": sampling.top_k}
 
     def _choose_adapters(self) -> bool:
         """Return whether to send only the adapter, which is far smaller than the merged weights."""

@@ -20,7 +20,7 @@ from fairlead.errors import CheckpointError
 from fairlead.models.roles import Models
 from fairlead.models.roles.shards import get_local_shard
 from fairlead.ops.convert import to_list
-from fairlead.rollout.engines.vllm import save_merged
+from fairlead.rollout.engines.merged_weights import save_merged
 from fairlead.types import Ranks
 from fairlead.utils.files import acquire, move
 

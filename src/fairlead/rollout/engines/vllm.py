@@ -2,35 +2,33 @@
 
 vLLM has a copy of the policy with the adapters merged in, which is updated whenever the weights have changed. Its
 log-probabilities differ slightly from the trainer's. Each response has its own request and seed, and vLLM's prefix
-cache computes each prompt once.
+cache computes each prompt once. On a GPU, vLLM sleeps whenever it does not sample, and gives back its memory.
 """
 
 from __future__ import annotations
 
-import copy
 import gc
 import importlib.util
 import math
 import os
 import random
-import re
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any, cast
+from typing import Any
 from weakref import WeakKeyDictionary
 
 import numpy
 import torch
-from torch import Tensor
 
 from fairlead.data.rendering.render import Renderer
-from fairlead.errors import ConfigError
-from fairlead.models.architecture import get_lm_head, get_max_positions
-from fairlead.models.lora.rounding import round_weights
+from fairlead.errors import ConfigError, describe_error
+from fairlead.models.architecture import get_max_positions
 from fairlead.models.roles import Models
 from fairlead.ops.sampling import stream_key
+from fairlead.rollout.engines.continuous import Turns
 from fairlead.rollout.engines.logits import (
     SampledTokens,
     add_model_end_tokens,
@@ -39,6 +37,8 @@ from fairlead.rollout.engines.logits import (
     sample_length_limits,
     truncate_at_stop,
 )
+from fairlead.rollout.engines.merged_weights import iter_policy_weights, save_config
+from fairlead.rollout.engines.slot_decoder import Request
 from fairlead.rollout.settings import choose_vllm_share
 from fairlead.types import Prompt, Rollout, Sampling
 from fairlead.utils import devices
@@ -47,6 +47,7 @@ BLOCK = 128
 """The largest number of tokens in a block of vLLM's cache."""
 MAX_TEMPERATURE = 2.0
 """The highest temperature that vLLM supports."""
+SLEEP = "vllm_sleep"
 
 
 def list_parameters(
@@ -72,10 +73,23 @@ def list_parameters(
     ]
 
 
+def build_turn_parameters(
+    renderer: Renderer, sampling: Sampling, key: tuple[int | str, ...], turn: Request
+) -> dict[str, Any]:
+    """Return the parameters of one turn of an episode, which may use the tokens that the episode has left."""
+    (episode,) = list_parameters(renderer, sampling, key, turn.item, 1)
+    room = episode["max_tokens"] - turn.used
+    return episode | {
+        "max_tokens": room,
+        "min_tokens": min(sampling.min_new_tokens, room),
+        "seed": stream_key(episode["seed"], turn.used) % 2**31,  # Each turn needs its own random numbers.
+    }
+
+
 class VllmSampler:
     """Samples from the policy, up to ``rows`` responses at a time. Samplers of the same models share one engine.
 
-    Raises ConfigError if vLLM is not installed or the base model is quantised.
+    Raises ConfigError if vLLM is not installed or cannot apply the adapter.
     """
 
     def __init__(
@@ -83,15 +97,13 @@ class VllmSampler:
     ) -> None:
         if importlib.util.find_spec("vllm") is None:
             raise ConfigError("engine=vllm: vLLM is not installed", hint="pip install vllm, or set engine=native")
-        if models.quantize is not None:
-            raise ConfigError("engine=vllm does not support a quantised base model", hint="set engine=native")
         if models.is_peft and any(
             getattr(config, "target_parameters", None) for config in models.network.peft_config.values()
         ):
             raise ConfigError("engine=vllm does not support model.adapter.target_parameters", hint="set engine=native")
         self._models = models
-        self._renderer = add_model_end_tokens(models, renderer)
-        self._rows = rows
+        self.renderer = add_model_end_tokens(models, renderer)
+        self.rows = rows
         self._memory_share = memory_share
 
     def generate(
@@ -103,41 +115,77 @@ class VllmSampler:
         first_item: int = 0,
         num_samples: int = 1,
     ) -> list[Rollout]:
-        from vllm import SamplingParams, TokensPrompt  # pyright: ignore
-
         if sampling.temperature > MAX_TEMPERATURE:
             raise ConfigError(
                 f"engine=vllm supports temperatures up to {MAX_TEMPERATURE:g}, got {sampling.temperature:g}",
                 "set engine=native",
             )
-        ids = self._renderer.prompt_ids(prompts)
-        logprobs = sampling.top_k if self._cuts_by_logprobs(sampling) else 0
-        parameters = [
-            SamplingParams(**each, logprobs=logprobs)
-            for each in list_parameters(self._renderer, sampling, key, first_item * num_samples, len(ids) * num_samples)
-        ]
+        ids = self.renderer.prompt_ids(prompts)
+        parameters = list_parameters(self.renderer, sampling, key, first_item * num_samples, len(ids) * num_samples)
         owners = [i for i in range(len(prompts)) for _ in range(num_samples)]
-        requests = [TokensPrompt(prompt_token_ids=list(ids[i])) for i in owners]
-        outputs = self._engine(sampling).ask(self._models, requests, parameters)
+
+        engine = self._engine(sampling, self._length(sampling))
+        with engine.wake(self._models):
+            responses = self._sample(engine, [ids[i] for i in owners], parameters, sampling)
         return [
-            build_rollout(self._renderer, sampling, prompts[i], ids[i], self._response(output.outputs[0], sampling))
-            for i, output in zip(owners, outputs, strict=True)
+            build_rollout(self.renderer, sampling, prompts[i], ids[i], response)
+            for i, response in zip(owners, responses, strict=True)
         ]
 
-    def _engine(self, sampling: Sampling) -> _Engine:
+    def sample_turns(self, turns: Turns, *, sampling: Sampling, key: tuple[int | str, ...]) -> None:
+        """Sample the open turns of episodes together, and again as their tools reply, until all episodes are over."""
+        engine = self._engine(sampling, max(self._length(sampling), self.renderer.max_length))
+        with engine.wake(self._models):
+            while pending := list(turns.open.values()):
+                parameters = [build_turn_parameters(self.renderer, sampling, key, turn) for turn in pending]
+                responses = self._sample(engine, [turn.prompt for turn in pending], parameters, sampling)
+                for turn, response in zip(pending, responses, strict=True):
+                    turns.submit(turn.item, response)
+                turns.collect(block=True)
+
+    def _sample(
+        self,
+        engine: _Engine,
+        prompts: Sequence[Sequence[int]],
+        parameters: Sequence[dict[str, Any]],
+        sampling: Sampling,
+    ) -> list[SampledTokens]:
+        from vllm import SamplingParams, TokensPrompt  # pyright: ignore
+
+        logprobs = sampling.top_k if self._cuts_by_logprobs(sampling) else 0
+        requests = [TokensPrompt(prompt_token_ids=list(ids)) for ids in prompts]
+        outputs = engine.ask(requests, [SamplingParams(**each, logprobs=logprobs) for each in parameters])
+        return [self._response(output.outputs[0], sampling) for output in outputs]
+
+    def _engine(self, sampling: Sampling, length: int) -> _Engine:
         engine = _ENGINES.pop(self._models, None)
-        length = self._length(sampling)
         has_masks = is_truncated(sampling) and not self._cuts_by_logprobs(sampling)
-        if engine is None or engine.has_masks != has_masks or engine.rows < self._rows or engine.length < length:
+        if engine is None or engine.has_masks != has_masks or engine.rows < self.rows or engine.length < length:
             if engine is not None:
                 engine.close()
-            engine = _Engine(self._models, self._rows, length, has_masks=has_masks, memory_share=self._memory_share)
+            engine = self._start_engine(length, has_masks=has_masks)
         _ENGINES[self._models] = engine
         return engine
 
+    def _start_engine(self, length: int, *, has_masks: bool) -> _Engine:
+        """Start an engine that can sleep if the device allows that, and otherwise one that keeps its memory."""
+        start = partial(_Engine, self._models, self.rows, length, has_masks=has_masks, memory_share=self._memory_share)
+        paths = self._models.fast_paths
+        devices.release_memory()  # vLLM counts what torch keeps for reuse as occupied.
+        if devices.has_own_memory(self._models.device) and paths.allows(SLEEP):
+            try:
+                engine = start(sleeps=True)
+            except Exception as error:  # Its allocator needs a recent driver, and serves one engine per process.
+                paths.disable(SLEEP, describe_error(error))
+            else:
+                paths.enable(SLEEP)
+                return engine
+            devices.release_memory()
+        return start()
+
     def _length(self, sampling: Sampling) -> int:
         max_positions = get_max_positions(self._models.causal.config)
-        length = self._renderer.max_prompt_length + sampling.max_new_tokens
+        length = self.renderer.max_prompt_length + sampling.max_new_tokens
         return length if max_positions is None else min(length, max_positions)
 
     def _cuts_by_logprobs(self, sampling: Sampling) -> bool:
@@ -147,7 +195,7 @@ class VllmSampler:
         return is_truncated(sampling) and self._models.device.type == "cpu"
 
     def _response(self, output: Any, sampling: Sampling) -> SampledTokens:
-        response = truncate_at_stop(self._renderer, sampling, list(output.token_ids), sampling.max_new_tokens)
+        response = truncate_at_stop(self.renderer, sampling, list(output.token_ids), sampling.max_new_tokens)
         step_logprobs = output.logprobs[: len(response.ids)]
         response.logprobs = [
             candidates[token].logprob for token, candidates in zip(response.ids, step_logprobs, strict=True)
@@ -170,27 +218,34 @@ class _Engine:
     """
 
     def __init__(
-        self, models: Models, rows: int, length: int, *, has_masks: bool, memory_share: float | None = None
+        self,
+        models: Models,
+        rows: int,
+        length: int,
+        *,
+        has_masks: bool,
+        memory_share: float | None = None,
+        sleeps: bool = False,
     ) -> None:
         from vllm import LLM  # pyright: ignore
 
         self.rows = rows
         self.length = length
         self.has_masks = has_masks
+        self.sleeps = sleeps
         dtype = models._autocast or models.causal.dtype
         device = models.device
         options: dict[str, Any] = {}
         if device.type == "cpu":
             options["kv_cache_memory_bytes"] = _cache_size(models.causal.config, rows, length, dtype)
-        weight_bytes = sum(weight.numel() for weight in models.causal.parameters()) * dtype.itemsize
-        share = choose_vllm_share(memory_share, weight_bytes, devices.read_memory(device)[1])
+        share = choose_vllm_share(memory_share, models.count_copy_bytes(), devices.read_memory(device)[1])
         is_rank = int(os.environ.get("WORLD_SIZE", "1")) > 1
         if is_rank:  # Each rank has its own engine on its own device.
             options["distributed_executor_backend"] = "external_launcher"
         elif device.index is not None:
             options["device_ids"] = [device.index]
         with TemporaryDirectory(prefix="fairlead-vllm-") as folder, _preserve_process_state():
-            _save_config(models, Path(folder))
+            save_config(models, Path(folder))
             self._llm = LLM(
                 model=folder,
                 load_format="dummy",
@@ -199,6 +254,7 @@ class _Engine:
                 max_num_seqs=rows,
                 gpu_memory_utilization=share,
                 enable_prefix_caching=True,
+                enable_sleep_mode=sleeps,
                 logprobs_mode="processed_logprobs",
                 return_sampling_mask=has_masks,
                 max_logprobs=choose_max_logprobs(device),
@@ -207,6 +263,7 @@ class _Engine:
         if is_rank:
             self._llm.llm_engine.engine_core._finalizer.detach()  # It would destroy the trainer's process group.
         self._loaded: int | None = None
+        self._is_asleep = False
 
     def close(self) -> None:
         """Free the weights and the cache. vLLM's registries would keep them after the engine is dropped."""
@@ -217,20 +274,48 @@ class _Engine:
                 LAYERWISE_INFO.pop(layer, None)
 
         with _preserve_process_state():
+            if self._is_asleep:  # Its allocator frees only memory that is mapped.
+                devices.release_memory()
+                self._llm.wake_up()
             self._llm.apply_model(forget_layers)
             del self._llm
             gc.unfreeze()  # vLLM hides everything that it has built from the collector.
             gc.collect()
         devices.release_memory()
 
-    def ask(self, models: Models, prompts: Sequence[Any], parameters: Sequence[Any]) -> Sequence[Any]:
+    @contextmanager
+    def wake(self, models: Models) -> Iterator[None]:
+        """Give vLLM its memory and the present weights for the block. If it `sleeps`, it discards both afterwards."""
+        try:
+            with _preserve_process_state():
+                self._prepare(models)
+            yield
+        finally:
+            if self.sleeps:
+                with _preserve_process_state():
+                    self._llm.sleep(level=2)
+                self._is_asleep = True
+                self._loaded = None
+
+    def _prepare(self, models: Models) -> None:
+        if self._is_asleep:
+            devices.release_memory()
+            self._llm.wake_up(tags=["weights"])
+
+        if self._loaded != _get_weights_version(models):
+            models.shards.hold_all_layers()
+            weights = iter_policy_weights(models)
+            self._llm.collective_rpc("reload_weights", kwargs={"weights_iterator": weights})
+            self._llm.reset_prefix_cache()
+            self._loaded = _get_weights_version(models)
+
+        if self._is_asleep:  # The cache comes last, because merging the adapters needs some of its memory.
+            devices.release_memory()
+            self._llm.wake_up(tags=["kv_cache"])
+            self._is_asleep = False
+
+    def ask(self, prompts: Sequence[Any], parameters: Sequence[Any]) -> Sequence[Any]:
         with _preserve_process_state():
-            if self._loaded != _get_weights_version(models):
-                models.shards.hold_all_layers()
-                weights = iter_policy_weights(models)
-                self._llm.collective_rpc("reload_weights", kwargs={"weights_iterator": weights})
-                self._llm.reset_prefix_cache()
-                self._loaded = _get_weights_version(models)
             return self._llm.generate(list(prompts), list(parameters), use_tqdm=False)
 
 
@@ -282,86 +367,3 @@ def _cache_size(config: Any, rows: int, length: int, dtype: torch.dtype) -> int:
 def _get_weights_version(models: Models) -> int:
     """Return a number that grows whenever a trainable weight is modified."""
     return sum(parameter._version for parameter in models.trainable.values())
-
-
-def _save_config(models: Models, folder: Path) -> None:
-    """Save the configuration and the tokenizer, without weights."""
-    config = copy.deepcopy(models.causal.config)
-    config.architectures = [type(models.causal).__name__]
-    if _needs_separate_head(models):
-        config.tie_word_embeddings = config.get_text_config().tie_word_embeddings = False
-    config.save_pretrained(folder)
-    models.tokenizer.save_pretrained(folder)
-
-
-def _needs_separate_head(models: Models) -> bool:
-    """Return whether vLLM needs the output head separately from the embeddings.
-
-    It does if the head has an adapter, and on CPUs, where vLLM packs a tied head only once.
-    """
-    with models.use("policy"):
-        return hasattr(models.active_network().get_output_embeddings(), "lora_A") or models.device.type == "cpu"
-
-
-def merge_policy_weights(models: Models) -> dict[str, Tensor]:
-    return dict(iter_policy_weights(models))
-
-
-@torch.no_grad()
-def iter_policy_weights(models: Models) -> Iterator[tuple[str, Tensor]]:
-    """Yield the policy's weights with the adapters merged in, under the names used in published checkpoints.
-
-    They are merged one decoder layer at a time, so that no further copy of the model is in memory.
-    """
-    from transformers.core_model_loading import revert_weight_conversion
-
-    with models.use("policy"):
-        network = models.active_network()
-        modules = dict(network.named_modules())
-        head = network.get_output_embeddings()
-        adapted = [
-            name for name, each in modules.items() if hasattr(each, "modules_to_save") or hasattr(each, "lora_A")
-        ]
-        prefixes = tuple(f"{name}." for name in adapted)
-        plain = {key: value for key, value in network.state_dict().items() if not key.startswith(prefixes)}
-        is_tied = (
-            not _needs_separate_head(models) and get_lm_head(network).weight is network.get_input_embeddings().weight
-        )
-        tied_key = next(f"{name}.weight" for name, module in modules.items() if module is head) if is_tied else None
-        for layer in dict.fromkeys(map(_get_layer_name, [*plain, *adapted])):
-            weights = {key: value for key, value in plain.items() if _get_layer_name(key) == layer}
-            for name in (name for name in adapted if _get_layer_name(name) == layer):
-                weights |= {f"{name}.{key}": value for key, value in _merge_layer(name, modules[name]).items()}
-            weights.pop(tied_key or "", None)
-            yield from revert_weight_conversion(cast(Any, network), weights).items()
-
-
-def _get_layer_name(name: str) -> str:
-    """Return the part of a name up to its first index, or an empty string outside the decoder layers."""
-    return match[0] if (match := re.match(r".*?\.\d+\.", name)) else ""
-
-
-def save_merged(models: Models, folder: Path) -> None:
-    """Save the policy with its adapters merged in, and its tokenizer, in transformers' format."""
-    from safetensors.torch import save_file
-
-    _save_config(models, folder)
-    weights: dict[str, Tensor] = {}
-    for name, weight in iter_policy_weights(models):
-        dtype = models.multiplies_in if weight.is_floating_point() and weight.ndim > 1 else None
-        weights[name] = weight.detach().to("cpu", dtype or weight.dtype, copy=True)
-    save_file(weights, folder / "model.safetensors", metadata={"format": "pt"})
-
-
-def _merge_layer(name: str, module: Any) -> dict[str, Tensor]:
-    """Return the state dict of a plain layer that is equivalent to a peft wrapper with its active adapters."""
-    if hasattr(module, "modules_to_save"):
-        return module.modules_to_save[module.active_adapters[0]].state_dict()
-    state = module.base_layer.state_dict()
-    weight = state["weight"].float()
-    for adapter in module.active_adapters:
-        if adapter in module.lora_variant:
-            weight = module.lora_variant[adapter].merge_safe(module, adapter, weight)
-        elif adapter in module.lora_A:
-            weight = weight + module.get_delta_weight(adapter).to(weight.device)
-    return state | {"weight": round_weights(weight, state["weight"].dtype, name)}

@@ -22,6 +22,7 @@ from fairlead.rollout.engines.logits import SampledTokens, build_rollout, sample
 from fairlead.rollout.engines.native import NativeSampler
 from fairlead.rollout.engines.remote import ServerSampler
 from fairlead.rollout.engines.slot_decoder import Request
+from fairlead.rollout.engines.vllm import VllmSampler
 from fairlead.rollout.episodes.toolbox import Result, Toolbox, Worker
 from fairlead.rollout.episodes.turn_format import TurnFormat, build_tool_message
 from fairlead.rollout.rows import get_unstripped_text
@@ -43,11 +44,8 @@ class EpisodeSampler:
     """
 
     def __init__(self, engine: Sampler, toolbox: Toolbox, max_turns: int | None = None) -> None:
-        if not isinstance(engine, NativeSampler | ServerSampler):
-            raise ConfigError(
-                "tools and environments need the native engine or vLLM servers",
-                hint="set engine=native, or vllm_servers",
-            )
+        if not isinstance(engine, NativeSampler | ServerSampler | VllmSampler):
+            raise ConfigError("tools and environments need the native engine or vLLM", hint="set engine=native")
         self.engine = engine
         self.toolbox = toolbox
         self.max_turns = max_turns

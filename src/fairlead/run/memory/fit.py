@@ -133,7 +133,7 @@ def _suggest_smaller_models(recipe: Recipe, plan: Plan) -> list[_Suggestion]:
     """Suggest settings that reduce the static memory."""
     suggestions: list[_Suggestion] = []
     if VLLM in plan.others:
-        priority = plan.peak_bytes if plan.static_bytes > plan.free else plan.others[VLLM]
+        priority = plan.peak_bytes if plan.min_peak_bytes > plan.free else plan.others[VLLM]
         suggestions.append(_Suggestion(priority, f"{plan.algorithm}.engine=native"))
 
     model = recipe.model

@@ -19,6 +19,8 @@ from fairlead.types import Inputs
 
 VLLM = "vLLM"
 """The name of vLLM's share in `Plan.others`."""
+SLEEPING_VLLM_BYTES = 10**9
+"""An allowance for its CUDA graphs and workspaces, which it keeps while it sleeps."""
 
 
 def count_other_model_bytes(
@@ -79,12 +81,13 @@ def count_weight_bytes(model: nn.Module) -> int:
     return sum(size for _, size in memory.parameter_sizes(model).values())
 
 
-def count_vllm_bytes(recipe: Recipe, models: Models, device: torch.device, device_bytes: int) -> dict[str, int]:
-    """Return vLLM's entry for `Plan.others`, or an empty dictionary if the run does not use vLLM locally."""
+def count_vllm_bytes(recipe: Recipe, models: Models, device: torch.device, device_bytes: int) -> tuple[int, int]:
+    """Return the bytes that a local vLLM holds throughout the run, and those that it adds while it samples."""
     if recipe.common.local_engine != "vllm":
-        return {}
+        return 0, 0
 
-    dtype = models.multiplies_in or models.causal.dtype
-    weights = sum(weight.numel() for weight in models.causal.parameters()) * dtype.itemsize
-    share = choose_vllm_share(recipe.common.vllm_memory_share, weights, device_bytes)
-    return {VLLM: weights if device.type == "cpu" else round(share * device_bytes)}
+    weights = models.count_copy_bytes()
+    if device.type == "cpu":
+        return weights, 0
+    awake = round(choose_vllm_share(recipe.common.vllm_memory_share, weights, device_bytes) * device_bytes)
+    return min(awake, SLEEPING_VLLM_BYTES), max(0, awake - SLEEPING_VLLM_BYTES)

@@ -116,6 +116,8 @@ class Plan:
     offloading: bool = False
     host_free: int | None = None
     """This rank's share of the free host memory. It is unknown if the plan is for another machine."""
+    awake_vllm: int = 0
+    """The memory that vLLM takes only while it samples."""
 
     @property
     def offloaded_bytes(self) -> int:
@@ -138,13 +140,13 @@ class Plan:
     @property
     def min_peak_bytes(self) -> int:
         """A lower bound of the peak memory, which consists only of exact sizes."""
-        return self.static_bytes + max(memory.total(self.parts)["gradients"], self.gathered)
+        return self.static_bytes + max(memory.total(self.parts)["gradients"], self.gathered + self.awake_vllm)
 
     @property
     def peak_bytes(self) -> int:
         """The peak memory, which occurs either in a training step or during generation."""
         decoding_bytes = self.decoding.bytes if self.decoding else 0
-        return self.static_bytes + max(self._training_bytes, self.gathered + decoding_bytes)
+        return self.static_bytes + max(self._training_bytes, self.gathered + max(decoding_bytes, self.awake_vllm))
 
     @property
     def _training_bytes(self) -> int:
@@ -231,7 +233,8 @@ def plan_run(
 
     teacher_quantize = getattr(recipe.settings, "teacher_quantize", None)
     others = count_other_model_bytes(inputs, models, device, teacher_quantize)
-    others |= count_vllm_bytes(recipe, models, device, size)
+    vllm_bytes, awake_vllm_bytes = count_vllm_bytes(recipe, models, device, size)
+    others |= {VLLM: vllm_bytes} if vllm_bytes else {}
 
     plan = Plan(
         algorithm=algorithm.name,
@@ -248,6 +251,7 @@ def plan_run(
         gathered=gathered.without_gradients if gathered else 0,
         layer_bytes=gathered.all_layers if gathered else 0,
         others=others,
+        awake_vllm=awake_vllm_bytes,
         rollouts=0 if inputs.sampling is None else _count_rollout_bytes(recipe, inputs.sampling),
         checkpointing=recipe.model.gradient_checkpointing,
         step=None,

@@ -112,7 +112,7 @@ def largest_part(plan: Plan) -> tuple[str, int, str]:
             sum(size for name, size in plan.others.items() if name != VLLM),
             "use smaller models, or a reward model trained with model.adapter on the same base model",
         ),
-        "vLLM's copy of the model": (plan.others.get(VLLM, 0), f"set {plan.algorithm}.engine=native"),
+        "vLLM's copy of the model": (plan.others.get(VLLM, 0) + plan.awake_vllm, f"set {plan.algorithm}.engine=native"),
         "the gathered weights": (plan.gathered, "set model.adapter=lora, which keeps one copy of them in 16 bits"),
     }
 
@@ -273,6 +273,14 @@ def _describe_working_memory(plan: Plan) -> TextSection:
             f"{format_bytes(plan.static_bytes + working)}",
             f"evaluate and chat, with one prompt of this length at a time: {format_bytes(plan.inference)}",
         ]
+
+    if plan.awake_vllm:
+        working = plan.awake_vllm + plan.gathered
+        rows.append(("vLLM", format_bytes(plan.awake_vllm), "its weights and cache; it sleeps during training steps"))
+        totals.append(
+            f"sampling with vLLM: {format_bytes(plan.static_bytes)} static + {format_bytes(working)} working = "
+            f"{format_bytes(plan.static_bytes + working)}"
+        )
 
     if plan.rollouts:
         rows.append(("rollouts", format_bytes(plan.rollouts), "exact: one round, in CPU memory"))
