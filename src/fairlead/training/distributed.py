@@ -115,6 +115,8 @@ def device_group(device: torch.device) -> Any:
 class Group(Ranks):
     """Ranks that connect through ``store``. They use gloo on CPUs and NCCL on GPUs."""
 
+    timeout: float  # pyright: ignore[reportIncompatibleVariableOverride]
+
     def __init__(self, store: Store, rank: int, size: int, *, device: torch.device, timeout: float) -> None:
         self.rank = rank
         self.size = size

@@ -29,7 +29,7 @@ READ_BY_TRAINER = """
     logging_first_step save_strategy save_steps eval_strategy eval_steps eval_on_start eval_delay metric_for_best_model
     greater_is_better project disable_tqdm max_tool_calling_iterations dataset_kwargs generation_kwargs
     include_for_metrics prediction_loss_only ref_model_init_kwargs model_adapter_name ref_adapter_name
-    vllm_importance_sampling_correction fsdp deepspeed
+    vllm_importance_sampling_correction fsdp deepspeed ddp_timeout
 """.split()  # noqa: SIM905
 READ_BY_SCRIPTS = ("do_train", "do_eval", "do_predict", "resume_from_checkpoint", "local_rank")
 """The Trainer of transformers does not read these either."""

@@ -38,7 +38,6 @@ ARGUMENTS = {
     "weight_decay": Conversion("optim.weight_decay", silent=(0,)),
     "adam_epsilon": Conversion("optim.eps", silent=(1e-8,)),
     "seed": Conversion("seed"),
-    "ddp_timeout": Conversion("train.timeout", convert=lambda seconds: f"{seconds}s"),
     "tf32": Conversion(
         "model.matmul_precision", convert=lambda value: "high" if value else "highest", silent=(False, "auto")
     ),
@@ -78,7 +77,7 @@ IGNORED = ignore_keys(
     main_process_ip mixed_precision torch_compile torch_empty_cache_steps auto_find_batch_size
     dataloader_num_workers dataloader_pin_memory dataloader_persistent_workers dataloader_prefetch_factor
     dataloader_multiprocessing_context dataloader_in_order dataloader_drop_last ddp_find_unused_parameters
-    ddp_bucket_cap_mb ddp_broadcast_buffers ddp_static_graph split_batches torchdynamo use_cpu no_cuda
+    ddp_bucket_cap_mb ddp_broadcast_buffers ddp_static_graph ddp_timeout split_batches torchdynamo use_cpu no_cuda
     use_mps_device use_ipex jit_mode_eval full_determinism enable_jit_checkpoint parallelism_config
     overwrite_output_dir hub_model_revision train_sampling_strategy
     """
