@@ -109,3 +109,23 @@ def test_the_value_loss_only_includes_response_tokens() -> None:
     assert float(loss) == pytest.approx(0.5 * sum(map(max, unclipped, clipped)), rel=1e-6)
     error = metrics["values/error"]
     assert isinstance(error, Mean) and float(error.sum) == pytest.approx(sum(unclipped), rel=1e-6)
+
+
+def test_cispo_weights_each_log_probability_by_its_clipped_ratio() -> None:
+    """MiniMax-M1, equations 4 and 5. The ratios are 1, 1.22, 0.90, 0.90 and 1.35."""
+    batch = make_batch("behaviour_logprobs", "advantages")
+    settings = PolicySettings(policy_loss="cispo", clip_range=0.05, clip_range_high=0.3)
+    new = NEW.clone().requires_grad_()
+    loss, metrics = compute_term("policy", batch, settings, logprobs=scatter_values(new, batch))
+    loss.backward()
+
+    weights = torch.tensor([1.0, math.exp(0.2), 0.95, 0.95, 1.3])
+    advantages = torch.tensor([1.0, -2.0, 0.5, -1.0, 3.0])
+    torch.testing.assert_close(loss, -(weights * advantages * NEW).sum())
+    torch.testing.assert_close(new.grad, -weights * advantages)
+    assert metrics["policy/clip_fraction"] == Mean(3, 5)
+
+
+def test_cispo_refuses_a_dual_clip() -> None:
+    with pytest.raises(ValueError, match="dual_clip has no effect with policy_loss=cispo"):
+        PolicySettings(policy_loss="cispo", dual_clip=3)

@@ -25,6 +25,8 @@ SETUPS = {
     "GRPO as Dr. GRPO": {"loss_type": "dr_grpo", "scale_rewards": "none"},
     "GRPO with two iterations": {"num_iterations": 2, "epsilon": 0.02, "epsilon_high": 0.04},
     "GRPO as GSPO": {"importance_sampling_level": "sequence", "loss_type": "grpo", "num_iterations": 2},
+    "GRPO as CISPO": {"loss_type": "cispo", "epsilon_high": 1.02, "num_iterations": 2},
+    "GRPO as GDPO": {"multi_objective_aggregation": "normalize_then_sum", "reward_weights": [1.0, 0.5]},
     "GRPO with accumulation": {"per_device_train_batch_size": 4, "gradient_accumulation_steps": 2},
     "RLOO": {},
     "RLOO with a strong KL penalty": {"beta": 2.0},
@@ -50,12 +52,16 @@ def measure_update(library, name, base, out):
             samples.setdefault(prompt, []).append(list(ids))
         return [sum(ids) % 7 / 7 for ids in completion_ids]
 
+    def count_tokens(completion_ids, **_):
+        return [10.0 * len(ids) for ids in completion_ids]
+
+    rewards = [score, count_tokens][: len(SETUPS[name].get("reward_weights", [1.0]))]
     kind = name.split()[0]
     model = load_policy(base)
     start = parameters_to_vector(model.parameters()).detach()
     args = getattr(library, f"{kind}Config")(str(out), **OPTIONS | SETUPS[name])
     prompts = Dataset.from_dict({"prompt": [f"Count {9**n}:" for n in range(4)]})
-    trainer = getattr(library, f"{kind}Trainer")(model, score, args, prompts)
+    trainer = getattr(library, f"{kind}Trainer")(model, rewards, args, prompts)
     if getattr(trainer, "ref_model", None) is not None:  # TRL has loaded it from the folder.
         trainer.ref_model.load_state_dict(model.state_dict())
     trainer.train()

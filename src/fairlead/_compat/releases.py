@@ -24,6 +24,7 @@ ADDED: dict[str, Any] = {
     "environment_factory": None,
     "inputs": None,
     "max_refills": 0,
+    "policy_loss": "ppo",
     "max_turns": None,
     "vllm_memory_share": None,
     "vllm_servers": [],

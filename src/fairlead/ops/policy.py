@@ -31,6 +31,14 @@ def is_clipped(ratio: Tensor, advantages: Tensor, low: float, high: float, *, du
     return clipped
 
 
+def cispo_loss(logprobs: Tensor, ratio: Tensor, advantages: Tensor, low: float, high: float) -> Tensor:
+    """Return -clip(ratio, 1 - low, 1 + high) * A * log policy, elementwise, with no gradient through the ratio.
+
+    Unlike in `clipped_surrogate`, a clipped token keeps a gradient (MiniMax, "MiniMax-M1", 2025, equations 4 and 5).
+    """
+    return -ratio.detach().clamp(1 - low, 1 + high) * advantages * logprobs
+
+
 def token_ratio(logprobs: Tensor, behaviour_logprobs: Tensor) -> Tensor:
     """Return policy / behaviour policy, elementwise."""
     return torch.exp(logprobs - behaviour_logprobs)

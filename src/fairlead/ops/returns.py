@@ -79,3 +79,13 @@ def group_advantages(scores: Tensor, *, scale: bool, epsilon: float = 0.0) -> Te
     std = scores.std(1, keepdim=True)
     rounding = 16 * torch.finfo(scores.dtype).eps * scores.abs().amax(1, keepdim=True)
     return torch.where(std > rounding, centred / (std + epsilon).clamp(min=1e-8), 0.0)
+
+
+def decoupled_advantages(scores: Tensor, weights: Tensor, *, epsilon: float = 0.0) -> Tensor:
+    """Standardise each of R rewards [R, P, K] within its prompt's group, and return their weighted sum [P, K].
+
+    Liu et al., "GDPO: Group reward-Decoupled Normalization Policy Optimization" (2026). The paper then standardises
+    that sum over the batch.
+    """
+    standardised = group_advantages(scores.flatten(0, 1), scale=True, epsilon=epsilon).view_as(scores)
+    return torch.einsum("r,rpk->pk", weights, standardised)

@@ -156,6 +156,12 @@ def test_grpo_reads_the_trl_section() -> None:
     assert [note.what for note in imported.notes if note.kind == "not carried over"] == ["trl.replay_buffer_size=8"]
 
 
+def test_gdpo_standardises_each_reward() -> None:
+    trl_section = {"reward_funcs": ["rewards.exact", "rewards.brief"], "scale_rewards": False}
+    imported = import_axolotl({**BASE, "rl": "gdpo", "micro_batch_size": 8, "trl": trl_section})
+    assert resolve(imported.recipe).recipe.settings.scale == "per_reward"
+
+
 def test_full_fine_tuning_with_fsdp_uses_bfloat16_and_full_sharding() -> None:
     imported = import_axolotl({**BASE, "fsdp_config": {"reshard_after_forward": True}, "fsdp_version": 2, "lora_r": 8})
     recipe = resolve(imported.recipe).recipe

@@ -67,7 +67,7 @@ def test_the_schema_lookup_finds_only_existing_settings() -> None:
 
 def test_all_tables_were_read() -> None:
     counts = [sum(row[0] == section.splitlines()[0] for row in ROWS) for section in SECTIONS]
-    assert counts == [55, 9, 8, 21]
+    assert counts == [56, 9, 8, 21]
     assert {len(row) for row in ROWS} == {4}
 
 
@@ -80,7 +80,7 @@ def test_the_fairlead_settings_in_each_row_exist(row: tuple[str, str, str, str])
     for code in re.findall(r"`([^`]+)`", remark):
         overrides = {setting: value for setting, value in find_settings(f"`{code}`") if value is not None}
         if overrides:
-            algorithm = next((name for name in ("dpo", "rloo") if f"{name}." in code), "ppo")
+            algorithm = next((name for name in ("dpo", "rloo", "grpo") if f"{name}." in code), "ppo")
             resolve(algorithm, [f"{key}={value}" for key, value in overrides.items()])
 
 

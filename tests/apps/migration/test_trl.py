@@ -390,3 +390,11 @@ def test_an_imported_configuration_trains(tmp_path: Path) -> None:
     logged = [json.loads(line) for line in (result.path / "metrics.jsonl").read_text().splitlines()]
     losses = [row["loss"] for row in logged if "loss" in row]
     assert len(losses) == 2 and all(loss > 0 for loss in losses)
+
+
+def test_cispo_needs_a_cap_above_one() -> None:
+    values = {"model_name_or_path": "model", "dataset_name": "data", "num_generations": 4, "loss_type": "cispo"}
+    settings = resolve_imported(import_trl(values | {"epsilon_high": 5.0})).settings
+    assert (settings.policy_loss, settings.clip, settings.loss_agg_mode) == ("cispo", (1, 4), "token-mean")
+    with pytest.raises(ConfigError, match=r"caps the probability ratio at 0\.2"):
+        import_trl(values)

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Literal, Self
 
-from pydantic import Field
+from pydantic import Field, model_validator
 
 from fairlead.algorithms.settings.online import AggMode, GroupSettings
 
@@ -14,10 +14,11 @@ class Settings(GroupSettings):
     """Responses sampled per prompt: the group size."""
     epochs: int = Field(default=1, ge=1)
     """Epochs over each round's responses. A minibatch is train.batch_size prompts with all their responses."""
-    scale: Literal["group", "round", "none"] = "group"
+    scale: Literal["group", "round", "none", "per_reward"] = "group"
     """Divide advantages by the standard deviation of the rewards in each prompt's group (group), in the whole round
     (round), or not at all (none, as in Dr. GRPO). group gives more weight to prompts whose responses have similar
-    scores.
+    scores. per_reward (GDPO) standardises each reward of a list within the group, and then their weighted sum over the
+    round, so that only its weight decides how much a reward counts.
     """
     scale_epsilon: float = Field(default=0.0, ge=0)
     """Added to that standard deviation, so that smaller differences between scores count less. TRL adds 1e-4."""
@@ -36,3 +37,18 @@ class Settings(GroupSettings):
     """
     kl_coef: float = Field(default=0.0, ge=0)
     """Coefficient of the KL penalty. With 0, no reference model is loaded, unless an intervention needs one."""
+
+    @model_validator(mode="after")
+    def _check_scale(self) -> Self:
+        changes_sum = {
+            "reward_scaling": self.reward_scaling != "none",
+            "reward_clip": self.reward_clip is not None,
+            "missing_eos_penalty": bool(self.missing_eos_penalty),
+            "use_kl_loss=false": bool(self.kl_coef) and not self.use_kl_loss,
+        }
+        names = [name for name, is_set in changes_sum.items() if is_set]
+        if self.scale == "per_reward" and names:
+            raise ValueError(
+                f"{names[0]} changes the sum of the rewards, which scale=per_reward does not use; leave out one of them"
+            )
+        return self

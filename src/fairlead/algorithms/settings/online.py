@@ -20,6 +20,10 @@ def _require_ascending(limits: tuple[float, float]) -> tuple[float, float]:
 
 
 class PolicySettings(Section):
+    policy_loss: Literal["ppo", "cispo"] = "ppo"
+    """With ppo, a token whose probability ratio is clipped has no gradient. With cispo (MiniMax 2025), the clipped
+    ratio is a constant weight of the token's log-probability, so every token keeps a gradient.
+    """
     clip_range: float | None = Field(default=0.2, gt=0)
     """Clip the probability ratio between the current policy and the policy at the start of the round to [1 -
     clip_range, 1 + clip_range]. null disables clipping.
@@ -67,6 +71,8 @@ class PolicySettings(Section):
             )
         if self.clip_range is None and self.clip_range_high is not None:
             raise ValueError("clip_range_high has no effect with clip_range=null; set clip_range as well")
+        if self.policy_loss == "cispo" and self.dual_clip is not None:
+            raise ValueError("dual_clip has no effect with policy_loss=cispo, which clips the ratio of every token")
         return self
 
     @property

@@ -64,6 +64,8 @@ def import_axolotl(source: Mapping[str, Any], name: str = "Axolotl") -> Imported
             draft.left.setdefault("trl.beta", beta)
             draft.given.setdefault("trl.beta", beta)
         take_rounds(draft, "grpo", AXOLOTL, "trl.")
+        if draft.given["rl"] == "gdpo":
+            draft.put("grpo.scale", "per_reward", "rl")
     else:
         _convert_batch_size(draft)
         draft.copy_or_default("sequence_len", "data.max_length", 512, "Axolotl")
@@ -98,8 +100,6 @@ def _detect_algorithm(draft: RecipeDraft, entries: list[dict[str, Any]]) -> str:
         raise ConfigError(f"rl={method!r} is not supported", "use dpo, kto, orpo, simpo or grpo")
     if draft.take("reward_model"):
         return "reward"
-    if method == "gdpo":
-        draft.note_difference("rl", "imported as GRPO, which normalises the sum of the rewards and not each of them")
 
     is_plain_text = bool(entries) and all(str(entry.get("type")) in ("completion", "pretrain") for entry in entries)
     if METHODS[method] == "sft" and (is_plain_text or draft.given.get("pretraining_dataset")):

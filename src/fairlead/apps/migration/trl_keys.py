@@ -11,7 +11,7 @@ from fairlead.apps.migration.draft import Conversion, choice, ignore_keys
 from fairlead.apps.migration.preference import DPO_LOSSES
 
 GRPO_LOSSES = {
-    **dict.fromkeys(("dapo", "bnpo"), "token-mean"),
+    **dict.fromkeys(("dapo", "bnpo", "cispo"), "token-mean"),
     "grpo": "seq-mean-token-mean",
     "dr_grpo": "seq-mean-token-sum-norm",
 }
@@ -129,7 +129,7 @@ GRPO = {
     "entropy_coef": Conversion("*.entropy_coef", silent=(0,)),
     "use_bias_correction_kl": Conversion(note="the KL gradient is always bias-corrected", silent=(True,)),
     "multi_objective_aggregation": Conversion(
-        note="rewards are summed and then scaled", silent=("sum_then_normalize",)
+        "*.scale", convert=choice({"normalize_then_sum": "per_reward"}), silent=("sum_then_normalize",)
     ),
     "top_entropy_quantile": Conversion(note="the loss covers all response tokens", silent=(1,)),
     "use_adaptive_entropy": Conversion(note="grpo.entropy_coef is constant", silent=(False,)),

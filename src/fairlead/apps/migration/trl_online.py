@@ -78,6 +78,25 @@ def _convert_loss(draft: RecipeDraft, section: str, prefix: str) -> None:
         draft.note_unsupported(
             f"{prefix}loss_type", "this loss is not supported; the recipe averages the clipped loss over all tokens"
         )
+    if loss == "cispo":
+        _convert_cispo(draft, prefix)
+
+
+def _convert_cispo(draft: RecipeDraft, prefix: str) -> None:
+    """For this loss, TRL's epsilon_high is the highest weight itself, and no weight is too low."""
+    epsilon = draft.take_number(f"{prefix}epsilon", 0.2)
+    highest_weight = draft.take_number(f"{prefix}epsilon_high", epsilon)
+    if highest_weight <= 1:
+        raise ConfigError(
+            f"loss_type=cispo caps the probability ratio at {highest_weight}, although every ratio starts at 1",
+            f"set {prefix}epsilon_high above 1, for example to 5",
+        )
+
+    origin = f"{prefix}loss_type"
+    draft.put("grpo.policy_loss", "cispo", origin)
+    draft.put("grpo.clip_range", 1.0, origin)
+    draft.put("grpo.clip_range_high", highest_weight - 1, f"{prefix}epsilon_high - 1")
+    draft.put("grpo.ratio_threshold", None, origin)
 
 
 def _bind_to_section(rule: Conversion, section: str) -> Conversion:

@@ -86,15 +86,21 @@ def _samples_by_itself(job: Job) -> bool:
     return job.is_online and not job.recipe.vllm_servers and job.recipe.common.teacher is None
 
 
+def _check_reward_term(job: Job) -> str | None:
+    if getattr(job.recipe.settings, "scale", None) == "per_reward":
+        return "it changes the sum of the rewards, which scale=per_reward does not use"
+    return _ONLINE(job)
+
+
 _ONLINE = _require(lambda job: job.is_online, "an algorithm that samples responses and scores them")
 _POLICY = _require(_trains_responses, "an algorithm that trains responses to prompts")
 
 CATALOG: dict[str, Entry] = {
-    "reward_bound": Entry("reward", "a bound on the score", _ONLINE),
-    "repetition_penalty": Entry("reward", "a penalty for repetition", _ONLINE),
-    "off_topic_penalty": Entry("reward", "a penalty for ignoring the prompt", _ONLINE, needs_reference=True),
-    "unfinished_penalty": Entry("reward", "a penalty for not ending", _ONLINE),
-    "length_penalty": Entry("reward", "a penalty for being longer than every chosen response", _ONLINE),
+    "reward_bound": Entry("reward", "a bound on the score", _check_reward_term),
+    "repetition_penalty": Entry("reward", "a penalty for repetition", _check_reward_term),
+    "off_topic_penalty": Entry("reward", "a penalty for ignoring the prompt", _check_reward_term, needs_reference=True),
+    "unfinished_penalty": Entry("reward", "a penalty for not ending", _check_reward_term),
+    "length_penalty": Entry("reward", "a penalty for being longer than every chosen response", _check_reward_term),
     "preferred_imitation": Entry(
         "loss",
         "an SFT term for the chosen responses, if they score above the model's own",

@@ -11,7 +11,7 @@ from torch import Tensor
 from fairlead.algorithms.settings.online import OnlineSettings, PolicySettings
 from fairlead.ops.kl import k2, k3
 from fairlead.ops.masked import masked_sum
-from fairlead.ops.policy import clipped_surrogate, is_clipped, sequence_ratio, token_ratio
+from fairlead.ops.policy import cispo_loss, clipped_surrogate, is_clipped, sequence_ratio, token_ratio
 from fairlead.types import LossFn, Mean, Metrics, Outputs, RolloutBatch, Term
 
 
@@ -61,7 +61,7 @@ def corrects_sampler(settings: OnlineSettings) -> bool:
 def surrogate_term(
     outputs: Outputs, batch: RolloutBatch, *, settings: PolicySettings, reduce: Reduce
 ) -> tuple[Tensor, Metrics]:
-    """Return the clipped surrogate loss, multiplied by the importance weights if the batch has any."""
+    """Return the loss of `policy_loss`, multiplied by the importance weights if the batch has any."""
     mask = batch.loss_mask
     low, high = settings.clip
     new = outputs.logprobs
@@ -75,14 +75,18 @@ def surrogate_term(
     ratio = token_ratios
     if settings.importance_sampling_level == "sequence":
         ratio = sequence_ratio(new, old, mask, batch.sequence_ids, batch.num_sequences)
-    loss = clipped_surrogate(ratio, batch.advantages, low, high, dual_clip=settings.dual_clip)
+    if settings.policy_loss == "cispo":
+        loss = cispo_loss(new, ratio, batch.advantages, low, high)
+        clipped = (ratio < 1 - low) | (ratio > 1 + high)
+    else:
+        loss = clipped_surrogate(ratio, batch.advantages, low, high, dual_clip=settings.dual_clip)
+        clipped = is_clipped(ratio, batch.advantages, low, high, dual_clip=settings.dual_clip)
     if weights is not None:
         loss = loss * weights
     exceeds_threshold = torch.zeros_like(mask)
     if settings.ratio_threshold is not None:
         exceeds_threshold = ~(ratio.detach() <= settings.ratio_threshold)  # This is also true for NaN.
     loss = torch.where(exceeds_threshold, 0.0, loss)
-    clipped = is_clipped(ratio, batch.advantages, low, high, dual_clip=settings.dual_clip)
     count = mask.sum().float()  # `batch.counts` may include responses that were removed as redundant.
     return reduce(loss, batch), {
         "policy/clip_fraction": Mean(masked_sum(clipped.float(), mask), count),
