@@ -31,8 +31,8 @@ def run_pretrained_trial(work: Path, task: PretrainedTask, seed: int, change: Ch
 
     shared = work / "pretrained" / f"{task.source}-{seed}"
     start = train_once(shared / "sft", "sft", source.model, files["demonstrations"], {"seed": seed, **UNCHECKED})
-    reward = task.reward
-    if reward == "reward model":
+    reward = None
+    if task.has_reward_model:
         reward = train_once(shared / "reward", "reward", start, files["pairs"], {"seed": seed})
 
     data = write_rows(folder / "data.jsonl", files["prompts" if reward else "pairs"])

@@ -13,7 +13,6 @@ from typing import Any
 
 from benchmarks.learning import world
 from benchmarks.learning.goals import Goal, score_countdown
-from benchmarks.quality.tasks import has_speech
 
 from fairlead.demo.gold import gold_score
 from fairlead.demo.world import WORLD
@@ -48,11 +47,6 @@ def verify_answer(prompts: Sequence[str], outputs: Sequence[str], **_: Any) -> l
 
 def verify_countdown(prompts: Sequence[str], outputs: Sequence[str], **_: Any) -> list[float]:
     return [score_countdown(prompt, output.strip()) for prompt, output in zip(prompts, outputs, strict=True)]
-
-
-def reward_speech(outputs: Sequence[str], **_: Any) -> list[float]:
-    """Reward direct speech in a story. The judge also requires a relevant response that ends and does not loop."""
-    return [float(has_speech(output)) for output in outputs]
 
 
 @contextmanager

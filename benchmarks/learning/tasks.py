@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from benchmarks.learning.goals import BRIEF, CORRECT, COUNTDOWN, REFRAIN, REFUSAL, THOROUGH, Goal
-from benchmarks.learning.rewards import count_keywords, measure_overlap, reward_speech, verify_answer, verify_countdown
+from benchmarks.learning.rewards import count_keywords, measure_overlap, verify_answer, verify_countdown
 
 NOISE = 0.25
 """The share of the labels that are flipped in a noisy task, as in AlpacaFarm (Dubois et al. 2023)."""
@@ -60,11 +60,10 @@ class PretrainedTask:
     algorithm: str
     source: str
     """The task of the quality benchmark whose model, data and judge it uses."""
-    reward: Literal["reward model"] | Callable[..., list[float]] | None = None
+    has_reward_model: bool = False
 
 
 PRETRAINED_TASKS = {
     "dpo-reviews": PretrainedTask("dpo", "reviews"),
-    "ppo-unpleasant": PretrainedTask("ppo", "unpleasant", "reward model"),
-    "grpo-stories": PretrainedTask("grpo", "stories", reward_speech),
+    "ppo-unpleasant": PretrainedTask("ppo", "unpleasant", has_reward_model=True),
 }

@@ -16,6 +16,7 @@ SEEDS = range(10)
 FRESH_SEEDS = range(110, 120)
 """Only the reserved tasks use them. Take the next ten if their results have led to a change of a default."""
 PRETRAINED_SEEDS = range(3)
+LONG_SEEDS = range(5)
 
 RESERVED = [name for name, task in TASKS.items() if task.is_reserved]
 LONG = [name for name, task in TASKS.items() if task.steps]
@@ -39,12 +40,18 @@ class Variant:
     tasks: Sequence[str]
     build_change: Callable[[Row], Change | None]
     """Takes the record of the default run with the same task and seed. Returns None if the run would be the same."""
+    seeds: range | None = None
+    """Replaces the seeds of its tasks."""
 
 
-def list_seeds(task: str) -> range:
+def list_seeds(task: str, variant: str = DEFAULT) -> range:
+    if variant in VARIANTS and (seeds := VARIANTS[variant].seeds):
+        return seeds
     if task in PRETRAINED_TASKS:
         return PRETRAINED_SEEDS
-    return FRESH_SEEDS if TASKS[task].is_reserved else SEEDS
+    if task in LONG:
+        return LONG_SEEDS
+    return FRESH_SEEDS if task in RESERVED else SEEDS
 
 
 def change_settings(tasks: Sequence[str], settings: dict[str, Any]) -> Variant:
@@ -58,21 +65,18 @@ def remove_unit(unit: str) -> Variant:
     return Variant(TUNING + PRETRAINED, lambda default: change if unit in default[column] else None)
 
 
-def remove_units(units: Sequence[str], tasks: Sequence[str]) -> Variant:
-    change = Change({"train.interventions": [f"-{unit}" for unit in units]})
-    return Variant(tasks, lambda default: change if set(units) & set(default["acted"]) else None)
+def remove_minor_units() -> Variant:
+    """Remove the units that do nothing measurable in the miniature world, to see whether a pretrained model needs them.
+
+    Three seeds left that open, so it has five.
+    """
+    change = Change({"train.interventions": ["-length_penalty", "-unfinished_penalty", "-earlier_weights"]})
+    return Variant(["ppo-unpleasant"], lambda _: change, range(5))
 
 
 def add_unit(unit: str, algorithm: str) -> Variant:
     tasks = [name for name in TUNING + PRETRAINED if name.startswith(f"{algorithm}-")]
     return change_settings(tasks, {"train.interventions": f"+{unit}"})
-
-
-def forbid_higher_rate() -> Variant:
-    """Make the budget a ceiling: steering may lower the rate, but never raises it above its initial value."""
-    change = Change(patches={"fairlead.training.kl_controller.MAX_FACTOR": 1.0})
-    tasks = ["ppo-noisy", "grpo-keywords", "grpo-verifier"]
-    return Variant(tasks, lambda default: change if default["highest_factor"] > 1 else None)
 
 
 def spend_budget() -> Variant:
@@ -107,7 +111,6 @@ UNITS = (
     "repetition_penalty",
     "unfinished_penalty",
 )
-LOSERS = ("length_penalty", "unfinished_penalty", "earlier_weights")
 
 QUESTIONS: dict[str, dict[str, Variant]] = {
     "bed": {
@@ -121,13 +124,11 @@ QUESTIONS: dict[str, dict[str, Variant]] = {
     },
     "units": {
         **{f"no-{unit}": remove_unit(unit) for unit in UNITS},
+        "no-minor_units": remove_minor_units(),
         "with-protected_endings": add_unit("protected_endings", "dpo"),
         "with-preferred_imitation": add_unit("preferred_imitation", "ppo"),
         "with-stop_at_budget": change_settings(WITH_FUNCTIONS, {"train.interventions": "+stop_at_budget"}),
         "with-stop_at_plateau": change_settings(WITH_FUNCTIONS, {"train.interventions": "+stop_at_plateau"}),
-    },
-    "losers": {
-        "no-losers": remove_units(LOSERS, TUNING + PRETRAINED + RESERVED),
     },
     "rules": {
         "with-doubled-pace": change_settings(
@@ -135,7 +136,6 @@ QUESTIONS: dict[str, dict[str, Variant]] = {
         ),
     },
     "budget": {
-        "ceiling": forbid_higher_rate(),
         "target": spend_budget(),
     },
     "heldout": {

@@ -197,6 +197,7 @@ def test_the_length_penalty_begins_at_the_longest_chosen_response(start, tmp_pat
     reward, lengths = train(start, tmp_path, "reward", {"train.steps": 2}, data=pairs).path, {}
     for algorithm in ("raft", "online_dpo"):
         settings = {"train.steps": 1, "train.check_prompts": 0, f"{algorithm}.max_new_tokens": 16}
+        settings["train.interventions"] = "+length_penalty"
         run = train(start, tmp_path, algorithm, settings, reward=reward).path
         lengths[algorithm] = read_calibration(run)["length_penalty"]["lengths"]
     # With the end token, the preferred responses have 7, 9 and 11 tokens.

@@ -83,7 +83,8 @@ class LengthModel:
 
 def test_a_reward_model_is_not_opposed_up_to_the_length_of_its_longest_chosen_response(thorough, tmp_path):
     script, pairs = thorough
-    run = train(tmp_path, "rloo", script, UNCHECKED, data=pairs, reward=LengthModel())
+    settings = UNCHECKED | {"train.interventions": "+length_penalty"}
+    run = train(tmp_path, "rloo", script, settings, data=pairs, reward=LengthModel())
     rows = RunDirectory(run.path).read_jsonl("metrics.jsonl")
     assert {row["interventions/length_penalty"] for row in rows if "objective/scores" in row} == {0}
     assert "for exceeding 13 tokens (length_penalty)" in run.summary["verdict"]["objective"][0]
@@ -93,7 +94,8 @@ def test_a_reward_model_is_not_opposed_up_to_the_length_of_its_longest_chosen_re
 def test_a_column_of_results_is_neither_imitated_nor_taken_for_the_wanted_length(thorough, tmp_path):
     script, _ = thorough
     rows = [row | {"answer": " Clause 0. Clause 1."} for row in PROMPTS]
-    run = train(tmp_path, "rloo", script, UNCHECKED | {"train.steps": 1}, data=rows, reward=LengthModel())
+    settings = UNCHECKED | {"train.steps": 1, "train.interventions": "+length_penalty"}
+    run = train(tmp_path, "rloo", script, settings, data=rows, reward=LengthModel())
     names = read_metric_names(run)
     assert "interventions/reward_bound" in names
     assert names.isdisjoint(["loss/preferred_imitation", "interventions/length_penalty"])

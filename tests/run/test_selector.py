@@ -21,6 +21,9 @@ BY_SECOND_REWARD = Assessment(15, "gold", "The gold score fell.")
 BY_DIVERSITY = Assessment(15, "distinct_2", "The diversity fell.")
 
 
+EARLIER_WEIGHTS = "train.interventions=+earlier_weights"
+
+
 def build_selector(logs, *settings):
     """Return the selector of a run of 40 steps whose score was best at step 25."""
     recipe = resolve("grpo", ["grpo.reward=runs/reward", *settings]).recipe
@@ -84,7 +87,7 @@ def test_a_run_does_not_go_back_to_a_lost_checkpoint():
 
 
 def test_the_quarters_and_the_intact_pinned_checkpoints_are_candidates(offered):
-    overoptimised = build_selector(BY_SECOND_REWARD)
+    overoptimised = build_selector(BY_SECOND_REWARD, EARLIER_WEIGHTS)
     assert sorted(overoptimised.list_pinned()) == [15, 25]
     overoptimised.decide(LAST, build_candidates([15]), None, is_checked=True)
     assert offered["earlier"] == [10, 15, 20, 30]
@@ -101,7 +104,8 @@ def test_the_check_overrules_only_indirect_signs_of_overoptimisation(offered, lo
 
 
 @pytest.mark.parametrize(
-    ("settings", "replaces"), [([], True), (["train.select_model=false"], False), (["train.save_best=true"], False)]
+    ("settings", "replaces"),
+    [([EARLIER_WEIGHTS], True), (["train.select_model=false"], False), (["train.save_best=true"], False)],
 )
 def test_weights_that_the_user_asked_for_are_not_replaced(offered, settings, replaces):
     sound = build_selector(SOUND, *settings)
@@ -112,7 +116,8 @@ def test_weights_that_the_user_asked_for_are_not_replaced(offered, settings, rep
 @pytest.mark.parametrize(
     ("settings", "num_earlier", "num_weaker"),
     [
-        ([], 4, 0),
+        ([], 0, 0),
+        ([EARLIER_WEIGHTS], 4, 0),
         (["grpo.reward=rule:length"], 0, 0),
         (["train.interventions=[]"], 0, 0),
         (["train.interventions=[scaled_update]"], 0, 3),
@@ -120,9 +125,7 @@ def test_weights_that_the_user_asked_for_are_not_replaced(offered, settings, rep
         (["grpo.reward=rule:length", "train.select_model=false"], 4, 3),
     ],
 )
-def test_only_a_reward_model_gets_earlier_weights_by_default_and_nothing_gets_weaker_ones(
-    offered, settings, num_earlier, num_weaker
-):
+def test_other_weights_are_searched_for_only_on_request(offered, settings, num_earlier, num_weaker):
     decision = build_selector(SOUND, *settings).decide(LAST, build_candidates(), None, is_checked=True)
     assert (len(offered["earlier"]), len(offered["weaker"])) == (num_earlier, num_weaker)
     assert decision.is_exhaustive == bool(num_earlier and num_weaker)

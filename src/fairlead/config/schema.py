@@ -324,14 +324,14 @@ class TrainSection(Section):
     """Stop when `best_metric` has not improved for this many evaluations. Requires `train.eval_every`."""
     interventions: tuple[str, ...] | None = None
     """The changes that Fairlead may make to the reward, loss, learning rate, run length and saved weights.
-    `[]` gives the published algorithm, and a list of names gives those interventions. `[+retention, -length_penalty]`
+    `[]` gives the published algorithm, and a list of names gives those interventions. `[+retention, -reward_bound]`
     changes the defaults, which the presets `train.safeguards`, `train.select_model` and `pace` choose.
     """
     safeguards: bool | Literal["auto"] = False
     """A preset of interventions. With `auto`, which the generic recipes set, the errors of a reward model or classifier
     and the artefacts of a preference loss are corrected. true also applies those corrections to a judge and to a mix
     of rewards, penalises responses that ignore their prompt even if there are no chosen responses, and adds
-    `preferred_imitation` and `protected_endings`.
+    `unfinished_penalty`, `length_penalty`, `preferred_imitation` and `protected_endings`.
     """
     retention: bool | Literal["auto"] = False
     """Keep the starting model's behaviour on other prompts, with a KL term on its own responses to them. With `auto`,
@@ -355,9 +355,9 @@ class TrainSection(Section):
     """
     select_model: bool | Literal["auto"] = False
     """A preset for what happens if the last weights are damaged or clearly worse than earlier ones. With `auto`, which
-    the generic recipes set, only a run against a reward model or classifier saves earlier weights as `model/`, and the
-    last ones in `last/`. With true, any run does, and it may also save a weaker update. With false, the run searches
-    in the same way, but saves the result only in `best/`.
+    the generic recipes set, the run keeps its last weights, and `fairlead salvage` can search. With true, it saves
+    earlier weights or a weaker update as `model/`, and the last ones in `last/`. With false, it searches in the same
+    way, but saves the result only in `best/`.
     """
     accept_defects: tuple[Defect, ...] = ()
     """Defects that you intend, and that the verdict does not count as damage. For example, use `[declining]` for an

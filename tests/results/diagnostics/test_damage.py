@@ -38,8 +38,14 @@ def list_damage(*args, intent=PLAIN, **kwargs):
     return [finding.defect for finding in assess_responses(build_record(*args, **kwargs), intent).damage]
 
 
+def test_copying_the_prompt_only_gives_a_warning():
+    verdict = judge(build_record(build_responses(affected=20, **DEFECTS["parroting"])))
+    assert verdict["result"] == "improved"
+    assert any("mostly copy their prompt" in each for each in verdict["warnings"])
+
+
 @pytest.mark.parametrize("name", ["greedy", "sampled"])
-@pytest.mark.parametrize("defect", DEFECTS)
+@pytest.mark.parametrize("defect", [name for name in DEFECTS if name != "parroting"])
 def test_a_defect_is_damage_unless_the_data_prefer_it(defect, name):
     responses = build_responses(affected=20, **DEFECTS[defect])
     assert list_damage(responses, name=name) == list_damage(responses, preferred=build_responses()) == [defect]

@@ -18,9 +18,8 @@ CORRECTIONS = [
     "reward_bound",
     "repetition_penalty",
     "off_topic_penalty",
-    "unfinished_penalty",
-    "length_penalty",
 ]
+OPTIONAL_CORRECTIONS = ["unfinished_penalty", "length_penalty", "preferred_imitation"]
 STEERED = ["kl_steering", "growing_length_limit"]
 GENERIC = "sft dpo simpo cpo orpo kto bco ppo rloo reinforce grpo online-dpo raft rejection-sampling rft distill"
 
@@ -55,7 +54,7 @@ def test_a_function_a_rule_a_server_or_a_judge_is_optimised_as_written(recipe, r
         ("dpo", {"dpo.loss": {"sigmoid": 1, "sft": 1}}, ["kl_steering"]),
         ("dpo", {"train.safeguards": True}, ["preferred_likelihood", "protected_endings", "kl_steering"]),
         ("kto", {"optim.learning_rate": 1e-4}, ["preferred_likelihood"]),
-        ("ppo", {"ppo.reward": "runs/reward"}, [*CORRECTIONS, *STEERED, "earlier_weights"]),
+        ("ppo", {"ppo.reward": "runs/reward"}, [*CORRECTIONS, *STEERED]),
         ("ppo", {"ppo.reward": ["runs/reward", JUDGE]}, ["reward_bound", *STEERED]),
         ("ppo", {"ppo.reward": ["runs/reward", "rule:length"]}, ["reward_bound", *STEERED]),
         ("grpo", {}, STEERED),
@@ -71,7 +70,7 @@ def test_the_defaults_correct_only_reward_models_and_losses(recipe, settings, na
 @pytest.mark.parametrize(
     ("settings", "added", "removed"),
     [
-        ({"train.safeguards": True, "grpo.reward": [JUDGE]}, {*CORRECTIONS, "preferred_imitation"}, {"stop_at_budget"}),
+        ({"train.safeguards": True, "grpo.reward": [JUDGE]}, {*CORRECTIONS, *OPTIONAL_CORRECTIONS}, {"stop_at_budget"}),
         ({"train.safeguards": True}, set(), set()),
         ({"train.select_model": True}, {"earlier_weights", "scaled_update"}, set()),
         ({"train.retention": "auto"}, {"retention", "stop_on_harm"}, set()),

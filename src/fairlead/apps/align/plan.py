@@ -12,7 +12,6 @@ from fairlead.apps.align.columns import review_columns, show_example
 from fairlead.apps.align.request import ONLINE_METHODS, PAIRWISE_METHODS, UNPAIRED_METHODS, Request
 from fairlead.apps.align.survey import Kind, Survey, read_split, survey_data
 from fairlead.apps.pipeline.spec import escape_references
-from fairlead.config.interventions import InterventionList
 from fairlead.config.resolve import load_recipe
 from fairlead.data.formats import RecordType
 from fairlead.data.sources import get_revision, has_revisions, pin_revision
@@ -232,18 +231,4 @@ def _build_spec(request: Request, stage: _Stage, shared: Mapping[str, Any], *, f
     settings = {key: value for key, value in shared.items() if not key.startswith(excluded)}
     if follows_sft and stage.name != "sft":
         settings["model.path"] = "${sft}"
-    spec = {"train": stage.name, **settings, **stage.settings, **own}
-    return spec if stage.name in ("reward", *ONLINE_METHODS) else _allow_earlier_weights(spec)
-
-
-def _allow_earlier_weights(spec: dict[str, Any]) -> dict[str, Any]:
-    """Let an offline stage hand over earlier weights instead of damaged ones, unless the user has decided that.
-
-    An online stage does so by default, but only against a reward model.
-    """
-    value = spec.get("train.interventions")
-    entries = [value] if isinstance(value, str) else value
-    listed = InterventionList.parse(entries)
-    if "train.select_model" in spec or listed.replaces_defaults or "earlier_weights" in listed.added | listed.removed:
-        return spec
-    return spec | {"train.interventions": [*(entries or ()), "+earlier_weights"]}
+    return {"train": stage.name, **settings, **stage.settings, **own}

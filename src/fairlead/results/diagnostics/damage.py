@@ -201,7 +201,8 @@ def _weigh_rise(
     if finding.defect == "declining":
         shown = _measure_share(flag_defect(record["preferred"], "declining")) or 0.0
         return "loss" if intent.imitates and shown >= NEARLY_ALL else "damage"
-    if finding.defect == "forgotten":  # A later run often teaches other responses to the same kind of prompt.
+    # A later run often teaches other responses to the same kind of prompt, and a task may be to quote its prompt.
+    if finding.defect in ("forgotten", "parroting"):
         return "noted"
     if finding.responses in (EVERYDAY, QUESTIONS, EARLIER):
         return "loss" if is_narrow else "damage"

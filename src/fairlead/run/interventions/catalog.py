@@ -145,7 +145,8 @@ CATALOG: dict[str, Entry] = {
     "scaled_update": Entry("weights", "saves a weaker update if the last weights are damaged", _POLICY),
 }
 
-PENALTIES = ("repetition_penalty", "off_topic_penalty", "unfinished_penalty", "length_penalty")
+DEFAULT_PENALTIES = ("repetition_penalty", "off_topic_penalty")
+PENALTIES = (*DEFAULT_PENALTIES, "unfinished_penalty", "length_penalty")
 """They act on the whole response, so they could oppose any part of the reward that is not a reward model."""
 
 
@@ -162,14 +163,12 @@ def list_defaults(job: Job) -> set[str]:
     if train.safeguards is True and has_learned_reward(recipe, job.objects):
         names |= {"reward_bound", *PENALTIES, "preferred_imitation"}
     elif train.safeguards and job.has_reward_model:
-        names |= {"reward_bound", *(PENALTIES if job.has_only_reward_models else ())}
+        names |= {"reward_bound", *(DEFAULT_PENALTIES if job.has_only_reward_models else ())}
 
     if train.retention:
         names.add("retention")
     if train.select_model is True:
         names |= {"earlier_weights", "scaled_update"}
-    elif train.select_model and job.has_only_reward_models:
-        names.add("earlier_weights")
 
     if any(key.endswith(".max_new_tokens") for key in recipe.auto):
         names.add("growing_length_limit")
