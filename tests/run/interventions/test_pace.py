@@ -129,3 +129,7 @@ def test_a_fixed_learning_rate_does_not_remove_the_stop_at_a_plateau(monkeypatch
 )
 def test_the_rate_rises_less_for_an_automatic_budget_in_a_long_run_or_with_a_reward_model(settings, num_rounds, factor):
     assert budget.choose_max_factor(build_setup("grpo", settings).stage, num_rounds) == factor
+
+
+def test_the_rate_of_a_long_run_on_a_verifier_may_rise_as_in_a_short_run():
+    assert budget.choose_max_factor(build_setup("grpo", {}).stage, 900, has_verifier=True) == 10

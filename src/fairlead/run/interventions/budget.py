@@ -49,13 +49,13 @@ def exempts_verifier(stage: RunContext) -> bool:
     return is_fast(stage) and not is_strict(stage) and stage.recipe.common.pace != "adaptive"
 
 
-def choose_max_factor(stage: RunContext, num_rounds: float) -> float:
+def choose_max_factor(stage: RunContext, num_rounds: float, *, has_verifier: bool = False) -> float:
     """Return how far the rate may rise. An automatic budget is not worth spending at any price.
 
     A higher rate gets a short run to its goal in time. A long run gets there anyway, and a rate that then rises to
-    spend the rest of its budget only adds noise.
+    spend the rest of its budget only adds noise. A verifier is an exception, because its maximum is worth reaching.
     """
-    if is_strict(stage):
+    if is_strict(stage) or (has_verifier and exempts_verifier(stage)):
         return MAX_FACTOR
     factor = max(1.0, MAX_FACTOR * ROUNDS / max(num_rounds, ROUNDS))
     return min(factor, MAX_REWARD_MODEL_FACTOR) if Job(stage.recipe, stage.objects).has_reward_model else factor

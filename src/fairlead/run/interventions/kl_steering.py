@@ -115,9 +115,10 @@ class KLSteering(Intervention):
         stage = self._stage
         num_rounds = self._setup.num_steps / rounds.steps_per_round
         is_at_cap = self._is_capped and self._controller.factor >= MAX_OFFLINE_FACTOR
+        limit = budget.choose_max_factor(stage, num_rounds, has_verifier=rounds.has_verifier)
         return RateBounds(
             may_grow=rounds.has_signal and not is_at_cap,
-            limit=budget.choose_max_factor(stage, num_rounds) if self.limits_rate else math.inf,
+            limit=limit if self.limits_rate else math.inf,
             doubles_pace=budget.is_fast(stage) and has_open_length(stage.recipe) and may_be_rising(rounds.means),
         )
 
