@@ -115,8 +115,6 @@ def device_group(device: torch.device) -> Any:
 class Group(Ranks):
     """Ranks that connect through ``store``. They use gloo on CPUs and NCCL on GPUs."""
 
-    timeout: float  # pyright: ignore[reportIncompatibleVariableOverride]
-
     def __init__(self, store: Store, rank: int, size: int, *, device: torch.device, timeout: float) -> None:
         self.rank = rank
         self.size = size
@@ -237,7 +235,7 @@ class Group(Ranks):
         is_done = threading.Event()
 
         def announce() -> None:
-            while not is_done.wait(self.timeout / 4):
+            while not is_done.wait(self._wait.total_seconds() / 4):
                 with self._sending:
                     if not is_done.is_set():
                         self._exchange_heads(_BUSY, b"")
@@ -370,7 +368,7 @@ class Group(Ranks):
             )
         behind = [rank for rank in silent if self._get_collective_count(rank) < self._num_collectives]
         names = ", ".join(map(self._describe_rank, behind or silent))
-        if waited < 0.9 * self.timeout:
+        if waited < 0.9 * self._wait.total_seconds():
             return RanksError(f"{names} died without an error message", hint)
         return RanksError(
             f"{names} did not respond for {waited:.0f} s (train.timeout)",
