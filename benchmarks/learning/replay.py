@@ -55,7 +55,7 @@ def update_archive(archive: Path, work: Path, keys: Iterable[Key]) -> None:
         if texts is not None and texts["check"] is not None:
             texts.pop("responses", None)  # The verdict never reads the responses to the test prompts.
             lines.append(json.dumps({"key": key, "texts": texts}, separators=(",", ":")) + "\n")
-    archive.write_bytes(lzma.compress("".join(lines).encode()))
+    archive.write_bytes(lzma.compress("".join(lines).encode(), preset=9 | lzma.PRESET_EXTREME))
 
 
 @dataclass(frozen=True)

@@ -3,7 +3,8 @@
 - Dr. GRPO (Liu et al. 2025): ``scale=none loss_agg_mode=seq-mean-token-sum-norm``
 - DAPO (Yu et al. 2025): ``clip_range_high=0.28 loss_agg_mode=token-mean drop_responses=[truncated] max_refills=3``
 - GSPO (Zheng et al. 2025): ``importance_sampling_level=sequence clip_range=3e-4 clip_range_high=4e-4``
-- CISPO (MiniMax 2025): ``policy_loss=cispo clip_range=1 clip_range_high=4 loss_agg_mode=token-mean``
+- CISPO (MiniMax 2025): ``policy_loss=cispo clip_range=1 clip_range_high=4 ratio_threshold=null
+  loss_agg_mode=token-mean``
 - GDPO (Liu et al. 2026): ``scale=per_reward``
 
 These settings are in the ``grpo`` section.
