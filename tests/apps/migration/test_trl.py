@@ -396,5 +396,7 @@ def test_cispo_needs_a_cap_above_one() -> None:
     values = {"model_name_or_path": "model", "dataset_name": "data", "num_generations": 4, "loss_type": "cispo"}
     settings = resolve_imported(import_trl(values | {"epsilon_high": 5.0})).settings
     assert (settings.policy_loss, settings.clip, settings.loss_agg_mode) == ("cispo", (1, 4), "token-mean")
-    with pytest.raises(ConfigError, match=r"caps the probability ratio at 0\.2"):
-        import_trl(values)
+
+    uncapped = import_trl(values)
+    assert any("caps the probability ratio at 0.2" in note for note in format_notes(uncapped))
+    assert resolve_imported(uncapped).settings.policy_loss == "ppo"

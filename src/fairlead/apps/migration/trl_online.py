@@ -84,14 +84,18 @@ def _convert_loss(draft: RecipeDraft, section: str, prefix: str) -> None:
 
 def _convert_cispo(draft: RecipeDraft, prefix: str) -> None:
     """For this loss, TRL's epsilon_high is the highest weight itself, and no weight is too low."""
-    epsilon = draft.take_number(f"{prefix}epsilon", 0.2)
-    highest_weight = draft.take_number(f"{prefix}epsilon_high", epsilon)
+    keys = (f"{prefix}epsilon_high", f"{prefix}epsilon")
+    highest_weight = next(filter(None, map(draft.peek_number, keys)), 0.2)
     if highest_weight <= 1:
-        raise ConfigError(
-            f"loss_type=cispo caps the probability ratio at {highest_weight}, although every ratio starts at 1",
-            f"set {prefix}epsilon_high above 1, for example to 5",
+        draft.note_unsupported(
+            f"{prefix}loss_type",
+            f"it caps the probability ratio at {highest_weight}, although every ratio starts at 1, so the recipe has "
+            f"the clipped loss; set {prefix}epsilon_high above 1, for example to 5",
         )
+        return
 
+    for key in keys:
+        draft.take(key)
     origin = f"{prefix}loss_type"
     draft.put("grpo.policy_loss", "cispo", origin)
     draft.put("grpo.clip_range", 1.0, origin)
