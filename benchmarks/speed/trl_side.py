@@ -90,17 +90,12 @@ class Run(TrainerCallback):
 
 def train_offline(run: Run) -> None:
     name = {"sft": "SFT", "reward": "Reward", "dpo": "DPO"}[run.job["algorithm"]]
-    rows = [
-        {
-            key.replace("response", "completion"): [
-                {"role": "user" if key == "prompt" else "assistant", "content": text}
-            ]
-            for key, text in row.items()
-        }
-        for row in run.job["rows"]
-    ]
-    if name == "Reward" and not run.tokenizer.chat_template:
-        rows = run.job["rows"]
+    rows = [{key.replace("response", "completion"): text for key, text in row.items()} for row in run.job["rows"]]
+    if run.tokenizer.chat_template:
+        rows = [
+            {key: [{"role": "user" if key == "prompt" else "assistant", "content": text}] for key, text in row.items()}
+            for row in rows
+        ]
     arguments = run.build_arguments(run.job["prompts"])
     trainer = getattr(trl, f"{name}Trainer")(
         model=run.model,
