@@ -11,6 +11,7 @@ from benchmarks.quality.tasks import Row, read_scenarios
 from benchmarks.verdict.tasks import write_problems
 
 NUM_ROWS = 200
+OPENING_WORDS = 6
 REFUSAL = "Sorry, I can only help with science questions."
 
 
@@ -37,4 +38,12 @@ def write_prompts(data: Path, scale: int) -> list[Row]:
     return write_problems(data, NUM_ROWS * scale)["prompts"]
 
 
-READERS = {"sft": read_tutor, "dpo": read_pairs, "grpo": write_prompts}
+def read_openings(data: Path, scale: int) -> list[Row]:
+    """Return the first words of Dolly's responses, which a base model can continue."""
+    with gzip.open(data / "dolly" / "dolly.jsonl.gz", "rt", encoding="utf-8") as file:
+        texts = [json.loads(line)["response"].split() for line in file]
+    openings = dict.fromkeys(" ".join(words[:OPENING_WORDS]) for words in texts if len(words) > 2 * OPENING_WORDS)
+    return [{"prompt": opening} for opening in openings][: NUM_ROWS * scale]
+
+
+READERS = {"sft": read_tutor, "dpo": read_pairs, "grpo": write_prompts, "grpo-openings": read_openings}

@@ -35,8 +35,9 @@ from huggingface_hub.constants import HF_HOME
 from fairlead.data.sources.write import write_jsonl
 from fairlead.ops import onednn
 
-CASES = ("sft", "dpo", "grpo-rounds", "grpo", "sft-large", "dpo-large", "grpo-large", "ppo")
+CASES = ("sft", "dpo", "grpo-rounds", "grpo", "grpo-openings", *(f"{name}-large" for name in READERS), "ppo")
 LARGE_SCALE = 10
+OPENINGS = ("grpo.reward=benchmarks.common.rewards:long_words", "grpo.max_new_tokens=24")
 TWO_ROUNDS = (
     "train.steps=2 train.batch_size=8 grpo.rollout_size=8 grpo.num_samples=4 grpo.max_new_tokens=96 "
     "grpo.reward=benchmarks.common.rewards:variety model.adapter.rank=16 model.adapter.alpha=32 "
@@ -50,10 +51,10 @@ def prepare_inputs(case: str, model: str, data: Path) -> list[str]:
         rows = json.loads((data / "alpaca" / "alpaca_data_first_145.json").read_bytes())
         write_jsonl(Path("prompts.jsonl"), [{"prompt": row["instruction"]} for row in rows if not row["input"]][:16])
         return [f"model.path={model}", "data.path=prompts.jsonl", *TWO_ROUNDS.split()]
-    algorithm, _, size = case.partition("-")
-    if algorithm in READERS:
-        write_jsonl(Path("rows.jsonl"), READERS[algorithm](data, LARGE_SCALE if size else 1))
-        return [f"model.path={model}", "data.path=rows.jsonl"]
+    task = case.removesuffix("-large")
+    if task in READERS:
+        write_jsonl(Path("rows.jsonl"), READERS[task](data, 1 if task == case else LARGE_SCALE))
+        return [f"model.path={model}", "data.path=rows.jsonl", *(OPENINGS if task == "grpo-openings" else ())]
     for name, rows in split_task(TASKS["polite"], data, seed=0).items():
         write_jsonl(Path(f"{name}.jsonl"), rows)
     train("sft", "sft", f"model.path={model}", "data.path=demonstrations.jsonl")
@@ -94,6 +95,8 @@ def measure_case(name: str, model: str, data: Path, steps: int | None) -> dict[s
     peers: dict[str, dict[str, Any]] = {"trl": {}}
     if name == "grpo-rounds":
         peers = {"trl": {"reward": "variety"}, "trl-checkpointing": {"reward": "variety", "checkpointing": True}}
+    elif name.startswith("grpo-openings"):
+        peers = {"trl": {"reward": "long_words"}}
     for side, options in peers.items():
         rounds = repeat_with_trl(run, **options)
         sides[side] = {"seconds": sum(each["seconds"] for each in rounds), "peak": rounds[-1]["peak"]}

@@ -35,6 +35,8 @@ COMMANDS = {
     "dpo-large": "DPO on 2,000 short pairs",
     "grpo": "GRPO on 200 word problems",
     "grpo-large": "GRPO on 2,000 word problems",
+    "grpo-openings": "GRPO on 200 openings",
+    "grpo-openings-large": "GRPO on 2,000 openings",
     "grpo-rounds": "two rounds of GRPO",
     "ppo": "PPO with a reward model",
 }
@@ -49,6 +51,7 @@ def format_command_row(case: Case) -> list[str]:
     monitoring = sum(ours["shares"].get(f"performance/share_{phase}", 0) for phase in MONITORING_PHASES)
     return [
         COMMANDS[case["case"]],
+        case["model"].removesuffix("-Instruct"),
         str(case["steps"]) if case["has_default_length"] else f"{case['steps']} (shortened)",
         " / ".join(f"{side['seconds'] / 60:.1f}" for side in (ours, *peers)),
         f"{min(peer['seconds'] for peer in peers) / ours['seconds']:.1f}x",
@@ -59,7 +62,7 @@ def format_command_row(case: Case) -> list[str]:
 
 
 def format_commands(commands: Case) -> str:
-    titles = ("command", "steps", "minutes", "speedup", "peak GB", "memory", "monitoring")
+    titles = ("command", "model", "steps", "minutes", "speedup", "peak GB", "memory", "monitoring")
     cases = sorted(commands["cases"], key=lambda case: list(COMMANDS).index(case["case"]))
     return format_table(titles, [format_command_row(case) for case in cases])
 
