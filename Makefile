@@ -11,7 +11,7 @@ QUICK = tests/test_architecture.py tests/config/test_resolve.py tests/config/tes
 	tests/data/rendering/test_render.py tests/rollout/engines/test_native.py tests/training/test_checkpoint.py tests/end_to_end/test_train.py
 # These train many whole runs each. `make test-long` runs them, so that `make test` stays short.
 LONG = tests/released tests/apps/studio/test_pages.py tests/devices/test_rehearsals.py tests/devices/test_memory_cap.py \
-	$(addprefix tests/end_to_end/test_,advice.py episodes_and_distillation.py first_run.py same_run.py selection.py) \
+	$(addprefix tests/end_to_end/test_,advice.py agents.py episodes_and_distillation.py first_run.py same_run.py selection.py) \
 	tests/images/test_parity.py tests/images/test_runs.py tests/models/test_expert_adapters.py tests/training/test_sharded_adapters.py \
 	$(addprefix tests/run/,test_cost.py test_fork.py test_identity.py interventions/test_retention.py interventions/test_steering_scale.py)
 # The tests of a file run in one process, because they share fixtures.
@@ -85,6 +85,7 @@ demo-seeds: environment
 test-envs: environment
 	@bash scripts/beside transformers-4 'transformers==4.57.*'
 	@bash scripts/beside lm-eval lm-eval==0.4.13
+	@bash scripts/beside agents openai-agents openenv==0.10.0
 
 # The tests run offline, so the chat model that some of them train must be in the cache.
 test-model: environment

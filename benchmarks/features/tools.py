@@ -59,9 +59,13 @@ def train(name: str, algorithm: str, settings: dict[str, Any], **objects: Any) -
     return read_jsonl(Path("runs", name, "metrics.jsonl"))
 
 
-def measure_learning() -> dict[str, Any]:
+def train_start() -> None:
     short_sft = {"data.template": "chatml", "data.eval_fraction": 0, "train.epochs": 2}
     train("sft", "sft", short_sft, model=MODEL, data=write_conversations())
+
+
+def measure_learning() -> dict[str, Any]:
+    train_start()
     metrics = train(
         "grpo",
         "grpo",

@@ -75,8 +75,8 @@ def generate(
         samples: an alias of `num_samples`.
         best_of: sample this many responses per prompt, and keep the one that `reward` scores highest.
         reward: a reward run, `rule:NAME`, `module:function`, or a mapping as in a recipe.
-        **sampling: settings such as `temperature`, `top_p`, `top_k`, `max_new_tokens` and `seed`, and the `tools` and
-            `environment_factory` of `fairlead.train`.
+        **sampling: settings such as `temperature`, `top_p`, `top_k`, `max_new_tokens` and `seed`, and the `tools`,
+            `environment_factory` and `agent` of `fairlead.train`.
     """
     if callable(reward):
         raise ConfigError(
@@ -85,7 +85,7 @@ def generate(
         )
     options = {"num_samples": samples if num_samples is None else num_samples, "best_of": best_of, "reward": reward}
     options = {name: value for name, value in options.items() if value is not None}
-    objects = {name: sampling.pop(name) for name in ("tools", "environment_factory") if name in sampling}
+    objects = {name: sampling.pop(name) for name in ("tools", "environment_factory", "agent") if name in sampling}
     overrides = read_settings(settings) | read_settings(sampling | options)
     with TemporaryDirectory() as folder:
         out = Path(out or Path(folder) / "samples.jsonl")

@@ -8,6 +8,7 @@ from collections import Counter
 from pathlib import Path
 
 import pytest
+from scipy import stats
 from tests.end_to_end.rows import ONLINE, write_jsonl_rows
 from tests.end_to_end.runs import read_metrics, read_outputs
 from tests.ranks import launch_ranks
@@ -72,11 +73,9 @@ def read_alarms(result):
 
 
 @pytest.mark.sample("dpo", "ppo")
-@pytest.mark.parametrize("algorithm", sorted(set(REGISTRY) - {"rft", "pretrain"}))
+@pytest.mark.parametrize("algorithm", sorted(set(REGISTRY) - {"rft", "pretrain", "online_dpo"}))
 def test_the_defaults_improve_the_model(train, algorithm):
-    # Without these two, the gain of online DPO on 24 prompts is within the noise for half of the seeds.
-    filters = {"online_dpo.discard": ["empty"], "online_dpo.missing_eos_penalty": 1}
-    result = train(algorithm, filters if algorithm == "online_dpo" else {})
+    result = train(algorithm)
     verdict = result.summary["verdict"]
     # GRPO finds the maximum of `letters`, which repeats the longest token. It must then keep an earlier, better model.
     kept = verdict.get("overoptimised", verdict) if algorithm == "grpo" else verdict
@@ -85,6 +84,14 @@ def test_the_defaults_improve_the_model(train, algorithm):
     logged = {"sft": "loss", "reward": "rewards/accuracies", "dpo": "rewards/accuracies", "ppo": "score"}
     if algorithm in logged:
         assert verdict["after"] == pytest.approx(read_series(result, f"eval/{logged[algorithm]}")[-1], rel=1e-5)
+
+
+@pytest.mark.slow
+def test_the_defaults_of_online_dpo_improve_the_model_over_several_seeds(train):
+    """The gain of a single run on 24 prompts is often within its noise."""
+    verdicts = [train("online_dpo", {"seed": seed}, name=f"seed-{seed}").summary["verdict"] for seed in range(8)]
+    gains = [verdict["change"]["mean"] for verdict in verdicts]
+    assert stats.ttest_1samp(gains, 0).confidence_interval().low > 0, gains
 
 
 def test_a_run_prints_and_stores_what_the_dry_run_shows(train, capsys):

@@ -432,7 +432,7 @@ ALIASES: dict[str, str] = {
     "inference.samples.select": "LENGTH=NO_LENGTH_LIMIT",
     "inference.samples.settings": "asked=parse_command_settings",
     "utils.sanitize": "harmless=escape_control_characters",
-    "inference.serving.guard": "OPEN=ALLOWED_PREFIXES VARIABLE=RULES_VARIABLE",
+    "utils.server_guard": "OPEN=ALLOWED_PREFIXES VARIABLE=RULES_VARIABLE",
     "inference.serving.serve": "KEY=API_KEY_VARIABLE",
     "utils.spawn": "spawned=create_process_pool",
     "apps.studio.accounts": (

@@ -61,7 +61,9 @@ def source(stage: RunContext[Settings]) -> RolloutSource:
     teacher = None
     if settings.teacher is not None:
         if stage.toolbox is not None:
-            raise ConfigError("raft.teacher cannot use tools or an environment", hint="use `fairlead train distill`")
+            raise ConfigError(
+                "raft.teacher cannot use tools, an environment or an agent", hint="use `fairlead train distill`"
+            )
         teacher = open_teacher(
             settings.teacher,
             stage.renderer,

@@ -14,11 +14,21 @@ from torch import Tensor
 
 from fairlead.data.lazy import derive
 from fairlead.data.mapped import MappedStore
-from fairlead.data.prefixes import compute_prompt_positions
+from fairlead.data.prefixes import compute_prompt_positions, link_branches
 from fairlead.data.rendering.render import Tree
 from fairlead.data.rendering.trees import count_tokens
 from fairlead.ops.scores import attribute_pairs
-from fairlead.types import LabelledBatch, PreferenceBatch, RankingBatch, RolloutBatch, Support, TokenBatch, interleave
+from fairlead.types import (
+    LabelledBatch,
+    PreferenceBatch,
+    RankingBatch,
+    RolloutBatch,
+    Support,
+    TokenBatch,
+    has_branches,
+    interleave,
+    split_branches,
+)
 
 PADDING_BATCH_SIZE = 32
 """The batch size that `packing_report` assumes for padding. It is the default of `train.batch_size`."""
@@ -162,6 +172,8 @@ def token_fields(trees: Sequence[Tree], *, packed: bool, pad_id: int, share_pref
     If ``packed`` is true, all trees go into one row. Otherwise each response gets a padded row with its own copy of
     the prompt, which works with any attention implementation.
     """
+    if not packed and any(has_branches(inserts) for tree in trees for inserts in tree.inserts):
+        return _pad_branches(trees, pad_id)
     rows = [list(trees)] if packed else [[tree] for tree in split_responses(trees)]
     layouts = [compute_prompt_positions(row, share=share_prefixes) for row in rows]
     width = max(row[-1][1] for row in layouts)
@@ -196,6 +208,11 @@ def token_fields(trees: Sequence[Tree], *, packed: bool, pad_id: int, share_pref
                 subtree_end[b, span] = span.stop
                 previous[b, span] = np.arange(offset - 1, span.stop - 1)
                 previous[b, offset] = root[-1] if size else -1
+                if has_branches(inserts):
+                    parents, depths, subtree_ends = link_branches(len(response), inserts)
+                    previous[b, span] = np.where(parents < 0, previous[b, offset], offset + parents)
+                    position_ids[b, span] = size + depths
+                    subtree_end[b, span] = offset + subtree_ends
                 loss_mask[b, span] = is_sampled
                 loss_mask[b, offset] &= size > 0
                 sequence_ids[b, span] = len(ends)
@@ -212,6 +229,23 @@ def token_fields(trees: Sequence[Tree], *, packed: bool, pad_id: int, share_pref
         "sequence_ends": torch.tensor(ends),
         "counts": {"token": float(loss_mask.sum()), "sequence": float(len(ends))},
     }
+
+
+def _pad_branches(trees: Sequence[Tree], pad_id: int) -> dict[str, Any]:
+    """Give each branch of an episode its own padded row. The rows of an episode remain one sequence."""
+    rows: list[Tree] = []
+    owners: list[int] = []
+    for sequence, tree in enumerate(split_responses(trees)):
+        for sampled, inserts in split_branches(tree.responses[0], tree.inserts[0]):
+            rows.append(Tree(tree.prompt, [sampled], inserts=[inserts]))
+            owners.append(sequence)
+
+    fields = token_fields(rows, packed=False, pad_id=pad_id)
+    last_rows = list({sequence: row for row, sequence in enumerate(owners)}.values())
+    fields["sequence_ids"] = torch.where(fields["sequence_ids"] < 0, -1, torch.tensor(owners)[:, None])
+    fields["sequence_ends"] = fields["sequence_ends"][last_rows]
+    fields["counts"]["sequence"] = float(len(last_rows))
+    return fields
 
 
 def group_responses(tree: Tree, budget: int, *, packed: bool) -> list[list[int]]:

@@ -11,6 +11,7 @@ from itertools import pairwise
 import numpy as np
 
 from fairlead.data.rendering.render import Tree
+from fairlead.types import Inserts
 
 MIN_SHARED_FRACTION = 0.1
 """The minimum fraction of a row's tokens that sharing must save, since attention over a shared prefix is slower."""
@@ -46,6 +47,31 @@ def compute_prompt_positions(trees: Sequence[Tree], *, share: bool = True) -> li
         end += tree.num_tokens - size
         positions.append((prompt, end))
     return positions
+
+
+def link_branches(length: int, inserts: Inserts) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+    """Return the parent, the depth and the end of the subtree of each token of a response with branches.
+
+    ``length`` includes the inserted tokens. Indices count from the response's start, and -1 is the end of the prompt.
+    """
+    drops: dict[int, int] = {}
+    num_inserted = 0
+    for position, ids, *dropped in inserts:
+        if dropped:
+            drops[position + num_inserted] = dropped[0]
+        num_inserted += len(ids)
+
+    parents = np.empty(length, np.int64)
+    depths = np.empty(length, np.int64)
+    ends = np.full(length, length)
+    path: list[int] = []
+    for index in range(length):
+        for _ in range(drops.get(index, 0)):
+            ends[path.pop()] = index
+        parents[index] = path[-1] if path else -1
+        depths[index] = len(path)
+        path.append(index)
+    return parents, depths, ends
 
 
 def _get_masked_prefix(tree: Tree) -> tuple[int, ...]:

@@ -270,6 +270,7 @@ def summarise_counts(counts: Counts, record: RecordType) -> str:
         f"{name} ({FORMATS[name].about})" if len(formats) == 1 else f"{name} ({count:,})"
         for name, count in formats.items()
     )
+    described = described or "they are"
     parts = [f"{_format_count(counts.read, 'rows')} read as {described}: {_format_count(counts.kept, PLURALS[record])}"]
     parts += counts.meanings
     parts += [f"using {' and '.join(conversions)}"] if conversions else []

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from fairlead.algorithms import find
+from fairlead.data.agent_rows import load_agent_rows
 from fairlead.data.convert import convert
 from fairlead.data.records import load_tagged
 from fairlead.data.sources import Dropped, Row
@@ -32,7 +33,7 @@ class HeldOut:
     run: str
     records: Sequence[Record]
     are_problems: bool = False
-    """Whether they are the rows of an environment, whose prompts may be empty or equal."""
+    """Whether they are the rows of an environment or an agent, whose prompts may be empty or equal."""
 
 
 Data = str | Path | Sequence[str | Path] | Sequence[Mapping[str, Any]] | HeldOut
@@ -74,12 +75,26 @@ class DataSources:
         return {"prompts": prompts, "pairs": pairs, "demonstrations": demonstrations, "counts": counts}
 
 
+def read_agent_rows(data: Data | None, limit: int) -> HeldOut | None:
+    """Read the rows that the user has given for an agent, with all their columns."""
+    if data is None or isinstance(data, HeldOut):
+        return data
+    parts: Any = [data] if isinstance(data, str | Path) else data
+    source = [str(part) if isinstance(part, Path) else part for part in parts]
+    return HeldOut("", load_agent_rows(source, limit=limit, heldout=True)[0], are_problems=True)
+
+
 def load_held_out(runs: Sequence[EvaluatedRun]) -> HeldOut:
     """Return the held-out records of the first run that has any. Raises ConfigError if none has."""
     for run in runs:
         data = run.recipe.data
         manifest = run.directory.read_json("manifest.json") if run.is_run else {}
-        has_environment = run.recipe.common.environment_factory or "environment_factory" in manifest.get("inputs", {})
+        players = [
+            name
+            for name in ("environment_factory", "agent")
+            if getattr(run.recipe.common, name) or name in manifest.get("inputs", {})
+        ]
+        has_environment = "environment_factory" in players
         if run.is_run and (data.path is not None or (has_environment and "data" not in manifest["inputs"])):
             paths = [data.path] if isinstance(data.path, str) else data.path
             located = {"path": paths and tuple(resolve_recipe_path(run.place, path) for path in paths)}
@@ -87,12 +102,12 @@ def load_held_out(runs: Sequence[EvaluatedRun]) -> HeldOut:
             located |= {"image_folder": _locate_image_folder(run)}
             recipe = run.recipe.model_copy(update={"data": data.model_copy(update=located)})
             inputs = PythonInputs(  # Read the data exactly as the run did, so that the same records are held out.
-                objects={"environment_factory": None} if has_environment else {},
+                objects=dict.fromkeys(players),
                 revisions=get_revisions(manifest.get("inputs") or {}),
             )
             kind = find(recipe.algorithm).record(recipe.settings)
             if records := list(load_splits(recipe, kind, follow_manifest(inputs, manifest))[2]):
-                return HeldOut(run.name, records, bool(has_environment))
+                return HeldOut(run.name, records, bool(players))
     names = ", ".join(run.name for run in runs)
     raise ConfigError(
         f"no data to evaluate {names} on: none was given, and no run has held-out data",

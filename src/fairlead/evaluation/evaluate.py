@@ -14,7 +14,7 @@ from typing import Any
 
 from fairlead.config.files import suggest
 from fairlead.errors import ConfigError, FairleadError, ModelError
-from fairlead.evaluation.data import Data, DataSources
+from fairlead.evaluation.data import Data, DataSources, read_agent_rows
 from fairlead.evaluation.judged import measure_judge_accuracy
 from fairlead.evaluation.opening import (
     find_common_starting_model,
@@ -36,11 +36,12 @@ from fairlead.evaluation.responses import (
 from fairlead.evaluation.reward_models import evaluate_reward_model, select_label
 from fairlead.evaluation.tasks import find_harness
 from fairlead.results.tracking import ProgressLines
+from fairlead.rollout.agents.agent import Agent
 from fairlead.rollout.episodes.toolbox import Toolbox
 from fairlead.rollout.pairwise_judge import Judge, create_judge
-from fairlead.rollout.rewards.environment import find_environment_rewards
+from fairlead.rollout.rewards.environment import list_own_rewards
 from fairlead.rollout.settings import TOOL_TIMEOUT
-from fairlead.run.arguments import EnvironmentFactory, Location
+from fairlead.run.arguments import AgentFunction, EnvironmentFactory, Location
 from fairlead.types import Sampling
 from fairlead.utils import messages
 from fairlead.utils.devices import pick_device
@@ -96,6 +97,7 @@ def evaluate(
     label: str | None = None,
     tools: Sequence[Callable[..., Any] | str] = (),
     environment_factory: EnvironmentFactory | Mapping[str, EnvironmentFactory] | None = None,
+    agent: AgentFunction | None = None,
     max_turns: int | None = None,
     tool_timeout: float | None = TOOL_TIMEOUT,
     generation_batch_size: int = 64,
@@ -128,8 +130,8 @@ def evaluate(
         judge_prompt: a file with the judge's prompt, using the placeholders $prompt, $a and $b.
         tasks: lm-evaluation-harness tasks, with at most ``task_limit`` examples each.
         label: the label or attribute to use of each reward and evaluated reward model that has several.
-        tools, environment_factory, max_turns, tool_timeout: let the policies play episodes, as in training. The
-            environment's own reward is measured too. Those of a run are not used unless they are passed here.
+        tools, environment_factory, agent, max_turns, tool_timeout: let the policies play episodes, as in training. The
+            environment's or the agent's own score is measured too. Those of a run are used only if they are passed.
         max_new_tokens, temperature, top_k, top_p, seed: how the responses are sampled, in the same way for every model.
         generation_batch_size: the number of responses that are sampled at once.
         device: where the models run, such as "cpu" or "cuda". "auto" uses a GPU if there is one.
@@ -142,8 +144,8 @@ def evaluate(
         ConfigError: if there is no data to evaluate on.
     """
     scores = ({} if reward is None else {"score": reward}) | dict(scores)
-    toolbox = Toolbox(tools, environment_factory, tool_timeout) if tools or environment_factory else None
-    scores |= {each.name: each for each in find_environment_rewards(toolbox.environment_types if toolbox else ())}
+    toolbox = _create_toolbox(tools, environment_factory, tool_timeout, agent)
+    scores |= {each.name: each for each in list_own_rewards(toolbox, has_others=bool(scores))}
     num_samples = draws if num_samples is None else num_samples
     _check_reward_names(scores, win_score=win_score, best_by=best_by)
     for name in lower_is_better:
@@ -156,7 +158,7 @@ def evaluate(
     opened = open_runs(list_paths(runs), out)
     reference_run = _open_reference(reference, [run for run in opened if run.role == "policy"], out, say)
     judge = create_judge(judge, judge_model, judge_prompt)
-    data = DataSources(prompts, pairs, demonstrations)
+    data = DataSources(prompts if agent is None else read_agent_rows(prompts, num_prompts), pairs, demonstrations)
     if prompts is None and pairs is None and demonstrations is None and not tasks:
         data = DataSources.from_held_out(opened, say)
     elif pairs is not None and judge is None and reference_run is None and all(r.role == "policy" for r in opened):
@@ -186,6 +188,12 @@ def evaluate(
     )
     with toolbox or nullcontext():
         return _evaluate_all(opened, reference_run, plan, best_of, best_by, say)
+
+
+def _create_toolbox(tools: Any, factory: Any, timeout: float | None, agent: AgentFunction | None) -> Toolbox | None:
+    if not (tools or factory or agent):
+        return None
+    return Toolbox(tools, factory, timeout, None if agent is None else Agent(agent))
 
 
 def _evaluate_all(

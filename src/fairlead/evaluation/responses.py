@@ -188,7 +188,7 @@ def sample_responses(
     if plan.toolbox is not None:
         sampler = EpisodeSampler(sampler, plan.toolbox, plan.max_turns)
     # A reward may read the environments, so it is called while they are open. Other rewards are loaded one at a time.
-    sources = plan.scores if plan.toolbox is not None and plan.toolbox.environment_types else {}
+    sources = plan.scores if plan.toolbox is not None and plan.toolbox.makes_problems else {}
     rewards = {name: open_reward(source, renderer, device=plan.device) for name, source in sources.items()}
     by_sample = [
         sample_and_score(sampler, plan.prompts, rewards, sampling=plan.sampling, key=(plan.seed, purpose, sample))

@@ -13,7 +13,7 @@ from torch import Tensor
 from fairlead._compat.intervention_names import rename_adjustments
 from fairlead.data.rendering.render import Tree
 from fairlead.rollout.token_data import TokenData
-from fairlead.types import Inserts, Rollout, Support
+from fairlead.types import Inserts, Rollout, Support, has_branches
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,19 +132,27 @@ class Experience:
 
 
 def _flatten_inserts(inserts: Sequence[Inserts]) -> dict[str, Tensor]:
-    """Return the inserted tokens, and the (response, position, length) of each run of them."""
-    runs = [(response, position, ids) for response, each in enumerate(inserts) for position, ids in each]
-    places = torch.tensor([(response, position, len(ids)) for response, position, ids in runs])
-    ids = torch.tensor([token for *_, ids in runs for token in ids], dtype=torch.long)
-    return {"insert_places": places, "insert_ids": ids} if runs else {}
+    """Return the inserted tokens, the (response, position, length) of each run of them, and what a branch drops."""
+    runs = [(response, insert) for response, each in enumerate(inserts) for insert in each]
+    if not runs:
+        return {}
+    tensors = {
+        "insert_places": torch.tensor([(response, insert[0], len(insert[1])) for response, insert in runs]),
+        "insert_ids": torch.tensor([token for _, insert in runs for token in insert[1]], dtype=torch.long),
+    }
+    if any(map(has_branches, inserts)):
+        tensors["insert_drops"] = torch.tensor([insert[2] if len(insert) > 2 else 0 for _, insert in runs])
+    return tensors
 
 
 def _split_inserts(tensors: dict[str, Tensor], num_responses: int) -> list[Inserts]:
     inserts: list[Inserts] = [()] * num_responses
     if (places := tensors.get("insert_places")) is not None:
         runs = tensors["insert_ids"].split(places[:, 2].tolist())
-        for (response, position, _), ids in zip(places.tolist(), runs, strict=True):
-            inserts[response] += ((position, tuple(ids.tolist())),)
+        drops = tensors["insert_drops"].tolist() if "insert_drops" in tensors else [0] * len(runs)
+        for (response, position, _), run, dropped in zip(places.tolist(), runs, drops, strict=True):
+            ids = tuple(run.tolist())
+            inserts[response] += ((position, ids, dropped) if dropped else (position, ids),)
     return inserts
 
 

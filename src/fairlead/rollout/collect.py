@@ -20,10 +20,11 @@ from fairlead.data.pack import micro_batches, token_batch
 from fairlead.data.rendering.render import Renderer, Tree
 from fairlead.models.roles import Models
 from fairlead.results.diagnostics.diversity import measure_diversity
+from fairlead.rollout.agents.agent import build_failure_error, has_failed
 from fairlead.rollout.buffer import Experience, concatenate, group_by_prompt, support_of
 from fairlead.rollout.engines.remote import ServerSampler
 from fairlead.rollout.episodes.metrics import measure_episodes
-from fairlead.rollout.episodes.sampler import find_servers
+from fairlead.rollout.episodes.sampler import EpisodeSampler, find_servers
 from fairlead.rollout.filters import ResponseFilter
 from fairlead.rollout.measure import measure_tokens
 from fairlead.rollout.prefetch import prefetch_scores
@@ -129,6 +130,7 @@ class Collector:
                 parts = self.ranks.gather_tensors({} if share is None else share.tensors())
                 shares += [Experience.from_tensors(part) for part in parts if part]
                 all_texts += self.ranks.gather(texts)
+                self._require_working_agent(all_texts)
                 all_prompts.extend(prompts)
                 num_parts += 1
                 prompts = refill(concatenate(shares), num_parts)
@@ -140,14 +142,23 @@ class Collector:
             self._cache_frozen_layers(experience.trees)
         return experience, digest
 
+    def _require_working_agent(self, shares: Sequence[_Texts]) -> None:
+        """Raise TrainingError if most episodes have failed. The round is not stored, so a resumed run repeats it."""
+        if isinstance(self.sampler, EpisodeSampler) and self.sampler.toolbox.agent is not None:
+            episodes = [row["episode"] for share in shares for row in share["samples"]]
+            if 2 * sum(map(has_failed, episodes)) > len(episodes):
+                raise build_failure_error(episodes)
+
     def sample_ahead(self, round_number: int, prompts: Sequence[Prompt]) -> None:
         """Let the servers begin a later round with the present weights, unless that round is stored."""
-        if not isinstance(self.sampler, ServerSampler) or self.store.has(round_number):
+        servers = find_servers(self.sampler)
+        if servers is None or self.store.has(round_number):
             return
+        assert isinstance(self.sampler, ServerSampler | EpisodeSampler)
         share = self.store.find_share(len(prompts), self.rows)
         key = get_round_key(self.seed, round_number)
         with self._time("sampling"), self.models.gathered_weights(), self.ranks.shared_errors():
-            self.sampler.publish(prompts)
+            servers.publish(prompts)
             self.sampler.sample_ahead(
                 prompts[share.start : share.stop],
                 sampling=self.sampling,

@@ -112,7 +112,8 @@ def build_episode_fields(rollout: Rollout) -> Row:
     if (episode := rollout.episode) is None:
         return {}
     counts = {name: episode.counts.get(name, 0) for name in ("calls", "failures")} if rollout.prompt.tools else {}
-    return {"episode": {"messages": list(episode.messages), "ending": episode.ending, **counts}}
+    score = {} if episode.score is None else {"score": episode.score}
+    return {"episode": {"messages": list(episode.messages), "ending": episode.ending, **counts, **score}}
 
 
 def is_sample(row: Mapping[str, Any]) -> bool:

@@ -13,6 +13,9 @@ from fairlead.types import Sampling
 MAX_AUTOMATIC_LIMIT = 8192
 """A run never raises `max_new_tokens` beyond this by itself."""
 TOOL_TIMEOUT = 30.0
+AGENT_TIMEOUT = 600.0
+AGENT_CONCURRENCY = 128
+AGENT_HOST = "127.0.0.1"
 GPU_SHARE = 0.4
 MIN_CACHE_SHARE = 0.12
 MAX_GPU_SHARE = 0.9
@@ -101,6 +104,16 @@ class EpisodeSettings(Section):
     """
     tool_timeout: float | None = Field(default=TOOL_TIMEOUT, gt=0)
     """The seconds that a tool call or an environment's reply may take. A call that takes longer ends its episode."""
+    agent: str | None = None
+    """A function `(row, base_url, api_key)`, as `module:function`, that plays each episode. It calls the policy through
+    an OpenAI-compatible endpoint, and may return the episode's score.
+    """
+    agent_timeout: float | None = Field(default=AGENT_TIMEOUT, gt=0)
+    """The seconds that the agent may spend on an episode, not counting its waits for the policy."""
+    agent_concurrency: int = Field(default=AGENT_CONCURRENCY, ge=1)
+    """The most episodes of a round that the agent plays at a time in each process."""
+    agent_host: str = AGENT_HOST
+    """The address on which the agent's endpoint listens. 0.0.0.0 lets containers and other machines reach it."""
 
 
 class SelectSettings(FilterSettings):

@@ -28,6 +28,7 @@ from fairlead.run.resolve import list_example_task, resolve
 Location = str | os.PathLike[str]
 """A path, a Hub ID, or the `RunResult` of an earlier stage."""
 EnvironmentFactory = Callable[[], Any] | str
+AgentFunction = Callable[..., Any] | str
 KEYS = {"model": "model.path", "tokenizer": "model.tokenizer", "data": "data.path", "eval_data": "data.eval_path"}
 """The setting that each argument replaces."""
 
@@ -46,9 +47,9 @@ def read_arguments(
 ) -> tuple[ResolvedRecipe, PythonInputs]:
     """Return the resolved recipe and the loaded objects. ``inputs`` has a value or None for each of `KEYS`.
 
-    ``episodes`` has the arguments ``tools`` and ``environment_factory``. A model that an unfinished run has changed
-    goes back to its state before that run. With ``keeps_adapter``, it only goes back to a given ``start``, and even a
-    new adapter keeps its weights.
+    ``episodes`` has the arguments ``tools``, ``environment_factory`` and ``agent``. A model that an unfinished run has
+    changed goes back to its state before that run. With ``keeps_adapter``, it only goes back to a given ``start``, and
+    even a new adapter keeps its weights.
     """
     callbacks = create_callbacks(callbacks)
     overrides = read_settings(settings)
@@ -77,7 +78,7 @@ def read_arguments(
         raise ConfigError(
             f"{resolved.section} cannot use {name}", hint="use grpo, rloo, reinforce, ppo, raft or distill"
         )
-    if "environment_factory" in objects["objects"]:
+    if objects["objects"].keys() & {"environment_factory", "agent"}:
         resolved = resolve(recipe, overrides := overrides | list_example_task(resolved))
     run = resolved.recipe.run
     folder = Path(run.directory) / (run.name or resolved.section)

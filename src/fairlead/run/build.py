@@ -34,7 +34,7 @@ from fairlead.results.tracking.progress import redirect_transformers_bars
 from fairlead.rollout.rewards.settings import has_learned_reward
 from fairlead.run import images, sharding
 from fairlead.run.automatic import count_rows, describe_choices
-from fairlead.run.data import PythonInputs, began_before, follow_manifest, load_splits
+from fairlead.run.data import PythonInputs, began_before, follow_manifest, has_agent, load_splits
 from fairlead.run.data_length import list_length_limits, read_context_length
 from fairlead.run.defaults import BASE_WIDTH, balance_labels, choose_settings
 from fairlead.run.handover import borrow_model, freeze_as_given
@@ -236,7 +236,8 @@ def _read_data(recipe: Recipe, setup: RunSetup, *, has_tools: bool) -> _Data:
         setup.say(line)
     recipes = [recipe]
     if chooses_length and not manifest:
-        recipes = list_length_limits(recipe, tokenizer, template, records, read_context_length(recipe, inputs.model))
+        context = read_context_length(recipe, inputs.model)
+        recipes = list_length_limits(recipe, tokenizer, template, records, context, has_agent=has_agent(recipe, inputs))
 
     _check_rendering(recipe, setup, build_renderer(recipes[0], tokenizer, template), records)
     return _Data(recipes, records, heldout, counts, digests, tokenizer, template)
@@ -264,7 +265,7 @@ def _check_rendering(recipe: Recipe, setup: RunSetup, renderer: Renderer, record
         setup.say(f"system prompt: {text} (saved with the model; data.system_prompt replaces it)")
     for line in warn_of_unread_arguments(renderer, records):
         setup.say(messages.WarningText(line))
-    if setup.inputs.splits:
+    if setup.inputs.splits or has_agent(recipe, setup.inputs):
         return
     if not setup.manifest:
         refuse_rendered_prompts(renderer, records)

@@ -13,6 +13,7 @@ from fairlead._compat.reading import read_as_released
 from fairlead.config import Recipe
 from fairlead.config.automatic import fill_pending, is_pending
 from fairlead.config.schema import DataSection
+from fairlead.data.agent_rows import load_agent_rows
 from fairlead.data.cache import find_data_cache
 from fairlead.data.conversations import find_openers
 from fairlead.data.convert import PLURALS, convert_distinct, get_target_types
@@ -50,6 +51,8 @@ if TYPE_CHECKING:
 
 READ_TYPES: dict[str, RecordType] = {"preference": Preference, "ranking": Ranking, "labelled": Labelled}
 """The values of `data.read_as`."""
+INTERPRETING_SETTINGS = ("format", "columns", "labels", "ignore_columns", "min_score", "filter", "weights")
+"""The settings of the section `data` that need to know what the columns mean."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,6 +172,8 @@ def _read_splits(
 ) -> tuple[Recipe, Sequence[Any], Sequence[Any], dict[str, Counts]]:
     data = prepare_data(recipe, given).data
     source = _pin_revisions(data.path, given) if given.data is None else given.data
+    if has_agent(recipe, given):
+        return _read_agent_splits(recipe, source, given)
     has_environment = "environment_factory" in given.objects or bool(recipe.common.environment_factory)
     if source is None and not has_environment:
         raise ConfigError("no data: data.path is not given", hint="for example data.path=pairs.jsonl")
@@ -207,6 +212,29 @@ def _read_splits(
     if eval_counts and not has_environment:
         _refuse_leakage(records, heldout)
     return recipe, records, heldout, {"train": counts} | ({"eval": eval_counts} if eval_counts else {})
+
+
+def has_agent(recipe: Recipe, inputs: PythonInputs) -> bool:
+    return "agent" in inputs.objects or bool(recipe.common.agent)
+
+
+def _read_agent_splits(
+    recipe: Recipe, source: Any, inputs: PythonInputs
+) -> tuple[Recipe, Sequence[Any], Sequence[Any], dict[str, Counts]]:
+    data = recipe.data
+    if source is None:
+        raise ConfigError("the agent has no rows: data.path is not given", hint="for example data.path=tasks.jsonl")
+    for name in INTERPRETING_SETTINGS:
+        if getattr(data, name) != getattr(DataSection(), name):
+            raise ConfigError(f"data.{name} has no effect: an agent gets its rows as they are", hint="remove it")
+
+    load = partial(load_agent_rows, cache=find_data_cache(data.cache))
+    records, counts = load(source, limit=data.limit)
+    eval_source = _pin_revisions(data.eval_path, inputs) if inputs.eval_data is None else inputs.eval_data
+    if eval_source is None:
+        return *split_problems(recipe, list(records)), {"train": counts}
+    heldout, eval_counts = load(eval_source, heldout=True)
+    return fill_pending(recipe, {"data.eval_fraction": 0.0}), records, heldout, {"train": counts, "eval": eval_counts}
 
 
 def _load_source(

@@ -22,6 +22,8 @@ COVERED_SHARE = 0.995
 """The share of the records that fit whole. The few longest would otherwise determine the memory of every run."""
 LENGTH_MULTIPLE = 128
 UNLIMITED = 2**30
+AGENT_PROMPT_TOKENS = 1536
+"""The rows do not show how long an agent's instructions and tools are, so its requests get at least this much room."""
 
 
 def list_length_limits(
@@ -30,6 +32,8 @@ def list_length_limits(
     template: str,
     records: Sequence[Any],
     context_length: int | None,
+    *,
+    has_agent: bool = False,
 ) -> list[Recipe]:
     """Return the recipe with the limit that the records need, followed by ever lower ones in case memory is short.
 
@@ -46,6 +50,7 @@ def list_length_limits(
     else:
         lengths = [tree.length for tree in unlimited.limited(sample)[0]] or [0]
     needed = sorted(lengths)[math.ceil(COVERED_SHARE * len(lengths)) - 1]
+    needed = max(needed, AGENT_PROMPT_TOKENS) if has_agent else needed
     own_room = recipe.data.max_length - new_tokens
     if needed <= own_room:
         return [recipe]
@@ -64,6 +69,8 @@ def fit_all_prompts(
     template: str | None,
     prompts: Sequence[Prompt],
     context_length: int | None,
+    *,
+    has_agent: bool = False,
 ) -> Recipe:
     """Raise the limit until every prompt fits with its response, as far as the model's context allows.
 
@@ -72,6 +79,7 @@ def fit_all_prompts(
     unlimited = build_renderer(_with_limit(recipe, UNLIMITED), tokenizer, template)
     chunks = (prompts[start : start + SAMPLE_SIZE] for start in range(0, len(prompts), SAMPLE_SIZE))
     longest = max(len(ids) for chunk in chunks for ids in unlimited.prompt_ids(chunk))
+    longest = max(longest, AGENT_PROMPT_TOKENS) if has_agent else longest
     needed = min(longest, unlimited.max_prompt_length) + (recipe.common.max_new_tokens or 0)
     return _with_limit(recipe, max(recipe.data.max_length, min(needed, context_length or UNLIMITED)))
 

@@ -11,7 +11,7 @@ import torch
 from fairlead.results.diagnostics.runs import read_run
 from fairlead.results.tracking import RunDirectory
 from fairlead.rollout.rewards.settings import RewardLike
-from fairlead.run.arguments import EnvironmentFactory
+from fairlead.run.arguments import AgentFunction, EnvironmentFactory
 from fairlead.run.command import describe_follow_up
 from fairlead.run.finished import open_finished
 from fairlead.run.monitoring.response_check import ResponseCheck
@@ -32,6 +32,7 @@ def check(
     reward_tokenizer: PreTrainedTokenizerBase | None = None,
     tools: Sequence[Callable[..., Any] | str] = (),
     environment_factory: EnvironmentFactory | Mapping[str, EnvironmentFactory] | None = None,
+    agent: AgentFunction | None = None,
 ) -> dict[str, Any]:
     """Run the full response check on a finished run, and return its new verdict.
 
@@ -47,7 +48,7 @@ def check(
     """
     directory = RunDirectory.open(read_run(Path(run)).trained_in)
     sources = {"model": model, "tokenizer": tokenizer, "data": data, "eval_data": eval_data}
-    episodes = {"tools": tools, "environment_factory": environment_factory}
+    episodes = {"tools": tools, "environment_factory": environment_factory, "agent": agent}
     with open_finished("check", directory, sources, reward, reward_tokenizer, episodes) as finished:
         stage = finished.stage
         full_check = ResponseCheck(stage, finished.candidates.use, is_full=True, saved={finished.saved: stage.folder})

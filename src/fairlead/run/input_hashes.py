@@ -39,7 +39,7 @@ INPUTS = (
     *("merge", "baselines", "generate", "score", "select"),
 )
 """Settings that name files, folders or functions. A name matches any part of a dotted key."""
-_OTHER_INPUTS = ("algorithm", "clean", "discard", "teacher", "tools", "environment_factory", "contamination")
+_OTHER_INPUTS = ("algorithm", "clean", "discard", "teacher", "tools", "environment_factory", "agent", "contamination")
 _FUNCTION = re.compile(r"(.+\.py|[\w.]+):([\w.]+)")
 
 Entry = dict[str, Any]

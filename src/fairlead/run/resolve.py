@@ -39,7 +39,8 @@ def resolve(
     """Load a recipe, apply ``overrides``, and adapt it to the starting model with `follow_adapter`."""
     overrides = add_adapter_if_quantised(source, overrides)
     resolved = load_recipe(source, overrides, settings_of=get_settings_class)
-    if resolved.recipe.common.environment_factory and (example := list_example_task(resolved)):
+    common = resolved.recipe.common
+    if (common.environment_factory or common.agent) and (example := list_example_task(resolved)):
         resolved = load_recipe(source, {**_parse_overrides(overrides), **example}, settings_of=get_settings_class)
     return follow_adapter(resolved)
 
@@ -64,7 +65,9 @@ def add_adapter_if_quantised(
 
 
 def list_example_task(resolved: ResolvedRecipe) -> dict[str, None]:
-    """Return the overrides that remove a built-in recipe's own data and reward. An environment replaces them."""
+    """Return the overrides that remove a built-in recipe's own data and reward. An environment or an agent has
+    its own.
+    """
     values = {"data.path": resolved.recipe.data.path, f"{resolved.section}.reward": resolved.recipe.common.reward}
     return {key: None for key, value in values.items() if value is not None and not resolved.is_chosen(key)}
 

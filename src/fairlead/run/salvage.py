@@ -13,7 +13,7 @@ from fairlead.results.diagnostics.outcome import SavedModel, Verdict
 from fairlead.results.diagnostics.runs import read_run
 from fairlead.results.tracking import RunDirectory
 from fairlead.rollout.rewards.settings import RewardLike
-from fairlead.run.arguments import EnvironmentFactory
+from fairlead.run.arguments import AgentFunction, EnvironmentFactory
 from fairlead.run.finished import FinishedRun, open_finished
 from fairlead.run.monitoring.response_check import ResponseCheck, can_check_responses
 from fairlead.run.save import save_as_run
@@ -35,6 +35,7 @@ def salvage(
     reward_tokenizer: PreTrainedTokenizerBase | None = None,
     tools: Sequence[Callable[..., Any] | str] = (),
     environment_factory: EnvironmentFactory | Mapping[str, EnvironmentFactory] | None = None,
+    agent: AgentFunction | None = None,
 ) -> Path | None:
     """Search a finished run for weights that are undamaged and better than its start, and save them as `best/`.
 
@@ -50,7 +51,7 @@ def salvage(
     """
     directory = RunDirectory.open(read_run(Path(run)).trained_in)
     sources = {"model": model, "tokenizer": tokenizer, "data": data, "eval_data": eval_data}
-    episodes = {"tools": tools, "environment_factory": environment_factory}
+    episodes = {"tools": tools, "environment_factory": environment_factory, "agent": agent}
     with open_finished("salvage", directory, sources, reward, reward_tokenizer, episodes) as finished:
         verdict, is_found = _select_and_save(finished)
         finished.replace_verdict(verdict)

@@ -29,7 +29,7 @@ from fairlead.results.tracking.phases import PhaseTimer
 from fairlead.rollout.rewards.settings import RewardLike
 from fairlead.rollout.store import RolloutStore
 from fairlead.run import own_base
-from fairlead.run.arguments import EnvironmentFactory, Location, read_arguments
+from fairlead.run.arguments import AgentFunction, EnvironmentFactory, Location, read_arguments
 from fairlead.run.build import LoadedRun, PythonInputs, RunSetup, assemble, load_run
 from fairlead.run.callbacks import Callback
 from fairlead.run.command import describe_restart
@@ -100,6 +100,7 @@ def train(
     reward_tokenizer: PreTrainedTokenizerBase | None = None,
     tools: Sequence[Callable[..., Any] | str] = (),
     environment_factory: EnvironmentFactory | Mapping[str, EnvironmentFactory] | None = None,
+    agent: AgentFunction | None = None,
     callbacks: Callback | Sequence[Callback] = (),
 ) -> RunResult:
     """Train one stage and return the result. An unfinished run with the same name and settings is resumed.
@@ -118,13 +119,15 @@ def train(
         reward_tokenizer: the tokenizer of a loaded reward model, if none was saved with it.
         tools: functions that the policy may call while it responds, as in TRL.
         environment_factory: creates an environment for each episode, as in TRL. It can replace `data` and `reward`.
+        agent: a function `(row, base_url, api_key)` that plays each episode with an OpenAI client. If it returns a
+            score, it can replace `reward`.
         callbacks: functions that receive a `StepEvent` after each step, or `transformers.TrainerCallback`s.
 
     Raises:
         FairleadError: for any problem that the user can fix. The message says how.
     """
     sources = {"model": model, "tokenizer": tokenizer, "data": data, "eval_data": eval_data}
-    episodes = {"tools": tools, "environment_factory": environment_factory}
+    episodes = {"tools": tools, "environment_factory": environment_factory, "agent": agent}
     resolved, inputs = read_arguments(recipe, settings, sources, reward, reward_tokenizer, callbacks, episodes)
     result = run_stage(resolved, inputs)
     if resolved.recipe.tracking.console and os.environ.get("RANK", "0") == "0":

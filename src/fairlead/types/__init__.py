@@ -63,18 +63,23 @@ if TYPE_CHECKING:
     )
     from fairlead.types.rollouts import (
         ENDINGS,
+        FAILURES,
         Episode,
+        Insert,
         Inserts,
         Reward,
         Rollout,
         Sampler,
         Sampling,
         Scores,
+        has_branches,
         interleave,
+        split_branches,
     )
 
 __all__ = [
     "ENDINGS",
+    "FAILURES",
     "PAIR_TEMPLATE",
     "Advance",
     "Algorithm",
@@ -84,6 +89,7 @@ __all__ = [
     "DistillationBatch",
     "Episode",
     "Inputs",
+    "Insert",
     "Inserts",
     "Labelled",
     "LabelledBatch",
@@ -123,8 +129,10 @@ __all__ = [
     "Text",
     "TokenBatch",
     "Tools",
+    "has_branches",
     "interleave",
     "no_progress",
+    "split_branches",
     "track_progress",
 ]
 

@@ -81,6 +81,8 @@ class Message(TypedDict):
     tool_call_id: NotRequired[str]
     name: NotRequired[str]
     """In a tool turn, ``tool_call_id`` and ``name`` identify the call that it responds to."""
+    branch: NotRequired[int]
+    """In an agent's transcript: a new branch begins here, after this many messages of the previous call."""
     chat_template_kwargs: NotRequired[dict[str, Any]]
     """In the first turn: the row's own template arguments. They are stored here so that they stay with the prompt."""
 

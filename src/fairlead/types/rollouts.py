@@ -8,22 +8,50 @@ from typing import Any, Protocol
 
 from fairlead.types.records import Message, Prompt
 
-Inserts = tuple[tuple[int, tuple[int, ...]], ...]
-"""The tokens of a response that were not sampled, such as tool results. Each run of them is given with the number of
-sampled tokens before it.
+Insert = tuple[int, tuple[int, ...]] | tuple[int, tuple[int, ...], int]
+"""A run of tokens that were not sampled, such as a tool's result: the number of sampled tokens before it, and its ids.
+
+A third element begins a branch. The run then does not see that many tokens at the end of the present conversation,
+and neither does anything after it. A branch always keeps the whole prompt.
 """
-ENDINGS = ("answered", "max_turns", "max_new_tokens", "malformed_call", "timeout", "environment_error")
+Inserts = tuple[Insert, ...]
+ENDINGS = (
+    *("answered", "max_turns", "max_new_tokens", "malformed_call", "timeout", "environment_error"),
+    *("max_length", "agent_error"),
+)
 """The reasons why an episode ends."""
+FAILURES = ("timeout", "agent_error")
+"""The endings of an episode that did not run its course."""
 
 
 def interleave(sampled: Sequence[int], inserts: Inserts) -> tuple[list[int], list[bool]]:
     """Return all tokens of a response in their order, and the mask of those that were sampled."""
     ids = list(sampled)
     mask = [True] * len(sampled)
-    for position, inserted in reversed(inserts):
+    for position, inserted, *_ in reversed(inserts):
         ids[position:position] = inserted
         mask[position:position] = [False] * len(inserted)
     return ids, mask
+
+
+def has_branches(inserts: Inserts) -> bool:
+    return any(len(insert) > 2 for insert in inserts)
+
+
+def split_branches(sampled: Sequence[int], inserts: Inserts) -> list[tuple[Sequence[int], Inserts]]:
+    """Return each branch as a response of its own. The tokens that it shares with earlier ones become an insert."""
+    branches: list[tuple[Sequence[int], Inserts]] = []
+    start = 0
+    own_inserts: Inserts = ()
+    for position, ids, *dropped in inserts:
+        if dropped:
+            branches.append((sampled[start:position], own_inserts))
+            conversation, _ = interleave(*branches[-1])
+            ids = (*conversation[: len(conversation) - dropped[0]], *ids)
+            start = position
+            own_inserts = ()
+        own_inserts += ((position - start, ids),)
+    return [*branches, (sampled[start:], own_inserts)]
 
 
 @dataclass(frozen=True, slots=True, weakref_slot=True)
@@ -38,6 +66,8 @@ class Episode:
     """The number of ``calls``, and of ``failures`` among them."""
     environment: Any = field(default=None, compare=False)
     get_reward: Callable[[], Any] | None = field(default=None, compare=False)
+    score: float | None = None
+    """The score that the agent returned."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -34,12 +34,13 @@ class CommonSettings:
     eval_rewards: Mapping[str, Any] = field(default_factory=dict[str, Any])
     teacher: str | None = None
     environment_factory: Any = None
+    agent: Any = None
     engine: str = "native"
     local_engine: str = "native"
     vllm_memory_share: float | None = None
     vllm_servers: Sequence[str] = ()
     vllm_server_timeout: float = 600.0
-    sample_ahead: bool = False
+    sample_ahead: int = 0
     rollout_size: int | Literal["all"] | None = None
     num_samples: int | None = None
     max_new_tokens: int | None = None

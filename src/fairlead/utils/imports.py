@@ -8,9 +8,12 @@ import importlib
 import importlib.util
 import re
 import sys
+from collections.abc import Callable
 from pathlib import Path
 from types import ModuleType
 from typing import Any
+
+from fairlead.errors import ConfigError
 
 
 def is_object_reference(text: str) -> bool:
@@ -40,3 +43,16 @@ def _import_file(path: Path) -> ModuleType:
             del sys.modules[name]
             raise
     return sys.modules[name]
+
+
+def load_callable(source: Any, kind: str) -> Callable[..., Any]:
+    """Return a callable, or import it by its name. Raises ConfigError, which names its ``kind``, if that fails."""
+    try:
+        function = import_object(source) if isinstance(source, str) else source
+    except (ImportError, AttributeError) as error:
+        raise ConfigError(
+            f"cannot import the {kind} {source!r}: {error}", hint="write it as module:name or file.py:name"
+        ) from error
+    if not callable(function):
+        raise ConfigError(f"the {kind} {source!r:.80} is not callable", hint="pass the function or the class itself")
+    return function

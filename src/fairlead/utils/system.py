@@ -88,3 +88,13 @@ def split_command(text: str) -> list[str]:
     lexer.commenters = ""
     lexer.escape = "" if IS_WINDOWS else "\\"
     return list(lexer)
+
+
+def allow_open_files(count: int) -> None:
+    """Raise the limit on open files to ``count``, as far as the system allows. It is only 256 on macOS."""
+    if sys.platform != "win32":
+        import resource
+
+        soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+        if 0 <= soft < count:
+            resource.setrlimit(resource.RLIMIT_NOFILE, (count if hard < 0 else min(count, hard), hard))

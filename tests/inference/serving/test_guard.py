@@ -9,7 +9,7 @@ import pytest
 from starlette.responses import PlainTextResponse
 from starlette.testclient import TestClient
 
-from fairlead.inference.serving.guard import RULES_VARIABLE, Guard, Rules
+from fairlead.utils.server_guard import RULES_VARIABLE, Guard, Rules
 
 RULES = Rules(hosts=("localhost", "127.0.0.1", "::1"), model="mine")
 

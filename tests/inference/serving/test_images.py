@@ -9,7 +9,7 @@ from tests.images.tiny import draw, save_model
 from tests.inference.serving.servers import start_server
 
 import fairlead
-from fairlead.inference.serving.media import refuse_references
+from fairlead.utils.request_media import refuse_references
 
 
 def ask(part):

@@ -69,7 +69,8 @@ def test_the_result_does_not_depend_on_how_the_text_is_split():
     ("path", "body", "message"),
     [
         ("chat/completions", '{"n": 2}', "n=2 is not supported"),
-        ("chat/completions", '{"logprobs": true}', "logprobs=true is not supported"),
+        ("chat/completions", '{"logprobs": true, "top_logprobs": 21}', "top_logprobs must be from 0 to 20"),
+        ("completions", '{"return_token_ids": true, "stream": true}', "cannot be streamed"),
         ("completions", '{"logprobs": 0}', "logprobs=0 is not supported"),
         ("completions", '{"echo": true}', "echo=true is not supported"),
         ("responses", '{"top_logprobs": 3}', "top_logprobs=3 is not supported"),

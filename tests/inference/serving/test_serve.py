@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+import torch
 from openai import AuthenticationError, BadRequestError, OpenAI
 from tests.census.models import save_checkpoint
 from tests.evaluation.conftest import Runs
@@ -44,6 +45,27 @@ def test_the_openai_client_gets_the_same_response_with_and_without_streaming(ser
     whole = client.chat.completions.create(**request).choices[0].message.content
     parts = [chunk.choices[0].delta.content or "" for chunk in client.chat.completions.create(**request, stream=True)]
     assert whole and "".join(parts).strip() == whole.strip() and len(parts) > 2
+
+
+@pytest.mark.slow
+def test_token_ids_and_log_probabilities_are_returned_as_vllm_returns_them(server: str, runs: Runs) -> None:
+    client = OpenAI(base_url=server, api_key="secret")
+    request = {"model": "adapted", "temperature": 0, "max_tokens": 6, "extra_body": {"return_token_ids": True}}
+    reply = client.chat.completions.create(**request, messages=MESSAGES, logprobs=True, top_logprobs=2)
+    (choice,) = reply.choices
+
+    model, tokenizer = fairlead.load(runs.adapted)
+    prompt = tokenizer.apply_chat_template(MESSAGES, add_generation_prompt=True, return_dict=False)
+    logprobs = model(torch.tensor([prompt + choice.token_ids])).logits[0, len(prompt) - 1 : -1].log_softmax(-1)
+    assert reply.prompt_token_ids == prompt and choice.token_ids == logprobs.argmax(-1).tolist()
+    alternatives = [each.logprob for token in choice.logprobs.content for each in token.top_logprobs]
+    assert alternatives == pytest.approx(logprobs.topk(2).values.flatten().tolist(), abs=1e-3)
+    assert [token.logprob for token in choice.logprobs.content] == alternatives[::2]
+
+    first, _ = client.chat.completions.create(**request, messages=MESSAGES, stream=True)
+    assert (first.prompt_token_ids, first.choices[0].token_ids) == (prompt, choice.token_ids)
+    (completed,) = client.completions.create(**request, prompt="Tea").choices
+    assert completed.prompt_token_ids == tokenizer("Tea").input_ids and completed.token_ids
 
 
 @pytest.mark.slow
@@ -106,7 +128,7 @@ def test_vllm_receives_the_model_folder_the_name_and_the_guard(runs: Runs, monke
     serve(str(runs.policy), port=free_port(), options=["--max-model-len", "64"])
     arguments = " ".join(calls[0])
     assert f"{Path(runs.policy) / 'model'} --served-model-name policy --host 127.0.0.1" in arguments
-    assert "--max-model-len 64 --middleware fairlead.inference.serving.guard.Guard" in arguments and "::1" in arguments
+    assert "--max-model-len 64 --middleware fairlead.utils.server_guard.Guard" in arguments and "::1" in arguments
 
 
 CLOCK = {"type": "function", "function": {"name": "clock", "parameters": {"type": "object", "properties": {}}}}

@@ -24,6 +24,8 @@ class FakeLLM:
         self.has_policy = False
         self.num_loads = 0
         self.requests = []
+        self.llm_engine = self
+        self.running = {}
 
     def sleep(self, level):
         assert self.is_enabled and level == 2
@@ -48,13 +50,26 @@ class FakeLLM:
         output = SimpleNamespace(token_ids=[40], logprobs=[{40: SimpleNamespace(logprob=-1.0)}])
         return [SimpleNamespace(outputs=[output]) for _ in prompts]
 
+    def add_request(self, name, prompt, parameters):
+        (self.running[name],) = self.generate([prompt], [parameters], False)
+
+    def has_unfinished_requests(self):
+        return bool(self.running)
+
+    def step(self):
+        """The newest request finishes first."""
+        name, output = self.running.popitem()
+        return [SimpleNamespace(request_id=name, finished=True, outputs=output.outputs)]
+
 
 @pytest.fixture
 def sampler(monkeypatch):
     module = ModuleType("vllm")
-    vars(module).update(LLM=FakeLLM, SamplingParams=dict, TokensPrompt=dict)
+    vars(module).update(LLM=FakeLLM, SamplingParams=SimpleNamespace, TokensPrompt=dict)
     module.__spec__ = importlib.machinery.ModuleSpec("vllm", None)
     monkeypatch.setitem(sys.modules, "vllm", module)
+    kinds = SimpleNamespace(RequestOutputKind=SimpleNamespace(FINAL_ONLY=2))
+    monkeypatch.setitem(sys.modules, "vllm.sampling_params", kinds)
     monkeypatch.setattr("fairlead.utils.devices.has_own_memory", lambda _: True)
     monkeypatch.setattr("fairlead.utils.devices.release_memory", lambda: None)
     monkeypatch.setattr(vllm.os, "environ", dict(vllm.os.environ))
@@ -83,14 +98,14 @@ def test_an_engine_that_cannot_sleep_keeps_its_weights_after_one_notice(sampler,
     assert len(notices) == 1 and "keeps its memory" in notices[0]
 
 
-def test_the_turns_of_an_episode_share_one_load_and_the_episodes_limit(sampler):
-    later = [Request(0, (5, 6, 40, 7), used=2)]
-    turns = SimpleNamespace(open={0: Request(0, (5, 6), used=0)})
-    turns.submit = lambda item, response: turns.open.pop(item)
-    turns.collect = lambda block: turns.open.update({0: later.pop()} if later else {})
+def test_the_turns_of_an_episode_share_one_load_and_its_limit_and_do_not_wait_for_other_episodes(sampler):
+    later, finished = [Request(1, (5, 6, 40, 7), used=2)], []
+    turns = SimpleNamespace(open={0: Request(0, (9,)), 1: Request(1, (5, 6))})
+    turns.submit = lambda item, response: finished.append(turns.open.pop(item).item)
+    turns.collect = lambda **_: turns.open.update({1: later.pop()} if later and finished else {})
     sampler.sample_turns(turns, sampling=Sampling(8), key=(0,))
 
     llm = vllm._ENGINES[sampler._models]._llm
-    sent = [(prompt["prompt_token_ids"], parameters["max_tokens"]) for prompt, parameters in llm.requests]
-    assert sent == [([5, 6], 8), ([5, 6, 40, 7], 6)]
+    sent = [(prompt["prompt_token_ids"], parameters.max_tokens) for prompt, parameters in llm.requests]
+    assert sent == [([9], 8), ([5, 6], 8), ([5, 6, 40, 7], 6)] and finished == [1, 1, 0]
     assert llm.num_loads == 1 and not llm.resident

@@ -191,9 +191,9 @@ class OnlineSettings(EpisodeSettings, PolicySettings, ShapingSettings, SamplingS
     """
     ptx: MixedSettings | None = None
     """Text to train on in addition to the sampled responses (PPO-ptx)."""
-    sample_ahead: bool = False
-    """Let vllm_servers sample the next round while this one is trained on. Responses then come from the policy of one
-    round earlier, which the weights of importance_sampling_clip_max correct.
+    sample_ahead: bool | Annotated[int, Field(ge=0)] = False
+    """Let vllm_servers sample this many rounds ahead of training; true means 1. A response then comes from a policy of
+    up to that many rounds earlier, which the weights of importance_sampling_clip_max correct.
     """
 
     @model_validator(mode="after")

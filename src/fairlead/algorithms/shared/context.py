@@ -375,7 +375,7 @@ class RunContext(Generic[S]):
 
     def number_prompts(self, prompts: Sequence[Prompt]) -> list[int]:
         """Return a number for each prompt that equal prompts share. An environment makes each one its own problem."""
-        if self.toolbox is not None and self.toolbox.environment_types:
+        if self.toolbox is not None and self.toolbox.makes_problems:
             return list(range(len(prompts)))
         numbers: dict[str, int] = {}
         return [numbers.setdefault(prompt_key(prompt), len(numbers)) for prompt in prompts]

@@ -1,4 +1,4 @@
-"""Gives a run's samplers its tools and its environment, if it has any."""
+"""Gives a run's samplers its tools, its environment or its agent, if it has any."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from typing import Any
 
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.config import Recipe
+from fairlead.rollout.agents.agent import Agent
 from fairlead.rollout.episodes.sampler import EpisodeSampler
 from fairlead.rollout.episodes.toolbox import Toolbox
 from fairlead.rollout.settings import EpisodeSettings
@@ -14,13 +15,18 @@ from fairlead.types import Sampler
 
 
 def create_toolbox(recipe: Recipe, objects: Mapping[str, Any]) -> Toolbox | None:
-    """Return the tools and environments of a recipe, or those of the Python ``objects`` that replace its settings."""
+    """Return the tools, environments or agent of a recipe. Python ``objects`` replace its settings."""
     if not isinstance(settings := recipe.settings, EpisodeSettings):
         return None
     tools, factory = (objects.get(name, getattr(settings, name)) for name in ("tools", "environment_factory"))
-    return Toolbox(tools, factory, settings.tool_timeout) if tools or factory else None
+    agent = None
+    if function := objects.get("agent", settings.agent):
+        agent = Agent(
+            function, timeout=settings.agent_timeout, concurrency=settings.agent_concurrency, host=settings.agent_host
+        )
+    return Toolbox(tools, factory, settings.tool_timeout, agent) if tools or factory or agent else None
 
 
 def add_episodes(stage: RunContext, sampler: Sampler) -> Sampler:
-    """Return a sampler of episodes if the run has tools or an environment, and otherwise ``sampler``."""
+    """Return a sampler of episodes if the run has a toolbox, and otherwise ``sampler``."""
     return sampler if stage.toolbox is None else EpisodeSampler(sampler, stage.toolbox, stage.recipe.settings.max_turns)

@@ -16,7 +16,7 @@ from fairlead.apps.align.run import plan_alignment, run_plan
 from fairlead.apps.align.show import format_plan
 from fairlead.errors import ConfigError
 from fairlead.results.diagnostics.wording import format_verdict
-from fairlead.run.arguments import KEYS, Location, convert_paths, is_path_list, read_settings
+from fairlead.run.arguments import KEYS, AgentFunction, Location, convert_paths, is_path_list, read_settings
 from fairlead.run.tokenizer import load_saved_tokenizer
 from fairlead.utils import messages
 from fairlead.utils.files import move, tree_sha256
@@ -61,6 +61,7 @@ def align(
     data: Location | Iterable[Any] | None = None,
     eval_data: Location | Iterable[Any] | None = None,
     reward: Any = None,
+    agent: AgentFunction | None = None,
     method: str | None = None,
     dry_run: bool = False,
     ranks: int = 1,
@@ -78,6 +79,7 @@ def align(
         data: a file, a Hub ID, a `datasets.Dataset`, a `pandas.DataFrame` or a list of rows.
         eval_data: held-out data, in the same forms as `data`.
         reward: a reward run, `rule:NAME`, a function at the top level of a module or notebook, or a list of these.
+        agent: a function `(row, base_url, api_key)` at the top level of a module or notebook, which plays each row.
         method: the algorithm that trains the model, such as `"dpo"`. By default, the data decide.
         dry_run: print the plan and return it, without training.
         ranks: the number of GPUs that train each stage together.
@@ -87,7 +89,8 @@ def align(
     """
     values = read_settings(settings)
     values |= {} if method is None else {"method": method}
-    values |= {} if reward is None else {"reward": _name_reward(convert_paths(reward), ranks)}
+    values |= {} if reward is None else {"reward": _name_functions(convert_paths(reward), ranks, "reward")}
+    values |= {} if agent is None else {"agent": _name_functions(agent, ranks, "agent")}
     store = Path(values.get("run.directory", "runs"), f"{values.get('run.name', 'align')}-inputs")
     inputs = {"model": model, "tokenizer": tokenizer, "data": data, "eval_data": eval_data}
     for name, value in inputs.items():
@@ -130,19 +133,19 @@ def _save(store: Path, name: str, write: Callable[[str], object]) -> Path:
     return folder
 
 
-def _name_reward(reward: Any, ranks: int) -> Any:
-    if isinstance(reward, list | tuple):
-        return [_name_reward(each, ranks) for each in reward]
-    if isinstance(reward, Mapping):
-        return {key: _name_reward(value, ranks) for key, value in reward.items()}
-    if not callable(reward):
-        return reward
+def _name_functions(value: Any, ranks: int, kind: str) -> Any:
+    if isinstance(value, list | tuple):
+        return [_name_functions(each, ranks, kind) for each in value]
+    if isinstance(value, Mapping):
+        return {key: _name_functions(each, ranks, kind) for key, each in value.items()}
+    if not callable(value):
+        return value
 
-    module = reward.__module__
-    name = getattr(reward, "__name__", type(reward).__name__)
-    if getattr(sys.modules.get(module), name, None) is not reward or (module == "__main__" and ranks > 1):
+    module = value.__module__
+    name = getattr(value, "__name__", type(value).__name__)
+    if getattr(sys.modules.get(module), name, None) is not value or (module == "__main__" and ranks > 1):
         raise ConfigError(
-            f"the reward {name} has no name under which the stages can import it",
+            f"the {kind} {name} has no name under which the stages can import it",
             hint='define it with `def` at the top level of a module, or pass it to fairlead.train("grpo", ...)',
         )
     return f"{module}:{name}"

@@ -16,7 +16,7 @@ from fairlead.config.resolve import load_recipe
 from fairlead.data.formats import RecordType
 from fairlead.data.sources import get_revision, has_revisions, pin_revision
 from fairlead.errors import ConfigError, DataError
-from fairlead.run.data import READ_TYPES
+from fairlead.run.data import READ_TYPES, PythonInputs, load_splits
 from fairlead.run.preflight import require_local_models
 from fairlead.types import Demonstration, Labelled, Preference, Prompt, ShowProgress, no_progress
 
@@ -55,6 +55,8 @@ def build_plan(request: Request, progress: ShowProgress = no_progress) -> dict[s
     Raises DataError if the data fit no plan or are too few, and ConfigError for settings that the plan cannot use.
     """
     require_local_models(request.build_recipe())
+    if request.agent is not None:
+        return _plan_agent(request, progress)
     survey = survey_data(request)
     method, reward, notes = _choose_method(request, survey)
     stages = _list_stages(request, survey, method, reward)
@@ -73,19 +75,43 @@ def build_plan(request: Request, progress: ShowProgress = no_progress) -> dict[s
     # The model comes last, because reading its tokenizer needs the slow import of transformers.
     first_stages, model_notes = _plan_sft(request, survey, method, record)
     model_notes += show_example(recipe, split.training)
-    stages = first_stages + stages
+    return _write_pipeline(request, first_stages + stages, shared, split.description, notes + model_notes)
+
+
+def _plan_agent(request: Request, progress: ShowProgress) -> dict[str, Any]:
+    """An agent interprets its rows itself, so they say nothing about the method."""
+    method = request.method or REWARD_METHOD
+    if method not in ONLINE_METHODS or request.sft:
+        choice = "sft=true" if request.sft else f"method={method}"
+        raise ConfigError(f"{choice} cannot be combined with an agent", hint="remove it")
+
+    shared = request.shared | _pin_data(request)
+    inputs = PythonInputs(objects={"agent": request.agent})
+    _, training, heldout, _ = load_splits(request.build_recipe(shared), Prompt, inputs, progress)
+    description = f"The agent gets {len(training):,} rows to train on, and {len(heldout):,} that are held out."
+
+    settings: dict[str, Any] = {f"{method}.agent": request.agent}
+    if (reward := request.reward) is not None:
+        settings[f"{method}.reward"] = [reward] if isinstance(reward, Mapping) else reward
+    stage = _Stage(method, f"{method.upper()} raises the score of the agent's episodes.", settings)
+    return _write_pipeline(request, [stage], shared, description, [])
+
+
+def _write_pipeline(
+    request: Request, stages: list[_Stage], shared: Mapping[str, Any], description: str, notes: list[str]
+) -> dict[str, Any]:
     _refuse_unused_settings(request, stages)
 
     names = [stage.name for stage in stages]
-    specs = {stage.name: _build_spec(request, stage, shared, follows_sft=bool(first_stages)) for stage in stages}
+    specs = {stage.name: _build_spec(request, stage, shared, follows_sft="sft" in names) for stage in stages}
     specs["result"] = {"result": [name for name in names if name != "reward"]}
     specs["report"] = {"report": names, "title": request.folder.name}
     specs = escape_references(specs, kept=names)
     about = {
         "model": request.model,
-        "data": split.description,
+        "data": description,
         "reasons": {stage.name: stage.reason for stage in stages},
-        "notes": notes + model_notes,
+        "notes": notes,
     }
     return {"name": request.folder.name, "directory": str(request.folder.parent), "about": about, "stages": specs}
 

@@ -31,6 +31,7 @@ class Request:
     shared: dict[str, Any]
     """The settings of all stages, by dotted key."""
     by_stage: dict[str, dict[str, Any]]
+    agent: str | None = None
 
     @property
     def model(self) -> str:
@@ -55,6 +56,7 @@ def read_request(settings: Mapping[str, Any]) -> Request:
     if not isinstance(sft, bool) and sft not in (None, "auto"):
         raise ConfigError(f"sft={sft} is invalid", hint="use sft=true or sft=false")
     reward = remaining.pop("reward", None)
+    agent = remaining.pop("agent", None)
     for key in ("model.path", "data.path"):
         if not remaining.get(key):
             raise ConfigError(f"{key} is not given", hint=USAGE)
@@ -63,6 +65,9 @@ def read_request(settings: Mapping[str, Any]) -> Request:
     for name in ONLINE_METHODS:  # As in `fairlead train`, grpo.reward=... names both the reward and its method.
         if f"{name}.reward" in by_stage.get(name, {}):
             reward = by_stage[name].pop(f"{name}.reward")
+            method = method or name
+        if f"{name}.agent" in by_stage.get(name, {}):
+            agent = by_stage[name].pop(f"{name}.agent")
             method = method or name
 
     run = load_recipe("dpo", shared, settings_of=get_settings_class).recipe.run
@@ -73,6 +78,7 @@ def read_request(settings: Mapping[str, Any]) -> Request:
         reward=reward,
         shared={key: value for key, value in shared.items() if not key.startswith("run.")},
         by_stage=by_stage,
+        agent=agent,
     )
 
 

@@ -191,6 +191,7 @@ def evaluate(
             help="An environment in which the models play episodes.",
         ),
     ] = None,
+    agent: Annotated[str | None, typer.Option(metavar="MODULE:FUNCTION", help="An agent that plays each row.")] = None,
     max_turns: Annotated[int | None, typer.Option(min=1, help="The most turns of a model in an episode.")] = None,
     lower_is_better: Annotated[
         list[str] | None, typer.Option(metavar="NAME", help="A reward that measures something bad. May be repeated.")
@@ -223,6 +224,7 @@ def evaluate(
         label=label,
         tools=tool or (),
         environment_factory=environment,
+        agent=agent,
         max_turns=max_turns,
         generation_batch_size=generation_batch_size,
         device=device,

@@ -42,6 +42,9 @@ class Case:
     environment: Callable[[], Any] | None = None
     teacher_seed: int | None = None
     """The seed of the random model that is the teacher."""
+    agent: Callable[..., float | None] | None = None
+    needs_server: bool = False
+    """Whether the case samples through `vllm_servers`."""
 
 
 def prompts(task: Task, copies: int = 1) -> Rows:

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import time
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
 from fairlead.apps.conformance.case import Case, CaseOutcome
+from fairlead.apps.conformance.table_server import run_table_server
 
 COMMON = {
     "run.name": "run",
@@ -36,13 +38,12 @@ def converge(case: Case, folder: Path) -> dict[str, Any]:
     if case.teacher_seed is not None:
         settings[f"{case.algorithm}.teacher"] = str(case.task.save(folder / "teacher", seed=case.teacher_seed))
     start_time = time.process_time()
-    result = train(
-        {"algorithm": case.algorithm},
-        settings,
-        data=case.rows,
-        reward=case.reward,
-        environment_factory=case.environment,
-    )
+    with ExitStack() as stack:
+        if case.needs_server:
+            server = stack.enter_context(run_table_server(case.task))
+            settings |= {f"{case.algorithm}.engine": "vllm", f"{case.algorithm}.vllm_servers": [server]}
+        players = {"environment_factory": case.environment, "agent": case.agent}
+        result = train({"algorithm": case.algorithm}, settings, data=case.rows, reward=case.reward, **players)
     seconds = time.process_time() - start_time
     return evaluate_case(case, folder, result.path / "model") | {
         "steps": result.summary["steps"],

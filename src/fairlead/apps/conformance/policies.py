@@ -15,7 +15,7 @@ from torch import Tensor
 
 from fairlead.apps.conformance import optimum
 from fairlead.apps.conformance.case import KL, Case, CaseOutcome, prompts
-from fairlead.apps.conformance.tasks import Dialogue, Partner, Task
+from fairlead.apps.conformance.tasks import Dialogue, Partner, Task, talk_to_partner
 
 TREE = Task("abcd", 2, ("a b", "b c", "c d"), seed=2)
 DEEP = replace(TREE, layers=2)
@@ -67,6 +67,7 @@ def policy_cases() -> Iterable[Case]:
     yield from _policy_gradient_cases()
     yield from _best_sample_cases()
     yield _build_dialogue_case()
+    yield from _build_agent_cases()
     yield _build_distillation_case()
 
 
@@ -79,6 +80,13 @@ def _build_dialogue_case() -> Case:
     return Case(
         "two-turns", "rloo", DIALOGUE, settings, rows, missed_gain, GAIN, 3e-2, description, DIALOGUE.score, Partner
     )
+
+
+def _build_agent_cases() -> Iterator[Case]:
+    """An agent holds the same dialogue through the endpoint. With a lag, servers sample two rounds ahead."""
+    case = replace(_build_dialogue_case(), name="agent", environment=None, agent=talk_to_partner)
+    yield case
+    yield replace(case, name="agent-lag", settings={**case.settings, "rloo.sample_ahead": 2}, needs_server=True)
 
 
 def _build_distillation_case(seed: int = 1) -> Case:

@@ -8,7 +8,8 @@ ended, and a text of full length was truncated.
 from __future__ import annotations
 
 import itertools
-from collections.abc import Sequence
+import json
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
@@ -16,6 +17,8 @@ from typing import Any
 
 import torch
 from torch import Tensor
+
+from fairlead.utils.web import send_request
 
 END = 0
 INIT_STD = 0.35
@@ -201,6 +204,21 @@ class Partner:
             return None
         self._has_replied = True
         return "b" if "a" in text else "a"
+
+
+def talk_to_partner(row: Mapping[str, Any], base_url: str, api_key: str) -> None:
+    """An agent that holds the dialogue with `Partner`. A call beyond the length limit is refused, which ends it."""
+    partner = Partner()
+    partner.reset()
+    messages: list[dict[str, Any]] = []
+    text: str | None = row["prompt"]
+    while text is not None:
+        messages.append({"role": "user", "content": text})
+        body = json.dumps({"messages": messages}).encode()
+        headers = {"Authorization": f"Bearer {api_key}"}
+        reply = send_request(f"{base_url}/chat/completions", body, headers, timeout=600, on_this_machine=True)
+        messages.append(json.loads(reply)["choices"][0]["message"])
+        text = partner(messages[-1]["content"])
 
 
 @dataclass(frozen=True)

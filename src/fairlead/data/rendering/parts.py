@@ -37,7 +37,7 @@ def split_response(rollout: Rollout, renderer: Renderer) -> ResponseParts:
         reasoning = (tagged.reasoning if tagged else block).strip()
         reply = rollout.text[rollout.reply_start :]
     if rollout.episode is not None:
-        turns = [turn for turn in rollout.episode.messages if turn["role"] == "assistant"]
+        turns = [turn for turn in rollout.episode.messages if turn["role"] == "assistant" and "counts" not in turn]
         calls = tuple(call["function"] for turn in turns for call in turn.get("tool_calls", ()))
         ends_with_call = bool(turns and turns[-1].get("tool_calls"))
         return ResponseParts(reasoning, reply, turns[-1]["content"] if ends_with_call else reply, calls)

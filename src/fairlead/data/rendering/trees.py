@@ -78,7 +78,7 @@ class Tree:
 
     @property
     def num_tokens(self) -> int:
-        inserted = sum(len(ids) for inserts in self._inserts for _, ids in inserts) if self._inserts else 0
+        inserted = sum(len(insert[1]) for inserts in self._inserts for insert in inserts) if self._inserts else 0
         return len(self._prompt) + sum(map(len, self._responses)) + inserted
 
     def select(self, indices: Sequence[int]) -> Tree:

@@ -16,6 +16,7 @@ from pydantic import Field, model_validator
 
 from fairlead.algorithms.shared.episodes import create_toolbox
 from fairlead.config import Recipe
+from fairlead.data.agent_rows import load_agent_rows
 from fairlead.data.records import load_records
 from fairlead.data.rendering.render import Renderer
 from fairlead.data.sources import write_jsonl
@@ -111,7 +112,7 @@ def generate(
         prompts: a file, a prepared folder or a Hub ID.
         settings: the fields of `GenerateSettings` and the keys in `OTHERS`.
         prompts_out: a file to which the sampled prompts are also written.
-        objects: functions and classes that replace the settings `tools` and `environment_factory`.
+        objects: functions and classes that replace the settings `tools`, `environment_factory` and `agent`.
 
     Returns:
         The prompt counts and, with a reward, the mean scores of the ``best`` responses and of ``all``.
@@ -125,10 +126,13 @@ def generate(
     options: GenerateSettings = recipe.settings
     if recipe.threads is not None:
         torch.set_num_threads(recipe.threads)
-    with use_image_settings(recipe.data.image_folder, recipe.data.skip_broken_images):
-        records, counts = load_records(str(prompts), Prompt, limit=recipe.data.limit, **recipe.data.reading_options)
-    num_samples = options.best_of or options.num_samples
     toolbox = create_toolbox(recipe, objects)
+    if toolbox is not None and toolbox.agent is not None:
+        records, counts = load_agent_rows(str(prompts), limit=recipe.data.limit)
+    else:
+        with use_image_settings(recipe.data.image_folder, recipe.data.skip_broken_images):
+            records, counts = load_records(str(prompts), Prompt, limit=recipe.data.limit, **recipe.data.reading_options)
+    num_samples = options.best_of or options.num_samples
     if counts.first_image:
         refuse_unsupported(recipe, has_tools=toolbox is not None)
     rollouts, renderer, dropped = _sample(recipe, records, num_samples, out, say, toolbox)
@@ -192,7 +196,7 @@ def _build_recipe(model: str, settings: Settings) -> Recipe:
 
 def _sample(
     recipe: Recipe,
-    records: list[Prompt],
+    records: Sequence[Prompt],
     num_samples: int,
     out: Path,
     say: Callable[[str], None],
@@ -204,7 +208,9 @@ def _sample(
     require_policy(path)
     tokenizer, template = load_recipe_tokenizer(recipe.model, (), "policy")
     if "max_length" not in recipe.data.model_fields_set:
-        recipe = fit_all_prompts(recipe, tokenizer, template, records, get_max_positions(read_base_config(path)))
+        context = get_max_positions(read_base_config(path))
+        has_agent = toolbox is not None and toolbox.agent is not None
+        recipe = fit_all_prompts(recipe, tokenizer, template, records, context, has_agent=has_agent)
     renderer = build_renderer(recipe, tokenizer, template)
     fitting, lengths = renderer.prompts(records)
     prompts = [prompt for prompt, _ in fitting]

@@ -8,8 +8,9 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 from fairlead.errors import describe_error
-from fairlead.inference.serving.guard import Application, send_json
+from fairlead.inference.serving.token_ids import CURRENT_RECORD, TokenRecord, take_token_options
 from fairlead.utils import messages
+from fairlead.utils.server_guard import Application, read_body, send_as_stream, send_error, send_json
 
 if TYPE_CHECKING:
     from fairlead.inference.serving.served import ServedModel
@@ -103,20 +104,18 @@ class CompletionOptions:
     async def __call__(self, scope: dict[str, Any], receive: Any, send: Any) -> None:
         if scope.get("method") != "POST" or not scope["path"].endswith(("/completions", "/responses")):
             return await self._app(scope, receive, send)
-        parts = [await receive()]
         is_completion = scope["path"].endswith("/completions")
-        while parts[-1].get("more_body"):
-            parts.append(await receive())
         try:
-            request = _parse_request(b"".join(part.get("body", b"") for part in parts))
+            request, record = _parse_request(await read_body(receive), scope["path"])
             request = request if self._model is None else self._model.adapt_request(request)
             request = request if is_completion else {"stream": False, **request}  # The server's default is true.
             if request.get("tools") and request.get("stream") and not is_completion:
                 raise ValueError("tool calls cannot be streamed from /v1/responses; use /v1/chat/completions")
         except (ValueError, TypeError, KeyError, AttributeError) as error:
-            return await _reject(send, str(error) if isinstance(error, ValueError) else describe_error(error))
-        if request.get("tools") and is_completion:  # A call can only be parsed when it is complete.
-            send = _finish_tool_reply(send, request.pop("stream", False), request.get("parallel_tool_calls", True))
+            return await send_error(send, 400, str(error) if isinstance(error, ValueError) else describe_error(error))
+        CURRENT_RECORD.set(record)
+        if (request.get("tools") or record) and is_completion:  # A call can only be parsed when it is complete.
+            send = _finish_reply(send, request.pop("stream", False), request.get("parallel_tool_calls", True), record)
         elif request.get("stream") and is_completion:
             send = _end_stream(send)
         send = _filter_response(send, StopFilter(request["stop"])) if "stop" in request else send
@@ -147,18 +146,17 @@ class CompletionOptions:
                 raise
             failure.clear()
             messages.get_logger().debug("a request was rejected", exc_info=error)
-            await _reject(send, f"the model cannot process this request: {describe_error(error)}")
+            await send_error(send, 400, f"the model cannot process this request: {describe_error(error)}")
         finally:
             for message in failure:
                 await send(message)
 
 
-async def _reject(send: Any, message: str) -> None:
-    await send_json(send, 400, {"error": {"message": message, "type": "invalid_request_error"}})
+def _parse_request(body: bytes, path: str) -> tuple[dict[str, Any], TokenRecord | None]:
+    """Return the request without nulls and with `stop` as a list, and a record if it asks for its tokens.
 
-
-def _parse_request(body: bytes) -> dict[str, Any]:
-    """Return the request without nulls, and with `stop` as a list. Raises ValueError for an unsupported option."""
+    Raises ValueError for an unsupported option.
+    """
     try:
         request = json.loads(body)
     except ValueError as error:
@@ -168,6 +166,7 @@ def _parse_request(body: bytes) -> dict[str, Any]:
     request = {name: value for name, value in request.items() if value is not None}
     if request.get("tool_choice") == "none":
         request = {name: value for name, value in request.items() if name not in ("tools", "tool_choice")}
+    record = take_token_options(request, path)
     for name, neutral in UNSUPPORTED.items():
         value = request.get(name, neutral)
         # In the legacy completions API, logprobs=0 asks for the log-probabilities of the sampled tokens.
@@ -185,7 +184,7 @@ def _parse_request(body: bytes) -> dict[str, Any]:
     stops = stop if isinstance(stop, list) else [stop]
     if not all(isinstance(text, str) and text for text in stops):
         raise ValueError(f"stop must be a non-empty string or a list of non-empty strings, got {json.dumps(stop)}")
-    return request | {"stop": stops} if stops else request
+    return (request | {"stop": stops} if stops else request), record
 
 
 def _end_stream(send: Any) -> Any:
@@ -202,8 +201,8 @@ def _end_stream(send: Any) -> Any:
     return send_with_end
 
 
-def _finish_tool_reply(send: Any, is_streamed: bool, allows_parallel: bool) -> Any:
-    """Wrap ``send`` so that a complete reply has the requested number of calls, and is streamed if requested."""
+def _finish_reply(send: Any, is_streamed: bool, allows_parallel: bool, record: TokenRecord | None) -> Any:
+    """Wrap ``send`` so that a complete reply has the requested calls and tokens, and is streamed if requested."""
     status = 0
     body = b""
 
@@ -217,21 +216,12 @@ def _finish_tool_reply(send: Any, is_streamed: bool, allows_parallel: bool) -> A
             return None
         reply = json.loads(body)
         (choice,) = reply["choices"]
-        turn = choice["message"]
+        turn = choice.get("message", {})
         if calls := turn.get("tool_calls"):
             turn |= {"content": turn.get("content") or None, "tool_calls": calls if allows_parallel else calls[:1]}
-        if not is_streamed:
-            return await send_json(send, 200, reply)
-        turn |= {"tool_calls": [call | {"index": i} for i, call in enumerate(turn["tool_calls"])]} if calls else {}
-        chunk = {key: value for key, value in reply.items() if key != "usage"} | {"object": "chat.completion.chunk"}
-        last = {
-            "choices": [{"index": 0, "delta": {}, "finish_reason": choice["finish_reason"]}],
-            "usage": reply["usage"],
-        }
-        events = (chunk | {"choices": [{"index": 0, "delta": turn}]}, chunk | last)
-        await send({"type": "http.response.start", "status": 200, "headers": [(b"content-type", b"text/event-stream")]})
-        stream = "".join(f"data: {json.dumps(event)}\n\n" for event in events).encode() + _DONE
-        return await send({"type": "http.response.body", "body": stream})
+        if record is not None:
+            record.add_to(reply)
+        return await (send_as_stream(send, reply) if is_streamed else send_json(send, 200, reply))
 
     return send_reply
 

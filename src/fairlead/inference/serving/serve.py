@@ -15,16 +15,16 @@ from pathlib import Path
 from typing import Any
 
 from fairlead.errors import ConfigError, RunError
-from fairlead.inference.serving.guard import Guard, Rules
 from fairlead.inference.serving.options import CompletionOptions, match_stops_in_response
 from fairlead.inference.serving.served import ServedModel
+from fairlead.inference.serving.token_ids import record_tokens
 from fairlead.models.merge.whole import get_merged_folder
 from fairlead.results.tracking.results import get_model_name, get_run_folder
 from fairlead.utils import extras, messages
 from fairlead.utils.devices import pick_device
+from fairlead.utils.server_guard import LOOPBACK, Guard, Rules
 
 ENGINES = ("auto", "vllm", "transformers")
-LOOPBACK = ("127.0.0.1", "localhost", "::1")
 API_KEY_VARIABLE = "FAIRLEAD_API_KEY"
 """The environment variable that supplies the API key if none is passed."""
 
@@ -140,7 +140,7 @@ def _run_transformers(folder: Path, name: str, host: str, port: int, rules: Rule
     os.chdir(link_directory)
     server.build_server = build_guarded
     try:
-        with match_stops_in_response(), model.parse_tool_calls(), model.use_own_processor():
+        with match_stops_in_response(), record_tokens(), model.parse_tool_calls(), model.use_own_processor():
             Serve(force_model=name, host=host, port=port, device=str(pick_device("auto")), log_level="error")
     finally:
         server.build_server = build

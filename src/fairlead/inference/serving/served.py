@@ -19,12 +19,12 @@ from fairlead.errors import DataError, FairleadError
 from fairlead.images import codec
 from fairlead.images.processor import ImageProcessor, choose_image_size, open_processor
 from fairlead.images.rows import PART_TYPES
-from fairlead.inference.serving.media import refuse_references
 from fairlead.models.architecture import get_max_positions, is_multimodal
 from fairlead.models.loading.load import load_tokenizer
 from fairlead.models.loading.pretrained import read_config
 from fairlead.types import Prompt
 from fairlead.utils.messages import warn
+from fairlead.utils.request_media import refuse_references
 
 DEFAULT_NEW_TOKENS = 1024
 _LENGTH_OPTIONS = ("max_completion_tokens", "max_tokens", "max_output_tokens")

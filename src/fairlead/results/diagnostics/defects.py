@@ -94,6 +94,8 @@ class ParsedResponse:
     """The starting model's log-probability of each token."""
     is_as_taught: bool | None = None
     """For a prompt of an earlier run: whether the response resembles the one that its data preferred."""
+    transcript: str = ""
+    """All turns of an episode, which people are shown instead of the ``text`` of the last one."""
 
     @property
     def surprise(self) -> float:
@@ -231,7 +233,7 @@ def build_measurement(response: ParsedResponse, norms: Norms) -> Measurement:
     num_letters = sum(each.isalpha() or each.isspace() or not each.isascii() for each in answer)
     return {
         "prompt": response.prompt,
-        "text": response.text,
+        "text": response.transcript or response.text,
         "answer": answer,
         "finished": response.finished,
         "length": len(response.tokens),

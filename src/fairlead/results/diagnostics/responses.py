@@ -108,7 +108,9 @@ def format_episode(messages: Iterable[Mapping[str, Any]]) -> str:
     """Return the turns of an episode as plain text, with a line for each call, result and reply."""
     lines: list[str] = []
     for message in messages:
-        if message.get("role") != "assistant":
+        if "branch" in message:
+            lines.append(f"[branch after {message['branch']} messages]")
+        if message.get("role") != "assistant" or "counts" in message:
             lines.append(f"[{message.get('name') or message.get('role')}] {message.get('content')}")
             continue
         lines += filter(None, [message.get("reasoning_content"), message.get("content")])

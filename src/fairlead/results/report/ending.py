@@ -11,7 +11,17 @@ from fairlead.images.markers import hide_markers
 from fairlead.results.diagnostics.comparison import compare
 from fairlead.results.diagnostics.numbers import duration, number
 from fairlead.results.diagnostics.outcome import Verdict, read_verdict
-from fairlead.results.diagnostics.runs import Row, Run, as_mapping, as_text, finite, get_total_seconds, read_run
+from fairlead.results.diagnostics.responses import format_episode
+from fairlead.results.diagnostics.runs import (
+    Row,
+    Run,
+    as_list,
+    as_mapping,
+    as_text,
+    finite,
+    get_total_seconds,
+    read_run,
+)
 from fairlead.results.diagnostics.wording import format_verdict
 from fairlead.results.report.samples import extract_prompts
 from fairlead.results.tracking.phases import PREFIX
@@ -179,7 +189,7 @@ def _label_step(step: int) -> str:
 
 
 def _format_response(row: Row) -> str:
-    text = as_text(row.get("response"))
+    text = format_episode(as_list(as_mapping(row.get("episode")).get("messages"))) or as_text(row.get("response"))
     if len(text) > MAX_RESPONSE_CHARACTERS or row.get("finished") is False:
         return f"{text[:MAX_RESPONSE_CHARACTERS]} ..."
     return text

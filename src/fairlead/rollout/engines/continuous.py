@@ -10,7 +10,6 @@ from collections import deque
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import compress
 from typing import Protocol
 
 import torch
@@ -56,10 +55,11 @@ class Turns(Protocol):
         """Take a sampled turn, and return whether another may follow."""
         ...
 
-    def collect(self, *, block: bool) -> dict[int, Request | None]:
+    def collect(self, *, block: bool, is_patient: bool = True) -> dict[int, Request | None]:
         """Return the next turn, or None, of each episode that is no longer waiting for a reply.
 
-        With ``block``, wait until there is a turn or until no episode is waiting.
+        With ``block``, wait until there is a turn or until no episode is waiting. A patient call also waits a moment
+        for the other replies, so that the batches do not depend on timing.
         """
         ...
 
@@ -67,6 +67,7 @@ class Turns(Protocol):
 @dataclass(slots=True)
 class _Row:
     sampling: Sampling
+    stops: Stops | None
     room: int
     """The number of tokens for which the row has space in the cache."""
     limit: int
@@ -126,10 +127,6 @@ class ContinuousBatch:
 
     def _decode(self, requests: Sequence[Request], interval: int, advance: Advance) -> Iterator[list[list[int]]]:
         """Yield the tokens [steps, rows] of up to ``interval`` steps at a time, which run without the host waiting."""
-        size = self._turns.size if self._turns else len(requests)
-        stop_lists = {self._get_draws(request).sampling.stop for request in requests}
-        stops = {strings: Stops(self._renderer, strings, size) for strings in stop_lists if strings}
-        stop_rows: dict[int, int] = {}  # The row of each item in `stops`.
         self._requests = {request.item: request for request in requests}
         waiting = deque(requests)
         draw = None
@@ -139,8 +136,6 @@ class ContinuousBatch:
             items = self._decoder.items
             if draw is None:
                 draw = self._prepare_draws(items)
-                for item in items:
-                    stop_rows.setdefault(item, len(stop_rows))
             steps = [draw(logits)]
             room = min(self._rows[item].room - len(self._rows[item].response.ids) for item in items)
             for _ in range(min(interval, room) - 1):
@@ -148,7 +143,7 @@ class ContinuousBatch:
             tokens: list[list[int]] = torch.stack(steps).tolist()
             self._log.read_candidates()
             for step_tokens in tokens:
-                self._record_step(dict(zip(items, step_tokens, strict=True)), stops, stop_rows, advance)
+                self._record_step(dict(zip(items, step_tokens, strict=True)), advance)
             finished = {item for item in items if item not in self._rows}
             if self._turns is not None:
                 self._submit_turns(self._turns)
@@ -164,26 +159,15 @@ class ContinuousBatch:
             if finished or len(logits) != len(items):
                 draw = None
 
-    def _record_step(
-        self,
-        tokens: Mapping[int, int],
-        stops: Mapping[tuple[str, ...], Stops],
-        stop_rows: Mapping[int, int],
-        advance: Advance,
-    ) -> None:
+    def _record_step(self, tokens: Mapping[int, int], advance: Advance) -> None:
         """Append each item's token to its response, unless that has ended. Progress is counted in responses."""
-        new_tokens = {item: token for item, token in tokens.items() if item in self._rows}
-        stopped: set[int] = set()
-        for strings, watcher in stops.items():
-            if items := [item for item in new_tokens if self._rows[item].sampling.stop == strings]:
-                has_stop = watcher.add([stop_rows[item] for item in items], [new_tokens[item] for item in items])
-                stopped.update(compress(items, has_stop))
-
         progress = 0.0
-        for item, token in new_tokens.items():
+        for item, token in tokens.items():
+            if item not in self._rows:
+                continue
             longest = self._rows[item].sampling.max_new_tokens
             progress += 1 / longest
-            if final_length := self._append(item, token, is_stopped=item in stopped):
+            if final_length := self._append(item, token):
                 progress += 1 - final_length / longest
         advance(progress)
 
@@ -198,16 +182,19 @@ class ContinuousBatch:
         outcomes = turns.collect(block=block)
         for item, request in outcomes.items():
             if request is None:
-                self._slots.parked.pop(item, None)
-            else:
-                self._requests[item] = request
+                self._slots.trim_parked(item, 0)
+                continue
+            self._requests[item] = request
+            if request.cached is not None:
+                self._slots.trim_parked(item, request.cached)
         return [request for request in outcomes.values() if request is not None]
 
-    def _append(self, item: int, token: int, *, is_stopped: bool) -> int:
+    def _append(self, item: int, token: int) -> int:
         """Add a token to a response. Return the response's length if this ends it, and 0 otherwise."""
         row = self._rows[item]
         ids = row.response.ids
         ids.append(token)
+        is_stopped = row.stops is not None and row.stops.add([0], [token])[0]
         row.response.stopped = is_stopped
         if token in self._renderer.ends or is_stopped or len(ids) == row.limit or self._is_settled(item, ids):
             self._ended[item] = self._rows.pop(item).response
@@ -277,12 +264,15 @@ class ContinuousBatch:
     def _add_rows(self, draws: Draws, items: Sequence[int], device: torch.device) -> None:
         """Compute the length limits and all random numbers of rows that have just joined the batch."""
         sampling = draws.sampling
-        keyed = torch.tensor(items) + draws.shift
-        used = torch.tensor([self._requests[item].used for item in items])
+        requests = [self._requests[item] for item in items]
+        keyed = torch.tensor([request.keyed_item for request in requests]) + draws.shift
+        used = torch.tensor([request.used for request in requests])
         limits: list[int] = (sample_length_limits(draws.key, keyed, sampling) - used).tolist()
 
         index = torch.arange(sampling.max_new_tokens, device=device) + used.to(device)[:, None]
         uniforms = token_uniforms(draws.key, keyed.to(device)[:, None].expand_as(index), index)
-        for item, limit, own_uniforms in zip(items, limits, uniforms.permute(1, 2, 0), strict=True):
-            room = sampling.max_new_tokens - self._requests[item].used
-            self._rows[item] = _Row(sampling, room, limit, own_uniforms)
+        for request, limit, own_uniforms in zip(requests, limits, uniforms.permute(1, 2, 0), strict=True):
+            strings = request.adapt(sampling).stop
+            stops = Stops(self._renderer, strings, 1) if strings else None
+            room = request.limit or sampling.max_new_tokens - request.used
+            self._rows[request.item] = _Row(sampling, stops, room, request.limit or limit, own_uniforms)

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import os
-import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import Future, wait
+from concurrent.futures import FIRST_COMPLETED, Future, wait
+from contextlib import AbstractContextManager
 from functools import partial
 from itertools import islice
 from pathlib import Path
@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 from fairlead.data.rendering.render import Renderer
 from fairlead.errors import ConfigError, TrainingError
 from fairlead.models.roles import Models
+from fairlead.rollout.engines.ahead import Gate, Key, RoundsAhead
 from fairlead.rollout.engines.continuous import Turns
 from fairlead.rollout.engines.logits import (
     SampledTokens,
@@ -28,12 +29,12 @@ from fairlead.rollout.engines.native import Job
 from fairlead.rollout.engines.slot_decoder import Request
 from fairlead.rollout.engines.snapshots import Snapshot, fingerprint_weights, is_plain_lora, take_snapshot
 from fairlead.rollout.engines.vllm import build_turn_parameters, list_parameters
-from fairlead.rollout.engines.vllm_server import Choice, Server, Unavailable
+from fairlead.rollout.engines.vllm_server import CONCURRENCY, Choice, Server, Unavailable
 from fairlead.types import Prompt, Ranks, Rollout, Sampling
 from fairlead.utils import messages
+from fairlead.utils.threads import start_thread
 
 T = TypeVar("T")
-Key = tuple[int | str, ...]
 
 PROBE_TOKENS = 64
 PROBE_CHOICES = 32
@@ -42,6 +43,8 @@ RETRY_PAUSE = 2.0
 """Seconds between attempts while no server works."""
 REST_FACTOR = 10
 """While others work, a failed server is left alone for this many times as long as its failure took."""
+POLL_SECONDS = 0.005
+"""While turns are being sampled, episodes are asked this often whether they have new ones."""
 MINUS_INFINITY = -9999.0
 """The value that the API returns for a token that could not be sampled."""
 
@@ -76,8 +79,8 @@ class ServerSampler:
         self._resting_until: dict[Server, float] = {}
         self._snapshot: Snapshot | None = None
         self._needs_logprobs = True
-        self._ahead: tuple[Key, range, Future[list[Choice]]] | None = None
-        """The key and the numbers of the responses that `sample_ahead` has requested."""
+        self._ahead = RoundsAhead[Choice]()
+        self._gate = Gate()
 
     def publish(self, prompts: Sequence[Prompt], *, needs_logprobs: bool = True) -> None:
         """Write the present weights for the servers. Several ranks must call this together before they sample.
@@ -85,14 +88,21 @@ class ServerSampler:
         The servers are checked on one of ``prompts``. Without ``needs_logprobs``, the responses that follow may have
         log-probabilities from before the temperature, top-k and top-p, as a server returns them by default.
         """
-        if self._ahead is not None:  # No rank's requests may be in flight when the servers get other weights.
-            with self._ranks.announce_busy():
-                wait([self._ahead[2]])
         self._needs_logprobs = needs_logprobs
-
         fingerprint = fingerprint_weights(self._models, self._ranks)
         if self._snapshot is not None and self._snapshot.name.endswith(fingerprint):
             return
+
+        try:
+            with self._ranks.announce_busy():
+                self._ahead.wait()
+                self._gate.close()
+            self._ranks.gather(None)  # No rank's requests may be in flight when the servers get other weights.
+            self._replace_snapshot(prompts)
+        finally:
+            self._gate.open()
+
+    def _replace_snapshot(self, prompts: Sequence[Prompt]) -> None:
         if self._uses_adapters is None:
             with self._ranks.independently():
                 self._uses_adapters = bool(self._ranks.broadcast(self._choose_adapters))
@@ -116,11 +126,9 @@ class ServerSampler:
     ) -> list[Rollout]:
         job = Job(prompts, sampling, key, first_item, num_samples)
         first = first_item * num_samples
-        if self._ahead is not None:
-            ahead_key, items, choices = self._ahead
-            if ahead_key == key and first in items:
-                with self._ranks.announce_busy():
-                    return self._build_rollouts(job, iter(choices.result()[first - items.start :]))
+        if take := self._ahead.find(key, range(first, first + len(prompts) * num_samples)):
+            with self._ranks.announce_busy():
+                return self._build_rollouts(job, iter(take()))
         return self.generate_together([job])[0]
 
     def generate_together(self, jobs: Sequence[Job]) -> list[list[Rollout]]:
@@ -135,19 +143,44 @@ class ServerSampler:
         self, prompts: Sequence[Prompt], *, sampling: Sampling, key: Key, first_item: int, num_samples: int
     ) -> None:
         """Start to sample with the present weights. `generate` returns these responses when it is asked for them."""
-        requests = self._list_requests(Job(prompts, sampling, key, first_item, num_samples))
-        items = range(first_item * num_samples, (first_item + len(prompts)) * num_samples)
-        self._ahead = key, items, _start(partial(self._sample, self._get_snapshot(prompts), requests))
+        if key not in self._ahead:
+            requests = self._list_requests(Job(prompts, sampling, key, first_item, num_samples))
+            items = range(first_item * num_samples, (first_item + len(prompts)) * num_samples)
+            self._ahead.start(key, items, partial(self._sample, self._get_snapshot(prompts), requests))
 
     def sample_turns(self, turns: Turns, *, sampling: Sampling, key: Key) -> None:
-        """Sample the open turns of episodes together, and again as their tools reply, until all episodes are over."""
-        snapshot = self._get_snapshot(())
-        while pending := list(turns.open.values()):
-            with self._ranks.announce_busy():
-                choices = self._sample(snapshot, [self._build_turn_request(turn, sampling, key) for turn in pending])
-            for turn, choice in zip(pending, choices, strict=True):
-                turns.submit(turn.item, self._read_tokens(choice, sampling))
-            turns.collect(block=True)
+        """Sample episodes with the present weights."""
+        self._get_snapshot(())
+        with self._ranks.announce_busy():
+            self.follow_turns(turns, sampling=sampling, key=key)
+
+    def follow_turns(self, turns: Turns, *, sampling: Sampling, key: Key) -> None:
+        """Send each turn to a server as soon as it opens, until all episodes are over.
+
+        A turn gets the weights that were published last. So this may run in the background, during training.
+        """
+        running: dict[int, Future[SampledTokens]] = {}
+        while turns.collect(block=not turns.open, is_patient=False) or turns.open:
+            waiting = [turn for item, turn in turns.open.items() if item not in running]
+            for turn in waiting[: CONCURRENCY * len(self._servers) - len(running)]:
+                running[turn.item] = start_thread(partial(self._sample_turn, turn, sampling, key))
+
+            wait(running.values(), POLL_SECONDS, FIRST_COMPLETED)
+            for item in [item for item, response in running.items() if response.done()]:
+                turns.submit(item, running.pop(item).result())
+
+    def announce_busy(self) -> AbstractContextManager[None]:
+        """Return a context in which the other ranks wait for this one, however long it takes."""
+        return self._ranks.announce_busy()
+
+    def _sample_turn(self, turn: Request, sampling: Sampling, key: Key) -> SampledTokens:
+        """The turns of an item go to one server, which has their beginning in its cache."""
+        parameters = build_turn_parameters(self.renderer, sampling, key, turn)
+        request = parameters | {"prompt": turn.prompt, "logprobs": sampling.top_k}
+        with self._gate.enter():
+            assert self._snapshot is not None
+            (choice,) = self._sample(self._snapshot, [request], first_server=turn.item)
+        return self._read_tokens(choice, turn.adapt(sampling))
 
     def _list_requests(self, job: Job) -> list[dict[str, Any]]:
         ids = self.renderer.prompt_ids(job.prompts)
@@ -157,10 +190,6 @@ class ServerSampler:
             each | {"prompt": ids[index // job.num_samples], "logprobs": job.sampling.top_k}
             for index, each in enumerate(parameters)
         ]
-
-    def _build_turn_request(self, turn: Request, sampling: Sampling, key: Key) -> dict[str, Any]:
-        parameters = build_turn_parameters(self.renderer, sampling, key, turn)
-        return parameters | {"prompt": turn.prompt, "logprobs": sampling.top_k}
 
     def _choose_adapters(self) -> bool:
         """Return whether to send only the adapter, which is far smaller than the merged weights."""
@@ -175,11 +204,11 @@ class ServerSampler:
             )
         return False
 
-    def _sample(self, snapshot: Snapshot, requests: list[dict[str, Any]]) -> list[Choice]:
+    def _sample(self, snapshot: Snapshot, requests: list[dict[str, Any]], first_server: int = 0) -> list[Choice]:
         choices: dict[int, Choice] = {}
 
         def sample_share(server: Server, position: int, num_servers: int) -> dict[int, Choice] | None:
-            share = missing[position::num_servers]
+            share = missing[(position - first_server) % num_servers :: num_servers]
             if not share:
                 return None
             own_requests = [requests[index] for index in share]
@@ -205,15 +234,19 @@ class ServerSampler:
         failures = dict[str, str]()
         while True:
             started = time.monotonic()
-            ready = [each for each in self._servers if self._resting_until.get(each, 0.0) <= started]
+            rests = dict(self._resting_until)
+            ready = [each for each in self._servers if rests.get(each, 0.0) <= started]
             ready = ready or sorted(self._servers, key=lambda each: self._resting_until[each])
-            futures = [_start(partial(ask, server, position, len(ready))) for position, server in enumerate(ready)]
+            futures = [
+                start_thread(partial(ask, server, position, len(ready))) for position, server in enumerate(ready)
+            ]
             answers: list[Any] = []
             for server, future in zip(ready, futures, strict=True):
                 try:
                     answers += [] if (answer := future.result()) is None else [answer]
                 except Unavailable as error:
-                    if server.url not in failures:
+                    is_reported = self._resting_until.get(server) != rests.get(server)  # Turns fail concurrently.
+                    if server.url not in failures and not is_reported:
                         messages.warn(f"warning: the vLLM server {server.url} {error}; its open requests are repeated")
                     failures[server.url] = str(error)
                     answers += [error.finished] if error.finished else []
@@ -254,17 +287,3 @@ def _expand_urls(urls: Sequence[str]) -> list[str]:
         raise ConfigError(
             f"cannot expand vllm_servers={list(urls)}: {error}", hint="set the environment variable that it refers to"
         ) from error
-
-
-def _start(function: Callable[[], T]) -> Future[T]:
-    """Call ``function`` in a thread that does not delay the end of the process."""
-    future = Future[T]()
-
-    def run() -> None:
-        try:
-            future.set_result(function())
-        except Exception as error:
-            future.set_exception(error)
-
-    threading.Thread(target=run, daemon=True).start()
-    return future

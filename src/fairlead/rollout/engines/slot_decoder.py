@@ -6,7 +6,7 @@ import itertools
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
@@ -63,6 +63,22 @@ class Request:
     """If set, this replaces the sampling settings and the key of the batch."""
     is_settled: Callable[[Sequence[int]], bool] | None = None
     """Returns whether a response that has these tokens may be left unfinished."""
+    random_item: int | None = None
+    """If set, the request gets the random numbers of this item instead of its own."""
+    limit: int | None = None
+    """If set, this number of tokens replaces what the item has left of its length limit."""
+    stop: tuple[str, ...] = ()
+    """Stop strings in addition to those of the sampling settings."""
+    cached: int | None = None
+    """If set, only this many tokens at the start of the prompt are those of the item's previous turn."""
+
+    def adapt(self, sampling: Sampling) -> Sampling:
+        """Return the sampling settings with this request's stop strings."""
+        return replace(sampling, stop=(*sampling.stop, *self.stop)) if self.stop else sampling
+
+    @property
+    def keyed_item(self) -> int:
+        return self.item if self.random_item is None else self.random_item
 
 
 @dataclass(slots=True)
@@ -142,6 +158,11 @@ class SlotDecoder:
         """Keep the first ``length`` tokens of a finished row for its next turn. This at most doubles the cache."""
         if len(self.parked) < self._num_slots:
             self.parked[item] = [states.clone() for states in self._cache.get_row(self.items.index(item), length)]
+
+    def trim_parked(self, item: int, length: int) -> None:
+        """Keep at most the first ``length`` tokens of a parked row."""
+        if (row := self.parked.pop(item, None)) is not None and length:
+            self.parked[item] = [states[:, :, :length] for states in row]
 
     def step(self, tokens: Tensor, finished: Collection[int], waiting: deque[Request]) -> Tensor:
         """Append ``tokens`` [R] to the rows, replace the ``finished`` items by waiting ones, and return the logits.

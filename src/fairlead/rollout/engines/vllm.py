@@ -12,7 +12,7 @@ import importlib.util
 import math
 import os
 import random
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -77,8 +77,8 @@ def build_turn_parameters(
     renderer: Renderer, sampling: Sampling, key: tuple[int | str, ...], turn: Request
 ) -> dict[str, Any]:
     """Return the parameters of one turn of an episode, which may use the tokens that the episode has left."""
-    (episode,) = list_parameters(renderer, sampling, key, turn.item, 1)
-    room = episode["max_tokens"] - turn.used
+    (episode,) = list_parameters(renderer, turn.adapt(sampling), key, turn.keyed_item, 1)
+    room = turn.limit or episode["max_tokens"] - turn.used
     return episode | {
         "max_tokens": room,
         "min_tokens": min(sampling.min_new_tokens, room),
@@ -125,37 +125,37 @@ class VllmSampler:
         owners = [i for i in range(len(prompts)) for _ in range(num_samples)]
 
         engine = self._engine(sampling, self._length(sampling))
+        requests = [self._build_request(ids[i], each, sampling) for i, each in zip(owners, parameters, strict=True)]
         with engine.wake(self._models):
-            responses = self._sample(engine, [ids[i] for i in owners], parameters, sampling)
+            outputs = engine.ask([prompt for prompt, _ in requests], [options for _, options in requests])
+        responses = [self._response(output.outputs[0], sampling) for output in outputs]
         return [
             build_rollout(self.renderer, sampling, prompts[i], ids[i], response)
             for i, response in zip(owners, responses, strict=True)
         ]
 
     def sample_turns(self, turns: Turns, *, sampling: Sampling, key: tuple[int | str, ...]) -> None:
-        """Sample the open turns of episodes together, and again as their tools reply, until all episodes are over."""
+        """Give vLLM each turn as soon as it opens, until all episodes are over."""
         engine = self._engine(sampling, max(self._length(sampling), self.renderer.max_length))
+        running: set[int] = set()
         with engine.wake(self._models):
-            while pending := list(turns.open.values()):
-                parameters = [build_turn_parameters(self.renderer, sampling, key, turn) for turn in pending]
-                responses = self._sample(engine, [turn.prompt for turn in pending], parameters, sampling)
-                for turn, response in zip(pending, responses, strict=True):
-                    turns.submit(turn.item, response)
-                turns.collect(block=True)
+            try:
+                while turns.collect(block=not turns.open, is_patient=False) or turns.open:
+                    for item in sorted(turns.open.keys() - running):
+                        parameters = build_turn_parameters(self.renderer, sampling, key, turns.open[item])
+                        engine.add(item, *self._build_request(turns.open[item].prompt, parameters, sampling))
+                        running.add(item)
+                    for item, output in engine.step().items():
+                        running.remove(item)
+                        turns.submit(item, self._response(output, turns.open[item].adapt(sampling)))
+            finally:
+                engine.abort(running)
 
-    def _sample(
-        self,
-        engine: _Engine,
-        prompts: Sequence[Sequence[int]],
-        parameters: Sequence[dict[str, Any]],
-        sampling: Sampling,
-    ) -> list[SampledTokens]:
+    def _build_request(self, ids: Sequence[int], parameters: dict[str, Any], sampling: Sampling) -> tuple[Any, Any]:
         from vllm import SamplingParams, TokensPrompt  # pyright: ignore
 
         logprobs = sampling.top_k if self._cuts_by_logprobs(sampling) else 0
-        requests = [TokensPrompt(prompt_token_ids=list(ids)) for ids in prompts]
-        outputs = engine.ask(requests, [SamplingParams(**each, logprobs=logprobs) for each in parameters])
-        return [self._response(output.outputs[0], sampling) for output in outputs]
+        return TokensPrompt(prompt_token_ids=list(ids)), SamplingParams(**parameters, logprobs=logprobs)
 
     def _engine(self, sampling: Sampling, length: int) -> _Engine:
         engine = _ENGINES.pop(self._models, None)
@@ -317,6 +317,24 @@ class _Engine:
     def ask(self, prompts: Sequence[Any], parameters: Sequence[Any]) -> Sequence[Any]:
         with _preserve_process_state():
             return self._llm.generate(list(prompts), list(parameters), use_tqdm=False)
+
+    def add(self, item: int, prompt: Any, parameters: Any) -> None:
+        from vllm.sampling_params import RequestOutputKind  # pyright: ignore
+
+        parameters.output_kind = RequestOutputKind.FINAL_ONLY
+        self._llm.llm_engine.add_request(str(item), prompt, parameters)
+
+    def step(self) -> dict[int, Any]:
+        """Advance the requests of `add`, and return the completions that have finished, by item."""
+        engine = self._llm.llm_engine
+        if not engine.has_unfinished_requests():
+            return {}
+        with _preserve_process_state():
+            return {int(output.request_id): output.outputs[0] for output in engine.step() if output.finished}
+
+    def abort(self, items: Collection[int]) -> None:
+        if items:
+            self._llm.llm_engine.abort_request(list(map(str, items)))
 
 
 _ENGINES: WeakKeyDictionary[Models, _Engine] = WeakKeyDictionary()

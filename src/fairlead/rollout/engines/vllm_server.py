@@ -11,6 +11,7 @@ import json
 import multiprocessing
 import os
 import re
+import threading
 import time
 import uuid
 from collections.abc import Callable, Sequence
@@ -56,6 +57,7 @@ class Server:
         self._checked = ""
         """The last label or adapter whose log-probabilities matched the trainer's."""
         self._processes_logprobs = False
+        self._preparing = threading.Lock()
 
     def accepts_adapters(self) -> bool:
         return self._has_route("/v1/load_lora_adapter")
@@ -68,12 +70,17 @@ class Server:
         Raises Unavailable if the server is down, stops making progress or loses the weights, and TrainingError if it
         is not set up for this run.
         """
-        with snapshot.lock(self.url):
-            label = self._find_label(snapshot) or self._load(snapshot)
-        # The salt keeps the server from reusing keys and values that other weights computed.
-        common = {"model": snapshot.name if snapshot.is_adapter else None, "cache_salt": label, **NEUTRAL_PARAMETERS}
-        if label != self._checked:
-            self._check(snapshot, common, label)
+        with self._preparing:
+            with snapshot.lock(self.url):
+                label = self._find_label(snapshot) or self._load(snapshot)
+            # The salt keeps the server from reusing keys and values that other weights computed.
+            common = {
+                "model": snapshot.name if snapshot.is_adapter else None,
+                "cache_salt": label,
+                **NEUTRAL_PARAMETERS,
+            }
+            if label != self._checked:
+                self._check(snapshot, common, label)
         if needs_logprobs and not self._processes_logprobs and any(map(_changes_distribution, requests)):
             raise self._build_error(
                 "returns log-probabilities from before the temperature, top-k, top-p and min_new_tokens",

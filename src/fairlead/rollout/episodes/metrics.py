@@ -14,7 +14,7 @@ def measure_episodes(rows: Sequence[Mapping[str, Any]]) -> dict[str, float]:
     episodes = [row["episode"] for row in rows if "episode" in row]
     if not episodes:
         return {}
-    turns = [sum(message["role"] == "assistant" for message in episode["messages"]) for episode in episodes]
+    turns = [sum(map(_is_sampled, episode["messages"])) for episode in episodes]
     metrics = {f"episodes/{ending}": fmean(episode["ending"] == ending for episode in episodes) for ending in ENDINGS}
     metrics["episodes/turns"] = fmean(turns)
     if with_tools := [episode for episode in episodes if "calls" in episode]:
@@ -23,3 +23,8 @@ def measure_episodes(rows: Sequence[Mapping[str, Any]]) -> dict[str, float]:
         metrics["tools/usage"] = fmean(map(bool, calls))
         metrics["tools/failure_frequency"] = sum(episode["failures"] for episode in with_tools) / max(1, sum(calls))
     return metrics
+
+
+def _is_sampled(message: Mapping[str, Any]) -> bool:
+    """An agent may also write the assistant's turns itself."""
+    return message["role"] == "assistant" and "counts" not in message

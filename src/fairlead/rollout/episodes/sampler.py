@@ -1,40 +1,27 @@
-"""Samples episodes: it alternates between the policy's turns and the replies of tools or of an environment."""
+"""Samples episodes, in which tools, an environment or an agent act between the policy's turns."""
 
 from __future__ import annotations
 
-import time
-import weakref
-from collections import Counter
-from collections.abc import Sequence
-from concurrent.futures import FIRST_COMPLETED, Future, wait
-from dataclasses import dataclass, field, replace
+from collections.abc import Callable, Sequence
+from contextlib import closing
+from functools import partial
 from itertools import chain
-from typing import Any
 
 import torch
 
-from fairlead.data.rendering.drafts import to_turns
-from fairlead.data.rendering.render import Renderer
-from fairlead.data.rendering.tool_calls import ToolCall
-from fairlead.errors import ConfigError, DataError
+from fairlead.errors import ConfigError
 from fairlead.ops.sampling import stream_key
-from fairlead.rollout.engines.logits import SampledTokens, build_rollout, sample_length_limits
-from fairlead.rollout.engines.native import NativeSampler
+from fairlead.rollout.agents.turns import AgentTurns
+from fairlead.rollout.engines.ahead import Key, RoundsAhead
+from fairlead.rollout.engines.logits import sample_length_limits
+from fairlead.rollout.engines.native import Job, NativeSampler
 from fairlead.rollout.engines.remote import ServerSampler
-from fairlead.rollout.engines.slot_decoder import Request
 from fairlead.rollout.engines.vllm import VllmSampler
-from fairlead.rollout.episodes.toolbox import Result, Toolbox, Worker
-from fairlead.rollout.episodes.turn_format import TurnFormat, build_tool_message
-from fairlead.rollout.rows import get_unstripped_text
-from fairlead.types import Episode, Message, Prompt, Rollout, Sampler, Sampling
-
-PATIENCE = 0.25
-PATIENCE_SHARE = 0.05
-"""Sampling waits for running calls up to these seconds in total, plus this share of its time. With quick tools, the
-batches therefore do not depend on timing.
-"""
-MAX_CHARACTERS_PER_TOKEN = 64
-"""A reply that would not fit even at this rate is not tokenised."""
+from fairlead.rollout.episodes.tool_turns import ToolTurns
+from fairlead.rollout.episodes.toolbox import Toolbox
+from fairlead.rollout.episodes.turn_format import TurnFormat
+from fairlead.rollout.episodes.turns import EpisodeTurns, Task
+from fairlead.types import Prompt, Rollout, Sampler, Sampling
 
 
 class EpisodeSampler:
@@ -45,201 +32,59 @@ class EpisodeSampler:
 
     def __init__(self, engine: Sampler, toolbox: Toolbox, max_turns: int | None = None) -> None:
         if not isinstance(engine, NativeSampler | ServerSampler | VllmSampler):
-            raise ConfigError("tools and environments need the native engine or vLLM", hint="set engine=native")
+            raise ConfigError("tools, environments and agents need the native engine or vLLM", hint="set engine=native")
         self.engine = engine
         self.toolbox = toolbox
         self.max_turns = max_turns
         self.format = TurnFormat(engine.renderer, tuple(chain.from_iterable(toolbox.schemas.values())))
+        self._ahead = RoundsAhead[Rollout]()
 
     def generate(
-        self,
-        prompts: Sequence[Prompt],
-        *,
-        sampling: Sampling,
-        key: tuple[int | str, ...],
-        first_item: int = 0,
-        num_samples: int = 1,
+        self, prompts: Sequence[Prompt], *, sampling: Sampling, key: Key, first_item: int = 0, num_samples: int = 1
     ) -> list[Rollout]:
-        items = range(first_item * num_samples, (first_item + len(prompts)) * num_samples)
-        limits = sample_length_limits(stream_key(*key), torch.tensor(items, dtype=torch.long), sampling).tolist()
-        states: dict[int, _State] = {}
+        if not prompts:
+            return []
+        job = Job(prompts, sampling, key, first_item, num_samples)
+        if isinstance(self.engine, ServerSampler) and (take := self._ahead.find(key, _list_items(job))):
+            with self.engine.announce_busy():
+                return take()
+        return _play(self.engine.sample_turns, self._open_turns(job), job)
+
+    def sample_ahead(
+        self, prompts: Sequence[Prompt], *, sampling: Sampling, key: Key, first_item: int, num_samples: int
+    ) -> None:
+        """Let the servers begin these episodes in the background. `generate` returns them when it is asked for them."""
+        assert isinstance(self.engine, ServerSampler)
+        job = Job(prompts, sampling, key, first_item, num_samples)
+        if prompts and key not in self._ahead:
+            # The environments are reset on this thread, because that seeds the global random generators.
+            turns = self._open_turns(job)
+            self._ahead.start(key, _list_items(job), partial(_play, self.engine.follow_turns, turns, job))
+
+    def _open_turns(self, job: Job) -> EpisodeTurns:
+        items = _list_items(job)
+        limits = sample_length_limits(stream_key(*job.key), torch.tensor(items), job.sampling).tolist()
+        tasks: list[Task] = []
         for item, limit in zip(items, limits, strict=True):
-            prompt = prompts[item // num_samples - first_item]
-            seed = stream_key(*key, "reset", item // num_samples)
-            states[item] = self._start(item, prompt, seed, limit)
-        if states:
-            self.engine.sample_turns(_Turns(self, states, sampling), sampling=sampling, key=key)
-        return [self._finish(state) for state in states.values()]
+            number = item // job.num_samples
+            tasks.append(Task(item, job.prompts[number - job.first_item], stream_key(*job.key, "reset", number), limit))
 
-    def _start(self, item: int, prompt: Prompt, seed: int, limit: int) -> _State:
-        worker = self.toolbox.acquire(prompt)
-        renderer = self.engine.renderer
-        observation = self.toolbox.reset(worker, prompt, seed)
-        prompt = replace(_append_text(prompt, observation), tools=self.toolbox.schemas[worker.name] or prompt.tools)
-        ids = renderer.prompt_ids([prompt])[0]
-        if not 0 < len(ids) < renderer.max_length:
-            raise DataError(
-                f"{prompt.place or 'a prompt'} has {len(ids):,} tokens with its tools and the text from reset, and "
-                f"data.max_length is {renderer.max_length}",
-                hint="raise data.max_length" if ids else "give a prompt in the data, or return one from reset",
-            )
-        return _State(prompt, worker, Request(item, ids, used=max(0, len(ids) + limit - renderer.max_length)), limit)
+        if self.toolbox.agent is not None:
+            return AgentTurns(self.toolbox.agent, tasks, self.engine.renderer, job.sampling, self.max_turns)
+        return ToolTurns(self.toolbox, tasks, self.engine.renderer, self.format, job.sampling, self.max_turns)
 
-    def _finish(self, state: _State) -> Rollout:
-        """Join an episode's turns. Its environment is not reused while the rollout exists, so a reward can read it."""
-        turns = state.turns
-        worker = state.worker
 
-        def join(name: str) -> Any:
-            parts = [getattr(turn, name) for turn in turns]
-            return None if None in parts else tuple(chain.from_iterable(parts))
+def _list_items(job: Job) -> range:
+    return range(job.first_item * job.num_samples, (job.first_item + len(job.prompts)) * job.num_samples)
 
-        get_reward = worker.get_reward if hasattr(worker.environment, "get_reward") and not worker.is_stuck else None
-        episode = Episode(tuple(state.messages), state.ending, dict(state.counts), worker.environment, get_reward)
-        if worker.environment is None:
-            self.toolbox.release(worker)
-        else:
-            weakref.finalize(episode, self.toolbox.release, worker)
-        return replace(
-            turns[-1],
-            **{name: join(name) for name in ("response_ids", "behaviour_logprobs", "kept", "banned", "values")},
-            prompt_ids=turns[0].prompt_ids,
-            finished=state.ending != "max_new_tokens",
-            unstripped=get_unstripped_text(turns[-1], self.engine.renderer),
-            inserts=tuple(state.inserts),
-            episode=episode,
-        )
+
+def _play(sample_turns: Callable[..., None], turns: EpisodeTurns, job: Job) -> list[Rollout]:
+    with closing(turns):
+        sample_turns(turns, sampling=job.sampling, key=job.key)
+    return turns.finish()
 
 
 def find_servers(sampler: Sampler) -> ServerSampler | None:
     """Return the servers that a sampler uses, for single responses or for episodes."""
     engine = sampler.engine if isinstance(sampler, EpisodeSampler) else sampler
     return engine if isinstance(engine, ServerSampler) else None
-
-
-@dataclass(slots=True)
-class _State:
-    """An episode so far. ``request`` is that of its latest turn, and ``limit`` is its number of tokens."""
-
-    prompt: Prompt
-    worker: Worker
-    request: Request
-    limit: int
-    turns: list[Rollout] = field(default_factory=list[Rollout])
-    inserts: list[tuple[int, tuple[int, ...]]] = field(default_factory=list[tuple[int, tuple[int, ...]]])
-    messages: list[Message] = field(default_factory=list[Message])
-    calls: list[ToolCall] = field(default_factory=list[ToolCall])
-    """The calls of the latest turn."""
-    counts: Counter[str] = field(default_factory=Counter[str])
-    ending: str = ""
-
-
-class _Turns:
-    """Implements `continuous.Turns` for the episodes of one call."""
-
-    def __init__(self, sampler: EpisodeSampler, states: dict[int, _State], sampling: Sampling) -> None:
-        self._sampler = sampler
-        self._states = states
-        self._sampling = sampling
-        self.open = {item: state.request for item, state in states.items()}
-        self.size = len(states)
-        self.num_ended = 0
-        self.capacity = max(len(each.prompt) - each.used for each in self.open.values()) + sampling.max_new_tokens
-        self._running: dict[int, Future[list[Result]]] = {}
-        self._started = time.monotonic()
-        self._waited = 0.0
-
-    @property
-    def _renderer(self) -> Renderer:
-        return self._sampler.engine.renderer
-
-    def submit(self, item: int, response: SampledTokens) -> bool:
-        state = self._states[item]
-        toolbox = self._sampler.toolbox
-        turn = build_rollout(self._renderer, self._sampling, state.prompt, self.open.pop(item).prompt, response)
-        message, calls = self._sampler.format.read_turn(state.prompt, response.ids, turn.finished)
-        state.turns.append(turn)
-        is_final = response.stopped and not calls and not callable(state.worker.environment)
-        state.messages.append(Message(role="assistant", content=turn.text) if is_final else message)
-        if not turn.finished:
-            return self._end(state, "max_new_tokens")
-        if is_final:
-            return self._end(state, "answered")
-        if calls is None:
-            return self._end(state, "malformed_call")
-        if not calls and not callable(state.worker.environment):
-            return self._end(state, "answered")
-        if calls and len(state.turns) == self._sampler.max_turns:
-            return self._end(state, "max_turns")
-        state.calls = calls
-        state.counts["calls"] += len(calls)
-        worker = state.worker
-        self._running[item] = (
-            toolbox.start_calls(worker, calls) if calls else toolbox.start_reply(worker, message["content"])
-        )
-        return True
-
-    def collect(self, *, block: bool) -> dict[int, Request | None]:
-        started = time.monotonic()
-        wait(self._running.values(), max(0.0, PATIENCE + PATIENCE_SHARE * (started - self._started) - self._waited))
-        self._waited += time.monotonic() - started
-        outcomes: dict[int, Request | None] = {}
-        while True:
-            for item, future in list(self._running.items()):
-                state = self._states[item]
-                if future.done() or time.monotonic() > state.worker.deadline:
-                    del self._running[item]
-                    state.worker.is_stuck |= not future.done()
-                    if not state.worker.is_stuck and self._continue(state, future.result()):
-                        self.open[item] = state.request
-                    elif state.worker.is_stuck:
-                        state.counts["failures"] += bool(state.calls)
-                        self._end(state, "timeout")
-                    outcomes[item] = self.open.get(item)
-            if not block or not self._running or any(outcomes.values()):
-                return outcomes
-            deadline = min(self._states[item].worker.deadline for item in self._running)
-            wait(self._running.values(), min(max(deadline - time.monotonic(), 0.0), 1.0), FIRST_COMPLETED)
-
-    def _continue(self, state: _State, results: Sequence[Result]) -> bool:
-        """Append the replies to an episode, and return whether the policy has another turn."""
-        if state.calls:
-            state.counts["failures"] += sum(result.has_failed for result in results)
-            replies = [build_tool_message(call, result.text) for call, result in zip(state.calls, results, strict=True)]
-        elif not results or results[0].has_failed:
-            return self._end(state, "environment_error" if results else "answered")
-        elif len(state.turns) == self._sampler.max_turns:
-            return self._end(state, "max_turns")
-        else:
-            replies = [Message(role="user", content=results[0].text)]
-        request = state.request
-        sampled = state.turns[-1].response_ids
-        room = state.limit - request.used - len(sampled)
-        if sum(len(result.text) for result in results) > MAX_CHARACTERS_PER_TOKEN * room:
-            return self._end(state, "max_new_tokens")
-        try:
-            ids = self._sampler.format.write_replies(state.prompt, state.calls, replies)
-        except DataError:
-            if not state.calls:
-                raise
-            return self._end(state, "malformed_call")  # Some templates allow only one call per turn.
-        if sampled[-1] not in self._renderer.ends:  # The turn ended at a stop string.
-            ids = (self._renderer.eos, *ids)
-        if len(ids) >= room:
-            return self._end(state, "max_new_tokens")
-        state.messages += replies
-        state.inserts.append((sum(len(turn.response_ids) for turn in state.turns), ids))
-        state.request = Request(request.item, request.prompt + sampled + ids, request.used + len(sampled) + len(ids))
-        return True
-
-    def _end(self, state: _State, ending: str) -> bool:
-        state.ending = ending
-        self.num_ended += 1
-        return False
-
-
-def _append_text(prompt: Prompt, text: str) -> Prompt:
-    if not text or isinstance(prompt.prompt, str):
-        return replace(prompt, prompt=f"{prompt.prompt}{text}") if text else prompt
-    *earlier, last = to_turns(prompt.prompt)
-    return replace(prompt, prompt=(*earlier, last | {"content": last["content"] + text}))

@@ -21,10 +21,11 @@ import numpy as np
 
 from fairlead.data.rendering.tool_calls import ToolCall
 from fairlead.errors import ConfigError, DataError, TrainingError, describe_error
+from fairlead.rollout.agents.agent import Agent
 from fairlead.rollout.rewards.calls import schedule_awaitable
 from fairlead.types import Prompt, Tools
 from fairlead.utils import messages
-from fairlead.utils.imports import import_object
+from fairlead.utils.imports import load_callable
 
 Function = Callable[..., Any]
 ENVIRONMENT_COLUMN = "environment"
@@ -95,18 +96,28 @@ class Worker:
 
 
 class Toolbox:
-    """The tools and the environments of a run. Each is a callable or a `module:name`.
+    """The tools and the environments of a run, each a callable or a `module:name`, or else its agent.
 
     Raises ConfigError if one cannot be imported, or if a tool lacks the type hints or the docstring for its schema.
     """
 
-    def __init__(self, tools: Any = (), environment_factory: Any = None, timeout: float | None = None) -> None:
+    def __init__(
+        self, tools: Any = (), environment_factory: Any = None, timeout: float | None = None, agent: Agent | None = None
+    ) -> None:
+        if agent is not None and (tools or environment_factory):
+            raise ConfigError(
+                "an agent cannot be combined with tools or environment_factory",
+                hint="let the agent send its tools with its requests, and run them itself",
+            )
+        self.agent = agent
         tools = [tools] if callable(tools) or isinstance(tools, str) else tools or ()
-        self._tools = [_load(tool, "tool") for tool in tools]
+        self._tools = [load_callable(tool, "tool") for tool in tools]
         self._timeout = timeout
         self._is_routed = isinstance(environment_factory, Mapping)
         factories = environment_factory if self._is_routed else {None: environment_factory}
-        self._factories = {name: each and _load(each, "environment_factory") for name, each in factories.items()}
+        self._factories = {
+            name: each and load_callable(each, "environment_factory") for name, each in factories.items()
+        }
         self._idle: dict[str | None, list[Worker]] = {name: [] for name in factories}
         self._workers = set[Worker]()
         self._failed_tools = set[str]()
@@ -126,6 +137,13 @@ class Toolbox:
 
     def __exit__(self, *_: object) -> None:
         self.close()
+        if self.agent is not None:
+            self.agent.close()
+
+    @property
+    def makes_problems(self) -> bool:
+        """Whether rows with the same prompt can be different problems."""
+        return bool(self.environment_types) or self.agent is not None
 
     def find_name(self, prompt: Prompt) -> str | None:
         """Return the name of a prompt's environment. Raises DataError if there are several and it names none."""
@@ -254,18 +272,6 @@ class Toolbox:
 
 class _UnknownToolError(Exception):
     pass
-
-
-def _load(source: Any, kind: str) -> Function:
-    try:
-        function = import_object(source) if isinstance(source, str) else source
-    except (ImportError, AttributeError) as error:
-        raise ConfigError(
-            f"cannot import the {kind} {source!r}: {error}", hint="write it as module:name or file.py:name"
-        ) from error
-    if not callable(function):
-        raise ConfigError(f"the {kind} {source!r:.80} is not callable", hint="pass the function or the class itself")
-    return function
 
 
 def _check_environment(environment: Any) -> type:

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, cast
 from fairlead.data.rendering.render import Renderer
 from fairlead.data.splits import keyed_hash
 from fairlead.errors import TrainingError
-from fairlead.types import Ranks, Reward, Rollout, Scores
+from fairlead.types import FAILURES, Ranks, Reward, Rollout, Scores
 
 _MAX_SAMPLE_LENGTH = 200
 """The number of characters of a response that an error message shows."""
@@ -60,12 +60,12 @@ def _unwrap_column(entries: list[Any]) -> list[Any]:
 def fill_missing(scores: Scores, rollouts: Sequence[Rollout], ranks: Ranks | None = None) -> Scores:
     """Give an unscored response the mean score of its prompt, or else of the batch, so that it gets no advantage.
 
-    An episode that timed out gets no advantage either.
+    An episode that timed out, or whose agent did not get to its score, gets no advantage either.
     With ``ranks``, the batch consists of the shares of all ranks, which must call this together.
     """
     ranks = ranks or Ranks()
-    timed_out = [index for index, rollout in enumerate(rollouts) if _has_timed_out(rollout)]
-    if not any(ranks.gather(bool(scores.missing or timed_out))):
+    failed = _list_failures(rollouts, ranks)
+    if not any(ranks.gather(bool(scores.missing or failed))):
         return scores
 
     values = list(scores.values)
@@ -82,24 +82,31 @@ def fill_missing(scores: Scores, rollouts: Sequence[Rollout], ranks: Ranks | Non
             group = [value for _, value in batch_scores]
         if group and not math.isnan(values[index]):  # NaN marks a discarded response.
             values[index] = math.fsum(group) / len(group)
-    return _cap_timeouts(replace(scores, values=tuple(values)), timed_out, ranks)
+    return _cap_failures(replace(scores, values=tuple(values)), failed, ranks)
 
 
-def _has_timed_out(rollout: Rollout) -> bool:
-    return rollout.episode is not None and rollout.episode.ending == "timeout"
+def _list_failures(rollouts: Sequence[Rollout], ranks: Ranks) -> list[int]:
+    """Return the indices of the episodes that failed, or that lack a score although their agent returns scores."""
+    episodes = {index: rollout.episode for index, rollout in enumerate(rollouts) if rollout.episode is not None}
+    has_scores = any(ranks.gather(any(episode.score is not None for episode in episodes.values())))
+    return [
+        index
+        for index, episode in episodes.items()
+        if episode.ending in FAILURES or (has_scores and episode.score is None and episode.ending != "answered")
+    ]
 
 
-def _cap_timeouts(scores: Scores, timed_out: Sequence[int], ranks: Ranks) -> Scores:
-    """Cap the score of an episode that timed out at the lowest of the others, because it escaped its penalties."""
-    if not any(ranks.gather(bool(timed_out))):
+def _cap_failures(scores: Scores, failed: Sequence[int], ranks: Ranks) -> Scores:
+    """Cap the score of an episode that failed at the lowest of the others, because it escaped its penalties."""
+    if not any(ranks.gather(bool(failed))):
         return scores
 
     values = list(scores.values)
     tokens = list(scores.tokens or ())
-    others = [value for index, value in enumerate(values) if index not in timed_out and not math.isnan(value)]
+    others = [value for index, value in enumerate(values) if index not in failed and not math.isnan(value)]
     lowest = min(ranks.gather(min(others, default=math.inf)))
 
-    for index in timed_out:
+    for index in failed:
         if values[index] > lowest:
             if tokens:
                 # Adjust the last token so that the token rewards still add up to the score.

@@ -18,7 +18,7 @@ from fairlead.run.data import LaterStage
 from fairlead.training.checkpoint import list_kept_steps
 from fairlead.utils import messages
 
-EPISODE_SETTINGS = ("tools", "environment_factory")
+EPISODE_SETTINGS = ("tools", "environment_factory", "agent")
 
 
 @contextmanager

@@ -42,8 +42,11 @@ class Job:
 
     @property
     def has_only_reward_models(self) -> bool:
-        """Whether no function, rule, server, judge or environment says what the user wants."""
-        has_environment = self.objects.get("environment_factory") or self.recipe.common.environment_factory
+        """Whether no function, rule, server, judge, environment or agent says what the user wants."""
+        common = self.recipe.common
+        has_environment = any(
+            self.objects.get(name, getattr(common, name)) for name in ("environment_factory", "agent")
+        )
         return self.has_reward_model and all(map(is_reward_model, self.rewards)) and not has_environment
 
     @property

@@ -13,10 +13,11 @@ from fairlead.data.rendering.parts import find_reply_start, split_response
 from fairlead.data.rendering.render import Renderer
 from fairlead.images.markers import hide_markers
 from fairlead.results.diagnostics.defects import MAX_LABEL_TOKENS, ParsedResponse
+from fairlead.results.diagnostics.responses import format_episode
 from fairlead.rollout.rewards.answers import UnreadableAnswer, choice_answer, numeric_answer, text_answer
 from fairlead.rollout.rewards.numbers import read_only_number
 from fairlead.rollout.rewards.signatures import read_column
-from fairlead.types import Prompt, Rollout, interleave
+from fairlead.types import Prompt, Rollout, interleave, split_branches
 from fairlead.utils.words import contains_word, split_text
 
 
@@ -27,7 +28,7 @@ def gather_responses(stage: RunContext, local: Sequence[ParsedResponse]) -> list
 def parse_response(rollout: Rollout, renderer: Renderer) -> ParsedResponse:
     """Return the reply of a response's last turn, which is what a user reads, and the size of its other parts."""
     parts = split_response(rollout, renderer)
-    ids = (*rollout.prompt_ids, *interleave(rollout.response_ids, rollout.inserts)[0])
+    ids = (*rollout.prompt_ids, *interleave(*split_branches(rollout.response_ids, rollout.inserts)[-1])[0])
     turn = rollout.response_ids[rollout.inserts[-1][0] :] if rollout.inserts else rollout.response_ids
     start = 0
     if parts.reply != rollout.text:
@@ -39,6 +40,7 @@ def parse_response(rollout: Rollout, renderer: Renderer) -> ParsedResponse:
         symbols=[token for token in sorted(set(turn[start:])) if not _is_word(token, renderer)],
         prompt=hide_markers(get_turn_texts(rollout.prompt.prompt)[-1]),
         text=rollout.text,
+        transcript=format_episode(rollout.episode.messages) if rollout.episode else "",
         answer=parts.answer,
         reasoning_length=start if parts.reasoning else 0,
         calls=[json.dumps(call, sort_keys=True, default=str) for call in parts.calls],

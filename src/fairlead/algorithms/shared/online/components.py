@@ -12,7 +12,7 @@ from fairlead.errors import ConfigError
 from fairlead.rollout.engines import open_sampler
 from fairlead.rollout.filters import FilterSettings, ResponseFilter, open_filter
 from fairlead.rollout.rewards import open_reward, sources
-from fairlead.rollout.rewards.environment import find_environment_rewards
+from fairlead.rollout.rewards.environment import list_own_rewards
 from fairlead.rollout.rewards.load import check_prompts
 from fairlead.rollout.rewards.settings import RewardLike
 from fairlead.rollout.settings import GenerationSettings
@@ -27,8 +27,6 @@ def open_policy_sampler(stage: RunContext[GenerationSettings]) -> Sampler:
         raise ConfigError(
             "train.vllm_servers is for offline algorithms", hint=f"set {name}.engine=vllm and {name}.vllm_servers"
         )
-    if stage.toolbox is not None and stage.recipe.common.sample_ahead:
-        raise ConfigError("sample_ahead cannot be combined with tools or an environment", hint="set sample_ahead=false")
     engine = open_servers(stage) or open_sampler(
         settings.local_engine,
         stage.models,
@@ -60,7 +58,7 @@ def open_eval_rewards(stage: RunContext[SamplingSettings]) -> dict[str, Reward]:
 
 def _load_main_reward(stage: RunContext[SamplingSettings]) -> Reward:
     source = stage.objects.get("reward", stage.settings.reward)
-    if own_rewards := find_environment_rewards(stage.toolbox.environment_types if stage.toolbox else ()):
+    if own_rewards := list_own_rewards(stage.toolbox, has_others=source is not None):
         source = [*sources(source), *own_rewards]
     if source is None:
         setting = f"{stage.recipe.algorithm}.reward"

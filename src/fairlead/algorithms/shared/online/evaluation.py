@@ -149,7 +149,8 @@ def is_verifier(stage: RunContext) -> bool | None:
         return False
     specs = sources(stage.objects.get("reward", stage.recipe.common.reward))
     checks_answers = any(isinstance(spec, RuleSource) and get_rule_columns(RULES[spec.rule]) for spec in specs)
-    return True if checks_answers or stage.toolbox is not None else None
+    has_tools = stage.toolbox is not None and stage.toolbox.agent is None  # An agent returns any kind of score.
+    return True if checks_answers or has_tools else None
 
 
 def _list_parts(results: _Results) -> dict[str, list[float]]:

@@ -186,9 +186,9 @@ class RolloutSource:
         if self._stage.position.raised_limit is not None:
             self._collector = replace(self._collector, sampling=self._stage.apply_response_limit(self.sampling))
         experience, digest = self._collector.collect(number, select(number), partial(self._choose_refill, number))
-        is_last = self._step - self._position + self.steps_per_round >= self.num_steps
-        if self._stage.recipe.common.sample_ahead and not is_last:
-            self._collector.sample_ahead(number + 1, select(number + 1))
+        rounds_left = math.ceil((self.num_steps - self._step + self._position) / self.steps_per_round) - 1
+        for later in range(number + 1, number + 1 + min(rounds_left, self._stage.recipe.common.sample_ahead)):
+            self._collector.sample_ahead(later, select(later))
         self._stage.phases.add(self._collector.seconds)
         if self._position and digest != self._digest:
             raise CheckpointError(

@@ -1,4 +1,4 @@
-"""Access control for the model server, as middleware for any ASGI application.
+"""Access control for the model server and the endpoint of agents, as middleware for any ASGI application.
 
 It rejects cross-origin requests, unknown host names (which prevents DNS rebinding) and, if a key is set, requests
 without that key. Only inference routes are exposed, so a client cannot load another model or reset the server. Media
@@ -16,8 +16,9 @@ from dataclasses import asdict, dataclass
 from typing import Any
 from urllib.parse import urlsplit
 
-from fairlead.inference.serving.media import refuse_references
+from fairlead.utils.request_media import refuse_references
 
+LOOPBACK = ("127.0.0.1", "localhost", "::1")
 RULES_VARIABLE = "FAIRLEAD_SERVE"
 """The environment variable that passes the rules to a server in another process."""
 ALLOWED_PREFIXES = ("/v1/", "/health", "/metrics", "/version", "/tokenize", "/detokenize")
@@ -54,7 +55,7 @@ class Guard:
         headers = {name.decode("latin-1").lower(): value.decode("latin-1") for name, value in scope["headers"]}
         rejection = self._check_request(scope["path"], headers)
         if rejection is not None:
-            await send_json(send, rejection[0], {"error": {"message": rejection[1], "type": "invalid_request_error"}})
+            await send_error(send, *rejection)
         elif scope["path"] == "/v1/models" and self._rules.model is not None:
             entry = {"id": self._rules.model, "object": "model", "created": 0, "owned_by": "fairlead"}
             await send_json(send, 200, {"object": "list", "data": [entry]})
@@ -62,14 +63,13 @@ class Guard:
             await self._forward(scope, receive, send)
 
     async def _forward(self, scope: dict[str, Any], receive: Any, send: Any) -> None:
-        parts = [await receive()]
-        while parts[-1].get("more_body"):
-            parts.append(await receive())
+        body = await read_body(receive)
+        parts = [{"type": "http.request", "body": body}]
         try:
             with suppress(json.JSONDecodeError, UnicodeDecodeError):  # The engine reports those itself.
-                refuse_references(json.loads(b"".join(part.get("body", b"") for part in parts)))
+                refuse_references(json.loads(body))
         except (ValueError, RecursionError) as error:
-            return await send_json(send, 400, {"error": {"message": str(error), "type": "invalid_request_error"}})
+            return await send_error(send, 400, str(error))
 
         async def replay() -> Any:
             return parts.pop(0) if parts else await receive()
@@ -93,8 +93,44 @@ class Guard:
         return None
 
 
+async def read_body(receive: Any) -> bytes:
+    parts = [await receive()]
+    while parts[-1].get("more_body"):
+        parts.append(await receive())
+    return b"".join(part.get("body", b"") for part in parts)
+
+
+async def send_error(send: Any, status: int, message: str, code: str | None = None) -> None:
+    error = {"message": message, "type": "invalid_request_error"} | ({"code": code} if code else {})
+    await send_json(send, status, {"error": error})
+
+
 async def send_json(send: Any, status: int, content: Mapping[str, Any]) -> None:
     body = json.dumps(content).encode()
     headers = [(b"content-type", b"application/json"), (b"content-length", str(len(body)).encode())]
     await send({"type": "http.response.start", "status": status, "headers": headers})
     await send({"type": "http.response.body", "body": body})
+
+
+async def send_as_stream(send: Any, completion: Mapping[str, Any], *, has_usage_chunk: bool = False) -> None:
+    """Send a finished chat completion as server-sent events. The usage is in the last one."""
+    head = {name: value for name, value in completion.items() if name not in ("usage", "prompt_token_ids")}
+    head["object"] = "chat.completion.chunk"
+    chunks: list[dict[str, Any]] = []
+    for number, choice in enumerate(completion["choices"]):
+        delta = dict(choice["message"])
+        if calls := delta.get("tool_calls"):
+            delta["tool_calls"] = [call | {"index": index} for index, call in enumerate(calls)]
+        details = {"index": number} | {name: choice[name] for name in ("logprobs", "token_ids") if choice.get(name)}
+        ending = {"index": number, "delta": {}, "finish_reason": choice["finish_reason"]}
+        chunks += [head | {"choices": [details | {"delta": delta}]}, head | {"choices": [ending]}]
+
+    if "prompt_token_ids" in completion:
+        chunks[0]["prompt_token_ids"] = completion["prompt_token_ids"]
+    if has_usage_chunk:
+        chunks.append(head | {"choices": []})
+    chunks[-1]["usage"] = completion["usage"]
+
+    events = [*map(json.dumps, chunks), "[DONE]"]
+    await send({"type": "http.response.start", "status": 200, "headers": [(b"content-type", b"text/event-stream")]})
+    await send({"type": "http.response.body", "body": "".join(f"data: {each}\n\n" for each in events).encode()})

@@ -1,0 +1,28 @@
+"""An agent that is written with the OpenAI Agents SDK (`pip install openai-agents`).
+
+    fairlead train grpo model.path=MODEL data.path=tasks.jsonl grpo.agent=examples/agents/with_agents_sdk.py:solve
+
+A row of tasks.jsonl is {"item": "nuts", "stock": {"bolts": 12, "nuts": 57}}.
+"""
+
+from agents import Agent, AgentsException, OpenAIChatCompletionsModel, Runner, function_tool, set_tracing_disabled
+from openai import AsyncOpenAI
+
+set_tracing_disabled(True)  # The SDK would otherwise send every episode to OpenAI.
+
+
+async def solve(row, base_url, api_key):
+    @function_tool
+    def count(item: str) -> str:
+        """Count an item."""
+        return str(row["stock"].get(item, "There is no such item."))
+
+    async with AsyncOpenAI(base_url=base_url, api_key=api_key) as client:
+        clerk = Agent(name="clerk", model=OpenAIChatCompletionsModel("policy", client), tools=[count])
+        try:
+            result = await Runner.run(clerk, f"How many {row['item']} are in stock?", max_turns=4)
+        except AgentsException:  # The model has used too many turns, or has called a tool that does not exist.
+            return 0.0
+
+    words = result.final_output.replace(".", " ").split()
+    return float(str(row["stock"][row["item"]]) in words)
