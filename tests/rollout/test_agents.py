@@ -8,7 +8,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
-from functools import cache
+from functools import cache, partial
 from unittest.mock import patch
 
 import openai
@@ -235,14 +235,17 @@ def test_other_sampling_settings_are_replaced_with_one_notice_each(models, monke
 def test_a_stop_string_ends_one_call_and_is_not_shown_to_the_next(models):
     texts = []
 
-    def solve(row, url, key):
+    def solve(stop, row, url, key):
         messages = [user(row["prompt"])]
-        texts.append(ask(url, key, messages, **({"stop": texts[0][-2:]} if texts else {})).content)
+        texts.append(ask(url, key, messages, stop=stop).content)
         ask(url, key, [*messages, {"role": "assistant", "content": texts[-1]}, user("why?")])
 
-    whole, stopped = (play(models, solve, rows=ROWS[1:], num_samples=1)[0] for _ in range(2))
-    assert len(texts[0]) > 3 and texts[1] == texts[0].partition(texts[0][-2:])[0].strip()
-    assert not has_branches(whole.inserts) and has_branches(stopped.inserts)
+    whole = play(models, partial(solve, None), agent={"concurrency": 1})
+    index = max(range(6), key=lambda index: len(texts[index]))
+    stop = texts[index][-3:]
+    stopped = play(models, partial(solve, stop), agent={"concurrency": 1})
+    assert texts[6:] == [text.partition(stop)[0].strip() for text in texts[:6]] and texts[6 + index]
+    assert not has_branches(whole[index].inserts) and has_branches(stopped[index].inserts)
 
 
 IMAGE = {"type": "image_url", "image_url": {"url": "data:image/png;base64,AAAA"}}

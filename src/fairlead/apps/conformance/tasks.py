@@ -253,12 +253,9 @@ class Dialogue(Task):
         values = [2.0 * (at is not None and ids[at] == ids[at + 1]) + 0.5 * (ids[0] == b) for ids, at in self._episodes]
         return torch.tensor(values, dtype=torch.float64).expand(len(self.prompts), -1)
 
-    def score(
-        self, prompts: Sequence[str], completions: object, completion_ids: Sequence[Sequence[int]]
-    ) -> list[float]:
-        """Look up the rewards of episodes. The signature is that of a TRL reward function."""
-        pairs = zip(prompts, map(tuple, completion_ids), strict=True)
-        return [float(self.rewards[self.prompts.index(prompt), self.responses.index(ids)]) for prompt, ids in pairs]
+    def score(self, prompts: object, completions: object, completion_ids: Sequence[Sequence[int]]) -> list[float]:
+        """Look up the rewards of episodes, which all prompts share. The signature is that of a TRL reward function."""
+        return [float(self.rewards[0, self.responses.index(tuple(ids))]) for ids in completion_ids]
 
 
 def _pad_responses(responses: Sequence[tuple[int, ...]], length: int) -> Tensor:

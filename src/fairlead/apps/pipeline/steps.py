@@ -185,10 +185,12 @@ def _pop_required(settings: dict[str, Any], key: str) -> Any:
 def _resolve(recipe: Any, settings: Mapping[str, Any]) -> ResolvedRecipe:
     """Resolve a stage's recipe, and check that it specifies data and a model."""
     from fairlead.algorithms import get_settings_class
-    from fairlead.run.resolve import add_adapter_if_quantised
+    from fairlead.run.resolve import add_adapter_if_quantised, list_example_task
 
     # The model is not inspected here, because an earlier stage may not have produced it yet.
     resolved = load_recipe(recipe, add_adapter_if_quantised(recipe, settings), settings_of=get_settings_class)
+    if resolved.recipe.common.agent and (example := list_example_task(resolved)):
+        return _resolve(recipe, {**settings, **example})
     data = resolved.recipe.data
     model = resolved.recipe.model
     for key, is_given in (("data.path", data.path), ("model.path", model.path or model.scratch)):

@@ -15,6 +15,7 @@ from urllib.request import getproxies, proxy_bypass
 from fairlead.errors import ConfigError, TrainingError, describe_error
 from fairlead.rollout.agents.chat_api import REPLACED_OPTIONS, ChatRequest
 from fairlead.rollout.agents.endpoint import AgentEndpoint
+from fairlead.rollout.episodes.metrics import count_turns
 from fairlead.rollout.rewards.calls import schedule_awaitable
 from fairlead.rollout.settings import AGENT_CONCURRENCY, AGENT_HOST, AGENT_TIMEOUT
 from fairlead.types import FAILURES, Sampling
@@ -125,7 +126,7 @@ async def _keep_loop_alive(result: Awaitable[Any]) -> Any:
 
 def has_failed(episode: Mapping[str, Any]) -> bool:
     """Return whether the `episode` field of a row ended in a failure, or without any turn of the policy."""
-    return episode["ending"] in FAILURES or not episode["messages"]
+    return episode["ending"] in FAILURES or not count_turns(episode)
 
 
 def build_failure_error(episodes: Sequence[Mapping[str, Any]]) -> TrainingError:

@@ -141,10 +141,12 @@ def write_transcript(calls: Sequence[Call]) -> list[Message]:
         messages = call.request.messages
         num_kept = count_common(list(map(_summarize, previous)), list(map(_summarize, messages)))
 
-        added = [each | {"counts": False} if each["role"] == "assistant" else each for each in messages[num_kept:]]
-        added.append(call.reply)
+        added = [each.copy() for each in (*messages[num_kept:], call.reply)]
+        for message in added[:-1]:
+            if message["role"] == "assistant":
+                message["counts"] = False
         if num_kept < len(previous):
-            added[0] = added[0] | {"branch": num_kept}
+            added[0]["branch"] = num_kept
         transcript += added
         previous = (*messages, call.reply)
     return transcript

@@ -199,7 +199,8 @@ class Session:
         """Join the turns. The rollout's prompt is the first request, with the row's columns."""
         if not self._answered:
             assert self._filler is not None
-            episode = Episode((), self.ending, {}, score=self.score)
+            empty_turn = Message(role="assistant", content="", counts=False)  # Rewards expect a last turn.
+            episode = Episode((empty_turn,), self.ending, {}, score=self.score)
             return replace(self._filler, text="", unstripped="", finished=True, episode=episode)
 
         by_time = conversations.sort_by_time(self._answered)

@@ -14,9 +14,8 @@ def measure_episodes(rows: Sequence[Mapping[str, Any]]) -> dict[str, float]:
     episodes = [row["episode"] for row in rows if "episode" in row]
     if not episodes:
         return {}
-    turns = [sum(map(_is_sampled, episode["messages"])) for episode in episodes]
     metrics = {f"episodes/{ending}": fmean(episode["ending"] == ending for episode in episodes) for ending in ENDINGS}
-    metrics["episodes/turns"] = fmean(turns)
+    metrics["episodes/turns"] = fmean(map(count_turns, episodes))
     if with_tools := [episode for episode in episodes if "calls" in episode]:
         calls = [episode["calls"] for episode in with_tools]
         metrics["tools/call_frequency"] = fmean(calls)
@@ -25,6 +24,6 @@ def measure_episodes(rows: Sequence[Mapping[str, Any]]) -> dict[str, float]:
     return metrics
 
 
-def _is_sampled(message: Mapping[str, Any]) -> bool:
-    """An agent may also write the assistant's turns itself."""
-    return message["role"] == "assistant" and "counts" not in message
+def count_turns(episode: Mapping[str, Any]) -> int:
+    """Return the number of the policy's turns. An agent may also write turns of the assistant itself."""
+    return sum(message["role"] == "assistant" and "counts" not in message for message in episode["messages"])

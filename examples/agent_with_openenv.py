@@ -3,7 +3,7 @@
     openenv init echo
     cd echo && uvicorn server.app:app --port 8000
 
-    fairlead train grpo model.path=MODEL data.path=tasks.jsonl grpo.agent=examples/agents/with_openenv.py:solve \\
+    fairlead train grpo model.path=MODEL data.path=tasks.jsonl grpo.agent=examples/agent_with_openenv.py:solve \\
         grpo.agent_concurrency=1
 
 A row of tasks.jsonl is {"url": "http://127.0.0.1:8000", "seed": 1}. Set `agent_concurrency` to the number of sessions
@@ -11,6 +11,7 @@ that the server allows, which is `max_concurrent_envs` in its app.py.
 """
 
 import json
+from typing import Any
 
 from openai import AsyncOpenAI
 from openenv.core import GenericEnvClient
@@ -18,10 +19,10 @@ from openenv.core import GenericEnvClient
 MAX_STEPS = 2
 
 
-async def solve(row, base_url, api_key):
+async def solve(row: dict[str, Any], base_url: str, api_key: str) -> float:
     async with GenericEnvClient(row["url"]) as environment, AsyncOpenAI(base_url=base_url, api_key=api_key) as client:
         result = await environment.reset(seed=row["seed"])
-        messages = []
+        messages: list[Any] = []
         score = 0.0
         for _ in range(MAX_STEPS):
             messages.append({"role": "user", "content": json.dumps(result.observation)})

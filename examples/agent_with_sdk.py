@@ -1,9 +1,11 @@
 """An agent that is written with the OpenAI Agents SDK (`pip install openai-agents`).
 
-    fairlead train grpo model.path=MODEL data.path=tasks.jsonl grpo.agent=examples/agents/with_agents_sdk.py:solve
+    fairlead train grpo model.path=MODEL data.path=tasks.jsonl grpo.agent=examples/agent_with_sdk.py:solve
 
 A row of tasks.jsonl is {"item": "nuts", "stock": {"bolts": 12, "nuts": 57}}.
 """
+
+from typing import Any
 
 from agents import Agent, AgentsException, OpenAIChatCompletionsModel, Runner, function_tool, set_tracing_disabled
 from openai import AsyncOpenAI
@@ -11,7 +13,7 @@ from openai import AsyncOpenAI
 set_tracing_disabled(True)  # The SDK would otherwise send every episode to OpenAI.
 
 
-async def solve(row, base_url, api_key):
+async def solve(row: dict[str, Any], base_url: str, api_key: str) -> float:
     @function_tool
     def count(item: str) -> str:
         """Count an item."""
