@@ -12,10 +12,9 @@ from pathlib import Path
 
 import pytest
 import torch
-from tests.end_to_end.test_episodes_and_distillation import DIALOGUE, QUIET, TEMPLATE, read_rows, read_weights
+from tests.episodes import DIALOGUE, QUIET, TEMPLATE, ask, read_rows, read_weights, user
 from tests.inference.serving.servers import free_port, start_server
 from tests.ranks import launch_ranks
-from tests.rollout.test_agents import ask, user
 from typer.testing import CliRunner
 
 import fairlead

@@ -7,11 +7,11 @@ import sys
 
 import pytest
 import torch
-from safetensors.torch import load_file
+from tests.episodes import DIALOGUE, QUIET, TEMPLATE, read_rows, read_weights
 from tests.ranks import launch_ranks
 
 import fairlead
-from fairlead.apps.conformance.tasks import Dialogue, Partner, Task
+from fairlead.apps.conformance.tasks import Partner, Task
 from fairlead.apps.studio.responses import read_responses
 from fairlead.errors import ConfigError
 from fairlead.inference.chat import chat
@@ -20,16 +20,6 @@ from fairlead.models.loading.load import train_tokenizer
 from fairlead.rollout.episodes.toolbox import Toolbox
 
 pytestmark = pytest.mark.whole_runs
-DIALOGUE = Dialogue("ab", 4, ("a a", "b b"), seed=3)
-QUIET = {"tracking.console": False, "data.cache": "none", "threads": 1}
-
-
-def read_rows(path):
-    return [json.loads(line) for line in path.read_text().splitlines()]
-
-
-def read_weights(run):
-    return load_file(next((run / "model").glob("*.safetensors")))
 
 
 @pytest.fixture(scope="module")
@@ -78,11 +68,6 @@ def test_two_processes_agree_with_one(algorithm, start, tmp_path, monkeypatch):
 
 # --- tools ------------------------------------------------------------------------------------------------------------
 
-TEMPLATE = (
-    "{{ 'tools ' if tools }}{% for m in messages %}{{ m.role }}: {{ m.content }}{% for call in m.tool_calls or [] %}"
-    "<call>{{ call.function | tojson }}{% endfor %}{{ eos_token }}{% endfor %}"
-    "{{ 'assistant: ' if add_generation_prompt }}"
-)
 CALL = {
     "role": "assistant",
     "content": "",

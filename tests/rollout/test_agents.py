@@ -8,13 +8,13 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
-from functools import cache, partial
+from functools import partial
 from unittest.mock import patch
 
 import openai
 import pytest
 import torch
-from tests.rollout.test_episodes import Chatter, build_models
+from tests.episodes import Chatter, ask, build_models, complete, open_client, user
 from tests.tiny import build_tiny_tokenizer
 
 from fairlead.data.agent_rows import load_agent_rows
@@ -41,25 +41,6 @@ ROWS = [{"prompt": "why?", "number": 0}, {"prompt": "the lamp", "number": 1}]
 @pytest.fixture(scope="module")
 def models():
     return build_models()
-
-
-@cache
-def open_client():
-    return openai.OpenAI(api_key="none", max_retries=0)
-
-
-def complete(url, key, messages, **options):
-    """A new client would load the system's certificates again, which takes longer than these episodes."""
-    client = open_client().with_options(base_url=url, api_key=key)
-    return client.chat.completions.create(model="any name", messages=messages, **options)
-
-
-def ask(url, key, messages, **options):
-    return complete(url, key, messages, **options).choices[0].message
-
-
-def user(text):
-    return {"role": "user", "content": text}
 
 
 def build_sampler(models, toolbox, max_turns=None, max_length=200):

@@ -1,7 +1,6 @@
 """Episodes: the tokens between turns, the cache that is kept, TRL's conventions for tools, and bad input."""
 
 import asyncio
-import random
 import re
 import sqlite3
 import threading
@@ -11,8 +10,9 @@ import pytest
 import torch
 from tests.census.models import build_tokenizer
 from tests.data.rendering.peer_templates import SPECIAL, TEMPLATES
+from tests.episodes import Chatter, build_models
 from tests.families import CONFIGS, build_prepared_base
-from tests.tiny import build_tiny_base, build_tiny_tokenizer, randomize_weights
+from tests.tiny import build_tiny_tokenizer
 
 from fairlead.data.rendering.render import Renderer
 from fairlead.data.rendering.tool_calls import ToolCall, find_call_syntax
@@ -33,17 +33,6 @@ from fairlead.types import Demonstration, Prompt, Sampling, interleave
 CPU = torch.device("cpu")
 
 
-class Chatter:
-    """Replies with a text whose length depends on the problem and on the turn."""
-
-    def reset(self, **_):
-        self.size = random.randint(1, 3)
-        return " the" * self.size
-
-    def __call__(self, text):
-        return "why " * (self.size + len(text) % 4)
-
-
 def build_chatty_sampler(models, environment=Chatter, rows=5):
     """A fifth of the tokens end a turn, so that a random model has many short ones."""
     renderer = Renderer(build_tiny_tokenizer(), template="plain", max_length=200)
@@ -55,12 +44,6 @@ def build_chatty_sampler(models, environment=Chatter, rows=5):
 def chat(sampler, first=0, count=4):
     prompts = [Prompt(text) for text in ("a", "why?", "the lamp", "loose fuse is " * 4)][first : first + count]
     return sampler.generate(prompts, sampling=Sampling(60, top_k=200), key=(0,), first_item=first, num_samples=3)
-
-
-def build_models(base=None):
-    models = Models(base or build_tiny_base(dtype=torch.float64), ("policy",))
-    randomize_weights(models, 0.2)
-    return models
 
 
 def assert_logprobs_are_those_of_the_whole_sequence(models, rollouts, tolerance=1e-8):
