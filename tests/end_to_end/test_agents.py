@@ -6,6 +6,7 @@ import os
 import re
 import subprocess
 import threading
+import time
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -95,9 +96,16 @@ def test_a_run_outlasts_a_few_crashes_stops_when_most_episodes_fail_and_then_res
 
 
 @pytest.mark.slow
-def test_two_ranks_agree_with_one(start, tmp_path):
+def test_two_ranks_agree_with_one_and_wait_for_a_slow_agent(start, tmp_path):
+    delays = iter([6.0])
+
+    def solve(row, url, key):
+        time.sleep(next(delays, 0.0) if os.environ["RANK"] == "1" else 0.0)
+        return rewrite(row, url, key)
+
     one = train("grpo", start, tmp_path / "one", agent=rewrite)
-    first, _ = launch_ranks(2, tmp_path / "ranks", lambda: train("grpo", start, tmp_path / "two", agent=rewrite))
+    job = partial(train, "grpo", start, tmp_path / "two", {"train.timeout": "4s"}, agent=solve)
+    first, _ = launch_ranks(2, tmp_path / "ranks", job)
     torch.testing.assert_close(read_weights(first), read_weights(one), rtol=0, atol=2e-5)
 
 

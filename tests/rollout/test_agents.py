@@ -244,7 +244,10 @@ REFUSED = {
 }
 
 
-def test_a_request_that_training_cannot_serve_is_refused_by_name_and_the_episode_goes_on(models):
+def test_a_request_that_training_cannot_serve_is_refused_by_name_and_the_episode_goes_on(models, monkeypatch):
+    warnings = []
+    monkeypatch.setattr(log, "warn", warnings.append)
+
     def solve(row, url, key):
         for message, options in REFUSED.items():
             with pytest.raises(openai.BadRequestError, match=message):
@@ -254,6 +257,7 @@ def test_a_request_that_training_cannot_serve_is_refused_by_name_and_the_episode
         ask(url, key, [user([{"type": "text", "text": "a"}])], tool_choice="none", frequency_penalty=0)
 
     assert list_endings(play(models, solve, rows=ROWS[:1], num_samples=1)) == ["answered"]
+    assert len(warnings) == 1 and "was refused: logit_bias=" in warnings[0]
 
 
 def test_each_episode_has_its_own_key_on_loopback_which_ends_with_it(models):
@@ -305,6 +309,16 @@ def test_a_limit_ends_an_episode_by_name_and_the_agent_may_still_score_it(models
     lengths = [len(interleave(each.response_ids, each.inserts)[0]) for each in rollouts]
     assert max(lengths) <= min(limit.get("tokens", 120), limit.get("max_length", 200) - len(rollouts[0].prompt_ids))
     assert ending != "max_turns" or {len(each.inserts) for each in rollouts} == {1}
+
+
+def test_episodes_use_a_length_limit_that_the_run_has_raised(models):
+    limits = Renderer(build_tiny_tokenizer(), template="plain", max_length=25)
+    toolbox = Toolbox(agent=Agent(talk_forever))
+    sampler = EpisodeSampler(NativeSampler(models, limits), toolbox, limits=limits)
+    limits.max_length = 80
+    with toolbox:
+        rollouts = sampler.generate(load_agent_rows(ROWS)[0], sampling=Sampling(60), key=(0,))
+    assert list_endings(rollouts) == ["max_new_tokens"] * 2
 
 
 @pytest.mark.parametrize("is_async", [False, True])

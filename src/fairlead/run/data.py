@@ -51,7 +51,7 @@ if TYPE_CHECKING:
 
 READ_TYPES: dict[str, RecordType] = {"preference": Preference, "ranking": Ranking, "labelled": Labelled}
 """The values of `data.read_as`."""
-INTERPRETING_SETTINGS = ("format", "columns", "labels", "ignore_columns", "min_score", "filter", "weights")
+INTERPRETING_SETTINGS = ("format", "read_as", "columns", "labels", "ignore_columns", "min_score", "filter", "weights")
 """The settings of the section `data` that need to know what the columns mean."""
 
 

@@ -64,8 +64,9 @@ def test_token_ids_and_log_probabilities_are_returned_as_vllm_returns_them(serve
 
     first, _ = client.chat.completions.create(**request, messages=MESSAGES, stream=True)
     assert (first.prompt_token_ids, first.choices[0].token_ids) == (prompt, choice.token_ids)
-    (completed,) = client.completions.create(**request, prompt="Tea").choices
-    assert completed.prompt_token_ids == tokenizer("Tea").input_ids and completed.token_ids
+    body = {"model": "adapted", "prompt": "Tea", "max_tokens": 2, "return_token_ids": True}
+    (completed,) = client.post("/completions", body=body, cast_to=object)["choices"]
+    assert completed["prompt_token_ids"] == tokenizer("Tea").input_ids and completed["token_ids"]
 
 
 @pytest.mark.slow

@@ -29,4 +29,7 @@ def create_toolbox(recipe: Recipe, objects: Mapping[str, Any]) -> Toolbox | None
 
 def add_episodes(stage: RunContext, sampler: Sampler) -> Sampler:
     """Return a sampler of episodes if the run has a toolbox, and otherwise ``sampler``."""
-    return sampler if stage.toolbox is None else EpisodeSampler(sampler, stage.toolbox, stage.recipe.settings.max_turns)
+    if stage.toolbox is None:
+        return sampler
+    max_turns = stage.recipe.settings.max_turns
+    return EpisodeSampler(sampler, stage.toolbox, max_turns, ranks=stage.ranks, limits=stage.renderer)

@@ -36,6 +36,7 @@ class AgentEndpoint:
             messages.warn(f"warning: other machines can reach {self.url}, and plain HTTP sends its keys unencrypted")
 
         self._receivers: dict[str, Receiver] = {}
+        self._has_refused = False
         config = uvicorn.Config(
             Guard(self._respond, Rules(LOOPBACK if host in LOOPBACK else (), model="policy")),
             loop="asyncio",
@@ -76,6 +77,7 @@ class AgentEndpoint:
             request = read_request(await read_body(receive))
             choices = await asyncio.shield(asyncio.wrap_future(receiver(request)))
         except RequestError as error:
+            self._report_refusal(error)
             return await send_error(send, 400, str(error), error.code)
 
         completion = build_completion(request, choices)
@@ -84,6 +86,12 @@ class AgentEndpoint:
         stream_options = request.options.get("stream_options")
         has_usage_chunk = isinstance(stream_options, dict) and bool(stream_options.get("include_usage"))
         return await send_as_stream(send, completion, has_usage_chunk=has_usage_chunk)
+
+    def _report_refusal(self, error: RequestError) -> None:
+        """Many agents catch every error, so the user would not learn why their calls fail."""
+        if error.code is None and not self._has_refused:
+            self._has_refused = True
+            messages.warn(f"warning: a request of the agent was refused: {error}; later refusals are not shown")
 
 
 def _listen(host: str) -> socket.socket:

@@ -6,7 +6,6 @@ import os
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, wait
-from contextlib import AbstractContextManager
 from functools import partial
 from itertools import islice
 from pathlib import Path
@@ -168,10 +167,6 @@ class ServerSampler:
             wait(running.values(), POLL_SECONDS, FIRST_COMPLETED)
             for item in [item for item, response in running.items() if response.done()]:
                 turns.submit(item, running.pop(item).result())
-
-    def announce_busy(self) -> AbstractContextManager[None]:
-        """Return a context in which the other ranks wait for this one, however long it takes."""
-        return self._ranks.announce_busy()
 
     def _sample_turn(self, turn: Request, sampling: Sampling, key: Key) -> SampledTokens:
         """The turns of an item go to one server, which has their beginning in its cache."""

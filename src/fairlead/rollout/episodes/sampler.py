@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import closing
+from contextlib import closing, nullcontext
 from functools import partial
 from itertools import chain
 
 import torch
 
+from fairlead.data.rendering.render import Renderer
 from fairlead.errors import ConfigError
 from fairlead.ops.sampling import stream_key
 from fairlead.rollout.agents.turns import AgentTurns
@@ -21,22 +22,33 @@ from fairlead.rollout.episodes.tool_turns import ToolTurns
 from fairlead.rollout.episodes.toolbox import Toolbox
 from fairlead.rollout.episodes.turn_format import TurnFormat
 from fairlead.rollout.episodes.turns import EpisodeTurns, Task
-from fairlead.types import Prompt, Rollout, Sampler, Sampling
+from fairlead.types import Prompt, Ranks, Rollout, Sampler, Sampling
 
 
 class EpisodeSampler:
     """A `Sampler` whose rollouts are episodes. ``max_turns`` limits the policy's turns.
 
+    ``limits`` is the run's own renderer, whose length limit may rise after the engine has copied it.
     Raises ConfigError if the engine cannot continue a response, or if the template does not support the tools.
     """
 
-    def __init__(self, engine: Sampler, toolbox: Toolbox, max_turns: int | None = None) -> None:
+    def __init__(
+        self,
+        engine: Sampler,
+        toolbox: Toolbox,
+        max_turns: int | None = None,
+        *,
+        ranks: Ranks | None = None,
+        limits: Renderer | None = None,
+    ) -> None:
         if not isinstance(engine, NativeSampler | ServerSampler | VllmSampler):
             raise ConfigError("tools, environments and agents need the native engine or vLLM", hint="set engine=native")
         self.engine = engine
         self.toolbox = toolbox
         self.max_turns = max_turns
         self.format = TurnFormat(engine.renderer, tuple(chain.from_iterable(toolbox.schemas.values())))
+        self._ranks = ranks or Ranks()
+        self._limits = limits or engine.renderer
         self._ahead = RoundsAhead[Rollout]()
 
     def generate(
@@ -45,10 +57,14 @@ class EpisodeSampler:
         if not prompts:
             return []
         job = Job(prompts, sampling, key, first_item, num_samples)
-        if isinstance(self.engine, ServerSampler) and (take := self._ahead.find(key, _list_items(job))):
-            with self.engine.announce_busy():
+        if take := self._ahead.find(key, _list_items(job)):
+            with self._ranks.announce_busy():
                 return take()
-        return _play(self.engine.sample_turns, self._open_turns(job), job)
+
+        # An agent has a time limit of its own. Servers announce their waits themselves, and sharded passes cannot.
+        works_alone = not isinstance(self.engine, ServerSampler) and not self._ranks.is_sharded
+        with self._ranks.announce_busy() if works_alone and self.toolbox.agent else nullcontext():
+            return _play(self.engine.sample_turns, self._open_turns(job), job)
 
     def sample_ahead(
         self, prompts: Sequence[Prompt], *, sampling: Sampling, key: Key, first_item: int, num_samples: int
@@ -62,6 +78,7 @@ class EpisodeSampler:
             self._ahead.start(key, _list_items(job), partial(_play, self.engine.follow_turns, turns, job))
 
     def _open_turns(self, job: Job) -> EpisodeTurns:
+        self.engine.renderer.max_length = self._limits.max_length
         items = _list_items(job)
         limits = sample_length_limits(stream_key(*job.key), torch.tensor(items), job.sampling).tolist()
         tasks: list[Task] = []
