@@ -72,6 +72,13 @@ def read_rounds(workdir: Path) -> list[dict[str, Any]]:
     return [load_file(file) for file in sorted((workdir / "runs/run/rounds").glob("*/round.safetensors"))]
 
 
+def measure_difference(tensors: dict[str, Any]) -> float:
+    """If the trainer has only spot-checked a round, the behaviour log-probabilities are a copy of the sampler's."""
+    trained = tensors.get("token/trainer_logprobs", tensors["token/behaviour_logprobs"])
+    differences = (tensors["token/sampled_logprobs"] - trained).abs()
+    return float(differences[~differences.isnan()].max())
+
+
 def list_temporary_files(workdir: Path) -> list[str]:
     """List Fairlead's temporary files, ignoring the compiled code that torch and vLLM keep there."""
     return [path.name for path in (workdir / "temporary").iterdir() if path.name.startswith("fairlead")]
@@ -88,8 +95,7 @@ def test_vllm_and_trainer_logprobs_agree_after_every_update(
     saved_rounds = read_rounds(workdir)
     assert len(saved_rounds) == 3
     for tensors in saved_rounds:
-        sampled, trained = tensors["token/sampled_logprobs"], tensors["token/behaviour_logprobs"]
-        assert float((sampled - trained).abs().max()) < TOLERANCE
+        assert measure_difference(tensors) < TOLERANCE
     assert list_temporary_files(workdir) == []
 
 
@@ -97,8 +103,7 @@ def test_vllm_and_trainer_logprobs_agree_with_top_k_and_top_p(chat_model: Path, 
     overrides = ["grpo.top_k=20", "grpo.top_p=0.9", "grpo.temperature=0.8", "train.steps=2"]
     subprocess.run(build_command("grpo", chat_model, *overrides), check=True)
     for tensors in read_rounds(workdir):
-        sampled, trained = tensors["token/sampled_logprobs"], tensors["token/behaviour_logprobs"]
-        assert float((sampled - trained).abs().max()) < TOLERANCE
+        assert measure_difference(tensors) < TOLERANCE
 
 
 @pytest.mark.parametrize("stop_signal", [signal.SIGINT, signal.SIGKILL])
@@ -168,7 +173,36 @@ def test_a_real_server_samples_episodes_evaluations_and_the_check(server, chat_m
     assert run.summary["verdict"]["responses"]["findings"]
     assert "Why?" in (run.path / "rounds/001/scored.jsonl").read_text()
     for tensors in read_rounds(workdir):
-        assert float((tensors["token/sampled_logprobs"] - tensors["token/behaviour_logprobs"]).abs().max()) < TOLERANCE
+        assert measure_difference(tensors) < TOLERANCE
+
+
+AGENT = """
+from openai import OpenAI
+
+def solve(row, base_url, api_key):
+    def ask(*texts, **options):
+        messages = [{"role": ("user", "assistant")[n % 2], "content": text} for n, text in enumerate(texts)]
+        return create(model="policy", messages=messages, max_tokens=4, **options).choices[0].message.content
+
+    create = OpenAI(base_url=base_url, api_key=api_key).chat.completions.create
+    first = ask(row["prompt"])
+    assert "e" not in ask(row["prompt"], first, "Why?", stop="e")
+    return len(ask(f"Repeat {first}"))
+"""
+
+
+@pytest.mark.parametrize("uses_server", [False, True], ids=["in the process", "server with a lag"])
+def test_vllm_samples_the_branches_of_an_agent(uses_server, chat_model, workdir, request):
+    (workdir / "agent.py").write_text(AGENT)
+    settings = ["grpo.agent=agent:solve", "grpo.max_new_tokens=40", "data.max_length=96", "model.adapter=lora"]
+    settings += ["train.steps=3", "optim.learning_rate=1e-4", "train.num_samples=0"]
+    if uses_server:
+        settings += [f"grpo.vllm_servers=[{request.getfixturevalue('server')}]", "grpo.sample_ahead=2"]
+    subprocess.run(build_command("grpo", chat_model, *settings), check=True)
+
+    saved_rounds = read_rounds(workdir)
+    assert len(saved_rounds) == 3 and all(int((each["insert_drops"] > 0).sum()) == 4 for each in saved_rounds)
+    assert max(map(measure_difference, saved_rounds[:1] if uses_server else saved_rounds)) < TOLERANCE
 
 
 @pytest.mark.parametrize(
@@ -185,7 +219,7 @@ def test_a_real_server_and_the_trainer_agree_after_every_update(overrides, serve
     saved_rounds = read_rounds(workdir)
     assert len(saved_rounds) == 3
     for tensors in saved_rounds:
-        assert float((tensors["token/sampled_logprobs"] - tensors["token/behaviour_logprobs"]).abs().max()) < TOLERANCE
+        assert measure_difference(tensors) < TOLERANCE
 
 
 @pytest.mark.filterwarnings("ignore::FutureWarning", "ignore::DeprecationWarning")  # vLLM runs in this process.
