@@ -123,7 +123,8 @@ def _measure(stage: RunContext, requested: Recipe, later_stages: Sequence[LaterS
     machine = Machine(_agree_on(stage, speed), ranks.size, models.uses_checkpointing, stage.renderer.template == "chat")
     forecast = Forecast(workloads, machine, stage.counts["train"]["read"], unknown_stages)
     is_sampling = any(each.is_online or forecast.estimate(each).check for each in workloads)
-    if forecast.total < SHORT_SECONDS or not is_sampling:
+    # With servers, this device's speed of decoding is irrelevant, and the memory plan has left no room for it.
+    if forecast.total < SHORT_SECONDS or not is_sampling or stage.recipe.vllm_servers:
         return forecast
 
     with models.gathered_weights(), ranks.shared_errors():

@@ -106,6 +106,7 @@ def _list_omitted(forecast: Forecast) -> list[str]:
             not is_reward_model(each) and not isinstance(each, RuleSource) for each in job.rewards
         ),
         "the tools and further turns": has_tools,
+        "any waiting for the servers": bool(job.recipe.vllm_servers),
         "the teacher": common.teacher is not None,
     }
     stages = [f"the stage {name}" for name in forecast.unknown_stages]
