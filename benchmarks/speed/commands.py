@@ -3,7 +3,8 @@
     FAIRLEAD_DATA=FOLDER make bench NAME=commands ARGS="--cases dpo"
 
 Fairlead starts with empty caches. TRL only trains, without its gradient checkpointing, except in a second run of
-`grpo-rounds` that gives its smallest peak. Every side runs to its end, which takes TRL hours for the large files and
+`grpo-rounds` that gives its smallest peak. Unsloth also trains `sft`.
+Every side runs to its end, which takes TRL hours for the large files and
 the online cases, unless `--steps` shortens them. The models that PPO starts from are kept in the working folder, and
 the results file keeps the cases that were not run.
 """
@@ -19,6 +20,7 @@ import sys
 import tempfile
 import time
 from contextlib import chdir
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -28,7 +30,7 @@ from benchmarks.quality.run import read_summary, train
 from benchmarks.quality.tasks import CHAT, TASKS, split_task
 from benchmarks.speed.command_rows import READERS
 from benchmarks.speed.protocol import ROOT
-from benchmarks.speed.repeat import repeat_with_trl
+from benchmarks.speed.repeat import repeat_with_trl, repeat_with_unsloth
 from benchmarks.speed.table import format_commands
 from huggingface_hub.constants import HF_HOME
 
@@ -97,8 +99,11 @@ def measure_case(name: str, model: str, data: Path, steps: int | None) -> dict[s
         peers = {"trl": {"reward": "variety"}, "trl-checkpointing": {"reward": "variety", "checkpointing": True}}
     elif name.startswith("grpo-openings"):
         peers = {"trl": {"reward": "long_words"}}
-    for side, options in peers.items():
-        rounds = repeat_with_trl(run, **options)
+    repetitions = {side: partial(repeat_with_trl, run, **options) for side, options in peers.items()}
+    if name == "sft":
+        repetitions["unsloth"] = partial(repeat_with_unsloth, run)
+    for side, repeat in repetitions.items():
+        rounds = repeat()
         sides[side] = {"seconds": sum(each["seconds"] for each in rounds), "peak": rounds[-1]["peak"]}
         print(side, sides[side], flush=True)
 

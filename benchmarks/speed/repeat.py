@@ -8,7 +8,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
-from benchmarks.speed.protocol import Round, Worker
+from benchmarks.speed.protocol import ROOT, Round, Worker
 from benchmarks.speed.run import OLD_TRL, TRL
 
 import fairlead
@@ -19,6 +19,8 @@ from fairlead.rollout.rows import select_round_prompts
 from fairlead.run.data import PythonInputs, load_splits
 from fairlead.run.resolve import resolve
 from fairlead.types import Demonstration, Preference, Prompt
+
+UNSLOTH = ROOT / ".venv-beside" / "unsloth" / "bin" / "python"
 
 
 def read_training_rows(recipe: Recipe) -> list[dict[str, Any]]:
@@ -71,4 +73,12 @@ def repeat_with_trl(run: Path, out: Path | None = None, **overrides: Any) -> lis
             worker.run_round()
         if out is not None:
             shutil.copytree(worker.folder / "output", out)
+    return worker.rounds
+
+
+def repeat_with_unsloth(run: Path) -> list[Round]:
+    """Return the figures of each step of an SFT run."""
+    with closing(Worker(UNSLOTH, "unsloth_side", build_job(run))) as worker:
+        while not worker.is_finished:
+            worker.run_round()
     return worker.rounds

@@ -32,7 +32,7 @@ class Run(TrainerCallback):
         if job["algorithm"] == "reward":
             self.model = self.load_classifier()
         else:
-            self.model = AutoModelForCausalLM.from_pretrained(job["model"], dtype=torch.float32)
+            self.model = self.load_policy()
         self.prompts = [self.render(row["prompt"]) for row in job["rows"]]
         self.responses = job["prompts"] * job["samples"]
 
@@ -41,6 +41,9 @@ class Run(TrainerCallback):
             return text
         turns = [{"role": "user", "content": text}]
         return self.tokenizer.apply_chat_template(turns, tokenize=False, add_generation_prompt=True)
+
+    def load_policy(self) -> Any:
+        return AutoModelForCausalLM.from_pretrained(self.job["model"], dtype=torch.float32)
 
     def load_classifier(self, path: str | None = None) -> Any:
         options = {"num_labels": 1, "dtype": torch.float32, "pad_token_id": self.tokenizer.pad_token_id}

@@ -86,10 +86,7 @@ def _build_agent_cases() -> Iterator[Case]:
     """An agent holds the same dialogue through the endpoint. With a lag, servers sample two rounds ahead."""
     case = replace(_build_dialogue_case(), name="agent", environment=None, agent=talk_to_partner)
     yield case
-
-    # It has half the steps, because each turn takes several requests to the server.
-    lag = {"rloo.sample_ahead": 2, "train.steps": case.settings["train.steps"] // 2}
-    yield replace(case, name="agent-lag", settings={**case.settings, **lag}, needs_server=True)
+    yield replace(case, name="agent-lag", settings={**case.settings, "rloo.sample_ahead": 2}, needs_server=True)
 
 
 def _build_distillation_case(seed: int = 1) -> Case:
