@@ -28,6 +28,10 @@ from fairlead.types import Rollout, Sampling, Tools
 
 POLL_SECONDS = 0.1
 """While nothing happens, the time limits are checked this often."""
+START_SECONDS = 0.1
+"""Sampling waits up to this long per agent for their first requests. Creating a client takes a few hundredths of a
+second, and prompts that arrive together share one pass.
+"""
 MIN_EPISODES = 8
 """An agent that has never worked is given up once a batch of at least this size has failed entirely."""
 
@@ -83,6 +87,8 @@ class AgentTurns:
         return not session.is_over
 
     def collect(self, *, block: bool, is_patient: bool = True) -> dict[int, Request | None]:
+        if is_patient and len(self._unstarted) == self.size:
+            self._handle_events(START_SECONDS * min(self.size, self._agent.concurrency))
         with self._patience.spend() as patience:
             self._handle_events(patience if is_patient else 0.0)
         while block and self._running and not self.open:
