@@ -30,12 +30,17 @@ def suits_layout(weight: Tensor) -> bool:
     return weight.is_contiguous() or torch.backends.cpu.get_cpu_capability() == "AVX512"
 
 
+def multiply(states: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor:
+    """Return ``states @ weight.T + bias`` from one call of oneDNN."""
+    return _OPS._linear_pointwise(states, weight, bias, "none", [], "")
+
+
 def linear(states: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor:
     """Return ``states @ weight.T + bias``. ``weight`` [outputs, inputs] may be in the layout of `prepack_weight`."""
     if weight.is_mkldnn or states.shape[:-1].numel() > FEW_ROWS:
-        return _OPS._linear_pointwise(states, weight, bias, "none", [], "")
+        return multiply(states, weight, bias)
     rows = states.reshape(-1, states.shape[-1])
-    transposed: Tensor = _OPS._linear_pointwise(weight, rows.contiguous(), None, "none", [], "")
+    transposed = multiply(weight, rows.contiguous())
     out = transposed.t().contiguous().view(*states.shape[:-1], -1)
     return out if bias is None else out.add_(bias)
 
@@ -44,7 +49,7 @@ def matmul(left: Tensor, right: Tensor) -> Tensor:
     """Return ``left @ right``, without copying ``right``. This is the backward pass of `linear`."""
     if not suits_layout(right.t()):
         return left @ right
-    return _OPS._linear_pointwise(left.contiguous(), right.t(), None, "none", [], "")
+    return multiply(left.contiguous(), right.t())
 
 
 def prepack_weight(weight: Tensor) -> Tensor:

@@ -11,7 +11,12 @@ import subprocess
 import sys
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any, TextIO
+
+LOAD_FILE = Path("/proc/loadavg")
+SPIN_COUNT = 1000
+"""This is some tens of microseconds, or about the time that Python needs between two operations."""
 
 IS_WINDOWS = sys.platform == "win32"
 STOP_SIGNALS = tuple(getattr(signal, name) for name in ("SIGINT", "SIGTERM", "SIGBREAK") if hasattr(signal, name))
@@ -54,6 +59,27 @@ def gc_disabled() -> Iterator[None]:
     finally:
         if was_enabled:
             gc.enable()
+
+
+def configure_openmp() -> None:
+    """Choose how torch's threads wait for their next operation, unless the user has. This must precede its import.
+
+    By default they spin for milliseconds, which is several times slower next to a busy program. If they sleep at once,
+    waking them takes a fifth of a small model's step. So they spin briefly, and only if the machine is mostly idle.
+    """
+    if "OMP_WAIT_POLICY" not in os.environ:
+        os.environ["OMP_WAIT_POLICY"] = "passive"
+        if _is_mostly_idle():
+            os.environ.setdefault("GOMP_SPINCOUNT", str(SPIN_COUNT))
+
+
+def _is_mostly_idle() -> bool:
+    """Return whether other programs use fewer than half of the CPUs at this moment. Only Linux reports that."""
+    try:
+        num_running = int(LOAD_FILE.read_text("ascii").split()[3].partition("/")[0])
+    except (OSError, ValueError, IndexError):
+        return False
+    return num_running - 1 < (os.cpu_count() or 1) / 2
 
 
 def configure_console() -> None:

@@ -24,6 +24,7 @@ from fairlead.apps.cli.samples import _parse_rewards
 from fairlead.apps.pipeline.spec import nest
 from fairlead.config.files import read_mapping
 from fairlead.training import checkpoint
+from fairlead.utils import system
 
 pytestmark = pytest.mark.whole_runs
 
@@ -59,6 +60,27 @@ VERBS = {
     "label",
 }
 Command = Callable[..., tuple[str, str]]
+
+
+@pytest.mark.parametrize(
+    ("num_running", "given", "expected"),
+    [
+        (2, {}, {"OMP_WAIT_POLICY": "passive", "GOMP_SPINCOUNT": "1000"}),
+        (5, {}, {"OMP_WAIT_POLICY": "passive"}),
+        (None, {}, {"OMP_WAIT_POLICY": "passive"}),
+        (1, {"OMP_WAIT_POLICY": "passive"}, {"OMP_WAIT_POLICY": "passive"}),
+        (1, {"GOMP_SPINCOUNT": "7"}, {"OMP_WAIT_POLICY": "passive", "GOMP_SPINCOUNT": "7"}),
+    ],
+)
+def test_threads_spin_only_on_a_mostly_idle_machine(num_running, given, expected, tmp_path, monkeypatch):
+    monkeypatch.setattr(system, "LOAD_FILE", tmp_path / "loadavg")
+    if num_running:
+        system.LOAD_FILE.write_text(f"0.50 0.40 0.30 {num_running}/300 4711\n")
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "cpu_count", lambda: 8)
+        patch.setattr(os, "environ", variables := dict(given))
+        system.configure_openmp()
+    assert variables == expected
 
 
 @pytest.mark.slow

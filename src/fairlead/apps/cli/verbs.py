@@ -446,7 +446,7 @@ def main() -> None:
     system.configure_console()
     os.environ.setdefault("PYTORCH_ENABLE_MPS_FALLBACK", "1")  # Operators that Apple's GPU lacks run on the CPU.
     os.environ.setdefault("TOKENIZERS_PARALLELISM", "true")
-    os.environ.setdefault("OMP_WAIT_POLICY", "passive")  # Spinning threads are half as fast on a shared machine.
+    system.configure_openmp()
     if sys.argv[1:2] != ["prepare"]:  # That command may download gigabytes, so it keeps the progress bars.
         os.environ.setdefault("HF_HUB_DISABLE_PROGRESS_BARS", "1")
     if os.getcwd() not in sys.path:  # A console script does not search here, but `module:function` needs that.

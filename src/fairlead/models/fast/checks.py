@@ -12,7 +12,7 @@ from torch import Tensor
 from fairlead.errors import ModelError, describe_error
 from fairlead.models.architecture import get_router_loss_coef, is_encoder
 from fairlead.models.fast import attention, kernels
-from fairlead.models.fast.device_checks import check_kernels
+from fairlead.models.fast.device_checks import check_kernels, check_linear_kernel
 from fairlead.models.fast.fast_paths import (
     FastPaths,
     computes_in_half,
@@ -27,6 +27,7 @@ from fairlead.models.fast.packing_check import check_packing
 from fairlead.models.generic import compute_logits, widen
 from fairlead.models.lm_head import check_logits, last_logits
 from fairlead.models.loading.streaming import ShardTarget, stream_layers
+from fairlead.ops import onednn_training
 from fairlead.utils import devices
 
 PATHS = ("chunked_head", "packing", "kernels")
@@ -49,11 +50,7 @@ def install_fast_paths(
     kernels.require_available(kernel, device)
     route_by_device(model)
     _disable_unsupported(model, paths, kernel)
-    if (
-        devices.is_accelerator(device)
-        and paths.allows("kernels")
-        and (reason := find_failure(partial(check_kernels, model.config, device)))
-    ):
+    if paths.allows("kernels") and (reason := find_failure(partial(_check_kernels, model, device))):
         paths.disable("kernels", reason)
     if not is_encoder(model.config) and model.device.type != "meta":
         with probe_mode(model), stream_layers(model, place):
@@ -63,6 +60,14 @@ def install_fast_paths(
     attention.install(model, way, device, packed=paths.allows("packing"))
     for note in kernels.install(model, kernel if paths.allows("kernels") else "none", device):
         paths.notify(note)
+
+
+def _check_kernels(model: Any, device: torch.device) -> None:
+    """Check the kernels that depend on the hardware."""
+    if devices.is_accelerator(device):
+        check_kernels(model.config, device)
+    elif model.device.type == "cpu" and onednn_training.is_faster():
+        check_linear_kernel()
 
 
 def _disable_unsupported(model: Any, paths: FastPaths, kernel: str) -> None:

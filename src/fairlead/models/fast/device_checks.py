@@ -16,6 +16,7 @@ from fairlead.models.fast.gpu_packages import route_by_device
 from fairlead.models.generic import run_model
 from fairlead.models.loading.quantize import keep_weight_layout
 from fairlead.models.precision import get_half_dtype
+from fairlead.ops import onednn_training
 
 FLOAT16_LIMIT = torch.finfo(torch.float16).max / 2
 """The largest activation that counts as safe. Other texts, and training, may produce larger ones than the check."""
@@ -54,6 +55,14 @@ def check_kernels(config: Any, device: torch.device) -> None:
         lambda query, key: torch.cat(apply_rotary_pos_emb(query, key, angles.cos(), angles.sin()), 1),
         [sample(1, 4, 8, 2 * half), sample(1, 2, 8, 2 * half)],
     )
+
+
+def check_linear_kernel() -> None:
+    """Raise unless oneDNN's linear layer matches torch's, forward and backward, on rows that need padding."""
+    sample = partial(torch.randn, generator=torch.Generator().manual_seed(0))
+    states = sample(1, onednn_training.MIN_ROWS + 1, 24)
+    for weight in (sample(40, 24), sample(24, 40).t()):  # GPT-2 stores its weights transposed.
+        require_same_gradients(onednn_training.linear, F.linear, [states, weight, sample(40)])
 
 
 def check_float16(model: Any, tokenizer: Any) -> None:

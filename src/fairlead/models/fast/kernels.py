@@ -1,5 +1,5 @@
-"""Installs faster norms, rotary embeddings and gated MLPs on the modules of one model, without changing their
-classes.
+"""Installs faster norms, rotary embeddings, gated MLPs and linear layers on the modules of one model, without changing
+their classes.
 
 A kernel replaces only a module's forward method, so weights, adapters and saved files are unaffected. It is
 installed only on modules that are verified to compute the same function. CPUs use Fairlead's kernels. GPUs use
@@ -23,6 +23,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from fairlead.errors import ConfigError
+from fairlead.ops import onednn_training
 from fairlead.utils import devices
 
 Rotary = Callable[..., tuple[Tensor, Tensor]]
@@ -114,6 +115,7 @@ def uninstall(model: nn.Module) -> None:
 def patch(model: nn.Module, kernels: Kernels) -> set[str]:
     """Replace the forward method of each module that a kernel matches. Return the kinds replaced, as in `FAMILIES`."""
     replaced: set[str] = set()
+    head = cast(Any, model).get_output_embeddings() if hasattr(model, "get_output_embeddings") else None
     for module in model.modules():
         if "forward" in vars(module):  # It is already wrapped, for example by accelerate's hooks.
             continue
@@ -127,7 +129,15 @@ def patch(model: nn.Module, kernels: Kernels) -> set[str]:
         elif supports_rotary_kernel(type(module)):
             _bind(module, _replace_rotary(type(module), kernels))
             replaced.add("rotary embedding")
+        elif kernels is CPU_KERNELS and module is not head and _is_slow_linear(module):  # The head has its own path.
+            _bind(module, _linear_forward)
+            replaced.add("linear layer")
     return replaced
+
+
+def has_foreign_forward(module: nn.Module) -> bool:
+    """Return whether something other than a kernel has replaced the module's forward method."""
+    return "forward" in vars(module) and not vars(module).get(PATCHED)
 
 
 def _bind(module: nn.Module, forward: Callable[..., Tensor]) -> None:
@@ -138,6 +148,21 @@ def _bind(module: nn.Module, forward: Callable[..., Tensor]) -> None:
 
 def _call_original(module: nn.Module, states: Tensor) -> Tensor:
     return cast(Any, type(module)).forward(module, states)
+
+
+# --- linear layers ---
+
+
+def _is_slow_linear(module: Any) -> bool:
+    is_linear = type(module) is nn.Linear or type(module).__name__ == "Conv1D"
+    return is_linear and onednn_training.is_preferred(module.weight)
+
+
+def _linear_forward(module: Any, states: Tensor) -> Tensor:
+    if not onednn_training.suits(states, module.weight):
+        return _call_original(module, states)
+    weight = module.weight if isinstance(module, nn.Linear) else module.weight.t()
+    return onednn_training.linear(states, weight, module.bias)
 
 
 # --- root mean square norms ---

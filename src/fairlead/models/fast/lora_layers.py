@@ -16,6 +16,7 @@ import torch
 from torch import Tensor, nn
 
 from fairlead.models.fast.fast_paths import FastPaths, probe_mode, require_close
+from fairlead.models.fast.kernels import has_foreign_forward
 from fairlead.models.loading.quantised_linear import QuantisedLinear, find_dequantiser
 from fairlead.models.loading.quantize import is_weight_only_int8
 from fairlead.models.precision import get_compute_dtype
@@ -54,7 +55,7 @@ def _is_supported(module: Any) -> bool:
         return False
     base = module.base_layer
     is_known = type(base) is nn.Linear or type(base).__name__ in ("Conv1D", "Linear4bit")
-    is_wrapped = "forward" in vars(base) or base._forward_hooks or base._forward_pre_hooks
+    is_wrapped = has_foreign_forward(base) or base._forward_hooks or base._forward_pre_hooks
     return (is_weight_only_int8(base) or (is_known and not is_wrapped)) and not module.lora_variant
 
 

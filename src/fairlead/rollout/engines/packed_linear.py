@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from fairlead.models.architecture import is_multimodal, list_other_modalities
-from fairlead.models.fast import lora_layers
+from fairlead.models.fast import kernels, lora_layers
 from fairlead.models.loading.quantize import is_weight_only_int8
 from fairlead.ops import onednn
 from fairlead.ops.half_precision import add_to_product
@@ -111,7 +111,7 @@ def is_tiled(module: Any, dtype: torch.dtype) -> bool:
 
 
 def _has_unknown_forward(module: Any) -> bool:
-    return "forward" in vars(module) and not lora_layers.is_installed(module)
+    return kernels.has_foreign_forward(module) and not lora_layers.is_installed(module)
 
 
 def _has_plain_lora(module: Any, class_name: str) -> bool:
