@@ -1,6 +1,7 @@
 """Checks for which a process must register the simulated device: python -m tests.devices.contracts NAME."""
 
 import contextlib
+import os
 import sys
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -55,6 +56,17 @@ def check_sharded_loading_computes_on_the_device(folder):
     assert all(path["used"] for path in loaded.fast_paths.as_dict().values()) and loaded.place.dtype == torch.float16
     matrices = [weight for weight in loaded.model.parameters() if weight.ndim > 1]
     assert {(weight.device, weight.dtype) for weight in matrices} == {(CPU, torch.bfloat16)}
+
+
+def check_sharded_loading_merges_an_adapter_on_the_device(folder):
+    os.environ["XDG_CACHE_HOME"] = str(folder / "cache")
+    base = save_checkpoint("llama", folder / "base", dtype=torch.bfloat16)
+    run = train("sft", base, folder / "sft", {"model.adapter": {"rank": 2}}).path
+    with CountByDevice("mm", "addmm") as matmuls:
+        loaded = load_base(ModelSection(path=str(run)), build_tokenizer(), None, seed=0, device=DEVICE, in_shards=True)
+
+    assert loaded.fast_paths.as_dict()["streaming_merge"] == {"used": True, "reason": None}
+    assert matmuls.devices == {DEVICE.type}
 
 
 def check_weights_on_the_host_are_quantised_on_the_device(folder):

@@ -13,6 +13,7 @@ import pytest
     [
         "kernels_see_only_the_device",
         "sharded_loading_computes_on_the_device",
+        "sharded_loading_merges_an_adapter_on_the_device",
         "weights_on_the_host_are_quantised_on_the_device",
         "a_finished_optimizer_gives_up_its_memory",
     ],

@@ -16,6 +16,9 @@ from fairlead.errors import ModelError
 from fairlead.models.loading.load import Base, load_base
 from fairlead.models.loading.mapped import read_mapped
 from fairlead.models.loading.pretrained import read_config, read_model
+from fairlead.models.merge import for_sharding
+from fairlead.models.merge.run import write_model
+from fairlead.models.merge.source import MergeSource
 from fairlead.models.roles import Models
 from fairlead.models.saving.save import save_model
 from tests.census.models import save_checkpoint
@@ -176,6 +179,37 @@ def test_the_last_adapter_of_a_chain_is_continued_and_earlier_ones_are_merged(tm
     assert loaded.start.path == second
     below: Any = PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained(tmp_path / "base"), str(first))
     torch.testing.assert_close(compute_logits(loaded.model), compute_logits(below), rtol=1e-5, atol=1e-5)
+
+
+def load_for_shards(folder: Path) -> Base:
+    return load_base(ModelSection(path=str(folder)), build_tiny_tokenizer(), None, seed=0, device=CPU, in_shards=True)
+
+
+def test_a_sharded_run_maps_a_merged_copy_of_its_adapter(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    save_tiny_llama(tmp_path / "base", "safetensors")
+    folder = save_adapter(tmp_path / "adapter", tmp_path / "base")
+    expected = load(folder).model.state_dict()
+
+    first = load_for_shards(folder)
+    monkeypatch.setattr(for_sharding, "write_model", None)  # Other ranks and later runs find the copy.
+    for loaded in (first, load_for_shards(folder)):
+        assert loaded.fast_paths.as_dict()["streaming_merge"]["used"]
+        assert all(parameter.requires_grad for parameter in loaded.model.parameters())
+        torch.testing.assert_close(loaded.model.state_dict(), expected)
+
+
+def test_a_wrong_merged_copy_is_discarded_and_peft_merges(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    save_tiny_llama(tmp_path / "base", "safetensors")
+    folder = save_adapter(tmp_path / "adapter", tmp_path / "base")
+    other = MergeSource.find(str(save_adapter(tmp_path / "other", tmp_path / "base", seed=2)))
+    monkeypatch.setattr(for_sharding, "write_model", lambda _, *args, **options: write_model(other, *args, **options))
+
+    loaded = load_for_shards(folder)
+    assert "differ from the adapter's" in loaded.fast_paths.as_dict()["streaming_merge"]["reason"]
+    assert not list((tmp_path / "cache").rglob("*.safetensors"))
+    torch.testing.assert_close(loaded.model.state_dict(), load(folder).model.state_dict())
 
 
 def test_an_adapter_of_a_base_that_has_changed_is_refused(tmp_path: Path) -> None:

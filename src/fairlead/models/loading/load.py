@@ -151,18 +151,11 @@ def load_base(
     def read(dtype: torch.dtype) -> Any:
         if is_encoder(config):
             return load_encoder(origin, reward_heads, dtype, device, seed)
-        if place is not None and not is_adapter(origin):
-            # `Placement` quantises the weights later. A checkpoint that is quantised already must match the recipe.
-            stored = quantize.get_stored_quantisation(config)
-            is_plain = stored is None or fp8.is_fp8(stored)
-            return read_mapped(
-                origin,
-                dtype,
-                helper=device,
-                section=None if is_plain else section.quantize,
-                text_only=text_only,
-                needs_head=needs_head,
-            )
+        if in_shards:
+            options = {"text_only": text_only, "needs_head": needs_head}
+            mapped = _read_for_shards(origin, config, section, ShardTarget(device, dtype), paths, **options)
+            if mapped is not None:
+                return mapped
         target = device if place is None else None
         load = partial(load_causal, origin, dtype, target, section.quantize, text_only=text_only, needs_head=needs_head)
         return share_weights(origin, (dtype, device, section.quantize, text_only), load) if shared else load()
@@ -186,6 +179,22 @@ def load_base(
         base = replace(base, score=score, notes=(*base.notes, *notes))
     stored = QuantizeSection.from_checkpoint(quantize.get_stored_quantisation(config))
     return replace(base, start=start, origin=origin, quantize=section.quantize or stored)
+
+
+def _read_for_shards(
+    origin: str, config: Any, section: ModelSection, target: ShardTarget, paths: FastPaths, **options: Any
+) -> Any | None:
+    """Return the model with its weights mapped from files, or None if it must be loaded into memory."""
+    if is_adapter(origin):
+        from fairlead.models.merge.for_sharding import read_merged
+
+        return read_merged(origin, target, paths, **options) if section.quantize is None else None
+
+    # `Placement` quantises the weights later. A checkpoint that is quantised already must match the recipe.
+    stored = quantize.get_stored_quantisation(config)
+    is_plain = stored is None or fp8.is_fp8(stored)
+    quantisation = None if is_plain else section.quantize
+    return read_mapped(origin, target.dtype, helper=target.device, section=quantisation, **options)
 
 
 def find_start_adapter(section: ModelSection) -> StartAdapter | None:

@@ -146,13 +146,13 @@ def load_with_adapters(
 
 
 @torch.no_grad()
-def compute_outputs(model: Any, tokenizer: Any, *, scores: bool) -> Tensor:
+def compute_outputs(model: Any, tokenizer: Any, *, scores: bool, num_texts: int | None = None) -> Tensor:
     """Return the log-probability of each token after the first, or each text's score, as [N] in fp32 on the CPU."""
     device = next(model.parameters()).device
     length = min(MAX_TEXT_LENGTH, count_usable_positions(model) or MAX_TEXT_LENGTH)
     outputs = list[Tensor]()
     options = {} if is_encoder(model.config) else {"use_cache": False}
-    for text in read_test_texts():
+    for text in read_test_texts()[:num_texts]:
         truncated = tokenizer(text, add_special_tokens=False, truncation=True, max_length=length)["input_ids"]
         ids = torch.tensor([truncated], device=device)
         logits = model(input_ids=ids, **options).logits.float()

@@ -21,6 +21,11 @@ def find_policy(run: str) -> MergeSource:
     return source
 
 
+def get_cached_location(source: MergeSource) -> Path:
+    key = "-".join((weights_sha256(path) or "")[:8] for path in (source.folder, source.base))
+    return get_cache_folder("merged") / key
+
+
 def get_merged_folder(run: str) -> Path:
     """Return a folder with the full weights of a run, a model folder, a GGUF file or a Hub ID.
 
@@ -35,14 +40,13 @@ def get_merged_folder(run: str) -> Path:
     if not source.deltas:
         warn_if_unusable(run)
         return source.base
-    key = "-".join((weights_sha256(path) or "")[:8] for path in (source.folder, source.base))
-    folder = get_cache_folder("merged") / key
+    folder = get_cached_location(source)
     if folder.is_dir():  # `merge` gives the folder its name only when it is complete.
         warn_if_unusable(run)
         return folder
     try:
         folder.parent.mkdir(parents=True, exist_ok=True)
-        queue = folder.with_name(f".{key}.queue").open("a", encoding="utf-8")  # `merge` locks .KEY.lock itself.
+        queue = folder.with_name(f".{folder.name}.queue").open("a", encoding="utf-8")  # `merge` has its own lock.
     except OSError as error:
         raise RunError(
             f"cannot write the merged model to {folder.parent}: {error.strerror}",
