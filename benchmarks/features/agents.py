@@ -98,11 +98,11 @@ def measure_warehouse() -> dict[str, Any]:
         "built-in": {"environment_factory": Warehouse, "reward": tools.is_correct},
         "agent": {"agent": count_stock, "data": [{"number": number} for number in range(160)]},
     }
-    seconds: dict[str, float] = {}
-    for name, objects in sides.items():
+    seconds = dict.fromkeys(sides, 0.0)
+    for name in [*sides, *reversed(sides)]:  # A later run of a process is slower, so each side goes first once.
         shutil.rmtree(Path("runs", name), ignore_errors=True)
-        run = fairlead.train("grpo", settings | {"run.name": name}, model="runs/sft", **objects)
-        seconds[name] = read_jsonl(run.path / "metrics.jsonl")[-1]["seconds"]
+        run = fairlead.train("grpo", settings | {"run.name": name}, model="runs/sft", **sides[name])
+        seconds[name] += read_jsonl(run.path / "metrics.jsonl")[-1]["seconds"]
 
     def read(name: str, pattern: str) -> list[dict[str, torch.Tensor]]:
         return [load_file(file) for file in sorted(Path("runs", name).glob(pattern))]

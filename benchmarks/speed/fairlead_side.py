@@ -30,6 +30,8 @@ def main() -> None:
     def report(event: fairlead.StepEvent) -> None:
         if "rollout/length" in event.metrics:
             figures["tokens"] = round(event.metrics["rollout/length"] * job["prompts"] * job["samples"])
+        if "rewards/margins" in event.metrics:
+            figures["margin"] = event.metrics["rewards/margins"]
         if event.step and event.step % job["steps_per_round"] == 0:
             end_round(**figures)
 
