@@ -85,7 +85,7 @@ demo-seeds: environment
 test-envs: environment
 	@bash scripts/beside transformers-4 'transformers==4.57.*'
 	@bash scripts/beside lm-eval lm-eval==0.4.13
-	@bash scripts/beside agents openai-agents openenv==0.10.0
+	@bash scripts/beside agents openai-agents==0.30.0 openenv==0.10.0
 
 # The tests run offline, so the chat model that some of them train must be in the cache.
 test-model: environment
