@@ -24,3 +24,14 @@ def test_logprobs_and_gradients_match_plain_logits(monkeypatch, rows, uses_onedn
         *(torch.autograd.grad(each, (hidden, weight), grad_output) for each in (actual, expected))
     )
     assert bool(calls) == uses_onednn
+
+
+@pytest.mark.skipif(not onednn.is_available(), reason="this build of torch has no oneDNN")
+def test_the_head_needs_few_kernels_for_any_number_of_rows(monkeypatch):
+    monkeypatch.setattr(onednn, "is_preferred", lambda _: True)
+    shapes, multiply = set(), onednn.multiply
+    monkeypatch.setattr(onednn, "multiply", lambda *args: shapes.add((args[0].shape, args[1].shape)) or multiply(*args))
+    for rows in range(1, 129):
+        hidden = torch.ones(rows, 8, requires_grad=True)
+        token_logprobs(hidden, torch.ones(24, 8), torch.zeros(rows, dtype=torch.long))[0].sum().backward()
+    assert 4 <= len(shapes) <= 8

@@ -411,9 +411,11 @@ def _compute_logits(
     transform: _LogitTransform,
 ) -> Tensor:
     """Return the logits of the rows in ``chunk``, divided by the temperature."""
-    logits = (
-        onednn.linear(hidden[chunk], weight) if onednn.is_preferred(weight) else matmul_fp32(hidden[chunk], weight.t())
-    )
+    rows = hidden[chunk]
+    if onednn.is_preferred(weight):
+        logits = onednn.linear(onednn.pad_rows(rows), weight)[: len(rows)]
+    else:
+        logits = matmul_fp32(rows, weight.t())
     if reduced is not None and up is not None:
         logits.addmm_(reduced[chunk].to(logits.dtype), up.to(logits.dtype).t())
     if bias is not None:

@@ -10,11 +10,14 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch.nn import functional as F
 
 MIN_WEIGHT_ELEMENTS = 1 << 18
 """For a weight with fewer elements, the overhead of the call outweighs the gain."""
 FEW_ROWS = 64
 """Up to this many input rows, the operands are swapped so that oneDNN repacks the inputs instead of the weight."""
+ROW_STEP = 32
+SIZES_PER_DOUBLING = 8
 
 _OPS: Any = torch.ops.mkldnn
 
@@ -28,6 +31,18 @@ def is_preferred(weight: Tensor) -> bool:
 def suits_layout(weight: Tensor) -> bool:
     """Return whether oneDNN is faster than torch's BLAS for this layout. A transposed weight needs AVX-512."""
     return weight.is_contiguous() or torch.backends.cpu.get_cpu_capability() == "AVX512"
+
+
+def pad_rows(states: Tensor) -> Tensor:
+    """Return the rows [N, features] of ``states``, followed by zeros up to the next of a few sizes.
+
+    oneDNN compiles and keeps a kernel for every shape, and nearly every batch has a new number of tokens. Without
+    padding, those kernels would take gigabytes within a hundred steps.
+    """
+    rows = states.reshape(-1, states.shape[-1])
+    step = max(ROW_STEP, (1 << len(rows).bit_length()) // (2 * SIZES_PER_DOUBLING))
+    num_missing = -len(rows) % step
+    return F.pad(rows, (0, 0, 0, num_missing)) if num_missing else rows.contiguous()
 
 
 def multiply(states: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor:
@@ -49,7 +64,7 @@ def matmul(left: Tensor, right: Tensor) -> Tensor:
     """Return ``left @ right``, without copying ``right``. This is the backward pass of `linear`."""
     if not suits_layout(right.t()):
         return left @ right
-    return multiply(left.contiguous(), right.t())
+    return multiply(pad_rows(left), right.t())[: len(left)]
 
 
 def prepack_weight(weight: Tensor) -> Tensor:

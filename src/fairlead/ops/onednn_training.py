@@ -7,16 +7,11 @@ from typing import Any, cast
 
 import torch
 from torch import Tensor
-from torch.nn import functional as F
 
 from fairlead.ops import onednn
 
-MIN_ROWS = 32
-"""Inputs are padded to a multiple of this many rows, so a smaller one gains nothing."""
-SIZES_PER_DOUBLING = 8
-"""oneDNN compiles and keeps a kernel for every shape, and nearly every batch has a new number of tokens. Padding to a
-few sizes bounds that time and memory.
-"""
+MIN_ROWS = onednn.ROW_STEP
+"""A smaller input would be mostly padding."""
 
 
 @functools.cache
@@ -45,17 +40,17 @@ class _Linear(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, states: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
         ctx.save_for_backward(states if ctx.needs_input_grad[1] else None, weight)
-        return _unpad(onednn.multiply(_pad(states), weight, bias), states)
+        return _unpad(onednn.multiply(onednn.pad_rows(states), weight, bias), states)
 
     @staticmethod
     def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor | None, ...]:
         states, weight = ctx.saved_tensors
         needs_states, needs_weight, needs_bias = ctx.needs_input_grad
         (gradient,) = gradients
-        rows = _pad(gradient)
+        rows = onednn.pad_rows(gradient)
         return (
             _unpad(onednn.multiply(rows, weight.t()), gradient) if needs_states else None,
-            _compute_weight_gradient(rows, _pad(states), weight) if needs_weight else None,
+            _compute_weight_gradient(rows, onednn.pad_rows(states), weight) if needs_weight else None,
             rows.sum(0) if needs_bias else None,
         )
 
@@ -65,14 +60,6 @@ def _compute_weight_gradient(gradient: Tensor, states: Tensor, weight: Tensor) -
     if weight.is_contiguous():
         return onednn.multiply(gradient.t().contiguous(), states.t())
     return onednn.multiply(states.t().contiguous(), gradient.t()).t()
-
-
-def _pad(states: Tensor) -> Tensor:
-    """Return the rows [N, features] of ``states``, followed by zeros up to the next of a few sizes."""
-    rows = states.reshape(-1, states.shape[-1])
-    step = max(MIN_ROWS, (1 << len(rows).bit_length() - 1) // SIZES_PER_DOUBLING)
-    num_missing = -len(rows) % step
-    return F.pad(rows, (0, 0, 0, num_missing)) if num_missing else rows.contiguous()
 
 
 def _unpad(rows: Tensor, original: Tensor) -> Tensor:
