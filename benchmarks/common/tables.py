@@ -10,6 +10,7 @@ import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from operator import itemgetter
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 
 RESULTS = Path(__file__).parents[1] / "results"
@@ -170,6 +171,38 @@ def tools(result: Result) -> str:
     return format_table(("measure", "result"), rows)
 
 
+def format_agents(result: Result) -> str:
+    cases = {case["case"]: case for case in result["cases"]}
+    warehouse, delays, notes = cases["warehouse"], cases["delays"]["seconds"], cases["notes"]
+    speedups = [slow / fast for slow, fast in zip(delays["lockstep"], delays["independent"], strict=True)]
+    rows = [
+        ("warehouse", "the same tokens as built-in episodes", "yes" if warehouse["has_same_tokens"] else "no"),
+        ("warehouse", "the largest difference of a trained weight", f"{warehouse['largest_weight_difference']:.1g}"),
+        (
+            "warehouse",
+            "time, as a multiple of theirs",
+            f"{warehouse['seconds']['agent'] / warehouse['seconds']['built-in']:.2f}",
+        ),
+        ("delays", "speedup over lockstep, for three seeds", ", ".join(f"{speedup:.1f}x" for speedup in speedups)),
+        ("notes", "held-out success", f"{notes['before']:.2f} → {notes['after']:.2f} in {notes['steps']} rounds"),
+    ]
+    return format_table(("case", "measure", "result"), rows)
+
+
+def format_half_precision(result: Result) -> str:
+    """The first step has no update to show, and the last record is the end of the process."""
+    titles = {"float32": "float32", "bfloat16": "bfloat16", "peft": "bfloat16, with peft's layers"}
+    rows: list[list[str]] = []
+    for case in result["cases"]:
+        steps = {side: case["sides"][side][1:-1] for side in titles}
+        seconds = {side: sum(step["seconds"] for step in own) for side, own in steps.items()}
+        for side, title in titles.items():
+            margins = (fmean(step["margin"] for step in part) for part in (steps[side][:8], steps[side][8:]))
+            time = f"{seconds[side] / seconds['peft']:.2f}"
+            rows.append([case["base"], title, *(f"{margin:.3f}" for margin in margins), time])
+    return format_table(("base", "computation", "margin, steps 2 to 9", "steps 10 to 17", "relative time"), rows)
+
+
 def distillation(result: Result) -> str:
     names = {"teacher": "the teacher", "narrow": "after the narrow SFT run", "distill": "then distilled"}
     names["imitate"] = "then SFT on the teacher's samples instead"
@@ -251,6 +284,8 @@ TABLES: dict[str, tuple[Callable[[Result], str], ...]] = {
     "verdict": (verdict, verdict_tests, false_alarms),
     "large-data": (large_data,),
     "tools": (tools,),
+    "agents": (format_agents,),
+    "half-precision": (format_half_precision,),
     "distillation": (distillation,),
     "servers": (servers,),
     "conformance": (convergence, bias, invariance),

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from statistics import fmean
 from typing import Any
 
 from benchmarks.common.tables import format_table, read
@@ -27,7 +26,7 @@ TITLES = {
 }
 SAMPLING_TITLES = {"sampling": "135M", "sampling-4bit": "135M in 4 bits", "sampling-1.7b": "1.7B"}
 TRL_SIDES = ("trl", "trl-checkpointing")
-PHASES = ("sampling", "scoring", "measuring", "training", "steering", "evaluation", "checking")
+PHASES = ("loading", "sampling", "measuring", "training", "steering", "evaluation", "checking")
 COMMANDS = {
     "sft": "SFT on 184 short rows",
     "sft-large": "SFT on 1,840 short rows",
@@ -63,8 +62,30 @@ def format_command_row(case: Case) -> list[str]:
 
 def format_commands(commands: Case) -> str:
     titles = ("command", "model", "steps", "minutes", "speedup", "peak GB", "memory", "monitoring")
-    cases = sorted(commands["cases"], key=lambda case: list(COMMANDS).index(case["case"]))
-    return format_table(titles, [format_command_row(case) for case in cases])
+    return format_table(titles, [format_command_row(case) for case in sort_commands(commands)])
+
+
+def sort_commands(commands: Case) -> list[Case]:
+    return sorted(commands["cases"], key=lambda case: list(COMMANDS).index(case["case"]))
+
+
+def format_headline(commands: Case) -> str:
+    """Return the README's table, which has fewer columns."""
+    rows: list[list[str]] = []
+    for case in sort_commands(commands):
+        title, model, _, _, speedup, _, memory, _ = format_command_row(case)
+        length = "" if case["has_default_length"] else f", {case['steps']} steps"
+        rows.append([title + length, model, speedup, memory])
+    return format_table(("whole command", "model", "speedup", "share of TRL's memory"), rows)
+
+
+def format_unsloth(commands: Case) -> str:
+    (sides,) = (case["sides"] for case in commands["cases"] if "unsloth" in case["sides"])
+    titles = {"fairlead": "Fairlead, with its verdict", "trl": "TRL", "unsloth": "Unsloth"}
+    rows = [
+        (title, f"{sides[name]['seconds']:.0f}", f"{sides[name]['peak'] / 1e9:.1f}") for name, title in titles.items()
+    ]
+    return format_table((COMMANDS["sft"], "seconds", "peak GB"), rows)
 
 
 def compute_steady_rate(rounds: Sequence[Case]) -> float:
@@ -117,19 +138,6 @@ def format_sampling(speed: Case) -> str:
     )
 
 
-def format_fast_paths(results: Case) -> str:
-    rows: list[list[str]] = []
-    for case in results["cases"]:
-        used, unused = (case["sides"][name] for name in ("with", "without"))
-        time = average(used[1:-1], "seconds") / average(unused[1:-1], "seconds")
-        rows.append([f"`{case['path']}`", f"{time:.2f}", f"{used[-1]['peak'] / unused[-1]['peak']:.2f}"])
-    return format_table(("path", "time", "peak memory"), rows)
-
-
-def average(runs: Sequence[Case], name: str) -> float:
-    return fmean(run[name] for run in runs)
-
-
 def list_runs(task: Case, arm: str) -> list[Case]:
     return [runs[arm] for runs in task["seeds"]]
 
@@ -157,18 +165,18 @@ def format_runs(times: Case) -> str:
     )
 
 
-def format_phases(times: Case) -> str:
+def format_phases(commands: Case) -> str:
     rows: list[list[str]] = []
-    for task in times["cases"]:
-        shares = [run["shares"] for run in list_runs(task, "fairlead")]
-        rows.append([task["task"], *(f"{100 * average(shares, phase):.0f} %" for phase in PHASES)])
-    return format_table(("task", *PHASES), rows)
+    for case in sort_commands(commands):
+        shares = (case["sides"]["fairlead"]["shares"].get(f"performance/share_{phase}", 0) for phase in PHASES)
+        rows.append([COMMANDS[case["case"]], *(f"{100 * share:.0f} %" for share in shares)])
+    return format_table(("command", *PHASES), rows)
 
 
 if __name__ == "__main__":
-    stored = read("time-to-result")
-    print(format_commands(read("commands")), end="\n\n")
-    print(
-        *(table(read("speed")) for table in (format_comparison, format_sides, format_sampling)), sep="\n\n", end="\n\n"
-    )
-    print(format_fast_paths(read("fast-paths")), format_runs(stored), format_phases(stored), sep="\n\n")
+    tables = {
+        "commands": (format_headline, format_commands, format_unsloth, format_phases),
+        "speed": (format_comparison, format_sides, format_sampling),
+        "time-to-result": (format_runs,),
+    }
+    print(*(table(read(name)) for name, formats in tables.items() for table in formats), sep="\n\n")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 from benchmarks.common.tables import RESULTS, TABLES, read
 
 METHODS = RESULTS.parent / "methods"
@@ -13,6 +15,8 @@ PAGES = {
     "verdict": "verdict.md",
     "large-data": "speed.md",
     "tools": "features.md",
+    "agents": "features.md",
+    "half-precision": "precision.md",
     "distillation": "features.md",
     "servers": "features.md",
     "conformance": "verification.md",
@@ -29,3 +33,17 @@ def test_every_table_appears_in_its_page() -> None:
         for table in TABLES[name]:
             assert table(result) in text
         assert result["commit"]
+
+
+def test_the_readme_repeats_the_census_and_the_self_test() -> None:
+    root = RESULTS.parents[1]
+    readme, results, families = (
+        (root / page).read_text("utf-8")
+        for page in ("README.md", "docs/concepts/results.md", "docs/reference/families.md")
+    )
+    ((num_passed, num_types),) = re.findall(r"(\d+) of (\d+) types pass", families)
+    assert f"Of the {num_types} model types" in readme and f"[{num_passed} pass]" in readme
+
+    cases = read("conformance")["convergence"]
+    count = f"{sum(case['pass'] for case in cases)} of {len(cases)}"
+    assert count in readme and count in results

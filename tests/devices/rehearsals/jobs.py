@@ -64,6 +64,16 @@ JOBS = {
     "grpo-thinking": Job(
         "GRPO with 3,000 tokens of reasoning", "Qwen3-4B", RTX_4090, GSM8K, "grpo", entry="loaded", reasoning=3000
     ),
+    "grpo-long-reasoning": Job(
+        "GRPO with QLoRA and 30,000 tokens of reasoning",
+        "Llama-3.1-8B",
+        RTX_4090,
+        GSM8K,
+        "grpo",
+        {"grpo.max_new_tokens": 32_768},
+        is_4bit=True,
+        reasoning=30_000,
+    ),
     "sft-photos": Job(
         "SFT on photos of 12 megapixels", "Qwen2.5-VL-7B", RTX_4090, Data("photos", 20_000, 25, 90), "sft"
     ),
