@@ -121,6 +121,15 @@ def test_facts_outside_the_question_need_a_decision_and_then_reach_the_model(pla
     assert "Body (prompt), Question (prompt); for the reward only: Answer" in text
 
 
+@pytest.mark.parametrize("name", ["license", "answer_licence", "Source License"])
+def test_the_name_of_a_licence_needs_no_decision_but_its_text_does(plan, name):
+    licences = ["CC BY-SA 3.0 (by date)", "GNU General Public License v3"]
+    assert f"not used: {name}" in format_plan(plan(lambda number: demonstrate(number, **{name: licences[number % 2]})))
+
+    with pytest.raises(DataError, match=f"{name} could have facts"):
+        plan(lambda number: demonstrate(number, **{name: f"You may make {number} copies of this work. " * 4}))
+
+
 def test_identifiers_dates_and_copies_are_named_without_a_question(plan):
     def build_row(number):
         row = {"prompt": f"Question {number}?", "response": KIND, "n": number, "year": 1990 + number % 30}

@@ -20,6 +20,8 @@ MAX_RATING = 100
 """Most values of a rating are at most this large. Years, lengths and timestamps are not."""
 MAX_RATING_LEVELS = 11
 """A sorted column with more values than the scale from 0 to 10 numbers the rows."""
+MAX_LICENCE_NAME = 100
+"""A longer value is the text of a licence, which a prompt may ask about."""
 
 _WORD = re.compile(r"[^\W\d_]{2,}")
 _UNSPACED = re.compile(r"[\u0e00-\u0eff\u1000-\u109f\u1780-\u17ff\u3040-\u30ff\u3400-\u9fff]")
@@ -30,6 +32,8 @@ _OPTION_NAME = re.compile(
     r"|(?:option_?|choice_?|op)?[a-e]|(?:option|choice)_?\d"
 )
 """One option of a question can be a single word, which only the name tells apart from a category."""
+_LICENCE_NAME = re.compile(r"(?:\w+_)?licen[cs]es?")
+"""The name of a licence has several words, but it belongs neither to the prompt nor to the response."""
 
 
 def find_doubt(name: str, values: Sequence[Any], *, is_in_all_rows: bool, has_judgement: bool) -> Doubt | None:
@@ -38,6 +42,8 @@ def find_doubt(name: str, values: Sequence[Any], *, is_in_all_rows: bool, has_ju
         return "image"
     if _OPTION_NAME.fullmatch(to_snake_case(name)):
         return "options"
+    if _LICENCE_NAME.fullmatch(to_snake_case(name)) and all(len(str(value)) <= MAX_LICENCE_NAME for value in values):
+        return None
     if is_in_all_rows and len(set(map(repr, values))) == 1:  # It says nothing about any one row.
         return None
     if any(_is_text(text) for value in values for text in iter_strings(value)):
