@@ -404,3 +404,15 @@ def test_a_mistake_in_the_setup_is_named(models):
         Agent("missing_module:solve")
     with pytest.raises(ConfigError, match="cannot be combined with tools"):
         Toolbox((), Chatter, agent=Agent(talk_forever))
+
+
+def test_a_server_that_fails_ends_the_batch_with_its_error(models, monkeypatch):
+    def fail(*_):
+        raise ImportError("a broken installation")
+
+    def solve(row, base_url, api_key):
+        time.sleep(0.5)
+
+    monkeypatch.setattr("uvicorn.Server.run", fail)
+    with pytest.raises(TrainingError, match=r"endpoint .* has stopped: ImportError\('a broken installation"):
+        play(models, solve)

@@ -10,7 +10,7 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Any
 
-from fairlead.errors import ConfigError
+from fairlead.errors import ConfigError, TrainingError
 from fairlead.rollout.agents.chat_api import ChatRequest, Choice, RequestError, build_completion, read_request
 from fairlead.utils import messages
 from fairlead.utils.server_guard import LOOPBACK, Guard, Rules, read_body, send_as_stream, send_error, send_json
@@ -40,6 +40,7 @@ class AgentEndpoint:
         config = uvicorn.Config(
             Guard(self._respond, Rules(LOOPBACK if host in LOOPBACK else (), model="policy")),
             loop="asyncio",
+            ws="none",
             lifespan="off",
             log_config=None,
             access_log=False,
@@ -48,11 +49,20 @@ class AgentEndpoint:
             headers=[("connection", "close")],  # An agent rarely closes its client, whose sockets would pile up.
         )
         self._server = uvicorn.Server(config)
-        start_thread(partial(self._server.run, [listener]))
+        self._serving = start_thread(partial(self._server.run, [listener]))
+        self._serving.add_done_callback(lambda _: listener.close())  # Otherwise a failed server's clients would wait.
 
     @property
     def is_closed(self) -> bool:
         return self._server.should_exit
+
+    def check_running(self) -> None:
+        """Raises TrainingError if the endpoint was closed, or if its server has failed."""
+        if self.is_closed:
+            raise TrainingError("the run has ended, so its agents were stopped")
+        if self._serving.done():
+            error = self._serving.exception()
+            raise TrainingError(f"the agents' endpoint {self.url} has stopped: {error!r}") from error
 
     def close(self) -> None:
         self._server.should_exit = True

@@ -107,8 +107,7 @@ class AgentTurns:
                 should_wait = is_computing and not (until_open and self.open)
                 self._events.get(timeout=max(0.0, deadline - time.monotonic()) if should_wait else 0.0)()
 
-        if self._endpoint.is_closed:
-            raise TrainingError("the run has ended, so its agents were stopped")
+        self._endpoint.check_running()
         now = time.monotonic()
         for session, running in list(self._running.items()):
             if not session.is_waiting and now - running.resumed_at > running.seconds_left:
