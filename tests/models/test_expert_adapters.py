@@ -199,7 +199,8 @@ def test_the_usual_seven_targets_train_the_experts(tmp_path, monkeypatch, family
     )
     if family == "qwen3_moe":
         with hide_spurious_warnings():
-            get_peft_model(build_model(family), LoraConfig(r=16, target_modules=SEVEN)).save_pretrained("peft")
+            adapted = get_peft_model(build_model(family), LoraConfig(r=16, target_modules=SEVEN))
+            adapted.save_pretrained("peft", save_embedding_layers=False)
         assert read_shapes(second.path / "model") == read_shapes(tmp_path / "peft")
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import gc
 import json
 import shutil
 import subprocess
@@ -320,6 +321,7 @@ def test_every_layer_but_head_and_embeddings_is_quantised(tmp_path: Path, archit
 def test_the_unquantised_checkpoint_does_not_stay_in_memory(folder: Path, tmp_path: Path, bits: int) -> None:
     path = shutil.copytree(folder, tmp_path / "base")
     quantised = load(path, {"bits": bits})
+    gc.collect()  # The loaders of some library versions leave unreachable tensors behind.
     assert str(path) not in Path("/proc/self/maps").read_text()
     unquantised = load(path)
     assert str(path) in Path("/proc/self/maps").read_text()

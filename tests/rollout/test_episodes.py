@@ -335,7 +335,7 @@ def test_a_template_without_tools_is_refused_with_a_remedy():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("path", TEMPLATES, ids=lambda path: path.stem)
+@pytest.mark.parametrize("path", TEMPLATES, ids=[path.stem for path in TEMPLATES])
 def test_the_tokens_after_a_call_are_those_of_every_published_template(path):
     source = path.read_text("utf-8")
     tokenizer = build_tokenizer(source, sorted(set(SPECIAL.findall(source))), ["<think>", "</think>"], "<eos>")

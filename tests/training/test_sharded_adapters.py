@@ -19,6 +19,7 @@ from fairlead.data.pack import token_batch
 from fairlead.errors import ConfigError
 from fairlead.training.fsdp import shard
 from fairlead.training.gathering import list_layers
+from fairlead.training.launch import SHARDS_INTEGERS_SINCE
 from fairlead.types import Ranks
 
 LORA = {"train.shard": "full", "model.adapter": {"rank": 2}}
@@ -71,6 +72,8 @@ def test_every_algorithm_gives_the_gradients_and_samples_of_one_rank(size, lora,
     ],
 )
 def test_a_whole_run_saves_the_adapter_of_one_process(stored, settings, tmp_path):
+    if "model.quantize" in settings and torch.__version__ < SHARDS_INTEGERS_SINCE:
+        pytest.skip("this version of torch cannot shard a quantised model, so such a run is refused")
     adapters = []
     for size in (1, 2):
         train = make_train_fn("dpo", tmp_path / str(size), **LORA | stored | settings)

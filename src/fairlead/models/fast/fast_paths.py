@@ -108,6 +108,7 @@ def require_close(actual: Tensor, expected: Tensor, *, is_half: bool) -> None:
     """Raise MismatchError unless two tensors agree up to rounding."""
     if actual.shape != expected.shape:
         raise MismatchError(f"its result has the shape {list(actual.shape)} instead of {list(expected.shape)}")
+    actual, expected = actual.detach(), expected.detach()
     size = expected.float().norm().clamp(min=1e-6)
     error = float((actual.float() - expected.float()).norm() / size) if size.isfinite() else float("inf")
     if not error <= (HALF_TOLERANCE if is_half else TOLERANCE) and not torch.equal(actual, expected):
