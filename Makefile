@@ -97,7 +97,7 @@ test-newest:
 test-lowest:
 	@bash scripts/test-versions lowest $(ARGS)
 
-test-vllm: environment
+test-vllm: environment test-model
 	@bash scripts/vllm
 	.venv-vllm/bin/python -m pytest -m "" tests/rollout/engines/test_vllm.py tests/real_model/test_vllm.py $(ARGS)
 	.venv/bin/python -m pytest -m "" tests/readers -k vllm
