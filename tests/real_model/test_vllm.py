@@ -121,7 +121,8 @@ def test_a_stopped_run_resumes(stop_signal: signal.Signals, chat_model: Path, wo
     after = read_rounds(workdir)
     assert len(after) == 4 and list_temporary_files(workdir) == []
     for one, other in zip(before, after, strict=False):
-        assert all(torch.equal(one[name], other[name]) for name in one)
+        # NaN marks the responses that the trainer has not spot-checked.
+        torch.testing.assert_close(one, other, rtol=0, atol=0, equal_nan=True)
 
 
 def test_a_script_needs_no_main_guard_around_training(chat_model: Path, workdir: Path) -> None:
