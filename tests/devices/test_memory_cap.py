@@ -151,7 +151,7 @@ def test_a_step_goes_through_the_remedies_and_a_resumed_run_remembers_them(base,
         train(base, "capped", callbacks=lose_memory)
     assert capsys.readouterr().err.count("out of memory") == 1
     state = read_state(Path("runs/capped"), 2)
-    assert state["recovery"] == {"checkpointing": True, "offloading": remedy == "offloading"}
+    assert state["recovery"] == {"checkpointing": True, "tiles": False, "offloading": remedy == "offloading"}
     assert state["budget"]["tokens"] >= 512
     cap.limit = 200 * MB
     run = train(base, "capped")
@@ -244,4 +244,5 @@ def test_a_cpu_with_ample_memory_computes_gradients_only_for_its_steps(base, mon
     monkeypatch.setattr(
         "fairlead.run.memory_planner.MemoryPlanner._run_passes", lambda *_: pytest.fail("a trial was run")
     )
-    assert read_state(train(base, "free"), 3)["recovery"] == {"checkpointing": False, "offloading": False}
+    recovery = read_state(train(base, "free"), 3)["recovery"]
+    assert recovery == {"checkpointing": False, "tiles": False, "offloading": False}

@@ -59,13 +59,20 @@ def test_the_three_entry_points_give_a_job_the_same_plan(tmp_path, is_4bit):
         assert (plan.free, plan.peak_bytes) == pytest.approx((first.free, first.worst), rel=0.01)
 
 
-@pytest.mark.parametrize(("num_gpus", "prefix"), [(2, ""), (3, "CUDA_VISIBLE_DEVICES=0,1 ")])
+@pytest.mark.parametrize(
+    ("num_gpus", "prefix", "memory", "limit"),
+    [(2, "", T4.gpu, ":"), (3, "CUDA_VISIBLE_DEVICES=0,1 ", 15.1 * GB, ", with rows of up to 1,920 tokens")],
+)
 @pytest.mark.slow
-def test_a_job_that_needs_the_idle_gpus_prints_the_command_for_them(num_gpus, prefix, tmp_path, monkeypatch, capsys):
+def test_a_job_that_needs_the_idle_gpus_prints_the_command_for_them(
+    num_gpus, prefix, memory, limit, tmp_path, monkeypatch, capsys
+):
     monkeypatch.setattr("fairlead.utils.devices.list_idle_gpus", lambda _: ["0", "1"])
     monkeypatch.setattr("fairlead.utils.devices.count_gpus", lambda: num_gpus)
-    plan_in(tmp_path, replace(SHARDED_JOBS["lora-8b"], machine=T4))
-    hint, command, *_ = map(str.strip, capsys.readouterr().err.partition("hint: ")[2].splitlines())
-    assert hint.startswith("it fits if it is sharded over 2 GPUs, with rows of up to 1,920 tokens")
+    plan_in(tmp_path, replace(SHARDED_JOBS["lora-8b"], machine=replace(T4, gpu=memory)))
+    warning, _, advice = capsys.readouterr().err.partition("hint: ")
+    assert "the weights (16.2 GB)" in warning and "model.gradient_checkpointing" not in warning
+    hint, command, *_ = map(str.strip, advice.splitlines())
+    assert hint.startswith(f"it fits if it is sharded over 2 GPUs{limit}")
     assert command.startswith(f"{prefix}torchrun --nproc-per-node 2 -m fairlead train sft ")
     assert command.endswith("data.path=rows.jsonl train.shard=full")

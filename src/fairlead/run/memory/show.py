@@ -76,10 +76,11 @@ def _describe_offloading(plan: Plan) -> str:
 
 def _describe_shortfall(plan: Plan) -> str:
     part, num_bytes, advice = largest_part(plan)
-    warning = (
-        f"warning: this run will not fit: it needs {format_bytes(plan.peak_bytes - plan.free)} more than is free. "
-        f"The largest part is {part} ({format_bytes(num_bytes)})"
-    )
+    if plan.min_peak_bytes > plan.free:
+        need = f"{format_bytes(plan.min_peak_bytes - plan.free)} more than is free, even without a batch"
+    else:
+        need = f"{format_bytes(plan.peak_bytes - plan.free)} more than is free"
+    warning = f"warning: this run will not fit: it needs {need}. The largest part is {part} ({format_bytes(num_bytes)})"
     if plan.trials:  # The settings that were tried have their own section.
         return warning
     return f"{warning}; {advice}"
@@ -126,6 +127,10 @@ def largest_part(plan: Plan) -> tuple[str, int, str]:
         if not plan.checkpointing:
             advice = f"set model.gradient_checkpointing=true, or {advice}"
         parts["the activations"] = step.bytes, advice
+
+    if plan.min_peak_bytes > plan.free:  # No smaller batch can make this run fit.
+        for name in ("the KV cache", "the prompt prefill", "the activations"):
+            parts.pop(name, None)
 
     name = max(parts, key=lambda name: parts[name][0])
     return name, *parts[name]
