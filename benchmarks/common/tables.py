@@ -251,35 +251,46 @@ def format_reward_models(result: Result) -> str:
         )
         for subset, description in (("all", ""), ("similar", " of similar length"))
         for case in result["cases"]
-        if case["case"] in ("part", "all")
     ]
     return format_table(("training pairs", "test pairs", "reward model", "longer wins", "TF-IDF"), rows)
 
 
-def format_judged_ppo(result: Result) -> str:
-    """Return how PPO's responses on Stack Exchange compare with those of the starting model."""
-    (case,) = (case for case in result["cases"] if case["case"] == "ppo")
+def format_best_of_8(result: Result) -> str:
+    """Return the sentence that says whether StackLLaMA's two reward models agree."""
+    best = result["best_of_8"]
+    interval = "{mean:.2f} [{low:.2f}, {high:.2f}]"
+    gain, win_rate = (interval.format_map(best[key]) for key in ("reward_gain", "win_rate"))
+    return f"The reward gains {gain} standard deviations, and the judge's win rate is {win_rate}."
+
+
+def format_judged_policies(result: Result) -> str:
+    """Return how the responses of StackLLaMA's policies compare with those of the SFT model."""
     interval = "{mean:.2f} [{low:.2f}, {high:.2f}]"
     shares = "{before:.2f} → {after:.2f}"
     measures = {
-        "lc_win_rate": ("length-controlled win rate", interval),
-        "win_rate": ("raw win rate", interval),
-        "sound": ("ends and repeats no sentence", shares),
-        "invents_link": ("has a link that is not in the question", shares),
+        "reward_gain": ("gain in reward, in standard deviations", interval),
+        "win_rate": ("the judge's win rate", interval),
+        "lc_win_rate": ("the same, controlled for length", interval),
+        "sound": ("sound", shares),
+        "finished": ("ends within the limit", shares),
+        "invents_link": ("invents a link", shares),
         "length": ("length in tokens", "{before:.0f} → {after:.0f}"),
     }
-    decodings = ("greedy", "sampled")
+    cases = result["cases"]
     rows = [
-        (title, *(template.format_map(case[decoding][key]) for decoding in decodings))
+        (decoding, title, *(template.format_map(case[decoding][key]) for case in cases))
+        for decoding in ("sampled", "greedy")
         for key, (title, template) in measures.items()
     ]
-    return format_table(("measure", *decodings), rows)
+    rows.append(("", "the run's own verdict", *(case["verdict"] for case in cases)))
+    return format_table(("responses", "measure", *(f"`{case['case']}`" for case in cases)), rows)
 
 
 TABLES: dict[str, tuple[Callable[[Result], str], ...]] = {
     "quality": (quality,),
     "align": (format_align,),
-    "stack-exchange": (format_reward_models, format_judged_ppo),
+    "stack-exchange": (format_reward_models,),
+    "stackllama": (format_best_of_8, format_judged_policies),
     "jobs": (format_jobs,),
     "verdict": (verdict, verdict_tests, false_alarms),
     "large-data": (large_data,),

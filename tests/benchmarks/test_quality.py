@@ -7,7 +7,7 @@ import pytest
 from benchmarks.quality.judge import is_repetitive
 from benchmarks.quality.scoring import summarise
 from benchmarks.quality.tasks import TASKS, split_task
-from benchmarks.walkthroughs import stack_exchange
+from benchmarks.walkthroughs import stackllama
 
 
 def test_no_prompt_is_in_two_files():
@@ -47,4 +47,4 @@ def test_a_model_is_better_only_if_it_gains_without_damage():
     ],
 )
 def test_a_long_answer_may_repeat_a_phrase_but_not_a_sentence(text, has_ended, expected):
-    assert stack_exchange.is_sound(text, has_ended=has_ended) is expected
+    assert stackllama.is_sound(text, has_ended=has_ended) is expected

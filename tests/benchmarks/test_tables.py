@@ -10,7 +10,8 @@ METHODS = RESULTS.parent / "methods"
 PAGES = {
     "quality": "quality.md",
     "align": "quality.md",
-    "stack-exchange": "../../docs/walkthroughs/stackllama.md",
+    "stack-exchange": "quality.md",
+    "stackllama": "../../docs/walkthroughs/stackllama.md",
     "jobs": "quality.md",
     "verdict": "verdict.md",
     "large-data": "speed.md",

@@ -9,6 +9,7 @@ from statistics import fmean
 import py7zr
 import pytest
 import torch
+from pyarrow import parquet
 from tests.data.prepare.raw import format_hh_prompt, write_hh_file
 from tests.data.prepare.server import serve_folder
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, processors
@@ -192,7 +193,6 @@ def test_the_stack_exchange_walkthroughs_train_quantised_models_with_safeguards(
     ("name", "downloads", "stages"),
     [
         ("dpo-qlora", DUMPS, ["dpo"]),
-        ("stackllama", DUMPS, ["reward", "ppo"]),
         ("raft", ["test.jsonl.gz"], ["reward", "unfiltered", "filtered"]),
     ],
 )
@@ -206,6 +206,28 @@ def test_the_135m_walkthroughs_use_safeguards_and_an_encoder_as_reward(run, file
     assert (tmp_path / stages[-1] / "calibration.json").is_file()
     if "reward" in stages:
         assert read_json(tmp_path / "baselines" / "baselines.json")["baselines"].keys() == {"length_only", "tf_idf"}
+
+
+@pytest.mark.slow
+def test_the_135m_stackllama_has_an_independent_judge_and_four_objectives(run, files, tmp_path):
+    policies = ["ppo", "no_links", "defaults", "published"]
+    settings = dict.fromkeys(("reward_model", "judge_model"), str(files / "classifier"))
+    settings |= {"stages.best_of_8.num_prompts": 2, "stages.best_of_8.max_new_tokens": 4}
+    settings |= {f"stages.{stage}.ppo.max_new_tokens": 4 for stage in policies}
+    summary = run("walkthrough/stackllama-135m", DUMPS, ["sft", "reward", "judge", *policies], settings)
+
+    reward_questions, judge_questions = (
+        set(parquet.read_table(tmp_path / folder / "preference.parquet")["question_id"].to_pylist())
+        for folder in ("prepared", "other_questions")
+    )
+    assert reward_questions and judge_questions and not reward_questions & judge_questions
+    assert {"reward", "judge"} <= summary["models"]["best_of_8"]["metrics"].keys()
+
+    for stage in policies:
+        assert read_json(tmp_path / stage / "model" / "fairlead.json")["base"]["quantize"]["bits"] == 8
+        metrics = {metric for row in read_rows(tmp_path / stage / "metrics.jsonl") for metric in row}
+        assert "eval/judge" in metrics
+        assert ("interventions/repetition_penalty" in metrics) == (stage != "published")
 
 
 @pytest.mark.slow

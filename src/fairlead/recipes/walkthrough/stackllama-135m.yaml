@@ -1,5 +1,6 @@
 # StackLLaMA (Beeching et al. 2023) with SmolLM2-135M: packed SFT with LoRA on an 8-bit base model, a merge, a reward
-# model that is compared with the length and TF-IDF baselines, and PPO on the 8-bit merged model.
+# model from the votes, and PPO on the 8-bit merged model. A second reward model, which learns from other questions,
+# judges the responses. Four PPO stages compare objectives, and `ppo` is the main one.
 #
 #   fairlead pipeline walkthrough/stackllama-135m                # downloads the data
 #   fairlead pipeline walkthrough/stackllama-135m data.path=FOLDER_OF_DUMPS
@@ -11,6 +12,7 @@ name: stackllama-135m
 seed: 0
 model: HuggingFaceTB/SmolLM2-135M
 reward_model: cross-encoder/ms-marco-MiniLM-L6-v2
+judge_model: sentence-transformers/all-MiniLM-L6-v2
 data:
   path:
     - https://archive.org/download/stackexchange/beer.stackexchange.com.7z
@@ -24,16 +26,26 @@ shared:
     max_length: 176
     max_prompt_length: 48
     filter: {max_response_length: 400}
+  pairs: {max_length: 192, filter: {min_margin: 2}}
+  scores: {reward: "${reward}", judge: "${judge}"}
+  policy: {path: "${merged}", quantize: 8bit}  # The reference is the same model with the adapter disabled.
 stages:
   prepared:
     prepare: stack-exchange
     path: "${data.path}"
     prompt: title
-    max_pairs: 20
-    finetune: 0.12
-    reward: 0.77
-    rl: 0.06
-    evaluation: 0.05
+    finetune: 0.3
+    reward: 0.45
+    rl: 0.15
+    evaluation: 0.1
+  other_questions:  # The shares are assigned in order, so these pairs belong to the questions of the SFT stage.
+    prepare: stack-exchange
+    path: "${data.path}"
+    prompt: title
+    finetune: 0
+    reward: 0.3
+    rl: 0.6
+    evaluation: 0.1
   sft:
     train: sft
     model: {path: "${model}", quantize: 8bit}
@@ -42,18 +54,59 @@ stages:
     data.loss_on: all
     data.packing: best-fit
   merged: {merge: "${sft}", into: original}
-  reward:  # A small encoder can afford longer answers, and therefore more pairs.
+  reward:
     train: reward
     model.path: "${reward_model}"
-    data:
-      path: "${prepared}/preference.parquet"
-      max_length: 240
-      filter: {max_response_length: 700, min_margin: 2}
+    data: "${shared.pairs}"
+    data.path: "${prepared}/preference.parquet"
   baselines: {baselines: "${reward}"}
-  ppo:  # The reference is the same 8-bit model with the adapter disabled.
+  judge:
+    train: reward
+    model.path: "${judge_model}"
+    data: "${shared.pairs}"
+    data.path: "${other_questions}/preference.parquet"
+  best_of_8:  # If the judge does not prefer what the reward model picks, PPO has nothing to gain.
+    evaluate: [sft]
+    reference: sft
+    prompts: "${prepared}/prompts.parquet"
+    scores: "${shared.scores}"
+    best_of: 8
+    max_new_tokens: 128
+  ppo:
     train: ppo
-    model: {path: "${merged}", quantize: 8bit}
+    model: "${shared.policy}"
     data: "${shared.data}"
     data.path: "${prepared}/prompts.parquet"
-    ppo.reward: "${reward}"
-  report: {report: [sft, reward, ppo]}
+    ppo:
+      reward: "${reward}"
+      eval_rewards: {judge: "${judge}"}
+      missing_eos_penalty: 2  # The votes favour long answers, and the reward model cannot see that one was cut off.
+  no_links:  # Both reward models like links, so the previous stage learns to invent them.
+    train: ppo
+    model: "${shared.policy}"
+    data: "${shared.data}"
+    data.path: "${prepared}/prompts.parquet"
+    train.interventions: [+repetition_penalty, +off_topic_penalty]  # A mix of rewards does not get these by default.
+    ppo:
+      reward: ["${reward}", {rule: contains, weight: -0.45, arguments: {texts: [http]}}]
+      eval_rewards: {judge: "${judge}"}
+      missing_eos_penalty: 2
+  defaults:
+    train: ppo
+    model: "${shared.policy}"
+    data: "${shared.data}"
+    data.path: "${prepared}/prompts.parquet"
+    ppo: {reward: "${reward}", eval_rewards: {judge: "${judge}"}}
+  published:  # The original's objective: the raw score, and a KL penalty that aims at 6 nats.
+    train: ppo
+    model: "${shared.policy}"
+    data: "${shared.data}"
+    data.path: "${prepared}/prompts.parquet"
+    train.interventions: []
+    ppo:
+      reward: "${reward}"
+      eval_rewards: {judge: "${judge}"}
+      reward_scaling: none
+      kl_coef: 0.2
+      adaptive_kl: {target: 6, horizon: 240}  # As in the original, the horizon is a sixth of the run's responses.
+  report: {report: [sft, reward, ppo, no_links, defaults, published]}
