@@ -22,6 +22,45 @@ from fairlead.apps.cli.output import (
     print_result,
 )
 
+Demonstrations = Annotated[
+    str | None,
+    typer.Option(
+        help="Demonstrations for perplexity, or to probe a reward model on if there are no pairs. Default: the "
+        "responses in --prompts."
+    ),
+]
+Rewards = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--reward",
+        "--score",
+        metavar="[NAME=]RUN",
+        help="A reward run or module:function that scores the responses. May be repeated.",
+    ),
+]
+Reference = Annotated[
+    str,
+    typer.Option(
+        help="The model to compare with: a run, a folder, a Hub ID, `beginning` (the model that training started "
+        "from) or `none`."
+    ),
+]
+Tools = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--tools", "--tool", metavar="MODULE:FUNCTION", help="A tool that the models may call. May be repeated."
+    ),
+]
+EnvironmentFactory = Annotated[
+    str | None,
+    typer.Option(
+        "--environment-factory",
+        "--environment",
+        metavar="MODULE:CLASS",
+        help="An environment in which the models play episodes.",
+    ),
+]
+
 
 def generate(
     run: Annotated[str, typer.Argument(help="A finished run, a model folder or a Hub ID.")],
@@ -125,29 +164,9 @@ def evaluate(
         typer.Option(help="A file of prompts or a prepared folder. Default: the run's held-out data."),
     ] = None,
     pairs: Annotated[list[str] | None, typer.Option(help="A file of preference pairs. May be repeated.")] = None,
-    demonstrations: Annotated[
-        str | None,
-        typer.Option(
-            help="Demonstrations for perplexity, or to probe a reward model on if there are no pairs. Default: the "
-            "responses in --prompts."
-        ),
-    ] = None,
-    reward: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--reward",
-            "--score",
-            metavar="[NAME=]RUN",
-            help="A reward run or module:function that scores the responses. May be repeated.",
-        ),
-    ] = None,
-    reference: Annotated[
-        str,
-        typer.Option(
-            help="The model to compare with: a run, a folder, a Hub ID, `beginning` (the model that training started "
-            "from) or `none`."
-        ),
-    ] = "beginning",
+    demonstrations: Demonstrations = None,
+    reward: Rewards = None,
+    reference: Reference = "beginning",
     num_samples: Annotated[int, typer.Option("--num-samples", "--draws", help="Number of responses per prompt.")] = 1,
     num_prompts: NumPrompts = 64,
     max_new_tokens: MaxNewTokens = 64,
@@ -176,21 +195,8 @@ def evaluate(
         str | None,
         typer.Option(help="The label to use as the score, for a classifier or reward model that has several."),
     ] = None,
-    tool: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--tools", "--tool", metavar="MODULE:FUNCTION", help="A tool that the models may call. May be repeated."
-        ),
-    ] = None,
-    environment: Annotated[
-        str | None,
-        typer.Option(
-            "--environment-factory",
-            "--environment",
-            metavar="MODULE:CLASS",
-            help="An environment in which the models play episodes.",
-        ),
-    ] = None,
+    tool: Tools = None,
+    environment: EnvironmentFactory = None,
     agent: Annotated[str | None, typer.Option(metavar="MODULE:FUNCTION", help="An agent that plays each row.")] = None,
     max_turns: Annotated[int | None, typer.Option(min=1, help="The most turns of a model in an episode.")] = None,
     lower_is_better: Annotated[

@@ -88,6 +88,7 @@ stages:
     data.path: "${prepared}/prompts.parquet"
     train.interventions: [+repetition_penalty, +off_topic_penalty]  # A mix of rewards does not get these by default.
     ppo:
+      # The weight is three standard deviations of the scores of the page's reward model. Scale it to your own.
       reward: ["${reward}", {rule: contains, weight: -0.45, arguments: {texts: [http]}}]
       eval_rewards: {judge: "${judge}"}
       missing_eos_penalty: 2

@@ -117,20 +117,20 @@ def largest_part(plan: Plan) -> tuple[str, int, str]:
         "the gathered weights": (plan.gathered, "set model.adapter=lora, which keeps one copy of them in 16 bits"),
     }
 
+    batches: dict[str, tuple[int, str]] = {}
     if decoding is not None and plan.static_bytes + plan.gathered + decoding.bytes >= plan.peak_bytes:
         advice = f"lower {decoding.setting} ({decoding.rows:,})"
-        parts["the KV cache"] = decoding.cache, advice
-        parts["the prompt prefill"] = decoding.prompts, advice
+        batches["the KV cache"] = decoding.cache, advice
+        batches["the prompt prefill"] = decoding.prompts, advice
     elif step is not None:
         parts["the gradients"] = totals["gradients"], "set model.adapter=lora"
         advice = "lower train.micro_batch_tokens" if step.texts > 1 else "lower data.max_length"
         if not plan.checkpointing:
             advice = f"set model.gradient_checkpointing=true, or {advice}"
-        parts["the activations"] = step.bytes, advice
+        batches["the activations"] = step.bytes, advice
 
-    if plan.min_peak_bytes > plan.free:  # No smaller batch can make this run fit.
-        for name in ("the KV cache", "the prompt prefill", "the activations"):
-            parts.pop(name, None)
+    if plan.min_peak_bytes <= plan.free:  # Otherwise, no smaller batch can make this run fit.
+        parts |= batches
 
     name = max(parts, key=lambda name: parts[name][0])
     return name, *parts[name]
