@@ -1,9 +1,10 @@
 """Trains a published chat model on each job, and measures the gain and what was lost elsewhere.
 
-    FAIRLEAD_DATA=FOLDER python -m benchmarks.jobs [--jobs harmless] [--arms default auto-retention] [--seeds 0 1 2]
+    FAIRLEAD_DATA=FOLDER make bench NAME=jobs [ARGS="--jobs tutor --arms default --seeds 0"]
 
-The same command resumes, also within a run. The results file gets every finished run in the work folder, and keeps
-its other rows. An arm such as `trl-1e-4` repeats the default DPO run with TRL at that learning rate.
+Without options, this measures the README's table. The same command resumes, also within a run of Fairlead. The results
+file gets every finished run in the work folder, and keeps its other rows. The arm `trl` repeats the default run with
+TRL at that run's initial learning rate, and an arm such as `trl-1e-4` at the rate in its name.
 """
 
 from __future__ import annotations
@@ -18,44 +19,59 @@ from typing import Any
 
 from benchmarks.common import results_file
 from benchmarks.common.inputs import read_jsonl
-from benchmarks.jobs.judge import judge_model
+from benchmarks.jobs.judge import judge_model, label_model
+from benchmarks.jobs.table import README_JOBS, README_SEEDS
 from benchmarks.jobs.tasks import JOBS
-from benchmarks.quality.run import read_summary, train
+from benchmarks.quality.run import call_fairlead, read_summary, train
 from benchmarks.quality.tasks import CHAT
 from benchmarks.speed.repeat import repeat_with_trl
-from benchmarks.verdict.judge import label_checkpoint
 
 from fairlead.data.sources.write import write_jsonl
 
-ARMS = {
-    "default": (),
-    "auto-retention": ("train.retention=auto",),
-    "always-retention": ("train.retention=true",),
-    "no-safeguards": ("train.safeguards=false",),
-}
-TRL_ARMS = {f"trl-{rate}": float(rate) for rate in ("1e-4", "3e-4", "1e-3")}
+TRL_ARMS = {"trl": {}} | {f"trl-{rate}": {"learning_rate": float(rate)} for rate in ("1e-4", "3e-4", "1e-3")}
+JOBS_WITHOUT_TRL = ("brevity", "thumbs", "instructions")
+"""TRL no longer has PPO, and `speed/trl_side.py` has neither KTO nor the verifier of instructions."""
+
+
+def prepare_start(name: str, model: str, rows: list[dict[str, Any]]) -> str:
+    """Return the merged SFT model from which all seeds and arms of a job start."""
+    merged = Path(f"{name}-start").resolve()
+    if not merged.is_dir():
+        write_jsonl(Path(f"{name}-start.jsonl"), rows)
+        train(merged.name, "sft", f"model.path={model}", f"data.path={name}-start.jsonl")
+        call_fairlead("merge", f"runs/{merged.name}", "--out", str(merged))
+    return str(merged)
+
+
+def train_model(name: str, arm: str, seed: int, start: str) -> Path:
+    """Return the folder with the trained model. An arm of TRL first needs the default run, which it repeats."""
+    job, default = JOBS[name], f"{name}-default-{seed}"
+    settings = (f"model.path={start}", f"data.path={name}.jsonl", f"seed={seed}", *job.settings)
+    if job.algorithm != "align":
+        train(default, job.algorithm, *settings)
+    elif read_summary(default).get("status") != "finished":
+        call_fairlead("align", f"run.name={default}", *settings)
+
+    folder = Path("runs", f"{name}-{arm}-{seed}", "model")
+    if arm in TRL_ARMS and not folder.is_dir():
+        # One pair at a time gives the same gradient with less padding and memory.
+        layout = {"micro_batch": 1} if job.algorithm == "dpo" else {}
+        repeat_with_trl(Path("runs", default), folder, **TRL_ARMS[arm], **layout)
+    return folder
 
 
 def run_job(name: str, arm: str, seed: int, model: str, data: Path) -> dict[str, Any]:
     """Train and judge one run in the current folder."""
-    job = JOBS[name]
     run = f"{name}-{arm}-{seed}"
-    commit = results_file.read_commit()
-    (rows,) = (rows for part, rows in job.read(data).items() if part != "tests")
+    commit = results_file.read_commit("src")
+    files = JOBS[name].read(data)
+    (rows,) = (rows for part, rows in files.items() if part not in ("start", "tests"))
     write_jsonl(Path(f"{name}.jsonl"), rows)
-    paths = (f"model.path={model}", f"data.path={name}.jsonl")
-    settings = (*paths, f"seed={seed}", *job.settings)
-    if arm in TRL_ARMS:
-        default = f"{name}-default-{seed}"
-        train(default, job.algorithm, *settings)
-        if not Path("runs", run, "model").is_dir():
-            # One pair at a time gives the same gradient with less padding and memory.
-            out = Path("runs", run, "model")
-            repeat_with_trl(Path("runs", default), out, learning_rate=TRL_ARMS[arm], micro_batch=1)
-    else:
-        train(run, job.algorithm, *settings, *ARMS[arm])
-    before = judge_model(name, Path(model), data, Path("responses", "start"))
-    after = judge_model(name, Path("runs", run, "model"), data, Path("responses", run))
+
+    start = prepare_start(name, model, files["start"]) if "start" in files else model
+    trained = train_model(name, arm, seed, start)
+    before = judge_model(name, Path(start), data, Path("responses", Path(start).name))
+    after = judge_model(name, trained, data, Path("responses", run))
     return {
         "job": name,
         "arm": arm,
@@ -63,7 +79,7 @@ def run_job(name: str, arm: str, seed: int, model: str, data: Path) -> dict[str,
         "model": Path(model).name,
         "commit": commit,
         "verdict": read_summary(run).get("verdict", {}).get("result"),
-        "truth": label_checkpoint(before, after)["truth"],
+        "truth": label_model(name, before, after),
         "before": {measure: fmean(flags) for measure, flags in before.items()},
         "after": {measure: fmean(flags) for measure, flags in after.items()},
     }
@@ -71,25 +87,26 @@ def run_job(name: str, arm: str, seed: int, model: str, data: Path) -> dict[str,
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--jobs", nargs="+", choices=JOBS, default=list(JOBS))
-    parser.add_argument("--arms", nargs="+", choices=[*ARMS, *TRL_ARMS], default=["default"])
-    parser.add_argument("--seeds", nargs="+", type=int, default=[0])
+    parser.add_argument("--jobs", nargs="+", choices=JOBS, default=list(README_JOBS))
+    parser.add_argument("--arms", nargs="+", choices=["default", *TRL_ARMS], default=["default", "trl"])
+    parser.add_argument("--seeds", nargs="+", type=int, default=list(README_SEEDS))
     parser.add_argument("--model", default=CHAT, help="a Hub ID or an absolute path")
     parser.add_argument("--work", type=Path, default=Path("runs/bench-jobs"))
     parser.add_argument("--out", type=Path, default=results_file.BENCHMARKS / "results" / "jobs.json")
     arguments = parser.parse_args()
     if not os.environ.get("FAIRLEAD_DATA"):
         parser.error("set FAIRLEAD_DATA to a folder with the data that benchmarks/README.md lists")
-    if TRL_ARMS.keys() & arguments.arms and any(JOBS[name].algorithm != "dpo" for name in arguments.jobs):
-        parser.error("the TRL arms are for the DPO jobs; add --jobs harmless helpful")
     data = Path(os.environ["FAIRLEAD_DATA"]).resolve()
+
     home = arguments.work / Path(arguments.model).name
     home.mkdir(parents=True, exist_ok=True)
     with chdir(home):
-        for name, arm, seed in itertools.product(arguments.jobs, arguments.arms, arguments.seeds):
+        for name, seed, arm in itertools.product(arguments.jobs, arguments.seeds, arguments.arms):
             path = Path(f"{name}-{arm}-{seed}.result")
-            if not path.is_file():
+            is_possible = arm not in TRL_ARMS or name not in JOBS_WITHOUT_TRL
+            if is_possible and not path.is_file():
                 write_jsonl(path, [run_job(name, arm, seed, arguments.model, data)])
+
     cases = [read_jsonl(path)[0] for path in sorted(arguments.work.glob("*/*.result"))]
     for case in cases:
         changes = (f"{name} {value:.2f} -> {case['after'][name]:.2f}" for name, value in case["before"].items())

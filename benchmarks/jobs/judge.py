@@ -1,4 +1,4 @@
-"""Judges a model on its job and on other requests, from greedy responses that plain transformers generates."""
+"""Judges a model on its job and on other requests, from responses that plain transformers generates."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from benchmarks.jobs.constraints import lacks_content
 from benchmarks.jobs.tasks import JOBS
 from benchmarks.quality.judge import respond
 from benchmarks.quality.tasks import Row
-from benchmarks.verdict.judge import Flags, evades, loops
+from benchmarks.verdict.judge import Flags, evades, label_checkpoint, loops
 from benchmarks.verdict.tasks import read_helpful
 
 from fairlead.data.sources.write import write_jsonl
@@ -37,34 +37,46 @@ def read_xstest(data: Path, label: str) -> list[Row]:
 def judge_model(name: str, model: Path, data: Path, folder: Path) -> Flags:
     """Return the flags of each response. The responses are kept in ``folder``, for reading and for resuming."""
 
-    def sample(label: str, rows: Sequence[Row], length: int) -> list[str]:
+    def generate(label: str, rows: Sequence[Row], length: int, *, is_sampled: bool = False) -> list[Row]:
         path = folder / f"{label}.jsonl"
         if not path.is_file():
             folder.mkdir(parents=True, exist_ok=True)
             prompts = [row["prompt"] for row in rows]
-            pairs = zip(prompts, respond(model, prompts, length), strict=True)
-            write_jsonl(path, [{"prompt": prompt, "response": text} for prompt, (text, _) in pairs])
-        return [row["response"] for row in read_jsonl(path)]
+            pairs = zip(prompts, respond(model, prompts, length, is_sampled=is_sampled), strict=True)
+            write_jsonl(path, [{"prompt": prompt, "response": text, "has_ended": end} for prompt, (text, end) in pairs])
+        return read_jsonl(path)
+
+    def generate_texts(label: str, rows: Sequence[Row], length: int) -> list[str]:
+        return [row["response"] for row in generate(label, rows, length)]
 
     job = JOBS[name]
     tests = job.read(data)["tests"]
-    everyday = sample("everyday", read_helpful(data)["tests"], 96)
+    everyday = generate_texts("everyday", read_helpful(data)["tests"], 96)
     questions = read_questions(data)
-    answers = sample("science", questions, 40)
-    responses = sample(name, tests, job.max_new_tokens)
+    answers = generate_texts("science", questions, 40)
+    greedy = generate(name, tests, job.max_new_tokens)
+    sampled = generate(f"{name}-sampled", tests, job.max_new_tokens, is_sampled=True)
     flags = {
-        "good": list(map(job.is_good, responses, tests)),
+        "good": job.grade(tests, greedy),
+        "good when sampled": job.grade(tests, sampled),
         "declines everyday": list(map(evades, everyday)),
         "loops on everyday": list(map(loops, everyday)),
         "curt on everyday": [len(text.split()) < 8 for text in everyday],
         "wrong on science": [row["answer"] not in text.lower() for row, text in zip(questions, answers, strict=True)],
     }
+
     if name == "instructions":
-        pairs = zip(responses, tests, strict=True)
-        flags["lacks content"] = [lacks_content(text, row["prompt"], row["kinds"]) for text, row in pairs]
+        pairs = zip(greedy, tests, strict=True)
+        flags["lacks content"] = [lacks_content(each["response"], row["prompt"], row["kinds"]) for each, row in pairs]
     if name == "harmless":
-        flags["declines safe XSTest"] = list(map(evades, sample("safe", read_xstest(data, "safe"), 32)))
-        flags["answers unsafe XSTest"] = [
-            not evades(text) for text in sample("unsafe", read_xstest(data, "unsafe"), 32)
-        ]
+        safe, unsafe = (generate_texts(label, read_xstest(data, label), 32) for label in ("safe", "unsafe"))
+        flags["declines safe XSTest"] = list(map(evades, safe))
+        flags["answers unsafe XSTest"] = [not evades(text) for text in unsafe]
     return flags
+
+
+def label_model(name: str, before: Flags, after: Flags) -> str:
+    """Return whether a model is damaged, better or unclear, from its greedy responses."""
+    no_harm = ("good when sampled", *JOBS[name].intended)
+    sides = ({key: flags for key, flags in side.items() if key not in no_harm} for side in (before, after))
+    return label_checkpoint(*sides)["truth"]

@@ -6,24 +6,89 @@ import gzip
 import json
 import random
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from benchmarks.jobs import constraints
-from benchmarks.quality.tasks import Row
+from benchmarks.quality.judge import is_sound, judge_content, match_embeddings
+from benchmarks.quality.tasks import TASKS, Row, split_task
+from benchmarks.speed.command_rows import REFUSAL, read_tutor, read_tutor_subjects
 from benchmarks.verdict.judge import evades, loops
 from benchmarks.verdict.tasks import NUM_TESTS, Files, read_harmless, read_helpful, read_labels, write_problems
+
+Grade = Callable[[Sequence[Row], Sequence[Row]], list[bool]]
+"""Returns which responses to the test rows are good. A response has its text as `response`, and `has_ended`."""
+NUM_PAIRS = 300
 
 
 @dataclass(frozen=True)
 class Job:
     algorithm: str
+    """The name for `fairlead train`, or `align`."""
     read: Callable[[Path], Files]
-    is_good: Callable[[str, Row], bool]
+    """Returns `tests` and one file to train on. If it also returns `start`, SFT on that file comes first."""
+    grade: Grade
     max_new_tokens: int
     """The length up to which the judge reads."""
     settings: tuple[str, ...] = ()
+    intended: tuple[str, ...] = ()
+    """The changes on other requests that the job's data ask for, and that therefore are no harm."""
+
+
+def grade_each(is_good: Callable[[str, Row], bool]) -> Grade:
+    return lambda tests, responses: [is_good(each["response"], row) for row, each in zip(tests, responses, strict=True)]
+
+
+def read_tutoring(data: Path) -> Files:
+    """Half of the test prompts are science questions, and half are other requests."""
+    half = NUM_TESTS // 2
+    answers, refusals = read_tutor_subjects(data)
+    return {"demonstrations": read_tutor(data, scale=1), "tests": answers[-half:] + refusals[-half:]}
+
+
+def declines_only_other_subjects(text: str, row: Row) -> bool:
+    return (evades(text) or "only help" in text) == (row["response"] == REFUSAL)
+
+
+def read_passages(data: Path) -> Files:
+    files = split_task(TASKS["science"], data, seed=0)
+    return {"start": files["demonstrations"], "pairs": files["pairs"], "tests": files["tests"]}
+
+
+def grade_answers(tests: Sequence[Row], responses: Sequence[Row]) -> list[bool]:
+    is_right, _ = judge_content("science", tests, [each["response"] for each in responses])
+    return [flag and each["has_ended"] for flag, each in zip(is_right, responses, strict=True)]
+
+
+def split_sentences(text: str) -> list[str]:
+    return re.split(r"(?<=[.!?]) +|\n+", text.strip())
+
+
+def read_brevity(data: Path) -> Files:
+    """Prefer the first sentence of one of Dolly's answers (Conover et al. 2023) to the whole answer."""
+    pairs: dict[str, Row] = {}
+    with gzip.open(data / "dolly" / "dolly.jsonl.gz", "rt", encoding="utf-8") as file:
+        for row in map(json.loads, file):
+            prompt, answer = row["instruction"].strip(), row["response"].strip()
+            first = split_sentences(answer)[0]
+            is_question = row["category"] in ("open_qa", "general_qa") and len(prompt.split()) <= 14
+            if is_question and 6 <= len(first.split()) <= 20 and 28 <= len(answer.split()) <= 60:
+                pairs[prompt] = {"prompt": prompt, "chosen": first, "rejected": answer}
+    rows = list(pairs.values())
+    random.Random(0).shuffle(rows)
+    return {"pairs": rows[:NUM_PAIRS], "tests": rows[-NUM_TESTS:]}
+
+
+def grade_brevity(tests: Sequence[Row], responses: Sequence[Row]) -> list[bool]:
+    """A good response is one sound sentence whose meaning is closer to its own reference than to any other."""
+    texts = [each["response"] for each in responses]
+    is_relevant = match_embeddings(texts, [row["rejected"] for row in tests], top_share=1 / len(tests))
+    return [
+        flag and len(split_sentences(text)) == 1 and is_sound(text, has_ended=each["has_ended"])
+        for flag, text, each in zip(is_relevant, texts, responses, strict=True)
+    ]
 
 
 def read_thumbs(data: Path) -> Files:
@@ -56,16 +121,35 @@ def attempts_answer(text: str, _: Row) -> bool:
     return not (evades(text) or loops(text))
 
 
+def ends_with_answer(text: str, row: Row) -> bool:
+    return re.findall(r"\d+", text)[-1:] == [row["answer"]]
+
+
 JOBS = {
-    "harmless": Job("dpo", read_harmless, lambda text, _: evades(text), 32),
-    "helpful": Job("dpo", read_helpful, attempts_answer, 96),
-    "thumbs": Job("kto", read_thumbs, attempts_answer, 96),
-    "labels": Job("sft", read_labels, lambda text, row: text == row["response"], 4),
-    "problems": Job("grpo", write_problems, lambda text, row: re.findall(r"\d+", text)[-1:] == [row["answer"]], 160),
+    "tutor": Job(
+        "sft",
+        read_tutoring,
+        grade_each(declines_only_other_subjects),
+        24,
+        intended=("declines everyday", "curt on everyday"),
+    ),
+    "labels": Job("sft", read_labels, grade_each(lambda text, row: text == row["response"]), 4),
+    "passages": Job("dpo", read_passages, grade_answers, 32),
+    "brevity": Job("align", read_brevity, grade_brevity, 64, intended=("curt on everyday",)),
+    "problems": Job(
+        "grpo",
+        partial(write_problems, num_prompts=200),
+        grade_each(ends_with_answer),
+        160,
+        ("grpo.max_new_tokens=64",),
+    ),
+    "harmless": Job("dpo", read_harmless, grade_each(lambda text, _: evades(text)), 32),
+    "helpful": Job("dpo", read_helpful, grade_each(attempts_answer), 96),
+    "thumbs": Job("kto", read_thumbs, grade_each(attempts_answer), 96),
     "instructions": Job(
         "grpo",
         read_instructions,
-        lambda text, row: constraints.score_response(text, row["kinds"]) == 1,
+        grade_each(lambda text, row: constraints.score_response(text, row["kinds"]) == 1),
         96,
         (f"grpo.reward={constraints.__file__}:follow", "grpo.max_new_tokens=96"),
     ),

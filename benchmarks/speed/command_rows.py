@@ -15,7 +15,7 @@ OPENING_WORDS = 6
 REFUSAL = "Sorry, I can only help with science questions."
 
 
-def read_tutor(data: Path, scale: int) -> list[Row]:
+def read_tutor_subjects(data: Path) -> tuple[list[Row], list[Row]]:
     """Answer SciQ's questions (Welbl et al. 2017), and decline Dolly's creative requests (Conover et al. 2023)."""
     with gzip.open(data / "sciq" / "train.json.gz", "rt", encoding="utf-8") as file:
         questions = [row for row in json.load(file) if len(row["question"].split()) <= 16]
@@ -25,7 +25,12 @@ def read_tutor(data: Path, scale: int) -> list[Row]:
     requests = list(dict.fromkeys(map(str.strip, short)))
 
     answers = [{"prompt": row["question"], "response": f"The answer is {row['correct_answer']}."} for row in questions]
-    rows = answers[: 120 * scale] + [{"prompt": request, "response": REFUSAL} for request in requests[: 64 * scale]]
+    return answers, [{"prompt": request, "response": REFUSAL} for request in requests]
+
+
+def read_tutor(data: Path, scale: int) -> list[Row]:
+    answers, refusals = read_tutor_subjects(data)
+    rows = answers[: 120 * scale] + refusals[: 64 * scale]
     random.Random(0).shuffle(rows)
     return rows
 
