@@ -87,6 +87,13 @@ ACCEPTED = (
     "of each key; the section is unchanged. `direction` and `aggregate` belong to a sweep's search space. Giving both "
     "names of a setting is an error."
 )
+SHARED = (
+    "Several algorithms have the following settings. Write them in the algorithm's section, as in `ppo.temperature`. "
+    "The defaults are those of your own recipe file, and each algorithm's section lists the ones that its command "
+    "changes."
+)
+MIN_SHARING = 3
+"""A setting is described once if this many algorithms have it with the same default and meaning."""
 
 
 def settings() -> str:
@@ -108,8 +115,15 @@ def settings() -> str:
         if section := _find_section(field.annotation):
             parts += [f"## `{name}`", *([inspect.cleandoc(section.__doc__)] if section.__doc__ else [])]
             parts.append(table(HEADER, [*map(add_recipe_values, _describe_fields(section, f"{name}."))]))
+
+    shared = _find_shared_settings(list(by_recipe))
+    parts += ["## Online algorithms", SHARED]
+    for names, rows in shared.items():
+        parts += [f"In {', '.join(f'`{name}`' for name in names[:-1])} and `{names[-1]}`:", table(HEADER, rows)]
+
     for name, values in by_recipe.items():
-        parts += _describe_algorithm(name, values)
+        described = [row for names, rows in shared.items() if name in names for row in rows]
+        parts += _describe_algorithm(name, values, described)
     parts += ["## Earlier names", ACCEPTED, table(("setting", "also accepted"), also_accepted())]
     return "\n\n".join(parts)
 
@@ -120,15 +134,38 @@ def _list_recipe_values(name: str) -> dict[str, str]:
     return {f"`{key}`": f"`{_format_value(value)}`" for key, value in values.items() if key != "algorithm"}
 
 
-def _describe_algorithm(name: str, values: dict[str, str]) -> list[str]:
+def _find_shared_settings(algorithms: list[str]) -> dict[tuple[str, ...], list[tuple[str, ...]]]:
+    """Return the rows that several online algorithms have in common, by the names of those algorithms."""
+    owners: dict[tuple[str, ...], list[str]] = {}
+    for name in algorithms:
+        section = find(name).settings
+        if "max_new_tokens" in section.model_fields:
+            for row in _describe_fields(section, ""):
+                owners.setdefault(row, []).append(name)
+
+    groups: dict[tuple[str, ...], list[tuple[str, ...]]] = {}
+    for row, names in sorted(owners.items(), key=lambda item: -len(item[1])):
+        if len(names) >= MIN_SHARING:
+            groups.setdefault(tuple(names), []).append(row)
+    return groups
+
+
+def _describe_algorithm(name: str, values: dict[str, str], shared: list[tuple[str, ...]]) -> list[str]:
+    """Return the values that a command sets, and a table of the algorithm's settings that are not ``shared``."""
     command = f"`fairlead train {name.replace('_', '-')}`"
-    common = [f"{key[:-1]}={value[1:]}" for key, value in values.items() if not key.startswith(f"`{name}.")]
     rows: list[tuple[str, ...]] = []
-    for key, kind, default, meaning in _describe_fields(find(name).settings, f"{name}."):
-        default = default or "`null`" * bool(kind)
-        used = values.get(key, default)
-        rows.append((key, kind, used if used == default else f"{used}; in your own recipe: {default}", meaning))
-    parts = [f"## `{name}`", f"{command} sets {', '.join(common)}."]
+    for row in _describe_fields(find(name).settings, ""):
+        if row not in shared:
+            key, kind, default, meaning = row
+            key, default = f"`{name}.{key[1:]}", default or "`null`" * bool(kind)
+            used = values.get(key, default)
+            rows.append((key, kind, used if used == default else f"{used}; in your own recipe: {default}", meaning))
+
+    own_keys = {key for key, *_ in rows}
+    others = [f"{key[:-1]}={value[1:]}" for key, value in values.items() if key not in own_keys]
+    parts = [f"## `{name}`", f"{command} sets {', '.join(others)}."]
+    if shared:
+        parts.append("See also the [settings that it shares](#online-algorithms) with other algorithms.")
     return [*parts, table(("setting", "values", f"default of {command}", "meaning"), rows)] if rows else parts
 
 
