@@ -5,7 +5,7 @@
 #   fairlead train imdb-sentiment-gpt2                                # downloads IMDB, which is for research use only
 #   fairlead train imdb-sentiment-gpt2 data.path=aclImdb_v1.tar.gz    # uses a local copy
 #
-# Results, and differences from the write-up: docs/walkthroughs/trlx-sentiment.md. The write-up's own model and settings
+# docs/walkthroughs/trlx-sentiment.md has the same task with automatic settings. The write-up's own model and settings
 # are in imdb-sentiment-opt-1.3b.
 algorithm: ppo
 run: {name: imdb-sentiment-gpt2}
