@@ -1,10 +1,10 @@
 """Turns finished runs into the curves and tables of a walk-through.
 
-    make bench NAME=walkthrough ARGS="trlx-sentiment runs/imdb-sentiment-gpt2 --panel objective/scores,eval/score"
+    make bench NAME=walkthrough ARGS="trlx-sentiment runs/ppo --panel objective/scores,eval/score"
 
-This writes benchmarks/results/walkthrough-NAME.json and docs/walkthroughs/NAME.svg, and prints two tables per run:
-the held-out figures, and responses before and after training. It loads no model. The responses are those of
-`fairlead evaluate` if it has been run with a reference, and otherwise those in the run's samples.jsonl.
+This writes benchmarks/results/walkthrough-NAME.json and docs/walkthroughs/NAME.svg, and prints the tables of each
+run: its held-out and test figures, and responses before and after training. It loads no model. The responses are
+those of `fairlead evaluate` if it has been run with a reference, and otherwise those in the run's samples.jsonl.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ PAGES = ROOT / "docs" / "walkthroughs"
 SVG_STYLE: Any = {"svg.hashsalt": "fairlead", "svg.fonttype": "none", "font.size": 9, "font.family": "sans-serif"}
 """Text stays text, which keeps the files small, and the fixed salt makes them reproducible."""
 SCORE_COLUMNS = {"values": "reward", "kl": "KL (nats per response)", "length": "length (tokens)"}
+EVALUATION_METRICS = {"score": "reward", "distinct_2": "distinct-2"}
 MAX_PANELS_PER_ROW = 3
 
 
@@ -85,6 +86,16 @@ def read_responses(run: Path, limit: int) -> list[Row]:
     ]
 
 
+def read_evaluation(run: Path) -> list[Row]:
+    """Return the figures of `fairlead evaluate` for the reference and the run, if it has been run with a reward."""
+    files = [run / "evaluation" / name for name in ("reference.json", "metrics.json")]
+    if not all(file.is_file() for file in files):
+        return []
+    before, after = (read_json(file)["metrics"] for file in files)
+    names = [name for name in EVALUATION_METRICS if name in before and name in after]
+    return [{"metric": EVALUATION_METRICS[name], "before": before[name], "after": after[name]} for name in names]
+
+
 def summarise_run(run: Path, panels: Sequence[Sequence[str]], num_responses: int = 4) -> Row:
     """Collect what a walk-through shows of one run. Each panel is a list of metrics that share their axes."""
     summary = read_json(run / "summary.json")
@@ -93,6 +104,7 @@ def summarise_run(run: Path, panels: Sequence[Sequence[str]], num_responses: int
         "steps": summary["steps"],
         "verdict": summary.get("verdict", {}).get("result"),
         "heldout": read_heldout(run),
+        "evaluation": read_evaluation(run),
         "responses": read_responses(run, num_responses),
         "panels": [curves for metrics in panels if (curves := read_curves(run, metrics))],
     }
@@ -121,6 +133,11 @@ def format_heldout(case: Row) -> str:
         for row in case["heldout"]
     )
     return format_table(("held-out metric", "before", "after", "change"), rows)
+
+
+def format_evaluation(case: Row) -> str:
+    rows = ([row["metric"], *map(format_estimate, (row["before"], row["after"]))] for row in case["evaluation"])
+    return format_table(("test metric", "before", "after"), rows)
 
 
 def format_responses(case: Row, max_length: int = 240) -> str:
@@ -178,7 +195,8 @@ def main() -> None:
     write_result(origin | {"cases": cases}, RESULTS / f"walkthrough-{args.name}.json")
     draw_curves(cases, PAGES / f"{args.name}.svg")
     for case in cases:
-        tables = [format_heldout(case)] * bool(case["heldout"]) + [format_responses(case)] * bool(case["responses"])
+        formats = {"heldout": format_heldout, "evaluation": format_evaluation, "responses": format_responses}
+        tables = [format_part(case) for part, format_part in formats.items() if case[part]]
         print("\n\n".join([f"{case['run']}:", *tables, ""]))
 
 

@@ -6,6 +6,7 @@ from benchmarks.common.pipelines import RESULTS, read_json
 from benchmarks.walkthroughs.walkthrough import (
     PAGES,
     draw_curves,
+    format_evaluation,
     format_heldout,
     format_responses,
     format_text,
@@ -57,5 +58,5 @@ def test_curves_leave_out_what_the_run_did_not_log(tmp_path):
 def test_sentiment_page_shows_the_committed_results():
     result = read_json(RESULTS / "walkthrough-trlx-sentiment.json")
     page, (case,) = (PAGES / "trlx-sentiment.md").read_text("utf-8"), result["cases"]
-    for text in (format_heldout(case), format_responses(case), result["command"]):
+    for text in (format_heldout(case), format_evaluation(case), format_responses(case), result["command"]):
         assert text in page

@@ -38,8 +38,8 @@ def test_memory_compares_the_printed_forecast_with_the_highest_logged_peak(tmp_p
 @pytest.mark.parametrize(
     ("name", "stages"),
     [
-        ("raft", ["reward"]),
-        ("dpo-qlora", ["sft", "dpo"]),
+        ("raft", ["reward", "filtered"]),
+        ("dpo-qlora", ["sft", "dpo", "polite"]),
         ("parts-and-memory", ["ppo"]),
         ("stackllama", ["sft", "reward", "ppo"]),
     ],
