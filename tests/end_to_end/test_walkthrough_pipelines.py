@@ -22,7 +22,9 @@ from transformers import (
     PreTrainedTokenizerFast,
 )
 
+import fairlead
 from fairlead.apps.pipeline import run_pipeline
+from fairlead.data.sources.write import write_jsonl
 from fairlead.errors import ConfigError
 from fairlead.evaluation.heldout_baselines import compare_with_baselines
 
@@ -145,6 +147,21 @@ def test_the_raft_walkthrough_has_safeguards_except_in_the_run_with_the_exploit(
         selected = read_rows(tmp_path / stage / "rounds" / "000" / "selected.jsonl")
         assert any("#" in row["response"] for row in selected) == (stage == "unfiltered")
         assert (tmp_path / stage / "calibration.json").exists() == (stage == "filtered")
+
+
+@pytest.mark.parametrize(("truncates", "num_kept"), [(True, 24), (False, 18)])
+def test_the_baselines_use_the_pairs_that_an_encoder_was_trained_on(files, tmp_path, truncates, num_kept):
+    for name, word in (("train", "tea"), ("heldout", "milk")):
+        prompts = [f"{word} {number} " + "cup " * (1 if number % 4 else 40) for number in range(24)]
+        rows = [{"prompt": prompt, "chosen": "brew foam", "rejected": "malt"} for prompt in prompts]
+        write_jsonl(tmp_path / f"{name}.jsonl", rows)
+    settings = {"data.eval_path": str(tmp_path / "heldout.jsonl"), "data.truncate_prompts": truncates}
+    settings |= {"data.max_length": 32, "data.max_prompt_length": 16, "train.steps": 1, "run.directory": str(tmp_path)}
+    run = fairlead.train("reward", settings, model=str(files / "classifier"), data=str(tmp_path / "train.jsonl"))
+
+    result = compare_with_baselines(run.path, out=tmp_path / "baselines")
+    assert read_json(run.path / "manifest.json")["data"]["train"]["kept"] == num_kept
+    assert result["train_pairs"] == result["accuracy"]["n"] == num_kept
 
 
 @pytest.mark.slow

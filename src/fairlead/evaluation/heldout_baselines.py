@@ -19,14 +19,14 @@ from fairlead.results.tracking import RunDirectory
 from fairlead.rollout.rewards import open_model
 from fairlead.run.build import PythonInputs
 from fairlead.run.data import follow_manifest, load_data
-from fairlead.types import Preference, Prompt
+from fairlead.types import PAIR_TEMPLATE, Preference, Prompt
 from fairlead.utils.devices import pick_device
 
 
 def compare_with_baselines(run: str | Path, *, out: str | Path, seed: int = 0) -> dict[str, Any]:
     """Return the held-out accuracy of a reward run and of both baselines, and write it to ``out/baselines.json``.
 
-    The baselines are fitted on the run's training pairs. As in training, pairs whose prompt is too long are left out,
+    The baselines are fitted on the run's training pairs. Pairs that training dropped for a long prompt are left out,
     but responses are not truncated to `data.max_length`. The result has the ``accuracy``, ``baselines``,
     ``differences`` and ``verdict`` of `cross_validate`, without the cost of training one model per fold.
 
@@ -60,6 +60,8 @@ def compare_with_baselines(run: str | Path, *, out: str | Path, seed: int = 0) -
 
 
 def _drop_long_prompts(pairs: Sequence[Preference], run: EvaluatedRun) -> list[Preference]:
+    if run.recipe.data.truncate_prompts and run.template == PAIR_TEMPLATE:
+        return list(pairs)  # Training shortened these prompts for the encoder, and kept them.
     prompts = [Prompt(pair.prompt) for pair in pairs]
     fitting = {id(prompt) for prompt, _ in run.renderer().prompts(prompts)[0]}
     return [pair for pair, prompt in zip(pairs, prompts, strict=True) if id(prompt) in fitting]
