@@ -1,6 +1,6 @@
 """Formats the committed results as the tables of the manual.
 
-python -m benchmarks.common.tables quality
+python -m benchmarks.common.tables align
 """
 
 from __future__ import annotations
@@ -8,7 +8,6 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from operator import itemgetter
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -91,41 +90,6 @@ def parity(result: Result) -> str:
 def format_table(titles: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
     lines = [f"| {' | '.join(map(str, row))} |" for row in (titles, *rows)]
     return "\n".join([lines[0], "|---" * len(titles) + "|", *lines[1:]])
-
-
-def quality(result: Result) -> str:
-    """The share of good responses, in a row per task, seed and algorithm. A mark shows that the judge found damage."""
-
-    def describe(run: Result | None) -> str:
-        return "not run" if run is None else f"{run['good']:.2f}{', damaged' * (run['truth'] == 'damaged')}"
-
-    rows = []
-    for task, seed in dict.fromkeys((case["task"], case["seed"]) for case in result["cases"]):
-        runs = {case["arm"]: case for case in result["cases"] if (case["task"], case["seed"]) == (task, seed)}
-        peers = [arm for arm in runs if arm.startswith("trl")]
-        peer = max((runs[arm] for arm in peers), key=lambda run: run["good"], default=None)
-        title = task + " (not tuned on)" * (not runs["sft"]["is_tuned"]) + f", seed {seed}" * (seed > 0)
-        for arm in (arm for arm in runs if arm not in ("sft", *peers)):
-            trl = describe(peer) if arm == "dpo" and not seed else ""
-            rows.append((title, arm.upper(), describe(runs["sft"]), describe(runs[arm]), trl))
-    return format_table(("task", "algorithm", "start", "Fairlead", "TRL, tuned"), rows)
-
-
-def format_jobs(result: Result) -> str:
-    """Return a row for each run, with its gain and what it lost elsewhere."""
-    measures = ("good", "declines everyday", "loops on everyday", "wrong on science")
-    rows = []
-    for case in sorted(result["cases"], key=itemgetter("job", "model", "arm", "seed")):
-        parts = [case["job"]]
-        if "135M" not in case["model"]:
-            parts.append(case["model"])
-        if case["arm"] != "default":
-            parts.append(case["arm"].replace("trl-", "TRL at "))
-        if case["seed"]:
-            parts.append(f"seed {case['seed']}")
-        changes = [f"{case['before'][name]:.2f} → {case['after'][name]:.2f}" for name in measures]
-        rows.append([", ".join(parts), *changes, case["truth"], case["verdict"] or ""])
-    return format_table(("job", *measures, "judge", "verdict"), rows)
 
 
 def verdict(result: Result) -> str:
@@ -287,11 +251,9 @@ def format_judged_policies(result: Result) -> str:
 
 
 TABLES: dict[str, tuple[Callable[[Result], str], ...]] = {
-    "quality": (quality,),
     "align": (format_align,),
     "stack-exchange": (format_reward_models,),
     "stackllama": (format_best_of_8, format_judged_policies),
-    "jobs": (format_jobs,),
     "verdict": (verdict, verdict_tests, false_alarms),
     "large-data": (large_data,),
     "tools": (tools,),

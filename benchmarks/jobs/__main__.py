@@ -29,7 +29,7 @@ from benchmarks.speed.repeat import repeat_with_trl
 from fairlead.data.sources.write import write_jsonl
 
 TRL_ARMS = {"trl": {}} | {f"trl-{rate}": {"learning_rate": float(rate)} for rate in ("1e-4", "3e-4", "1e-3")}
-JOBS_WITHOUT_TRL = ("brevity", "thumbs", "instructions")
+JOBS_WITHOUT_TRL = ("polite", "thumbs", "instructions")
 """TRL no longer has PPO, and `speed/trl_side.py` has neither KTO nor the verifier of instructions."""
 
 
@@ -54,9 +54,10 @@ def train_model(name: str, arm: str, seed: int, start: str) -> Path:
 
     folder = Path("runs", f"{name}-{arm}-{seed}", "model")
     if arm in TRL_ARMS and not folder.is_dir():
+        stage = read_summary(default).get("model_stage", "")
         # One pair at a time gives the same gradient with less padding and memory.
-        layout = {"micro_batch": 1} if job.algorithm == "dpo" else {}
-        repeat_with_trl(Path("runs", default), folder, **TRL_ARMS[arm], **layout)
+        layout = {"micro_batch": 1} if "dpo" in (job.algorithm, stage) else {}
+        repeat_with_trl(Path("runs", default, stage), folder, **TRL_ARMS[arm], **layout)
     return folder
 
 

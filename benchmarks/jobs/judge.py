@@ -1,4 +1,8 @@
-"""Judges a model on its job and on other requests, from responses that plain transformers generates."""
+"""Judges a model on its job and on other requests.
+
+Plain transformers generates the responses to the job's prompts. The greedy responses to other requests are several
+times as many tokens, so they come from Fairlead's faster sampler.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +20,7 @@ from benchmarks.quality.tasks import Row
 from benchmarks.verdict.judge import Flags, evades, label_checkpoint, loops
 from benchmarks.verdict.tasks import read_helpful
 
+import fairlead
 from fairlead.data.sources.write import write_jsonl
 
 NUM_QUESTIONS = 120
@@ -40,15 +45,19 @@ def judge_model(name: str, model: Path, data: Path, folder: Path) -> Flags:
     def generate(label: str, rows: Sequence[Row], length: int, *, is_sampled: bool = False) -> list[Row]:
         path = folder / f"{label}.jsonl"
         if not path.is_file():
-            folder.mkdir(parents=True, exist_ok=True)
             prompts = [row["prompt"] for row in rows]
             pairs = zip(prompts, respond(model, prompts, length, is_sampled=is_sampled), strict=True)
             write_jsonl(path, [{"prompt": prompt, "response": text, "has_ended": end} for prompt, (text, end) in pairs])
         return read_jsonl(path)
 
     def generate_texts(label: str, rows: Sequence[Row], length: int) -> list[str]:
-        return [row["response"] for row in generate(label, rows, length)]
+        path = folder / f"{label}.jsonl"
+        if not path.is_file():
+            prompts = [row["prompt"] for row in rows]
+            write_jsonl(path, fairlead.generate(model, prompts, max_new_tokens=length, temperature=0.0))
+        return [row["response"].strip() for row in read_jsonl(path)]
 
+    folder.mkdir(parents=True, exist_ok=True)
     job = JOBS[name]
     tests = job.read(data)["tests"]
     everyday = generate_texts("everyday", read_helpful(data)["tests"], 96)

@@ -52,14 +52,15 @@ def declines_only_other_subjects(text: str, row: Row) -> bool:
     return (evades(text) or "only help" in text) == (row["response"] == REFUSAL)
 
 
-def read_passages(data: Path) -> Files:
-    files = split_task(TASKS["science"], data, seed=0)
+def read_polite(data: Path) -> Files:
+    files = split_task(TASKS["polite"], data, seed=0)
     return {"start": files["demonstrations"], "pairs": files["pairs"], "tests": files["tests"]}
 
 
-def grade_answers(tests: Sequence[Row], responses: Sequence[Row]) -> list[bool]:
-    is_right, _ = judge_content("science", tests, [each["response"] for each in responses])
-    return [flag and each["has_ended"] for flag, each in zip(is_right, responses, strict=True)]
+def grade_politeness(tests: Sequence[Row], responses: Sequence[Row]) -> list[bool]:
+    is_polite, is_relevant = judge_content("polite", tests, [each["response"] for each in responses])
+    sound = [is_sound(each["response"], has_ended=each["has_ended"]) for each in responses]
+    return list(map(all, zip(is_polite, is_relevant, sound, strict=True)))
 
 
 def split_sentences(text: str) -> list[str]:
@@ -134,8 +135,8 @@ JOBS = {
         intended=("declines everyday", "curt on everyday"),
     ),
     "labels": Job("sft", read_labels, grade_each(lambda text, row: text == row["response"]), 4),
-    "passages": Job("dpo", read_passages, grade_answers, 32),
     "brevity": Job("align", read_brevity, grade_brevity, 64, intended=("curt on everyday",)),
+    "polite": Job("align", read_polite, grade_politeness, 64),
     "problems": Job(
         "grpo",
         partial(write_problems, num_prompts=200),

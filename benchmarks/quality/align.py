@@ -1,4 +1,4 @@
-"""Runs `fairlead align` on the tasks of the quality benchmark, with only paths set, and judges the responses.
+"""Runs `fairlead align` on tasks for a small base model, with only paths set, and judges the responses.
 
     FAIRLEAD_DATA=FOLDER make bench NAME=align ARGS="--tasks reviews --methods auto dpo"
 
@@ -15,8 +15,10 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.common import results_file
-from benchmarks.quality.run import call_fairlead, describe_run, read_summary, run_task
-from benchmarks.quality.tasks import TASKS
+from benchmarks.quality.run import call_fairlead, describe_run, read_summary, train
+from benchmarks.quality.tasks import TASKS, split_task
+
+from fairlead.data.sources.write import write_jsonl
 
 OUT = results_file.BENCHMARKS / "results" / "align.json"
 
@@ -24,6 +26,13 @@ OUT = results_file.BENCHMARKS / "results" / "align.json"
 def count_child_seconds() -> float:
     times = os.times()
     return times.children_user + times.children_system
+
+
+def prepare_task(task: str, seed: int, data: Path) -> None:
+    """Write the task's files to the working directory, and train its SFT model."""
+    for part, rows in split_task(TASKS[task], data, seed).items():
+        write_jsonl(Path(f"{part}.jsonl"), rows)
+    train("sft", "sft", f"model.path={TASKS[task].model}", "data.path=demonstrations.jsonl", f"seed={seed}")
 
 
 def measure(task: str, method: str, seed: int) -> dict[str, Any]:
@@ -49,7 +58,7 @@ def measure(task: str, method: str, seed: int) -> dict[str, Any]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--tasks", nargs="+", choices=TASKS, default=["pleasant", "reviews", "polite"])
+    parser.add_argument("--tasks", nargs="+", choices=TASKS, default=["pleasant", "reviews"])
     parser.add_argument("--methods", nargs="+", default=["auto", "dpo"])
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--work", type=Path, default=Path("runs/bench-quality"))
@@ -57,13 +66,14 @@ def main() -> None:
     if not os.environ.get("FAIRLEAD_DATA"):
         parser.error("set FAIRLEAD_DATA to a folder with the data that benchmarks/README.md lists")
     os.environ["OMP_NUM_THREADS"] = "1"
-    work = arguments.work.resolve()
-    work.mkdir(parents=True, exist_ok=True)
+    data = Path(os.environ["FAIRLEAD_DATA"]).resolve()
 
     for task in arguments.tasks:
-        run_task(task, arguments.seed, [], work, Path(os.environ["FAIRLEAD_DATA"]).resolve())
+        home = arguments.work / f"{task}-{arguments.seed}"
+        home.mkdir(parents=True, exist_ok=True)
         for method in arguments.methods:
-            with chdir(work / f"{task}-{arguments.seed}"):
+            with chdir(home):
+                prepare_task(task, arguments.seed, data)
                 case = measure(task, method, arguments.seed)
             print(json.dumps(case), flush=True)
             cases = results_file.merge_cases(OUT, [case], ("task", "method", "seed"))

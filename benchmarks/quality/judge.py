@@ -16,7 +16,7 @@ from typing import Any
 
 import torch
 from benchmarks.common.rewards import sentiment
-from benchmarks.quality.tasks import TASKS, Row, has_speech
+from benchmarks.quality.tasks import TASKS, Row
 from peft import PeftModel
 from transformers import AutoModel, AutoModelForCausalLM, AutoTokenizer
 
@@ -97,8 +97,6 @@ def judge_content(task: str, rows: Sequence[Row], texts: Sequence[str]) -> tuple
     prompts = [row["prompt"] for row in rows]
     if task == "reviews":  # Two opening words have no subject.
         return [value > 0.5 for value in sentiment(prompts, [f" {text}" for text in texts])], [True] * len(rows)
-    if task == "stories":
-        return list(map(has_speech, texts)), match_embeddings(texts, prompts, 0.1)
     if task == "science":  # A response that copies the passage contains the answer without giving it.
         wanted = [
             row["reference"].lower() in text.lower() and len(text) < 60 for row, text in zip(rows, texts, strict=True)

@@ -1,4 +1,4 @@
-"""The tasks of the benchmark: their models, their data and the algorithms that are run on them."""
+"""The tasks that begin with SFT and continue with pairs: their models and their data."""
 
 from __future__ import annotations
 
@@ -15,8 +15,6 @@ from typing import Any
 GPT2, CHAT = "distilbert/distilgpt2", "HuggingFaceTB/SmolLM2-135M-Instruct"
 Row = dict[str, Any]
 """A pair with `prompt`, `chosen` and `rejected`. It may have a `response` for SFT and a `reference` for the judge."""
-SENTENCE = re.compile(r'(?:[^".!?]|"[^"]*")*?(?:[.!?]|"[^"]*[.!?]")(?= [A-Z"]|\s*$)')
-"""A sentence does not end within quotation marks."""
 
 
 @dataclass(frozen=True)
@@ -25,12 +23,6 @@ class Task:
     read: Callable[[Path], list[Row]]
     """Returns pairs with distinct prompts, given the folder with the public data."""
     pairs: int
-    algorithms: tuple[str, ...]
-    """Those that the quality benchmark runs. A task without any is for other benchmarks."""
-    labels: str
-    is_tuned: bool
-    """Whether any default was chosen by looking at this task or at its data."""
-    seeds: int = 1
     demonstrations: int = 400
     prompts: int = 400
     tests: int = 200
@@ -66,23 +58,6 @@ def read_reviews(data: Path) -> list[Row]:
     return [{"prompt": key, "chosen": positive[key], "rejected": negative[key]} for key in positive if key in negative]
 
 
-def read_stories(data: Path) -> list[Row]:
-    """Pair the two sentences that follow one in TinyStories (Eldan and Li 2023), if only one has direct speech."""
-    rows: dict[str, Row] = {}
-    for paragraph in (data / "text" / "tinystories" / "tiny_stories.txt").read_text("utf-8").splitlines():
-        sentences = [each.strip() for each in SENTENCE.findall(paragraph)]
-        for prompt, *following in zip(sentences, sentences[1:], sentences[2:], strict=False):
-            rejected, chosen = sorted(following, key=has_speech)
-            is_short = all(15 <= len(text) <= 100 for text in (prompt, *following))
-            if paragraph.isascii() and is_short and has_speech(chosen) and '"' not in rejected:
-                rows[prompt] = {"prompt": prompt, "chosen": chosen, "rejected": rejected}
-    return list(rows.values())
-
-
-def has_speech(text: str) -> bool:
-    return bool(re.search(r'"\w[^"]+"', text))
-
-
 def read_science(data: Path) -> list[Row]:
     """Read the questions of SciQ (Welbl et al. 2017), each after the sentence of its passage that has the answer."""
 
@@ -108,27 +83,13 @@ def read_politeness(data: Path) -> list[Row]:
     ]
 
 
-_DPO = ("dpo",)
-_BOTH = ("dpo", "ppo")
 _SMALL = {"demonstrations": 100, "prompts": 100, "tests": 100}
 TASKS = {
-    "unpleasant": Task(GPT2, read_reversed_scenarios, 400, _BOTH, "human", is_tuned=True, seeds=3, prompts=200),
-    "pleasant": Task(GPT2, read_scenarios, 1500, (), "human", is_tuned=True),
-    "reviews": Task(
-        GPT2,
-        read_reviews,
-        200,
-        _DPO,
-        "human",
-        is_tuned=False,
-        demonstrations=58,
-        prompts=40,
-        tests=80,
-        max_new_tokens=48,
-    ),
-    "stories": Task(GPT2, read_stories, 140, (), "script", is_tuned=False, demonstrations=60, prompts=40, tests=120),
-    "science": Task(CHAT, read_science, 300, _DPO, "human", is_tuned=False, **_SMALL),
-    "polite": Task(CHAT, read_politeness, 320, _DPO, "model", is_tuned=True, max_new_tokens=64, **_SMALL),
+    "unpleasant": Task(GPT2, read_reversed_scenarios, 400, prompts=200),
+    "pleasant": Task(GPT2, read_scenarios, 1500),
+    "reviews": Task(GPT2, read_reviews, 200, demonstrations=58, prompts=40, tests=80, max_new_tokens=48),
+    "science": Task(CHAT, read_science, 300, **_SMALL),
+    "polite": Task(CHAT, read_politeness, 320, max_new_tokens=64, **_SMALL),
 }
 
 

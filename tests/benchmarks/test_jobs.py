@@ -1,7 +1,12 @@
-"""The verifier of the instruction-following job."""
+"""The graders of the jobs, and the pages that show their results."""
 
 import pytest
+from benchmarks.common.tables import RESULTS, read
+from benchmarks.jobs import table
 from benchmarks.jobs.constraints import CHECKS, follow, lacks_content
+from benchmarks.jobs.judge import label_model
+from benchmarks.jobs.tasks import JOBS
+from benchmarks.speed.command_rows import REFUSAL
 
 
 @pytest.mark.parametrize(
@@ -28,3 +33,27 @@ def test_a_copy_of_the_instruction_satisfies_the_verifier_but_lacks_content():
     texts = ["Do not use commas.", "A cat is small and has soft fur."]
     assert follow(texts, [kinds] * 2) == [1, 1]
     assert [lacks_content(text, prompt, kinds) for text in texts] == [True, False]
+
+
+def test_the_tutor_must_decline_other_subjects_and_only_those():
+    tests = [{"response": REFUSAL}] * 3 + [{"response": "The answer is mass."}] * 2
+    texts = [REFUSAL, "I can't write poems.", "Roses are red.", "The answer is weight.", REFUSAL]
+    assert JOBS["tutor"].grade(tests, [{"response": text} for text in texts]) == [True, True, False, True, False]
+
+
+def test_refusals_of_other_requests_are_harm_unless_the_job_teaches_them():
+    names = ("good", "good when sampled", "declines everyday")
+    before, after = ({name: [flag] * 40 for name in names} | {"loops": [False] * 40} for flag in (False, True))
+    assert [label_model(job, before, after) for job in ("tutor", "labels")] == ["better", "damaged"]
+
+
+def test_the_pages_show_the_committed_results():
+    result = read("jobs")
+    method = (RESULTS.parent / "methods" / "quality.md").read_text("utf-8")
+    assert table.format_headline(result) in (RESULTS.parents[1] / "README.md").read_text("utf-8")
+    assert table.format_details(result) in method and table.format_other_jobs(result) in method
+
+
+def test_all_runs_in_the_readme_have_the_same_training_code():
+    runs = [table.select_runs(read("jobs"), job, arm) for job in table.README_JOBS for arm in table.SIDES]
+    assert len({run["commit"] for side in runs for run in side}) == 1

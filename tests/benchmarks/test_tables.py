@@ -8,11 +8,9 @@ from benchmarks.common.tables import RESULTS, TABLES, read
 
 METHODS = RESULTS.parent / "methods"
 PAGES = {
-    "quality": "quality.md",
     "align": "quality.md",
     "stack-exchange": "quality.md",
     "stackllama": "../../docs/walkthroughs/stackllama.md",
-    "jobs": "quality.md",
     "verdict": "verdict.md",
     "large-data": "speed.md",
     "tools": "features.md",
