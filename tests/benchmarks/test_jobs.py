@@ -50,7 +50,8 @@ def test_refusals_of_other_requests_are_harm_unless_the_job_teaches_them():
 def test_the_pages_show_the_committed_results():
     result = read("jobs")
     method = (RESULTS.parent / "methods" / "quality.md").read_text("utf-8")
-    assert table.format_headline(result) in (RESULTS.parents[1] / "README.md").read_text("utf-8")
+    for page in ("README.md", "docs/concepts/results.md"):
+        assert table.format_headline(result) in (RESULTS.parents[1] / page).read_text("utf-8")
     assert table.format_details(result) in method and table.format_other_jobs(result) in method
 
 
