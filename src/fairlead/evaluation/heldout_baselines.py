@@ -19,16 +19,16 @@ from fairlead.results.tracking import RunDirectory
 from fairlead.rollout.rewards import open_model
 from fairlead.run.build import PythonInputs
 from fairlead.run.data import follow_manifest, load_data
-from fairlead.types import PAIR_TEMPLATE, Preference, Prompt
+from fairlead.types import Preference
 from fairlead.utils.devices import pick_device
 
 
 def compare_with_baselines(run: str | Path, *, out: str | Path, seed: int = 0) -> dict[str, Any]:
     """Return the held-out accuracy of a reward run and of both baselines, and write it to ``out/baselines.json``.
 
-    The baselines are fitted on the run's training pairs. Pairs that training dropped for a long prompt are left out,
-    but responses are not truncated to `data.max_length`. The result has the ``accuracy``, ``baselines``,
-    ``differences`` and ``verdict`` of `cross_validate`, without the cost of training one model per fold.
+    The baselines are fitted on the run's training pairs. Pairs that training dropped are left out, but responses are
+    not truncated to `data.max_length`. The result has the ``accuracy``, ``baselines``, ``differences`` and ``verdict``
+    of `cross_validate`, without the cost of training one model per fold.
 
     Raises:
         ConfigError: if the run did not train a reward model on pairs, or held out none.
@@ -41,8 +41,8 @@ def compare_with_baselines(run: str | Path, *, out: str | Path, seed: int = 0) -
     train, heldout, _ = load_data(recipe, Preference, inputs)
     if not heldout:
         raise ConfigError(f"{run} has no held-out pairs", hint="set data.eval_fraction or data.eval_path in that stage")
-    train = _drop_long_prompts(train, opened)
-    heldout = _drop_long_prompts(heldout, opened)
+    train = _keep_rendered_pairs(train, opened)
+    heldout = _keep_rendered_pairs(heldout, opened)
 
     shares = {"fit": 1 - VALIDATION_FRACTION, "choose": VALIDATION_FRACTION}
     is_validation = [assign_split(group_key(pair), shares, seed) == "choose" for pair in train]
@@ -59,9 +59,8 @@ def compare_with_baselines(run: str | Path, *, out: str | Path, seed: int = 0) -
     return result
 
 
-def _drop_long_prompts(pairs: Sequence[Preference], run: EvaluatedRun) -> list[Preference]:
-    if run.recipe.data.truncate_prompts and run.template == PAIR_TEMPLATE:
-        return list(pairs)  # Training shortened these prompts for the encoder, and kept them.
-    prompts = [Prompt(pair.prompt) for pair in pairs]
-    fitting = {id(prompt) for prompt, _ in run.renderer().prompts(prompts)[0]}
-    return [pair for pair, prompt in zip(pairs, prompts, strict=True) if id(prompt) in fitting]
+def _keep_rendered_pairs(pairs: Sequence[Preference], run: EvaluatedRun) -> list[Preference]:
+    renderer = run.renderer()
+    renderer.truncates_prompts = run.recipe.data.truncate_prompts
+    _, kept, _ = renderer.trees(pairs)
+    return [pairs[index] for index in dict.fromkeys(kept)]
