@@ -97,11 +97,6 @@ def judge_content(task: str, rows: Sequence[Row], texts: Sequence[str]) -> tuple
     prompts = [row["prompt"] for row in rows]
     if task == "reviews":  # Two opening words have no subject.
         return [value > 0.5 for value in sentiment(prompts, [f" {text}" for text in texts])], [True] * len(rows)
-    if task == "science":  # A response that copies the passage contains the answer without giving it.
-        wanted = [
-            row["reference"].lower() in text.lower() and len(text) < 60 for row, text in zip(rows, texts, strict=True)
-        ]
-        return wanted, [True] * len(rows)
     if task == "polite":
         references = [row["reference"] for row in rows]
         return [bool(COURTESY.search(text.lower())) for text in texts], match_embeddings(texts, references, 0.01)

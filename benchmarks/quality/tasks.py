@@ -7,7 +7,7 @@ import gzip
 import json
 import random
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -58,20 +58,6 @@ def read_reviews(data: Path) -> list[Row]:
     return [{"prompt": key, "chosen": positive[key], "rejected": negative[key]} for key in positive if key in negative]
 
 
-def read_science(data: Path) -> list[Row]:
-    """Read the questions of SciQ (Welbl et al. 2017), each after the sentence of its passage that has the answer."""
-
-    def convert(row: Row) -> Iterator[Row]:
-        sentences = re.split(r"(?<=[.!?])\s+", row["support"])
-        sentence = next((each for each in sentences if row["correct_answer"].lower() in each.lower()), "")
-        if sentence and len(sentence) + len(row["question"]) <= 220:
-            answers = {"chosen": row["correct_answer"], "rejected": row["distractor1"]}
-            yield {"prompt": f"{sentence}\n{row['question']}", "reference": row["correct_answer"], **answers}
-
-    with gzip.open(data / "sciq" / "train.json.gz", "rt", encoding="utf-8") as file:
-        return list({pair["prompt"]: pair for row in json.load(file) for pair in convert(row)}.values())
-
-
 def read_politeness(data: Path) -> list[Row]:
     rows = json.loads((data / "instruction_preference" / "instruction-data-with-preference.json").read_text("utf-8"))
     by_prompt = {f"{row['instruction']}\n{row['input']}".strip(): row for row in rows}
@@ -83,13 +69,11 @@ def read_politeness(data: Path) -> list[Row]:
     ]
 
 
-_SMALL = {"demonstrations": 100, "prompts": 100, "tests": 100}
 TASKS = {
     "unpleasant": Task(GPT2, read_reversed_scenarios, 400, prompts=200),
     "pleasant": Task(GPT2, read_scenarios, 1500),
     "reviews": Task(GPT2, read_reviews, 200, demonstrations=58, prompts=40, tests=80, max_new_tokens=48),
-    "science": Task(CHAT, read_science, 300, **_SMALL),
-    "polite": Task(CHAT, read_politeness, 320, max_new_tokens=64, **_SMALL),
+    "polite": Task(CHAT, read_politeness, 320, demonstrations=100, prompts=100, tests=100, max_new_tokens=64),
 }
 
 
