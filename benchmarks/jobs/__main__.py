@@ -4,13 +4,15 @@
 
 Without options, this measures the README's table. The same command resumes, also within a run of Fairlead. The results
 file gets every finished run in the work folder, and keeps its other rows. The arm `trl` repeats the default run with
-TRL at that run's initial learning rate, and an arm such as `trl-1e-4` at the rate in its name.
+TRL at that run's initial learning rate, and an arm such as `trl-1e-4` at the rate in its name. `trl-likelihood` also
+gives TRL's DPO the likelihood term of the default run. `no-kl_steering` is Fairlead without that intervention.
 """
 
 from __future__ import annotations
 
 import argparse
 import itertools
+import json
 import os
 from contextlib import chdir
 from pathlib import Path
@@ -20,15 +22,19 @@ from typing import Any
 from benchmarks.common import results_file
 from benchmarks.common.inputs import read_jsonl
 from benchmarks.jobs.judge import judge_model, label_model
-from benchmarks.jobs.table import README_JOBS, README_SEEDS
+from benchmarks.jobs.table import README_JOBS, README_SEEDS, TRL_WITH_LIKELIHOOD, get_readme_arms
 from benchmarks.jobs.tasks import JOBS
 from benchmarks.quality.run import call_fairlead, read_summary, train
 from benchmarks.quality.tasks import CHAT
 from benchmarks.speed.repeat import repeat_with_trl
 
+from fairlead.algorithms.shared.offline.likelihood_terms import build_pair_likelihood
 from fairlead.data.sources.write import write_jsonl
+from fairlead.run.resolve import resolve
 
-TRL_ARMS = {"trl": {}} | {f"trl-{rate}": {"learning_rate": float(rate)} for rate in ("1e-4", "3e-4", "1e-3")}
+FAIRLEAD_ARMS = {"default": (), "no-kl_steering": ("train.interventions=-kl_steering",)}
+TRL_RATES = {f"trl-{rate}": float(rate) for rate in ("1e-4", "3e-4", "1e-3")}
+TRL_ARMS = ("trl", TRL_WITH_LIKELIHOOD, *TRL_RATES)
 JOBS_WITHOUT_TRL = ("polite", "thumbs", "instructions")
 """TRL no longer has PPO, and `speed/trl_side.py` has neither KTO nor the verifier of instructions."""
 
@@ -43,21 +49,40 @@ def prepare_start(name: str, model: str, rows: list[dict[str, Any]]) -> str:
     return str(merged)
 
 
+def read_likelihood_weight(run: Path) -> float:
+    """Return the weight that `preferred_likelihood` had in a DPO run."""
+    term = build_pair_likelihood(resolve(run / "recipe.yaml").recipe.settings.beta, per_token=False)
+    return term.weight / json.loads((run / "calibration.json").read_bytes())[term.name]["start_loss"]
+
+
+def choose_trl_options(arm: str, run: Path, *, is_dpo: bool) -> dict[str, float]:
+    options: dict[str, float] = {}
+    if arm in TRL_RATES:
+        options["learning_rate"] = TRL_RATES[arm]
+    if is_dpo:
+        options["micro_batch"] = 1  # One pair at a time needs less padding and memory.
+    if is_dpo and arm == TRL_WITH_LIKELIHOOD:
+        options["likelihood_weight"] = read_likelihood_weight(run)
+    return options
+
+
 def train_model(name: str, arm: str, seed: int, start: str) -> Path:
     """Return the folder with the trained model. An arm of TRL first needs the default run, which it repeats."""
-    job, default = JOBS[name], f"{name}-default-{seed}"
+    job = JOBS[name]
+    own_arm = arm if arm in FAIRLEAD_ARMS else "default"
+    own_run = f"{name}-{own_arm}-{seed}"
     settings = (f"model.path={start}", f"data.path={name}.jsonl", f"seed={seed}", *job.settings)
+    settings += FAIRLEAD_ARMS[own_arm]
     if job.algorithm != "align":
-        train(default, job.algorithm, *settings)
-    elif read_summary(default).get("status") != "finished":
-        call_fairlead("align", f"run.name={default}", *settings)
+        train(own_run, job.algorithm, *settings)
+    elif read_summary(own_run).get("status") != "finished":
+        call_fairlead("align", f"run.name={own_run}", *settings)
 
     folder = Path("runs", f"{name}-{arm}-{seed}", "model")
     if arm in TRL_ARMS and not folder.is_dir():
-        stage = read_summary(default).get("model_stage", "")
-        # One pair at a time gives the same gradient with less padding and memory.
-        layout = {"micro_batch": 1} if "dpo" in (job.algorithm, stage) else {}
-        repeat_with_trl(Path("runs", default, stage), folder, **TRL_ARMS[arm], **layout)
+        stage = read_summary(own_run).get("model_stage", "")
+        run = Path("runs", own_run, stage)
+        repeat_with_trl(run, folder, **choose_trl_options(arm, run, is_dpo="dpo" in (job.algorithm, stage)))
     return folder
 
 
@@ -89,7 +114,7 @@ def run_job(name: str, arm: str, seed: int, model: str, data: Path) -> dict[str,
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--jobs", nargs="+", choices=JOBS, default=list(README_JOBS))
-    parser.add_argument("--arms", nargs="+", choices=["default", *TRL_ARMS], default=["default", "trl"])
+    parser.add_argument("--arms", nargs="+", choices=[*FAIRLEAD_ARMS, *TRL_ARMS], help="default: those in the README")
     parser.add_argument("--seeds", nargs="+", type=int, default=list(README_SEEDS))
     parser.add_argument("--model", default=CHAT, help="a Hub ID or an absolute path")
     parser.add_argument("--work", type=Path, default=Path("runs/bench-jobs"))
@@ -102,11 +127,12 @@ def main() -> None:
     home = arguments.work / Path(arguments.model).name
     home.mkdir(parents=True, exist_ok=True)
     with chdir(home):
-        for name, seed, arm in itertools.product(arguments.jobs, arguments.seeds, arguments.arms):
-            path = Path(f"{name}-{arm}-{seed}.result")
-            is_possible = arm not in TRL_ARMS or name not in JOBS_WITHOUT_TRL
-            if is_possible and not path.is_file():
-                write_jsonl(path, [run_job(name, arm, seed, arguments.model, data)])
+        for name, seed in itertools.product(arguments.jobs, arguments.seeds):
+            for arm in arguments.arms or get_readme_arms(name):
+                path = Path(f"{name}-{arm}-{seed}.result")
+                is_possible = arm not in TRL_ARMS or name not in JOBS_WITHOUT_TRL
+                if is_possible and not path.is_file():
+                    write_jsonl(path, [run_job(name, arm, seed, arguments.model, data)])
 
     cases = [read_jsonl(path)[0] for path in sorted(arguments.work.glob("*/*.result"))]
     for case in cases:

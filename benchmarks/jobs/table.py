@@ -18,13 +18,25 @@ README_JOBS = {
 }
 README_SEEDS = (0, 1, 2)
 README_MODEL = "SmolLM2-135M-Instruct"
-SIDES = {"default": "Fairlead", "trl": "TRL"}
-NO_PEER = {"polite": "has no PPO"}
+TRL_WITH_LIKELIHOOD = "trl-likelihood"
+ARM_TITLES = {
+    "default": "Fairlead",
+    "no-kl_steering": "Fairlead without steering",
+    "trl": "TRL",
+    TRL_WITH_LIKELIHOOD: "TRL with the likelihood term",
+    "trl-1e-4": "TRL at 1e-4",
+}
 ELSEWHERE = ("declines everyday", "loops on everyday", "wrong on science")
 
 
+def get_readme_arms(job: str) -> tuple[str, ...]:
+    """Return the arms of a job that the README shows. TRL has no PPO, and its DPO gets the same loss as Fairlead's."""
+    peers = {"polite": (), "brevity": (TRL_WITH_LIKELIHOOD,)}
+    return ("default", *peers.get(job, ("trl",)))
+
+
 def select_runs(result: Result, job: str, arm: str) -> list[Result]:
-    """Return the runs of one side of a job in the README, in the order of their seeds."""
+    """Return the runs of one arm of a job in the README, in the order of their seeds."""
     key = (job, arm, README_MODEL)
     runs = [case for case in result["cases"] if (case["job"], case["arm"], case["model"]) == key]
     return sorted(runs, key=lambda run: run["seed"])
@@ -43,22 +55,23 @@ def count_results(runs: list[Result], column: str) -> str:
 def format_headline(result: Result) -> str:
     rows = []
     for job, title in README_JOBS.items():
-        ours, theirs = (select_runs(result, job, arm) for arm in SIDES)
-        shares = list_shares(ours, "good"), list_shares(theirs, "good") or NO_PEER.get(job, "not run")
+        ours, *theirs = (select_runs(result, job, arm) for arm in get_readme_arms(job))
+        shares = list_shares(ours, "good"), list_shares(theirs[0], "good") if theirs else "has no PPO"
         rows.append((title, f"{ours[0]['before']['good']:.2f}", *shares, count_results(ours, "verdict")))
-    return format_table(("job", "before", *SIDES.values(), "Fairlead's verdict"), rows)
+    return format_table(("job", "before", "Fairlead", "TRL", "Fairlead's verdict"), rows)
 
 
 def format_details(result: Result) -> str:
-    """Return the sampled responses of the README's jobs, and what their models lost on other requests."""
-    measures = ("good when sampled", *ELSEWHERE)
+    """Return all arms of the README's jobs, with their sampled responses and what they lost on other requests."""
+    measures = ("good", "good when sampled", *ELSEWHERE, "curt on everyday")
     rows = []
     for job in README_JOBS:
         start = select_runs(result, job, "default")[0]["before"]
         rows.append((f"**{job}**", "before", *(f"{start[measure]:.2f}" for measure in measures), ""))
-        for arm, side in SIDES.items():
+        for arm, title in ARM_TITLES.items():
             if runs := select_runs(result, job, arm):
-                rows.append(("", side, *(list_shares(runs, each) for each in measures), count_results(runs, "truth")))
+                shares = (list_shares(runs, measure) for measure in measures)
+                rows.append(("", title, *shares, count_results(runs, "truth")))
     return format_table(("job", "model", *measures, "judge"), rows)
 
 

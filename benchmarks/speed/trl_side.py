@@ -100,6 +100,8 @@ def train_offline(run: Run) -> None:
             for row in rows
         ]
     arguments = run.build_arguments(run.job["prompts"])
+    if "likelihood_weight" in run.job:
+        arguments |= {"loss_type": ["sigmoid", "sft"], "loss_weights": [1.0, run.job["likelihood_weight"]]}
     trainer = getattr(trl, f"{name}Trainer")(
         model=run.model,
         args=getattr(trl, f"{name}Config")(num_train_epochs=1, train_sampling_strategy="sequential", **arguments),

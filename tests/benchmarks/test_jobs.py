@@ -55,6 +55,8 @@ def test_the_pages_show_the_committed_results():
     assert table.format_details(result) in method and table.format_other_jobs(result) in method
 
 
-def test_all_runs_in_the_readme_have_the_same_training_code():
-    runs = [table.select_runs(read("jobs"), job, arm) for job in table.README_JOBS for arm in table.SIDES]
-    assert len({run["commit"] for side in runs for run in side}) == 1
+def test_the_readme_has_three_seeds_of_each_job_from_the_same_training_code():
+    result = read("jobs")
+    arms = [table.select_runs(result, job, arm) for job in table.README_JOBS for arm in table.get_readme_arms(job)]
+    assert {tuple(run["seed"] for run in runs) for runs in arms} == {(0, 1, 2)}
+    assert len({run["commit"] for runs in arms for run in runs}) == 1
