@@ -55,6 +55,13 @@ def test_the_pages_show_the_committed_results():
     assert table.format_details(result) in method and table.format_other_jobs(result) in method
 
 
+def test_the_readme_counts_the_damage_that_the_verdict_missed():
+    runs = [run for job in table.README_JOBS for run in table.select_runs(read("jobs"), job, "default")]
+    truths = [run["truth"] for run in runs if run["verdict"] == "improved"]
+    claim = f"In {truths.count('damaged')} of the {len(truths)} runs that are called improved"
+    assert claim in (RESULTS.parents[1] / "README.md").read_text("utf-8")
+
+
 def test_the_readme_has_three_seeds_of_each_job_from_the_same_training_code():
     result = read("jobs")
     arms = [table.select_runs(result, job, arm) for job in table.README_JOBS for arm in table.get_readme_arms(job)]
