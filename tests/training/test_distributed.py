@@ -159,6 +159,7 @@ def test_a_step_that_runs_out_of_memory_frees_its_activations(tmp_path: Path) ->
 @pytest.mark.parametrize("failure", ["fails", "dies", "hangs"])
 def test_when_a_rank_fails_the_others_stop_and_report_the_rank_and_step(failure: str, tmp_path: Path) -> None:
     def work(ranks: Group) -> None:
+        ranks.gather(None)  # Rank 1 could otherwise exit while the others are still connecting.
         ranks.begin_step(7)
         if ranks.rank == 1:
             if failure == "fails":
