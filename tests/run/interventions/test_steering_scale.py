@@ -33,6 +33,8 @@ def fix_probe_length(monkeypatch):
         return RunSampler(stage).sample(Job(prompts, sampling, get_probe_key(stage)))
 
     monkeypatch.setattr("fairlead.run.monitoring.probe._sample_unrestricted", sample_long)
+    # The sampler's log-probabilities now leave out the end token, which would look like a KL that grows with length.
+    monkeypatch.setattr("fairlead.run.monitoring.probe.has_exact_sampler", lambda stage: False)
 
 
 def count_vowels(completions, **_):
