@@ -188,7 +188,8 @@ def _multiply_rounding_once(
     states: Tensor, weight: Tensor, bias: Tensor | None, factors: list[tuple[Tensor, Tensor, float]]
 ) -> Tensor:
     """Compute a 16-bit layer as `lora_layers` does in training."""
-    updates = [(F.linear(states, down) * scale) @ up for down, up, scale in factors]
+    # addmm applies the scale without launching another kernel. With beta=0, it ignores its first argument.
+    updates = [torch.addmm(up[0], F.linear(states, down), up, beta=0, alpha=scale) for down, up, scale in factors]
     return add_to_product(reduce(torch.add, updates) if updates else None, states, weight, bias)
 
 
