@@ -13,6 +13,7 @@ from tests.trl_layer.cases import COMMON, DIALOGUES, STRINGS, build_trainer, lis
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from fairlead import FairleadError, trl
+from fairlead.models.loading.quantize import keep_weight_layout
 
 IDS = torch.arange(5, 15)[None]
 SHORT = COMMON | {"max_steps": 3}
@@ -118,7 +119,10 @@ def test_dpo_continues_a_quantised_adapter_as_in_the_write_up_on_llama_2(base):
     dpo.train()
     dpo.save_model()
     assert dpo.evaluate()["eval_loss"] < list_losses(dpo)[0] == pytest.approx(0.6931, abs=1e-3)
-    torch.testing.assert_close(load("dpo")(IDS).logits, dpo.model(IDS).logits)
+
+    saved = load("dpo")
+    keep_weight_layout(saved)  # On some CPUs, bitsandbytes would switch to a kernel that fails on so narrow a model.
+    torch.testing.assert_close(saved(IDS).logits, dpo.model(IDS).logits)
 
 
 @pytest.mark.slow

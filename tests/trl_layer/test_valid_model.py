@@ -8,6 +8,7 @@ from transformers import AutoModelForCausalLM, AutoModelForSequenceClassificatio
 
 import fairlead
 from fairlead import trl
+from fairlead.models.loading.quantize import keep_weight_layout
 
 IDS = torch.arange(5, 15)[None]
 CONSTANT_RATE = COMMON | {"lr_scheduler_type": "constant", "learning_rate": 1e-2}
@@ -26,7 +27,9 @@ def load(setup, folder):
 
 
 def reload(setup, base, folder):
-    return peft.PeftModel.from_pretrained(load(setup, base), folder) if "LoRA" in setup else load(setup, folder)
+    model = peft.PeftModel.from_pretrained(load(setup, base), folder) if "LoRA" in setup else load(setup, folder)
+    keep_weight_layout(model)  # On some CPUs, bitsandbytes would switch to a kernel that fails on so narrow a model.
+    return model
 
 
 @torch.no_grad()

@@ -15,6 +15,7 @@ from fairlead.config.files import parse_override, read_mapping
 from fairlead.config.resolve import ResolvedRecipe
 from fairlead.errors import ConfigError, DataError, ModelError
 from fairlead.images.processor import unwrap_processor
+from fairlead.models.loading.quantize import keep_weight_layout
 from fairlead.models.lora.given import read_given_adapter
 from fairlead.rollout.rewards.loaded import LoadedReward
 from fairlead.run.callbacks import create_callbacks
@@ -69,6 +70,7 @@ def read_arguments(
         if not keeps_adapter and (unfinished := get_unfinished(objects["model"])) and unfinished.can_restore:
             start = unfinished
         objects |= _describe_model(objects["model"], start, keeps_adapter=keeps_adapter)
+        keep_weight_layout(objects["model"])
         if adapter := objects.get("adapter"):
             overrides = {"model.adapter": adapter.settings.model_dump()} | overrides
     resolved = resolve(recipe, overrides)

@@ -22,7 +22,6 @@ from torch import nn
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.models.architecture import convert_model, count_embeddings, find_score_head
 from fairlead.models.fast import attention, experts, kernels, tiles
-from fairlead.models.loading.quantize import keep_weight_layout
 from fairlead.models.lora.adapters import remove_adapters, save_adapter
 from fairlead.models.lora.given import SCORE_WEIGHT, list_adapter_weights
 from fairlead.models.lora.plain_peft import hide_bitsandbytes, hide_spurious_warnings
@@ -48,7 +47,6 @@ if TYPE_CHECKING:
 def borrow_model(inputs: PythonInputs, device: torch.device, *, trains_base: bool) -> PreTrainedModel:
     """Move the user's model to ``device``, and return a twin of it without its adapter."""
     assert inputs.model is not None
-    keep_weight_layout(inputs.model)
     convert_model(inputs.model, device)
 
     if inputs.peft_model is None:

@@ -18,7 +18,7 @@ from fairlead.errors import ConfigError, MemoryLimitError, describe_error
 from fairlead.images.processor import unwrap_processor
 from fairlead.models.architecture import get_classifier_class, get_language_model_class
 from fairlead.models.loading import fp8
-from fairlead.models.loading.quantize import get_stored_quantisation, quantise_on
+from fairlead.models.loading.quantize import get_stored_quantisation, keep_weight_layout, quantise_on
 from fairlead.rollout.rewards.loaded import LoadedReward
 from fairlead.rollout.rewards.signatures import find_convention, get_parameters, has_var_keyword
 from fairlead.training.launch import find_quantisation_obstacle
@@ -79,6 +79,8 @@ def load_model(
     if not isinstance(model, str | os.PathLike):
         if quantization_config is not None:
             raise ConfigError("quantization_config cannot be applied to a loaded model", hint="pass the model's name")
+        if isinstance(model, torch.nn.Module):
+            keep_weight_layout(model)
         return model
     options: dict[str, Any] = {"dtype": torch.float32}
     keep_loading_plain()

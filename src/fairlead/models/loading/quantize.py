@@ -171,10 +171,27 @@ def prepare_quantised(model: Any) -> None:
 
 
 def keep_weight_layout(model: Any) -> None:
-    """Stop bitsandbytes from repacking 4-bit weights on some CPUs, after which no gradient passes through them."""
+    """Stop bitsandbytes from repacking 4-bit weights on some CPUs, after which no gradient passes through them.
+
+    That happens in the first forward pass without gradients, so it is undone for a model that has already generated.
+    """
     for module in model.modules():
         if type(module).__name__ == "Linear4bit":
             module.support_avx512bf16_for_cpu = False
+            _undo_repacking(module.weight)
+
+
+def _undo_repacking(weight: Any) -> None:
+    if (state := getattr(weight, "quant_state", None)) is None:
+        return
+    if getattr(state, "packing_format_for_cpu", False):
+        from bitsandbytes.functional import _convert_weight_packed_for_cpu_inverse as unpack
+
+        weight.data, _ = unpack(weight.data, state)
+
+    # Without double quantisation, that function leaves the scales transposed. `state_dict` calls it too.
+    if state.absmax.ndim == 2:
+        state.absmax = state.absmax.T.flatten().float()
 
 
 def _disable_input_quantisation(layer: Any) -> None:
