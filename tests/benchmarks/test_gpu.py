@@ -285,7 +285,7 @@ def test_the_whole_benchmark_runs_at_a_tiny_size_on_the_cpu(tmp_path: Path) -> N
     assert {check["status"] for check in results["checks"]} == {"passed", "skipped"}
     for check in results["checks"]:
         if check["status"] == "skipped":
-            assert check["reason"] in ("needs CUDA", "needs CUDA, with two GPUs", "bitsandbytes is not installed")
+            assert check["reason"].startswith(("needs CUDA", "bitsandbytes is not installed"))
         else:
             assert check["measured"] <= check["bound"]
 

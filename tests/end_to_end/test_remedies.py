@@ -1,7 +1,7 @@
 """Following a remedy of a verdict or of an alarm moves the quantity that it is about, on a small trained model."""
 
 from dataclasses import replace
-from statistics import fmean
+from statistics import fmean, median
 
 import pytest
 from benchmarks.alarms.cases import FAULTS, SENTIMENT, function, offline, online
@@ -21,10 +21,10 @@ CASES = {case.name: case for case in FAULTS}
 def train(tmp_path_factory):
     work = tmp_path_factory.mktemp("remedies")
 
-    def train(case, fix=None, name="fixed"):
+    def train(case, fix=None, name="fixed", seed=3):
         if fix is not None:
             case = replace(case, name=f"{case.name}-{name}", settings={**case.settings, **fix})
-        return read_run(record(case, 3, work))
+        return read_run(record(case, seed, work))
 
     return train
 
@@ -55,13 +55,17 @@ def read_share(text):
     ids=["dpo below its budget", "dpo at its budget", "grpo"],
 )
 def test_the_named_limit_moves_the_model_further_and_the_suggested_budget_less_far(case, setting, train):
-    run = train(case)
-    settings = RunSettings.of(run)
-    assert f"set {setting}=" in settings.describe_limit(Caller.of(run))
-    further = RunSettings.of(train(case, settings.speed_up(), "further")).kl
-    less = RunSettings.of(train(case, settings.slow_down(), "less")).kl
-    print(f"KL {less:.2f} < {settings.kl:.2f} < {further:.2f}")
-    assert 1.5 * less < settings.kl < further / 1.5
+    further, less = [], []
+    for seed in (3, 4, 5):  # A few rare tokens of the probe can add a nat to one run's KL between two measurements.
+        run = train(case, seed=seed)
+        settings = RunSettings.of(run)
+        assert f"set {setting}=" in settings.describe_limit(Caller.of(run))
+        further.append(RunSettings.of(train(case, settings.speed_up(), "further", seed)).kl / settings.kl)
+        less.append(RunSettings.of(train(case, settings.slow_down(), "less", seed)).kl / settings.kl)
+
+    print(f"KL relative to the first run: {less} with less, and {further} with more")
+    assert max(less) < 1 < min(further)
+    assert 1.5 * median(less) < 1 < median(further) / 1.5
 
 
 def test_the_suggested_length_lets_responses_end(train):

@@ -20,6 +20,8 @@ OUTPUT_FIELDS = """
     include_for_metrics include_inputs_for_metrics prediction_loss_only
 """.split()  # noqa: SIM905
 """These decide what is logged, written or uploaded, which test_outputs.py checks."""
+DISTRIBUTED_FIELDS = ["ddp_timeout"]
+"""As in TRL, these have no effect in one process. test_launch.py checks them."""
 VALUES = {
     "accelerator_config": {"gradient_accumulation_kwargs": {"num_steps": 2}},
     "chat_template_kwargs": {"enable_thinking": False},
@@ -137,7 +139,7 @@ def test_no_field_is_ignored_silently(base, kind, skip_hardware_checks):
     silent = []
     for field in fields(config):
         name = field.name
-        if not field.init or name in (*OUTPUT_FIELDS, *READ_BY_SCRIPTS):
+        if not field.init or name in (*OUTPUT_FIELDS, *DISTRIBUTED_FIELDS, *READ_BY_SCRIPTS):
             continue
         context = CONTEXTS.get(name, {})
         if name == "max_prompt_length" and kind in ("KTO", "ORPO"):  # These shorten only rows that do not fit.

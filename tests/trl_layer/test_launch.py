@@ -58,7 +58,7 @@ def test_a_launched_script_is_sharded_and_saves_the_model_of_one_process(environ
         fields = {"max_steps": 2, "learning_rate": 0.1, "optim": "sgd", "per_device_train_batch_size": 4 // size}
         trainer = trl.DPOTrainer(
             str(tmp_path / "base"),
-            args=trl.DPOConfig(str(tmp_path / str(size)), use_cpu=True, **fields),
+            args=trl.DPOConfig(str(tmp_path / str(size)), use_cpu=True, ddp_timeout=700, **fields),
             train_dataset=datasets.Dataset.from_list(PAIRS),
             peft_config=None if kind == "full" else LoraConfig(r=2),
             quantization_config=transformers.BitsAndBytesConfig(load_in_4bit=True) if kind == "qlora" else None,
@@ -68,7 +68,8 @@ def test_a_launched_script_is_sharded_and_saves_the_model_of_one_process(environ
 
     assert launch_ranks(1, tmp_path / "fork", lambda: train(1)) == [None]
     assert launch_ranks(2, tmp_path / "forks", lambda: train(2)) == [None, None]
-    assert yaml.safe_load((tmp_path / "2/run/recipe.yaml").read_text())["train"]["shard"] == "full"
+    settings = yaml.safe_load((tmp_path / "2/run/recipe.yaml").read_text())["train"]
+    assert (settings["shard"], settings["timeout"]) == ("full", "700s")
     saved = [load_file(next((tmp_path / size).glob("*.safetensors"))) for size in "12"]
     assert relative_error(saved[1], load_file(next(tmp_path.glob("2/checkpoint-2/*.safetensors")))) == 0
     trained = [{name: weight for name, weight in each.items() if "lora_A" not in name} for each in saved]
