@@ -1,10 +1,8 @@
-"""A 4-bit model trains alike whether or not it has generated before, which makes bitsandbytes repack it on some CPUs."""
+"""On some CPUs, bitsandbytes repacks a 4-bit model when it generates. It must train as if that had not happened."""
 
 import peft
 import pytest
 import torch
-from bitsandbytes import functional
-from bitsandbytes.nn import Linear4bit
 from tests.tiny import build_tiny_base
 from tests.trl_layer.cases import COMMON, STRINGS
 from transformers import AutoModelForCausalLM, BitsAndBytesConfig
@@ -15,6 +13,7 @@ from fairlead import trl
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory):
+    pytest.importorskip("bitsandbytes")
     path = tmp_path_factory.mktemp("wide")
     base = build_tiny_base(hidden_size=192, num_layers=1)  # Repacking needs rows of whole blocks.
     base.model.save_pretrained(path)
@@ -28,15 +27,19 @@ def load(folder, double_quant=False):
 
 
 def list_weights(model):
-    return [module.weight for module in model.modules() if isinstance(module, Linear4bit)]
+    return [module.weight for module in model.modules() if type(module).__name__ == "Linear4bit"]
 
 
 def dequantise(model):
+    from bitsandbytes import functional
+
     return [functional.dequantize_4bit(weight.data, weight.quant_state) for weight in list_weights(model)]
 
 
 def repack(model):
     """Do on any CPU what a forward pass without gradients does on one with AVX-512 BF16."""
+    from bitsandbytes import functional
+
     for weight in list_weights(model):
         weight.data, _ = functional._convert_weight_packed_for_cpu(weight.data, weight.quant_state)
     return model
