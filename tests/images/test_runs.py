@@ -90,7 +90,8 @@ def test_a_reward_model_reads_images_and_trains_a_policy(get_model, family, monk
 
     train("grpo", get_model(family), {"train.num_samples": 2}, reward="runs/reward")
     samples = fairlead.generate("runs/grpo", rows, temperature=0, max_new_tokens=4)
-    assert [row["score"] // 10 for row in fairlead.score(score_width, samples)] == [3, 3, 5]
+    scored = fairlead.score(score_width, samples, {"discard": []})  # A random model may write only special tokens.
+    assert [row["score"] // 10 for row in scored] == [3, 3, 5]
     run_command(["evaluate", "runs/grpo", "--prompts", "data/pairs.jsonl", "--max-new-tokens", "4"])
     run_command(["report", "runs/grpo", "--out", "report.html"])
     assert 'class="prompt-image" src="data:image/jpeg' in Path("report.html").read_text("utf-8")
