@@ -27,7 +27,9 @@ def load(folder, double_quant=False):
 
 
 def list_weights(model):
-    return [module.weight for module in model.modules() if type(module).__name__ == "Linear4bit"]
+    from bitsandbytes.nn import Linear4bit
+
+    return [module.weight for module in model.modules() if isinstance(module, Linear4bit)]
 
 
 def dequantise(model):
